@@ -1,4 +1,4 @@
-//! Node addresses, parsed from user input and from redirects.
+//! Node addresses, parsed from user input or from redirect URLs.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -9,25 +9,31 @@ use hyper::http::uri::Authority;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ringpost_base::tls::RootCertificates;
 
-/// A node's address: `host:port`, `ws://host:port` or `http://host:port`; with TLS `wss://host` or `https://host`.
+/// The address of a node.
+///
+/// Parse one from `host:port`, `ws://host:port` or `http://host:port`. For TLS, use `wss://` or
+/// `https://`. With a scheme, the port is optional and defaults to 80, or 443 for TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
     pub(super) authority: Authority,
     pub(super) tls: bool,
-    /// With TLS, the node's certificate is verified against these root certificates.
+    /// Used to verify the node's certificate if `tls` is set.
     pub(super) roots: RootCertificates,
 }
 
-/// Error when parsing a [`Target`].
+/// The error returned when a [`Target`] fails to parse.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("it must be {0}")]
+#[error("expected {0}")]
 pub struct InvalidTarget(String);
 
-const FORMS: &str = "ws://host:port, http://host:port or host:port, or for TLS wss://host:port or https://host:port";
+const VALID_FORMATS: &str =
+    "host:port, optionally prefixed with ws:// or http:// (wss:// or https:// for TLS)";
 
 impl Target {
-    /// Resolves the URL of a redirect to a node and a path with its query. A URL that begins with `//` or `/` is
-    /// relative to this node. Returns `None` if the URL is invalid or leads from TLS to plain text.
+    /// Resolves a redirect URL into a node and a path, including the query string.
+    ///
+    /// URLs that start with `//` or `/` are resolved relative to this node. Returns `None` if the
+    /// URL is invalid or would downgrade from TLS to plaintext.
     pub(super) fn resolve(&self, url: &str) -> Option<(Self, String)> {
         let scheme = if self.tls { "wss:" } else { "ws:" };
         let uri: Uri = match url.strip_prefix('/') {
@@ -37,30 +43,33 @@ impl Target {
         }
         .ok()?;
         let node = format!("{}://{}", uri.scheme_str()?, uri.authority()?);
-        let target = node.parse::<Self>().ok()?.trusting(&self.roots);
+        let target = node
+            .parse::<Self>()
+            .ok()?
+            .with_root_certificates(&self.roots);
         let path = uri.path_and_query()?.to_string();
         (target.tls || !self.tls).then_some((target, path))
     }
 
-    /// Sets the root certificates for TLS.
+    /// Sets the root certificates used to verify the node's TLS certificate.
     #[must_use]
-    pub fn trusting(mut self, roots: &RootCertificates) -> Self {
+    pub fn with_root_certificates(mut self, roots: &RootCertificates) -> Self {
         self.roots.clone_from(roots);
         self
     }
 
-    /// Name or address, without the brackets of IPv6.
+    /// Returns the host name or IP address, without the brackets around an IPv6 address.
     pub(super) fn host(&self) -> &str {
         self.authority.host().trim_matches(['[', ']'])
     }
 
-    /// Returns the port, or the default of the scheme.
+    /// Returns the port, falling back to the scheme's default.
     pub(super) fn port(&self) -> u16 {
         let default = if self.tls { 443 } else { 80 };
         self.authority.port_u16().unwrap_or(default)
     }
 
-    /// Returns true for loopback addresses and the name `localhost`.
+    /// Returns `true` if the host is a loopback address or `localhost`.
     pub fn is_loopback(&self) -> bool {
         let address = self.host().parse::<IpAddr>();
         address.map_or(self.host() == "localhost", |address| address.is_loopback())
@@ -71,27 +80,28 @@ impl FromStr for Target {
     type Err = InvalidTarget;
 
     fn from_str(text: &str) -> Result<Self, InvalidTarget> {
-        let invalid = || InvalidTarget(FORMS.to_owned());
+        let invalid = || InvalidTarget(VALID_FORMATS.to_owned());
         let (scheme, rest) = text.split_at(text.find("://").map_or(0, |at| at + 3));
         let tls = match scheme {
             "http://" | "ws://" => false,
             "https://" | "wss://" => true,
-            // Without a scheme the port is required: port 80 is never meant.
+            // Without a scheme, require a port rather than guess port 80.
             "" if text.contains(':') => false,
             _ => return Err(invalid()),
         };
         let (node, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
         let authority: Authority = node.parse().map_err(|_| invalid())?;
-        // Text after the host must be a valid port: `Authority` also accepts "host:0" and "host:abc".
+        // `Authority` accepts "host:0" and "host:abc", so validate the port here.
         let has_port = authority.port_u16().is_some_and(|port| port > 0);
-        let is_whole = has_port || node == authority.host();
-        if !is_whole || node.contains('@') || authority.host().is_empty() {
+        let is_well_formed = has_port || node == authority.host();
+        if !is_well_formed || node.contains('@') || authority.host().is_empty() {
             return Err(invalid());
         }
         if !matches!(path, "" | "/" | "/ws") {
-            // A path is probably copied from the URL that a node behind a proxy advertises. The client does not need it.
-            let without = format!("{scheme}{node}, without a path: that leads to any node");
-            return Err(InvalidTarget(without));
+            // The path was probably copied from the advertised URL of a node behind a proxy. The
+            // client does not need it.
+            let expected = format!("{scheme}{node}, without a path (any node will do)");
+            return Err(InvalidTarget(expected));
         }
         Ok(Self {
             authority,
@@ -106,15 +116,15 @@ impl fmt::Display for Target {
         let scheme = match (self.tls, self.authority.port()) {
             (true, _) => "wss://",
             (false, Some(_)) => "",
-            // Without a port, only the scheme makes the text parse again.
+            // A bare host name would not parse, so include the scheme.
             (false, None) => "ws://",
         };
         write!(f, "{scheme}{}", self.authority)
     }
 }
 
-/// Percent-encodes a value for a query string.
-pub fn encoded(text: &str) -> String {
+/// Percent-encodes a value for use in a query string.
+pub fn percent_encode(text: &str) -> String {
     const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
         .remove(b'-')
         .remove(b'.')
@@ -128,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_given_as_url_or_address() {
+    fn parses_urls_and_bare_addresses() {
         for text in [
             "http://127.0.0.1:7001",
             "ws://127.0.0.1:7001/ws",
@@ -157,14 +167,14 @@ mod tests {
             ("a:7001/b", "a:7001"),
         ] {
             let rejected = text.parse::<Target>().unwrap_err().to_string();
-            let advice = format!("it must be {without}, without a path");
+            let advice = format!("expected {without}, without a path");
             assert!(rejected.starts_with(&advice), "{text}: {rejected}");
         }
     }
 
     #[test]
-    fn tls_follows_from_the_scheme_which_has_its_own_default_port() {
-        for (text, port, shown) in [
+    fn scheme_determines_tls_and_default_port() {
+        for (text, port, displayed) in [
             ("https://a", 443, "wss://a"),
             ("wss://a:7001/ws", 7001, "wss://a:7001"),
             ("ws://a:7001/ws", 7001, "a:7001"),
@@ -172,13 +182,13 @@ mod tests {
         ] {
             let target: Target = text.parse().unwrap();
             assert_eq!(target.port(), port, "{text}");
-            assert_eq!(target.to_string(), shown, "{text}");
+            assert_eq!(target.to_string(), displayed, "{text}");
             assert_eq!(target.to_string().parse(), Ok(target), "{text}");
         }
     }
 
     #[test]
-    fn a_redirect_may_lead_to_tls_but_not_away_from_it() {
+    fn redirects_cannot_downgrade_from_tls() {
         let plain: Target = "a:1".parse().unwrap();
         let (secure, _) = plain.resolve("wss://b/ws").unwrap();
         assert_eq!((secure.port(), secure.tls), (443, true));
@@ -191,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn redirects_can_be_urls_without_scheme_or_paths() {
+    fn resolves_absolute_and_relative_redirects() {
         let here: Target = "a:1".parse().unwrap();
         for (url, authority, path) in [
             ("ws://b:2/ws?user=x&hop=1", "b:2", "/ws?user=x&hop=1"),
@@ -228,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn users_are_percent_encoded_as_utf_8() {
-        assert_eq!(encoded("Zoë +1&b=~"), "Zo%C3%AB%20%2B1%26b%3D~");
+    fn percent_encodes_utf8() {
+        assert_eq!(percent_encode("Zoë +1&b=~"), "Zo%C3%AB%20%2B1%26b%3D~");
     }
 }

@@ -1,141 +1,155 @@
-//! The lists of a user's conversations and of a room's members.
+//! Room lists, member lists and per-room preferences.
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::messages::{Message, Position, unchanged};
+use super::messages::{Message, Position, raw_json};
 
-/// A page of the rooms of which the user is a member.
+/// One page of the user's room list, as returned by [`Client::rooms`](super::Client::rooms).
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct Conversations {
-    /// Number of unread messages in all rooms that have answered, not only in those of this page. Each room counts as its
-    /// [`Alerts`] say.
+    /// The total unread count across all available rooms, not only those on this page. Each room
+    /// contributes according to its [`Alerts`] setting.
     pub unread: u64,
-    /// The rooms, the most recent first.
+    /// The rooms on this page, most recently active first.
     pub rooms: Vec<Conversation>,
-    /// Pass this as `after` to get the next page. `None` on the last page.
+    /// The cursor to pass as `after` to fetch the next page, or `None` on the last page.
     pub next: Option<String>,
-    /// Rooms that are missing from the list because their owner did not answer. Ask again later.
+    /// Rooms that were omitted because their owner did not respond. Retry later to include them.
     #[serde(default)]
     pub unavailable: Vec<String>,
 }
 
-/// A room, as one of its members sees it.
+/// A room, from the point of view of one of its members.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct Conversation {
-    /// The room's name.
+    /// The room name.
     pub room: String,
-    /// What the member may do.
+    /// The member's permissions in the room.
     #[serde(rename = "rights")]
     pub permissions: Permissions,
-    /// Number of others' messages after `read`. One that grows counts from its end.
+    /// The number of messages from other users after [`Self::read`]. A streamed message counts
+    /// from the point at which it is closed.
     pub unread: u64,
-    /// Number of those that mention the member.
+    /// The number of unread messages that mention the member.
     #[serde(default)]
     pub mentions: u64,
-    /// What the backend keeps about the room: a JSON object as text.
-    #[serde(default = "no_data", deserialize_with = "unchanged")]
+    /// The room data set by the backend, as a serialized JSON object.
+    #[serde(default = "empty_object", deserialize_with = "raw_json")]
     pub data: String,
-    /// The member's own settings.
+    /// The member's preferences for the room.
     #[serde(default)]
     pub prefs: Prefs,
     /// The member's read position.
     pub read: Position,
-    /// The end of the room's stream when the list was made. `unread` and `last` describe the room at this position.
+    /// The end of the room's stream when the list was built. [`Self::unread`] and [`Self::last`]
+    /// are as of this position.
     pub top: Position,
-    /// The current connection delivers the messages and changes after this position. `None` until the session listens to the room.
+    /// The position after which the current connection receives live messages and changes, or
+    /// `None` if the session is not yet subscribed to the room.
     pub start: Option<Position>,
     /// When the user became a member, in milliseconds since the Unix epoch.
     #[serde(default)]
     pub added_ts: u64,
-    /// The last message that is not silent, unless the member may see none. A body over 512 bytes
-    /// is replaced by a preview, and marked as [truncated](Message::truncated).
+    /// The last non-silent message, or `None` if none is visible to the member. A body over 512
+    /// bytes is replaced with a preview and marked as [truncated](Message::truncated).
     pub last: Option<Message>,
 }
 
-/// A page of the members of a room.
+/// One page of a room's member list, as returned by [`Client::members`](super::Client::members).
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct Members {
-    /// Total number of members.
+    /// The total number of members in the room.
     pub count: u64,
-    /// The members of this page, in a stable order.
+    /// The members on this page, in a stable order.
     pub members: Vec<Member>,
-    /// Pass this as `after` to get the next page. `None` on the last page.
+    /// The cursor to pass as `after` to fetch the next page, or `None` on the last page.
     pub next: Option<String>,
 }
 
-/// A member of a room. Unlike a join, a membership outlives the user's connections.
+/// A member of a room.
+///
+/// Unlike a subscription created by [`Client::join`](super::Client::join), a membership persists
+/// when the user disconnects.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct Member {
-    /// The user's id.
+    /// The user ID.
     pub user: String,
-    /// What the member may do.
+    /// The member's permissions in the room.
     #[serde(rename = "rights")]
     pub permissions: Permissions,
     /// The member's read position.
     pub read: Position,
-    /// What the backend keeps about the member: a JSON object as text.
-    #[serde(default = "no_data", deserialize_with = "unchanged")]
+    /// The member data set by the backend, as a serialized JSON object.
+    #[serde(default = "empty_object", deserialize_with = "raw_json")]
     pub data: String,
 }
 
-/// A member's own settings for a room. No other user sees them, and they end with the membership.
+/// A member's preferences for a room.
+///
+/// Preferences are private to the user, and are deleted when the membership ends.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct Prefs {
-    /// Which messages count in [`Conversations::unread`], and cause a push.
+    /// Which messages count toward [`Conversations::unread`] and trigger push notifications.
     pub alerts: Alerts,
-    /// Whatever else the program keeps: a JSON object as text.
-    #[serde(deserialize_with = "unchanged")]
+    /// Application-defined preferences, as a serialized JSON object.
+    #[serde(deserialize_with = "raw_json")]
     pub data: String,
 }
 
 impl Default for Prefs {
     fn default() -> Self {
-        let (alerts, data) = (Alerts::All, no_data());
-        Self { alerts, data }
+        Self {
+            alerts: Alerts::All,
+            data: empty_object(),
+        }
     }
 }
 
-/// A change of [`Prefs`], for [`Client::prefs`](super::Client::prefs). A field that is `None` changes nothing.
+/// An update to [`Prefs`], for use with [`Client::prefs`](super::Client::prefs).
+///
+/// Fields set to `None` are left unchanged.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub struct PrefsPatch<'a> {
-    /// Replaces [`Prefs::alerts`].
+    /// The new value of [`Prefs::alerts`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alerts: Option<Alerts>,
-    /// A JSON object. Each of its keys replaces that of [`Prefs::data`], or removes it if the value is `null`.
+    /// A JSON object to merge into [`Prefs::data`]. Each key replaces the existing key of the same
+    /// name, or removes it if the value is `null`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data: Option<&'a RawValue>,
 }
 
-/// Says which unread messages of a room count in the total, and cause a push.
+/// Controls which of a room's unread messages count toward the total and trigger push
+/// notifications.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Alerts {
-    /// Each of them.
+    /// All messages.
     All,
-    /// Only those that mention the member.
+    /// Only messages that mention the member.
     Mentions,
-    /// None: the room is muted.
+    /// No messages. The room is muted.
     None,
 }
 
-/// Returns the data of a list from a node that is too old to have any.
-fn no_data() -> String {
+/// The default for `data`, which older nodes omit.
+fn empty_object() -> String {
     "{}".to_owned()
 }
 
-/// What a member may do in its room.
+/// A member's permissions in a room.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize)]
 pub enum Permissions {
-    /// `r`: the member gets the messages, the history and the presence.
+    /// `r`: the member can receive messages, read the history and query presence.
     #[serde(rename = "r")]
     Read,
-    /// `rw`: the member may send, too.
+    /// `rw`: the member can also send messages.
     #[serde(rename = "rw")]
     ReadWrite,
 }

@@ -1,4 +1,4 @@
-//! The handle through which a program uses a client.
+//! The public [`Client`] handle.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -18,43 +18,51 @@ use super::machine::{Caller, Machine, OpenMessage, RequestKind, RequestResult};
 use super::messages::{Change, Event, History, Joined, Position, Receipt};
 use super::messages::{Recipient, RoomPage, Stats};
 use super::options::{ChangeOptions, Options, Qos, SendOptions};
-use super::requests::{ChangeHead, ID_BYTES, MessageName, Request, id_from};
+use super::requests::{ChangeHead, ID_BYTES, MessageRef, Request, format_id};
 
-/// A client of a cluster: a connection for one user, which moves between nodes as needed.
+/// A connection to a cluster on behalf of one user.
 ///
-/// Clones share the connection. Dropping the last clone ends it at once; [`Client::close`] waits for receipts first.
-/// The [module](super) describes what the client does by itself.
+/// The client reconnects and moves between nodes as needed; see the [module documentation](super)
+/// for details.
+///
+/// `Client` is cheap to clone, and all clones share one connection. Dropping the last clone closes
+/// the connection immediately. To wait for outstanding receipts first, call [`Client::close`].
 #[derive(Debug, Clone)]
 pub struct Client {
     shared: Arc<Shared>,
-    _alive: Arc<DropGuard>,
+    _stop_on_drop: Arc<DropGuard>,
 }
 
 impl Client {
-    /// Connects to any node of a cluster, `ws://host:port` or `wss://host:port`, and follows its redirect to the user's
-    /// owner. Returns when that node has welcomed the client. The client runs in tasks of the current Tokio runtime.
+    /// Connects to a cluster through the node at `url`.
+    ///
+    /// `url` has the form `ws://host:port` or `wss://host:port`, and can point to any node. The
+    /// client follows the redirect to the user's owner, and this function returns once that node
+    /// has accepted the session. The client's background tasks run on the current Tokio runtime.
     ///
     /// # Errors
-    /// [`Error`] if an address is invalid, if all nodes refuse the client permanently, or, unless
-    /// [`Options::keep_trying`] is set, if one attempt per node has failed.
+    ///
+    /// Returns an error if an address or credential is invalid, or if every node rejects the client
+    /// permanently. Unless [`Options::keep_trying`] is set, it also returns an error after one
+    /// failed attempt per node.
     pub async fn connect(url: &str, options: Options) -> Result<Self, Error> {
-        let urls = std::iter::once(url).chain(options.also.iter().map(String::as_str));
+        let urls = std::iter::once(url).chain(options.fallback_urls.iter().map(String::as_str));
         let nodes = urls.map(|url| {
             let node = url.parse::<Target>();
             let node = node.map_err(|reason| Error::Invalid(format!("{url}: {reason}")))?;
-            Ok(node.trusting(&options.root_certificates))
+            Ok(node.with_root_certificates(&options.root_certificates))
         });
         let nodes = nodes.collect::<Result<_, Error>>()?;
         if options.user.is_none() && options.token.is_none() && !options.tokenless {
-            let reason = "a client needs a user or a token, unless it is tokenless";
+            let reason = "the options must specify a user or a token, or set `tokenless`";
             return Err(Error::Invalid(reason.to_owned()));
         }
         let shared = Shared::start(nodes, options)?;
         let client = Self {
-            _alive: Arc::new(shared.stop.clone().drop_guard()),
+            _stop_on_drop: Arc::new(shared.stop.clone().drop_guard()),
             shared,
         };
-        // A client that was welcomed counts as connected even if it has ended since: `next` reports that end.
+        // Succeed if the client was ever welcomed. If it has stopped since, `next` reports why.
         let welcomed = client.shared.until(|machine| match &machine.end {
             _ if machine.welcomed => Some(Ok(())),
             end => end.clone().map(Err),
@@ -63,14 +71,39 @@ impl Client {
         Ok(client)
     }
 
-    /// Sends a message and waits for its receipt. `body` becomes JSON; a [`serde_json::value::RawValue`] is sent as is.
+    /// Sends a message and waits for its receipt.
     ///
-    /// Messages are sent in the order in which their futures are first polled. Dropping a future does not cancel its
-    /// message. Do not await this in the loop that calls [`Client::next`]: the receipt arrives behind messages, which
-    /// only that loop takes. Send from another task.
+    /// `body` is serialized as JSON, and a [`RawValue`] is sent verbatim. Messages are sent in the
+    /// order in which their futures are first polled.
+    ///
+    /// Do not await this method in the loop that calls [`Client::next`]. The receipt can be stuck
+    /// behind messages that only that loop consumes, which would deadlock. Send from another task
+    /// instead.
     ///
     /// # Errors
-    /// [`SendError`]; [`SendError::is_definite`] tells whether the message may still have been delivered.
+    ///
+    /// Returns an error if the message is rejected or its outcome is unknown. Use
+    /// [`SendError::is_definite`] to check whether it may still have been delivered.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future does not cancel a message that has already been queued.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # mod ringpost { pub use ringpost_client as client; }
+    /// use ringpost::client::{Client, Recipient, SendOptions};
+    ///
+    /// # async fn run(client: &Client) {
+    /// let lobby = Recipient::room("lobby");
+    /// match client.send(&lobby, "hello", SendOptions::default()).await {
+    ///     Ok(receipt) => println!("stored on {} nodes", receipt.copies),
+    ///     Err(error) if error.is_definite() => println!("not delivered: {error}"),
+    ///     Err(error) => println!("outcome unknown: {error}"),
+    /// }
+    /// # }
+    /// ```
     pub async fn send(
         &self,
         to: &Recipient,
@@ -80,20 +113,44 @@ impl Client {
         self.start_send(to, body, options).await?.await
     }
 
-    /// Sends a message and returns a future for its receipt, so that many can be in flight, in order.
+    /// Queues a message and returns a future for its receipt.
     ///
-    /// Waits while [`Options::outstanding_max`] requests have no receipt. At that limit, do not call this in the loop
-    /// that calls [`Client::next`]: it would wait forever.
+    /// Use this method to pipeline sends: many messages can be in flight at a time, and their order
+    /// is preserved.
+    ///
+    /// If [`Options::outstanding_max`] requests are already awaiting replies, this method waits for
+    /// one of them to complete. At that limit, calling it from the loop that calls [`Client::next`]
+    /// can deadlock.
     ///
     /// # Errors
-    /// [`SendError`]: nothing was sent.
+    ///
+    /// Returns an error if the message could not be queued, in which case nothing was sent.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # mod ringpost { pub use ringpost_client as client; }
+    /// use ringpost::client::{Client, Recipient, SendError, SendOptions};
+    ///
+    /// # async fn run(client: &Client) -> Result<(), SendError> {
+    /// let bob = Recipient::user("bob");
+    /// let mut receipts = Vec::new();
+    /// for text in ["one", "two", "three"] {
+    ///     receipts.push(client.start_send(&bob, text, SendOptions::default()).await?);
+    /// }
+    /// for receipt in receipts {
+    ///     receipt.await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn start_send(
         &self,
         to: &Recipient,
         body: &(impl Serialize + ?Sized),
         options: SendOptions,
     ) -> Result<PendingReceipt, SendError> {
-        let body = json_of(body)?;
+        let body = to_raw_json(body)?;
         let id = checked_id(options.id)?;
         let stored = options.qos == Qos::AtLeastOnce && *to != Recipient::Everyone;
         let kind = if stored {
@@ -105,7 +162,7 @@ impl Client {
             id: &id,
             to,
             body: &body,
-            qos: stored.into(),
+            qos: u8::from(stored),
             notify: options.notify.then_some(true),
             echo: (!options.echo).then_some(false),
             open: options.open.then_some(true),
@@ -116,19 +173,24 @@ impl Client {
         let text = request.encode();
         let send = |machine: &mut Machine, caller| {
             machine.request(now(), &id, text, kind, caller)?;
-            if let (Recipient::Room(room), false) = (to, options.echo) {
+            if let Recipient::Room(room) = to
+                && !options.echo
+            {
                 machine.sent_without_echo(room, &id);
             }
             Ok(())
         };
-        let reply = self.request(send).await?;
+        let reply = self.submit(send).await?;
         Ok(PendingReceipt { id, reply })
     }
 
-    /// Replaces the body of the user's own message `target`, which was sent to `to`. It keeps its mentions;
-    /// [`Change::Edit`] can replace them.
+    /// Replaces the body of one of the user's own messages.
+    ///
+    /// `target` is the message ID, and `to` is its original recipient. The message keeps its
+    /// mentions; to replace them as well, use [`Change::Edit`].
     ///
     /// # Errors
+    ///
     /// See [`Client::change`].
     pub async fn edit(
         &self,
@@ -136,24 +198,49 @@ impl Client {
         target: &str,
         body: &(impl Serialize + ?Sized),
     ) -> Result<Receipt, SendError> {
-        let (body, mentions) = (&*json_of(body)?, None);
-        self.change(to, target, Change::Edit { body, mentions })
-            .await
+        let body = to_raw_json(body)?;
+        let edit = Change::Edit {
+            body: &body,
+            mentions: None,
+        };
+        self.change(to, target, edit).await
     }
 
-    /// Deletes the user's own message `target`, which was sent to `to`.
+    /// Deletes one of the user's own messages.
+    ///
+    /// `target` is the message ID, and `to` is its original recipient.
     ///
     /// # Errors
+    ///
     /// See [`Client::change`].
     pub async fn delete(&self, to: &Recipient, target: &str) -> Result<Receipt, SendError> {
         self.change(to, target, Change::Delete).await
     }
 
-    /// Extends the user's own message `target`, which was sent with [`SendOptions::open`]. `done` closes it. The cluster
-    /// closes an open message after [`SendOptions::timeout_s`] without an append.
+    /// Appends text to one of the user's own open messages, and closes it if `done` is `true`.
+    ///
+    /// `target` is the ID of a message that was sent with [`SendOptions::open()`]. The cluster
+    /// closes an open message that receives no append for [`SendOptions::timeout_s`] seconds.
     ///
     /// # Errors
+    ///
     /// See [`Client::change`].
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # mod ringpost { pub use ringpost_client as client; }
+    /// use ringpost::client::{Client, Recipient, SendError, SendOptions};
+    ///
+    /// # async fn run(client: &Client) -> Result<(), SendError> {
+    /// let room = Recipient::room("support");
+    /// let options = SendOptions::default().open().id("reply-1");
+    /// client.send(&room, "One", options).await?;
+    /// client.append(&room, "reply-1", " moment,", false).await?;
+    /// client.append(&room, "reply-1", " please.", true).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn append(
         &self,
         to: &Recipient,
@@ -164,9 +251,12 @@ impl Client {
         self.change(to, target, Change::Append { text, done }).await
     }
 
-    /// Stops the open message `target` of `author`. Whoever may send to the room may do so.
+    /// Cancels the open message that `author` sent with the ID `target`.
+    ///
+    /// Any user with permission to send to the room can cancel its open messages.
     ///
     /// # Errors
+    ///
     /// See [`Client::change`].
     pub async fn cancel(
         &self,
@@ -177,10 +267,15 @@ impl Client {
         self.change(to, target, Change::Cancel { author }).await
     }
 
-    /// Puts the reaction `name` on the message `target` of `author`, or takes it off. Whoever may send to the room may do so.
+    /// Adds the reaction `name` to a message, or removes it if `on` is `false`.
+    ///
+    /// The message is identified by its ID, `target`, and its sender, `author`. Any user with
+    /// permission to send to the room can react.
     ///
     /// # Errors
-    /// See [`Client::change`]. The code is `too_large` if the message has 20 other names, or 5 reactions of this user.
+    ///
+    /// See [`Client::change`]. Fails with the code `too_large` if the message already has 20 other
+    /// distinct reactions, or 5 reactions from this user.
     pub async fn react(
         &self,
         room: &str,
@@ -193,11 +288,15 @@ impl Client {
         self.change(&Recipient::room(room), target, reaction).await
     }
 
-    /// Changes the user's own settings for a room. All its devices get [`Event::Prefs`]. The request is ordered and repeated
-    /// like a [`Client::change`].
+    /// Updates the user's preferences for a room.
+    ///
+    /// All of the user's sessions receive [`Event::Prefs`]. The request is ordered and retried in
+    /// the same way as [`Client::change`].
     ///
     /// # Errors
-    /// [`SendError`]. The code is `not_allowed` if the user is no member, and `too_large` if the data would exceed 1 KiB.
+    ///
+    /// Fails with the code `not_allowed` if the user is not a member, or `too_large` if the data
+    /// would exceed 1 KiB.
     pub async fn prefs(&self, room: &str, patch: PrefsPatch<'_>) -> Result<Receipt, SendError> {
         let reply = self.query(RequestKind::Change, |id| {
             Request::Prefs { id, room, patch }.encode()
@@ -205,12 +304,19 @@ impl Client {
         reply.await?.receipt().ok_or_else(unexpected_reply)
     }
 
-    /// Changes the stored message with the id `target`, and waits for the receipt. A change is ordered with the client's
-    /// messages, and is repeated after a reconnect as they are, but only within the nodes' `--dedupe-window`. After that it fails
-    /// with `unknown`. The time in which the machine is suspended may not count. The advice of [`Client::send`] holds here, too.
+    /// Applies a change to the stored message with the ID `target`, and waits for the receipt.
+    ///
+    /// Changes are ordered with the client's messages. Like messages, they are retried after a
+    /// reconnect, but only within the nodes' `--dedupe-window`. Time during which the host is
+    /// suspended may not count toward that window.
+    ///
+    /// As with [`Client::send`], do not await this method in the loop that calls [`Client::next`].
     ///
     /// # Errors
-    /// [`SendError`]. The code is `not_found` if there is no such message, and `closed` if it had to be open and is not.
+    ///
+    /// Fails with the code `not_found` if the message does not exist, `closed` if the change
+    /// requires an open message and the target is closed, or `unknown` if the change is too old to
+    /// retry.
     pub async fn change(
         &self,
         to: &Recipient,
@@ -221,13 +327,15 @@ impl Client {
         self.start_change(to, target, change, options).await?.await
     }
 
-    /// Sends a change and returns a future for its receipt, like [`Client::start_send`].
+    /// Queues a change and returns a future for its receipt, like [`Client::start_send`].
     ///
-    /// After an append has failed, the later ones to that message fail, too, also on later connections, until the failed
-    /// ones are repeated with their ids and in their order. So the text has no holes.
+    /// If an append fails, all later appends to the same message also fail, even across reconnects,
+    /// until the failed appends are retried in order and with their original IDs. This guarantees
+    /// that the text has no gaps.
     ///
     /// # Errors
-    /// [`SendError`]: nothing was sent.
+    ///
+    /// Returns an error if the change could not be queued, in which case nothing was sent.
     pub async fn start_change(
         &self,
         to: &Recipient,
@@ -262,15 +370,20 @@ impl Client {
             }
         };
         let send = |machine: &mut Machine, caller| machine.request(now(), &id, text, kind, caller);
-        let reply = self.request(send).await?;
+        let reply = self.submit(send).await?;
         Ok(PendingReceipt { id, reply })
     }
 
-    /// Returns a page of the rooms of which the user is a member: the first, or the one after `after`, the
-    /// [`Conversations::next`] of the previous page. `limit` is 1 to 1,000, and the node may return fewer.
+    /// Fetches one page of the user's room list, which contains the rooms that the user is a member
+    /// of.
+    ///
+    /// Pass `None` as `after` for the first page, and [`Conversations::next`] for subsequent pages.
+    /// `limit` must be between 1 and 1,000, and the node may return fewer rooms.
     ///
     /// # Errors
-    /// [`SendError`]. The request is repeated after a reconnect.
+    ///
+    /// Returns an error if the request is rejected or the client stops. A disconnect is not an
+    /// error: the request is retried after reconnecting.
     pub async fn rooms(&self, after: Option<&str>, limit: u32) -> Result<Conversations, SendError> {
         let reply = self.query(RequestKind::Other, |id| {
             Request::Rooms { id, after, limit }.encode()
@@ -278,10 +391,14 @@ impl Client {
         reply.await?.page().ok_or_else(unexpected_reply)
     }
 
-    /// Returns a page of the members of a room, like [`Client::rooms`].
+    /// Fetches one page of a room's member list.
+    ///
+    /// Pagination works as in [`Client::rooms`].
     ///
     /// # Errors
-    /// [`SendError`]. The request is repeated after a reconnect.
+    ///
+    /// Returns an error if the request is rejected or the client stops. A disconnect is not an
+    /// error: the request is retried after reconnecting.
     pub async fn members(
         &self,
         room: &str,
@@ -300,10 +417,14 @@ impl Client {
         reply.await?.page().ok_or_else(unexpected_reply)
     }
 
-    /// Moves the member's read position in a room forward, to the position of a message.
+    /// Marks a room as read up to and including the message at `position`.
+    ///
+    /// The read position only moves forward.
     ///
     /// # Errors
-    /// [`SendError`]. The request is repeated after a reconnect.
+    ///
+    /// Returns an error if the request is rejected or the client stops. A disconnect is not an
+    /// error: the request is retried after reconnecting.
     pub async fn read(&self, room: &str, position: &Position) -> Result<(), SendError> {
         let reply = self.query(RequestKind::Other, |id| {
             Request::Read { id, room, position }.encode()
@@ -311,10 +432,12 @@ impl Client {
         reply.await.map(drop)
     }
 
-    /// Asks which of these users are online.
+    /// Returns whether each of the given users is online.
     ///
     /// # Errors
-    /// [`SendError`]. The request is repeated after a reconnect.
+    ///
+    /// Returns an error if the request is rejected or the client stops. A disconnect is not an
+    /// error: the request is retried after reconnecting.
     pub async fn presence(&self, users: &[&str]) -> Result<HashMap<String, bool>, SendError> {
         let reply = self.query(RequestKind::Other, |id| {
             Request::UserPresence { id, users }.encode()
@@ -322,14 +445,14 @@ impl Client {
         reply.await?.online.ok_or_else(unexpected_reply)
     }
 
-    /// Asks which members of a room are online. The user has to be one.
+    /// Returns whether each member of a room is online.
+    ///
+    /// The user must be a member of the room. The request is retried after a reconnect.
     ///
     /// # Errors
-    /// [`SendError`]. The code is `too_large` for a room of more than 100 members. The request is repeated after a reconnect.
-    pub async fn presence_of_members(
-        &self,
-        room: &str,
-    ) -> Result<HashMap<String, bool>, SendError> {
+    ///
+    /// Fails with the code `too_large` if the room has more than 100 members.
+    pub async fn member_presence(&self, room: &str) -> Result<HashMap<String, bool>, SendError> {
         let reply = self.query(RequestKind::Other, |id| {
             Request::MemberPresence {
                 id,
@@ -341,23 +464,33 @@ impl Client {
         reply.await?.online.ok_or_else(unexpected_reply)
     }
 
-    /// Joins a room. Messages sent to it from now on arrive as [`Event::Message`], with the `stream` `room:NAME`.
+    /// Joins a room.
     ///
-    /// The client stays in the room until [`Client::leave`]. After reconnects and moves it rejoins at its last
-    /// position, so the program gets each stored message once. [`Event::RoomGap`] and [`Event::NotRejoined`] report when
-    /// that is not possible. Joining a room that the client is already in has no effect.
+    /// From now on, the room's messages arrive as [`Event::Message`], with `stream` set to
+    /// `room:NAME`. Joining a room that the client is already in has no effect.
+    ///
+    /// The client stays in the room until [`Client::leave`] is called. After a reconnect or a move
+    /// to another node, it rejoins from its last position, so the application receives each stored
+    /// message once. If that is not possible, it emits [`Event::RoomGap`] or
+    /// [`Event::NotRejoined`].
     ///
     /// # Errors
-    /// [`SendError`]. A failed join is not retried.
+    ///
+    /// Returns an error if the request is rejected or the client stops. A rejected join is not
+    /// retried.
     pub async fn join(&self, room: &str) -> Result<Joined, SendError> {
         self.join_since(room, None).await
     }
 
-    /// Joins a room and asks for the messages after `position`, as far as the cluster still has them
-    /// ([`Joined::recovered`]). A position comes from a message of the room, from [`Joined::beginning`] or from
-    /// [`Client::room_position`]. A client that is already in the room continues from `position`.
+    /// Joins a room and replays the messages after `position`.
+    ///
+    /// The position can come from one of the room's messages, from [`Joined::start_position`] or
+    /// from [`Client::room_position`]. [`Joined::recovered`] reports whether the cluster still had
+    /// all the messages after it. If the client is already in the room, it restarts from
+    /// `position`.
     ///
     /// # Errors
+    ///
     /// See [`Client::join`].
     pub async fn join_since(
         &self,
@@ -365,35 +498,47 @@ impl Client {
         position: impl Into<Option<&Position>>,
     ) -> Result<Joined, SendError> {
         let since = position.into();
-        let reply = self.ask(|machine, id, caller| machine.join(id, room, since, caller));
+        let reply = self.round_trip(|machine, id, caller| machine.join(id, room, since, caller));
         reply.await?.joined.ok_or_else(unexpected_reply)
     }
 
-    /// Leaves a room. Queued messages of the room are dropped, and none arrive after the first poll of this future. If
-    /// the request fails, messages may arrive again; repeat it.
+    /// Leaves a room.
     ///
-    /// A member goes on getting the messages of its room, and none are dropped. Without [`Options::catch_up`] the client
-    /// does not know its memberships, and drops them until the reply.
+    /// When the future is first polled, the client discards the room's queued messages and stops
+    /// delivering new ones.
+    ///
+    /// A member of the room keeps receiving its messages, and none are discarded. However, if
+    /// [`Options::catch_up`] is disabled, the client does not know the user's memberships, so it
+    /// discards the room's messages until the reply arrives.
     ///
     /// # Errors
-    /// [`SendError`].
+    ///
+    /// Returns an error if the request is rejected or the client stops. The room's messages may
+    /// then start to arrive again, so retry the call.
     pub async fn leave(&self, room: &str) -> Result<(), SendError> {
-        let reply = self.ask(|machine, id, caller| machine.leave(id, room, caller));
+        let reply = self.round_trip(|machine, id, caller| machine.leave(id, room, caller));
         reply.await.map(drop)
     }
 
-    /// Returns the position of the last message of a room that the program has taken, or of the join, for
-    /// [`Client::join_since`]. `None` if the client is not in the room, or has had no position since it joined one that was unavailable.
+    /// Returns the position of the last message consumed from a room, or the position of the join
+    /// if no message has been consumed.
+    ///
+    /// Pass it to [`Client::join_since`] to resume later. Returns `None` if the client is not in
+    /// the room, or if the room was unavailable at the time of the join and no position has been
+    /// received since.
     pub fn room_position(&self, room: &str) -> Option<Position> {
         self.shared
             .with(|machine| machine.room_position(room).cloned())
     }
 
-    /// Returns all users in a room, page by page. Those who join or leave meanwhile may or may not be included.
+    /// Returns all users who are currently in a room, fetching as many pages as necessary.
+    ///
+    /// Users who join or leave during the call may or may not be included.
     ///
     /// # Errors
-    /// [`SendError`].
-    pub async fn presence_of_room(&self, room: &str) -> Result<Vec<String>, SendError> {
+    ///
+    /// See [`Client::room_page`].
+    pub async fn room_presence(&self, room: &str) -> Result<Vec<String>, SendError> {
         let mut page = self.room_page(room, None).await?;
         let mut users = page.users;
         while let Some(last) = page.next {
@@ -403,11 +548,14 @@ impl Client {
         Ok(users)
     }
 
-    /// Returns the number of users in a room and one page of them: the first, or the one after `after`, the
-    /// [`RoomPage::next`] of the previous page.
+    /// Fetches one page of the users who are currently in a room, along with the total count.
+    ///
+    /// Pass `None` as `after` for the first page, and [`RoomPage::next`] for subsequent pages.
     ///
     /// # Errors
-    /// [`SendError`]. The request is repeated after a reconnect.
+    ///
+    /// Returns an error if the request is rejected or the client stops. A disconnect is not an
+    /// error: the request is retried after reconnecting.
     pub async fn room_page(&self, room: &str, after: Option<&str>) -> Result<RoomPage, SendError> {
         let reply = self.query(RequestKind::Other, |id| {
             Request::RoomPresence { id, room, after }.encode()
@@ -415,11 +563,16 @@ impl Client {
         reply.await?.page().ok_or_else(unexpected_reply)
     }
 
-    /// Returns stored messages of a stream, `inbox` or `room:NAME`: the last ones before a position, or of all. `limit` is
-    /// at most 1,000, and the node may return fewer.
+    /// Fetches the most recent stored messages before the position `before`, or the most recent
+    /// messages overall if it is `None`.
+    ///
+    /// `stream` is either `inbox` or `room:NAME`. `limit` must not exceed 1,000, and the node may
+    /// return fewer messages.
     ///
     /// # Errors
-    /// [`SendError`]. The request is repeated after a reconnect.
+    ///
+    /// Returns an error if the request is rejected or the client stops. A disconnect is not an
+    /// error: the request is retried after reconnecting.
     pub async fn history(
         &self,
         stream: &str,
@@ -440,11 +593,15 @@ impl Client {
         reply.await?.history().ok_or_else(unexpected_reply)
     }
 
-    /// Returns the page of a stream that has the message `target` of `author` in about its middle. If [`History::newer`] is
-    /// true, read on with the page around its last message.
+    /// Fetches a page of history roughly centered on the message that `author` sent with the ID
+    /// `target`.
+    ///
+    /// If [`History::newer`] is `true`, you can continue forward by fetching the page around the
+    /// last message. The request is retried after a reconnect.
     ///
     /// # Errors
-    /// [`SendError`]. The code is `not_found` if the user may see no such message. The request is repeated after a reconnect.
+    ///
+    /// Fails with the code `not_found` if the message does not exist or is not visible to the user.
     pub async fn history_around(
         &self,
         stream: &str,
@@ -452,7 +609,7 @@ impl Client {
         author: &str,
         limit: u32,
     ) -> Result<History, SendError> {
-        let around = MessageName {
+        let around = MessageRef {
             from: author,
             id: target,
         };
@@ -468,61 +625,73 @@ impl Client {
         reply.await?.history().ok_or_else(unexpected_reply)
     }
 
-    /// Calls a method of the backend, or of the program that the node runs in. `argument` is serialized as JSON; a
-    /// [`serde_json::value::RawValue`] is sent unchanged. Returns the result as JSON text.
+    /// Calls a method on the backend, or on the application that embeds the node, and returns the
+    /// result as raw JSON.
+    ///
+    /// `argument` is serialized as JSON, and a [`RawValue`] is sent verbatim.
     ///
     /// # Errors
-    /// [`SendError`]. A call is never repeated; [`SendError::is_definite`] tells whether it may have been carried out.
+    ///
+    /// Calls are never retried. Use [`SendError::is_definite`] to check whether a failed call may
+    /// still have been executed.
     pub async fn call(
         &self,
         method: &str,
         argument: &(impl Serialize + ?Sized),
     ) -> Result<String, SendError> {
-        let body = &*json_of(argument)?;
+        let body = &*to_raw_json(argument)?;
         let reply = self.query(RequestKind::AtMostOnce, |id| {
             Request::Call { id, method, body }.encode()
         });
         reply.await?.body.ok_or_else(unexpected_reply)
     }
 
-    /// Sends the request that `encode` writes for a new id, and waits for its reply.
+    /// Sends the request that `encode` builds from a fresh ID, and waits for the reply.
     async fn query(
         &self,
         kind: RequestKind,
         encode: impl FnOnce(&str) -> Vec<u8>,
     ) -> RequestResult {
-        let ask = |machine: &mut Machine, id: &str, caller| {
+        let enqueue = |machine: &mut Machine, id: &str, caller| {
             machine.request(now(), id, encode(id), kind, caller)
         };
-        self.ask(ask).await
+        self.round_trip(enqueue).await
     }
 
-    /// Lets `make` submit a request under a new id, and waits for its reply.
-    async fn ask(
+    /// Calls `enqueue` with a fresh ID to submit a request, and waits for the reply.
+    async fn round_trip(
         &self,
-        make: impl FnOnce(&mut Machine, &str, Caller) -> Result<(), SendError>,
+        enqueue: impl FnOnce(&mut Machine, &str, Caller) -> Result<(), SendError>,
     ) -> RequestResult {
         let id = random_id();
-        let reply = self.request(|machine, caller| make(machine, &id, caller));
-        settled(reply.await?.await)
+        let reply = self.submit(|machine, caller| enqueue(machine, &id, caller));
+        flatten_result(reply.await?.await)
     }
 
-    /// Waits until another request is allowed, then passes it to the machine.
-    async fn request(
+    /// Acquires a request permit, then calls `enqueue` to pass the request to the machine.
+    async fn submit(
         &self,
-        make: impl FnOnce(&mut Machine, Caller) -> Result<(), SendError>,
+        enqueue: impl FnOnce(&mut Machine, Caller) -> Result<(), SendError>,
     ) -> Result<oneshot::Receiver<RequestResult>, SendError> {
         let permit = Arc::clone(&self.shared.permits).acquire_owned().await;
         let permit = permit.expect("the semaphore is never closed");
         let (reply, received) = oneshot::channel();
-        self.shared.with(|machine| make(machine, (reply, permit)))?;
+        self.shared
+            .with(|machine| enqueue(machine, (reply, permit)))?;
         Ok(received)
     }
 
-    /// Returns the next event, or `None` after the last one. If several tasks call this, each event goes to one of them.
+    /// Waits for the next event.
     ///
-    /// Call this continually: while [`Options::events_ahead`] events are waiting the client reads nothing, not even
-    /// receipts. Dropping the future loses no event.
+    /// Returns `None` once the client has stopped and all events have been consumed. If several
+    /// tasks call this method concurrently, each event is delivered to only one of them.
+    ///
+    /// Call this method continuously. While [`Options::queued_events_max`] events are queued, the
+    /// client stops reading from the connection, which also holds up receipts.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe. If the future is dropped before it completes, no event is lost.
     pub async fn next(&self) -> Option<Event> {
         let take = |machine: &mut Machine| {
             let event = machine.take_event(now());
@@ -531,27 +700,36 @@ impl Client {
         self.shared.until(take).await
     }
 
-    /// Acknowledges the inbox up to this position, within 100 ms. Needed only if [`Options::auto_ack`] is off.
+    /// Acknowledges all inbox messages up to and including `position`.
+    ///
+    /// The ack is sent within 100 ms. Calling this method is only necessary if
+    /// [`Options::auto_ack`] is disabled.
     pub fn ack(&self, position: Position) {
         self.shared.with(|machine| machine.ack(now(), position));
     }
 
-    /// Returns the position of the last message that the program has taken. Store it, and pass it to the next client in
-    /// [`Options::resume`]. `None` if the nodes keep no messages.
+    /// Returns the position of the last inbox message that the application has consumed.
+    ///
+    /// To resume after a restart, save it and pass it to the next client in [`Options::resume`].
+    /// Returns `None` if the cluster does not store messages.
     pub fn position(&self) -> Option<Position> {
         self.shared.with(|machine| machine.position().cloned())
     }
 
-    /// The counters of the client.
+    /// Returns a snapshot of the client's counters.
     pub fn stats(&self) -> Stats {
         self.shared.with(|machine| machine.stats)
     }
 
-    /// Closes the client: rejects new requests, waits up to [`Options::close_timeout`] for receipts, acknowledges the
-    /// messages that the program has taken, and closes the connection.
+    /// Closes the client gracefully.
     ///
-    /// Requests without a receipt then fail, with [`SendError::Unknown`] if they were written. Messages that arrive
-    /// meanwhile stay in the inbox for the user's next connection. Events that were already queued can still be taken.
+    /// The client rejects new requests, waits up to [`Options::close_timeout`] for outstanding
+    /// receipts, acknowledges the messages that the application has consumed, and closes the
+    /// connection. Any remaining requests then fail, with [`SendError::Unknown`] if they had
+    /// already been sent.
+    ///
+    /// Messages that arrive while the client is closing stay in the inbox for the user's next
+    /// connection. Events that were already queued remain available from [`Client::next`].
     pub async fn close(&self) {
         self.shared.with(|machine| machine.close(now()));
         self.shared.tasks.close();
@@ -559,16 +737,19 @@ impl Client {
     }
 }
 
-/// Future for a receipt.
+/// A future that resolves to the receipt for a message or change.
+///
+/// Returned by [`Client::start_send`] and [`Client::start_change`]. Dropping it does not cancel the
+/// request.
 #[derive(Debug)]
-#[must_use = "only the receipt tells whether the message was accepted"]
+#[must_use = "the message may have been rejected; await the receipt to find out"]
 pub struct PendingReceipt {
     id: String,
     reply: oneshot::Receiver<RequestResult>,
 }
 
 impl PendingReceipt {
-    /// Returns the message's id.
+    /// Returns the ID of the message or change.
     pub fn id(&self) -> &str {
         &self.id
     }
@@ -578,31 +759,34 @@ impl Future for PendingReceipt {
     type Output = Result<Receipt, SendError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let reply = settled(ready!(Pin::new(&mut self.reply).poll(cx)))?;
+        let reply = flatten_result(ready!(Pin::new(&mut self.reply).poll(cx)))?;
         Poll::Ready(reply.receipt().ok_or_else(unexpected_reply))
     }
 }
 
-/// Unwraps the result of a request. The channel closes without a result only if the client was dropped.
-fn settled(outcome: Result<RequestResult, oneshot::error::RecvError>) -> RequestResult {
-    outcome.unwrap_or(Err(SendError::Unknown(Error::ByProgram)))
+/// Converts a closed reply channel into an error. This happens only if the client was dropped.
+fn flatten_result(outcome: Result<RequestResult, oneshot::error::RecvError>) -> RequestResult {
+    outcome.unwrap_or(Err(SendError::Unknown(Error::ClosedLocally)))
 }
 
-/// Error for a reply of the wrong type.
+/// Returns the error for a reply of the wrong type.
 fn unexpected_reply() -> SendError {
     SendError::Failed(Box::new(Failure::new(None, &Arc::default())))
 }
 
 fn random_id() -> String {
-    id_from(rand::random())
+    format_id(rand::random())
 }
 
-/// Returns the id that the program has chosen, or a random one.
+/// Validates a caller-supplied ID, or generates a random one.
 fn checked_id(id: Option<String>) -> Result<String, SendError> {
-    let id = Some(id.unwrap_or_else(random_id)).filter(|id| ID_BYTES.contains(&id.len()));
-    id.ok_or(SendError::InvalidId)
+    match id {
+        Some(id) if ID_BYTES.contains(&id.len()) => Ok(id),
+        Some(_) => Err(SendError::InvalidId),
+        None => Ok(random_id()),
+    }
 }
 
-fn json_of(body: &(impl Serialize + ?Sized)) -> Result<Box<RawValue>, SendError> {
+fn to_raw_json(body: &(impl Serialize + ?Sized)) -> Result<Box<RawValue>, SendError> {
     serde_json::value::to_raw_value(body).map_err(|error| SendError::Body(error.to_string()))
 }

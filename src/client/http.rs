@@ -1,6 +1,6 @@
-//! A small HTTP/1.1 client: one request per connection, optionally with an upgrade to WebSocket.
+//! A minimal HTTP/1.1 client for the WebSocket handshake and the command-line tools.
 //!
-//! Redirects are not followed, and failures are not retried.
+//! Each request uses its own connection. The client neither follows redirects nor retries.
 
 use std::io;
 use std::time::Duration;
@@ -27,13 +27,17 @@ use tokio_util::task::AbortOnDropHandle;
 use super::address::Target;
 use super::error::Error;
 
-/// Maximum size of an answer's body, in bytes. The cluster view of 1,000 members has about 200 KiB.
+/// The maximum size of a response body. For scale, the cluster view of 1,000 members is about 200
+/// KiB.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Sends a GET request, with an `Authorization` header if one is given. Returns the body of the answer, at most 16 MiB.
+/// Sends a GET request with an optional `Authorization` header, and returns the response body.
 ///
 /// # Errors
-/// [`Error::Connect`], [`Error::Rejected`] for a status of failure, [`Error::Strange`] if it is too large or no HTTP.
+///
+/// Returns [`Error::Connect`] if the connection fails, [`Error::Rejected`] if the status is not
+/// 2xx, and [`Error::UnexpectedResponse`] if the response is not valid HTTP or its body exceeds 16
+/// MiB.
 pub async fn get(
     target: &Target,
     path: &str,
@@ -43,9 +47,10 @@ pub async fn get(
     send(target, request, authorization, Bytes::new(), BODY_BYTES_MAX).await
 }
 
-/// Like [`get`], for any request with a body, and for an answer of at most `bytes_max` bytes.
+/// Sends an arbitrary request, and returns a response body of at most `bytes_max` bytes.
 ///
 /// # Errors
+///
 /// See [`get`].
 pub async fn send(
     target: &Target,
@@ -57,24 +62,25 @@ pub async fn send(
     let request = request.header(header::CONNECTION, "close");
     let (response, _connection) = exchange(target, request, authorization, body).await?;
     let (head, body) = response.into_parts();
-    let body = read(target, body, bytes_max).await?;
+    let body = read_body(target, body, bytes_max).await?;
     if !head.status.is_success() {
         return Err(rejected(target, &head, &body));
     }
     Ok(body)
 }
 
-/// The body of a streaming answer, which the caller reads chunk by chunk.
+/// A response body that is read one chunk at a time.
 #[derive(Debug)]
-pub struct Streamed {
+pub struct StreamingBody {
     body: Incoming,
     _connection: Connection,
 }
 
-impl Streamed {
-    /// Like [`get`], but returns after the head of the answer.
+impl StreamingBody {
+    /// Like [`get`], but returns as soon as the response headers arrive.
     ///
     /// # Errors
+    ///
     /// See [`get`].
     pub async fn get(
         target: &Target,
@@ -85,7 +91,7 @@ impl Streamed {
             exchange(target, Request::get(path), authorization, Bytes::new()).await?;
         let (head, body) = response.into_parts();
         if !head.status.is_success() {
-            let body = read(target, body, BODY_BYTES_MAX).await?;
+            let body = read_body(target, body, BODY_BYTES_MAX).await?;
             return Err(rejected(target, &head, &body));
         }
         Ok(Self {
@@ -94,73 +100,92 @@ impl Streamed {
         })
     }
 
-    /// Returns the next bytes, or `None` when the answer or its connection has ended.
+    /// Returns the next chunk, or `None` if the body is complete or the connection has closed.
     pub async fn chunk(&mut self) -> Option<Bytes> {
         self.body.frame().await?.ok()?.into_data().ok()
     }
 }
 
-/// Requests an upgrade to WebSocket. Returns the socket and the bytes that followed the server's 101, or the URL of a redirect.
+/// The outcome of a WebSocket handshake that was not rejected.
+pub(super) enum Handshake {
+    /// The server switched protocols. `buffered` contains any bytes read after its response.
+    Upgraded { socket: Socket, buffered: Bytes },
+    /// The server redirected the client.
+    Redirected { url: String },
+}
+
+/// Performs the WebSocket handshake.
 ///
-/// fastwebsockets generates the key and the expected `Sec-WebSocket-Accept`. We do not use its `handshake::client`: for
-/// any answer other than 101 it returns only the status, and we need the headers and the body of a redirect or a refusal.
+/// We use fastwebsockets to compute the key and the expected `Sec-WebSocket-Accept`, but not its
+/// `handshake::client`. For any status other than 101, that function returns only the status code,
+/// and we need the headers and body of redirects and rejections.
 pub(super) async fn upgrade(
     target: &Target,
     path: &str,
     credentials: Option<&HeaderMap>,
-) -> Result<Result<(Socket, Bytes), String>, Error> {
+) -> Result<Handshake, Error> {
     let key = generate_key();
-    let request = Request::get(path)
+    let mut request = Request::get(path)
         .header(header::CONNECTION, "Upgrade")
         .header(header::UPGRADE, "websocket")
         .header(header::SEC_WEBSOCKET_VERSION, "13")
         .header(header::SEC_WEBSOCKET_PROTOCOL, SUBPROTOCOL_JSON)
         .header(header::SEC_WEBSOCKET_KEY, &key);
-    let credentials = credentials.into_iter().flatten();
-    let request = credentials.fold(request, |request, (name, value)| {
-        request.header(name, value)
-    });
+    for (name, value) in credentials.into_iter().flatten() {
+        request = request.header(name, value);
+    }
     let (response, connection) = exchange(target, request, None, Bytes::new()).await?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        return redirect(target, response).await.map(Err);
+        let url = redirect_url(target, response).await?;
+        return Ok(Handshake::Redirected { url });
     }
     if response.headers().get(header::SEC_WEBSOCKET_ACCEPT) != Some(&accept(&key)) {
         let reason = "is not a WebSocket server: Sec-WebSocket-Accept is wrong";
-        return Err(Error::strange(target, reason));
+        return Err(Error::unexpected_response(target, reason));
     }
     let parts = connection.await.map_err(|error| not_http(target, &error))?;
     let parts = parts.map_err(|error| not_http(target, &error))?;
-    Ok(Ok((parts.io.into_inner(), parts.read_buf)))
+    Ok(Handshake::Upgraded {
+        socket: parts.io.into_inner(),
+        buffered: parts.read_buf,
+    })
 }
 
-/// Returns the URL of a redirect. Any other answer is an error.
-async fn redirect(target: &Target, response: Response<Incoming>) -> Result<String, Error> {
+/// Extracts the URL from a redirect response. Any other response is an error.
+async fn redirect_url(target: &Target, response: Response<Incoming>) -> Result<String, Error> {
     let (head, body) = response.into_parts();
-    let location = head.headers.get(header::LOCATION);
-    let body = read(target, body, BODY_BYTES_MAX).await?;
+    let body = read_body(target, body, BODY_BYTES_MAX).await?;
     let value = parse_value(&body).unwrap_or_default();
-    let location = location.and_then(|url| url.to_str().ok());
-    let url = value["url"].as_str().or(location);
-    let url = url.filter(|_| head.status.is_redirection());
-    let url = url.ok_or_else(|| handshake_error(target, &head, &body))?;
-    Ok(url.to_owned())
+    let location = head
+        .headers
+        .get(header::LOCATION)
+        .and_then(|url| url.to_str().ok());
+    match value["url"].as_str().or(location) {
+        Some(url) if head.status.is_redirection() => Ok(url.to_owned()),
+        _ => Err(handshake_error(target, &head, &body)),
+    }
 }
 
-/// Describes a failed handshake. A status that would end the client counts as a rejection only if
-/// a node has marked it as its own.
+/// Converts a failed handshake into an error.
+///
+/// A status that would stop the client counts as a rejection only if it has the close code header,
+/// which shows that it came from a node rather than a gateway.
 fn handshake_error(target: &Target, head: &Head, body: &[u8]) -> Error {
     let error = rejected(target, head, body);
     match &error {
-        Error::Rejected { answer, .. }
+        Error::Rejected { response, .. }
             if error.is_final() && !head.headers.contains_key(CLOSE_CODE_HEADER) =>
         {
-            Error::strange(target, format!("answered {answer} (not from a node)"))
+            Error::unexpected_response(
+                target,
+                format!("responded with {response} (not from a Ringpost node)"),
+            )
         }
         _ => error,
     }
 }
 
-/// Describes an unexpected answer in one line: its status and the message in its body.
+/// Builds an [`Error::Rejected`] that summarizes the status and the error message in the body.
 fn rejected(target: &Target, head: &Head, body: &[u8]) -> Error {
     let status = head.status;
     let retry_after = head.headers.get(header::RETRY_AFTER);
@@ -171,11 +196,11 @@ fn rejected(target: &Target, head: &Head, body: &[u8]) -> Error {
     let message = message.or_else(|| value.get("message"));
     let detail = message.and_then(Value::as_str).unwrap_or(text.trim());
     let detail: String = detail.chars().take(200).collect();
-    let answer = format!("{status}: {detail}");
+    let summary = format!("{status}: {detail}");
     Error::Rejected {
         node: target.clone(),
         status: status.as_u16(),
-        answer: answer.trim_end_matches(": ").to_owned(),
+        response: summary.trim_end_matches(": ").to_owned(),
         retry_after: seconds.map(Duration::from_secs),
     }
 }
@@ -183,7 +208,8 @@ fn rejected(target: &Target, head: &Head, body: &[u8]) -> Error {
 /// The task that drives an HTTP connection. Dropping the handle closes the connection.
 type Connection = AbortOnDropHandle<hyper::Result<Parts<TokioIo<Socket>>>>;
 
-/// Connects, sends one request and returns the head of the answer. The body can be read as long as the `Connection` is kept.
+/// Connects, sends one request and waits for the response headers. The body remains readable as
+/// long as the returned `Connection` is alive.
 async fn exchange(
     target: &Target,
     request: Builder,
@@ -199,12 +225,14 @@ async fn exchange(
     let authorization = authorization.map(|value| (header::AUTHORIZATION, value));
     request.headers_mut().extend(authorization);
     let socket = TokioIo::new(connect(target).await?);
-    let shaken = http1::handshake(socket).await;
-    let (mut sender, driven) = shaken.map_err(|error| not_http(target, &error))?;
-    let connection = AbortOnDropHandle::new(tokio::spawn(driven.without_shutdown()));
+    let (mut sender, connection) = http1::handshake(socket)
+        .await
+        .map_err(|error| not_http(target, &error))?;
+    let connection = AbortOnDropHandle::new(tokio::spawn(connection.without_shutdown()));
     let response = sender.send_request(request).await.map_err(|error| {
-        // TLS servers and the peer addresses of nodes close the connection without an answer.
-        let advice = "; if there is TLS on this port, use wss:// or https://; --peer-listen is for nodes only";
+        // A TLS server or a node's peer port closes the connection without responding.
+        let advice =
+            "; if this port uses TLS, use wss:// or https://; --peer-listen is for nodes only";
         let advice = if target.tls { "" } else { advice };
         not_http(target, &format!("{error}{advice}"))
     })?;
@@ -220,7 +248,7 @@ async fn connect(target: &Target) -> Result<Socket, Error> {
     let connected = dial(target.host(), target.port(), roots, &ADVICE).await;
     connected.map_err(|error| {
         let advice = match error.kind() {
-            io::ErrorKind::ConnectionRefused => "; no program listens there",
+            io::ErrorKind::ConnectionRefused => "; nothing is listening on that port",
             _ => "",
         };
         Error::Connect {
@@ -231,20 +259,25 @@ async fn connect(target: &Target) -> Result<Socket, Error> {
     })
 }
 
-async fn read(target: &Target, body: Incoming, bytes_max: usize) -> Result<Bytes, Error> {
+async fn read_body(target: &Target, body: Incoming, bytes_max: usize) -> Result<Bytes, Error> {
     let body = Limited::new(body, bytes_max);
     let body = body.collect().await.map_err(|error| {
-        let reason = "sent an answer that is incomplete or over";
-        Error::strange(target, format!("{reason} {bytes_max} bytes: {error}"))
+        let reason =
+            format!("sent a response that is truncated or over {bytes_max} bytes: {error}");
+        Error::unexpected_response(target, reason)
     })?;
     Ok(body.to_bytes())
 }
 
 fn not_http(target: &Target, error: &dyn std::fmt::Display) -> Error {
-    Error::strange(target, format!("did not answer as an HTTP server: {error}"))
+    Error::unexpected_response(
+        target,
+        format!("did not send a valid HTTP response: {error}"),
+    )
 }
 
-/// Connects to a server, with TLS if there are `roots` to verify its certificate. The text of a TLS error includes advice.
+/// Connects to a server, using TLS if `roots` is provided. TLS errors include troubleshooting
+/// advice.
 async fn dial(
     host: &str,
     port: u16,
@@ -252,14 +285,14 @@ async fn dial(
     advice: &Advice,
 ) -> io::Result<Socket> {
     let stream = TcpStream::connect((host, port)).await?;
-    // Small requests and frames must not wait for an acknowledgement.
+    // Disable Nagle's algorithm, which would delay small requests and frames.
     let _ = stream.set_nodelay(true);
     let Some(roots) = roots.cloned() else {
         return Ok(Socket::Left(stream));
     };
     let name = ServerName::try_from(host.to_owned())
-        .map_err(|_| io::Error::other("its name cannot be that of a certificate"))?;
-    // The first call reads the system's certificates from the disk, which blocks.
+        .map_err(|_| io::Error::other("the host is not a valid TLS server name"))?;
+    // The first call does blocking I/O to load the system's certificates.
     let config = tokio::task::spawn_blocking(move || roots.config()).await?;
     let config = config.map_err(io::Error::other)?;
     let connected = TlsConnector::from(config).connect(name, stream).await;
@@ -272,8 +305,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rejection_has_the_seconds_of_its_retry_after() {
-        let wait_of = |value: &str| {
+    fn parses_retry_after_in_seconds() {
+        let parse_retry_after = |value: &str| {
             let response = Response::builder().status(503).header("retry-after", value);
             let (head, ()) = response.body(()).unwrap().into_parts();
             match rejected(&"a:1".parse().unwrap(), &head, b"") {
@@ -281,12 +314,12 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         };
-        assert_eq!(wait_of("3"), Some(Duration::from_secs(3)));
-        assert_eq!(wait_of("Fri, 31 Dec 1999 23:59:59 GMT"), None);
+        assert_eq!(parse_retry_after("3"), Some(Duration::from_secs(3)));
+        assert_eq!(parse_retry_after("Fri, 31 Dec 1999 23:59:59 GMT"), None);
     }
 
     #[test]
-    fn only_a_status_that_a_node_has_marked_is_final() {
+    fn status_is_final_only_with_the_close_code_header() {
         let is_final = |response: hyper::http::response::Builder| {
             let (head, ()) = response.body(()).unwrap().into_parts();
             let body = br#"{"error":{"code":"not_allowed","message":"no"}}"#;

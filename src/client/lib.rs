@@ -1,17 +1,10 @@
-//! A client for programs that act as users of a cluster.
+//! An asynchronous client that connects to a Ringpost cluster as a user.
 //!
-//! A [`Client`] starts at any node and finds the owner of its user. The client
+//! A [`Client`] connects through any node, follows the redirect to the node that owns its user, and
+//! stays connected from then on. Use [`Client::send`] to send messages, and [`Client::next`] to
+//! receive [`Event`]s.
 //!
-//! - follows redirects, and moves to another node when the cluster asks for it, without losing or repeating a message;
-//! - reconnects with full jitter, and resumes at its last position in the inbox, in each room that it has joined, and in
-//!   each room of which the user is a member;
-//! - then sends requests without a receipt again, in order and under the same ids (qos 1), or reports that their outcome
-//!   is unknown (qos 0);
-//! - waits when a node is overloaded, and then repeats the requests that it has refused;
-//! - drops repeated messages, acknowledges messages, and leaves a server that does not answer.
-//!
-//! Every queue is bounded; [`Options`] describes each limit and the behaviour at the limit. `wss://` is TLS 1.2 or 1.3;
-//! see [`Options::root_certificates`].
+//! # Examples
 //!
 //! ```no_run
 //! # mod ringpost { pub use ringpost_client as client; }
@@ -21,7 +14,8 @@
 //! let alice = Client::connect("ws://127.0.0.1:7001", Options::for_user("alice")).await?;
 //! let bob = Recipient::user("bob");
 //! let receipt = alice.send(&bob, "good morning", SendOptions::default()).await?;
-//! println!("{} nodes store it", receipt.copies);
+//! println!("stored on {} nodes", receipt.copies);
+//!
 //! while let Some(event) = alice.next().await {
 //!     if let Event::Message(message) = event {
 //!         println!("{}: {}", message.from, message.body);
@@ -30,6 +24,39 @@
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! # Concepts
+//!
+//! - A *stream* is an ordered sequence of stored messages: either the user's *inbox* or a *room*. A
+//!   [`Position`] identifies a point in a stream.
+//! - A *stored* message ([`Qos::AtLeastOnce`], the default) is replicated before it is accepted,
+//!   and retained for offline recipients. A *transient* message ([`Qos::AtMostOnce`]) reaches only
+//!   the sessions that are currently connected.
+//! - A *receipt* is a node's reply to a send, and reports whether the send succeeded.
+//! - A *conversation* is a room with members. Members receive its messages without joining it.
+//!
+//! # Failure handling
+//!
+//! Without any help from the application, the client:
+//!
+//! - moves to another node when the cluster redirects it, without losing or duplicating messages;
+//! - detects unresponsive nodes, and reconnects with exponential backoff and full jitter;
+//! - resumes from its last position in the inbox, in each joined room and in each conversation;
+//! - retries stored messages that have no receipt, in order and with their original IDs (transient
+//!   messages fail with [`SendError::Unknown`] instead);
+//! - backs off when a node is overloaded, and then retries the rejected requests;
+//! - discards duplicate messages, and acknowledges the messages that the application has consumed.
+//!
+//! # Backpressure
+//!
+//! All queues are bounded, and [`Options`] documents what happens at each limit. In particular, the
+//! client stops reading from the connection while its event queue is full, which also holds up
+//! receipts. To avoid a deadlock, never await a receipt in the loop that calls [`Client::next`].
+//!
+//! # TLS
+//!
+//! `wss://` URLs use TLS 1.2 or 1.3. To trust a private certificate authority, set
+//! [`Options::root_certificates`].
 
 mod address;
 mod conversations;
@@ -48,7 +75,7 @@ mod text;
 mod websocket;
 
 #[doc(hidden)]
-pub use address::encoded;
+pub use address::percent_encode;
 pub use address::{InvalidTarget, Target};
 pub use conversations::{
     Alerts, Conversation, Conversations, Member, Members, Permissions, Prefs, PrefsPatch,

@@ -1,4 +1,5 @@
-//! The messages that nodes send, and the events, messages and receipts that the client makes of them for the program.
+//! The events, messages and receipts that the client exposes, and the parser for the node-to-client
+//! messages that they are built from.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -10,99 +11,119 @@ use serde_json::value::RawValue;
 
 use super::conversations::Prefs;
 use super::error::{Error, Failure};
-use super::text::{LoneSurrogates, TextPiece, joined};
+use super::text::{LoneSurrogates, TextChunk, decode_pair};
 
-/// An event of a client. Events come in order.
+/// An event returned by [`Client::next`](super::Client::next).
+///
+/// Events are delivered in the order in which they occurred.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the names of the fields say it")]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Event {
-    /// A message has arrived. Repeats are dropped.
+    /// A new message arrived. Duplicates are filtered out.
     Message(Message),
-    /// A message was edited, deleted or closed, has grown, or has other reactions. The program may never have received the original.
+    /// A message was edited, deleted, closed or appended to, or its reactions changed. The
+    /// application may not have received the original message.
     Changed(Changed),
-    /// An open message has grown.
+    /// Text or parts were appended to an open message.
     Appended(Appended),
-    /// A user has put a reaction on a message, or has taken one off.
+    /// A user added or removed a reaction.
     Reacted(Reacted),
-    /// The data of a room has changed. The event may come twice. Changes while the client is
-    /// disconnected are not reported: ask for the list of rooms again after [`Event::Connected`].
+    /// A room's data changed.
+    ///
+    /// This event may be delivered twice, and is not replayed after a disconnect. To refresh your
+    /// state, fetch the room list after [`Event::Connected`].
     RoomData {
         room: String,
-        /// All the data: a JSON object as text.
+        /// The complete room data, as a serialized JSON object.
         data: String,
     },
-    /// The user's own settings for a room have changed, on any device. It is reported like [`Event::RoomData`].
+    /// The user's preferences for a room changed, on this or another device.
+    ///
+    /// The same caveats apply as for [`Event::RoomData`].
     Prefs { room: String, prefs: Prefs },
-    /// A user has become a member of a room, has other data, or is a member no longer. Rooms of more than 100 members report
-    /// only the client's own user, who also gets this event when its rights change. Changes while the
-    /// client is disconnected are not reported: ask for the list again after [`Event::Connected`].
+    /// A member was added to or removed from a room, or a member's data changed.
+    ///
+    /// The client also receives this event when its own user's permissions change. In rooms with
+    /// more than 100 members, only changes to the client's own user are reported.
+    ///
+    /// This event is not replayed after a disconnect. To refresh your state, fetch the member list
+    /// after [`Event::Connected`].
     Member {
         room: String,
         user: String,
         is_member: bool,
     },
-    /// A member has read a room up to this position. It is reported like [`Event::Member`].
+    /// A member's read position advanced.
+    ///
+    /// The same caveats apply as for [`Event::Member`].
     Read {
         room: String,
         user: String,
         position: Position,
     },
-    /// The recipient has acknowledged a message that was sent with `notify`.
+    /// The recipient acknowledged a message that was sent with
+    /// [`SendOptions::notify`](super::SendOptions::notify).
     Delivered {
-        /// The id under which it was sent.
+        /// The message ID.
         id: String,
         user: String,
     },
-    /// Another user has joined a room that the client is in. Only rooms with `announce` have this event.
+    /// Another user joined a room that the client is in. Sent only for rooms with `announce`
+    /// enabled.
     Joined { room: String, user: String },
-    /// Another user has left a room that the client is in, or has disconnected.
+    /// Another user left a room that the client is in, or disconnected.
     Left { room: String, user: String },
-    /// Messages of this room may be missing, because the node no longer has them. Later messages are in order.
+    /// Some of a room's messages may be missing, because the node no longer has them. Later
+    /// messages are still delivered in order.
     RoomGap { room: String },
-    /// A room could not be joined again after a reconnect, or it is no longer allowed (`not_allowed`), or the backend has
-    /// not confirmed the right in time (`unreachable`).
+    /// The client lost its subscription to a room.
+    ///
+    /// Either rejoining failed after a reconnect, the user's access was revoked (`not_allowed`), or
+    /// the backend did not reconfirm the user's access in time (`unreachable`).
     NotRejoined {
         room: String,
-        /// The reason. If its `retry` is true, the client tries again from its position. Otherwise the client has left the room.
+        /// The cause. If [`Failure::retry`] is `true`, the client will try again from its last
+        /// position. Otherwise, it has left the room.
         failure: Failure,
     },
-    /// A node has welcomed the client.
+    /// The client connected, or reconnected, to a node.
     Connected {
-        /// The node's id.
+        /// The node ID.
         node: String,
-        /// Set if the client resumed from a position: `false` if messages after it are gone.
+        /// Whether all inbox messages after the client's position were still available, or `None`
+        /// if the client did not resume from a position.
         recovered: Option<bool>,
     },
-    /// The client is moving to another node by itself.
+    /// The client is following a redirect to another node.
     Redirected {
-        /// Address of the new node.
+        /// The address of the new node.
         to: String,
-        /// `moved`, `drain` or `not_owner`.
+        /// The reason for the redirect: `moved`, `drain` or `not_owner`.
         reason: String,
     },
-    /// The connection has ended, and the client will reconnect.
+    /// The connection was lost. The client will reconnect.
     Disconnected {
-        /// The reason.
+        /// The cause of the disconnect.
         error: Error,
-        /// The wait before the first attempt.
+        /// The delay before the first reconnect attempt.
         retry_in: Duration,
     },
-    /// The node reported an error that belongs to no request.
+    /// The node reported an error that is not associated with a request.
     Error {
-        /// An error code of the protocol.
+        /// The protocol error code.
         code: String,
-        /// Description for people.
+        /// A human-readable description.
         message: String,
     },
-    /// A message of an unknown type, as JSON text.
+    /// The raw JSON of a message that has no dedicated variant.
     Other(String),
-    /// The client has ended and will not reconnect. This is the last event.
+    /// The client stopped because of a fatal error, and will not reconnect. This is the last event.
     Ended(Error),
 }
 
 impl Event {
-    /// Returns the stream of a message or a change, and its position there.
+    /// Returns the stream and position if this event is a message or a change.
     pub(super) fn stream_and_position(&self) -> Option<(&str, Option<&Position>)> {
         match self {
             Self::Message(message) => Some((&message.stream, message.position.as_ref())),
@@ -114,118 +135,130 @@ impl Event {
     }
 }
 
-/// Returns the room's name if `stream` has the form `room:NAME`.
-pub(super) fn room_of(stream: &str) -> Option<&str> {
+/// Extracts the room name from a stream name of the form `room:NAME`.
+pub(super) fn room_name(stream: &str) -> Option<&str> {
     stream.strip_prefix("room:")
 }
 
-/// A message to the user.
+/// A message received from the inbox, a room or a broadcast.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Message {
-    /// The message's stream: `inbox`, `room:NAME` or `everyone`.
+    /// The stream that the message belongs to: `inbox`, `room:NAME` or `everyone`.
     pub stream: String,
-    /// The sender. Together with `id` it identifies the message.
+    /// The sender's user ID. Together with [`Self::id`], it identifies the message.
     pub from: String,
-    /// The id that the sender gave it.
+    /// The ID assigned by the sender.
     pub id: String,
     /// The recipient.
     pub to: Recipient,
-    /// The body: a JSON value as text, unchanged.
-    #[serde(deserialize_with = "unchanged")]
+    /// The body as raw JSON, exactly as it was sent. Use [`Self::json`] or [`Self::text`] to decode
+    /// it.
+    #[serde(deserialize_with = "raw_json")]
     pub body: String,
-    /// Time of acceptance, in milliseconds since the Unix epoch.
+    /// When the message was accepted, in milliseconds since the Unix epoch.
     #[serde(default)]
     pub ts: u64,
-    /// Position in the stream; `None` for transient messages (qos 0).
+    /// The message's position in its stream, or `None` if it is transient.
     #[serde(flatten)]
     pub position: Option<Position>,
-    /// `None` for an ordinary message: one that was never changed, or an open message that was completed.
+    /// The message's state. `None` for a message that was never changed, or an open message that
+    /// completed normally.
     pub state: Option<MessageState>,
-    /// Only for the last message in a list of conversations: the body is very long, and this is its beginning.
+    /// Whether [`Self::body`] is only a preview of a longer body. Only the last message in a room
+    /// list entry can be truncated.
     #[serde(default)]
     pub truncated: bool,
-    /// The users whom it mentions.
+    /// The users that the message mentions.
     #[serde(default)]
     pub mentions: Vec<String>,
-    /// It is never unread, never the last message of its room, and causes no push.
+    /// Whether the message is silent. A silent message never counts as unread, never becomes its
+    /// room's last message, and triggers no push notification.
     #[serde(default)]
     pub silent: bool,
-    /// Its reactions, by their names.
+    /// The message's reactions, keyed by name.
     #[serde(default)]
     pub reactions: BTreeMap<String, Reaction>,
 }
 
-/// The users who have put one reaction on a message.
+/// The users who added a particular reaction to a message.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct Reaction {
-    /// Number of all of them.
+    /// The total number of users who added the reaction.
     pub count: u64,
-    /// The first 20. In a page the client's own user follows, if it is a later one. In a live [`Event::Changed`] it may be missing.
+    /// The first 20 users who added the reaction.
+    ///
+    /// In fetched pages, the list also includes the client's own user if they reacted later. A live
+    /// [`Event::Changed`] may omit that user.
     pub users: Vec<String>,
 }
 
-/// A change of one user's reaction. Each comes once and in order, unless an [`Event::Changed`] replaces it.
+/// A reaction that one user added or removed.
+///
+/// Each is delivered once and in order, unless an [`Event::Changed`] supersedes it.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct Reacted {
-    /// `room:NAME`.
+    /// The room's stream, `room:NAME`.
     pub stream: String,
-    /// Position of the change.
+    /// The position of this change in the stream.
     #[serde(flatten)]
     pub position: Position,
-    /// The sender of the message.
+    /// The sender of the target message.
     pub author: String,
-    /// The id of the message.
+    /// The ID of the target message.
     pub target: String,
-    /// The user who has reacted.
+    /// The user who reacted.
     pub from: String,
-    /// The name of the reaction.
+    /// The reaction name.
     pub name: String,
-    /// `false` if the user has taken it off.
+    /// `true` if the reaction was added, or `false` if it was removed.
     pub on: bool,
-    /// Number of users who have this reaction on the message now.
+    /// The number of users with this reaction on the message, after this change.
     pub count: u64,
 }
 
-/// The state of a message that is open or was changed.
+/// The state of a message that is open or has been changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum MessageState {
-    /// Its text still grows.
+    /// The sender is still appending to the message.
     Open,
-    /// It was stopped while it grew.
+    /// The message was cancelled while it was open.
     Cancelled,
-    /// It was open, and got no append within its timeout.
+    /// The message was closed because no append arrived within its timeout.
     TimedOut,
-    /// Its sender has replaced the body.
+    /// The sender replaced the body.
     Edited,
-    /// Its sender has deleted it. The body is `null`.
+    /// The sender deleted the message. Its body is `null`.
     Deleted,
-    /// A state that this version of the client does not know.
+    /// A state that this version of the client does not recognize.
     #[serde(other)]
     Unknown,
 }
 
-/// A change to a stored message, for [`Client::start_change`](super::Client::start_change).
+/// A change to apply to a stored message with [`Client::change`](super::Client::change) or
+/// [`Client::start_change`](super::Client::start_change).
 #[derive(Debug, Clone, Copy)]
-#[expect(missing_docs, reason = "the names of the fields say it")]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Change<'a> {
-    /// Replaces the body, and the mentions unless they are `None`.
+    /// Replaces the body. Also replaces the mentions, unless `mentions` is `None`.
     Edit {
         body: &'a RawValue,
         mentions: Option<&'a [&'a str]>,
     },
-    /// Deletes the body for good.
+    /// Permanently deletes the body.
     Delete,
-    /// Extends the text of an open message. `done` closes the message.
+    /// Appends text to an open message, and closes it if `done` is `true`.
     Append { text: &'a str, done: bool },
-    /// Adds a list of JSON objects to an open message whose body is a list. Text then extends the last one.
+    /// Appends a JSON array of objects to an open message whose body is a list of parts. Subsequent
+    /// text appends extend the last part.
     AppendParts { parts: &'a RawValue },
-    /// Closes an open message of `author`, who may be another user.
+    /// Cancels an open message sent by `author`, who may be another user.
     Cancel { author: &'a str },
-    /// Puts a reaction on a message of `author` in a room, or takes it off. A name has 1 to 64 bytes.
+    /// Adds a reaction to a room message sent by `author`, or removes it if `on` is `false`. The
+    /// name must be 1-64 bytes long.
     React {
         author: &'a str,
         name: &'a str,
@@ -233,39 +266,44 @@ pub enum Change<'a> {
     },
 }
 
-/// A message in its new state.
+/// The current state of a message that has changed.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct Changed {
-    /// `inbox` or `room:NAME`.
+    /// The stream that the message belongs to: `inbox` or `room:NAME`.
     pub stream: String,
-    /// Position of the change.
+    /// The position of this change in the stream.
     #[serde(flatten)]
     pub position: Position,
-    /// The whole message as it is now, with the position at which it was first stored.
+    /// The complete, updated message. It retains its original position.
     pub message: Message,
 }
 
-/// More text or parts for an open message. Each append comes once and in order, unless an [`Event::Changed`] replaces it.
+/// Text or parts that were appended to an open message.
+///
+/// Each append is delivered once and in order, unless an [`Event::Changed`] supersedes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Appended {
-    /// `inbox` or `room:NAME`.
+    /// The stream that the message belongs to: `inbox` or `room:NAME`.
     pub stream: String,
-    /// Position of the change.
+    /// The position of this change in the stream.
     pub position: Position,
-    /// The sender of the message.
+    /// The sender of the target message.
     pub from: String,
-    /// The id of the message.
+    /// The ID of the target message.
     pub target: String,
-    /// Parts to add to a body that is a list, as JSON text. They come before `text`.
+    /// Parts to add to a list body, as raw JSON. Apply them before [`Self::text`].
     pub parts: Option<String>,
-    /// The text itself, not JSON. It continues [`Message::text`], or the field `text` of the last part. A character that the sender has cut in two (a UTF-16
-    /// surrogate pair) comes with the append that completes it. A half without its other half is U+FFFD.
+    /// The appended text, already decoded from JSON. It continues [`Message::text`], or the `text`
+    /// field of the last part.
+    ///
+    /// If the sender split a UTF-16 surrogate pair across two appends, the character arrives intact
+    /// with the second one. Unpaired surrogates are replaced with U+FFFD.
     pub text: String,
 }
 
-/// An `appended` as nodes write it.
+/// The wire format of an `appended` message.
 #[derive(Deserialize)]
 struct RawAppended {
     stream: String,
@@ -273,10 +311,10 @@ struct RawAppended {
     position: Position,
     from: String,
     target: String,
-    #[serde(default, deserialize_with = "unchanged")]
+    #[serde(default, deserialize_with = "raw_json")]
     parts: Option<String>,
     #[serde(default)]
-    text: TextPiece,
+    text: TextChunk,
 }
 
 impl From<RawAppended> for Entry {
@@ -293,18 +331,19 @@ impl From<RawAppended> for Entry {
     }
 }
 
-/// One entry of a stream: a message or a change of a message.
+/// An entry in a stream: either a message or a change to one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Entry {
     Message(Message),
     Changed(Changed),
-    /// The text lacks the lone surrogates at its two ends. They are kept beside it, to be joined with those of its neighbours.
+    /// Lone surrogates at either end of the text are stored separately, so that they can be paired
+    /// with those of adjacent appends.
     Appended(Appended, LoneSurrogates),
     Reacted(Reacted),
 }
 
 impl Entry {
-    /// Returns the stream, and the position unless this is a transient message.
+    /// Returns the entry's stream and position. Transient messages have no position.
     pub fn stream_and_position(&self) -> (&str, Option<&Position>) {
         match self {
             Self::Message(message) => (&message.stream, message.position.as_ref()),
@@ -324,11 +363,12 @@ impl Entry {
     }
 }
 
-// Not derived: serde buffers the content of a tagged enum, which loses the original text of the body.
+// Implemented by hand because serde buffers the content of a tagged enum, which would lose the
+// body's raw JSON.
 impl<'de> Deserialize<'de> for Entry {
     fn deserialize<D: Deserializer<'de>>(entry: D) -> Result<Self, D::Error> {
         let text = Box::<RawValue>::deserialize(entry)?;
-        let r#type = type_of(text.get()).unwrap_or_default();
+        let r#type = message_type(text.get()).unwrap_or_default();
         Self::parse(&r#type, text.get()).map_err(serde::de::Error::custom)
     }
 }
@@ -345,36 +385,40 @@ impl From<Entry> for Event {
 }
 
 impl Message {
-    /// Returns the room, if the message was sent to a room.
+    /// Returns the room name if the message was sent to a room.
     pub fn room(&self) -> Option<&str> {
-        room_of(&self.stream)
+        room_name(&self.stream)
     }
 
-    /// Parses the body. Prefer a type of your own: `serde_json::Value` misreads an object whose first key is
-    /// `$serde_json::private::RawValue`, and the sender chooses the keys.
+    /// Deserializes the body.
+    ///
+    /// Prefer a concrete type to `serde_json::Value`, which misinterprets objects whose first key
+    /// is `$serde_json::private::RawValue`. The sender controls the keys.
     ///
     /// # Errors
-    /// The body has another type.
+    ///
+    /// Returns an error if the body does not match the structure of `T`.
     pub fn json<T: DeserializeOwned>(&self) -> serde_json::Result<T> {
         serde_json::from_str(&self.body)
     }
 
-    /// Returns the body if it is a string. Unlike [`Self::json`] this accepts half a UTF-16 surrogate pair. At the end of an
-    /// open message it is left out, because the next [`Appended`] has the whole character. Elsewhere it becomes U+FFFD.
+    /// Returns the body as text, or `None` if it is not a JSON string.
+    ///
+    /// Unlike [`Self::json`], this method tolerates unpaired UTF-16 surrogates. A high surrogate at
+    /// the end of an open message is omitted, because the next [`Appended`] contains the whole
+    /// character. Any others are replaced with U+FFFD.
     pub fn text(&self) -> Option<String> {
-        let TextPiece { text, ends } = self.json().ok()?;
+        let TextChunk { text, ends } = self.json().ok()?;
         let is_open = self.state == Some(MessageState::Open);
-        let mut whole: String = joined(None, ends.low).collect();
-        whole.push_str(&text);
-        whole.extend(joined(ends.high.filter(|_| !is_open), None));
-        Some(whole)
+        let mut decoded: String = decode_pair(None, ends.low).collect();
+        decoded.push_str(&text);
+        decoded.extend(decode_pair(ends.high.filter(|_| !is_open), None));
+        Some(decoded)
     }
 }
 
-/// Deserializes any JSON value as its original text.
-pub(super) fn unchanged<'de, D: Deserializer<'de>, T: From<String>>(
-    body: D,
-) -> Result<T, D::Error> {
+/// Deserializes any JSON value into its original text, without parsing it.
+pub(super) fn raw_json<'de, D: Deserializer<'de>, T: From<String>>(body: D) -> Result<T, D::Error> {
     Box::<RawValue>::deserialize(body).map(|body| String::from(Box::<str>::from(body)).into())
 }
 
@@ -382,90 +426,100 @@ pub(super) fn unchanged<'de, D: Deserializer<'de>, T: From<String>>(
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Recipient {
-    /// A user, in all sessions.
+    /// A user. Each of the user's sessions receives the message.
     User(String),
     /// All members and subscribers of a room.
     Room(String),
-    /// All connected users. Nodes accept this from clients only with `--clients-may-broadcast`.
+    /// All connected users. Clients can send to everyone only if the node runs with
+    /// `--clients-may-broadcast`.
     Everyone,
 }
 
 impl Recipient {
-    /// A user.
+    /// Creates a recipient for the user with the given ID.
     pub fn user(user: &str) -> Self {
         Self::User(user.to_owned())
     }
 
-    /// A room.
+    /// Creates a recipient for the room with the given name.
     pub fn room(room: &str) -> Self {
         Self::Room(room.to_owned())
     }
 }
 
-/// The reply to a join.
+/// The result of joining a room.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Joined {
-    /// Position of the room at the join. All later messages will arrive. To resume, use [`Self::beginning`].
+    /// The room's position at the time of the join. All later messages will be delivered. To obtain
+    /// a position to resume from, use [`Self::start_position`] instead.
     #[serde(flatten)]
     pub position: Position,
-    /// Set only if the join named a position: `false` if some of the messages after it are gone.
+    /// Whether all messages after the requested position were still available, or `None` if the
+    /// join did not specify a position.
     pub recovered: Option<bool>,
 }
 
 impl Joined {
-    /// Returns the position at which the subscription began. `None` if the join named no position and the room was unavailable.
-    pub fn beginning(&self) -> Option<Position> {
+    /// Returns the position at which the subscription started.
+    ///
+    /// Returns `None` if the join did not specify a position and the room was unavailable.
+    pub fn start_position(&self) -> Option<Position> {
         let is_known = self.recovered.is_some() || &*self.position.epoch != "0";
         is_known.then(|| self.position.clone())
     }
 }
 
-/// A page of the users in a room.
+/// One page of the users who are currently in a room.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct RoomPage {
-    /// Total number of users.
+    /// The total number of users in the room.
     pub count: u64,
-    /// The users of this page, in a stable order.
+    /// The users on this page, in a stable order.
     pub users: Vec<String>,
-    /// The user after whom the next page begins; `None` on the last page.
+    /// The cursor to pass as `after` to fetch the next page, or `None` on the last page.
     pub next: Option<String>,
 }
 
-/// A page of stored messages.
+/// One page of a stream's stored messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct History {
-    /// The messages, the oldest first.
+    /// The messages, oldest first.
     pub messages: Vec<Message>,
-    /// True if there are older ones.
+    /// Whether there are older messages.
     pub more: bool,
-    /// Only for a page around a message: true if there are later ones.
+    /// Whether there are newer messages. Set only by
+    /// [`Client::history_around`](super::Client::history_around).
     pub newer: bool,
-    /// The page shows all changes up to this position. So it already contains the text of any [`Appended`] up to here.
+    /// The position as of which the page is current. The messages already reflect every change up
+    /// to this position, including the text of any [`Appended`] event.
     pub top: Position,
 }
 
-/// A position in a stream: after the entry with this offset.
+/// A point in a stream, immediately after the entry with the given offset.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Position {
-    /// The epoch that the offset belongs to.
+    /// The epoch that the offset belongs to. A new epoch starts whenever the stream's owner changes
+    /// or restarts.
     pub epoch: Arc<str>,
-    /// Offset of the entry.
+    /// The entry's offset. Offsets always increase, but can have gaps.
     pub offset: u64,
 }
 
 impl Position {
-    /// Creates a position.
+    /// Creates a position from an epoch and an offset.
     pub fn new(epoch: &str, offset: u64) -> Self {
         let epoch = epoch.into();
         Self { epoch, offset }
     }
 
-    /// Returns true if `other` is at or before this position. Returns false for different epochs, which cannot be compared.
+    /// Returns `true` if `other` is at or before this position.
+    ///
+    /// Positions in different epochs are not comparable, so this returns `false` for them.
     pub fn covers(&self, other: &Self) -> bool {
         self.epoch == other.epoch && self.offset >= other.offset
     }
 
-    /// Moves `cursor` to this position, unless it is already at or after it in the same epoch.
+    /// Advances `cursor` to this position, unless it already covers it.
     pub(super) fn advance(self, cursor: &mut Option<Self>) {
         if !cursor.as_ref().is_some_and(|at| at.covers(&self)) {
             *cursor = Some(self);
@@ -473,31 +527,32 @@ impl Position {
     }
 }
 
-/// The receipt of a request that succeeded.
+/// The receipt for a successful send or change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Receipt {
-    /// Number of nodes that store the message. 0 with qos 0: the message was passed to at least one session.
+    /// The number of nodes that store the message. For a transient message this is 0, and the
+    /// receipt means that it was passed to at least one session.
     pub copies: u32,
-    /// The cluster had already accepted the message from an earlier attempt.
+    /// Whether the cluster had already accepted the message in an earlier attempt.
     pub duplicate: bool,
-    /// The receipt as JSON text.
+    /// The raw JSON of the receipt.
     pub json: Arc<str>,
 }
 
-/// Counters of a client.
+/// A snapshot of a client's counters, as returned by [`Client::stats`](super::Client::stats).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Stats {
-    /// Connections after the first, including moves to another node.
+    /// The number of connections established after the first, including moves.
     pub reconnects: u64,
-    /// Redirects followed, moves included.
+    /// The number of redirects followed, including moves.
     pub redirects: u64,
-    /// Moves: a node told the connected client to go to another one.
+    /// The number of moves, in which a node redirected an established session to another node.
     pub moves: u64,
-    /// Repeated messages that were dropped.
-    pub repeats_dropped: u64,
+    /// The number of duplicate messages discarded.
+    pub duplicates_dropped: u64,
 }
 
-/// A text message that a node sends to the client.
+/// A parsed node-to-client message.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
 pub enum ServerMessage {
@@ -540,25 +595,25 @@ pub enum ServerMessage {
         room: String,
         prefs: Prefs,
     },
-    /// A backend has added the session to a room.
+    /// A backend subscribed this session to a room.
     Subscribed {
         room: String,
     },
     Redirect(Redirect),
     Error {
-        /// A room in which messages may be missing, or from which the client was removed (`not_allowed`).
+        /// The affected room, if any. Either it has a gap, or the client was removed from it.
         room: Option<String>,
         #[serde(flatten)]
         failure: Failure,
     },
     Pong,
-    /// A message of an unknown type.
+    /// A message of an unrecognized type.
     #[serde(other)]
     Other,
 }
 
 impl ServerMessage {
-    /// Returns the error that this message reports, if any.
+    /// Returns the error reported by this message, if any.
     pub fn failure(&self) -> Option<&Failure> {
         match self {
             Self::Reply(reply) => reply.error.as_ref(),
@@ -568,12 +623,12 @@ impl ServerMessage {
     }
 }
 
-/// The first message of a session.
+/// The first message that a node sends in a session.
 #[derive(Debug, Deserialize)]
 pub struct Welcome {
     pub node: String,
     pub user: Option<String>,
-    /// `None` if the node keeps no messages.
+    /// The inbox position, or `None` if the node does not store messages.
     #[serde(flatten)]
     pub position: Option<Position>,
     pub recovered: Option<bool>,
@@ -582,7 +637,7 @@ pub struct Welcome {
     pub dedupe_window_ms: Option<u64>,
 }
 
-/// Tells the client to continue at another node.
+/// An instruction to reconnect to another node.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Redirect {
@@ -591,7 +646,7 @@ pub struct Redirect {
     pub after_ms: u64,
 }
 
-/// A reply to a request, with the fields that belong to the request.
+/// A reply to any type of request. Only the fields relevant to that type are set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Reply {
@@ -600,28 +655,28 @@ pub struct Reply {
     copies: u32,
     pub duplicate: bool,
     pub error: Option<Failure>,
-    /// The outcome of a join for one room, or the end of a page of history.
+    /// The result of a single-room join, or the end position of a history page.
     #[serde(flatten)]
     pub joined: Option<Joined>,
-    /// The outcomes of a join for several rooms, each with its `room`.
+    /// The per-room results of a multi-room join, each with `room` set.
     pub rooms: Vec<Self>,
     pub room: String,
     pub online: Option<HashMap<String, bool>>,
-    /// A page of history. It has changes only if they were asked for.
+    /// The entries of a history page. Changes are included only if they were requested.
     pub messages: Option<Vec<Entry>>,
     pub more: bool,
     newer: bool,
     pub top: Option<Position>,
-    /// The result of a call: a JSON value as text, unchanged.
-    #[serde(deserialize_with = "unchanged")]
+    /// The result of a call, as raw JSON.
+    #[serde(deserialize_with = "raw_json")]
     pub body: Option<String>,
-    /// The whole reply as JSON text.
+    /// The raw JSON of the entire reply.
     #[serde(skip)]
     pub json: Arc<str>,
 }
 
 impl Reply {
-    /// Returns the page, if this is the reply to `history`.
+    /// Converts a `history` reply into a page. Returns `None` for other replies.
     pub fn history(self) -> Option<History> {
         let messages = self.messages?.into_iter().filter_map(|entry| match entry {
             Entry::Message(message) => Some(message),
@@ -635,12 +690,12 @@ impl Reply {
         })
     }
 
-    /// Parses the reply as a page of a list. `None` if the reply has another shape.
+    /// Parses the reply as a list page of type `T`. Returns `None` if it has a different shape.
     pub fn page<T: DeserializeOwned>(&self) -> Option<T> {
         serde_json::from_str(&self.json).ok()
     }
 
-    /// Returns the receipt, if this reply says that a message was accepted or sent.
+    /// Converts the reply into a receipt if its status is `accepted` or `sent`.
     pub fn receipt(self) -> Option<Receipt> {
         matches!(&*self.status, "accepted" | "sent").then_some(Receipt {
             copies: self.copies,
@@ -650,13 +705,13 @@ impl Reply {
     }
 }
 
-/// Returns the `type` of a node's message.
-fn type_of(text: &str) -> serde_json::Result<String> {
+/// Extracts the `type` field from a message.
+fn message_type(text: &str) -> serde_json::Result<String> {
     #[derive(Deserialize)]
     struct Typed {
         r#type: String,
     }
-    // Nodes write the type first. This shortcut saves parsing most texts twice.
+    // Nodes always write `type` first, so this fast path avoids parsing most messages twice.
     let first = text.strip_prefix(r#"{"type":""#);
     match first.and_then(|rest| rest.split_once('"')) {
         Some((first, _)) => Ok(first.to_owned()),
@@ -664,7 +719,7 @@ fn type_of(text: &str) -> serde_json::Result<String> {
     }
 }
 
-/// Parses a text message of a node.
+/// Parses a text message from a node.
 pub(super) fn parse(text: &str) -> serde_json::Result<ServerMessage> {
     #[derive(Deserialize)]
     struct List {
@@ -673,14 +728,14 @@ pub(super) fn parse(text: &str) -> serde_json::Result<ServerMessage> {
     #[derive(Deserialize)]
     struct WithData {
         room: String,
-        #[serde(deserialize_with = "unchanged")]
+        #[serde(deserialize_with = "raw_json")]
         data: String,
     }
-    match type_of(text)?.as_str() {
+    match message_type(text)?.as_str() {
         r#type @ ("message" | "changed" | "appended" | "reacted") => {
             Entry::parse(r#type, text).map(ServerMessage::Entry)
         }
-        // These two are not derived, so that their data keeps its text, as a body does.
+        // `room` and `prefs` bypass the derived parser to preserve the raw JSON of `data`.
         "room" => {
             let WithData { room, data } = serde_json::from_str(text)?;
             Ok(ServerMessage::RoomData { room, data })
@@ -689,7 +744,8 @@ pub(super) fn parse(text: &str) -> serde_json::Result<ServerMessage> {
             room: serde_json::from_str::<WithData>(text)?.room,
             prefs: serde_json::from_str(text)?,
         }),
-        // Only the id is parsed here. The caller knows the type of the page, and parses it with `Reply::page`.
+        // Parse only the ID. The caller knows the page type, and parses the rest with
+        // `Reply::page`.
         "rooms" | "members" => Ok(ServerMessage::Reply(Box::new(Reply {
             id: serde_json::from_str::<List>(text)?.id,
             json: text.into(),
@@ -716,7 +772,7 @@ mod tests {
     }
 
     #[test]
-    fn a_result_keeps_the_text_of_the_backend() {
+    fn call_results_preserve_raw_json() {
         for body in [r#"{"n": 1.0}"#, "1e400", "null"] {
             let result = reply(&format!(r#"{{"type":"result","id":"c","body":{body}}}"#));
             assert_eq!(result.body.as_deref(), Some(body));
@@ -726,7 +782,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_keeps_the_text_of_the_sender() {
+    fn message_bodies_preserve_raw_json() {
         let text = r#"{"type":"message","stream":"inbox","epoch":"e","offset":3,"id":"m","from":"a",
             "to":{"room":"r"},"body":{"n": 1.0e2,  "x":[]},"ts":5}"#;
         let Ok(ServerMessage::Entry(Entry::Message(message))) = parse(text) else {
@@ -735,15 +791,15 @@ mod tests {
         assert_eq!(message.body, r#"{"n": 1.0e2,  "x":[]}"#);
         assert_eq!(message.position, Some(Position::new("e", 3)));
         assert_eq!(message.to, Recipient::Room("r".to_owned()));
-        let fleeting = text.replace(r#""epoch":"e","offset":3,"#, "");
-        let fleeting = parse(&fleeting);
+        let transient = text.replace(r#""epoch":"e","offset":3,"#, "");
+        let transient = parse(&transient);
         assert!(
-            matches!(fleeting, Ok(ServerMessage::Entry(Entry::Message(message))) if message.position.is_none())
+            matches!(transient, Ok(ServerMessage::Entry(Entry::Message(message))) if message.position.is_none())
         );
     }
 
     #[test]
-    fn changes_and_lists_keep_the_text_of_a_body() {
+    fn bodies_in_changes_and_lists_preserve_raw_json() {
         let message = r#"{"type":"message","stream":"room:r","epoch":"e","offset":3,"id":"m","from":"a",
             "to":{"room":"r"},"body":1e400,"state":"edited","ts":5}"#;
         let changed = format!(
@@ -771,7 +827,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_around_a_message_has_mentions_and_reactions() {
+    fn parses_history_with_mentions_and_reactions() {
         let page = reply(
             r#"{"type":"history","id":"h","more":false,"newer":true,"top":{"epoch":"e","offset":9},"messages":[
             {"type":"message","stream":"room:r","epoch":"e","offset":3,"id":"m","from":"a","to":{"room":"r"},"body":1,
@@ -785,7 +841,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_have_data_settings_and_mentions() {
+    fn parses_data_prefs_and_mentions_in_lists() {
         use crate::{Alerts, Conversations, Members};
         let at = r#"{"epoch":"e","offset":3}"#;
         let list = reply(&format!(
@@ -808,16 +864,16 @@ mod tests {
     }
 
     #[test]
-    fn unknown_messages_are_accepted_and_malformed_ones_are_errors() {
-        let news = parse(r#"{"type":"news","id":7}"#);
-        assert!(matches!(news, Ok(ServerMessage::Other)), "{news:?}");
+    fn accepts_unknown_types_but_rejects_malformed_messages() {
+        let unknown = parse(r#"{"type":"news","id":7}"#);
+        assert!(matches!(unknown, Ok(ServerMessage::Other)), "{unknown:?}");
         for text in ["", "[]", "{}", r#"{"type":"welcome"}"#, "not json"] {
             assert!(parse(text).is_err(), "{text}");
         }
     }
 
     #[test]
-    fn a_receipt_has_an_outcome_or_an_error() {
+    fn parses_successful_and_failed_receipts() {
         let text = r#"{"type":"receipt","id":"m","status":"accepted","copies":2,"duplicate":true}"#;
         let receipt = Receipt {
             copies: 2,
@@ -835,7 +891,7 @@ mod tests {
     }
 
     #[test]
-    fn a_join_has_one_outcome_or_one_for_each_room() {
+    fn parses_single_and_multi_room_join_replies() {
         let one = r#"{"type":"receipt","id":"j","status":"joined","epoch":"e","offset":4,"recovered":true}"#;
         let joined = |recovered| {
             Some(Joined {
@@ -855,7 +911,7 @@ mod tests {
     }
 
     #[test]
-    fn leaving_members_and_presence_pages_are_parsed() {
+    fn parses_leave_events_and_presence_replies() {
         let left = parse(r#"{"type":"left","room":"r","user":"bob"}"#);
         assert!(
             matches!(&left, Ok(ServerMessage::Left { room, user }) if room == "r" && user == "bob"),
@@ -875,7 +931,7 @@ mod tests {
     }
 
     #[test]
-    fn a_redirect_and_an_error_may_lack_fields() {
+    fn tolerates_missing_fields_in_redirects_and_errors() {
         let redirect = parse(r#"{"type":"redirect","url":"/ws"}"#);
         assert!(
             matches!(&redirect, Ok(ServerMessage::Redirect(to)) if to.url == "/ws" && to.after_ms == 0),

@@ -1,4 +1,4 @@
-//! Options of clients and of messages.
+//! Options for clients, sends and changes.
 
 use std::time::Duration;
 
@@ -9,71 +9,120 @@ use ringpost_base::util::hidden::Hidden;
 use super::error::Error;
 use super::messages::Position;
 
-/// Identity, addresses and limits of a client. Begin with [`Options::for_user`] or the default, and change the fields.
+/// Configuration for a [`Client`](super::Client).
+///
+/// Start from [`Options::for_user`] or [`Options::default`], and set the fields you need.
+///
+/// # Examples
+///
+/// ```
+/// # mod ringpost { pub use ringpost_client as client; }
+/// use ringpost::client::Options;
+///
+/// # let jwt = "token";
+/// let mut options = Options::default();
+/// options.token = Some(jwt.into());
+/// options.fallback_urls = vec!["wss://n2.example.com".to_owned()];
+/// options.keep_trying = true;
+/// ```
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 #[expect(clippy::struct_excessive_bools, reason = "independent switches")]
 pub struct Options {
-    /// User id, sent as `?user=`. `None` if a token names the user.
+    /// The user ID, sent as the `user` query parameter. Leave it as `None` if a token identifies
+    /// the user.
     pub user: Option<String>,
-    /// Sent as `Authorization: Bearer`, only to the nodes named here. After a redirect,
-    /// the ticket in its URL authenticates the client.
+    /// The user's token, sent in the `Authorization: Bearer` header.
+    ///
+    /// It is sent only to the configured nodes. After a redirect, the client authenticates with the
+    /// ticket in the redirect URL instead.
     pub token: Option<Token>,
-    /// Connects without a user and a token: by [`Self::login_headers`], or anonymously.
+    /// Allows connecting without a user or token, either with [`Self::login_headers`] or
+    /// anonymously. Defaults to `false`.
     pub tokenless: bool,
-    /// Names and values of headers for `--login-headers`, such as `cookie`. Sent only to the nodes named here.
+    /// Header names and values for nodes that run with `--login-headers`, such as `cookie`. They
+    /// are sent only to the configured nodes.
     pub login_headers: Vec<(String, Token)>,
-    /// Further nodes to try, in turn with the first one.
-    pub also: Vec<String>,
-    /// Certificate authorities that `wss://` nodes may use.
+    /// Additional node URLs. The client rotates through these and the URL passed to
+    /// [`Client::connect`](super::Client::connect).
+    pub fallback_urls: Vec<String>,
+    /// The certificate authorities to trust for `wss://` URLs. Defaults to the system's root
+    /// certificates.
     pub root_certificates: RootCertificates,
-    /// Position to resume from; `None`: the first message that is not acknowledged.
+    /// The inbox position to resume from. If `None`, delivery starts at the first unacknowledged
+    /// message.
     pub resume: Option<Position>,
-    /// Follow redirects. If off, the client asks each node to serve it directly (`redirect=never`).
+    /// Whether to follow redirects. If `false`, the client asks each node to serve it directly
+    /// (`redirect=never`). Defaults to `true`.
     pub follow_redirects: bool,
-    /// Follow redirects only to addresses of this machine.
+    /// Whether to restrict redirects to loopback addresses. Defaults to `false`.
     pub loopback_only: bool,
-    /// Keep trying if no node answers at the start. If off, [`Client::connect`](super::Client::connect) fails after one
-    /// attempt per node, or, while a load balancer answers 502, 503 or 504, after five seconds.
+    /// Whether to retry the initial connection indefinitely. Defaults to `false`.
+    ///
+    /// If `false`, [`Client::connect`](super::Client::connect) fails after one attempt per node, or
+    /// after 5 seconds if a load balancer keeps responding with 502, 503 or 504.
     pub keep_trying: bool,
-    /// Acknowledge the messages that the program has taken, with one ack per 100 ms or 64 messages.
+    /// Whether to acknowledge inbox messages as the application consumes them. Acks are batched,
+    /// and sent after 100 ms or 64 messages. Defaults to `true`.
     pub auto_ack: bool,
-    /// After a reconnect, fetch what the client has missed in the rooms of which the user is a
-    /// member. It costs one request for each connection and each new membership, and at least one for
-    /// each room with new messages. Meanwhile the client holds up to 1,024 live messages and changes.
+    /// Whether to fetch missed messages in the user's conversations after a reconnect. Defaults to
+    /// `true`.
+    ///
+    /// This costs one request per connection and per new membership, plus at least one for each
+    /// room with new messages. While catching up, the client buffers up to 1,024 live messages and
+    /// changes.
     pub catch_up: bool,
-    /// When a node refuses a request for overload, hold back all requests for the time that it names, with jitter, and then
-    /// repeat the refused ones in their order. Calls and messages with qos 0 fail. If off, the program gets every refusal,
-    /// and nothing is held back.
+    /// Whether to back off and retry when a node is overloaded. Defaults to `true`.
+    ///
+    /// If `true`, an overload rejection pauses all requests for the delay that the node specifies,
+    /// plus jitter. The client then retries the rejected requests in order, except for calls and
+    /// transient messages, which fail. If `false`, the client never pauses, and returns every
+    /// rejection to the application.
     pub wait_out_overload: bool,
-    /// Maximum number of requests without a receipt, at least 1; further ones wait. After a reconnect all of them are
-    /// sent again at once, so keep this below the nodes' `--message-burst`.
+    /// The maximum number of requests awaiting a reply. Further requests wait for a free slot.
+    /// Defaults to 512, and is at least 1.
+    ///
+    /// All outstanding requests are resent in one burst after a reconnect, so keep this below the
+    /// nodes' `--message-burst`.
     pub outstanding_max: usize,
-    /// Number of events that may wait for the program, at least 1. Then the client stops reading; it holds one more
-    /// message or page of [`Self::catch_up`], and what is in its read buffer (see `message_bytes_max`).
-    pub events_ahead: usize,
-    /// The client remembers at least this many messages of the inbox and of each room, to drop
-    /// repeats. The default is an estimate that exceeds what a node repeats after a reconnect. With
-    /// 0 the program gets all repeats. For a room that is not joined the limit is at most 256.
+    /// The number of queued events at which the client stops reading from the connection. Defaults
+    /// to 256, and is at least 1.
+    ///
+    /// Beyond this limit, the client can hold one more message or [catch-up](Self::catch_up) page,
+    /// plus the contents of its read buffer (see [`Self::message_bytes_max`]).
+    pub queued_events_max: usize,
+    /// The minimum number of recent messages that the client remembers per stream in order to
+    /// discard duplicates.
+    ///
+    /// The default of 8,192 is estimated to exceed what a node redelivers after a reconnect. A
+    /// value of 0 disables deduplication. For rooms that the client has not joined, the value is
+    /// capped at 256.
     pub seen_max: usize,
-    /// Maximum time from the start of a connection to its welcome.
+    /// The maximum time from starting a connection attempt to receiving the node's `welcome`.
+    /// Defaults to 15 seconds.
     pub connect_timeout: Duration,
-    /// How long [`Client::close`](super::Client::close) waits for receipts.
+    /// How long [`Client::close`](super::Client::close) waits for outstanding receipts. Defaults to
+    /// 5 seconds.
     pub close_timeout: Duration,
-    /// Minimum delay before a reconnect.
+    /// The minimum delay before reconnecting. Defaults to 20 ms.
     pub backoff_min: Duration,
-    /// Maximum delay before the first reconnect; it doubles with every failure. Delays are random (full jitter), so that
-    /// clients that lost the same node reconnect spread over this time.
+    /// The maximum delay before the first reconnect attempt. Defaults to 1 second.
+    ///
+    /// This ceiling doubles after each failure. The actual delay is random (full jitter), which
+    /// spreads out the clients of a failed node.
     pub backoff_first: Duration,
-    /// Maximum delay after many failures, at least `backoff_min` and `backoff_first`.
+    /// The upper bound on the reconnect delay. Defaults to 30 seconds, and is at least
+    /// [`Self::backoff_min`] and [`Self::backoff_first`].
     pub backoff_max: Duration,
-    /// Maximum size of a received message, in bytes. The read buffer of a connection grows to the size of the largest
-    /// frame so far, and is freed with the connection.
+    /// The maximum size of an incoming message, in bytes. Defaults to 16 MiB.
+    ///
+    /// A connection's read buffer grows to fit the largest frame received so far, and is freed when
+    /// the connection closes.
     pub message_bytes_max: usize,
 }
 
 impl Options {
-    /// Default options for this user.
+    /// Returns the default options for connecting as `user`.
     pub fn for_user(user: &str) -> Self {
         Self {
             user: Some(user.to_owned()),
@@ -81,12 +130,15 @@ impl Options {
         }
     }
 
-    /// Returns the headers with the client's credentials.
+    /// Builds the HTTP headers that contain the client's credentials.
     pub(super) fn credentials(&self) -> Result<HeaderMap, Error> {
         let mut headers = HeaderMap::new();
         for (name, Token(value)) in &self.login_headers {
-            let invalid =
-                || Error::Invalid(format!("the login header {name:?} is no valid HTTP header"));
+            let invalid = || {
+                Error::Invalid(format!(
+                    "the login header {name:?} is not a valid HTTP header"
+                ))
+            };
             let mut value = HeaderValue::from_str(value.reveal()).map_err(|_| invalid())?;
             value.set_sensitive(true);
             headers.append(HeaderName::try_from(name).map_err(|_| invalid())?, value);
@@ -105,7 +157,7 @@ impl Default for Options {
             token: None,
             tokenless: false,
             login_headers: Vec::new(),
-            also: Vec::new(),
+            fallback_urls: Vec::new(),
             root_certificates: RootCertificates::system(),
             resume: None,
             follow_redirects: true,
@@ -115,7 +167,7 @@ impl Default for Options {
             catch_up: true,
             wait_out_overload: true,
             outstanding_max: 512,
-            events_ahead: 256,
+            queued_events_max: 256,
             seen_max: 8192,
             connect_timeout: Duration::from_secs(15),
             close_timeout: Duration::from_secs(5),
@@ -127,18 +179,22 @@ impl Default for Options {
     }
 }
 
-/// A token, hidden in debug output.
+/// A secret credential, which is redacted in `Debug` output.
+///
+/// Create one from a string with [`From`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Token(Hidden);
 
 impl Token {
-    /// Returns the value of the `Authorization` header.
+    /// Returns the `Authorization` header value for this token.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the token has characters that an HTTP header cannot contain.
+    ///
+    /// Returns [`Error::Invalid`] if the token contains characters that are not allowed in an HTTP
+    /// header.
     pub fn authorization(&self) -> Result<HeaderValue, Error> {
         let value = HeaderValue::from_str(&format!("Bearer {}", self.0.reveal()));
-        let reason = "the token has characters that an HTTP header cannot contain";
+        let reason = "the token contains characters that are not allowed in an HTTP header";
         let mut value = value.map_err(|_| Error::Invalid(reason.to_owned()))?;
         value.set_sensitive(true);
         Ok(value)
@@ -151,38 +207,46 @@ impl<T: Into<String>> From<T> for Token {
     }
 }
 
-/// The delivery guarantee of a message.
+/// The delivery guarantee for a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Qos {
-    /// `"qos":0`: only the sessions that are connected now get the message.
+    /// A transient message (`"qos":0`), which reaches only the sessions that are currently
+    /// connected.
     AtMostOnce,
-    /// `"qos":1`: the message is stored until the recipient has it, and repeats of the sender are recognised.
+    /// A stored message (`"qos":1`), which is retained for offline recipients. The cluster
+    /// deduplicates retries.
     AtLeastOnce,
 }
 
-/// Options of a message.
+/// Options for sending a message.
+///
+/// The default is a stored message with a random ID.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "they are independent options"
-)]
+#[expect(clippy::struct_excessive_bools, reason = "independent switches")]
 pub struct SendOptions {
-    /// Delivery guarantee. Messages to everyone always have qos 0.
+    /// The delivery guarantee. Messages to [`Recipient::Everyone`](super::Recipient::Everyone) are
+    /// always transient.
     pub qos: Qos,
-    /// Report the delivery with [`Event::Delivered`](super::Event::Delivered).
+    /// Whether to receive [`Event::Delivered`](super::Event::Delivered) when the recipient
+    /// acknowledges the message. Defaults to `false`.
     pub notify: bool,
-    /// Receive the message as well, if it is sent to a room that the client is in.
+    /// Whether this client also receives the message, if it is in the destination room. Defaults to
+    /// `true`.
     pub echo: bool,
-    /// The body is a string or a list of parts, which [`Client::append`](super::Client::append) will extend. Needs qos 1.
+    /// Whether the message stays open for [`Client::append`](super::Client::append). An open
+    /// message must be stored, and its body must be a string or a list of parts.
     pub open: bool,
-    /// With `open`: the seconds for which the message may be without an append, 1 to 3,600. `None`: 60.
+    /// How many seconds an open message can go without an append before it times out, from 1 to
+    /// 3,600. If `None`, the timeout is 60 seconds.
     pub timeout_s: Option<u16>,
-    /// The users whom the message mentions, at most 50.
+    /// The users that the message mentions, up to 50.
     pub mentions: Vec<String>,
-    /// The message is stored and delivered, but is never unread, never the last one of its room, and causes no push.
+    /// Whether the message is silent. A silent message is stored and delivered, but never counts as
+    /// unread, never becomes its room's last message, and triggers no push notification.
     pub silent: bool,
-    /// Message id of 1 to 64 bytes, unique for ever. `None`: 128 random bits.
+    /// The message ID, which must be 1-64 bytes long and never reused for a different message. If
+    /// `None`, the client generates a random 128-bit ID.
     pub id: Option<String>,
 }
 
@@ -202,7 +266,7 @@ impl Default for SendOptions {
 }
 
 impl SendOptions {
-    /// Options for qos 0.
+    /// Returns the options for a transient message.
     pub fn at_most_once() -> Self {
         Self {
             qos: Qos::AtMostOnce,
@@ -210,35 +274,35 @@ impl SendOptions {
         }
     }
 
-    /// Turns [`Self::echo`] off.
+    /// Sets [`Self::echo`] to `false`.
     #[must_use]
     pub fn without_echo(mut self) -> Self {
         self.echo = false;
         self
     }
 
-    /// Turns [`Self::open`] on.
+    /// Keeps the message open for [`Client::append`](super::Client::append).
     #[must_use]
     pub fn open(mut self) -> Self {
         self.open = true;
         self
     }
 
-    /// Sets [`Self::mentions`].
+    /// Sets the users that the message mentions.
     #[must_use]
     pub fn mentions(mut self, users: &[&str]) -> Self {
         self.mentions = users.iter().map(|&user| user.to_owned()).collect();
         self
     }
 
-    /// Turns [`Self::silent`] on.
+    /// Marks the message as [silent](SendOptions#structfield.silent).
     #[must_use]
     pub fn silent(mut self) -> Self {
         self.silent = true;
         self
     }
 
-    /// Sets the message's id.
+    /// Sets the message ID.
     #[must_use]
     pub fn id(mut self, id: &str) -> Self {
         self.id = Some(id.to_owned());
@@ -246,13 +310,17 @@ impl SendOptions {
     }
 }
 
-/// Options of a change. Changes always have qos 1.
+/// Options for changing a message.
+///
+/// Changes are always stored.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ChangeOptions {
-    /// Receive the change as well, if it is made in a room that the client is in. After a reconnect it may come anyway.
+    /// Whether this client also receives the change, if it is in the affected room. Even if this is
+    /// `false`, the change may be delivered after a reconnect. Defaults to `true`.
     pub echo: bool,
-    /// The change's own id, like [`SendOptions::id`].
+    /// The ID of the change itself, as opposed to that of its target. The same rules apply as for a
+    /// [message ID](SendOptions#structfield.id).
     pub id: Option<String>,
 }
 
@@ -266,14 +334,14 @@ impl Default for ChangeOptions {
 }
 
 impl ChangeOptions {
-    /// Turns [`Self::echo`] off.
+    /// Sets [`Self::echo`] to `false`.
     #[must_use]
     pub fn without_echo(mut self) -> Self {
         self.echo = false;
         self
     }
 
-    /// Sets the change's id.
+    /// Sets the ID of the change.
     #[must_use]
     pub fn id(mut self, id: &str) -> Self {
         self.id = Some(id.to_owned());
@@ -286,7 +354,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn debug_output_does_not_contain_the_token() {
+    fn debug_output_redacts_the_token() {
         let options = Options {
             token: Some("secret".into()),
             ..Options::default()

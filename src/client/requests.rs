@@ -1,4 +1,4 @@
-//! The requests that a client writes to its node, as `docs/reference/client-protocol.md` describes them.
+//! Client-to-node requests, as specified in `docs/reference/client-protocol.md`.
 
 use std::ops::RangeInclusive;
 
@@ -8,15 +8,15 @@ use serde_json::value::RawValue;
 use super::conversations::PrefsPatch;
 use super::messages::{Change, Position, Recipient};
 
-/// The lengths of an id that nodes accept.
+/// The valid lengths of a request ID.
 pub(super) const ID_BYTES: RangeInclusive<usize> = 1..=64;
 
-/// Makes the id of a request from random bits.
-pub(super) fn id_from(bits: u128) -> String {
+/// Formats random bits as a request ID.
+pub(super) fn format_id(bits: u128) -> String {
     format!("{bits:032x}")
 }
 
-/// A request. The node's reply, if there is one, has the same `id`.
+/// A request to a node. If there is a reply, it echoes the request's `id`.
 #[derive(Debug, Serialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
 pub(super) enum Request<'a> {
@@ -86,7 +86,7 @@ pub(super) enum Request<'a> {
         #[serde(flatten)]
         room: RoomToJoin<'a>,
     },
-    /// Joins several rooms, after a reconnect.
+    /// Joins several rooms in one request after a reconnect.
     #[serde(rename = "join")]
     Rejoin {
         id: &'a str,
@@ -112,14 +112,14 @@ pub(super) enum Request<'a> {
     MemberPresence {
         id: &'a str,
         room: &'a str,
-        /// Always true.
+        /// Always `true`. Distinguishes this request from `RoomPresence`.
         members: bool,
     },
     #[serde(rename = "history")]
     HistoryAround {
         id: &'a str,
         stream: &'a str,
-        around: MessageName<'a>,
+        around: MessageRef<'a>,
         limit: u32,
     },
     History {
@@ -160,7 +160,7 @@ pub(super) enum Request<'a> {
     Ping,
 }
 
-/// A room in a `join`, with the position after which the client wants its messages.
+/// A room in a `join` request, with an optional position to replay from.
 #[derive(Debug, Serialize)]
 pub(super) struct RoomToJoin<'a> {
     pub room: &'a str,
@@ -168,14 +168,14 @@ pub(super) struct RoomToJoin<'a> {
     pub since: Option<&'a Position>,
 }
 
-/// A message, named by its sender and its id.
+/// Identifies a message by its sender and ID.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub(super) struct MessageName<'a> {
+pub(super) struct MessageRef<'a> {
     pub from: &'a str,
     pub id: &'a str,
 }
 
-/// The fields that all changes have.
+/// The fields common to all change requests.
 #[derive(Debug, Serialize)]
 pub(super) struct ChangeHead<'a> {
     pub id: &'a str,
@@ -186,7 +186,7 @@ pub(super) struct ChangeHead<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// Returns the request that makes a change.
+    /// Builds the request for a change.
     pub fn change(head: ChangeHead<'a>, change: Change<'a>) -> Self {
         match change {
             Change::Edit { body, mentions } => Self::Edit {
@@ -207,17 +207,18 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Returns the text of the WebSocket message.
+    /// Serializes the request as the payload of a WebSocket text message.
     pub fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("a request is valid JSON")
+        serde_json::to_vec(self).expect("requests always serialize")
     }
 }
 
 impl RoomToJoin<'_> {
-    /// Returns the bytes that this room adds to a [`Request::Rejoin`], with its comma.
+    /// Returns the number of bytes that this room adds to a [`Request::Rejoin`], including the
+    /// separating comma.
     pub fn size(&self) -> usize {
         serde_json::to_vec(self)
-            .expect("a room is valid JSON")
+            .expect("rooms always serialize")
             .len()
             + 1
     }
@@ -228,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_are_encoded_as_the_protocol_defines() {
+    fn encodes_changes() {
         let body = &*RawValue::from_string("1e400".to_owned()).unwrap();
         let (text, done) = ("a\"b", true);
         for (change, kind, rest) in [
@@ -287,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_patch_of_settings_has_only_what_it_changes() {
+    fn prefs_patch_omits_unset_fields() {
         let data = &*RawValue::from_string(r#"{"n":1.50,"pin":null}"#.to_owned()).unwrap();
         for (alerts, data, rest) in [
             (Some(crate::Alerts::None), None, r#""alerts":"none""#),
@@ -303,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn joins_are_encoded_as_the_protocol_defines() {
+    fn encodes_joins() {
         let since = Position::new("e-1", 7);
         for (since, text) in [
             (None, r#"{"type":"join","id":"j","room":"a\"b"}"#),

@@ -1,27 +1,31 @@
-//! Decodes the text of an open message, which grows by appends. A sender may cut the text between the two
-//! halves of a UTF-16 surrogate pair. JSON can express such a lone surrogate, and a [`String`] cannot.
+//! Decodes JSON strings that may contain unpaired UTF-16 surrogates.
+//!
+//! The text of an open message arrives in chunks, and a sender may split it in the middle of a
+//! surrogate pair. JSON can represent the resulting lone surrogates but a [`String`] cannot, so
+//! they are kept separately until the other half arrives.
 
 use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, Visitor};
 
-/// A part of a text. Lone surrogates at its two ends are kept in `ends`; those in the middle have become U+FFFD.
+/// A chunk of text. Lone surrogates at either end are stored in `ends`, and any others are replaced
+/// with U+FFFD.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct TextPiece {
+pub(super) struct TextChunk {
     pub text: String,
     pub ends: LoneSurrogates,
 }
 
-/// The lone surrogates at the ends of a [`TextPiece`].
+/// The lone surrogates at the start and end of a text chunk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LoneSurrogates {
-    /// The second half of a character, before the text.
+    /// A low surrogate that precedes the text, and completes the previous chunk's last character.
     pub low: Option<u16>,
-    /// The first half of a character, after the text.
+    /// A high surrogate that follows the text, to be completed by the next chunk.
     pub high: Option<u16>,
 }
 
-/// Returns the surrogate that these three bytes encode in WTF-8.
+/// Decodes a three-byte WTF-8 sequence, if it encodes a surrogate.
 fn surrogate(bytes: &[u8]) -> Option<u16> {
     let &[0xED, second @ 0xA0..=0xBF, third] = bytes else {
         return None;
@@ -29,13 +33,13 @@ fn surrogate(bytes: &[u8]) -> Option<u16> {
     Some(0xD000 | (u16::from(second & 0x3F) << 6) | u16::from(third & 0x3F))
 }
 
-/// Returns the character of a surrogate pair, or U+FFFD for each half that is alone.
-pub(super) fn joined(high: Option<u16>, low: Option<u16>) -> impl Iterator<Item = char> {
+/// Decodes a surrogate pair. If only one half is present, yields U+FFFD.
+pub(super) fn decode_pair(high: Option<u16>, low: Option<u16>) -> impl Iterator<Item = char> {
     char::decode_utf16(high.into_iter().chain(low))
         .map(|decoded| decoded.unwrap_or(char::REPLACEMENT_CHARACTER))
 }
 
-impl TextPiece {
+impl TextChunk {
     fn from_wtf8(mut bytes: &[u8]) -> Self {
         let low = bytes
             .get(..3)
@@ -52,7 +56,8 @@ impl TextPiece {
         let mut text = String::with_capacity(bytes.len());
         for chunk in bytes.utf8_chunks() {
             text.push_str(chunk.valid());
-            // The three bytes of a surrogate come as three invalid chunks. Only the first one becomes U+FFFD.
+            // A surrogate's three bytes appear as three invalid chunks. Emit U+FFFD only for the
+            // first.
             if chunk.invalid() == [0xED] {
                 text.push(char::REPLACEMENT_CHARACTER);
             }
@@ -62,23 +67,23 @@ impl TextPiece {
     }
 }
 
-impl<'de> Deserialize<'de> for TextPiece {
+impl<'de> Deserialize<'de> for TextChunk {
     fn deserialize<D: Deserializer<'de>>(text: D) -> Result<Self, D::Error> {
         struct Wtf8;
 
         impl Visitor<'_> for Wtf8 {
-            type Value = TextPiece;
+            type Value = TextChunk;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a string")
             }
 
-            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<TextPiece, E> {
-                Ok(TextPiece::from_wtf8(bytes))
+            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<TextChunk, E> {
+                Ok(TextChunk::from_wtf8(bytes))
             }
         }
 
-        // `serde_json` allows lone surrogates only in a string that is read as bytes.
+        // `serde_json` accepts lone surrogates only when a string is deserialized as bytes.
         text.deserialize_bytes(Wtf8)
     }
 }
@@ -88,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn halves_at_the_ends_are_kept_and_others_are_replaced() {
+    fn keeps_lone_surrogates_only_at_the_ends() {
         let (low, high) = (Some(0xDE00), Some(0xD83D));
         for (json, low, text, high) in [
             (r#""""#, None, "", None),
@@ -100,10 +105,10 @@ mod tests {
             (r#""\ud83d\ud83d""#, None, "\u{FFFD}", high),
             (r#""\\ud83d""#, None, r"\ud83d", None),
         ] {
-            let piece: TextPiece = serde_json::from_str(json).unwrap();
+            let piece: TextChunk = serde_json::from_str(json).unwrap();
             let expected = (text, LoneSurrogates { low, high });
             assert_eq!((&*piece.text, piece.ends), expected, "{json}");
         }
-        assert!(serde_json::from_str::<TextPiece>("1").is_err());
+        assert!(serde_json::from_str::<TextChunk>("1").is_err());
     }
 }

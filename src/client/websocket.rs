@@ -1,7 +1,9 @@
-//! The reader and the writer of a client's WebSocket, built on fastwebsockets.
+//! The read and write halves of a client WebSocket.
 //!
-//! The library parses, checks, masks and writes frames. Fragments are joined here, because its collector has no limit for
-//! the size of a message. Neither half is cancel-safe: after a call was dropped, the start of the next frame is lost.
+//! fastwebsockets parses, validates, masks and writes frames. Fragmented messages are reassembled
+//! here, because the library's collector does not limit the message size.
+//!
+//! Neither half is cancel safe: dropping a future partway through a frame corrupts the stream.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -15,15 +17,17 @@ use tokio::io::{AsyncRead, AsyncWrite, BufWriter};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::watch;
 
-/// Maximum number of frames in a message.
+/// The maximum number of frames in one message.
 const FRAGMENTS_MAX: usize = 4096;
-/// Longest payload of a control frame (RFC 6455, 5.5). Such a frame is accepted even if the limit for messages is lower.
+/// The maximum payload of a control frame (RFC 6455, section 5.5). Control frames up to this size
+/// are accepted even if the message size limit is lower.
 const CONTROL_BYTES_MAX: usize = 125;
-/// Longest frame, even if the limit for messages is higher: fastwebsockets reserves the memory as soon as it has read the header.
+/// The maximum frame size, regardless of the message size limit. fastwebsockets allocates a frame's
+/// memory as soon as it has read the header.
 const FRAME_BYTES_MAX: usize = 1 << 30;
 
-/// Returns the reader and the writer of a WebSocket whose handshake is done. A
-/// received message may have `message_bytes_max` bytes.
+/// Wraps an upgraded connection in a reader and a writer. The reader rejects messages larger than
+/// `message_bytes_max`.
 pub(super) fn reader_and_writer<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     read: R,
     write: W,
@@ -31,50 +35,50 @@ pub(super) fn reader_and_writer<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
 ) -> (Reader<R>, Writer<W>) {
     let (mut frames, writer) = after_handshake_split(read, BufWriter::new(write), Role::Client);
     frames.set_auto_pong(false);
-    // The library would refuse the registered code 1014.
+    // The library's close handling would reject 1014, which is a registered code.
     frames.set_auto_close(false);
     let reader = Reader {
         frames,
         message_bytes_max,
-        unfinished: None,
+        partial: None,
     };
     (reader, Writer(writer))
 }
 
-/// What a node has sent.
+/// A message or control frame received from a node.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Received {
     Text(String),
-    /// To be answered by a pong with the same payload.
+    /// The caller must respond with a pong that has the same payload.
     Ping(Bytes),
-    /// The last frame. It is to be answered with the same code.
+    /// The final frame. The caller must respond with the same code.
     Close {
         code: Option<u16>,
         reason: String,
     },
 }
 
-/// Why nothing more can be read from a connection.
+/// A fatal error while reading from a connection.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReadError {
-    #[error("it ended without a Close")]
+    #[error("closed without a Close frame")]
     Ended,
     #[error(transparent)]
     Io(std::io::Error),
-    #[error("it broke the WebSocket protocol: message too large")]
+    #[error("WebSocket protocol violation: message too large")]
     TooLarge,
-    #[error("it broke the WebSocket protocol: servers must not mask frames")]
+    #[error("WebSocket protocol violation: servers must not mask frames")]
     Masked,
-    #[error("it broke the WebSocket protocol: control frame over 125 bytes")]
+    #[error("WebSocket protocol violation: control frame over 125 bytes")]
     LongControl,
-    #[error("it broke the WebSocket protocol: reserved opcode")]
+    #[error("WebSocket protocol violation: reserved opcode")]
     ReservedOpcode,
-    #[error("it broke the WebSocket protocol: {0}")]
+    #[error("WebSocket protocol violation: {0}")]
     Protocol(WebSocketError),
 }
 
 impl ReadError {
-    /// Returns the close code to send if the node has broken the protocol.
+    /// Returns the close code to send if the error is a protocol violation.
     pub fn close_code(&self) -> Option<CloseCode> {
         match self {
             Self::Ended | Self::Io(_) => None,
@@ -99,12 +103,12 @@ impl From<WebSocketError> for ReadError {
     }
 }
 
-/// Reads whole messages.
+/// Reads frames and reassembles them into messages.
 pub(super) struct Reader<R> {
     frames: WebSocketRead<R>,
     message_bytes_max: usize,
-    /// The fragments of the message that is being received. Control frames may arrive between them.
-    unfinished: Option<Fragments>,
+    /// The partially received message, if any. Control frames may arrive between its fragments.
+    partial: Option<Fragments>,
 }
 
 struct Fragments {
@@ -114,24 +118,26 @@ struct Fragments {
 }
 
 impl<R: AsyncRead + Unpin> Reader<R> {
-    /// Returns the next text, ping or Close. Skips pongs, and binary messages, which this subprotocol does not have.
+    /// Returns the next text message, ping or Close frame. Skips pongs, as well as binary messages,
+    /// which this subprotocol does not use.
     pub async fn next(&mut self) -> Result<Received, ReadError> {
-        // Never called: only the writer may write, so the caller answers pings and the Close.
-        let mut no_answer = |_| ready(Ok::<(), Infallible>(()));
+        // Never called, because automatic replies are disabled. The caller responds to pings and
+        // Close frames through the writer.
+        let mut no_reply = |_| ready(Ok::<(), Infallible>(()));
         loop {
-            let so_far = self
-                .unfinished
+            let received_bytes = self
+                .partial
                 .as_ref()
                 .map_or(0, |message| message.bytes.len());
             let bytes_max =
-                (self.message_bytes_max - so_far).clamp(CONTROL_BYTES_MAX, FRAME_BYTES_MAX);
-            // The library refuses a frame of exactly this size, too.
+                (self.message_bytes_max - received_bytes).clamp(CONTROL_BYTES_MAX, FRAME_BYTES_MAX);
+            // The library's limit is exclusive.
             self.frames.set_max_message_size(bytes_max + 1);
-            let mut frame = self.frames.read_frame(&mut no_answer).await?;
+            let mut frame = self.frames.read_frame(&mut no_reply).await?;
             if is_masked(&mut frame) {
                 return Err(ReadError::Masked);
             }
-            let mut message = match (frame.opcode, &self.unfinished) {
+            let mut message = match (frame.opcode, &self.partial) {
                 (OpCode::Ping, _) => {
                     return Ok(Received::Ping(Bytes::copy_from_slice(&frame.payload)));
                 }
@@ -139,9 +145,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                     return Err(ReadError::LongControl);
                 }
                 (OpCode::Pong, _) => continue,
-                (OpCode::Close, _) => return Ok(close(&frame.payload)?),
+                (OpCode::Close, _) => return Ok(parse_close(&frame.payload)?),
                 (OpCode::Continuation, _) => self
-                    .unfinished
+                    .partial
                     .take()
                     .ok_or(WebSocketError::InvalidContinuationFrame)?,
                 (OpCode::Text | OpCode::Binary, Some(_)) => {
@@ -160,7 +166,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             }
             message.bytes.extend_from_slice(&frame.payload);
             if !frame.fin {
-                self.unfinished = Some(message);
+                self.partial = Some(message);
             } else if message.is_text {
                 let text = String::from_utf8(message.bytes);
                 return Ok(Received::Text(
@@ -171,15 +177,16 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 }
 
-/// Returns whether a frame has a masking key. The library accepts one from a server, and shows it only in the header.
+/// Returns `true` if the frame has a masking key. The library accepts masked frames from a server,
+/// and exposes the mask bit only through the formatted header.
 fn is_masked(frame: &mut Frame<'_>) -> bool {
     let mut head = [0; 14];
     frame.fmt_head(&mut head);
     head[1] & 0x80 != 0
 }
 
-/// Checks and reads the payload of a Close.
-fn close(payload: &[u8]) -> Result<Received, WebSocketError> {
+/// Parses and validates the payload of a Close frame.
+fn parse_close(payload: &[u8]) -> Result<Received, WebSocketError> {
     let (code, reason) = match payload {
         [] => (None, payload),
         [_] => return Err(WebSocketError::InvalidCloseFrame),
@@ -192,11 +199,12 @@ fn close(payload: &[u8]) -> Result<Received, WebSocketError> {
     Ok(Received::Close { code, reason })
 }
 
-/// Writes frames. Frames that are queued at the same time share one system call.
+/// Writes frames, batching those that are already queued into one system call.
 pub(super) struct Writer<W>(WebSocketWrite<BufWriter<W>>);
 
 impl<W: AsyncWrite + Unpin> Writer<W> {
-    /// Writes texts and answers pings, until either channel is closed. Ends between two frames, so that a Close can follow.
+    /// Writes text messages and pongs until either channel closes. Stops at a frame boundary, so
+    /// that a Close frame can follow.
     pub async fn run(
         mut self,
         texts: &mut UnboundedReceiver<Bytes>,
@@ -205,12 +213,15 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         loop {
             let first = tokio::select! {
                 text = texts.recv() => text.map(text_frame),
-                // A node that pings faster than it reads gets one answer to many pings.
-                ping = pings.changed() => ping.ok().map(|()| Frame::pong(pings.borrow_and_update().to_vec().into())),
+                // If pings arrive faster than we can write, respond only to the latest.
+                ping = pings.changed() => {
+                    ping.ok().map(|()| Frame::pong(pings.borrow_and_update().to_vec().into()))
+                }
             };
             let Some(first) = first else { return Ok(self) };
             self.0.write_frame(first).await?;
-            // Write only the texts that are queued now, so that a steady stream of texts does not hold up a pong.
+            // Limit the batch to messages that are already queued, so that a steady stream of them
+            // cannot starve pongs.
             for _ in 0..texts.len() {
                 let Ok(text) = texts.try_recv() else { break };
                 self.0.write_frame(text_frame(text)).await?;
@@ -219,7 +230,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         }
     }
 
-    /// Writes the last frame.
+    /// Sends a Close frame.
     pub async fn close(mut self, code: Option<u16>) -> Result<(), WebSocketError> {
         let empty = || Frame::close_raw(Vec::new().into());
         self.0
@@ -240,7 +251,8 @@ mod tests {
 
     use super::*;
 
-    /// Reads until the first error, with a limit of 4 bytes. Returns the close code of that error, too.
+    /// Reads with a 4-byte message limit until the first error. Returns the messages and the
+    /// error's close code.
     async fn read(bytes: &[u8]) -> (Vec<Received>, Option<CloseCode>) {
         let (mut reader, _) = reader_and_writer(bytes, sink(), 4);
         let mut all = Vec::new();
@@ -253,8 +265,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn fragments_are_joined_around_control_frames() {
-        // The text is cut inside a character. The ping is longer than the limit of messages.
+    async fn reassembles_fragments_around_control_frames() {
+        // The text is fragmented mid-character, and the ping exceeds the message size limit.
         let bytes = b"\x01\x02a\xc3\x89\x05hello\x8a\x00\x80\x02\xa4b\x82\x01x\x88\x05\x03\xe9bye";
         let close = Received::Close {
             code: Some(1001),
@@ -269,7 +281,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_close_may_have_any_registered_code_or_none() {
+    async fn accepts_any_registered_close_code_or_none() {
         for (bytes, code) in [(&b"\x88\x02\x03\xf6"[..], Some(1014)), (b"\x88\x00", None)] {
             let reason = String::new();
             assert_eq!(read(bytes).await.0, [Received::Close { code, reason }]);
@@ -277,7 +289,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_control_frame_over_125_bytes_breaks_the_protocol() {
+    async fn rejects_control_frames_over_125_bytes() {
         for first in [0x88, 0x89, 0x8a] {
             let bytes = [&[first, 126, 0, 126, 0x03, 0xe8][..], &[b'a'; 124]].concat();
             let (mut reader, _) = reader_and_writer(&bytes[..], sink(), 1000);
@@ -287,7 +299,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_fault_of_a_node_has_its_close_code() {
+    async fn maps_protocol_violations_to_close_codes() {
         let endless = [&b"\x01\x00"[..], &[0; 2 * FRAGMENTS_MAX]].concat();
         for (bytes, code) in [
             (&b"\x81\x0512345"[..], CloseCode::TooBig),
@@ -309,16 +321,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn texts_that_wait_are_written_with_a_mask_before_the_close() {
+    async fn writes_queued_messages_masked_before_the_close_frame() {
         let mut written = Vec::new();
         let (_, writer) = reader_and_writer(&b""[..], &mut written, 4);
-        let ((queue, mut texts), (_pings, pinged)) =
-            (unbounded_channel(), watch::channel(Bytes::new()));
+        let (queue, mut texts) = unbounded_channel();
+        let (_ping_tx, ping_rx) = watch::channel(Bytes::new());
         for text in ["a", "bc"] {
             queue.send(Bytes::from(text)).unwrap();
         }
         drop(queue);
-        let writer = writer.run(&mut texts, pinged).await.unwrap();
+        let writer = writer.run(&mut texts, ping_rx).await.unwrap();
         writer.close(Some(1000)).await.unwrap();
 
         let mut rest = &mut written[..];

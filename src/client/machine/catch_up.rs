@@ -1,17 +1,20 @@
-//! Catches up on the user's conversations after a reconnect.
+//! Fetches the conversation entries that the client missed while it was disconnected.
 //!
-//! A member gets the entries of its rooms without a `join`, but a node replays nothing when the member
-//! connects. So each connection asks for the list of the user's rooms. The first list gives the client
-//! a position in each room. After a later list, the client reads the history of each room that has new
-//! entries, from that position. It does not `join` for this, because the other users would see a join.
+//! A member receives a room's entries (messages and changes) without a `join`, but nodes replay
+//! nothing when a member connects. The client therefore requests the user's room list on every
+//! connection. The first list establishes a position in each room. On later connections, the client
+//! fetches the history from that position for each room with new entries. It cannot use `join` for
+//! this, because other users would see it join.
 //!
-//! While a room is behind, its live entries are skipped, because the history contains them too. The
-//! room is live again after a page that has reached the end and covers all skipped entries. The
-//! newest skipped entries are kept, so that the program still gets them if the history is refused.
+//! While a room is *behind*, its live entries are skipped, since the history includes them. The
+//! room becomes *live* again once a page reaches the end of the history and covers every skipped
+//! entry. The most recent skipped entries are buffered, so that they can still be delivered if the
+//! history request is rejected.
 //!
-//! The list can overtake live entries, and the user may read on another device. So neither a room's `top` nor its
-//! read position tells what this client has received. Until the first entry arrives, the client's position is the
-//! `start` that the node names in the list or in the event `member`: the session gets everything after it.
+//! The room list can overtake live entries, and the user may read messages on another device, so
+//! neither a room's `top` nor its read position shows what this client has received. Until the
+//! first entry arrives, the client instead uses the `start` position from the room list or the
+//! `member` event. The node sends the session every entry after `start`.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -22,210 +25,229 @@ use ringpost_base::util::backoff::Backoff;
 
 use super::progress::Stream;
 use crate::conversations::{Conversation, Conversations};
-use crate::messages::{Entry, Position, room_of};
-use crate::requests::{Request, id_from};
+use crate::messages::{Entry, Position, room_name};
+use crate::requests::{Request, format_id};
 
-/// At most this many requests for history in [`PACE`]. A node allows 200 requests a second, and most are left to the program.
+/// The maximum number of history requests per [`REQUEST_INTERVAL`]. Nodes allow 200 requests per
+/// second, and this leaves most of that to the application.
 const REQUESTS_MAX: usize = 8;
-const PACE: Duration = Duration::from_millis(100);
-/// Maximum delay before a refused request is repeated.
-const RETRY_MAX: Duration = Duration::from_secs(5);
-/// The longest page of rooms that nodes allow.
-const PAGE_ROOMS: u32 = 1000;
-/// Entries in a page of history. The queue of events may exceed its limit by one page.
-const PAGE_ENTRIES: u32 = 256;
-/// A room remembers at least this many messages, to drop repeats. The number is small because
-/// a user may have thousands of rooms, and positions already catch the usual repeats.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
+/// The maximum delay before retrying a rejected request.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+/// The page size for the room list, which is the largest that nodes allow.
+const ROOM_PAGE_SIZE: u32 = 1000;
+/// The page size for history. The event queue can exceed its limit by one page.
+const HISTORY_PAGE_SIZE: u32 = 256;
+/// Caps the deduplication window of each room. It is small because a user can have thousands of
+/// rooms, and positions already catch most duplicates.
 const SEEN_MAX: usize = 256;
-/// Maximum number of skipped entries that are kept, for all rooms. Beyond it the
-/// oldest is dropped; if the history is then refused, that entry is part of the gap.
-const HELD_MAX: usize = 1024;
+/// The maximum number of buffered entries across all rooms. When the buffer is full, the oldest
+/// entry is dropped, and becomes part of the gap if the history request is later rejected.
+const BUFFERED_MAX: usize = 1024;
 
-/// The rooms whose entries come without a `join`, and the requests that keep them complete.
+/// Tracks the rooms that the client receives without a `join`, and issues the requests that fill in
+/// missed entries.
 #[derive(Debug)]
 pub(super) struct CatchUp {
-    /// The user's rooms, joined or not, and whether the current connection has confirmed them. Nodes limit their number.
+    /// The rooms that the user is a member of, joined or not, and whether the current connection
+    /// has confirmed each membership. Bounded by the nodes' membership limit.
     memberships: HashMap<String, bool>,
-    /// The rooms that are followed without a join. A room that is missing from two complete lists in a row is forgotten.
-    rooms: BTreeMap<String, Followed>,
-    /// Skipped entries of the rooms that are behind, the oldest first.
-    held: VecDeque<Entry>,
-    /// `None` when the current connection has a complete list.
+    /// The rooms tracked without a join. A room is removed once it is missing from two consecutive
+    /// complete lists.
+    rooms: BTreeMap<String, TrackedRoom>,
+    /// Live entries that were skipped because their room is behind, oldest first.
+    buffered: VecDeque<Entry>,
+    /// `None` once the current connection has received a complete room list.
     listing: Option<Listing>,
-    /// There was a connection before the current one.
-    resumes: bool,
+    /// Whether there was a connection before the current one.
+    is_reconnect: bool,
     seen_max: usize,
     retry: Backoff,
-    /// The earliest time for the next requests.
+    /// The earliest time at which more requests may be sent.
     not_before: Instant,
-    /// Time at which to call [`Self::requests`].
+    /// When to call [`Self::requests`] next.
     pub due: Option<Instant>,
 }
 
-/// Progress in the list of rooms.
+/// Pagination state for the room list.
 #[derive(Debug, Default)]
 struct Listing {
     after: Option<String>,
-    /// The id of the request that has no reply yet.
-    asked: Option<String>,
-    /// An earlier page was incomplete: it named unavailable rooms, or a room without a `start`. The list must be fetched again.
+    /// The ID of the in-flight request, if any.
+    pending_id: Option<String>,
+    /// Whether an earlier page reported unavailable rooms or a room without a `start`. If so, the
+    /// list must be fetched again.
     is_partial: bool,
 }
 
-/// A room whose entries arrive without a join.
+/// A room whose entries the client receives without a join.
 #[derive(Debug)]
-struct Followed {
+struct TrackedRoom {
     stream: Stream,
-    /// Serves as the position until the first entry has arrived.
+    /// Used as the position until the first entry arrives.
     start: Option<Position>,
     state: State,
-    /// Live entries were skipped since the room was last live. Such a room is fetched
-    /// first, because new messages wait behind its history.
+    /// Whether any live entries have been skipped since the room was last live. Such rooms are
+    /// fetched first, because new messages are waiting on their history.
     has_skipped: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum State {
-    /// Live entries go to the program. Those up to `shown` are dropped, because the program already has them.
-    Live { shown: Option<Position> },
-    /// The list will tell whether the client has missed something.
-    Unlisted,
-    /// A live entry or an event has named a room that the client did not know. The list will tell the user's read position.
+    /// Live entries are delivered to the application, except those at or before `delivered`, which
+    /// it already has.
+    Live { delivered: Option<Position> },
+    /// Waiting for the room list to show whether any entries were missed.
+    AwaitingList,
+    /// A live entry or event referred to an unknown room. Waiting for the room list to provide the
+    /// user's read position.
     Discovered,
-    /// A page of history is needed.
+    /// A history page needs to be requested.
     Behind,
-    /// A page was requested. `skipped` is the last live entry since then.
-    Asked {
+    /// A history request is in flight. `skipped` is the position of the last live entry that
+    /// arrived after it was sent.
+    Fetching {
         id: String,
         skipped: Option<Position>,
     },
 }
 
-const LIVE: State = State::Live { shown: None };
+const LIVE: State = State::Live { delivered: None };
 
-impl Followed {
-    /// Returns the id of the request for history that has no reply yet.
-    fn asked(&self) -> Option<&str> {
+impl TrackedRoom {
+    /// Returns the ID of the in-flight history request, if any.
+    fn pending_id(&self) -> Option<&str> {
         match &self.state {
-            State::Asked { id, .. } => Some(id),
-            State::Live { .. } | State::Unlisted | State::Discovered | State::Behind => None,
+            State::Fetching { id, .. } => Some(id),
+            State::Live { .. } | State::AwaitingList | State::Discovered | State::Behind => None,
         }
     }
 
     fn position(&self) -> Option<&Position> {
-        self.stream.arrived.as_ref().or(self.start.as_ref())
+        self.stream.received.as_ref().or(self.start.as_ref())
     }
 
     fn is_behind(&self) -> bool {
         !matches!(self.state, State::Live { .. })
     }
 
-    /// Sets `start` to `latest`, unless it is already earlier. The earlier position wins, because the user may have
-    /// read on another device what this client lacks. Offsets keep rising across epochs, so they can be compared alone.
-    fn start_by(&mut self, latest: Position) {
-        let known = self.start.take().into_iter();
-        self.start = known.chain([latest]).min_by_key(|position| position.offset);
+    /// Sets `start` to `latest`, unless it is already earlier.
+    ///
+    /// The earlier position wins because the user may have read entries on another device that this
+    /// client has not received. Offsets keep increasing across epochs, so comparing offsets is
+    /// enough.
+    fn start_no_later_than(&mut self, latest: Position) {
+        if self
+            .start
+            .as_ref()
+            .is_none_or(|start| latest.offset < start.offset)
+        {
+            self.start = Some(latest);
+        }
     }
 
-    /// Handles the room's entry in the list. The session gets the entries after `start`.
-    fn listed(&mut self, listed: Conversation, start: Position) {
+    /// Updates the room from its item in the room list. The session receives all live entries after
+    /// `start`.
+    fn update_from_list(&mut self, listed: Conversation, start: Position) {
         let top = listed.top;
-        // The read position in a room without messages may be too old to resume from.
+        // In an empty room, the read position may be too old to resume from.
         let is_empty = listed.last.is_none() && listed.unread == 0;
         let read = if is_empty { top.clone() } else { listed.read };
         match (&self.state, self.position().cloned()) {
             (State::Live { .. }, None) => self.start = Some(start),
-            (State::Unlisted, shown) => {
-                // The client has no position in this room. So it fetches what the user has not read.
-                if shown.is_none() {
-                    self.start_by(start);
-                    self.start_by(read);
+            (State::AwaitingList, delivered) => {
+                // With no position in this room, fetch whatever the user has not read.
+                if delivered.is_none() {
+                    self.start_no_later_than(start);
+                    self.start_no_later_than(read);
                 }
                 self.state = if self
                     .position()
                     .is_some_and(|position| position.covers(&top))
                 {
-                    State::Live { shown }
+                    State::Live { delivered }
                 } else {
                     State::Behind
                 };
             }
             (State::Discovered, _) => {
-                self.start_by(read);
+                self.start_no_later_than(read);
                 self.state = State::Behind;
             }
-            (State::Live { .. } | State::Behind | State::Asked { .. }, _) => {}
+            (State::Live { .. } | State::Behind | State::Fetching { .. }, _) => {}
         }
     }
 }
 
-/// Returns whether an entry belongs to a room.
-fn is_of(entry: &Entry, room: &str) -> bool {
-    room_of(entry.stream_and_position().0) == Some(room)
+/// Returns `true` if `entry` belongs to `room`.
+fn belongs_to(entry: &Entry, room: &str) -> bool {
+    room_name(entry.stream_and_position().0) == Some(room)
 }
 
 impl CatchUp {
-    /// Creates the state without any rooms. It makes no request before [`Self::welcomed`].
+    /// Creates an empty tracker, which issues no requests until [`Self::on_welcome`] is called.
     pub fn new(now: Instant, seen_max: usize) -> Self {
         Self {
             memberships: HashMap::new(),
             rooms: BTreeMap::new(),
-            held: VecDeque::new(),
+            buffered: VecDeque::new(),
             listing: None,
-            resumes: false,
+            is_reconnect: false,
             seen_max: seen_max.min(SEEN_MAX),
-            retry: Backoff::spread(PACE, PACE, RETRY_MAX),
+            retry: Backoff::spread(REQUEST_INTERVAL, REQUEST_INTERVAL, RETRY_DELAY_MAX),
             not_before: now,
             due: None,
         }
     }
 
-    /// Starts over on a new connection.
-    pub fn welcomed(&mut self, now: Instant, resumes: bool) {
+    /// Restarts catch-up on a new connection.
+    pub fn on_welcome(&mut self, now: Instant, is_reconnect: bool) {
         for room in self.rooms.values_mut() {
             room.state = match room.state {
                 State::Discovered => State::Discovered,
                 _ if room.has_skipped => State::Behind,
-                _ => State::Unlisted,
+                _ => State::AwaitingList,
             };
         }
         for is_confirmed in self.memberships.values_mut() {
             *is_confirmed = false;
         }
-        self.resumes = resumes;
+        self.is_reconnect = is_reconnect;
         self.listing = Some(Listing::default());
         self.retry.reset();
-        (self.not_before, self.due) = (now, Some(now));
+        self.not_before = now;
+        self.due = Some(now);
     }
 
-    /// Returns whether the user is known to be a member of a room.
+    /// Returns `true` if the user is known to be a member of `room`.
     pub fn is_member(&self, room: &str) -> bool {
         self.memberships.contains_key(room)
     }
 
-    /// Returns whether entries of a room may be missing so far.
+    /// Returns `true` if the client may still be missing entries in `room`.
     pub fn is_behind(&self, room: &str) -> bool {
-        self.rooms.get(room).is_some_and(Followed::is_behind)
+        self.rooms.get(room).is_some_and(TrackedRoom::is_behind)
     }
 
-    /// Returns the position from which a `join` has to continue a room. Without one, the node continues the live entries.
+    /// Returns the position from which a `join` should resume `room`. If there is none, the node
+    /// simply continues with live entries.
     pub fn position(&self, room: &str) -> Option<&Position> {
         let room = self.rooms.get(room)?;
         match room.state {
-            State::Live { .. } => room.stream.arrived.as_ref(),
-            State::Unlisted | State::Behind | State::Asked { .. } => room.position(),
-            // The start is not final yet: the list may show unread messages before it.
+            State::Live { .. } => room.stream.received.as_ref(),
+            State::AwaitingList | State::Behind | State::Fetching { .. } => room.position(),
+            // `start` is not final yet: the room list may reveal earlier unread messages.
             State::Discovered => None,
         }
     }
 
-    /// Returns the progress in a room that is not joined.
+    /// Returns the stream state of a tracked room.
     pub fn stream(&mut self, room: &str) -> Option<&mut Stream> {
         self.rooms.get_mut(room).map(|room| &mut room.stream)
     }
 
-    fn follow(&mut self, room: &str, state: State) -> &mut Followed {
-        let new = || Followed {
+    fn track(&mut self, room: &str, state: State) -> &mut TrackedRoom {
+        let new = || TrackedRoom {
             stream: Stream::new(self.seen_max, None),
             start: None,
             state,
@@ -234,87 +256,100 @@ impl CatchUp {
         self.rooms.entry(room.to_owned()).or_insert_with(new)
     }
 
-    /// Returns the initial state for a room that the client learns of from the list or from a live entry.
-    fn state_of_unknown(&self) -> State {
-        let may_be_behind = self.resumes && self.listing.is_some();
-        if may_be_behind { State::Unlisted } else { LIVE }
+    /// Returns the initial state for a room discovered through the room list or a live entry.
+    fn initial_state(&self) -> State {
+        let may_be_behind = self.is_reconnect && self.listing.is_some();
+        if may_be_behind {
+            State::AwaitingList
+        } else {
+            LIVE
+        }
     }
 
-    /// Returns whether a live entry of a room that is not joined goes to the program.
-    pub fn admits(&mut self, name: &str, at: &Position) -> bool {
+    /// Returns `true` if a live entry at position `at` in an unjoined room should be delivered now.
+    /// If not, this may schedule a history request.
+    pub fn should_deliver(&mut self, name: &str, at: &Position) -> bool {
         let is_listing = self.listing.is_some();
         let room = match self.rooms.get_mut(name) {
             Some(room) => room,
-            None => self.follow(name, self.state_of_unknown()),
+            None => self.track(name, self.initial_state()),
         };
         let has_position = room.position().is_some();
         match &mut room.state {
-            State::Live { shown } => match shown {
-                Some(shown) if shown.covers(at) => return false,
-                // Positions of different epochs cannot be compared, so only the history can tell
-                // whether the program has this entry.
-                Some(shown) if shown.epoch != at.epoch => room.state = State::Behind,
+            State::Live { delivered } => match delivered {
+                Some(delivered) if delivered.covers(at) => return false,
+                // Positions in different epochs are not comparable, so only the history can show
+                // whether this entry was already delivered.
+                Some(delivered) if delivered.epoch != at.epoch => room.state = State::Behind,
                 _ => {
-                    *shown = None;
+                    *delivered = None;
                     return true;
                 }
             },
-            State::Unlisted if has_position => room.state = State::Behind,
-            State::Unlisted => {
-                room.start_by(Position::new(&at.epoch, at.offset.saturating_sub(1)));
+            State::AwaitingList if has_position => room.state = State::Behind,
+            State::AwaitingList => {
+                room.start_no_later_than(Position::new(&at.epoch, at.offset.saturating_sub(1)));
                 room.state = if is_listing {
                     State::Discovered
                 } else {
                     State::Behind
                 };
             }
-            State::Asked { skipped, .. } => *skipped = Some(at.clone()),
+            State::Fetching { skipped, .. } => *skipped = Some(at.clone()),
             State::Discovered | State::Behind => {}
         }
         if room.state == State::Behind {
-            self.ask_soon();
+            self.schedule_requests();
         }
         false
     }
 
-    /// Takes a live entry that was not admitted, and holds it if its room is behind.
-    pub fn hold(&mut self, entry: Entry) {
+    /// Buffers a skipped live entry if its room is behind, and discards it otherwise.
+    pub fn buffer(&mut self, entry: Entry) {
         let (stream, position) = entry.stream_and_position();
-        let room = room_of(stream).and_then(|room| self.rooms.get_mut(room));
-        if let Some(room) = room.filter(|room| room.is_behind() && position.is_some()) {
+        if let Some(room) = room_name(stream).and_then(|room| self.rooms.get_mut(room))
+            && room.is_behind()
+            && position.is_some()
+        {
             room.has_skipped = true;
-            if self.held.len() == HELD_MAX {
-                self.held.pop_front();
+            if self.buffered.len() == BUFFERED_MAX {
+                self.buffered.pop_front();
             }
-            self.held.push_back(entry);
+            self.buffered.push_back(entry);
         }
     }
 
-    /// Makes a room live without its history, and returns the entries that were held.
+    /// Marks a room as live without fetching its history, and returns its buffered entries.
     pub fn release(&mut self, name: &str) -> VecDeque<Entry> {
-        self.ask_soon();
+        self.schedule_requests();
         if let Some(room) = self.rooms.get_mut(name) {
-            (room.state, room.has_skipped) = (LIVE, false);
+            room.state = LIVE;
+            room.has_skipped = false;
         }
         let released;
-        (released, self.held) = self.held.drain(..).partition(|entry| is_of(entry, name));
+        (released, self.buffered) = self
+            .buffered
+            .drain(..)
+            .partition(|entry| belongs_to(entry, name));
         released
     }
 
-    /// Handles the start of the user's own membership, or a change of its rights. The session gets the entries after
-    /// `start`, which is `None` for a room that is joined.
-    pub fn added(&mut self, name: &str, start: Option<Position>) {
+    /// Handles the user being added to a room, or a change to the user's permissions there.
+    ///
+    /// The session receives all live entries after `start`, which is `None` if the room is joined.
+    pub fn on_member_added(&mut self, name: &str, start: Option<Position>) {
         if let Some(start) = start {
-            let state = self.state_of_unknown();
+            let state = self.initial_state();
             if state == LIVE {
-                self.subscribed(name);
+                self.on_subscribed(name);
             }
-            let room = self.follow(name, state);
+            let room = self.track(name, state);
             if room.position().is_none() {
                 room.start = Some(start);
-                if room.state == State::Unlisted {
-                    // The user may have become a member while the client was disconnected, and this
-                    // event may only change its rights. Then there are older entries to fetch.
+                if room.state == State::AwaitingList {
+                    // This event may be only a permission change for a membership that started
+                    // while the client was disconnected. In that case, there are older entries to
+                    // fetch.
                     room.state = State::Discovered;
                 }
             }
@@ -322,116 +357,123 @@ impl CatchUp {
         self.memberships.insert(name.to_owned(), true);
     }
 
-    /// Handles the end of the user's own membership.
-    pub fn removed(&mut self, room: &str) {
+    /// Handles the user being removed from a room.
+    pub fn on_member_removed(&mut self, room: &str) {
         self.memberships.remove(room);
-        self.take(room);
+        self.untrack(room);
     }
 
-    /// Starts to follow a room from now on. If the client already follows the room, it keeps its position.
-    pub fn subscribed(&mut self, room: &str) {
-        // An old position in a room that is not the user's is left over from an earlier
-        // subscription. There is nothing to fetch from it.
-        let is_stale = |followed: &Followed| followed.is_behind() && !followed.has_skipped;
+    /// Starts tracking a room from the present. A room that is already tracked keeps its position.
+    pub fn on_subscribed(&mut self, room: &str) {
+        // If the user is not a member, an old position is left over from an earlier subscription,
+        // and nothing should be fetched from it.
+        let is_stale = |tracked: &TrackedRoom| tracked.is_behind() && !tracked.has_skipped;
         if !self.is_member(room) && self.rooms.get(room).is_some_and(is_stale) {
-            self.take(room);
+            self.untrack(room);
         }
-        self.follow(room, LIVE);
+        self.track(room, LIVE);
     }
 
-    /// Stops following a room, and returns its progress.
-    pub fn take(&mut self, name: &str) -> Option<Stream> {
+    /// Stops tracking a room and returns its stream state.
+    pub fn untrack(&mut self, name: &str) -> Option<Stream> {
         let room = self.rooms.remove(name)?;
-        self.held.retain(|entry| !is_of(entry, name));
-        if room.asked().is_some() {
-            // The room's request no longer counts against `REQUESTS_MAX`, so another room can be fetched.
-            self.ask_soon();
+        self.buffered.retain(|entry| !belongs_to(entry, name));
+        if room.pending_id().is_some() {
+            // The room's request no longer counts toward `REQUESTS_MAX`, which frees a slot for
+            // another room.
+            self.schedule_requests();
         }
         Some(room.stream)
     }
 
-    /// Follows a room of the user that is no longer joined. Its entries may have been skipped while it was rejoined.
+    /// Takes over a conversation that the client is no longer joined to. The room starts out
+    /// behind, because entries may have been skipped during a rejoin.
     pub fn resume(&mut self, room: &str, mut stream: Stream) {
-        stream.remember(self.seen_max);
-        self.follow(room, State::Behind).stream = stream;
-        self.ask_soon();
+        stream.set_seen_max(self.seen_max);
+        self.track(room, State::Behind).stream = stream;
+        self.schedule_requests();
     }
 
-    fn ask_soon(&mut self) {
+    fn schedule_requests(&mut self) {
         self.due = Some(self.not_before);
     }
 
-    fn ask_later(&mut self, now: Instant, random: &mut StdRng) {
+    fn back_off(&mut self, now: Instant, random: &mut StdRng) {
         self.not_before = now + self.retry.next(random.random());
-        self.ask_soon();
+        self.schedule_requests();
     }
 
-    /// Returns the requests that are due.
+    /// Returns the encoded requests that are due, and marks them as in flight.
     pub fn requests(&mut self, now: Instant, random: &mut StdRng) -> Vec<Vec<u8>> {
         self.due = None;
         let mut texts = Vec::new();
-        if let Some(listing) = self
-            .listing
-            .as_mut()
-            .filter(|listing| listing.asked.is_none())
+        if let Some(listing) = &mut self.listing
+            && listing.pending_id.is_none()
         {
             let request = Request::Rooms {
-                id: listing.asked.insert(id_from(random.random())),
+                id: listing.pending_id.insert(format_id(random.random())),
                 after: listing.after.as_deref(),
-                limit: PAGE_ROOMS,
+                limit: ROOM_PAGE_SIZE,
             };
             texts.push(request.encode());
         }
-        let free = REQUESTS_MAX - self.rooms.values().filter_map(Followed::asked).count();
+        let free_slots = REQUESTS_MAX
+            - self
+                .rooms
+                .values()
+                .filter_map(TrackedRoom::pending_id)
+                .count();
         let (active, quiet): (Vec<_>, Vec<_>) = self
             .rooms
             .iter_mut()
             .filter(|(_, room)| room.state == State::Behind)
             .partition(|(_, room)| room.has_skipped);
-        for (name, room) in active.into_iter().chain(quiet).take(free) {
-            let id = id_from(random.random());
+        for (name, room) in active.into_iter().chain(quiet).take(free_slots) {
+            let id = format_id(random.random());
             let request = Request::History {
                 id: &id,
                 stream: &format!("room:{name}"),
                 before: None,
                 since: room.position(),
                 changes: Some(true),
-                limit: PAGE_ENTRIES,
+                limit: HISTORY_PAGE_SIZE,
             };
             texts.push(request.encode());
-            room.state = State::Asked { id, skipped: None };
-            self.not_before = now + PACE;
+            room.state = State::Fetching { id, skipped: None };
+            self.not_before = now + REQUEST_INTERVAL;
         }
         texts
     }
 
-    /// Returns whether this is the id of the request for the list.
-    pub fn awaits_list(&self, id: &str) -> bool {
-        let listing = self.listing.as_ref();
-        listing.is_some_and(|listing| listing.asked.as_deref() == Some(id))
+    /// Returns `true` if `id` belongs to the in-flight room list request.
+    pub fn is_list_request(&self, id: &str) -> bool {
+        self.listing
+            .as_ref()
+            .is_some_and(|listing| listing.pending_id.as_deref() == Some(id))
     }
 
-    /// Returns the room whose history was requested under this id.
-    pub fn awaits_page(&self, reply: &str) -> Option<String> {
-        let found = self
-            .rooms
+    /// Returns the room whose in-flight history request has the given ID.
+    pub fn room_for_request(&self, id: &str) -> Option<String> {
+        self.rooms
             .iter()
-            .find(|(_, room)| room.asked() == Some(reply));
-        found.map(|(name, _)| name.clone())
+            .find(|(_, room)| room.pending_id() == Some(id))
+            .map(|(name, _)| name.clone())
     }
 
-    /// Handles a temporary refusal of the request for a room's history, or for the list.
-    pub fn repeat(&mut self, now: Instant, room: Option<&str>, random: &mut StdRng) {
+    /// Schedules a retry after a temporary rejection of a room's history request or, if `room` is
+    /// `None`, of the room list request.
+    pub fn schedule_retry(&mut self, now: Instant, room: Option<&str>, random: &mut StdRng) {
         if let Some(room) = room.and_then(|room| self.rooms.get_mut(room)) {
             room.state = State::Behind;
         } else if let Some(listing) = &mut self.listing {
-            listing.asked = None;
+            listing.pending_id = None;
         }
-        self.ask_later(now, random);
+        self.back_off(now, random);
     }
 
-    /// Handles a page of the list. `None` means that the node has refused the list for good.
-    pub fn listed(
+    /// Handles a page of the room list. `page` is `None` if the node rejected the request
+    /// permanently.
+    pub fn on_list_page(
         &mut self,
         now: Instant,
         page: Option<Conversations>,
@@ -450,15 +492,17 @@ impl CatchUp {
             next.is_partial |= !page.unavailable.is_empty();
             for room in page.rooms {
                 self.memberships.insert(room.room.clone(), true);
-                // Without a `start` the session does not listen in the room yet.
+                // A missing `start` means that the session is not subscribed to the room yet.
                 next.is_partial |= room.start.is_none();
-                if let Some(start) = room.start.clone().filter(|_| !is_joined(&room.room)) {
-                    let state = self.state_of_unknown();
-                    self.follow(&room.room, state).listed(room, start);
+                if let Some(start) = room.start.clone()
+                    && !is_joined(&room.room)
+                {
+                    let state = self.initial_state();
+                    self.track(&room.room, state).update_from_list(room, start);
                 }
             }
         }
-        self.ask_soon();
+        self.schedule_requests();
         if next.after.is_some() {
             self.listing = Some(next);
             return;
@@ -470,38 +514,43 @@ impl CatchUp {
         }
         if next.is_partial {
             self.listing = Some(Listing::default());
-            return self.ask_later(now, random);
+            return self.back_off(now, random);
         }
         self.listing = None;
-        // Paging misses a room that moves to an earlier page meanwhile. So a missing room
-        // loses its membership now, but keeps its position until the next list.
+        // Pagination can miss a room that moves to an earlier page between requests. A missing room
+        // therefore loses its membership now, but keeps its position until the next list.
         let memberships = &mut self.memberships;
-        self.rooms
-            .retain(|name, room| room.state != State::Unlisted || memberships.contains_key(name));
+        self.rooms.retain(|name, room| {
+            room.state != State::AwaitingList || memberships.contains_key(name)
+        });
         memberships.retain(|_, is_confirmed| *is_confirmed);
     }
 
-    /// Records that a page of history has shown a room up to `end`, and whether there is `more`.
-    pub fn paged(&mut self, name: &str, end: Position, more: bool) {
+    /// Records a history page that covers a room up to `end`. `more` indicates that further pages
+    /// remain.
+    pub fn on_history_page(&mut self, name: &str, end: Position, more: bool) {
         self.retry.reset();
-        self.ask_soon();
+        self.schedule_requests();
         let Some(room) = self.rooms.get_mut(name) else {
             return;
         };
-        room.stream.reach(end.clone());
-        // Entries that were skipped before the request was sent are covered by the history. Only a later one can be missing.
-        let lacks_some =
-            matches!(&room.state, State::Asked { skipped: Some(at), .. } if !end.covers(at));
-        let is_behind = more || lacks_some;
+        room.stream.advance_to(end.clone());
+        // The history covers every entry that was skipped before the request was sent, so only
+        // later ones can be missing.
+        let is_missing_entries =
+            matches!(&room.state, State::Fetching { skipped: Some(at), .. } if !end.covers(at));
+        let is_behind = more || is_missing_entries;
         let is_later = |at: &Position| is_behind && at.epoch == end.epoch && at.offset > end.offset;
-        self.held.retain(|entry| {
-            !is_of(entry, name) || entry.stream_and_position().1.is_some_and(is_later)
+        self.buffered.retain(|entry| {
+            !belongs_to(entry, name) || entry.stream_and_position().1.is_some_and(is_later)
         });
         room.has_skipped &= is_behind;
         room.state = if is_behind {
             State::Behind
         } else {
-            State::Live { shown: Some(end) }
+            State::Live {
+                delivered: Some(end),
+            }
         };
     }
 }

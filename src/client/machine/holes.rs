@@ -1,8 +1,9 @@
-//! Remembers the appends that have failed, so that no later one leaves a hole in the text.
+//! Tracks failed appends, so that a later append cannot leave a *hole* in an open message.
 //!
-//! A node refuses all appends after a failed one, but it remembers the failure only within
-//! a session. So on a later connection the client refuses them itself, by the same rule:
-//! later appends fail until the failed ones are repeated with their ids and in their order.
+//! After an append fails, the node rejects all later appends to that message, but it remembers the
+//! failure only for the duration of the session. On subsequent connections, the client enforces the
+//! same rule itself: later appends fail until the failed ones are retried in order and with their
+//! original IDs.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -10,45 +11,47 @@ use std::time::{Duration, Instant};
 use crate::error::Failure;
 use crate::messages::Recipient;
 
-/// A hole is forgotten this long after the last result of one of its appends. The message has timed out by then, whatever its timeout is.
+/// How long a hole is remembered after the last result for one of its appends. This exceeds the
+/// maximum timeout of an open message.
 const HOLE_LIFETIME: Duration = Duration::from_secs(3600 + 120);
-/// Maximum number of messages with a hole. Beyond it a failure is not remembered.
+/// The maximum number of messages with holes. Failures for further messages are not recorded.
 const HOLES_MAX: usize = 1024;
-/// Maximum number of appends that one hole remembers. Later ones are not recorded, but the recorded ones still block them.
+/// The maximum number of failed appends recorded per message. Further appends are not recorded, but
+/// are still blocked by the recorded ones.
 const APPENDS_MAX: usize = 1024;
 
-/// One of the user's open messages.
+/// Identifies one of the user's open messages.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct OpenMessage {
     pub to: Recipient,
     pub id: String,
 }
 
-/// A request that appends to a message.
+/// An append request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Append<'a> {
     pub target: &'a OpenMessage,
     pub id: &'a str,
-    /// Orders the client's requests.
+    /// The request's place in the order of all the client's requests.
     pub number: u64,
 }
 
 #[derive(Debug)]
-struct Failed {
+struct FailedAppend {
     id: String,
-    /// The number of its first request. A repeat keeps this place in the order.
+    /// The number of the original request. A retry keeps its place in the order.
     number: u64,
     failure: Failure,
 }
 
-/// The failed appends to one message, by rising number.
+/// The failed appends to one message, in request order.
 #[derive(Debug)]
 struct Hole {
-    failed: Vec<Failed>,
-    /// All of these appends failed in the current session. Its node therefore refuses later appends, and the client need not.
+    failed: Vec<FailedAppend>,
+    /// Whether all of these appends failed in the current session. If so, the node rejects later
+    /// appends, and the client does not have to.
     is_known_to_node: bool,
-    /// When the hole is forgotten.
-    until: Instant,
+    expires_at: Instant,
 }
 
 impl Hole {
@@ -56,7 +59,7 @@ impl Hole {
         self.failed.iter().position(|failed| failed.id == id)
     }
 
-    /// Returns how many of the failed appends precede this one.
+    /// Returns the number of failed appends that precede `append`.
     fn count_before(&self, append: Append<'_>) -> usize {
         let by_number = || {
             self.failed
@@ -66,20 +69,22 @@ impl Hole {
     }
 }
 
-/// The user's messages that lack appends.
+/// The holes in the user's open messages.
 #[derive(Debug, Default)]
 pub(super) struct AppendHoles(HashMap<OpenMessage, Hole>);
 
 impl AppendHoles {
-    /// Records that a new session has begun.
-    pub fn welcomed(&mut self) {
+    /// Records the start of a new session, whose node is unaware of earlier failures.
+    pub fn on_welcome(&mut self) {
         for hole in self.0.values_mut() {
             hole.is_known_to_node = false;
         }
     }
 
-    /// Returns the failure for an append that must not be written. `is_last` is true if it ends the message without more
-    /// text. `is_pending` tells whether a failed append is being repeated.
+    /// Returns a failure if sending `append` would leave a hole.
+    ///
+    /// `is_last` is `true` if the append closes the message without adding text. `is_pending`
+    /// reports whether the failed append with a given ID is being retried.
     pub fn rejection(
         &self,
         append: Append<'_>,
@@ -91,25 +96,34 @@ impl AppendHoles {
             .get(append.target)
             .filter(|hole| !hole.is_known_to_node)?;
         let before = &hole.failed[..hole.count_before(append)];
-        let Failed { id, failure, .. } = before.iter().find(|failed| !is_pending(&failed.id))?;
+        let FailedAppend { id, failure, .. } =
+            before.iter().find(|failed| !is_pending(&failed.id))?;
         let code = match &*failure.code {
-            // The text has reached its limit. Its author may still close the message as it is.
+            // The text has reached the size limit, but the author can still close the message as it
+            // is.
             "too_large" if is_last => return None,
-            // The earlier append may have been delivered, but this one certainly was not. So it must not get the code `unknown`.
+            // The earlier append may have been delivered, but this one definitely was not, so it
+            // must not inherit the code `unknown`.
             "unknown" => "unreachable",
             code => code,
         };
         Some(Failure {
             code: code.to_owned(),
-            message: format!("the earlier append {id} has failed"),
+            message: format!("the earlier append {id} failed"),
             ..failure.clone()
         })
     }
 
-    /// Records that an append has failed. `at_node` is true if the current node refused
-    /// it, and false if the client never wrote it there.
-    pub fn failed(&mut self, now: Instant, append: Append<'_>, failure: &Failure, at_node: bool) {
-        // The message is gone or closed, so no later append can succeed, and there is nothing to protect.
+    /// Records a failed append. `rejected_by_node` is `true` if the current node rejected it, and
+    /// `false` if the client never sent it to that node.
+    pub fn record_failure(
+        &mut self,
+        now: Instant,
+        append: Append<'_>,
+        failure: &Failure,
+        rejected_by_node: bool,
+    ) {
+        // The message is gone or closed, so no later append can succeed anyway.
         if ["not_found", "closed"].contains(&&*failure.code) {
             self.0.remove(append.target);
             return;
@@ -120,15 +134,15 @@ impl AppendHoles {
         let hole = self.0.entry(append.target.clone()).or_insert(Hole {
             failed: Vec::new(),
             is_known_to_node: true,
-            until: now,
+            expires_at: now,
         });
-        hole.is_known_to_node &= at_node;
-        hole.until = now + HOLE_LIFETIME;
+        hole.is_known_to_node &= rejected_by_node;
+        hole.expires_at = now + HOLE_LIFETIME;
         let failure = failure.clone();
         if let Some(index) = hole.index_of(append.id) {
             hole.failed[index].failure = failure;
         } else if hole.failed.len() < APPENDS_MAX {
-            let failed = Failed {
+            let failed = FailedAppend {
                 id: append.id.to_owned(),
                 number: append.number,
                 failure,
@@ -137,25 +151,27 @@ impl AppendHoles {
         }
     }
 
-    /// Records that the cluster has accepted an append. If this was its first acceptance (`is_repeat`
-    /// is false), the failed appends before it no longer matter: they are stored, or can never be.
-    pub fn accepted(&mut self, now: Instant, append: Append<'_>, is_repeat: bool) {
+    /// Records an accepted append.
+    ///
+    /// Unless it was a duplicate, this also clears the failed appends before it, which by now are
+    /// either stored or can never be.
+    pub fn record_success(&mut self, now: Instant, append: Append<'_>, is_duplicate: bool) {
         let Some(hole) = self.0.get_mut(append.target) else {
             return;
         };
         let index = hole.count_before(append);
         let end = index + usize::from(hole.index_of(append.id).is_some());
-        hole.failed.drain(if is_repeat { index } else { 0 }..end);
-        hole.until = now + HOLE_LIFETIME;
+        hole.failed.drain(if is_duplicate { index } else { 0 }..end);
+        hole.expires_at = now + HOLE_LIFETIME;
         if hole.failed.is_empty() {
             self.0.remove(append.target);
         }
     }
 
-    /// Forgets old holes.
+    /// Removes expired holes.
     pub fn expire(&mut self, now: Instant) {
         if !self.0.is_empty() {
-            self.0.retain(|_, hole| now < hole.until);
+            self.0.retain(|_, hole| now < hole.expires_at);
         }
     }
 }

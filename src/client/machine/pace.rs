@@ -1,74 +1,77 @@
-//! Decides when requests may be written to a node that has said that it is overloaded.
+//! Paces requests to a node that has reported overload.
 //!
-//! A refusal with `retry_after_ms` begins a pause. After the pause the client has a window of one request,
-//! which grows by one with each reply, as in TCP's slow start. So its backlog does not overload the node again.
+//! A rejection with `retry_after_ms` starts a pause. After the pause, the client has a *window* of
+//! one request, which grows by one with each reply, as in TCP slow start. This keeps the client's
+//! backlog from overloading the node again.
 //!
-//! A node decides about overload when it reads a request. So a reply shows that no earlier request of
-//! the connection will still be refused for overload, and only later requests count against the window.
+//! A node decides whether to shed a request when it reads it. A reply therefore proves that no
+//! earlier request on the connection will be rejected for overload, so only later requests count
+//! toward the window.
 
 use std::time::{Duration, Instant};
 
-/// Bounds for the wait that a node asks for. Without the lower bound a client could repeat as fast as it is refused.
+/// Bounds on the delay that a node can request. The lower bound prevents a tight retry loop.
 const WAIT_MIN: Duration = Duration::from_millis(10);
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Returns a wait of at least the time that a node has named, and up to half as long again. `random` is from 0 to 1.
+/// Returns a delay between 1 and 1.5 times `retry_after`. `random` must be between 0 and 1.
 pub(super) fn jittered(retry_after: Duration, random: f64) -> Duration {
-    let least = retry_after.clamp(WAIT_MIN, WAIT_MAX);
-    least + least.mul_f64(random / 2.0)
+    let base = retry_after.clamp(WAIT_MIN, WAIT_MAX);
+    base + base.mul_f64(random / 2.0)
 }
 
-/// The pause and the window of the current connection.
+/// The pacing state of the current connection.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
     paused_until: Option<Instant>,
-    /// Maximum number of requests that are written after the last one that has a reply. `None` before the first pause.
+    /// The maximum number of requests that may be sent after the last one with a reply. `None`
+    /// until the first pause.
     window: Option<u64>,
-    /// The sequence number of the last written request.
-    written: u64,
-    /// The highest sequence number that has a reply.
-    answered: u64,
-    /// The sequence number of the last request that was written before the pause.
+    /// The sequence number of the last request sent.
+    last_written: u64,
+    /// The highest sequence number that has received a reply.
+    last_replied: u64,
+    /// The sequence number of the last request sent before the pause.
     before_pause: u64,
 }
 
 impl Pace {
-    /// Time at which to call [`Self::resume`].
+    /// Returns when to call [`Self::resume`], if paused.
     pub fn paused_until(&self) -> Option<Instant> {
         self.paused_until
     }
 
-    /// Returns whether the next request may be written now.
+    /// Returns `true` if another request may be sent now.
     pub fn may_write(&self) -> bool {
-        let unanswered = self.written - self.answered;
-        self.paused_until.is_none() && self.window.is_none_or(|window| unanswered < window)
+        let in_flight = self.last_written - self.last_replied;
+        self.paused_until.is_none() && self.window.is_none_or(|window| in_flight < window)
     }
 
-    /// Counts a written request, and returns its sequence number.
-    pub fn wrote(&mut self) -> u64 {
-        self.written += 1;
-        self.written
+    /// Records a sent request and returns its sequence number.
+    pub fn on_write(&mut self) -> u64 {
+        self.last_written += 1;
+        self.last_written
     }
 
-    /// Counts the reply to the request with this sequence number.
-    pub fn answered(&mut self, sequence: u64) {
-        self.answered = self.answered.max(sequence);
-        // Only a reply to a request from after the pause widens the window: earlier ones say nothing about the node's
-        // load now. The window of one also makes the first repeat wait for all requests that may still be refused.
-        if let Some(window) = self
-            .window
-            .as_mut()
-            .filter(|_| sequence > self.before_pause)
+    /// Records the reply to the request with the given sequence number.
+    pub fn on_reply(&mut self, sequence: u64) {
+        self.last_replied = self.last_replied.max(sequence);
+        // Only replies to requests sent after the pause widen the window, because earlier ones say
+        // nothing about the current load. Keeping the window at one also makes the first retry wait
+        // for every request that could still be rejected.
+        if let Some(window) = &mut self.window
+            && sequence > self.before_pause
         {
             *window += 1;
         }
     }
 
-    /// Begins or extends the pause. `random` is from 0 to 1.
+    /// Starts or extends a pause. `random` must be between 0 and 1.
     pub fn pause(&mut self, now: Instant, retry_after: Duration, random: f64) {
-        (self.window, self.before_pause) = (Some(1), self.written);
-        // Draw a new time only if the pause is too short. The maximum of many draws would
-        // be nearly the same for all clients, which defeats the jitter.
+        self.window = Some(1);
+        self.before_pause = self.last_written;
+        // Draw a new delay only if the current pause is too short. Taking the maximum of many draws
+        // would give all clients nearly the same delay, which would defeat the jitter.
         let earliest = now + jittered(retry_after, 0.0);
         if self.paused_until.is_none_or(|until| until < earliest) {
             self.paused_until = Some(now + jittered(retry_after, random));
@@ -80,10 +83,12 @@ impl Pace {
         self.paused_until = None;
     }
 
-    /// Starts over on a new connection. Sequence numbers go on, because the previous one may still bring replies.
+    /// Resets the pacing for a new connection. Sequence numbers keep increasing, because replies
+    /// may still arrive on the previous connection.
     pub fn reset(&mut self) {
-        (self.paused_until, self.window) = (None, None);
-        self.answered = self.written;
+        self.paused_until = None;
+        self.window = None;
+        self.last_replied = self.last_written;
     }
 }
 
@@ -92,16 +97,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn receipts_of_earlier_requests_let_no_repeat_pass_one_that_may_yet_be_rejected() {
+    fn retry_waits_for_requests_that_may_still_be_rejected() {
         let mut pace = Pace::default();
-        let [slow, slower, rejected, unread] = [(); 4].map(|()| pace.wrote());
+        let [slow, slower, rejected, unread] = [(); 4].map(|()| pace.on_write());
         pace.pause(Instant::now(), WAIT_MIN, 0.0);
-        pace.answered(rejected);
+        pace.on_reply(rejected);
         pace.resume();
-        pace.answered(slow);
-        pace.answered(slower);
+        pace.on_reply(slow);
+        pace.on_reply(slower);
         assert!(!pace.may_write());
-        pace.answered(unread);
+        pace.on_reply(unread);
         assert!(pace.may_write());
     }
 }

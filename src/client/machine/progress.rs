@@ -1,4 +1,8 @@
-//! Progress in streams: the messages that have arrived, those that the program has taken, and acks.
+//! Per-stream positions, deduplication and acks.
+//!
+//! An entry is *received* when it arrives from a node, and *consumed* when the application takes it
+//! from the event queue. Reconnects resume from the received position, but only consumed entries
+//! are acknowledged.
 
 use std::time::{Duration, Instant};
 
@@ -6,144 +10,150 @@ use indexmap::IndexSet;
 
 use crate::messages::{Message, Position};
 
-/// Delay before an ack, so that it covers more messages.
+/// How long an ack is delayed, so that it can cover more messages.
 const ACK_DELAY: Duration = Duration::from_millis(100);
-/// Number of messages after which an ack is sent at once.
-const ACK_MESSAGES: u32 = 64;
+/// The number of unacknowledged messages that triggers an immediate ack.
+const ACK_BATCH_SIZE: u32 = 64;
 
-/// Progress in the inbox, or in a room.
+/// The client's progress through the inbox or a room.
 #[derive(Debug, Default)]
 pub(crate) struct Stream {
     seen: Seen,
-    /// Everything up to here has arrived. A new connection resumes here, because
-    /// messages in the queue of events need not be fetched again.
-    pub arrived: Option<Position>,
-    /// The program has taken everything up to here.
-    pub taken: Option<Position>,
-    /// Set when a message has advanced `taken`, so that an ack is needed.
-    pub to_ack: bool,
-    /// Number of stored messages and changes of this stream in the queue of events.
-    waiting: usize,
+    /// Every entry up to this position has been received. New connections resume from here, because
+    /// queued events do not need to be fetched again.
+    pub received: Option<Position>,
+    /// The application has consumed every entry up to this position.
+    pub consumed: Option<Position>,
+    /// Set when an entry advances `consumed`, which calls for an ack.
+    pub needs_ack: bool,
+    /// The number of this stream's stored messages and changes in the event queue.
+    queued: usize,
 }
 
 impl Stream {
-    /// Begins after `resume`, and recognises repeats of at least the last `seen_max` messages.
+    /// Creates a stream that starts after `resume`, and deduplicates at least the last `seen_max`
+    /// messages.
     pub fn new(seen_max: usize, resume: Option<Position>) -> Self {
         Self {
             seen: Seen::new(seen_max),
-            arrived: resume.clone(),
-            taken: resume,
+            received: resume.clone(),
+            consumed: resume,
             ..Self::default()
         }
     }
 
-    /// Records that everything up to this position has arrived.
-    pub fn reach(&mut self, position: Position) {
-        position.advance(&mut self.arrived);
-        if self.waiting == 0 {
-            self.taken.clone_from(&self.arrived);
+    /// Records that every entry up to `position` has been received.
+    pub fn advance_to(&mut self, position: Position) {
+        position.advance(&mut self.received);
+        if self.queued == 0 {
+            self.consumed.clone_from(&self.received);
         }
     }
 
-    /// Records a message. Returns true if it is `wanted` and not a repeat. Its position is recorded in both cases.
-    pub fn arrive(&mut self, message: &Message, wanted: bool) -> bool {
+    /// Records a message, and returns `true` if it is `wanted` and not a duplicate. The position
+    /// advances either way.
+    pub fn record_message(&mut self, message: &Message, wanted: bool) -> bool {
         let (stream, from, id) = (&message.stream, &message.from, &message.id);
-        // The lengths distinguish ("a", "bc") from ("ab", "c").
-        let name = format!("{}:{}:{stream}{from}{id}", stream.len(), from.len());
-        let new = wanted && self.seen.insert(name);
+        // The length prefixes distinguish ("a", "bc") from ("ab", "c").
+        let key = format!("{}:{}:{stream}{from}{id}", stream.len(), from.len());
+        let is_new = wanted && self.seen.insert(key);
         if let Some(position) = &message.position {
-            self.count(position, new);
+            self.record_position(position, is_new);
         }
-        new
+        is_new
     }
 
-    /// Records a change. Returns true if it is not a repeat. Changes come without their
-    /// ids, so repeats are recognised by position.
-    pub fn arrive_change(&mut self, position: &Position) -> bool {
-        let new = !self.arrived.as_ref().is_some_and(|at| at.covers(position));
-        self.count(position, new);
-        new
+    /// Records a change, and returns `true` if it is not a duplicate. Changes arrive without their
+    /// IDs, so they are deduplicated by position.
+    pub fn record_change(&mut self, position: &Position) -> bool {
+        let is_new = !self.received.as_ref().is_some_and(|at| at.covers(position));
+        self.record_position(position, is_new);
+        is_new
     }
 
-    fn count(&mut self, position: &Position, is_queued: bool) {
-        self.waiting += usize::from(is_queued);
-        self.reach(position.clone());
-        // A dropped entry is never taken by the program. If nothing waits before it, it can be acknowledged now.
-        self.to_ack |= self.waiting == 0;
-    }
-
-    /// Changes the number of messages whose repeats are recognised.
-    pub fn remember(&mut self, seen_max: usize) {
-        let Seen { names, names_max } = &mut self.seen;
-        *names_max = seen_max;
-        names.drain(..names.len().saturating_sub(seen_max.saturating_mul(2)));
-        names.shrink_to_fit();
-    }
-
-    /// Records that the program has taken a message with this position.
-    pub fn take(&mut self, position: &Position) {
-        self.waiting = self.waiting.saturating_sub(1);
-        position.clone().advance(&mut self.taken);
-        if self.waiting == 0 {
-            self.taken.clone_from(&self.arrived);
+    fn record_position(&mut self, position: &Position, is_queued: bool) {
+        if is_queued {
+            self.queued += 1;
         }
-        self.to_ack = true;
+        self.advance_to(position.clone());
+        // The application never consumes a discarded entry, so acknowledge it now unless earlier
+        // entries are still queued.
+        self.needs_ack |= self.queued == 0;
+    }
+
+    /// Resizes the deduplication window.
+    pub fn set_seen_max(&mut self, seen_max: usize) {
+        let Seen { keys, keys_max } = &mut self.seen;
+        *keys_max = seen_max;
+        keys.drain(..keys.len().saturating_sub(seen_max.saturating_mul(2)));
+        keys.shrink_to_fit();
+    }
+
+    /// Records that the application has consumed the entry at `position`.
+    pub fn consume(&mut self, position: &Position) {
+        self.queued = self.queued.saturating_sub(1);
+        position.clone().advance(&mut self.consumed);
+        if self.queued == 0 {
+            self.consumed.clone_from(&self.received);
+        }
+        self.needs_ack = true;
     }
 }
 
-/// Remembers at least the last `names_max` names, and at most twice as many.
+/// A bounded set that retains between `keys_max` and `2 * keys_max` of the most recent keys.
 #[derive(Debug, Default)]
 pub(crate) struct Seen {
-    names: IndexSet<String>,
-    names_max: usize,
+    keys: IndexSet<String>,
+    keys_max: usize,
 }
 
 impl Seen {
-    /// Remembers between `names_max` and twice as many names.
-    pub fn new(names_max: usize) -> Self {
+    /// Creates an empty set.
+    pub fn new(keys_max: usize) -> Self {
         Self {
-            names_max,
+            keys_max,
             ..Self::default()
         }
     }
 
-    pub fn contains(&self, name: &str) -> bool {
-        self.names.contains(name)
+    pub fn contains(&self, key: &str) -> bool {
+        self.keys.contains(key)
     }
 
-    /// Remembers a name. Returns whether it is new.
-    pub fn insert(&mut self, name: String) -> bool {
-        let new = self.names.insert(name);
-        if self.names.len() > self.names_max.saturating_mul(2) {
-            // Removes many at once, because each removal moves all later names.
-            self.names.drain(..self.names_max.max(1));
+    /// Inserts a key, and returns `true` if it was not already present.
+    pub fn insert(&mut self, key: String) -> bool {
+        let is_new = self.keys.insert(key);
+        if self.keys.len() > self.keys_max.saturating_mul(2) {
+            // Evict in bulk, because each removal shifts all later keys.
+            self.keys.drain(..self.keys_max.max(1));
         }
-        new
+        is_new
     }
 }
 
-/// Decides when to acknowledge messages. Acks are cumulative, and one covers many messages.
+/// Batches inbox acks. Acks are cumulative, so one can cover many messages.
 #[derive(Debug, Default)]
 pub(crate) struct Acks {
-    /// The last position that was acknowledged or is to be.
+    /// The latest position that has been acknowledged or scheduled for an ack.
     position: Option<Position>,
     pub due: Option<Instant>,
     messages: u32,
 }
 
 impl Acks {
-    /// Records that the program has finished a message, and everything before it.
-    pub fn want(&mut self, now: Instant, position: Position) {
+    /// Schedules an ack for every message up to `position`.
+    pub fn schedule(&mut self, now: Instant, position: Position) {
         position.advance(&mut self.position);
         self.messages += 1;
-        if self.messages >= ACK_MESSAGES {
+        if self.messages >= ACK_BATCH_SIZE {
             self.due = Some(now);
         } else {
             self.due.get_or_insert(now + ACK_DELAY);
         }
     }
 
-    /// Returns the position to acknowledge now. If none is due, that is the last one again.
+    /// Returns the position to acknowledge, and clears the schedule. If no ack was due, this is the
+    /// position of the previous ack.
     pub fn take(&mut self) -> Option<Position> {
         self.due = None;
         self.messages = 0;
@@ -178,56 +188,56 @@ mod tests {
     }
 
     #[test]
-    fn taken_messages_may_lag_behind_arrived_ones() {
+    fn consumed_position_lags_behind_received_position() {
         let mut stream = Stream::new(8, None);
-        assert!(stream.arrive(&message("1", Some(1)), true));
-        assert!(stream.arrive(&message("2", None), true));
-        assert!(stream.arrive(&message("3", Some(2)), true));
-        assert_eq!((&stream.arrived, &stream.taken), (&Some(at(2)), &None));
-        stream.take(&at(1));
-        assert_eq!(stream.taken, Some(at(1)));
-        stream.take(&at(2));
-        assert_eq!(stream.taken, Some(at(2)));
+        assert!(stream.record_message(&message("1", Some(1)), true));
+        assert!(stream.record_message(&message("2", None), true));
+        assert!(stream.record_message(&message("3", Some(2)), true));
+        assert_eq!((&stream.received, &stream.consumed), (&Some(at(2)), &None));
+        stream.consume(&at(1));
+        assert_eq!(stream.consumed, Some(at(1)));
+        stream.consume(&at(2));
+        assert_eq!(stream.consumed, Some(at(2)));
     }
 
     #[test]
-    fn the_position_of_a_repeat_counts_once_all_earlier_messages_are_taken() {
+    fn duplicate_advances_the_position_once_earlier_messages_are_consumed() {
         let mut stream = Stream::new(8, None);
-        stream.arrive(&message("1", Some(1)), true);
-        assert!(!stream.arrive(&message("1", Some(7)), true));
-        assert_eq!((&stream.arrived, &stream.taken), (&Some(at(7)), &None));
-        assert!(!stream.to_ack);
-        stream.take(&at(1));
-        assert_eq!((&stream.taken, stream.to_ack), (&Some(at(7)), true));
-        stream.to_ack = false;
-        assert!(!stream.arrive(&message("1", Some(8)), true));
-        assert_eq!((&stream.taken, stream.to_ack), (&Some(at(8)), true));
+        stream.record_message(&message("1", Some(1)), true);
+        assert!(!stream.record_message(&message("1", Some(7)), true));
+        assert_eq!((&stream.received, &stream.consumed), (&Some(at(7)), &None));
+        assert!(!stream.needs_ack);
+        stream.consume(&at(1));
+        assert_eq!((&stream.consumed, stream.needs_ack), (&Some(at(7)), true));
+        stream.needs_ack = false;
+        assert!(!stream.record_message(&message("1", Some(8)), true));
+        assert_eq!((&stream.consumed, stream.needs_ack), (&Some(at(8)), true));
     }
 
     #[test]
-    fn positions_never_go_back_within_an_epoch_but_may_change_the_epoch() {
+    fn position_is_monotonic_within_an_epoch() {
         let mut stream = Stream::new(8, Some(at(5)));
-        stream.reach(at(3));
-        assert_eq!(stream.arrived, Some(at(5)));
-        stream.reach(Position::new("f", 2));
-        assert_eq!(stream.arrived, Some(Position::new("f", 2)));
+        stream.advance_to(at(3));
+        assert_eq!(stream.received, Some(at(5)));
+        stream.advance_to(Position::new("f", 2));
+        assert_eq!(stream.received, Some(Position::new("f", 2)));
     }
 
     #[test]
-    fn sender_and_id_are_not_simply_concatenated() {
+    fn dedupe_keys_keep_sender_and_id_distinct() {
         let mut stream = Stream::new(8, None);
         for (from, id) in [("a", "bc"), ("ab", "c")] {
             let mut message = message(id, None);
             message.from = from.to_owned();
-            assert!(stream.arrive(&message, true));
-            assert!(!stream.arrive(&message, true));
+            assert!(stream.record_message(&message, true));
+            assert!(!stream.record_message(&message, true));
         }
     }
 
     #[test]
-    fn a_name_is_known_until_many_newer_ones_replace_it() {
+    fn seen_evicts_the_oldest_keys() {
         let mut seen = Seen::new(2);
-        let mut insert = |name: &str| seen.insert(name.to_owned());
+        let mut insert = |key: &str| seen.insert(key.to_owned());
         assert!(insert("1") && insert("2") && !insert("1"));
         assert!(insert("3") && !insert("2") && !insert("1"));
         assert!(insert("4") && insert("5"));
@@ -235,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn without_capacity_every_name_is_new() {
+    fn zero_capacity_disables_deduplication() {
         let mut seen = Seen::new(0);
         assert!(seen.insert("a".to_owned()) && seen.insert("a".to_owned()));
     }
@@ -244,30 +254,30 @@ mod tests {
     fn one_delayed_ack_covers_all_earlier_messages() {
         let now = Instant::now();
         let mut acks = Acks::default();
-        acks.want(now, at(1));
-        acks.want(now + ACK_DELAY / 2, at(3));
-        acks.want(now + ACK_DELAY / 2, at(2));
+        acks.schedule(now, at(1));
+        acks.schedule(now + ACK_DELAY / 2, at(3));
+        acks.schedule(now + ACK_DELAY / 2, at(2));
         assert_eq!(acks.due, Some(now + ACK_DELAY));
         assert_eq!((acks.take(), acks.due), (Some(at(3)), None));
     }
 
     #[test]
-    fn an_ack_for_many_messages_is_due_at_once() {
+    fn full_batch_is_acked_immediately() {
         let now = Instant::now();
         let mut acks = Acks::default();
-        for offset in 1..u64::from(ACK_MESSAGES) {
-            acks.want(now, at(offset));
+        for offset in 1..u64::from(ACK_BATCH_SIZE) {
+            acks.schedule(now, at(offset));
         }
         assert_eq!(acks.due, Some(now + ACK_DELAY));
-        acks.want(now, at(64));
+        acks.schedule(now, at(64));
         assert_eq!(acks.due, Some(now));
     }
 
     #[test]
-    fn the_last_ack_is_repeated_on_a_new_connection() {
+    fn last_ack_can_be_resent() {
         let mut acks = Acks::default();
         assert_eq!(acks.take(), None);
-        acks.want(Instant::now(), at(4));
+        acks.schedule(Instant::now(), at(4));
         assert_eq!(acks.take(), Some(at(4)));
         assert_eq!(acks.take(), Some(at(4)));
     }

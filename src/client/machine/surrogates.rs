@@ -1,76 +1,88 @@
-//! Joins the UTF-16 surrogate pairs that a sender has split across two appends, so that the program gets whole characters.
+//! Reassembles UTF-16 surrogate pairs that a sender split across two appends, so that the
+//! application receives whole characters.
 
 use indexmap::IndexMap;
 
 use crate::messages::{Entry, Message, MessageState};
-use crate::text::{TextPiece, joined};
+use crate::text::{TextChunk, decode_pair};
 
-/// Maximum number of messages that wait for the rest of a character. Beyond it the oldest gets U+FFFD for that character.
+/// The maximum number of messages awaiting a low surrogate. Beyond this, the oldest is evicted, and
+/// its split character becomes U+FFFD.
 const MESSAGES_MAX: usize = 1024;
 
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct MessageName {
+struct MessageKey {
     stream: String,
     from: String,
     id: String,
 }
 
-impl MessageName {
+impl MessageKey {
     fn new(stream: &str, from: &str, id: &str) -> Self {
-        let [stream, from, id] = [stream, from, id].map(str::to_owned);
-        Self { stream, from, id }
+        Self {
+            stream: stream.to_owned(),
+            from: from.to_owned(),
+            id: id.to_owned(),
+        }
     }
 }
 
-/// The open messages whose text ends with the first half of a surrogate pair, each with that half.
+/// The trailing high surrogate of each open message whose text currently ends with one.
 #[derive(Debug, Default)]
-pub(super) struct SplitSurrogates(IndexMap<MessageName, u16>);
+pub(super) struct SplitSurrogates(IndexMap<MessageKey, u16>);
 
 impl SplitSurrogates {
-    /// Must be called for each entry that goes to the program, in order. If an append
-    /// completes a character, its text gets that character at the front.
+    /// Prepends the completed character to an append that starts with the second half of a pair.
+    ///
+    /// Must be called, in order, for every entry that is delivered to the application.
     pub fn complete(&mut self, entry: &mut Entry) {
         match entry {
             Entry::Message(message) if message.state.is_none() => {}
             Entry::Reacted(_) => {}
-            Entry::Message(message) => self.replaced(message),
-            Entry::Changed(changed) => self.replaced(&changed.message),
+            Entry::Message(message) => self.on_full_text(message),
+            Entry::Changed(changed) => self.on_full_text(&changed.message),
             Entry::Appended(appended, ends) => {
-                let has_halves = ends.low.or(ends.high).is_some();
+                let has_lone_surrogates = ends.low.or(ends.high).is_some();
                 let is_empty = appended.text.is_empty() && appended.parts.is_none();
-                if !has_halves && (self.0.is_empty() || is_empty) {
+                if !has_lone_surrogates && (self.0.is_empty() || is_empty) {
                     return;
                 }
-                let name = MessageName::new(&appended.stream, &appended.from, &appended.target);
-                // After new parts the text belongs to another one.
+                let key = MessageKey::new(&appended.stream, &appended.from, &appended.target);
+                // If the append adds parts, its text belongs to a new part and cannot complete the
+                // previous one.
                 let high = self
-                    .set(name, ends.high)
+                    .set(key, ends.high)
                     .filter(|_| appended.parts.is_none());
-                let first: String = joined(high, ends.low).collect();
-                appended.text.insert_str(0, &first);
+                let prefix: String = decode_pair(high, ends.low).collect();
+                appended.text.insert_str(0, &prefix);
             }
         }
     }
 
-    /// Handles a message that came with its whole text, which replaces what earlier appends have left.
-    fn replaced(&mut self, message: &Message) {
-        let is_open = message.state == Some(MessageState::Open);
-        let piece = is_open.then(|| message.json::<TextPiece>().ok()).flatten();
-        let high = piece.and_then(|piece| piece.ends.high);
+    /// Handles a message that contains its full text, which supersedes all earlier appends.
+    fn on_full_text(&mut self, message: &Message) {
+        let high = if message.state == Some(MessageState::Open) {
+            message
+                .json::<TextChunk>()
+                .ok()
+                .and_then(|chunk| chunk.ends.high)
+        } else {
+            None
+        };
         if high.is_some() || !self.0.is_empty() {
-            let name = MessageName::new(&message.stream, &message.from, &message.id);
-            self.set(name, high);
+            let key = MessageKey::new(&message.stream, &message.from, &message.id);
+            self.set(key, high);
         }
     }
 
-    /// Records the high surrogate with which a message now ends, if any, and returns the previous one.
-    fn set(&mut self, name: MessageName, high: Option<u16>) -> Option<u16> {
-        let previous = self.0.shift_remove(&name);
+    /// Sets or clears a message's trailing high surrogate, and returns the previous one.
+    fn set(&mut self, key: MessageKey, high: Option<u16>) -> Option<u16> {
+        let previous = self.0.shift_remove(&key);
         if let Some(high) = high {
             if self.0.len() == MESSAGES_MAX {
                 self.0.shift_remove_index(0);
             }
-            self.0.insert(name, high);
+            self.0.insert(key, high);
         }
         previous
     }

@@ -1,11 +1,12 @@
-//! Conversations and changes: a member gets each entry once and in order, across reconnects.
+//! Conversation catch-up. A member must receive every message and change once and in order, across
+//! reconnects.
 
 use serde_json::{Value, json};
 
 use super::*;
 
-/// Longer than the pause between two rounds of requests.
-const MOMENT: Duration = Duration::from_millis(200);
+/// Longer than the interval between two batches of catch-up requests.
+const REQUEST_DELAY: Duration = Duration::from_millis(200);
 
 fn at(offset: u64) -> Value {
     json!({"epoch": "e", "offset": offset})
@@ -29,7 +30,7 @@ fn reacted(offset: u64) -> Value {
         "from": "cy", "name": "👍", "on": true, "count": 2})
 }
 
-/// Returns a room in a list that has overtaken nothing.
+/// Returns a room list item that has not overtaken any live entries.
 fn listed(room: &str, read: u64, top: u64) -> Value {
     listed_from(room, read, top, top)
 }
@@ -39,20 +40,20 @@ fn listed_from(room: &str, read: u64, top: u64, start: u64) -> Value {
         "last": message(room, top)})
 }
 
-/// A client that catches up, and its current connection.
+/// A client with catch-up enabled, and its current connection.
 struct Member {
     script: Script,
     connection: ConnectionId,
 }
 
 impl Member {
-    /// Creates a member of room `r`, which is at offset 4.
+    /// Creates a member of room `r`, whose stream ends at offset 4.
     fn new() -> Self {
-        Self::having_read(4)
+        Self::with_read_position(4)
     }
 
-    /// Like [`Self::new`], with the user's read position at this offset.
-    fn having_read(read: u64) -> Self {
+    /// Like [`Self::new`], but with the user's read position at `read`.
+    fn with_read_position(read: u64) -> Self {
         let (script, connection) = Script::welcomed(|options| options.catch_up = true);
         let mut member = Self { script, connection };
         member.list(json!({"rooms": [listed("r", read, 4)]}));
@@ -61,31 +62,32 @@ impl Member {
     }
 
     fn reconnect(&mut self) {
-        self.script.broken(self.connection);
-        self.connection = self.script.connects_again();
+        self.script.disconnect(self.connection);
+        self.connection = self.script.await_reconnect();
         self.script.welcome(self.connection, "n1");
     }
 
-    fn gets(&mut self, said: &Value) {
-        self.script.text(self.connection, &said.to_string());
+    fn receive(&mut self, message: &Value) {
+        self.script.text(self.connection, &message.to_string());
     }
 
-    /// Tells the client that the user is a member, and that the session gets the entries after `start`.
-    fn is_added(&mut self, room: &str, start: u64) {
-        self.gets(&json!({"type": "member", "room": room, "user": "alice", "member": true, "start": at(start)}));
+    /// Notifies the client that its user was added to `room`, with live entries starting after
+    /// `start`.
+    fn add_to(&mut self, room: &str, start: u64) {
+        self.receive(&json!({"type": "member", "room": room, "user": "alice", "member": true, "start": at(start)}));
     }
 
-    fn is_removed(&mut self, room: &str) {
-        self.gets(&json!({"type": "member", "room": room, "user": "alice", "member": false}));
+    fn remove_from(&mut self, room: &str) {
+        self.receive(&json!({"type": "member", "room": room, "user": "alice", "member": false}));
     }
 
     fn requests(&mut self) -> Vec<Value> {
-        self.script.pass(MOMENT);
+        self.script.advance(REQUEST_DELAY);
         let writes = self.script.writes().into_iter();
         writes.map(|(_, text)| text.parse().unwrap()).collect()
     }
 
-    /// Takes the only request, which must have this type.
+    /// Expects exactly one request, of the given type, and returns it.
     fn request(&mut self, kind: &str) -> Value {
         let mut requests = self.requests();
         assert!(
@@ -95,11 +97,11 @@ impl Member {
         requests.remove(0)
     }
 
-    fn answer(&mut self, request: &Value, mut reply: Value) {
+    fn respond(&mut self, request: &Value, mut reply: Value) {
         reply["type"] = request["type"].clone();
         reply["id"] = request["id"].clone();
         reply["unread"] = 0.into();
-        self.gets(&reply);
+        self.receive(&reply);
     }
 
     fn reject(&mut self, request: &Value, retry: bool) {
@@ -107,15 +109,15 @@ impl Member {
         self.script.rejected(self.connection, id, retry);
     }
 
-    /// Answers the request for the list, and returns it.
+    /// Expects a room list request, replies to it, and returns the request.
     fn list(&mut self, reply: Value) -> Value {
         let request = self.request("rooms");
-        self.answer(&request, reply);
+        self.respond(&request, reply);
         request
     }
 
-    /// Takes the request for the history after this offset.
-    fn asks_since(&mut self, offset: u64) -> Value {
+    /// Expects a request for the history after `offset`, and returns it.
+    fn expect_history_since(&mut self, offset: u64) -> Value {
         let request = self.request("history");
         assert_eq!(request["since"], at(offset));
         assert_eq!(request["changes"], true);
@@ -124,12 +126,12 @@ impl Member {
 
     fn page(&mut self, request: &Value, entries: &[Value], end: u64, more: bool) {
         let page = json!({"epoch": "e", "offset": end, "messages": entries, "more": more, "recovered": true});
-        self.answer(request, page);
+        self.respond(request, page);
     }
 
-    /// Takes the events. Returns the messages, changes and gaps among them, in short.
+    /// Drains the events and summarizes the messages, changes and gaps, as in `m5 c7 gap`.
     fn entries(&mut self) -> String {
-        let short = |event| match event {
+        let summarize = |event| match event {
             Event::Message(message) => Some(format!("m{}", message.id)),
             Event::Changed(changed) => Some(format!("c{}", changed.position.offset)),
             Event::Appended(appended) => Some(format!("a{}", appended.position.offset)),
@@ -138,102 +140,107 @@ impl Member {
             Event::Error { message, .. } => panic!("{message}"),
             _ => None,
         };
-        let entries: Vec<_> = self.script.events().into_iter().filter_map(short).collect();
+        let entries: Vec<_> = self
+            .script
+            .events()
+            .into_iter()
+            .filter_map(summarize)
+            .collect();
         entries.join(" ")
     }
 }
 
 #[test]
-fn what_a_member_has_missed_comes_once_and_before_the_live_entries() {
+fn missed_entries_arrive_once_and_before_live_entries() {
     let mut member = Member::new();
-    member.gets(&message("r", 5));
+    member.receive(&message("r", 5));
     member.reconnect();
     let list = member.request("rooms");
-    member.gets(&message("r", 8));
-    member.answer(&list, json!({"rooms": [listed("r", 0, 8)]}));
-    let request = member.asks_since(5);
+    member.receive(&message("r", 8));
+    member.respond(&list, json!({"rooms": [listed("r", 0, 8)]}));
+    let request = member.expect_history_since(5);
     member.page(&request, &[message("r", 6)], 6, true);
-    let request = member.asks_since(6);
-    member.gets(&appended(9));
+    let request = member.expect_history_since(6);
+    member.receive(&appended(9));
     member.page(&request, &[message("r", 8), changed(10)], 10, false);
-    member.gets(&appended(10));
-    member.gets(&appended(11));
+    member.receive(&appended(10));
+    member.receive(&appended(11));
     assert_eq!(member.entries(), "m5 m6 m8 c10 a11");
     assert!(member.requests().is_empty());
 }
 
 #[test]
-fn a_live_entry_that_overtakes_the_last_page_comes_with_another_one() {
+fn live_entry_that_overtakes_the_last_page_triggers_another_fetch() {
     let mut member = Member::new();
     member.reconnect();
     member.list(json!({"rooms": [listed("r", 0, 5)]}));
-    let request = member.asks_since(4);
-    member.gets(&appended(6));
+    let request = member.expect_history_since(4);
+    member.receive(&appended(6));
     member.page(&request, &[message("r", 5)], 5, false);
-    member.gets(&appended(7));
-    let request = member.asks_since(5);
+    member.receive(&appended(7));
+    let request = member.expect_history_since(5);
     member.page(&request, &[changed(7)], 7, false);
-    member.gets(&appended(8));
+    member.receive(&appended(8));
     assert_eq!(member.entries(), "m5 c7 a8");
 }
 
 #[test]
-fn a_quiet_room_costs_no_request_until_its_epoch_changes() {
+fn idle_room_is_not_fetched_until_its_epoch_changes() {
     let mut member = Member::new();
     member.reconnect();
     member.list(json!({"rooms": [listed("r", 0, 4)]}));
     assert!(member.requests().is_empty());
     let mut entry = appended(4);
     entry["epoch"] = "f".into();
-    member.gets(&entry);
-    member.asks_since(4);
+    member.receive(&entry);
+    member.expect_history_since(4);
     assert_eq!(member.entries(), "");
 }
 
 #[test]
-fn a_room_that_was_added_during_a_break_begins_with_what_is_unread_or_was_skipped() {
+fn room_added_while_offline_starts_at_the_first_unread_or_skipped_entry() {
     for (read, since) in [(2, 2), (9, 6)] {
         let mut member = Member::new();
         member.reconnect();
-        member.gets(&message("new", 7));
+        member.receive(&message("new", 7));
         member.list(json!({"rooms": [listed("new", read, 9), listed("r", 0, 4)]}));
-        assert_eq!(member.asks_since(since)["stream"], "room:new");
+        assert_eq!(member.expect_history_since(since)["stream"], "room:new");
         assert_eq!(member.entries(), "");
     }
 }
 
 #[test]
-fn the_list_is_read_to_its_end_and_again_while_rooms_are_unavailable() {
+fn room_list_is_paginated_and_refetched_while_rooms_are_unavailable() {
     let mut member = Member::new();
     member.reconnect();
     let request = member.request("rooms");
     member.reject(&request, true);
     member.list(json!({"rooms": [], "unavailable": ["r"], "next": "n"}));
     assert_eq!(member.list(json!({"rooms": []}))["after"], "n");
-    member.script.pass(SECOND);
+    member.script.advance(SECOND);
     let again = member.list(json!({"rooms": [listed("r", 0, 5)]}));
     assert_eq!(again["after"], Value::Null);
-    member.asks_since(4);
+    member.expect_history_since(4);
 }
 
 #[test]
-fn history_that_is_gone_or_rejected_is_a_gap() {
+fn expired_or_rejected_history_is_reported_as_a_gap() {
     let mut member = Member::new();
     member.reconnect();
     member.list(json!({"rooms": [listed("r", 0, 9)]}));
-    let request = member.asks_since(4);
+    let request = member.expect_history_since(4);
     member.reject(&request, true);
-    let request = member.asks_since(4);
+    let request = member.expect_history_since(4);
     let page = json!({"epoch": "e", "offset": 8, "messages": [message("r", 8)], "more": true, "recovered": false});
-    member.answer(&request, page);
-    let request = member.asks_since(8);
+    member.respond(&request, page);
+    let request = member.expect_history_since(8);
     member.reject(&request, false);
-    member.gets(&message("r", 10));
+    member.receive(&message("r", 10));
     assert_eq!(member.entries(), "gap m8 gap m10");
 }
 
 #[test]
-fn many_rooms_catch_up_a_few_at_a_time() {
+fn limits_concurrent_history_requests() {
     let mut member = Member::new();
     member.reconnect();
     let rooms: Vec<_> = (0..20)
@@ -250,7 +257,7 @@ fn many_rooms_catch_up_a_few_at_a_time() {
 }
 
 #[test]
-fn a_room_that_the_user_has_lost_is_not_read_and_is_forgotten() {
+fn room_missing_from_the_list_is_untracked_without_a_fetch() {
     let mut member = Member::new();
     for _ in 0..2 {
         member.reconnect();
@@ -261,56 +268,56 @@ fn a_room_that_the_user_has_lost_is_not_read_and_is_forgotten() {
 }
 
 #[test]
-fn a_new_member_and_a_subscriber_by_a_backend_get_their_messages_at_once() {
+fn new_memberships_and_backend_subscriptions_deliver_immediately() {
     let mut member = Member::new();
     member.reconnect();
-    member.gets(&json!({"type": "subscribed", "room": "b", "epoch": "e", "offset": 1}));
-    member.gets(&message("b", 2));
-    // Until the list lacks the room, this event may be about the rights of an older membership.
-    member.is_added("a", 6);
+    member.receive(&json!({"type": "subscribed", "room": "b", "epoch": "e", "offset": 1}));
+    member.receive(&message("b", 2));
+    // Until a list shows otherwise, this could be a permission change for an existing membership.
+    member.add_to("a", 6);
     member.list(json!({"rooms": []}));
-    let request = member.asks_since(6);
+    let request = member.expect_history_since(6);
     member.page(&request, &[], 6, false);
-    member.is_added("c", 6);
-    member.gets(&message("a", 7));
-    member.gets(&message("c", 8));
+    member.add_to("c", 6);
+    member.receive(&message("a", 7));
+    member.receive(&message("c", 8));
     assert_eq!(member.entries(), "m2 m7 m8");
 }
 
 #[test]
-fn a_new_member_gets_what_it_has_missed_although_the_user_has_read_it() {
+fn new_member_catches_up_on_messages_read_elsewhere() {
     let mut member = Member::new();
-    member.is_added("a", 3);
+    member.add_to("a", 3);
     assert!(member.requests().is_empty());
     member.reconnect();
     member.list(json!({"rooms": [listed("a", 7, 7), listed("r", 0, 4)]}));
-    let request = member.asks_since(3);
+    let request = member.expect_history_since(3);
     member.page(&request, &[message("a", 7)], 7, false);
     assert_eq!(member.entries(), "m7");
 }
 
 #[test]
-fn a_member_that_joins_and_leaves_misses_and_repeats_nothing() {
+fn joining_and_leaving_a_conversation_causes_no_loss_or_duplicates() {
     let mut member = Member::new();
-    member.gets(&message("r", 5));
+    member.receive(&message("r", 5));
     member.script.join("j", "r", None);
     assert_eq!(member.request("join")["since"], at(5));
-    member.gets(&message("r", 6));
-    member.gets(&appended(7));
+    member.receive(&message("r", 6));
+    member.receive(&appended(7));
     member.script.joined(member.connection, "j", 5);
     for entry in [message("r", 6), changed(7), message("r", 8)] {
-        member.gets(&entry);
+        member.receive(&entry);
     }
     member.script.leave("l", "r");
     member.script.outputs();
-    member.gets(&message("r", 9));
-    let request = member.asks_since(8);
+    member.receive(&message("r", 9));
+    let request = member.expect_history_since(8);
     member.page(&request, &[message("r", 9)], 9, false);
     assert_eq!(member.entries(), "m5 m6 a7 m8 m9");
 }
 
 #[test]
-fn a_member_rejoins_its_room_with_the_others_and_skips_live_entries_until_the_receipt() {
+fn rejoin_includes_conversations_and_skips_live_entries_until_confirmed() {
     let mut member = Member::new();
     for room in ["a", "r", "z"] {
         member.script.join(room, room, None);
@@ -320,87 +327,87 @@ fn a_member_rejoins_its_room_with_the_others_and_skips_live_entries_until_the_re
     let requests = member.requests();
     let rooms = ["a", "r", "z"].map(|room| json!({"room": room, "since": at(4)}));
     assert_eq!(requests[0]["rooms"], json!(rooms));
-    member.gets(&message("r", 6));
+    member.receive(&message("r", 6));
     let id = requests[0]["id"].as_str().unwrap();
     member.script.joined(member.connection, id, 4);
-    member.gets(&changed(5));
-    member.gets(&message("r", 6));
+    member.receive(&changed(5));
+    member.receive(&message("r", 6));
     assert_eq!(member.entries(), "c5 m6");
 }
 
 #[test]
-fn a_rejoin_loses_no_change_although_the_client_knows_of_no_membership() {
+fn rejoin_loses_no_changes_when_the_membership_is_unknown() {
     let (script, connection) = Script::welcomed(|_| {});
     let mut member = Member { script, connection };
     member.script.join("j", "r", None);
     member.script.joined(connection, "j", 5);
     member.reconnect();
     let request = member.request("join");
-    member.gets(&message("r", 9));
+    member.receive(&message("r", 9));
     let id = request["id"].as_str().unwrap();
     member.script.joined(member.connection, id, 5);
     for entry in [message("r", 6), changed(8), message("r", 9)] {
-        member.gets(&entry);
+        member.receive(&entry);
     }
     assert_eq!(member.entries(), "m6 c8 m9");
 }
 
 #[test]
-fn skipped_entries_follow_the_gap_if_the_history_is_rejected() {
+fn buffered_entries_follow_the_gap_if_history_is_rejected() {
     let mut member = Member::new();
     member.reconnect();
-    member.gets(&message("r", 7));
+    member.receive(&message("r", 7));
     member.reconnect();
-    // A handler has put the session into this room.
-    member.gets(&message("other", 3));
-    member.gets(&changed(8));
+    // A handler subscribed the session to this room.
+    member.receive(&message("other", 3));
+    member.receive(&changed(8));
     let requests = member.requests();
-    member.answer(&requests[0], json!({"rooms": [listed("r", 0, 8)]}));
+    member.respond(&requests[0], json!({"rooms": [listed("r", 0, 8)]}));
     member.reject(&requests[1], false);
-    member.gets(&appended(9));
+    member.receive(&appended(9));
     assert_eq!(member.entries(), "gap m7 c8 a9");
-    let request = member.asks_since(2);
+    let request = member.expect_history_since(2);
     member.reject(&request, false);
     assert_eq!(member.entries(), "gap m3");
 }
 
 #[test]
-fn only_the_newest_skipped_entries_are_held_and_a_removal_releases_them() {
+fn buffer_keeps_the_newest_entries_and_is_released_on_removal() {
     let mut member = Member::new();
     member.reconnect();
     for offset in 5..=1030 {
-        member.gets(&message("r", offset));
+        member.receive(&message("r", offset));
     }
-    member.is_removed("r");
+    member.remove_from("r");
     let held: Vec<_> = (7..=1030).map(|offset| format!("m{offset}")).collect();
     assert_eq!(member.entries(), format!("gap {}", held.join(" ")));
 }
 
 #[test]
-fn messages_that_the_first_list_has_overtaken_come_although_the_user_has_read_them() {
-    // The user has read them on another device before the list, or after it.
+fn delivers_messages_overtaken_by_the_first_list_even_if_read() {
+    // The user reads the messages on another device, either before or after the list is built.
     for read in [7, 2] {
         let (script, connection) = Script::welcomed(|options| options.catch_up = true);
         let mut member = Member { script, connection };
         member.list(json!({"rooms": [listed_from("r", read, 7, 5)]}));
         member.reconnect();
         member.list(json!({"rooms": [listed("r", 7, 7)]}));
-        let request = member.asks_since(5);
+        let request = member.expect_history_since(5);
         member.page(&request, &[message("r", 6), message("r", 7)], 7, false);
         assert_eq!(member.entries(), "m6 m7");
     }
 }
 
 #[test]
-fn a_later_list_hides_no_message_of_a_new_room_that_it_has_overtaken() {
+fn fetches_a_new_rooms_messages_overtaken_by_a_later_list() {
     let mut member = Member::new();
     member.reconnect();
     member.list(json!({"rooms": [listed_from("new", 7, 7, 5)]}));
-    member.asks_since(5);
+    member.expect_history_since(5);
 }
 
 #[test]
-fn the_list_is_read_again_while_the_session_does_not_listen_in_a_room() {
+fn room_list_is_refetched_until_every_room_has_a_start() {
     let (script, connection) = Script::welcomed(|options| options.catch_up = true);
     let mut member = Member { script, connection };
     let mut room = listed("r", 7, 7);
@@ -409,12 +416,12 @@ fn the_list_is_read_again_while_the_session_does_not_listen_in_a_room() {
     member.list(json!({"rooms": [listed_from("r", 7, 7, 5)]}));
     member.reconnect();
     member.list(json!({"rooms": [listed("r", 7, 7)]}));
-    member.asks_since(5);
+    member.expect_history_since(5);
 }
 
 #[test]
-fn a_join_names_a_position_only_if_the_member_has_one_or_is_behind() {
-    let mut member = Member::having_read(2);
+fn join_includes_a_position_only_if_the_member_has_one_or_is_behind() {
+    let mut member = Member::with_read_position(2);
     member.script.join("j", "r", None);
     assert_eq!(member.request("join")["since"], Value::Null);
     member.reconnect();
@@ -422,12 +429,12 @@ fn a_join_names_a_position_only_if_the_member_has_one_or_is_behind() {
 }
 
 #[test]
-fn a_join_from_the_position_of_the_client_reports_a_gap() {
+fn join_from_an_implicit_position_reports_a_gap() {
     for (since, expected) in [(None, "m5 gap"), (Some(1), "")] {
         let mut member = Member::new();
-        member.gets(&message("r", 5));
+        member.receive(&message("r", 5));
         member.script.join("j", "r", since);
-        member.gets(
+        member.receive(
             &json!({"type": "receipt", "id": "j", "status": "joined", "epoch": "e", "offset": 7, "recovered": false}),
         );
         assert_eq!(member.entries(), expected);
@@ -435,7 +442,7 @@ fn a_join_from_the_position_of_the_client_reports_a_gap() {
 }
 
 #[test]
-fn rooms_with_live_entries_catch_up_before_quiet_ones() {
+fn active_rooms_catch_up_before_idle_ones() {
     let mut member = Member::new();
     member.reconnect();
     let mut rooms: Vec<_> = (0..20)
@@ -443,18 +450,18 @@ fn rooms_with_live_entries_catch_up_before_quiet_ones() {
         .collect();
     rooms.push(listed("r", 0, 5));
     member.list(json!({"rooms": rooms}));
-    member.gets(&message("r", 6));
+    member.receive(&message("r", 6));
     assert_eq!(member.requests()[0]["stream"], "room:r");
 }
 
 #[test]
-fn a_change_of_permissions_costs_no_request_and_loses_nothing() {
+fn permission_change_causes_no_extra_request_or_loss() {
     let mut member = Member::new();
-    member.is_added("r", 4);
+    member.add_to("r", 4);
     assert!(member.requests().is_empty());
     member.reconnect();
     for room in ["r", "new"] {
-        member.is_added(room, 9);
+        member.add_to(room, 9);
     }
     member.list(json!({"rooms": [listed("new", 2, 9), listed("r", 0, 9)]}));
     let requests = member.requests();
@@ -466,7 +473,7 @@ fn a_change_of_permissions_costs_no_request_and_loses_nothing() {
 }
 
 #[test]
-fn a_character_that_was_cut_in_two_reaches_the_program_whole() {
+fn reassembles_split_surrogate_pairs() {
     let mut member = Member::new();
     let mut open = message("r", 5);
     (open["id"], open["body"], open["state"]) = ("1".into(), "TEXT".into(), "open".into());
@@ -497,7 +504,7 @@ fn a_character_that_was_cut_in_two_reaches_the_program_whole() {
 }
 
 #[test]
-fn changes_in_the_inbox_come_once_and_are_acknowledged() {
+fn inbox_changes_are_deduplicated_and_acked() {
     let (mut script, first) = Script::welcomed(|_| {});
     script.events();
     let mut entry = appended(3);
@@ -505,34 +512,38 @@ fn changes_in_the_inbox_come_once_and_are_acknowledged() {
     for _ in 0..2 {
         script.text(first, &entry.to_string());
     }
-    script.pass(SECOND);
-    assert_eq!(script.writes(), [], "the change was not taken");
+    script.advance(SECOND);
+    assert_eq!(script.writes(), [], "the change has not been consumed");
     assert!(matches!(&script.events()[..], [Event::Appended(appended)] if appended.text == "x"));
-    script.pass(SECOND);
+    script.advance(SECOND);
     let ack = r#"{"type":"ack","stream":"inbox","epoch":"e","offset":3}"#;
     assert_eq!(script.writes(), [(first, ack.to_owned())]);
 }
 
 #[test]
-fn a_reaction_comes_once_and_moves_the_position_in_its_room() {
+fn reactions_are_deduplicated_and_advance_the_position() {
     let mut member = Member::new();
-    member.gets(&reacted(5));
-    member.gets(&reacted(5));
+    member.receive(&reacted(5));
+    member.receive(&reacted(5));
     assert_eq!(member.entries(), "r5");
     member.reconnect();
     member.list(json!({"rooms": [listed("r", 4, 6)]}));
-    let request = member.asks_since(5);
-    member.gets(&reacted(7));
-    assert_eq!(member.entries(), "", "it waits for what was missed");
+    let request = member.expect_history_since(5);
+    member.receive(&reacted(7));
+    assert_eq!(
+        member.entries(),
+        "",
+        "the reaction must wait for the missed entries"
+    );
     member.page(&request, &[changed(6)], 6, false);
-    let request = member.asks_since(6);
+    let request = member.expect_history_since(6);
     member.page(&request, &[changed(7)], 7, false);
-    member.gets(&reacted(8));
+    member.receive(&reacted(8));
     assert_eq!(member.entries(), "c6 c7 r8");
 }
 
 #[test]
-fn data_and_settings_reach_the_program_with_their_text() {
+fn room_data_and_prefs_preserve_raw_json() {
     let (mut script, first) = Script::welcomed(|_| {});
     script.events();
     script.text(first, r#"{"type":"room","room":"r","data":{"n":1.50}}"#);
@@ -545,9 +556,9 @@ fn data_and_settings_reach_the_program_with_their_text() {
         alerts: crate::Alerts::None,
         data: r#"{"n":1e400}"#.to_owned(),
     };
-    let of_room = Event::RoomData {
+    let room_data = Event::RoomData {
         room: room.clone(),
         data,
     };
-    assert_eq!(script.events(), [of_room, Event::Prefs { room, prefs }]);
+    assert_eq!(script.events(), [room_data, Event::Prefs { room, prefs }]);
 }

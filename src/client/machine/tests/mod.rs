@@ -1,4 +1,4 @@
-//! Runs the client's state machine against scripted connections.
+//! Drives the client's state machine with scripted connections and a simulated clock.
 
 mod connecting;
 mod conversations;
@@ -19,41 +19,42 @@ use crate::messages::Changed;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// An effect of the machine.
+/// An observable effect of the machine.
 #[derive(Debug, PartialEq, Eq)]
 enum Output {
     Connect {
         connection: ConnectionId,
         target: String,
         path: String,
-        given: bool,
+        is_configured: bool,
     },
     Write(ConnectionId, String),
     Settle(u64, RequestResult),
     Close(ConnectionId),
 }
 
-/// A machine, the time, and the outputs that the test has not taken yet.
+/// The test harness: a machine, a simulated clock, and the outputs that the test has yet to
+/// inspect.
 struct Script {
     machine: Machine,
     now: Instant,
     outputs: Vec<Output>,
-    /// The queues of open connections.
+    /// The outgoing queue of each open connection.
     queues: BTreeMap<ConnectionId, UnboundedReceiver<Bytes>>,
     permits: Arc<Semaphore>,
-    /// Requests without an outcome, by their numbers.
-    waiting: BTreeMap<u64, oneshot::Receiver<RequestResult>>,
-    /// Number of the last request.
-    asked: u64,
+    /// Result channels of the pending requests, keyed by request number.
+    pending: BTreeMap<u64, oneshot::Receiver<RequestResult>>,
+    /// The number of the last request submitted.
+    last_request: u64,
 }
 
 impl Script {
-    /// Creates a client of these nodes, for the user alice.
-    fn of(nodes: &[&str], change: impl FnOnce(&mut Options)) -> Self {
+    /// Creates a client for the user `alice`, configured with the given nodes.
+    fn new(nodes: &[&str], configure: impl FnOnce(&mut Options)) -> Self {
         let mut options = Options::for_user("alice");
-        // Its requests would be in the outputs of every test.
+        // Catch-up requests would otherwise appear in every test's outputs.
         options.catch_up = false;
-        change(&mut options);
+        configure(&mut options);
         let nodes = nodes.iter().map(|node| node.parse().unwrap()).collect();
         let now = Instant::now();
         let mut script = Self {
@@ -62,22 +63,22 @@ impl Script {
             outputs: Vec::new(),
             queues: BTreeMap::new(),
             permits: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)),
-            waiting: BTreeMap::new(),
-            asked: 0,
+            pending: BTreeMap::new(),
+            last_request: 0,
         };
-        script.pass(Duration::ZERO);
+        script.advance(Duration::ZERO);
         script
     }
 
-    /// Creates a client that node `n1` at `a:1` has welcomed.
-    fn welcomed(change: impl FnOnce(&mut Options)) -> (Self, ConnectionId) {
-        let mut script = Self::of(&["a:1"], change);
-        let connection = script.connects_to("a:1");
+    /// Creates a client that is connected to node `n1` at `a:1`.
+    fn welcomed(configure: impl FnOnce(&mut Options)) -> (Self, ConnectionId) {
+        let mut script = Self::new(&["a:1"], configure);
+        let connection = script.expect_attempt_at("a:1");
         script.welcome(connection, "n1");
         (script, connection)
     }
 
-    fn pass(&mut self, time: Duration) {
+    fn advance(&mut self, time: Duration) {
         self.now += time;
         self.machine.tick(self.now);
         while self
@@ -90,10 +91,10 @@ impl Script {
         self.collect();
     }
 
-    /// Advances the time to the next deadline.
-    fn pass_to_deadline(&mut self) {
+    /// Advances the clock to the machine's next deadline.
+    fn advance_to_deadline(&mut self) {
         let deadline = self.machine.next_deadline().expect("a deadline");
-        self.pass(deadline.saturating_duration_since(self.now));
+        self.advance(deadline.saturating_duration_since(self.now));
     }
 
     fn collect(&mut self) {
@@ -103,7 +104,7 @@ impl Script {
                 connection: attempt.id,
                 target: attempt.node.to_string(),
                 path: attempt.path,
-                given: attempt.given,
+                is_configured: attempt.is_configured,
             });
         }
         let mut closed = Vec::new();
@@ -122,7 +123,7 @@ impl Script {
             }
         }
         let outputs = &mut self.outputs;
-        self.waiting.retain(|number, reply| match reply.try_recv() {
+        self.pending.retain(|number, reply| match reply.try_recv() {
             Ok(outcome) => {
                 outputs.push(Output::Settle(*number, outcome));
                 false
@@ -141,7 +142,7 @@ impl Script {
         self.collect();
     }
 
-    /// Answers the handshake of a connection with a redirect.
+    /// Responds to a connection's handshake with a redirect.
     fn redirected(&mut self, connection: ConnectionId, url: &str) {
         self.queues.remove(&connection);
         let redirect = Redirect {
@@ -156,18 +157,18 @@ impl Script {
         self.machine.end.as_ref()
     }
 
-    /// Makes a request and returns its number.
-    fn ask(
+    /// Submits a request and returns its number.
+    fn submit(
         &mut self,
         make: impl FnOnce(&mut Machine, Caller) -> Result<(), SendError>,
     ) -> Result<u64, SendError> {
-        let (reply, waiting) = oneshot::channel();
+        let (reply, pending) = oneshot::channel();
         let permit = Arc::clone(&self.permits).try_acquire_owned().unwrap();
         make(&mut self.machine, (reply, permit))?;
-        self.asked += 1;
-        self.waiting.insert(self.asked, waiting);
+        self.last_request += 1;
+        self.pending.insert(self.last_request, pending);
         self.collect();
-        Ok(self.asked)
+        Ok(self.last_request)
     }
 
     fn text(&mut self, connection: ConnectionId, text: &str) {
@@ -179,17 +180,18 @@ impl Script {
         self.text(connection, &text);
     }
 
-    /// After a lost connection, waits for the next one and returns it before its welcome.
-    fn connects_again(&mut self) -> ConnectionId {
+    /// Advances the clock until the client reconnects, and returns the new connection before its
+    /// `welcome`.
+    fn await_reconnect(&mut self) -> ConnectionId {
         self.outputs();
         while !self
             .outputs
             .iter()
             .any(|output| matches!(output, Output::Connect { .. }))
         {
-            self.pass_to_deadline();
+            self.advance_to_deadline();
         }
-        self.connects_to("a:1")
+        self.expect_attempt_at("a:1")
     }
 
     fn welcome_at(&mut self, connection: ConnectionId, epoch: &str, offset: u64) {
@@ -221,7 +223,7 @@ impl Script {
         self.text(connection, &text);
     }
 
-    fn broken(&mut self, connection: ConnectionId) {
+    fn disconnect(&mut self, connection: ConnectionId) {
         let node = "a:1".parse().unwrap();
         let reason = "gone".to_owned();
         self.input(connection, Input::Ended(Error::Broken { node, reason }));
@@ -236,8 +238,8 @@ impl Script {
         );
     }
 
-    fn request(&mut self, id: &str, repeatable: bool) -> u64 {
-        let kind = if repeatable {
+    fn request(&mut self, id: &str, retryable: bool) -> u64 {
+        let kind = if retryable {
             RequestKind::Other
         } else {
             RequestKind::AtMostOnce
@@ -245,13 +247,13 @@ impl Script {
         self.try_request(id, kind).unwrap()
     }
 
-    /// Makes a request whose text is its id.
+    /// Submits a request that uses its ID as its text.
     fn try_request(&mut self, id: &str, kind: RequestKind) -> Result<u64, SendError> {
         let now = self.now;
-        self.ask(|machine, caller| machine.request(now, id, id.to_owned(), kind, caller))
+        self.submit(|machine, caller| machine.request(now, id, id.to_owned(), kind, caller))
     }
 
-    /// Takes the outcomes of requests. Drops other outputs.
+    /// Drains the outputs and returns the request results.
     fn outcomes(&mut self) -> Vec<(u64, RequestResult)> {
         let settled = |output| match output {
             Output::Settle(number, outcome) => Some((number, outcome)),
@@ -264,7 +266,7 @@ impl Script {
         std::mem::take(&mut self.outputs)
     }
 
-    /// Takes the written texts with their connections. Drops other outputs.
+    /// Drains the outputs and returns the sent messages, each with its connection.
     fn writes(&mut self) -> Vec<(ConnectionId, String)> {
         let written = |output| match output {
             Output::Write(connection, text) => Some((connection, text)),
@@ -273,26 +275,27 @@ impl Script {
         self.outputs().into_iter().filter_map(written).collect()
     }
 
-    /// Takes the only connection attempt, with its node and path.
-    fn connects(&mut self) -> (ConnectionId, String, String, bool) {
+    /// Drains the outputs, which must include exactly one connection attempt. Returns its ID, its
+    /// node, its path and whether the node is a configured one.
+    fn expect_attempt(&mut self) -> (ConnectionId, String, String, bool) {
         let mut found = Vec::new();
         for output in self.outputs() {
             if let Output::Connect {
                 connection,
                 target,
                 path,
-                given,
+                is_configured,
             } = output
             {
-                found.push((connection, target, path, given));
+                found.push((connection, target, path, is_configured));
             }
         }
         assert_eq!(found.len(), 1, "{found:?}");
         found.remove(0)
     }
 
-    fn connects_to(&mut self, node: &str) -> ConnectionId {
-        let (connection, target, ..) = self.connects();
+    fn expect_attempt_at(&mut self, node: &str) -> ConnectionId {
+        let (connection, target, ..) = self.expect_attempt();
         assert_eq!(target, node);
         connection
     }
@@ -307,7 +310,7 @@ impl Script {
         std::iter::from_fn(|| self.event()).collect()
     }
 
-    /// Takes the ids of the queued messages.
+    /// Drains the events and returns the message IDs.
     fn messages(&mut self) -> Vec<String> {
         let id = |event| match event {
             Event::Message(Message { id, .. }) => Some(id),
@@ -329,60 +332,60 @@ fn rejection(status: u16) -> Error {
     Error::Rejected {
         node: "a:1".parse().unwrap(),
         status,
-        answer: status.to_string(),
+        response: status.to_string(),
         retry_after: None,
     }
 }
 
 #[test]
-fn after_a_silence_the_client_pings_and_then_reconnects() {
+fn pings_a_silent_node_and_then_reconnects() {
     let (mut script, first) = Script::welcomed(|_| {});
-    script.pass(30 * SECOND);
+    script.advance(30 * SECOND);
     let ping = r#"{"type":"ping"}"#.to_owned();
     assert_eq!(script.writes(), [(first, ping.clone())]);
-    script.input(first, Input::Heard);
-    script.pass(10 * SECOND);
+    script.input(first, Input::Activity);
+    script.advance(10 * SECOND);
     assert_eq!(script.outputs(), []);
-    script.pass(20 * SECOND);
+    script.advance(20 * SECOND);
     assert_eq!(script.writes(), [(first, ping)]);
-    script.pass(10 * SECOND);
+    script.advance(10 * SECOND);
     assert_eq!(script.outputs(), [Output::Close(first)]);
-    script.pass_to_deadline();
-    script.connects_to("a:1");
+    script.advance_to_deadline();
+    script.expect_attempt_at("a:1");
 }
 
 #[test]
-fn a_program_that_takes_no_events_stops_reads_but_not_pings() {
-    let (mut script, first) = Script::welcomed(|options| options.events_ahead = 2);
+fn full_event_queue_pauses_reads_but_not_pings() {
+    let (mut script, first) = Script::welcomed(|options| options.queued_events_max = 2);
     script.event();
     script.message(first, "1", None);
-    assert!(script.machine.has_room_for_events());
+    assert!(script.machine.has_event_capacity());
     script.message(first, "2", None);
-    assert!(!script.machine.has_room_for_events());
+    assert!(!script.machine.has_event_capacity());
     script.outputs();
     for _ in 0..5 {
-        script.pass(5 * SECOND);
+        script.advance(5 * SECOND);
         assert_eq!(script.writes(), [(first, r#"{"type":"ping"}"#.to_owned())]);
     }
     script.event();
-    assert!(script.machine.has_room_for_events());
-    script.pass(20 * SECOND);
+    assert!(script.machine.has_event_capacity());
+    script.advance(20 * SECOND);
     assert_eq!(script.outputs(), []);
 }
 
 #[test]
-fn taken_messages_are_acked_together_and_close_acks_the_rest() {
+fn batches_acks_and_flushes_them_on_close() {
     let (mut script, first) = Script::welcomed(|_| {});
     script.outputs();
     for (id, offset) in [("1", 1), ("2", 2), ("3", 3)] {
         script.message(first, id, Some(offset));
     }
-    script.pass(SECOND);
-    assert_eq!(script.outputs(), [], "no message was taken");
+    script.advance(SECOND);
+    assert_eq!(script.outputs(), [], "no message has been consumed");
     for _ in 0..3 {
         script.event();
     }
-    script.pass(Duration::from_millis(100));
+    script.advance(Duration::from_millis(100));
     let ack =
         |offset| format!(r#"{{"type":"ack","stream":"inbox","epoch":"e","offset":{offset}}}"#);
     assert_eq!(script.writes(), [(first, ack(2))]);
@@ -394,29 +397,29 @@ fn taken_messages_are_acked_together_and_close_acks_the_rest() {
 }
 
 #[test]
-fn without_auto_ack_only_the_program_acks() {
+fn sends_only_explicit_acks_without_auto_ack() {
     let (mut script, first) = Script::welcomed(|options| options.auto_ack = false);
     script.message(first, "1", Some(1));
     assert_eq!(script.messages(), ["1"]);
     script.outputs();
-    script.pass(SECOND);
+    script.advance(SECOND);
     assert_eq!(script.outputs(), []);
     let position = Position::new("e", 1);
-    script.machine.acks.want(script.now, position);
-    script.pass(SECOND);
+    script.machine.acks.schedule(script.now, position);
+    script.advance(SECOND);
     assert_eq!(script.writes().len(), 1);
 }
 
 #[test]
-fn the_last_ack_is_repeated_after_a_reconnect() {
+fn resends_the_last_ack_after_a_reconnect() {
     let (mut script, first) = Script::welcomed(|_| {});
     script.message(first, "1", Some(1));
     script.messages();
-    script.pass(SECOND);
+    script.advance(SECOND);
     assert_eq!(script.writes().len(), 1);
-    script.broken(first);
-    script.pass_to_deadline();
-    let second = script.connects_to("a:1");
+    script.disconnect(first);
+    script.advance_to_deadline();
+    let second = script.expect_attempt_at("a:1");
     script.welcome(second, "n1");
     let ack = r#"{"type":"ack","stream":"inbox","epoch":"e","offset":1}"#;
     assert_eq!(script.writes(), [(second, ack.to_owned())]);
@@ -434,8 +437,8 @@ fn errors_and_unknown_messages_become_events() {
     script.text(first, "what?");
     let events = script.events();
     assert!(
-        matches!(&events[..], [Event::Error { code, .. }, Event::Other(news), Event::Error { .. }]
-            if code == "bad_request" && news.contains("news")),
+        matches!(&events[..], [Event::Error { code, .. }, Event::Other(json), Event::Error { .. }]
+            if code == "bad_request" && json.contains("news")),
         "{events:?}"
     );
     script.message(first, "1", None);
@@ -443,7 +446,7 @@ fn errors_and_unknown_messages_become_events() {
 }
 
 #[test]
-fn very_long_times_do_not_overflow() {
+fn huge_durations_do_not_overflow() {
     let (mut script, first) = Script::welcomed(|options| {
         options.connect_timeout = Duration::MAX;
         options.close_timeout = Duration::MAX;
@@ -456,7 +459,7 @@ fn very_long_times_do_not_overflow() {
     script.text(first, &later);
     script.request("1", true);
     script.machine.close(script.now);
-    script.broken(first);
+    script.disconnect(first);
     assert!(script.machine.next_deadline().is_some());
 
     let (mut script, first) = Script::welcomed(|options| {
@@ -464,28 +467,28 @@ fn very_long_times_do_not_overflow() {
         options.backoff_first = Duration::MAX;
         options.backoff_max = Duration::MAX;
     });
-    script.broken(first);
-    script.pass_to_deadline();
-    script.connects_to("a:1");
+    script.disconnect(first);
+    script.advance_to_deadline();
+    script.expect_attempt_at("a:1");
 
     let next = format!(
         r#"{{"type":"welcome","node":"n","heartbeat_ms":{}}}"#,
         u64::MAX
     );
-    let mut script = Script::of(&["a:1"], |_| {});
-    let connection = script.connects_to("a:1");
+    let mut script = Script::new(&["a:1"], |_| {});
+    let connection = script.expect_attempt_at("a:1");
     script.text(connection, &next);
     assert!(script.machine.next_deadline().is_some());
 }
 
 #[test]
-fn a_full_queue_drops_notices_but_not_the_last_event() {
-    let (mut script, first) = Script::welcomed(|options| options.events_ahead = 1);
+fn full_event_queue_drops_notices_but_not_the_final_event() {
+    let (mut script, first) = Script::welcomed(|options| options.queued_events_max = 1);
     for _ in 0..100 {
         script.text(first, r#"{"type":"news"}"#);
     }
     script.closed(first, 4510);
     let events = script.events();
-    assert_eq!(events.len(), 1 + NOTICES_AHEAD + 1);
+    assert_eq!(events.len(), 1 + NOTICE_HEADROOM + 1);
     assert!(matches!(events.last(), Some(Event::Ended(_))));
 }

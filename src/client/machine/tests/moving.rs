@@ -1,18 +1,18 @@
-//! Moves to another node. The old connection is used until the new one is ready.
+//! Moving to another node. The old connection stays in use until the new one is ready.
 
 use super::*;
 
 const REDIRECT: &str =
     r#"{"type":"redirect","url":"ws://b:2/ws?user=alice&hop=1","reason":"moved","after_ms":350}"#;
 
-/// Creates a client at `e`:5 that was told to move, and its new connection.
+/// Creates a client that is partway through a move. Returns it with its old and new connections.
 fn moving() -> (Script, ConnectionId, ConnectionId) {
     let (mut script, old) = Script::welcomed(|_| {});
     script.message(old, "m5", Some(5));
     script.text(old, REDIRECT);
     script.messages();
     script.outputs();
-    script.pass(Duration::from_millis(349));
+    script.advance(Duration::from_millis(349));
     assert!(
         !script
             .outputs
@@ -20,15 +20,15 @@ fn moving() -> (Script, ConnectionId, ConnectionId) {
             .any(|o| matches!(o, Output::Connect { .. }))
     );
     script.message(old, "m6", Some(6));
-    script.pass(Duration::from_millis(1));
-    let (new, target, path, _) = script.connects();
+    script.advance(Duration::from_millis(1));
+    let (new, target, path, _) = script.expect_attempt();
     assert_eq!(target, "b:2");
     assert_eq!(path, "/ws?user=alice&hop=1&epoch=e&offset=6");
     (script, old, new)
 }
 
 #[test]
-fn the_old_connection_is_used_until_the_new_one_is_welcomed() {
+fn uses_the_old_connection_until_the_new_one_is_welcomed() {
     let (mut script, old, new) = moving();
     script.request("r1", false);
     script.message(old, "m7", Some(7));
@@ -37,7 +37,8 @@ fn the_old_connection_is_used_until_the_new_one_is_welcomed() {
     script.outputs();
     script.request("r2", false);
     assert_eq!(script.writes(), [(new, "r2".to_owned())]);
-    // Stored messages arrive again on the new connection, others only on the old one.
+    // Stored messages are redelivered on the new connection, but transient ones arrive only on the
+    // old one.
     script.message(old, "m8", Some(8));
     script.message(old, "q1", None);
     script.message(new, "m7", Some(7));
@@ -45,18 +46,18 @@ fn the_old_connection_is_used_until_the_new_one_is_welcomed() {
     script.message(new, "m9", Some(9));
     assert_eq!(script.messages(), ["m6", "m7", "q1", "m8", "m9"]);
     assert_eq!(
-        script.machine.inbox.taken.as_ref(),
+        script.machine.inbox.consumed.as_ref(),
         Some(&Position::new("e", 9))
     );
     assert_eq!(script.machine.stats.moves, 1);
 }
 
 #[test]
-fn the_old_connection_stays_open_while_only_it_can_bring_a_receipt() {
+fn old_connection_lingers_for_a_transient_receipt() {
     let (mut script, old, new) = moving();
     let number = script.request("r1", false);
     script.welcome(new, "n2");
-    script.pass(2 * SECOND);
+    script.advance(2 * SECOND);
     script.outputs();
     script.sent(old, "r1");
     let outputs = script.outputs();
@@ -64,17 +65,17 @@ fn the_old_connection_stays_open_while_only_it_can_bring_a_receipt() {
         matches!(&outputs[..], [Output::Settle(n, Ok(_))] if *n == number),
         "{outputs:?}"
     );
-    script.pass_to_deadline();
+    script.advance_to_deadline();
     assert_eq!(script.outputs(), [Output::Close(old)]);
 }
 
 #[test]
-fn a_receipt_that_misses_the_deadline_on_the_old_connection_is_unknown() {
+fn outcome_is_unknown_if_the_receipt_misses_the_linger_deadline() {
     let (mut script, old, new) = moving();
     let number = script.request("r1", false);
     script.welcome(new, "n2");
     script.outputs();
-    script.pass(5 * SECOND);
+    script.advance(5 * SECOND);
     let outputs = script.outputs();
     assert!(
         matches!(&outputs[..], [Output::Settle(n, Err(SendError::Unknown(_))), Output::Close(c)]
@@ -84,7 +85,7 @@ fn a_receipt_that_misses_the_deadline_on_the_old_connection_is_unknown() {
 }
 
 #[test]
-fn a_repeated_qos_1_message_is_settled_by_the_first_receipt() {
+fn first_receipt_completes_a_retried_message() {
     let (mut script, old, new) = moving();
     let number = script.request("r1", true);
     script.outputs();
@@ -101,11 +102,11 @@ fn a_repeated_qos_1_message_is_settled_by_the_first_receipt() {
 }
 
 #[test]
-fn a_failure_on_the_old_connection_does_not_settle_a_repeated_request() {
+fn failure_on_the_old_connection_does_not_complete_a_retried_request() {
     let (mut script, old, new) = moving();
     let accepted = script.request("r1", true);
     let failed = script.request("r2", true);
-    let fleeting = script.request("r3", false);
+    let transient = script.request("r3", false);
     script.welcome(new, "n2");
     script.outputs();
     for id in ["r1", "r2", "r3"] {
@@ -113,7 +114,7 @@ fn a_failure_on_the_old_connection_does_not_settle_a_repeated_request() {
     }
     let outcomes = script.outcomes();
     assert!(
-        matches!(&outcomes[..], [(n, Err(error))] if *n == fleeting && error.is_definite()),
+        matches!(&outcomes[..], [(n, Err(error))] if *n == transient && error.is_definite()),
         "{outcomes:?}"
     );
     script.sent(new, "r1");
@@ -127,18 +128,18 @@ fn a_failure_on_the_old_connection_does_not_settle_a_repeated_request() {
 }
 
 #[test]
-fn a_late_failure_does_not_settle_a_request_that_waits_for_a_connection() {
+fn late_failure_does_not_complete_a_request_awaiting_a_connection() {
     let (mut script, old, new) = moving();
     let number = script.request("r1", true);
     script.welcome(new, "n2");
-    script.broken(new);
+    script.disconnect(new);
     let waiting = script.request("r2", true);
     script.outputs();
     for id in ["r1", "r2"] {
         script.failed(old, id, "unreachable");
     }
     assert_eq!(script.outputs(), []);
-    let third = script.connects_again();
+    let third = script.await_reconnect();
     script.welcome(third, "n1");
     script.sent(third, "r1");
     script.sent(third, "r2");
@@ -151,7 +152,7 @@ fn a_late_failure_does_not_settle_a_request_that_waits_for_a_connection() {
 }
 
 #[test]
-fn a_query_rejected_on_the_old_connection_is_answered_on_the_new_one() {
+fn query_rejected_on_the_old_connection_succeeds_on_the_new_one() {
     let (mut script, old, new) = moving();
     let number = script.request("p", true);
     script.welcome(new, "n2");
@@ -166,29 +167,29 @@ fn a_query_rejected_on_the_old_connection_is_answered_on_the_new_one() {
 }
 
 #[test]
-fn a_client_whose_node_closes_early_moves_at_once() {
+fn moves_immediately_if_the_node_closes_early() {
     let (mut script, old) = Script::welcomed(|_| {});
     script.text(old, REDIRECT);
     script.closed(old, 4307);
-    script.connects_to("b:2");
+    script.expect_attempt_at("b:2");
 }
 
 #[test]
-fn after_a_failed_move_the_client_stays_and_asks_its_own_nodes() {
+fn failed_move_keeps_the_connection_and_tries_the_configured_nodes() {
     let (mut script, old, new) = moving();
     script.input(new, Input::Ended(rejection(401)));
-    script.pass(Duration::ZERO);
-    let next = script.connects_to("a:1");
+    script.advance(Duration::ZERO);
+    let next = script.expect_attempt_at("a:1");
     script.input(next, Input::Ended(connect_error()));
     assert_eq!(script.end(), None);
     script.request("r1", false);
     assert_eq!(script.writes(), [(old, "r1".to_owned())]);
-    script.pass_to_deadline();
-    script.connects_to("a:1");
+    script.advance_to_deadline();
+    script.expect_attempt_at("a:1");
 }
 
 #[test]
-fn a_session_replaced_by_its_own_new_connection_does_not_end_the_client() {
+fn being_replaced_by_its_own_new_session_does_not_stop_the_client() {
     let (mut script, old, new) = moving();
     script.closed(old, 4511);
     assert_eq!(script.end(), None);
@@ -198,9 +199,9 @@ fn a_session_replaced_by_its_own_new_connection_does_not_end_the_client() {
 }
 
 #[test]
-fn a_lost_connection_does_not_disturb_a_move_in_progress() {
+fn losing_the_old_connection_does_not_interrupt_a_move() {
     let (mut script, old, new) = moving();
-    script.broken(old);
+    script.disconnect(old);
     assert_eq!(script.outputs(), []);
     script.welcome(new, "n2");
     script.message(new, "m7", Some(7));

@@ -1,9 +1,13 @@
-//! Runs the client's state machine against a server with random behaviour, reproducible from a seed.
+//! Runs the client's state machine against a randomized, seeded model of a server.
 //!
-//! After any failure: the program gets each stored message of its inbox and of its room once and in order; each request
-//! has one outcome; requests with qos 1 reach the server in order, those with qos 0 at most once; only messages that
-//! the program has taken are acknowledged; and no request with a definite failure was accepted on any connection.
-//! In a conversation the program gets each message and change in order, and ends with the right texts.
+//! Regardless of the injected faults, these invariants must hold:
+//!
+//! - The application receives each stored inbox and room message once and in order.
+//! - Every request completes exactly once.
+//! - Stored messages reach the server in order, and transient messages at most once.
+//! - Only consumed messages are acknowledged.
+//! - A request that failed definitely was never accepted on any connection.
+//! - In a conversation, messages and changes arrive in order and produce the correct final texts.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -13,36 +17,37 @@ use serde_json::{Value, json};
 use super::random_conversation::{Conversation, Listener, ROOM as CHAT};
 use super::*;
 
-/// Number of seeds.
+/// The number of seeds to run.
 const RUNS: u64 = 400;
-/// Number of events for each seed.
+/// The number of random steps per seed.
 const STEPS: u32 = 550;
 
-/// How the client gets the conversation.
+/// How the client receives the conversation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Setting {
-    /// It catches up, as by default. The program joins and leaves at random.
+enum Mode {
+    /// Catch-up is enabled, and the application joins and leaves at random.
     Member,
-    /// It tries to catch up, but a rule refuses the history.
+    /// Catch-up is enabled, but an access rule denies history requests.
     NoHistory,
-    /// It does not catch up, and so knows of no membership. The program joins at its start.
+    /// Catch-up is disabled, so the client is unaware of the membership. The application joins at
+    /// startup.
     Joined,
 }
 
-/// A text from the client that the server has not read.
+/// A client message that the server has not read yet.
 struct Unread {
     text: String,
-    /// The top of the conversation when it was written.
+    /// The conversation's last offset at the time the message was sent.
     top: u64,
 }
 
-/// The server's state of a connection.
+/// The server-side state of a connection.
 #[derive(Default)]
 struct Peer {
     welcomed: bool,
-    /// The last offset sent on the connection.
+    /// The last inbox offset sent on this connection.
     cursor: u64,
-    /// The last offset sent from the room, after a join.
+    /// The last room offset sent, or `None` before the join.
     in_room: Option<u64>,
     in_chat: Listener,
     unread: VecDeque<Unread>,
@@ -51,81 +56,82 @@ struct Peer {
 struct World {
     script: Script,
     random: StdRng,
-    setting: Setting,
+    mode: Mode,
     chat: Conversation,
     peers: BTreeMap<ConnectionId, Peer>,
-    /// Messages in the inbox; their ids are their offsets.
-    stored: u64,
-    /// Offsets that the program has taken.
-    given: Vec<u64>,
-    /// Messages in the room; their ids are their offsets.
-    said: u64,
-    /// Offsets of the room that the program has taken.
-    heard: Vec<u64>,
-    /// Requests by number: the id, and whether it is repeatable.
+    /// The number of messages in the inbox. Each message's ID is its offset.
+    inbox_len: u64,
+    /// The inbox offsets that the application has consumed.
+    inbox_consumed: Vec<u64>,
+    /// The number of messages in the room. Each message's ID is its offset.
+    room_len: u64,
+    /// The room offsets that the application has consumed.
+    room_consumed: Vec<u64>,
+    /// The ID of each request and whether it is retryable, keyed by request number.
     requests: HashMap<u64, (u32, bool)>,
-    made: u32,
+    last_id: u32,
     settled: HashSet<u64>,
-    /// Ids of requests in the order in which the server first read them.
+    /// The IDs of retryable requests, in the order in which the server first read them.
     first_read: Vec<u32>,
     read_once: HashSet<u32>,
-    /// Ids of requests that the server has accepted, with or without a receipt.
-    taken: HashSet<u32>,
-    /// Ids of requests that the server has refused at least once.
+    /// The IDs of requests that the server accepted, whether or not the receipt arrived.
+    accepted: HashSet<u32>,
+    /// The IDs of requests that the server rejected at least once.
     rejected: HashSet<u32>,
-    /// Ids of requests that failed definitely.
+    /// The IDs of requests that failed definitely.
     definite: HashSet<u32>,
 }
 
 impl World {
     fn new(seed: u64) -> Self {
-        let setting = match seed % 4 {
-            0 => Setting::Joined,
-            1 => Setting::NoHistory,
-            _ => Setting::Member,
+        let mode = match seed % 4 {
+            0 => Mode::Joined,
+            1 => Mode::NoHistory,
+            _ => Mode::Member,
         };
-        let script = Script::of(&["a:1", "b:2"], |options| {
-            options.catch_up = setting != Setting::Joined;
+        let script = Script::new(&["a:1", "b:2"], |options| {
+            options.catch_up = mode != Mode::Joined;
             options.keep_trying = true;
-            options.events_ahead = 5;
+            options.queued_events_max = 5;
         });
         let mut world = Self {
             script,
             random: StdRng::seed_from_u64(seed),
-            setting,
+            mode,
             chat: Conversation::default(),
             peers: BTreeMap::new(),
-            stored: 0,
-            given: Vec::new(),
-            said: 0,
-            heard: Vec::new(),
+            inbox_len: 0,
+            inbox_consumed: Vec::new(),
+            room_len: 0,
+            room_consumed: Vec::new(),
             requests: HashMap::new(),
-            made: 0,
+            last_id: 0,
             settled: HashSet::new(),
             first_read: Vec::new(),
             read_once: HashSet::new(),
-            taken: HashSet::new(),
+            accepted: HashSet::new(),
             rejected: HashSet::new(),
             definite: HashSet::new(),
         };
         let number = world.script.join("join", "r", Some(0));
         world.requests.insert(number, (0, true));
-        if setting == Setting::Joined {
-            world.begin_joined();
+        if mode == Mode::Joined {
+            world.join_chat();
         }
-        world.look();
+        world.process_outputs();
         world
     }
 
-    /// Joins the conversation before it has messages. Those before the receipt of a first join would come twice.
-    fn begin_joined(&mut self) {
+    /// Joins the conversation while it is still empty. Messages that arrive before the first join
+    /// is confirmed would be delivered twice.
+    fn join_chat(&mut self) {
         let number = self.script.join("chat", CHAT, Some(0));
         self.requests.insert(number, (0, true));
-        self.settle();
+        self.run_to_completion();
     }
 
-    /// Processes the machine's outputs.
-    fn look(&mut self) {
+    /// Applies the machine's outputs to the model and checks them.
+    fn process_outputs(&mut self) {
         for output in self.script.outputs() {
             match output {
                 Output::Connect {
@@ -144,9 +150,13 @@ impl World {
                         && let Some((_, offset)) = text.split_once(r#""offset":"#)
                     {
                         let acked: u64 = offset.trim_end_matches('}').parse().unwrap();
-                        assert!(self.given.last().is_some_and(|given| acked <= *given));
+                        assert!(
+                            self.inbox_consumed
+                                .last()
+                                .is_some_and(|inbox_consumed| acked <= *inbox_consumed)
+                        );
                     }
-                    // Texts on a connection that has just broken are lost.
+                    // Messages sent on a connection that has just dropped are lost.
                     if let Some(peer) = self.peers.get_mut(&connection) {
                         assert!(peer.welcomed, "{text} before the welcome");
                         let top = self.chat.top();
@@ -155,9 +165,9 @@ impl World {
                 }
                 Output::Settle(number, outcome) => {
                     assert!(self.settled.insert(number), "{number} settled twice");
-                    let (id, repeatable) = self.requests[&number];
-                    let excused = !repeatable || self.rejected.contains(&id);
-                    assert!(outcome.is_ok() || excused, "{id}: {outcome:?}");
+                    let (id, retryable) = self.requests[&number];
+                    let may_fail = !retryable || self.rejected.contains(&id);
+                    assert!(outcome.is_ok() || may_fail, "{id}: {outcome:?}");
                     if outcome.is_err_and(|error| error.is_definite()) {
                         self.definite.insert(id);
                     }
@@ -170,85 +180,86 @@ impl World {
         assert_eq!(self.script.end(), None);
     }
 
-    fn any(&mut self, welcomed: bool) -> Option<ConnectionId> {
-        let peers = self.peers.iter();
-        let fitting: Vec<_> = peers
+    fn random_connection(&mut self, welcomed: bool) -> Option<ConnectionId> {
+        let matching: Vec<_> = self
+            .peers
+            .iter()
             .filter(|(_, peer)| peer.welcomed == welcomed)
             .collect();
-        let index = self.random.random_range(0..fitting.len().max(1));
-        fitting.get(index).map(|(connection, _)| **connection)
+        let index = self.random.random_range(0..matching.len().max(1));
+        matching.get(index).map(|(connection, _)| **connection)
     }
 
     fn step(&mut self) {
         match self.random.random_range(0..140) {
-            0..12 => self.stored += 1,
-            12..20 => self.said += 1,
+            0..12 => self.inbox_len += 1,
+            12..20 => self.room_len += 1,
             20..33 => self.deliver(),
             33..40 => self.deliver_in_room(),
-            40..55 | 123..131 => self.take(),
-            55..65 => self.ask(),
+            40..55 | 123..131 => self.consume_event(),
+            55..65 => self.send_request(),
             65..78 | 115..123 => self.read(),
-            78..84 => self.answer_attempt(),
+            78..84 => self.respond_to_attempt(),
             84..88 => self.move_session(),
-            88..91 => self.end(),
+            88..91 => self.drop_connection(),
             91..101 => self.chat.write(&mut self.random),
             101..113 => self.deliver_in_any_chat(),
             113..115 => self.join_or_leave(),
             _ => {
                 let time = self.random.random_range(0..2000);
-                self.script.pass(Duration::from_millis(time));
+                self.script.advance(Duration::from_millis(time));
             }
         }
-        self.look();
+        self.process_outputs();
     }
 
     fn deliver(&mut self) {
-        if let Some(connection) = self.any(true)
-            && self.script.machine.has_room_for_events()
+        if let Some(connection) = self.random_connection(true)
+            && self.script.machine.has_event_capacity()
             && let Some(peer) = self.peers.get_mut(&connection)
-            && peer.cursor < self.stored
+            && peer.cursor < self.inbox_len
         {
             peer.cursor += 1;
             let offset = peer.cursor;
             let id = offset.to_string();
-            self.script.input(connection, Input::Heard);
+            self.script.input(connection, Input::Activity);
             self.script.message(connection, &id, Some(offset));
         }
     }
 
     fn deliver_in_room(&mut self) {
-        if let Some(connection) = self.any(true)
-            && self.script.machine.has_room_for_events()
+        if let Some(connection) = self.random_connection(true)
+            && self.script.machine.has_event_capacity()
             && let Some(peer) = self.peers.get_mut(&connection)
             && let Some(cursor) = &mut peer.in_room
-            && *cursor < self.said
+            && *cursor < self.room_len
         {
             *cursor += 1;
             let offset = *cursor;
-            self.script.input(connection, Input::Heard);
+            self.script.input(connection, Input::Activity);
             let id = offset.to_string();
             self.script.in_room(connection, "r", &id, Some(offset));
         }
     }
 
-    fn take(&mut self) {
-        let is_of_chat = |event: &Event| {
+    fn consume_event(&mut self) {
+        let is_chat_event = |event: &Event| {
             event
                 .stream_and_position()
-                .is_some_and(|found| room_of(found.0) == Some(CHAT))
+                .is_some_and(|found| room_name(found.0) == Some(CHAT))
         };
         match self.script.event() {
-            Some(event) if is_of_chat(&event) => self.chat.apply(event),
+            Some(event) if is_chat_event(&event) => self.chat.apply(event),
             Some(Event::Message(message)) => {
                 let id = message.id.parse().unwrap();
                 match message.room() {
-                    Some(_) => self.heard.push(id),
-                    None => self.given.push(id),
+                    Some(_) => self.room_consumed.push(id),
+                    None => self.inbox_consumed.push(id),
                 }
             }
             Some(Event::RoomGap { room }) => {
-                let is_excused = room == CHAT && self.setting == Setting::NoHistory;
-                assert!(is_excused, "unexpected gap in {room}");
+                let is_expected = room == CHAT && self.mode == Mode::NoHistory;
+                assert!(is_expected, "unexpected gap in {room}");
                 self.chat.gaps += 1;
             }
             Some(Event::Error { message, .. }) => panic!("{message}"),
@@ -256,7 +267,7 @@ impl World {
         }
     }
 
-    /// Sends a session its next entry of the conversation. Returns whether there was one.
+    /// Sends a session its next conversation entry. Returns `false` if there is none.
     fn deliver_in_chat(&mut self, connection: ConnectionId) -> bool {
         let peer = self.peers.get_mut(&connection).unwrap();
         let Some(entry) = self.chat.next(&mut peer.in_chat) else {
@@ -272,19 +283,19 @@ impl World {
 
     fn deliver_in_any_chat(&mut self) {
         if let Some(connection) = self
-            .any(true)
-            .filter(|_| self.script.machine.has_room_for_events())
+            .random_connection(true)
+            .filter(|_| self.script.machine.has_event_capacity())
         {
             self.deliver_in_chat(connection);
         }
     }
 
-    /// Lets the program join or leave the conversation, which must change nothing in its events.
+    /// Randomly joins or leaves the conversation, which must not affect the events delivered.
     fn join_or_leave(&mut self) {
-        if self.setting != Setting::Member || !self.script.machine.catch_up.is_member(CHAT) {
+        if self.mode != Mode::Member || !self.script.machine.catch_up.is_member(CHAT) {
             return;
         }
-        let id = format!("j{}", self.script.asked);
+        let id = format!("j{}", self.script.last_request);
         let number = if self.random.random_bool(0.5) {
             self.script.join(&id, CHAT, None)
         } else {
@@ -293,8 +304,8 @@ impl World {
         self.requests.insert(number, (0, true));
     }
 
-    /// Lets a session into a room, and returns the outcome.
-    fn let_in(&mut self, connection: ConnectionId, join: &Value) -> Value {
+    /// Subscribes a session to a room, and returns the per-room result.
+    fn subscribe(&mut self, connection: ConnectionId, join: &Value) -> Value {
         let peer = self.peers.get_mut(&connection).unwrap();
         let since = join["since"]["offset"].as_u64();
         let offset = if join["room"] == CHAT {
@@ -305,18 +316,18 @@ impl World {
         json!({"room": join["room"], "epoch": "e", "offset": offset, "recovered": since.map(|_| true)})
     }
 
-    /// Answers a join. One for a list of rooms may have temporary refusals.
-    fn answer_join(&mut self, connection: ConnectionId, join: &Value) -> Value {
+    /// Builds the reply to a join. In a multi-room join, some rooms are rejected temporarily.
+    fn join_reply(&mut self, connection: ConnectionId, join: &Value) -> Value {
         let mut receipt = if let Some(rooms) = join["rooms"].as_array() {
             let outcome = |room: &Value| {
                 if self.random.random_bool(0.7) {
-                    return self.let_in(connection, room);
+                    return self.subscribe(connection, room);
                 }
                 json!({"room": room["room"], "error": {"code": "unreachable", "message": "x", "retry": true}})
             };
             json!({"rooms": rooms.iter().map(outcome).collect::<Vec<_>>()})
         } else {
-            self.let_in(connection, join)
+            self.subscribe(connection, join)
         };
         receipt["type"] = "receipt".into();
         receipt["id"] = join["id"].clone();
@@ -324,15 +335,15 @@ impl World {
         receipt
     }
 
-    /// Answers a request that is no message. A reply may overtake live entries, and they may overtake it.
-    fn answer(&mut self, connection: ConnectionId, Unread { text, top }: Unread) {
+    /// Replies to a request other than a send. The reply and live entries can overtake each other.
+    fn respond(&mut self, connection: ConnectionId, Unread { text, top }: Unread) {
         let request: Value = text.parse().unwrap();
         let Some(id) = request["id"].as_str() else {
             return;
         };
         let top = self.random.random_range(top..=self.chat.top());
         let reply = match request["type"].as_str().unwrap() {
-            "join" => self.answer_join(connection, &request),
+            "join" => self.join_reply(connection, &request),
             "leave" => {
                 self.peers.get_mut(&connection).unwrap().in_chat.leave();
                 json!({"type": "receipt", "id": id, "status": "left"})
@@ -341,14 +352,15 @@ impl World {
                 return self.script.rejected(connection, id, true);
             }
             "rooms" => {
-                // A client that has had no list on its first connection can only begin at the read position.
+                // A client that received no list on its first connection has to start from the read
+                // position, so reading elsewhere is safe only once it has received one.
                 let current = self.script.machine.current.as_ref();
                 let is_first = self.script.machine.stats.reconnects == 0;
                 self.chat.reads_elsewhere |=
                     is_first && current.is_some_and(|current| current.id == connection);
                 self.chat.list(id, top, &self.peers[&connection].in_chat)
             }
-            "history" if self.setting == Setting::NoHistory => {
+            "history" if self.mode == Mode::NoHistory => {
                 return self.script.rejected(connection, id, false);
             }
             "history" => {
@@ -361,17 +373,17 @@ impl World {
         self.script.text(connection, &reply.to_string());
     }
 
-    fn ask(&mut self) {
-        self.made += 1;
-        let repeatable = self.random.random_bool(0.5);
-        let number = self.script.request(&self.made.to_string(), repeatable);
-        self.requests.insert(number, (self.made, repeatable));
+    fn send_request(&mut self) {
+        self.last_id += 1;
+        let retryable = self.random.random_bool(0.5);
+        let number = self.script.request(&self.last_id.to_string(), retryable);
+        self.requests.insert(number, (self.last_id, retryable));
     }
 
     fn read(&mut self) {
         let Some(connection) = self
-            .any(true)
-            .filter(|_| self.script.machine.has_room_for_events())
+            .random_connection(true)
+            .filter(|_| self.script.machine.has_event_capacity())
         else {
             return;
         };
@@ -379,15 +391,14 @@ impl World {
         let Some(unread) = peer.unread.pop_front() else {
             return;
         };
-        self.script.input(connection, Input::Heard);
+        self.script.input(connection, Input::Activity);
         let Ok(id) = unread.text.parse::<u32>() else {
-            return self.answer(connection, unread);
+            return self.respond(connection, unread);
         };
         let first = self.read_once.insert(id);
-        let mut made = self.requests.values();
-        let repeatable = made.any(|(made, repeatable)| *made == id && *repeatable);
-        assert!(first || repeatable, "a qos 0 message came twice");
-        if first && repeatable {
+        let retryable = self.requests.values().any(|request| *request == (id, true));
+        assert!(first || retryable, "a transient message was sent twice");
+        if first && retryable {
             self.first_read.push(id);
         }
         if self.random.random_bool(0.1) {
@@ -396,18 +407,18 @@ impl World {
                 .failed(connection, &id.to_string(), "unreachable");
             return;
         }
-        self.taken.insert(id);
+        self.accepted.insert(id);
         // The receipt may be lost with its connection.
         if self.random.random_bool(0.1) {
             self.peers.remove(&connection);
-            self.script.broken(connection);
+            self.script.disconnect(connection);
         } else {
             self.script.sent(connection, &id.to_string());
         }
     }
 
-    fn answer_attempt(&mut self) {
-        let Some(connection) = self.any(false) else {
+    fn respond_to_attempt(&mut self) {
+        let Some(connection) = self.random_connection(false) else {
             return;
         };
         match self.random.random_range(0..10) {
@@ -433,7 +444,7 @@ impl World {
     }
 
     fn move_session(&mut self) {
-        if let Some(connection) = self.any(true) {
+        if let Some(connection) = self.random_connection(true) {
             let after_ms = self.random.random_range(0..1000);
             let text = format!(
                 r#"{{"type":"redirect","url":"ws://c:3/ws","reason":"moved","after_ms":{after_ms}}}"#
@@ -442,24 +453,24 @@ impl World {
         }
     }
 
-    fn end(&mut self) {
+    fn drop_connection(&mut self) {
         let welcomed = self.random.random_bool(0.7);
-        if let Some(connection) = self.any(welcomed) {
+        if let Some(connection) = self.random_connection(welcomed) {
             self.peers.remove(&connection);
             if self.random.random_bool(0.5) {
-                self.script.broken(connection);
+                self.script.disconnect(connection);
             } else {
                 self.script.closed(connection, 4307);
             }
         }
     }
 
-    /// Ends all failures. Everything has to arrive.
-    fn settle(&mut self) {
+    /// Stops injecting faults, and runs until everything has been delivered.
+    fn run_to_completion(&mut self) {
         for _ in 0..20_000 {
             if self.settled.len() == self.requests.len()
-                && self.given.len() as u64 == self.stored
-                && self.heard.len() as u64 == self.said
+                && self.inbox_consumed.len() as u64 == self.inbox_len
+                && self.room_consumed.len() as u64 == self.room_len
                 && self.chat.is_complete()
             {
                 return;
@@ -467,33 +478,33 @@ impl World {
             match self.random.random_range(0..9) {
                 0..2 => self.deliver(),
                 2 => self.deliver_in_room(),
-                3..5 => self.take(),
+                3..5 => self.consume_event(),
                 5 => self.read(),
                 6 => {
-                    if let Some(connection) = self.any(false) {
+                    if let Some(connection) = self.random_connection(false) {
                         self.welcome(connection);
                     }
                 }
                 7 => self.deliver_in_any_chat(),
-                _ => self.script.pass(Duration::from_millis(100)),
+                _ => self.script.advance(Duration::from_millis(100)),
             }
-            self.look();
+            self.process_outputs();
         }
         panic!(
-            "{} of {} requests settled, {} of {} inbox messages taken, {} of {} room messages taken, {:?}",
+            "{} of {} requests settled, {} of {} inbox messages consumed, {} of {} room messages consumed, {:?}",
             self.settled.len(),
             self.requests.len(),
-            self.given.len(),
-            self.stored,
-            self.heard.len(),
-            self.said,
+            self.inbox_consumed.len(),
+            self.inbox_len,
+            self.room_consumed.len(),
+            self.room_len,
             self.chat
         );
     }
 }
 
 #[test]
-fn random_faults_cause_no_loss_repeats_or_disorder() {
+fn random_faults_cause_no_loss_duplication_or_reordering() {
     let mut definite = 0;
     for seed in 0..RUNS {
         println!("seed {seed}");
@@ -501,11 +512,11 @@ fn random_faults_cause_no_loss_repeats_or_disorder() {
         for _ in 0..STEPS {
             world.step();
         }
-        world.settle();
-        assert!(world.given.iter().copied().eq(1..=world.stored));
-        assert!(world.heard.iter().copied().eq(1..=world.said));
+        world.run_to_completion();
+        assert!(world.inbox_consumed.iter().copied().eq(1..=world.inbox_len));
+        assert!(world.room_consumed.iter().copied().eq(1..=world.room_len));
         assert!(world.first_read.is_sorted(), "{:?}", world.first_read);
-        let wrong: Vec<_> = world.definite.intersection(&world.taken).collect();
+        let wrong: Vec<_> = world.definite.intersection(&world.accepted).collect();
         assert!(wrong.is_empty(), "accepted despite an error: {wrong:?}");
         definite += world.definite.len();
     }

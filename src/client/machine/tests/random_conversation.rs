@@ -1,5 +1,5 @@
-//! A room with growing messages of which the user is a member, for [`super::random`]: the cluster's side, and what the
-//! program makes of its events.
+//! A model of a conversation with open messages, used by [`super::random`]. It covers both the
+//! cluster's log and the texts that the application builds from its events.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,52 +9,55 @@ use super::*;
 
 pub(super) const ROOM: &str = "chat";
 
-/// A session's place in the room.
+/// A session's delivery state in the room.
 #[derive(Debug, Default)]
 pub(super) struct Listener {
-    /// The top at the session's welcome.
+    /// The room's last offset when the session was welcomed.
     start: u64,
-    /// The last offset that was sent.
+    /// The last offset sent to the session.
     cursor: u64,
-    /// The session was here before a replay began.
-    had: u64,
-    /// Entries up to here are a replay, which shows the messages as they were at this offset.
+    /// The furthest offset that the session had reached before a replay started.
+    cursor_before_replay: u64,
+    /// Entries up to this offset are replayed, and show messages as of this offset.
     replay_until: u64,
-    /// Messages whose text the session is known to have, so that it may get `appended`.
-    exact: BTreeSet<u64>,
+    /// Messages whose current text the session is known to have, and for which it can therefore
+    /// receive `appended` events.
+    up_to_date: BTreeSet<u64>,
 }
 
 impl Listener {
-    /// Handles a `join`, and returns the position in its receipt.
+    /// Handles a `join`, and returns the offset for its receipt.
     pub fn join(&mut self, since: Option<u64>, top: u64) -> u64 {
         if let Some(since) = since {
-            self.had = self.had.max(self.cursor);
+            self.cursor_before_replay = self.cursor_before_replay.max(self.cursor);
             (self.cursor, self.replay_until) = (since, top);
-            self.exact.clear();
+            self.up_to_date.clear();
         }
         self.cursor
     }
 
-    /// Handles a `leave`, which ends the replay of what the session has had.
+    /// Handles a `leave`, which stops replaying entries that the session has already received.
     pub fn leave(&mut self) {
-        self.cursor = self.cursor.max(self.had);
+        self.cursor = self.cursor.max(self.cursor_before_replay);
     }
 }
 
-/// The room. The id of a message is its offset, and its text lists the offsets of its appends.
+/// The room. A message's ID is its offset, and its text lists the offsets of its appends.
 #[derive(Debug, Default)]
 pub(super) struct Conversation {
-    /// For each offset from 1 the message that begins or grows there.
+    /// For each offset, starting at 1, the ID of the message created or appended to there.
     log: Vec<u64>,
-    /// The top at the first welcome. The program needs all after it.
+    /// The room's last offset at the first welcome. The application must receive everything after
+    /// it.
     first: Option<u64>,
-    /// The user reads everything at once on another device. Otherwise its read position stays at `first`.
+    /// Whether the user immediately reads everything on another device. If not, the read position
+    /// stays at `first`.
     pub reads_elsewhere: bool,
-    /// Messages that have reached the client live, on its current connection.
+    /// Messages that were delivered live on the client's current connection.
     pub received: BTreeSet<u64>,
-    /// The program's messages.
+    /// The message texts as the application sees them.
     texts: BTreeMap<u64, String>,
-    /// The offset of the program's last event.
+    /// The offset of the last event that the application applied.
     last: u64,
     pub gaps: u32,
 }
@@ -68,19 +71,19 @@ impl Conversation {
         self.log.len() as u64
     }
 
-    /// Returns the offsets in the log, each with its message.
+    /// Returns the log as `(offset, message ID)` pairs.
     fn entries(&self) -> impl Iterator<Item = (u64, u64)> {
         (1..).zip(self.log.iter().copied())
     }
 
-    /// Stores a new message, or an append to a recent one.
+    /// Stores either a new message or an append to a recent one.
     pub fn write(&mut self, random: &mut StdRng) {
         let recent = self.log.iter().rev().nth(random.random_range(0..6));
         let target = recent.copied().filter(|_| random.random_bool(0.6));
         self.log.push(target.unwrap_or(self.top() + 1));
     }
 
-    /// Returns the listener of a new session.
+    /// Creates the listener for a new session.
     pub fn welcome(&mut self) -> Listener {
         let cursor = self.top();
         self.first.get_or_insert(cursor);
@@ -104,7 +107,8 @@ impl Conversation {
         words.collect()
     }
 
-    /// Returns the `message` or `changed` for an offset in the state at `through`, unless a later change stands for it.
+    /// Returns the `message` or `changed` entry at `offset` as of `through`, or `None` if a later
+    /// change supersedes it.
     fn entry(&self, offset: u64, through: u64) -> Option<Value> {
         let (_, id) = self.entries().find(|(at, _)| *at == offset)?;
         let stream = format!("room:{ROOM}");
@@ -118,14 +122,14 @@ impl Conversation {
         })
     }
 
-    /// Returns the next entry for a session, and moves it on.
+    /// Returns a session's next entry and advances its cursor.
     pub fn next(&self, listener: &mut Listener) -> Option<Value> {
         for (offset, id) in self.entries() {
             if offset <= listener.cursor {
                 continue;
             }
             listener.cursor = offset;
-            if offset > listener.replay_until && !listener.exact.insert(id) {
+            if offset > listener.replay_until && !listener.up_to_date.insert(id) {
                 return Some(
                     json!({"type": "appended", "stream": format!("room:{ROOM}"), "epoch": "e", "offset": offset,
                     "from": "bob", "target": id.to_string(), "text": format!("{offset} ")}),
@@ -138,7 +142,7 @@ impl Conversation {
         None
     }
 
-    /// Returns the reply to `rooms`, as it was at an offset.
+    /// Returns the reply to `rooms` as of the offset `top`.
     pub fn list(&self, id: &str, top: u64, listener: &Listener) -> Value {
         let read = if self.reads_elsewhere {
             top
@@ -155,7 +159,7 @@ impl Conversation {
         json!({"type": "rooms", "id": id, "unread": 0, "rooms": [room]})
     }
 
-    /// Returns the reply to `history` with at most `limit` entries, as it was at an offset.
+    /// Returns the reply to `history` as of the offset `top`, with at most `limit` entries.
     pub fn page(&self, id: &str, since: u64, top: u64, limit: usize) -> Value {
         let mut all = (since + 1..=top).filter_map(|offset| self.entry(offset, top));
         let entries: Vec<_> = all.by_ref().take(limit).collect();
@@ -166,7 +170,7 @@ impl Conversation {
             "recovered": true, "top": at(top)})
     }
 
-    /// Applies an event of the room as a program does.
+    /// Applies a room event the way an application would.
     pub fn apply(&mut self, event: Event) {
         let offset = event
             .stream_and_position()
@@ -183,22 +187,26 @@ impl Conversation {
             }
             Event::Appended(appended) => {
                 let id = appended.target.parse().unwrap();
-                let text = self.texts.get_mut(&id).expect("the message of an append");
+                let text = self
+                    .texts
+                    .get_mut(&id)
+                    .expect("append to an unknown message");
                 text.push_str(&appended.text);
                 id
             }
             other => panic!("{other:?}"),
         };
         let text = &self.texts[&id];
-        let whole = self.text(id, self.top());
-        assert!(whole.starts_with(text), "{id} is {text}, not {whole}");
+        let expected = self.text(id, self.top());
+        assert!(expected.starts_with(text), "{id} is {text}, not {expected}");
     }
 
-    /// Returns whether the program has all since its first connection. After a gap it needs only what it has received.
+    /// Returns `true` if the application has everything since its first connection. After a gap, it
+    /// needs only the messages that were delivered live.
     pub fn is_complete(&self) -> bool {
         let is_needed = |(offset, _): &(u64, u64)| self.first.is_some_and(|first| *offset > first);
-        let is_whole = |(_, id)| self.texts.get(&id) == Some(&self.text(id, self.top()));
+        let is_up_to_date = |(_, id)| self.texts.get(&id) == Some(&self.text(id, self.top()));
         self.received.iter().all(|id| self.texts.contains_key(id))
-            && (self.gaps > 0 || self.entries().filter(is_needed).all(is_whole))
+            && (self.gaps > 0 || self.entries().filter(is_needed).all(is_up_to_date))
     }
 }

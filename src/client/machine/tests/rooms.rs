@@ -1,4 +1,4 @@
-//! Rooms: the program sees one stream for each, across reconnects.
+//! Joined rooms. The application must see one continuous stream per room, across reconnects.
 
 use super::*;
 
@@ -6,11 +6,11 @@ impl Script {
     pub(super) fn join(&mut self, id: &str, room: &str, since: Option<u64>) -> u64 {
         let since = since.map(|offset| Position::new("e", offset));
         let join = |machine: &mut Machine, caller| machine.join(id, room, since.as_ref(), caller);
-        self.ask(join).unwrap()
+        self.submit(join).unwrap()
     }
 
     pub(super) fn leave(&mut self, id: &str, room: &str) -> u64 {
-        self.ask(|machine, caller| machine.leave(id, room, caller))
+        self.submit(|machine, caller| machine.leave(id, room, caller))
             .unwrap()
     }
 
@@ -21,9 +21,9 @@ impl Script {
         self.text(connection, &text);
     }
 
-    /// Answers the last join for a list of rooms.
-    fn rejoined(&mut self, connection: ConnectionId, asked: &str, rooms: &str) {
-        let id = id_of(asked);
+    /// Replies to a multi-room join request with the given per-room results.
+    fn rejoined(&mut self, connection: ConnectionId, request: &str, rooms: &str) {
+        let id = id_of(request);
         let text =
             format!(r#"{{"type":"receipt","id":"{id}","status":"joined","rooms":[{rooms}]}}"#);
         self.text(connection, &text);
@@ -52,16 +52,16 @@ impl Script {
         self.text(connection, &text);
     }
 
-    /// Breaks the connection and welcomes a new one.
+    /// Drops the connection and welcomes its replacement.
     fn reconnect(&mut self, first: ConnectionId) -> ConnectionId {
-        self.broken(first);
-        self.pass_to_deadline();
-        let second = self.connects_to("a:1");
+        self.disconnect(first);
+        self.advance_to_deadline();
+        let second = self.expect_attempt_at("a:1");
         self.welcome(second, "n1");
         second
     }
 
-    /// Takes the only text written to this connection.
+    /// Expects exactly one sent message, on the connection `to`, and returns it.
     fn one_write(&mut self, to: ConnectionId) -> String {
         let writes = self.writes();
         let [(connection, text)] = &writes[..] else {
@@ -77,8 +77,8 @@ fn id_of(request: &str) -> String {
     request["id"].as_str().unwrap().to_owned()
 }
 
-/// Returns the rooms in a join, with their offsets.
-fn asked_rooms(request: &str) -> Vec<(String, u64)> {
+/// Returns the rooms and offsets in a join request.
+fn requested_rooms(request: &str) -> Vec<(String, u64)> {
     let request: serde_json::Value = serde_json::from_str(request).unwrap();
     assert_eq!(request["type"], "join");
     let rooms = request["rooms"].as_array().unwrap().iter();
@@ -98,7 +98,7 @@ fn rooms(rooms: &[(&str, u64)]) -> Vec<(String, u64)> {
         .collect()
 }
 
-/// Creates a client in room `r` at offset 4.
+/// Creates a client that has joined room `r` at offset 4.
 fn in_a_room() -> (Script, ConnectionId) {
     let (mut script, first) = Script::welcomed(|_| {});
     script.join("j", "r", None);
@@ -109,7 +109,7 @@ fn in_a_room() -> (Script, ConnectionId) {
 }
 
 #[test]
-fn a_joined_room_delivers_each_message_once() {
+fn joined_room_delivers_each_message_once() {
     let (mut script, first) = Script::welcomed(|_| {});
     let number = script.join("j", "r", None);
     assert_eq!(
@@ -127,10 +127,10 @@ fn a_joined_room_delivers_each_message_once() {
     script.in_room(first, "r", "5", Some(6));
     script.in_room(first, "r", "q", None);
     script.in_room(first, "r", "q", None);
-    // The same id in another stream belongs to another message.
+    // The same ID in another stream is a different message.
     script.message(first, "5", Some(1));
     assert_eq!(script.messages(), ["5", "q", "5"]);
-    assert_eq!(script.machine.stats.repeats_dropped, 2);
+    assert_eq!(script.machine.stats.duplicates_dropped, 2);
     assert_eq!(
         script.machine.room_position("r"),
         Some(&Position::new("e", 6))
@@ -138,7 +138,7 @@ fn a_joined_room_delivers_each_message_once() {
 }
 
 #[test]
-fn a_message_sent_without_echo_does_not_hide_its_id_in_another_room() {
+fn echo_suppression_is_scoped_to_the_room() {
     let (mut script, first) = in_a_room();
     script.machine.sent_without_echo("other", "mine");
     script.events();
@@ -150,20 +150,20 @@ fn a_message_sent_without_echo_does_not_hide_its_id_in_another_room() {
 }
 
 #[test]
-fn a_message_sent_without_echo_does_not_come_back_after_a_reconnect() {
+fn echo_suppression_survives_a_reconnect() {
     let (mut script, first) = in_a_room();
     script.request("mine", true);
     script.machine.sent_without_echo("r", "mine");
     let second = script.reconnect(first);
     let writes = script.writes().into_iter();
-    let (_, asked) = writes
+    let (_, request) = writes
         .rev()
         .find(|(_, text)| text.contains("join"))
         .unwrap();
-    script.rejoined(second, &asked, r#"{"room":"r","epoch":"e","offset":4}"#);
+    script.rejoined(second, &request, r#"{"room":"r","epoch":"e","offset":4}"#);
     script.events();
     for (offset, from) in [(8, "alice"), (9, "bob")] {
-        // Another user may use the same id.
+        // Another user may use the same ID.
         let text = format!(
             r#"{{"type":"message","stream":"room:r","epoch":"e","offset":{offset},"id":"mine","from":"{from}","to":{{"room":"r"}},"body":1,"ts":1}}"#
         );
@@ -179,39 +179,39 @@ fn a_message_sent_without_echo_does_not_come_back_after_a_reconnect() {
 }
 
 #[test]
-fn the_position_in_a_room_follows_the_taken_messages() {
+fn room_position_tracks_consumed_messages() {
     let (mut script, first) = in_a_room();
-    let handed = |script: &Script| script.machine.room_position("r").map(|p| p.offset);
-    assert_eq!(handed(&script), Some(4));
+    let consumed_offset = |script: &Script| script.machine.room_position("r").map(|p| p.offset);
+    assert_eq!(consumed_offset(&script), Some(4));
     script.in_room(first, "r", "5", Some(5));
     script.in_room(first, "r", "6", Some(6));
     script.in_room(first, "r", "5", Some(7));
-    assert_eq!(handed(&script), Some(4));
+    assert_eq!(consumed_offset(&script), Some(4));
     script.event();
-    assert_eq!(handed(&script), Some(5));
+    assert_eq!(consumed_offset(&script), Some(5));
     script.event();
-    assert_eq!(handed(&script), Some(7));
-    // Messages in rooms need no ack.
-    script.pass(SECOND);
+    assert_eq!(consumed_offset(&script), Some(7));
+    // Room messages are not acknowledged.
+    script.advance(SECOND);
     assert_eq!(script.outputs(), []);
 }
 
 #[test]
-fn after_a_reconnect_one_request_joins_all_rooms_from_their_positions() {
+fn rejoins_all_rooms_from_their_positions_in_one_request() {
     let (mut script, first) = in_a_room();
     script.join("j2", "a", None);
     script.joined(first, "j2", 1);
     script.in_room(first, "r", "5", Some(5));
-    script.broken(first);
+    script.disconnect(first);
     script.request("s", true);
     script.outputs();
-    script.pass_to_deadline();
-    let second = script.connects_to("a:1");
+    script.advance_to_deadline();
+    let second = script.expect_attempt_at("a:1");
     script.welcome(second, "n1");
     let writes = script.writes();
-    assert_eq!(asked_rooms(&writes[0].1), rooms(&[("a", 1), ("r", 5)]));
+    assert_eq!(requested_rooms(&writes[0].1), rooms(&[("a", 1), ("r", 5)]));
     assert_eq!(writes[1..], [(second, "s".to_owned())]);
-    // Only a member gets messages before the receipt. The replay has them again.
+    // A member can receive messages before the receipt. The replay includes them again.
     script.in_room(second, "r", "7", Some(7));
     let list = r#"{"room":"a","epoch":"e","offset":1,"recovered":true},{"room":"r","epoch":"e","offset":5,"recovered":true}"#;
     script.rejoined(second, &writes[0].1, list);
@@ -222,41 +222,42 @@ fn after_a_reconnect_one_request_joins_all_rooms_from_their_positions() {
     let third = script.reconnect(second);
     let writes = script.writes();
     assert_eq!(writes[0].0, third);
-    assert_eq!(asked_rooms(&writes[0].1), rooms(&[("a", 1), ("r", 7)]));
+    assert_eq!(requested_rooms(&writes[0].1), rooms(&[("a", 1), ("r", 7)]));
 }
 
 #[test]
-fn a_move_under_load_delivers_each_message_once_in_order() {
+fn move_under_load_delivers_each_message_once_in_order() {
     let (mut script, old) = in_a_room();
     script.in_room(old, "r", "5", Some(5));
     let redirect = r#"{"type":"redirect","url":"ws://b:2/ws?hop=1","reason":"moved"}"#;
     script.text(old, redirect);
-    script.pass(Duration::ZERO);
-    let new = script.connects_to("b:2");
+    script.advance(Duration::ZERO);
+    let new = script.expect_attempt_at("b:2");
     script.in_room(old, "r", "6", Some(6));
     script.welcome(new, "n2");
-    let asked = script.one_write(new);
-    assert_eq!(asked_rooms(&asked), rooms(&[("r", 6)]));
-    // Stored messages are taken from the new connection, others from the first that delivers them.
+    let request = script.one_write(new);
+    assert_eq!(requested_rooms(&request), rooms(&[("r", 6)]));
+    // Stored messages are accepted only from the new connection, and transient ones from whichever
+    // connection delivers them first.
     script.in_room(old, "r", "7", Some(7));
     script.in_room(old, "r", "q", None);
-    let someone =
+    let presence_event =
         |kind: &str, user: &str| format!(r#"{{"type":"{kind}","room":"r","user":"{user}"}}"#);
-    script.text(old, &someone("joined", "carol"));
+    script.text(old, &presence_event("joined", "carol"));
     script.rejoined(
         new,
-        &asked,
+        &request,
         r#"{"room":"r","epoch":"e","offset":6,"recovered":true}"#,
     );
     script.in_room(new, "r", "7", Some(7));
     script.in_room(new, "r", "q", None);
-    script.text(new, &someone("left", "carol"));
-    script.text(old, &someone("left", "carol"));
+    script.text(new, &presence_event("left", "carol"));
+    script.text(old, &presence_event("left", "carol"));
     script.in_room(old, "r", "8", Some(8));
     script.in_room(new, "r", "8", Some(8));
     let events = script.events();
-    let of_carol = |event: &&Event| matches!(event, Event::Joined { .. } | Event::Left { .. });
-    assert_eq!(events.iter().filter(of_carol).count(), 2, "{events:?}");
+    let is_presence = |event: &&Event| matches!(event, Event::Joined { .. } | Event::Left { .. });
+    assert_eq!(events.iter().filter(is_presence).count(), 2, "{events:?}");
     let ids: Vec<_> = events
         .iter()
         .filter_map(|event| match event {
@@ -268,41 +269,41 @@ fn a_move_under_load_delivers_each_message_once_in_order() {
 }
 
 #[test]
-fn the_old_connection_stays_open_until_the_rooms_are_rejoined() {
+fn old_connection_lingers_until_rooms_are_rejoined() {
     let (mut script, old) = in_a_room();
     script.text(
         old,
         r#"{"type":"redirect","url":"ws://b:2/ws?hop=1","reason":"moved"}"#,
     );
-    script.pass(Duration::ZERO);
-    let new = script.connects_to("b:2");
+    script.advance(Duration::ZERO);
+    let new = script.expect_attempt_at("b:2");
     script.welcome(new, "n2");
-    let asked = script.one_write(new);
-    script.pass(2 * SECOND);
+    let request = script.one_write(new);
+    script.advance(2 * SECOND);
     assert_eq!(script.outputs(), []);
-    script.rejoined(new, &asked, r#"{"room":"r","epoch":"e","offset":4}"#);
-    script.pass(Duration::ZERO);
+    script.rejoined(new, &request, r#"{"room":"r","epoch":"e","offset":4}"#);
+    script.advance(Duration::ZERO);
     assert_eq!(script.outputs(), [Output::Close(old)]);
 }
 
 #[test]
-fn only_the_new_connection_settles_a_join_during_a_move() {
+fn only_the_new_connection_completes_a_join_during_a_move() {
     let (mut script, old) = Script::welcomed(|_| {});
     let number = script.join("j", "r", None);
     script.text(
         old,
         r#"{"type":"redirect","url":"ws://b:2/ws?hop=1","reason":"moved"}"#,
     );
-    script.pass(Duration::ZERO);
+    script.advance(Duration::ZERO);
     script
         .outputs
         .retain(|o| matches!(o, Output::Connect { .. }));
-    let new = script.connects_to("b:2");
+    let new = script.expect_attempt_at("b:2");
     script.welcome(new, "n2");
     assert_eq!(id_of(&script.one_write(new)), "j");
     script.rejected(old, "j", true);
     assert_eq!(script.outputs(), []);
-    // Later messages on the old connection are ignored.
+    // Later messages on the old connection are also ignored.
     script.joined(old, "j", 3);
     assert_eq!(script.outputs(), []);
     script.joined(new, "j", 5);
@@ -315,13 +316,13 @@ fn only_the_new_connection_settles_a_join_during_a_move() {
 }
 
 #[test]
-fn a_gap_is_reported_before_the_messages_after_it() {
+fn reports_a_gap_before_subsequent_messages() {
     let (mut script, first) = in_a_room();
     let second = script.reconnect(first);
-    let asked = script.one_write(second);
+    let request = script.one_write(second);
     script.events();
     let list = r#"{"room":"r","epoch":"f","offset":20,"recovered":false}"#;
-    script.rejoined(second, &asked, list);
+    script.rejoined(second, &request, list);
     script.in_room(second, "r", "21", Some(21));
     let events = script.events();
     let room = "r".to_owned();
@@ -335,7 +336,7 @@ fn a_gap_is_reported_before_the_messages_after_it() {
 }
 
 #[test]
-fn a_room_whose_right_was_not_confirmed_in_time_is_rejoined() {
+fn rejoins_after_an_authorization_timeout() {
     let (mut script, first) = in_a_room();
     let error = r#"{"type":"error","code":"unreachable","message":"x","retry":true,"room":"r"}"#;
     script.text(first, error);
@@ -343,11 +344,11 @@ fn a_room_whose_right_was_not_confirmed_in_time_is_rejoined() {
     let is_reported = matches!(&events[..], [Event::NotRejoined { failure, .. }] if failure.retry);
     assert!(is_reported, "{events:?}");
     assert!(script.machine.rejoin_at.is_some());
-    assert_eq!(script.machine.rooms["r"].join_state, JoinState::Out);
+    assert_eq!(script.machine.rooms["r"].join_state, JoinState::NeedsRejoin);
 }
 
 #[test]
-fn a_room_that_the_client_loses_is_reported_and_not_rejoined() {
+fn revoked_room_is_reported_and_not_rejoined() {
     let (mut script, first) = in_a_room();
     let error = r#"{"type":"error","code":"not_allowed","message":"no","retry":false,"room":"r"}"#;
     script.text(first, error);
@@ -361,18 +362,18 @@ fn a_room_that_the_client_loses_is_reported_and_not_rejoined() {
 }
 
 #[test]
-fn after_a_rejected_rejoin_a_room_is_retried_or_dropped() {
+fn rejected_rejoin_is_retried_only_if_temporary() {
     let (mut script, first) = in_a_room();
     script.join("j2", "a", None);
     script.joined(first, "j2", 1);
     script.outputs();
     let second = script.reconnect(first);
-    let asked = script.one_write(second);
+    let request = script.one_write(second);
     script.events();
     let error = |retry| format!(r#"{{"code":"x","message":"x","retry":{retry}}}"#);
     let (no, later) = (error(false), error(true));
     let list = format!(r#"{{"room":"a","error":{no}}},{{"room":"r","error":{later}}}"#);
-    script.rejoined(second, &asked, &list);
+    script.rejoined(second, &request, &list);
     let events = script.events();
     assert!(
         matches!(&events[..], [Event::NotRejoined { room: a, failure: no },
@@ -381,76 +382,79 @@ fn after_a_rejected_rejoin_a_room_is_retried_or_dropped() {
         "{events:?}"
     );
     assert_eq!(script.machine.room_position("a"), None);
-    script.pass(5 * SECOND);
-    let asked = script.one_write(second);
-    assert_eq!(asked_rooms(&asked), rooms(&[("r", 4)]));
-    // A refusal of the whole list has the same effect.
-    script.rejected(second, &id_of(&asked), true);
+    script.advance(5 * SECOND);
+    let request = script.one_write(second);
+    assert_eq!(requested_rooms(&request), rooms(&[("r", 4)]));
+    // Rejecting the whole request has the same effect.
+    script.rejected(second, &id_of(&request), true);
     assert_eq!(script.events().len(), 1);
-    script.pass(5 * SECOND);
-    let asked = script.one_write(second);
-    script.rejoined(second, &asked, r#"{"room":"r","epoch":"e","offset":4}"#);
+    script.advance(5 * SECOND);
+    let request = script.one_write(second);
+    script.rejoined(second, &request, r#"{"room":"r","epoch":"e","offset":4}"#);
     script.in_room(second, "r", "5", Some(5));
     assert_eq!(script.messages(), ["5"]);
-    script.pass(5 * SECOND);
+    script.advance(5 * SECOND);
     assert_eq!(script.writes(), []);
 }
 
 #[test]
-fn a_room_that_was_unavailable_at_its_join_is_not_replayed_and_its_gap_is_told() {
-    // The room is back, or it still waits.
+fn room_unavailable_at_join_reports_a_gap_instead_of_replaying() {
+    // By the time of the rejoin, the room has either recovered or is still unavailable.
     for now in [r#""epoch":"e","offset":9"#, r#""epoch":"0","offset":0"#] {
         let (mut script, first) = Script::welcomed(|_| {});
         script.join("j", "r", None);
-        let waits = r#"{"type":"receipt","id":"j","status":"joined","epoch":"0","offset":0}"#;
-        script.text(first, waits);
+        let unavailable = r#"{"type":"receipt","id":"j","status":"joined","epoch":"0","offset":0}"#;
+        script.text(first, unavailable);
         let second = script.reconnect(first);
-        let asked = script.one_write(second);
-        assert!(asked.contains(r#"[{"room":"r"}]"#), "{asked}");
+        let request = script.one_write(second);
+        assert!(request.contains(r#"[{"room":"r"}]"#), "{request}");
         script.events();
-        script.rejoined(second, &asked, &format!(r#"{{"room":"r",{now}}}"#));
+        script.rejoined(second, &request, &format!(r#"{{"room":"r",{now}}}"#));
         let events = script.events();
         assert!(matches!(&events[..], [Event::RoomGap { .. }]), "{events:?}");
     }
 }
 
 #[test]
-fn a_long_list_of_rooms_is_split_into_several_requests() {
+fn splits_a_large_rejoin_into_several_requests() {
     let (mut script, first) = Script::welcomed(|_| {});
     let names: Vec<String> = (0..50).map(|number| format!("room-{number:02}")).collect();
     for (name, offset) in names.iter().zip(0..) {
         script.join(name, name, None);
         script.joined(first, name, offset);
     }
-    script.broken(first);
+    script.disconnect(first);
     script.outputs();
-    script.pass_to_deadline();
-    let second = script.connects_to("a:1");
+    script.advance_to_deadline();
+    let second = script.expect_attempt_at("a:1");
     script.text(
         second,
         r#"{"type":"welcome","node":"n1","max_message_bytes":1000}"#,
     );
     let mut all = Vec::new();
-    for (_, asked) in script.writes() {
-        assert!(asked.len() <= 1000, "{}", asked.len());
-        all.extend(asked_rooms(&asked));
+    for (_, request) in script.writes() {
+        assert!(request.len() <= 1000, "{}", request.len());
+        all.extend(requested_rooms(&request));
     }
     let expected: Vec<_> = names.into_iter().zip(0..).collect();
     assert_eq!(all, expected);
 }
 
 #[test]
-fn joins_and_leaves_without_a_connection_take_effect_after_the_reconnect() {
+fn offline_joins_and_leaves_apply_after_the_reconnect() {
     let (mut script, first) = in_a_room();
     script.in_room(first, "r", "5", Some(5));
-    script.broken(first);
+    script.disconnect(first);
     script.outputs();
     let left = script.leave("l", "r");
     script.join("j2", "a", Some(7));
     assert_eq!(script.machine.room_position("r"), None);
-    assert!(script.messages().is_empty(), "its messages are dropped");
-    script.pass_to_deadline();
-    let second = script.connects_to("a:1");
+    assert!(
+        script.messages().is_empty(),
+        "queued messages must be discarded"
+    );
+    script.advance_to_deadline();
+    let second = script.expect_attempt_at("a:1");
     script.welcome(second, "n1");
     let expected = [
         r#"{"type":"leave","id":"l","room":"r"}"#,
@@ -467,12 +471,12 @@ fn joins_and_leaves_without_a_connection_take_effect_after_the_reconnect() {
     assert!(matches!(&outputs[0], Output::Settle(n, Ok(_)) if *n == left));
     assert!(script.messages().is_empty());
     let third = script.reconnect(second);
-    let asked = script.one_write(third);
-    assert_eq!(asked_rooms(&asked), rooms(&[("a", 7)]));
+    let request = script.one_write(third);
+    assert_eq!(requested_rooms(&request), rooms(&[("a", 7)]));
 }
 
 #[test]
-fn a_room_left_before_its_join_is_answered_stays_left() {
+fn leave_overrides_an_unconfirmed_join() {
     let (mut script, first) = Script::welcomed(|_| {});
     script.join("j", "r", None);
     script.leave("l", "r");
@@ -485,12 +489,12 @@ fn a_room_left_before_its_join_is_answered_stays_left() {
 }
 
 #[test]
-fn a_second_join_continues_unless_it_names_a_position() {
+fn second_join_resumes_unless_it_specifies_a_position() {
     let (mut script, first) = in_a_room();
     script.in_room(first, "r", "5", Some(5));
     script.join("j2", "r", None);
-    let asked = r#"{"type":"join","id":"j2","room":"r","since":{"epoch":"e","offset":5}}"#;
-    assert_eq!(script.one_write(first), asked);
+    let request = r#"{"type":"join","id":"j2","room":"r","since":{"epoch":"e","offset":5}}"#;
+    assert_eq!(script.one_write(first), request);
     script.in_room(first, "r", "6", Some(6));
     script.joined(first, "j2", 5);
     script.in_room(first, "r", "6", Some(6));
@@ -506,7 +510,7 @@ fn a_second_join_continues_unless_it_names_a_position() {
 }
 
 #[test]
-fn a_failed_join_is_reported_and_a_joined_room_is_rejoined() {
+fn failed_join_is_retried_only_for_an_already_joined_room() {
     let (mut script, first) = Script::welcomed(|_| {});
     let number = script.join("j", "r", None);
     script.outputs();
@@ -516,27 +520,27 @@ fn a_failed_join_is_reported_and_a_joined_room_is_rejoined() {
         matches!(&outputs[..], [Output::Settle(n, Err(SendError::Failed(_)))] if *n == number),
         "{outputs:?}"
     );
-    script.pass(5 * SECOND);
+    script.advance(5 * SECOND);
     assert_eq!(script.writes(), []);
 
     let (mut script, first) = in_a_room();
     script.join("j2", "r", None);
     script.rejected(first, "j2", true);
     script.outputs();
-    script.pass(5 * SECOND);
-    let asked = script.one_write(first);
-    assert_eq!(asked_rooms(&asked), rooms(&[("r", 4)]));
+    script.advance(5 * SECOND);
+    let request = script.one_write(first);
+    assert_eq!(requested_rooms(&request), rooms(&[("r", 4)]));
 }
 
 #[test]
-fn a_message_to_everyone_comes_once_if_both_connections_have_it() {
+fn deduplicates_broadcasts_across_connections() {
     let (mut script, old) = Script::welcomed(|_| {});
     script.text(
         old,
         r#"{"type":"redirect","url":"ws://b:2/ws?hop=1","reason":"moved"}"#,
     );
-    script.pass(Duration::ZERO);
-    let new = script.connects_to("b:2");
+    script.advance(Duration::ZERO);
+    let new = script.expect_attempt_at("b:2");
     script.welcome(new, "n2");
     let text = r#"{"type":"message","stream":"everyone","id":"1","from":"bob","to":"everyone","body":1,"ts":1}"#;
     for connection in [old, new, old] {
@@ -551,13 +555,13 @@ fn leaving_a_room_drops_only_its_own_queued_messages() {
     script.in_room(first, "r", "1", Some(5));
     script.message(first, "2", Some(1));
     script.in_room(first, "r", "3", Some(6));
-    // A repeat: the queued message before it completes the inbox up to its position.
+    // A duplicate. Its position takes effect once the queued original is consumed.
     script.message(first, "2", Some(2));
     script.leave("l", "r");
-    assert_eq!(script.machine.inbox.taken.as_ref(), None);
+    assert_eq!(script.machine.inbox.consumed.as_ref(), None);
     assert_eq!(script.messages(), ["2"]);
     assert_eq!(
-        script.machine.inbox.taken.as_ref(),
+        script.machine.inbox.consumed.as_ref(),
         Some(&Position::new("e", 2))
     );
 }

@@ -1,4 +1,4 @@
-//! Requests and their replies, with reconnects and at the end of a client.
+//! Requests and replies, including their behavior across reconnects and shutdown.
 
 use super::*;
 
@@ -8,9 +8,9 @@ fn ids(written: &[(ConnectionId, String)], on: ConnectionId) -> Vec<&str> {
 }
 
 #[test]
-fn requests_before_the_welcome_are_sent_after_it_in_order() {
-    let mut script = Script::of(&["a:1"], |_| {});
-    let connection = script.connects_to("a:1");
+fn queues_requests_in_order_until_the_welcome() {
+    let mut script = Script::new(&["a:1"], |_| {});
+    let connection = script.expect_attempt_at("a:1");
     for id in ["1", "2", "3"] {
         script.request(id, id == "2");
     }
@@ -20,28 +20,28 @@ fn requests_before_the_welcome_are_sent_after_it_in_order() {
 }
 
 #[test]
-fn after_a_reconnect_qos_1_messages_are_repeated_before_new_ones() {
+fn retries_stored_messages_before_new_ones() {
     let (mut script, first) = Script::welcomed(|_| {});
     for id in ["1", "2", "3"] {
         script.request(id, true);
     }
     script.sent(first, "2");
-    script.broken(first);
+    script.disconnect(first);
     script.request("4", true);
     script.outputs();
-    script.pass_to_deadline();
-    let second = script.connects_to("a:1");
+    script.advance_to_deadline();
+    let second = script.expect_attempt_at("a:1");
     script.welcome(second, "n1");
     script.request("5", true);
     assert_eq!(ids(&script.writes(), second), ["1", "3", "4", "5"]);
 }
 
 #[test]
-fn after_a_reconnect_only_unsent_qos_0_messages_are_sent() {
+fn sends_only_unsent_transient_messages_after_a_reconnect() {
     let (mut script, first) = Script::welcomed(|_| {});
     let written = script.request("1", false);
     script.outputs();
-    script.broken(first);
+    script.disconnect(first);
     let outputs = script.outputs();
     assert!(
         matches!(&outputs[..], [Output::Settle(n, Err(error @ SendError::Unknown(_)))]
@@ -49,14 +49,14 @@ fn after_a_reconnect_only_unsent_qos_0_messages_are_sent() {
         "{outputs:?}"
     );
     script.request("2", false);
-    script.pass_to_deadline();
-    let second = script.connects_to("a:1");
+    script.advance_to_deadline();
+    let second = script.expect_attempt_at("a:1");
     script.welcome(second, "n1");
     assert_eq!(ids(&script.writes(), second), ["2"]);
 }
 
 #[test]
-fn a_failed_request_is_not_repeated() {
+fn does_not_retry_a_failed_request() {
     let (mut script, first) = Script::welcomed(|_| {});
     let number = script.request("1", true);
     script.outputs();
@@ -67,21 +67,21 @@ fn a_failed_request_is_not_repeated() {
             if *n == number && failure.retry && error.is_definite()),
         "{outputs:?}"
     );
-    script.broken(first);
-    script.pass_to_deadline();
-    let second = script.connects_to("a:1");
+    script.disconnect(first);
+    script.advance_to_deadline();
+    let second = script.expect_attempt_at("a:1");
     script.welcome(second, "n1");
     assert_eq!(script.writes(), []);
 }
 
 #[test]
-fn a_failure_after_a_reconnect_is_definite_only_for_new_requests() {
+fn failure_of_a_retry_is_not_definite() {
     let (mut script, first) = Script::welcomed(|_| {});
-    let repeated = script.request("1", true);
-    script.broken(first);
+    let retried = script.request("1", true);
+    script.disconnect(first);
     let new = script.request("2", true);
-    let fleeting = script.request("3", false);
-    let second = script.connects_again();
+    let transient = script.request("3", false);
+    let second = script.await_reconnect();
     script.welcome(second, "n1");
     script.outputs();
     for id in ["1", "2", "3"] {
@@ -89,28 +89,31 @@ fn a_failure_after_a_reconnect_is_definite_only_for_new_requests() {
     }
     let outcomes = script.outcomes().into_iter();
     let definite = outcomes.map(|(number, outcome)| (number, outcome.unwrap_err().is_definite()));
-    let expected = [(repeated, false), (new, true), (fleeting, true)];
+    let expected = [(retried, false), (new, true), (transient, true)];
     assert_eq!(definite.collect::<Vec<_>>(), expected);
 }
 
 #[test]
-fn the_code_unknown_is_never_definite() {
+fn unknown_failures_are_never_definite() {
     let (mut script, first) = Script::welcomed(|_| {});
     script.request("1", true);
     script.failed(first, "1", "unknown");
     let (_, outcome) = script.outcomes().remove(0);
     let error = outcome.unwrap_err();
     assert!(!error.is_definite(), "{error:?}");
-    assert!(error.to_string().ends_with("all the same"), "{error}");
+    assert!(
+        error.to_string().ends_with("may still have been delivered"),
+        "{error}"
+    );
 }
 
 #[test]
-fn a_message_too_large_for_a_later_node_may_have_been_accepted_before() {
+fn too_large_on_a_retry_is_not_definite() {
     let (mut script, first) = Script::welcomed(|_| {});
     let number = script.request("four!", true);
-    script.broken(first);
+    script.disconnect(first);
     let new = script.request("five!", true);
-    let second = script.connects_again();
+    let second = script.await_reconnect();
     script.text(
         second,
         r#"{"type":"welcome","node":"n2","max_message_bytes":4}"#,
@@ -126,7 +129,7 @@ fn a_message_too_large_for_a_later_node_may_have_been_accepted_before() {
 }
 
 #[test]
-fn the_id_of_a_pending_request_cannot_be_used_again() {
+fn rejects_the_id_of_a_pending_request() {
     let (mut script, first) = Script::welcomed(|_| {});
     script.request("1", true);
     let again = script.try_request("1", RequestKind::Other);
@@ -136,9 +139,9 @@ fn the_id_of_a_pending_request_cannot_be_used_again() {
 }
 
 #[test]
-fn a_message_above_the_limit_of_the_node_is_not_sent() {
-    let mut script = Script::of(&["a:1"], |_| {});
-    let connection = script.connects_to("a:1");
+fn does_not_send_oversized_messages() {
+    let mut script = Script::new(&["a:1"], |_| {});
+    let connection = script.expect_attempt_at("a:1");
     script.text(
         connection,
         r#"{"type":"welcome","node":"n1","max_message_bytes":4}"#,
@@ -156,44 +159,44 @@ fn a_message_above_the_limit_of_the_node_is_not_sent() {
 }
 
 #[test]
-fn after_the_dedupe_window_a_message_is_repeated_and_a_change_is_not() {
-    for (window_ms, is_repeated) in [(1, false), (600_000, true)] {
+fn retries_messages_but_not_changes_after_the_dedupe_window() {
+    for (window_ms, is_retried) in [(1, false), (600_000, true)] {
         let (mut script, first) = Script::welcomed(|_| {});
         script
             .try_request("message", RequestKind::AtLeastOnce)
             .unwrap();
         let change = script.try_request("change", RequestKind::Change).unwrap();
-        script.broken(first);
+        script.disconnect(first);
         script.try_request("unsent", RequestKind::Change).unwrap();
-        script.pass_to_deadline();
-        let second = script.connects_to("a:1");
-        script.pass(Duration::from_millis(1));
+        script.advance_to_deadline();
+        let second = script.expect_attempt_at("a:1");
+        script.advance(Duration::from_millis(1));
         let welcome = format!(r#"{{"type":"welcome","node":"n","dedupe_window_ms":{window_ms}}}"#);
         script.text(second, &welcome);
         let (failed, written): (Vec<_>, Vec<_>) = script
             .outputs()
             .into_iter()
             .partition(|output| matches!(output, Output::Settle(..)));
-        assert_eq!(written.len(), 2 + usize::from(is_repeated), "{written:?}");
+        assert_eq!(written.len(), 2 + usize::from(is_retried), "{written:?}");
         let is_in_doubt = matches!(&failed[..], [Output::Settle(number, Err(error))] if *number == change && !error.is_definite());
-        assert_eq!(is_in_doubt, !is_repeated, "{failed:?}");
+        assert_eq!(is_in_doubt, !is_retried, "{failed:?}");
     }
 }
 
 #[test]
-fn the_end_fails_all_requests_and_tells_which_were_never_sent() {
+fn fatal_error_distinguishes_sent_from_unsent_requests() {
     let (mut script, first) = Script::welcomed(|_| {});
     let written = script.request("1", true);
-    script.broken(first);
-    let waits = script.request("2", false);
-    script.pass_to_deadline();
-    let second = script.connects_to("a:1");
+    script.disconnect(first);
+    let unsent = script.request("2", false);
+    script.advance_to_deadline();
+    let second = script.expect_attempt_at("a:1");
     script.input(second, Input::Ended(rejection(403)));
     assert_eq!(
         script.outputs(),
         [
             Output::Settle(written, Err(SendError::Unknown(rejection(403)))),
-            Output::Settle(waits, Err(SendError::NotSent(rejection(403)))),
+            Output::Settle(unsent, Err(SendError::NotSent(rejection(403)))),
         ]
     );
     assert_eq!(script.events().last(), Some(&Event::Ended(rejection(403))));
@@ -209,7 +212,7 @@ fn close_waits_for_receipts_and_rejects_new_requests() {
     script.message(first, "late", Some(1));
     script.outputs();
     let rejected = script.try_request("2", RequestKind::Other);
-    assert_eq!(rejected, Err(SendError::NotSent(Error::ByProgram)));
+    assert_eq!(rejected, Err(SendError::NotSent(Error::ClosedLocally)));
     assert_eq!(script.end(), None);
     script.sent(first, "1");
     let outputs = script.outputs();
@@ -217,18 +220,18 @@ fn close_waits_for_receipts_and_rejects_new_requests() {
         matches!(&outputs[..], [Output::Settle(_, Ok(_)), Output::Close(c)] if *c == first),
         "{outputs:?}"
     );
-    assert_eq!(script.end(), Some(&Error::ByProgram));
+    assert_eq!(script.end(), Some(&Error::ClosedLocally));
     assert!(script.messages().is_empty());
 }
 
 #[test]
-fn close_does_not_wait_for_ever() {
+fn close_times_out() {
     let (mut script, first) = Script::welcomed(|_| {});
     let number = script.request("1", true);
     script.outputs();
     script.machine.close(script.now);
-    script.pass_to_deadline();
-    let error = SendError::Unknown(Error::ByProgram);
+    script.advance_to_deadline();
+    let error = SendError::Unknown(Error::ClosedLocally);
     assert_eq!(
         script.outputs(),
         [Output::Settle(number, Err(error)), Output::Close(first)]
@@ -240,33 +243,33 @@ fn close_waits_for_receipts_even_after_a_reconnect() {
     let (mut script, first) = Script::welcomed(|_| {});
     script.request("1", true);
     script.machine.close(script.now);
-    script.broken(first);
+    script.disconnect(first);
     script.outputs();
-    script.pass_to_deadline();
-    let second = script.connects_to("a:1");
+    script.advance_to_deadline();
+    let second = script.expect_attempt_at("a:1");
     script.welcome(second, "n1");
     assert_eq!(ids(&script.writes(), second), ["1"]);
     script.sent(second, "1");
-    assert_eq!(script.end(), Some(&Error::ByProgram));
+    assert_eq!(script.end(), Some(&Error::ClosedLocally));
 }
 
 #[test]
-fn a_client_repeats_no_message_as_another_user() {
+fn never_retries_a_message_as_another_user() {
     for (user, position) in [
         ("~anon-a", ""),
         ("a", ""),
         ("a", r#","epoch":"e","offset":0"#),
     ] {
         let resume = Some(Position::new("e", 0));
-        let mut script = Script::of(&["a:1"], |options| options.resume = resume);
-        let first = script.connects_to("a:1");
+        let mut script = Script::new(&["a:1"], |options| options.resume = resume);
+        let first = script.expect_attempt_at("a:1");
         script.text(
             first,
             &format!(r#"{{"type":"welcome","node":"n","user":"{user}"{position}}}"#),
         );
         script.try_request("1", RequestKind::AtLeastOnce).unwrap();
-        script.broken(first);
-        let second = script.connects_again();
+        script.disconnect(first);
+        let second = script.await_reconnect();
         script.text(second, r#"{"type":"welcome","node":"n","user":"b"}"#);
         let outputs = script.outputs();
         let is_unknown =
@@ -277,13 +280,13 @@ fn a_client_repeats_no_message_as_another_user() {
                 .iter()
                 .any(|output| matches!(output, Output::Write(..)))
         );
-        // Only an anonymous client goes on.
+        // Only an anonymous client keeps running.
         assert_eq!(script.end().is_none(), user == "~anon-a");
     }
 }
 
 impl Script {
-    /// Appends to a message. The text of the request is its id. An append with the id `end` ends the message.
+    /// Submits an append that uses its ID as its text. The ID `end` closes the message.
     fn append(&mut self, id: &str, target: &str) -> u64 {
         let target = Box::new(OpenMessage {
             to: crate::Recipient::room("r"),
@@ -295,15 +298,15 @@ impl Script {
     }
 
     fn next_connection(&mut self, last: ConnectionId) -> ConnectionId {
-        self.broken(last);
-        let next = self.connects_again();
+        self.disconnect(last);
+        let next = self.await_reconnect();
         self.welcome(next, "n1");
         next
     }
 }
 
 #[test]
-fn appends_behind_a_failed_one_fail_on_a_later_connection() {
+fn failed_append_blocks_later_ones_across_reconnects() {
     let (mut script, first) = Script::welcomed(|_| {});
     script.append("a1", "m");
     let written = script.append("a2", "m");
@@ -319,7 +322,7 @@ fn appends_behind_a_failed_one_fail_on_a_later_connection() {
     assert_eq!(failures, [failed(written, false), failed(new, true)]);
 
     script.append("b1", "other");
-    // The first two are out of order.
+    // The first two are out of order, and must fail.
     for id in ["a2", "end", "a1", "a2", "a3", "end"] {
         script.append(id, "m");
     }
@@ -332,7 +335,7 @@ fn appends_behind_a_failed_one_fail_on_a_later_connection() {
 }
 
 #[test]
-fn a_failed_append_holds_back_others_only_while_it_can_leave_a_hole() {
+fn failed_append_blocks_others_only_while_a_hole_is_possible() {
     let is_written = |code: &str, id: &str, meanwhile: fn(&mut Script, ConnectionId)| {
         let (mut script, first) = Script::welcomed(|_| {});
         script.append("a1", "m");
@@ -348,7 +351,7 @@ fn a_failed_append_holds_back_others_only_while_it_can_leave_a_hole() {
     assert!(is_written("unknown", "a2", |script, _| {
         script.now += 3720 * SECOND;
     }));
-    // The node has found that the first one was stored after all.
+    // The node accepts a later append, which shows that the first was stored after all.
     assert!(is_written("unknown", "a3", |script, first| {
         script.append("a2", "m");
         script.sent(first, "a2");
