@@ -1,17 +1,18 @@
-//! Third-party WebSocket libraries follow redirects from any node to the owner.
+//! Checks that third-party WebSocket libraries follow redirects from any node to the owner.
 //!
-//! `RINGPOST_PYTHON` names the Python interpreter with the libraries. The default is `python3`.
+//! Set `RINGPOST_PYTHON` to a Python interpreter that has the libraries installed. The default is
+//! `python3`.
 
 use ringpost_testkit::Cluster;
 use ringpost_testkit::python::Script;
 use serde_json::Value;
 
-/// Runs the script for every pair of a start node and an owner.
+/// Runs the script for `module` with every combination of entry node and owner.
 fn reaches_the_owner(module: &str) {
     let Some(script) = Script::with(module) else {
         return;
     };
-    // `websockets` offers compression.
+    // Enable compression, because `websockets` offers it.
     let cluster = Cluster::of(3, &["--compression", "auto"]);
     for start in 0..3 {
         for owner in 0..3 {

@@ -1,7 +1,7 @@
-"""An unmodified `aiohttp` client: connects where it is told to, exchanges one message.
+"""Sends one message between two users with a stock `aiohttp` client, following redirects.
 
-Arguments: URL of the sender, URL of the recipient, the recipient; perhaps the tokens of both.
-Prints one JSON line.
+Arguments: SENDER_URL RECIPIENT_URL RECIPIENT [SENDER_TOKEN RECIPIENT_TOKEN]
+Prints the result as one line of JSON.
 """
 
 import asyncio

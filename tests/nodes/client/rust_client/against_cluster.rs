@@ -1,4 +1,4 @@
-//! The client with a cluster of three nodes: redirects, drains, crashes and load balancers.
+//! Tests the client against a three-node cluster: redirects, drains, crashes and load balancers.
 
 use std::collections::HashSet;
 
@@ -8,10 +8,10 @@ use serde_json::value::RawValue;
 
 use super::cluster::Cluster;
 use super::proxy::Proxy;
-use super::{connected, hasty, message, soon};
+use super::{connected, fast_options, message, with_timeout};
 
 #[tokio::test]
-async fn a_user_is_found_from_every_node_and_gets_the_body_unchanged() {
+async fn reaches_the_owner_from_any_node_and_delivers_the_body_verbatim() {
     let cluster = Cluster::start().await;
     let mut nodes = HashSet::new();
     let mut redirects = 0;
@@ -29,7 +29,7 @@ async fn a_user_is_found_from_every_node_and_gets_the_body_unchanged() {
     let body: Box<RawValue> = serde_json::from_str(r#"{"n": 1.0e2,  "x":[]}"#).unwrap();
     let options = SendOptions::at_most_once().id("m1");
     let to = Recipient::user("bob");
-    let receipt = soon("the receipt", alice.send(&to, &body, options)).await;
+    let receipt = with_timeout("the receipt", alice.send(&to, &body, options)).await;
     assert_eq!(receipt.unwrap().copies, 0);
     let message = message(&bob).await;
     assert_eq!(message.body, body.get());
@@ -43,12 +43,12 @@ async fn a_user_is_found_from_every_node_and_gets_the_body_unchanged() {
         Err(SendError::Failed(failure)) => assert_eq!(failure.code, "offline"),
         other => panic!("{other:?}"),
     }
-    soon("the close", bob.close()).await;
+    with_timeout("the close", bob.close()).await;
     assert_eq!(bob.next().await, None);
 }
 
 #[tokio::test]
-async fn a_drain_moves_a_client_without_losing_or_repeating_messages() {
+async fn drain_moves_the_client_without_loss_or_duplicates() {
     let mut cluster = Cluster::start().await;
     let bob = cluster.client("bob").await;
     let before = connected(&bob).await;
@@ -57,45 +57,45 @@ async fn a_drain_moves_a_client_without_losing_or_repeating_messages() {
     let draining = tokio::spawn(async move { node.drain().await });
 
     let to = Recipient::user("bob");
-    let mut got = Vec::new();
+    let mut received = Vec::new();
     let mut sent = Vec::new();
     let mut after = None;
-    let mut left = 50;
-    soon("the move, and 50 messages after it", async {
-        while left > 0 {
+    let mut remaining = 50;
+    with_timeout("the move, and 50 messages after it", async {
+        while remaining > 0 {
             let number = sent.len();
             let options = SendOptions::at_most_once();
             match alice.send(&to, &number, options).await {
                 Ok(_) => sent.push(number),
-                // The new owner may not know the session yet, and refuses the message.
+                // The new owner rejects the message if it has not seen the session yet.
                 Err(error) if error.is_definite() => continue,
                 Err(error) => panic!("{error}"),
             }
-            while got.len() < sent.len() {
+            while received.len() < sent.len() {
                 match bob.next().await.unwrap() {
-                    Event::Message(message) => got.push(message.json::<usize>().unwrap()),
+                    Event::Message(message) => received.push(message.json::<usize>().unwrap()),
                     Event::Connected { node, .. } => after = Some(node),
                     Event::Disconnected { error, .. } => panic!("disconnected: {error}"),
                     _ => {}
                 }
             }
             if after.is_some() {
-                left -= 1;
+                remaining -= 1;
             }
         }
     })
     .await;
-    assert_eq!(got, sent);
+    assert_eq!(received, sent);
     assert_ne!(after, Some(before));
-    soon("the drain", draining).await.unwrap();
+    with_timeout("the drain", draining).await.unwrap();
     let receipt = alice.send(&to, "still there?", SendOptions::at_most_once());
-    assert!(soon("the receipt", receipt).await.is_ok());
+    assert!(with_timeout("the receipt", receipt).await.is_ok());
     assert_eq!(message(&bob).await.body, r#""still there?""#);
     assert_eq!(bob.stats().reconnects, 1);
 }
 
 #[tokio::test]
-async fn a_client_whose_node_dies_reconnects_to_another_node() {
+async fn reconnects_to_another_node_after_a_crash() {
     let mut cluster = Cluster::start().await;
     let bob = cluster.client("bob").await;
     let before = connected(&bob).await;
@@ -103,10 +103,10 @@ async fn a_client_whose_node_dies_reconnects_to_another_node() {
     drop(cluster.take(&before));
     let after = connected(&bob).await;
     assert_ne!(after, before);
-    cluster.settled(2).await;
+    cluster.wait_for_members(2).await;
 
     let to = Recipient::user("bob");
-    let received = soon("a message gets through", async {
+    let received = with_timeout("a message gets through", async {
         loop {
             let options = SendOptions::at_most_once();
             match alice.send(&to, "back?", options).await {
@@ -121,11 +121,15 @@ async fn a_client_whose_node_dies_reconnects_to_another_node() {
 }
 
 #[tokio::test]
-async fn behind_a_load_balancer_clients_are_never_redirected_and_survive_drains() {
+async fn survives_drains_behind_a_load_balancer_without_redirects() {
     let mut cluster = Cluster::start_with(|config| config.redirect = Redirect::Never).await;
-    let balancer = Proxy::among(&cluster.urls()).await;
-    let connect = async |user| Client::connect(&balancer.url(), hasty(user)).await.unwrap();
-    // The clients are at different nodes, and at least one of these does not own its user.
+    let balancer = Proxy::load_balancer(&cluster.urls()).await;
+    let connect = async |user| {
+        Client::connect(&balancer.url(), fast_options(user))
+            .await
+            .unwrap()
+    };
+    // The clients land on different nodes, at least one of which does not own its user.
     let (alice, bob) = (connect("alice").await, connect("bob").await);
     let to = Recipient::user("bob");
     let mut sent = 0;
@@ -136,12 +140,12 @@ async fn behind_a_load_balancer_clients_are_never_redirected_and_survive_drains(
         });
         for _ in 0..20 {
             let receipt = alice.send(&to, &sent, SendOptions::default());
-            soon("the receipt", receipt).await.unwrap();
+            with_timeout("the receipt", receipt).await.unwrap();
             assert_eq!(message(&bob).await.body, sent.to_string());
             sent += 1;
         }
         if let Some(draining) = draining {
-            soon("the drain", draining).await.unwrap();
+            with_timeout("the drain", draining).await.unwrap();
         }
     }
     let redirects = alice.stats().redirects + bob.stats().redirects;

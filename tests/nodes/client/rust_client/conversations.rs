@@ -1,4 +1,4 @@
-//! Conversations and messages that change, while connections break.
+//! Conversations and message changes, across dropped connections.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use ringpost::client::{Permissions, Recipient, SendError, SendOptions, http};
 
 use super::cluster::Cluster;
 use super::proxy::Proxy;
-use super::{connected, event, hasty, message, soon};
+use super::{connected, event, fast_options, message, with_timeout};
 
 fn ticket() -> Recipient {
     Recipient::room("ticket")
@@ -16,13 +16,14 @@ fn ticket() -> Recipient {
 async fn add_member(cluster: &Cluster, user: &str) {
     let admin = cluster.admin().parse().unwrap();
     let request = hyper::Request::put(format!("/v1/rooms/ticket/members/{user}"));
-    let answer = http::send(&admin, request, None, bytes::Bytes::new(), 1024);
-    soon("the new member", answer).await.unwrap();
+    let response = http::send(&admin, request, None, bytes::Bytes::new(), 1024);
+    with_timeout("the new member", response).await.unwrap();
 }
 
-/// Connects a user through a proxy. After a cut it stays away for a while.
-async fn behind(proxy: &Proxy, user: &str) -> Client {
-    let mut options = hasty(user);
+/// Connects a user through a proxy. The client waits at least 100 ms before reconnecting, so that
+/// it misses some messages.
+async fn connect_via(proxy: &Proxy, user: &str) -> Client {
+    let mut options = fast_options(user);
     options.follow_redirects = false;
     options.backoff_min = Duration::from_millis(100);
     let client = Client::connect(&proxy.url(), options).await.unwrap();
@@ -30,8 +31,8 @@ async fn behind(proxy: &Proxy, user: &str) -> Client {
     client
 }
 
-async fn say(client: &Client, id: &str, options: SendOptions) {
-    let sent = soon("a receipt", client.send(&ticket(), id, options.id(id))).await;
+async fn send(client: &Client, id: &str, options: SendOptions) {
+    let sent = with_timeout("a receipt", client.send(&ticket(), id, options.id(id))).await;
     sent.unwrap();
 }
 
@@ -43,11 +44,11 @@ async fn changed(client: &Client) -> Message {
     .await
 }
 
-/// Returns the text of the next message when it is no longer open.
-async fn whole_text(client: &Client) -> String {
+/// Follows the next message until it is closed, and returns its final text.
+async fn final_text(client: &Client) -> String {
     let mut text = String::new();
     loop {
-        match soon("more text", client.next()).await.unwrap() {
+        match with_timeout("more text", client.next()).await.unwrap() {
             Event::Message(message) | Event::Changed(Changed { message, .. }) => {
                 let now: String = message.json().unwrap();
                 assert!(now.starts_with(&text), "{now} after {text}");
@@ -64,10 +65,13 @@ async fn whole_text(client: &Client) -> String {
 }
 
 #[tokio::test]
-async fn a_member_catches_up_on_messages_and_changes_and_reads_them() {
+async fn member_catches_up_on_messages_and_changes_and_marks_them_read() {
     let cluster = Cluster::start().await;
-    let proxy = Proxy::among(&cluster.urls()).await;
-    let (alice, bob) = (behind(&proxy, "alice").await, cluster.client("bob").await);
+    let proxy = Proxy::load_balancer(&cluster.urls()).await;
+    let (alice, bob) = (
+        connect_via(&proxy, "alice").await,
+        cluster.client("bob").await,
+    );
     add_member(&cluster, "alice").await;
     event(&alice, "her membership", |event| {
         matches!(event, Event::Member { user, is_member: true, .. } if user == "alice")
@@ -75,12 +79,12 @@ async fn a_member_catches_up_on_messages_and_changes_and_reads_them() {
     })
     .await;
     add_member(&cluster, "bob").await;
-    say(&bob, "1", SendOptions::default()).await;
+    send(&bob, "1", SendOptions::default()).await;
     assert_eq!(message(&alice).await.id, "1");
 
     proxy.cut();
-    say(&bob, "2", SendOptions::default()).await;
-    soon("the edit", bob.edit(&ticket(), "1", "one"))
+    send(&bob, "2", SendOptions::default()).await;
+    with_timeout("the edit", bob.edit(&ticket(), "1", "one"))
         .await
         .unwrap();
     assert_eq!(message(&alice).await.id, "2");
@@ -89,7 +93,7 @@ async fn a_member_catches_up_on_messages_and_changes_and_reads_them() {
         (&*edited.body, edited.state),
         (r#""one""#, Some(MessageState::Edited))
     );
-    soon("the delete", bob.delete(&ticket(), "1"))
+    with_timeout("the delete", bob.delete(&ticket(), "1"))
         .await
         .unwrap();
     let deleted = changed(&alice).await;
@@ -98,11 +102,13 @@ async fn a_member_catches_up_on_messages_and_changes_and_reads_them() {
         ("null", Some(MessageState::Deleted))
     );
 
-    let listing = soon("her rooms", alice.rooms(None, 50)).await.unwrap();
+    let listing = with_timeout("her rooms", alice.rooms(None, 50))
+        .await
+        .unwrap();
     let last = listing.rooms[0].last.clone().unwrap();
     assert_eq!((listing.unread, &*last.id), (1, "2"));
     let position = last.position.unwrap();
-    soon("the read", alice.read("ticket", &position))
+    with_timeout("the read", alice.read("ticket", &position))
         .await
         .unwrap();
     let read = event(&bob, "her read position", |event| match event {
@@ -110,25 +116,28 @@ async fn a_member_catches_up_on_messages_and_changes_and_reads_them() {
         _ => None,
     });
     assert_eq!(read.await, position);
-    let page = soon("the members", bob.members("ticket", None, 1))
+    let page = with_timeout("the members", bob.members("ticket", None, 1))
         .await
         .unwrap();
     let first = &page.members[0];
     assert_eq!((page.count, first.permissions), (2, Permissions::ReadWrite));
-    let rest = soon("the rest", bob.members("ticket", page.next.as_deref(), 1)).await;
+    let rest = with_timeout("the rest", bob.members("ticket", page.next.as_deref(), 1)).await;
     assert_ne!(rest.unwrap().members[0].user, first.user);
 }
 
 #[tokio::test]
-async fn a_growing_text_arrives_whole_although_both_sides_lose_their_connections() {
+async fn streamed_text_arrives_intact_when_both_sides_reconnect() {
     let cluster = Cluster::start().await;
     add_member(&cluster, "alice").await;
-    let proxy = Proxy::among(&cluster.urls()).await;
-    let (alice, bot) = (behind(&proxy, "alice").await, behind(&proxy, "bot").await);
+    let proxy = Proxy::load_balancer(&cluster.urls()).await;
+    let (alice, bot) = (
+        connect_via(&proxy, "alice").await,
+        connect_via(&proxy, "bot").await,
+    );
     let words: Vec<_> = (0..120).map(|number| format!(" {number}")).collect();
     let to = ticket();
     let write = async {
-        say(&bot, "a", SendOptions::default().open()).await;
+        send(&bot, "a", SendOptions::default().open()).await;
         for (index, words) in words.chunks(3).enumerate() {
             let mut receipts = Vec::new();
             for text in words {
@@ -142,23 +151,23 @@ async fn a_growing_text_arrives_whole_although_both_sides_lose_their_connections
                 proxy.cut();
             }
             for receipt in receipts {
-                soon("a receipt", receipt).await.unwrap();
+                with_timeout("a receipt", receipt).await.unwrap();
             }
         }
-        soon("the end", bot.append(&to, "a", ".", true))
+        with_timeout("the end", bot.append(&to, "a", ".", true))
             .await
             .unwrap();
     };
-    let ((), text) = tokio::join!(write, whole_text(&alice));
+    let ((), text) = tokio::join!(write, final_text(&alice));
     assert_eq!(text, format!("a{}.", words.concat()));
 
-    say(&bot, "b", SendOptions::default().open()).await;
+    send(&bot, "b", SendOptions::default().open()).await;
     assert_eq!(message(&alice).await.state, Some(MessageState::Open));
-    soon("the cancel", alice.cancel(&to, "b", "bot"))
+    with_timeout("the cancel", alice.cancel(&to, "b", "bot"))
         .await
         .unwrap();
     assert_eq!(changed(&alice).await.state, Some(MessageState::Cancelled));
-    let late = soon("a refusal", bot.append(&to, "b", "x", false)).await;
+    let late = with_timeout("a rejection", bot.append(&to, "b", "x", false)).await;
     assert!(
         matches!(&late, Err(SendError::Failed(failure)) if failure.code == "closed"),
         "{late:?}"

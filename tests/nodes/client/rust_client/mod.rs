@@ -1,4 +1,4 @@
-//! The Rust client, with scripted servers and with clusters of real nodes.
+//! Integration tests for the Rust client, against both scripted servers and real clusters.
 #![allow(clippy::unwrap_used)]
 
 mod against_cluster;
@@ -15,28 +15,28 @@ use std::time::Duration;
 
 use ringpost::client::{Client, Event, Message, Options};
 
-/// Deadline for everything that must happen.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout for anything that a test expects to happen.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Waits for a future, up to [`PATIENCE`].
-async fn soon<T>(what: &str, happens: impl Future<Output = T>) -> T {
-    let happened = tokio::time::timeout(PATIENCE, happens).await;
-    happened.unwrap_or_else(|_| panic!("timed out after {PATIENCE:?}, expected: {what}"))
+/// Awaits a future, and panics if it takes longer than [`TIMEOUT`].
+async fn with_timeout<T>(what: &str, future: impl Future<Output = T>) -> T {
+    let result = tokio::time::timeout(TIMEOUT, future).await;
+    result.unwrap_or_else(|_| panic!("timed out after {TIMEOUT:?}, expected: {what}"))
 }
 
-/// Waits until a condition holds, up to [`PATIENCE`].
-async fn soon_true(what: &str, condition: impl AsyncFn() -> bool) {
-    soon(what, async {
+/// Polls a condition until it holds, and panics if that takes longer than [`TIMEOUT`].
+async fn wait_until(what: &str, condition: impl AsyncFn() -> bool) {
+    with_timeout(what, async {
         while !condition().await {
-            // An interval would leave no pause to a node that answers slowly.
+            // Sleep instead of using an interval, which would poll a slow node back to back.
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     })
     .await;
 }
 
-/// Returns options with short waits before reconnects.
-fn hasty(user: &str) -> Options {
+/// Returns options with a short reconnect backoff.
+fn fast_options(user: &str) -> Options {
     let mut options = Options::for_user(user);
     options.backoff_min = Duration::from_millis(1);
     options.backoff_first = Duration::from_millis(20);
@@ -44,14 +44,15 @@ fn hasty(user: &str) -> Options {
     options
 }
 
-/// Returns the next event that fits. Drops the others.
-async fn event<T>(client: &Client, what: &str, fits: impl Fn(Event) -> Option<T>) -> T {
-    soon(what, async {
+/// Discards events until `filter` returns `Some`.
+async fn event<T>(client: &Client, what: &str, filter: impl Fn(Event) -> Option<T>) -> T {
+    with_timeout(what, async {
         loop {
             let event = client.next().await;
-            let event = event.unwrap_or_else(|| panic!("the client has ended before {what}"));
-            if let Some(fitting) = fits(event) {
-                return fitting;
+            let event =
+                event.unwrap_or_else(|| panic!("the client stopped while waiting for {what}"));
+            if let Some(value) = filter(event) {
+                return value;
             }
         }
     })
@@ -66,7 +67,7 @@ async fn message(client: &Client) -> Message {
     .await
 }
 
-/// Waits for the next `welcome`, and returns the id of its node.
+/// Waits for the next `Connected` event and returns the node ID.
 async fn connected(client: &Client) -> String {
     event(client, "a welcome", |event| match event {
         Event::Connected { node, .. } => Some(node),

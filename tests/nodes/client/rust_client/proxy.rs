@@ -1,11 +1,12 @@
-//! A proxy whose connections can be cut. In front of several nodes, it is a load balancer.
+//! A TCP proxy that can drop its connections on demand. With several nodes, it acts as a load
+//! balancer.
 
 use tokio::io::{AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-/// The load balancer's response if no node is available.
-const NO_NODE: &[u8] = b"HTTP/1.1 502 Bad Gateway\r\nContent-Length: 0\r\n\r\n";
+/// The response when no node is reachable.
+const BAD_GATEWAY: &[u8] = b"HTTP/1.1 502 Bad Gateway\r\nContent-Length: 0\r\n\r\n";
 
 /// Forwards connections to nodes.
 pub struct Proxy {
@@ -14,13 +15,13 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Starts a proxy in front of the node at this URL.
+    /// Starts a proxy for the node at the given URL.
     pub async fn start(node: &str) -> Self {
-        Self::among(&[node.to_owned()]).await
+        Self::load_balancer(&[node.to_owned()]).await
     }
 
-    /// Starts a proxy in front of the nodes at these URLs. Each connection goes to the next node.
-    pub async fn among(nodes: &[String]) -> Self {
+    /// Starts a round-robin load balancer for the nodes at the given URLs.
+    pub async fn load_balancer(nodes: &[String]) -> Self {
         let nodes = nodes.iter().map(|node| node.strip_prefix("ws://").unwrap());
         let mut nodes: Vec<_> = nodes.map(str::to_owned).collect();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -33,11 +34,11 @@ impl Proxy {
                 nodes.rotate_left(1);
                 let (nodes, mut cut) = (nodes.clone(), source.subscribe());
                 tokio::spawn(async move {
-                    let Some(mut node) = first_of(&nodes).await else {
-                        let _ = client.write_all(NO_NODE).await;
+                    let Some(mut node) = connect_to_any(&nodes).await else {
+                        let _ = client.write_all(BAD_GATEWAY).await;
                         return;
                     };
-                    // A cut loses the bytes that are in transit.
+                    // Cutting the connection discards any bytes in transit.
                     tokio::select! {
                         _ = copy_bidirectional(&mut client, &mut node) => {}
                         _ = cut.changed() => {}
@@ -52,14 +53,14 @@ impl Proxy {
         format!("ws://{}", self.address)
     }
 
-    /// Ends all current connections. New ones are still accepted.
+    /// Drops all current connections. New ones are still accepted.
     pub fn cut(&self) {
         self.cuts.send_modify(|cuts| *cuts += 1);
     }
 }
 
-/// Connects to the first node that accepts.
-async fn first_of(nodes: &[String]) -> Option<TcpStream> {
+/// Connects to the first reachable node.
+async fn connect_to_any(nodes: &[String]) -> Option<TcpStream> {
     for node in nodes {
         if let Ok(stream) = TcpStream::connect(node).await {
             return Some(stream);

@@ -1,4 +1,4 @@
-//! A scripted WebSocket server over raw sockets.
+//! A scriptable WebSocket server, built on raw sockets.
 
 use base64::Engine as _;
 use ringpost::client::{Client, Options};
@@ -7,7 +7,7 @@ use sha1::{Digest, Sha1};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::soon;
+use super::with_timeout;
 
 pub const TEXT: u8 = 1;
 pub const CLOSE: u8 = 8;
@@ -16,14 +16,14 @@ pub const PONG: u8 = 10;
 
 pub struct Server {
     listener: TcpListener,
-    /// `host:port`.
+    /// The listening address, as `host:port`.
     pub address: String,
 }
 
-/// The server's end of a client connection.
+/// The server side of a client connection.
 pub struct Connection {
     stream: TcpStream,
-    /// Request line and headers of the client.
+    /// The request line and headers of the handshake.
     pub head: String,
 }
 
@@ -38,9 +38,9 @@ impl Server {
         format!("ws://{}", self.address)
     }
 
-    /// Accepts the next connection and reads its request.
+    /// Accepts the next connection and reads its handshake request.
     pub async fn accept(&self) -> Connection {
-        soon("a request", async {
+        with_timeout("a request", async {
             let (mut stream, _) = self.listener.accept().await.unwrap();
             let mut head = Vec::new();
             while !head.ends_with(b"\r\n\r\n") {
@@ -52,7 +52,7 @@ impl Server {
         .await
     }
 
-    /// Accepts the next connection and sends a `welcome` with these additional fields.
+    /// Accepts and upgrades the next connection, and sends a `welcome` with the given extra fields.
     pub async fn welcome(&self, fields: Value) -> Connection {
         let mut connection = self.accept().await;
         connection.upgrade().await;
@@ -60,9 +60,9 @@ impl Server {
         connection
     }
 
-    /// Connects a client and sends its `welcome`. Returns both ends of the connection.
+    /// Connects and welcomes a client. Returns both sides of the connection.
     pub async fn client(&self, mut options: Options, fields: Value) -> (Client, Connection) {
-        // No script answers its requests.
+        // Scripts do not respond to catch-up requests.
         options.catch_up = false;
         let url = self.url();
         let (client, connection) =
@@ -72,19 +72,19 @@ impl Server {
 }
 
 impl Connection {
-    /// Returns the path of the request, with its query.
+    /// Returns the handshake's path, including the query string.
     pub fn path(&self) -> &str {
         self.head.split(' ').nth(1).unwrap()
     }
 
-    /// Returns a header of the request.
+    /// Returns the value of a handshake header.
     pub fn header(&self, name: &str) -> Option<&str> {
         let mut fields = self.head.lines().filter_map(|line| line.split_once(": "));
         fields.find_map(|(key, value)| key.eq_ignore_ascii_case(name).then_some(value))
     }
 
-    /// Answers the request with an HTTP response without a body.
-    pub async fn answer(mut self, status: &str, field: &str) {
+    /// Responds to the handshake with the given status and header line, and an empty body.
+    pub async fn respond(mut self, status: &str, field: &str) {
         let text = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\n{field}\r\n\r\n");
         self.stream.write_all(text.as_bytes()).await.unwrap();
     }
@@ -105,19 +105,20 @@ impl Connection {
         let mut welcome = json!({"type": "welcome", "user": "alice", "session": "1", "node": "n1"});
         let fields = fields.as_object().unwrap().clone();
         welcome.as_object_mut().unwrap().extend(fields);
-        self.say(&welcome).await;
+        self.send_json(&welcome).await;
     }
 
-    pub async fn say(&mut self, message: &Value) {
+    pub async fn send_json(&mut self, message: &Value) {
         self.frame(TEXT, message.to_string().as_bytes()).await;
     }
 
-    /// Sends a message from bob. With an offset, the message is stored in epoch `e`.
+    /// Sends a message from `bob`. It is a stored message in epoch `e` if `offset` is set, and
+    /// transient otherwise.
     pub async fn message(&mut self, id: &str, offset: Option<u64>) {
-        self.say(&message(id, offset)).await;
+        self.send_json(&message(id, offset)).await;
     }
 
-    /// Sends a frame of any kind.
+    /// Sends a frame with an arbitrary opcode.
     pub async fn frame(&mut self, opcode: u8, payload: &[u8]) {
         self.stream
             .write_all(&frame(opcode, payload))
@@ -133,9 +134,9 @@ impl Connection {
         self.frame(CLOSE, &code.to_be_bytes()).await;
     }
 
-    /// Returns the opcode and the unmasked payload of the client's next frame.
-    pub async fn hear(&mut self) -> (u8, Vec<u8>) {
-        soon("a frame", self.next_frame()).await.unwrap()
+    /// Returns the opcode and unmasked payload of the client's next frame.
+    pub async fn read_frame(&mut self) -> (u8, Vec<u8>) {
+        with_timeout("a frame", self.next_frame()).await.unwrap()
     }
 
     async fn next_frame(&mut self) -> std::io::Result<(u8, Vec<u8>)> {
@@ -160,29 +161,29 @@ impl Connection {
         Ok((first & 0x0f, payload))
     }
 
-    /// Returns the client's next message.
+    /// Reads the client's next text message as JSON.
     pub async fn json(&mut self) -> Value {
-        let (mut opcode, mut payload) = self.hear().await;
-        // A client that receives much data sends unsolicited pongs.
+        let (mut opcode, mut payload) = self.read_frame().await;
+        // Skip the unsolicited pongs that a client sends while receiving a lot of data.
         while opcode == PONG {
-            (opcode, payload) = self.hear().await;
+            (opcode, payload) = self.read_frame().await;
         }
         assert_eq!(opcode, TEXT, "{payload:?}");
         serde_json::from_slice(&payload).unwrap()
     }
 
-    /// Returns the code of the client's Close, which must be the next frame.
+    /// Expects a Close frame from the client, and returns its code.
     pub async fn closed(&mut self) -> u16 {
-        let (opcode, payload) = self.hear().await;
+        let (opcode, payload) = self.read_frame().await;
         assert_eq!(opcode, CLOSE, "{}", String::from_utf8_lossy(&payload));
         u16::from_be_bytes(payload[..2].try_into().unwrap())
     }
 
-    /// Waits until the client ends the connection. The client may send nothing before that.
+    /// Waits for the client to close the socket, and asserts that it sends nothing else first.
     pub async fn ended(&mut self) {
         let mut rest = Vec::new();
         let read = self.stream.read_to_end(&mut rest);
-        let _ = soon("the end of the connection", read).await;
+        let _ = with_timeout("the end of the connection", read).await;
         assert_eq!(rest, b"");
     }
 }

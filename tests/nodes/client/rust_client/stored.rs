@@ -1,11 +1,11 @@
-//! Stored messages (qos 1) between clients, while connections and nodes fail.
+//! Stored messages between users, across connection and node failures.
 
 use ringpost::client::{Client, Event, Position, Recipient, SendOptions};
 
 use super::cluster::Cluster;
 use super::load::{Reader, Writer};
 use super::proxy::Proxy;
-use super::{connected, event, hasty, message, soon, soon_true};
+use super::{connected, event, fast_options, message, wait_until, with_timeout};
 
 fn bob() -> Recipient {
     Recipient::user("bob")
@@ -15,9 +15,10 @@ fn with_id(id: &str) -> SendOptions {
     SendOptions::default().id(id)
 }
 
-/// Sends a message. Returns the number of nodes that store it, and whether it is a duplicate.
+/// Sends a message to Bob. Returns the number of nodes that store it, and whether it was a
+/// duplicate.
 async fn send(client: &Client, body: &str, options: SendOptions) -> (u32, bool) {
-    let receipt = soon("a receipt", client.send(&bob(), body, options)).await;
+    let receipt = with_timeout("a receipt", client.send(&bob(), body, options)).await;
     let receipt = receipt.unwrap();
     (receipt.copies, receipt.duplicate)
 }
@@ -26,7 +27,7 @@ fn accepted(duplicate: bool) -> (u32, bool) {
     (2, duplicate)
 }
 
-/// Returns `recovered` of the next `welcome`.
+/// Returns the `recovered` field of the next `Connected` event.
 async fn recovered(client: &Client) -> Option<bool> {
     event(client, "a welcome", |event| match event {
         Event::Connected { recovered, .. } => Some(recovered),
@@ -36,7 +37,7 @@ async fn recovered(client: &Client) -> Option<bool> {
 }
 
 #[tokio::test]
-async fn messages_wait_for_an_absent_user_and_the_sender_is_notified_of_the_delivery() {
+async fn delivers_to_an_offline_user_later_and_notifies_the_sender() {
     let cluster = Cluster::start().await;
     let alice = cluster.client("alice").await;
     for id in ["m1", "m2", "m3"] {
@@ -59,9 +60,9 @@ async fn messages_wait_for_an_absent_user_and_the_sender_is_notified_of_the_deli
         });
         assert_eq!(read.await, (id.to_owned(), "bob".to_owned()));
     }
-    soon("the close", bob.close()).await;
+    with_timeout("the close", bob.close()).await;
 
-    // Acked messages do not come again, and a repeated send is a duplicate.
+    // Acked messages are not redelivered, and a retried send is reported as a duplicate.
     assert_eq!(send(&alice, "m1", with_id("m1")).await, accepted(true));
     assert_eq!(send(&alice, "m4", with_id("m4")).await, accepted(false));
     let bob = cluster.client("bob").await;
@@ -69,14 +70,14 @@ async fn messages_wait_for_an_absent_user_and_the_sender_is_notified_of_the_deli
 }
 
 #[tokio::test]
-async fn a_client_resumes_from_a_position_or_else_gets_all_messages_without_an_ack() {
+async fn resumes_from_a_position_or_the_first_unacked_message() {
     let cluster = Cluster::start().await;
     let alice = cluster.client("alice").await;
     for id in ["m1", "m2", "m3"] {
         send(&alice, id, with_id(id)).await;
     }
     let client = |resume: Option<Position>| {
-        let mut options = hasty("bob");
+        let mut options = fast_options("bob");
         options.auto_ack = false;
         options.resume = resume;
         let url = cluster.urls().remove(0);
@@ -102,54 +103,54 @@ async fn a_client_resumes_from_a_position_or_else_gets_all_messages_without_an_a
             third.ack(message.position.unwrap());
         }
     }
-    soon("the close", third.close()).await;
+    with_timeout("the close", third.close()).await;
     assert_eq!(message(&client(None).await).await.id, "m3");
-    // A client with a position also gets acked messages.
+    // Resuming from a position also replays acked messages.
     assert_eq!(message(&client(position).await).await.id, "m2");
 
     let lost = client(Some(Position::new("no-such-epoch", 7))).await;
     assert_eq!(recovered(&lost).await, Some(false));
 }
 
-/// Connects a user through a proxy in front of the user's owner.
+/// Connects a user to their owner through a proxy.
 async fn behind_a_proxy(cluster: &Cluster, user: &str) -> (Client, Proxy) {
-    let found = cluster.client(user).await;
-    let node = connected(&found).await;
-    soon("the close", found.close()).await;
+    let probe = cluster.client(user).await;
+    let node = connected(&probe).await;
+    with_timeout("the close", probe.close()).await;
     let proxy = Proxy::start(&cluster.url_of(&node)).await;
-    let client = Client::connect(&proxy.url(), hasty(user)).await;
+    let client = Client::connect(&proxy.url(), fast_options(user)).await;
     (client.unwrap(), proxy)
 }
 
 #[tokio::test]
-async fn cut_connections_under_load_lose_repeat_and_reorder_nothing() {
+async fn delivers_once_in_order_across_dropped_connections() {
     let cluster = Cluster::start().await;
     let (alice, to_alice) = behind_a_proxy(&cluster, "alice").await;
     let (bob, to_bob) = behind_a_proxy(&cluster, "bob").await;
     let alice = Writer::start("alice", alice, self::bob());
     let mut bob = Reader::new(bob);
     let cuts = [(true, false), (false, true), (true, true)];
-    for (of_alice, of_bob) in cuts.into_iter().cycle().take(6) {
-        bob.more(20).await;
+    for (cut_alice, cut_bob) in cuts.into_iter().cycle().take(6) {
+        bob.read_more(20).await;
         let before = (alice.client.stats().reconnects, bob.nodes.len());
-        if of_alice {
+        if cut_alice {
             to_alice.cut();
         }
-        if of_bob {
+        if cut_bob {
             to_bob.cut();
             bob.until("bob is back", |bob| bob.nodes.len() > before.1)
                 .await;
         }
-        soon_true("alice is back", async || {
-            !of_alice || alice.client.stats().reconnects > before.0
+        wait_until("alice is back", async || {
+            !cut_alice || alice.client.stats().reconnects > before.0
         })
         .await;
     }
-    bob.more(20).await;
-    bob.has_all([alice]).await;
+    bob.read_more(20).await;
+    bob.assert_received_all([alice]).await;
 }
 
-/// Connects Bob and starts two writers to him: one at his node and one at another node.
+/// Connects Bob and starts two writers that send to him, one on his node and one on another.
 async fn under_load(cluster: &Cluster) -> (Reader, Vec<Writer>) {
     let mut bob = Reader::new(cluster.client("bob").await);
     bob.until("a welcome", |bob| !bob.nodes.is_empty()).await;
@@ -165,25 +166,25 @@ async fn under_load(cluster: &Cluster) -> (Reader, Vec<Writer>) {
             self::bob(),
         ),
     ];
-    bob.more(50).await;
-    cluster.copied().await;
+    bob.read_more(50).await;
+    cluster.wait_replicated().await;
     (bob, writers)
 }
 
 #[tokio::test]
-async fn the_crash_of_bobs_node_under_load_loses_repeats_and_reorders_nothing() {
+async fn delivers_once_in_order_across_an_owner_crash() {
     let mut cluster = Cluster::start().await;
     let (mut bob, writers) = under_load(&cluster).await;
     let before = bob.node().to_owned();
     drop(cluster.take(&before));
     bob.until("bob is at another node", |bob| bob.node() != before)
         .await;
-    bob.more(100).await;
-    bob.has_all(writers).await;
+    bob.read_more(100).await;
+    bob.assert_received_all(writers).await;
 }
 
 #[tokio::test]
-async fn a_drain_of_bobs_node_under_load_loses_repeats_and_reorders_nothing() {
+async fn delivers_once_in_order_across_an_owner_drain() {
     let mut cluster = Cluster::start().await;
     let (mut bob, writers) = under_load(&cluster).await;
     let before = bob.node().to_owned();
@@ -191,18 +192,18 @@ async fn a_drain_of_bobs_node_under_load_loses_repeats_and_reorders_nothing() {
     let draining = tokio::spawn(async move { node.drain().await });
     bob.until("bob is at another node", |bob| bob.node() != before)
         .await;
-    bob.more(100).await;
-    soon("the drain", draining).await.unwrap();
-    bob.more(100).await;
-    bob.has_all(writers).await;
+    bob.read_more(100).await;
+    with_timeout("the drain", draining).await.unwrap();
+    bob.read_more(100).await;
+    bob.assert_received_all(writers).await;
 }
 
 #[tokio::test]
-async fn messages_for_an_absent_user_survive_the_crash_of_the_owner() {
+async fn offline_messages_survive_an_owner_crash() {
     let mut cluster = Cluster::start().await;
     let bob = cluster.client("bob").await;
     let owner = connected(&bob).await;
-    soon("the close", bob.close()).await;
+    with_timeout("the close", bob.close()).await;
     let alice = cluster.client_not_at(&owner).await;
     for id in ["m1", "m2", "m3"] {
         assert_eq!(send(&alice, id, with_id(id)).await, accepted(false));
@@ -212,9 +213,9 @@ async fn messages_for_an_absent_user_survive_the_crash_of_the_owner() {
     for id in ["m1", "m2", "m3"] {
         assert_eq!(message(&bob).await.id, id);
     }
-    // The new owner also knows the ids, and creates new second copies of the old messages.
-    cluster.settled(2).await;
-    cluster.copied().await;
+    // The new owner still deduplicates the old IDs, and re-replicates the old messages.
+    cluster.wait_for_members(2).await;
+    cluster.wait_replicated().await;
     assert_eq!(send(&alice, "m1", with_id("m1")).await, accepted(true));
     assert_eq!(send(&alice, "m4", with_id("m4")).await, accepted(false));
     assert_eq!(message(&bob).await.id, "m4");
