@@ -1,4 +1,4 @@
-//! The process of a node: its log, its signals, and its end.
+//! The node process: logging, signals, draining and exit.
 #![cfg(unix)]
 #![allow(clippy::unwrap_used)]
 
@@ -13,8 +13,8 @@ use std::time::Duration;
 use ringpost_testkit::process::Killed;
 use ringpost_testkit::{Client, Cluster, Node, PATIENCE, Signal, holds_for, http, wait_until};
 
-/// Starts a node whose standard output and error are one full socket, as with a journal that stands still. Returns the
-/// socket's other end, too.
+/// Starts a node with stdout and stderr connected to a full socket, as if journald had stalled.
+/// Also returns the read end of the socket.
 fn start_with_full_output(node: &Node) -> (Killed, UnixStream) {
     let (reader, mut writer) = UnixStream::pair().unwrap();
     writer.set_nonblocking(true).unwrap();
@@ -30,11 +30,11 @@ fn start_with_full_output(node: &Node) -> (Killed, UnixStream) {
 }
 
 #[test]
-fn a_node_whose_output_is_not_read_serves_and_stops() {
+fn blocked_output_does_not_prevent_serving_or_stopping() {
     let cluster = Cluster::reserve(1).with(&["--threads", "1"]);
     let node = &cluster.nodes[0];
     let (mut process, _reader) = start_with_full_output(node);
-    // The network thread logs this refusal.
+    // This rejection is logged from a network thread, which must not block.
     let origin = [("Origin", "https://other.example")];
     let rejected = http::get_with(node.listen, "/locate?user=bob", &origin);
     assert_eq!(rejected.unwrap().status, 403);
@@ -45,18 +45,18 @@ fn a_node_whose_output_is_not_read_serves_and_stops() {
         .arg(process.0.id().to_string())
         .status();
     assert!(killed.unwrap().success());
-    let has_ended = || {
+    let has_exited = || {
         process
             .0
             .try_wait()
             .unwrap()
             .is_some_and(|status| status.success())
     };
-    wait_until(PATIENCE, "the node has ended", has_ended);
+    wait_until(PATIENCE, "the node has exited", has_exited);
 }
 
 #[test]
-fn lines_that_cannot_be_logged_are_counted() {
+fn dropped_log_lines_are_counted() {
     let cluster = Cluster::reserve(1);
     let node = &cluster.nodes[0];
     let (_process, reader) = start_with_full_output(node);
@@ -64,17 +64,17 @@ fn lines_that_cannot_be_logged_are_counted() {
     assert_eq!(dropped(), 0);
     reader.shutdown(Shutdown::Both).unwrap();
     drop(reader);
-    wait_until(PATIENCE, "lines are counted", || dropped() > 0);
+    wait_until(PATIENCE, "dropped lines are counted", || dropped() > 0);
 }
 
 #[test]
-fn a_node_reads_its_files_again_after_sighup() {
+fn sighup_reloads_files() {
     let cluster = Cluster::reserve(1).with_rules("");
     let mut cluster = cluster.started();
     let (mut alice, _) = Client::welcomed(&cluster.nodes[0].url("alice"));
     cluster.write_rules("no TOML");
     let node = &mut cluster.nodes[0];
-    // The periodic check reports an invalid file only once.
+    // The periodic check reports an invalid file only once, so the second error is due to SIGHUP.
     for errors in 1..=2 {
         let is_counted = || node.metric("ringpost_key_reload_errors_total") >= errors;
         wait_until(PATIENCE, "the node has read the file", is_counted);
@@ -85,7 +85,7 @@ fn a_node_reads_its_files_again_after_sighup() {
 }
 
 #[test]
-fn sighup_does_not_end_a_node_that_starts() {
+fn sighup_during_startup_does_not_kill_the_node() {
     let mut cluster = Cluster::reserve(1);
     let keys = cluster.directory.join("keys");
     assert!(
@@ -98,38 +98,38 @@ fn sighup_does_not_end_a_node_that_starts() {
     let node = &mut cluster.nodes[0];
     let mut command = node.command();
     let mut process = Killed(command.arg("--api-keys-file").arg(&keys).spawn().unwrap());
-    // Returns when the node has opened the file, too.
+    // Blocks until the node has opened the other end of the FIFO.
     let writer = fs::File::options().write(true).open(&keys).unwrap();
     let sent = Command::new("kill")
         .args(["-HUP", &process.0.id().to_string()])
         .status();
     assert!(sent.unwrap().success());
     drop(writer);
-    // The node lives to refuse the empty file.
+    // Exit code 2 shows that the node survived the signal and then rejected the empty file.
     assert_eq!(process.0.wait().unwrap().code(), Some(2));
 }
 
 #[test]
-fn a_node_rejects_connections_while_it_reads_its_disk() {
+fn connections_are_rejected_while_the_data_directory_loads() {
     let cluster = Cluster::reserve(1).with_disks("100ms");
     let (node, directory) = (&cluster.nodes[0], cluster.directory.join("n1"));
     fs::create_dir_all(&directory).unwrap();
-    // Nobody writes to this pipe, so the node never gets beyond the first file.
-    let made = Command::new("mkfifo")
+    // Nothing writes to this FIFO, so the node blocks on the first file it reads.
+    let mkfifo = Command::new("mkfifo")
         .arg(directory.join("manifest"))
         .status();
-    assert!(made.unwrap().success());
+    assert!(mkfifo.unwrap().success());
     let mut process = Killed(node.command().spawn().unwrap());
     holds_for(
         Duration::from_secs(2),
-        "the node takes no connection",
+        "the node accepts no connections",
         || TcpStream::connect(node.listen).is_err(),
     );
     assert_eq!(process.0.try_wait().unwrap(), None);
 }
 
 #[test]
-fn a_drain_closes_no_client_as_long_as_others_move() {
+fn a_drain_disconnects_no_client_while_others_are_still_moving() {
     let mut cluster = Cluster::of(2, &["--drain-timeout", "2m"]);
     let users = cluster.users_of(0, "user", 5);
     let welcomed = users
@@ -139,7 +139,7 @@ fn a_drain_closes_no_client_as_long_as_others_move() {
     let mut last = clients.pop().unwrap();
     cluster.nodes[0].signal(Signal::Terminate);
     last.expect("redirect");
-    // Together they take longer than the 5 s after which a drain gives up on clients that do not move.
+    // In total this exceeds the 5 s that a drain waits without any client moving.
     for client in clients {
         assert!(last.event(Duration::from_secs(2)).is_none());
         client.close();
@@ -148,7 +148,7 @@ fn a_drain_closes_no_client_as_long_as_others_move() {
 }
 
 #[test]
-fn a_drain_that_runs_out_of_time_says_so() {
+fn a_drain_timeout_is_logged() {
     let cluster = Cluster::reserve(3).with(&["--drain-timeout", "2s"]);
     let mut cluster = cluster.with_disks("100ms").started();
     cluster.wait_settled(3 * PATIENCE);
@@ -160,7 +160,7 @@ fn a_drain_that_runs_out_of_time_says_so() {
     cluster.nodes[0].log_with("--drain-timeout expired before all partitions");
 }
 
-/// Starts a cluster with stored messages, whose drains would take two minutes, and kills n2.
+/// Starts a cluster with a two-minute drain timeout, stores some messages, and kills n2.
 fn cluster_without_n2(count: usize) -> Cluster {
     let mut cluster = Cluster::of(count, &["--drain-timeout", "2m"]);
     cluster.wait_settled(3 * PATIENCE);
@@ -174,7 +174,7 @@ fn cluster_without_n2(count: usize) -> Cluster {
 }
 
 #[test]
-fn nodes_that_all_stop_do_not_wait_for_one_that_is_down() {
+fn a_full_shutdown_does_not_wait_for_a_dead_node() {
     let mut cluster = cluster_without_n2(3);
     for index in [0, 2] {
         cluster.nodes[index].signal(Signal::Terminate);
@@ -185,7 +185,7 @@ fn nodes_that_all_stop_do_not_wait_for_one_that_is_down() {
 }
 
 #[test]
-fn the_last_node_says_why_it_waits_and_ends_within_seconds_in_spite_of_sighup() {
+fn the_last_node_logs_why_it_waits_and_exits_promptly_despite_sighup() {
     let mut cluster = cluster_without_n2(2);
     let node = &mut cluster.nodes[0];
     node.signal(Signal::Terminate);

@@ -1,4 +1,4 @@
-//! The partition map: nodes found it, keep it through deaths and restarts, and leave it.
+//! The partition map through bootstrap, crashes, restarts and node removal.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use ringpost_testkit::wait::{PATIENCE, Turn, holds_for, promised, turn, wait_unt
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-/// Nodes in this process, whose standings can be read. Dropping a node is its crash.
+/// In-process nodes, whose map state the tests can inspect. Dropping a node simulates a crash.
 struct Nodes {
     running: Vec<Option<Node>>,
     configs: Vec<Config>,
@@ -28,10 +28,10 @@ struct Nodes {
 }
 
 impl Nodes {
-    /// Prepares nodes that have each other as seeds.
+    /// Configures `count` nodes with each other as seeds.
     fn new(count: usize) -> Self {
         let mut configs = embedded_configs(count);
-        // Copies would only take time here.
+        // These tests do not need replication, and run faster without it.
         for config in &mut configs {
             config.replicas = 1;
         }
@@ -65,7 +65,7 @@ impl Nodes {
         }
     }
 
-    /// Drains nodes at the same time, but each a little after the one before.
+    /// Drains nodes concurrently, with slightly staggered starts.
     fn drain(&mut self, indexes: impl IntoIterator<Item = usize>) {
         let (runtime, running) = (&self.runtime, &mut self.running);
         thread::scope(|scope| {
@@ -83,19 +83,23 @@ impl Nodes {
         self.running.iter().flatten().map(Node::standing).collect()
     }
 
-    /// Waits until all running nodes have one map and a lease, and as many of them vote as can. Returns the first standing.
+    /// Waits until all running nodes agree on the map and hold a lease, and as many as possible are
+    /// voters. Returns the first node's map state.
     #[track_caller]
     fn settled(&self) -> Standing {
         let running = self.running.iter().flatten();
         let ids: BTreeSet<&NodeId> = running.map(|node| &node.ready().id).collect();
         let is_settled = || {
             let standings = self.standings();
-            standings.iter().all(|one| {
-                let voters = one.voters.iter().filter(|voter| ids.contains(voter));
-                let has_lease = one.incarnation.is_some() && !one.lease_until.is_zero();
-                let is_led = one.coordinator.as_ref().is_some_and(|id| ids.contains(id));
-                let agrees = one.map == standings[0].map;
-                has_lease && is_led && agrees && voters.count() == ids.len().min(5)
+            standings.iter().all(|state| {
+                let voters = state.voters.iter().filter(|voter| ids.contains(voter));
+                let has_lease = state.incarnation.is_some() && !state.lease_until.is_zero();
+                let has_coordinator = state
+                    .coordinator
+                    .as_ref()
+                    .is_some_and(|id| ids.contains(id));
+                let agrees = state.map == standings[0].map;
+                has_lease && has_coordinator && agrees && voters.count() == ids.len().min(5)
             })
         };
         let after = within(promised(PATIENCE), is_settled);
@@ -117,7 +121,7 @@ fn incarnations(standing: &Standing) -> Vec<Incarnation> {
     members.map(|member| member.incarnation).collect()
 }
 
-/// Returns for each member whether it is the same incarnation in both maps.
+/// Returns, for each member, whether its incarnation is the same in both maps.
 fn same_incarnations(before: &Standing, after: &Standing) -> Vec<bool> {
     let pairs = incarnations(before).into_iter().zip(incarnations(after));
     pairs.map(|(before, after)| before == after).collect()
@@ -128,7 +132,7 @@ fn generation(standing: &Standing) -> u32 {
 }
 
 #[test]
-fn seeds_found_one_map_and_the_voters_replace_a_coordinator_that_is_killed() {
+fn seeds_bootstrap_one_map_and_voters_replace_a_killed_coordinator() {
     let mut cluster = Cluster::reserve(3);
     cluster.start_in_order(&[0, 1, 2]);
     let coordinator = |cluster: &Cluster| {
@@ -140,35 +144,39 @@ fn seeds_found_one_map_and_the_voters_replace_a_coordinator_that_is_killed() {
             view["coordinator"] == views[0]["coordinator"]
                 && view["voters"] == json!(["n1", "n2", "n3"])
         };
-        let named = cluster
+        let reported = cluster
             .nodes
             .iter()
             .position(|node| views[0]["coordinator"] == node.id);
-        named.filter(|index| views.iter().all(agrees) && cluster.nodes[*index].is_started())
+        reported.filter(|index| views.iter().all(agrees) && cluster.nodes[*index].is_started())
     };
-    let has_majority =
+    let has_quorum =
         |node: &ringpost_testkit::node::Node| node.metric("ringpost_has_majority") == 1;
-    let is_founded = || coordinator(&cluster).is_some() && cluster.running().all(has_majority);
-    let founded = wait_until(promised(Duration::from_secs(2)), "a map", is_founded);
+    let is_bootstrapped = || coordinator(&cluster).is_some() && cluster.running().all(has_quorum);
+    let bootstrap_time = wait_until(
+        promised(Duration::from_secs(2)),
+        "the cluster has bootstrapped",
+        is_bootstrapped,
+    );
     let first = coordinator(&cluster).unwrap();
     assert_eq!(cluster.nodes[first].metric("ringpost_is_coordinator"), 1);
     assert!(cluster.nodes[first].metric("ringpost_map_changes_total") >= 3);
 
     cluster.nodes[first].signal(Signal::Kill);
     let is_elected = || coordinator(&cluster).is_some();
-    let elected = wait_until(
+    let election_time = wait_until(
         promised(Duration::from_secs(2)),
-        "another coordinator",
+        "a new coordinator is elected",
         is_elected,
     );
-    println!("founded after {founded:?}, elected after {elected:?}");
+    println!("bootstrapped after {bootstrap_time:?}, elected after {election_time:?}");
     for node in &cluster.nodes {
         assert!(!node.log_text().contains("openraft"), "{}", node.log_text());
     }
 }
 
 #[test]
-fn a_node_without_a_majority_closes_its_sessions_once_and_admits_those_that_return() {
+fn losing_quorum_closes_sessions_once_and_still_admits_reconnects() {
     let mut cluster = Cluster::of(3, &[]);
     let user = cluster.user_of(0, "bob");
     let url = cluster.nodes[0].url(&user);
@@ -196,11 +204,11 @@ fn a_node_without_a_majority_closes_its_sessions_once_and_admits_those_that_retu
         node.signal(Signal::Continue);
     }
     let stored = bob.find(promised(3 * PATIENCE), |frame| frame["id"] == "stored");
-    assert!(stored.is_some(), "the stored message has not come");
+    assert!(stored.is_some(), "the stored message did not arrive");
 }
 
 #[test]
-fn nodes_with_intact_disks_stay_the_same_incarnations_and_voters() {
+fn intact_disks_preserve_incarnations_and_voters() {
     let mut nodes = Nodes::new(3).with_disks();
     nodes.start(0..3);
     let before = nodes.settled();
@@ -214,7 +222,7 @@ fn nodes_with_intact_disks_stay_the_same_incarnations_and_voters() {
 }
 
 #[test]
-fn the_log_is_cut_at_snapshots_and_a_node_that_has_missed_them_catches_up() {
+fn snapshots_compact_the_log_and_a_lagging_node_catches_up() {
     let mut nodes = Nodes::new(3).with_disks();
     nodes.start(0..3);
     let before = nodes.settled();
@@ -223,7 +231,7 @@ fn the_log_is_cut_at_snapshots_and_a_node_that_has_missed_them_catches_up() {
     let mut submitted = 0;
     wait_until(promised(2 * PATIENCE), "600 records are applied", || {
         let applied = node.standing().map.stamp.index;
-        // Each round adds one, because records get lost during an election.
+        // Submit at least one per round, because records can be lost during an election.
         for _ in 0..(applied + 50).saturating_sub(submitted).max(1) {
             node.submit(Record::LeasesOver { index: 0 });
             submitted += 1;
@@ -233,10 +241,10 @@ fn the_log_is_cut_at_snapshots_and_a_node_that_has_missed_them_catches_up() {
     nodes.start([2]);
     let map = nodes.settled().map;
     let index = map.stamp.index;
-    // An entry of the log takes about 55 bytes, and the snapshot as much as the map.
+    // A log entry takes about 55 bytes, and the snapshot is as large as the map.
     let bytes_max = 20_000 + Wire::encode_to_vec((*map).clone()).len() as u64;
     let is_small = || fs::metadata(nodes.directory.join("n1/map")).unwrap().len() < bytes_max;
-    wait_until(PATIENCE, "the file has only the last entries", is_small);
+    wait_until(PATIENCE, "the log is compacted", is_small);
     nodes.crash(0..3);
     nodes.start(1..3);
     let after = nodes.settled();
@@ -245,7 +253,7 @@ fn the_log_is_cut_at_snapshots_and_a_node_that_has_missed_them_catches_up() {
 }
 
 #[test]
-fn restored_directories_found_their_map_again_in_doubt() {
+fn restored_directories_bootstrap_again_and_wait_for_old_leases() {
     let mut nodes = Nodes::new(2).with_disks();
     nodes.start(0..2);
     let before = nodes.settled();
@@ -264,7 +272,7 @@ fn restored_directories_found_their_map_again_in_doubt() {
 }
 
 #[test]
-fn a_voter_that_cannot_write_its_log_follows_the_map_and_votes_again_when_it_can() {
+fn a_voter_with_an_unwritable_log_follows_the_map_and_votes_once_it_recovers() {
     let mut nodes = Nodes::new(3).with_disks();
     nodes.start(0..3);
     let before = nodes.settled();
@@ -289,7 +297,7 @@ fn a_voter_that_cannot_write_its_log_follows_the_map_and_votes_again_when_it_can
 }
 
 #[test]
-fn nodes_without_disks_return_as_new_incarnations_and_need_no_operator() {
+fn diskless_nodes_rejoin_as_new_incarnations_without_an_operator() {
     let mut nodes = Nodes::new(3);
     nodes.start(0..3);
     let first = nodes.settled();
@@ -317,7 +325,7 @@ fn nodes_without_disks_return_as_new_incarnations_and_need_no_operator() {
 }
 
 #[test]
-fn a_learner_takes_the_vote_of_a_dead_node_which_is_removed_after_its_absence() {
+fn a_dead_voter_is_replaced_by_a_learner_and_removed_after_max_absence() {
     let mut nodes = Nodes::new(6);
     for config in &mut nodes.configs {
         config.max_absence = Some(promised(Duration::from_secs(1)));
@@ -335,7 +343,7 @@ fn a_learner_takes_the_vote_of_a_dead_node_which_is_removed_after_its_absence() 
 }
 
 #[test]
-fn a_cluster_shrinks_to_one_node_by_drains() {
+fn a_cluster_drains_down_to_one_node() {
     let mut nodes = Nodes::new(4);
     nodes.start(0..4);
     let before = nodes.settled();
@@ -354,7 +362,7 @@ fn a_cluster_shrinks_to_one_node_by_drains() {
 }
 
 #[test]
-fn nodes_that_all_drain_keep_their_map() {
+fn the_map_survives_draining_all_nodes() {
     let mut nodes = Nodes::new(3).with_disks();
     nodes.start(0..3);
     let before = nodes.settled();
@@ -366,19 +374,19 @@ fn nodes_that_all_drain_keep_their_map() {
 }
 
 #[test]
-fn a_node_without_seeds_that_has_forgotten_its_cluster_returns_to_it() {
+fn a_seedless_node_that_lost_its_state_rejoins_its_cluster() {
     let mut nodes = Nodes::new(2);
     nodes.configs[0].seeds.clear();
     nodes.configs[1].seeds.truncate(1);
     nodes.start(0..2);
     let before = nodes.settled();
     nodes.crash([0]);
-    // At another address, it founds a cluster before the old one finds it.
+    // On a new address, n1 bootstraps its own cluster before the old one can find it.
     let moved = embedded_configs(1).remove(0);
     nodes.configs[0].peer_listen = moved.peer_listen;
     nodes.start([0]);
     let has_map = || nodes.standings()[0].incarnation.is_some();
-    wait_until(PATIENCE, "n1 has a map of its own", has_map);
+    wait_until(PATIENCE, "n1 has bootstrapped its own map", has_map);
     assert_ne!(nodes.standings()[0].map.cluster, before.map.cluster);
 
     let mut bridge = embedded_configs(3).remove(2);
@@ -399,7 +407,7 @@ fn a_node_without_seeds_that_has_forgotten_its_cluster_returns_to_it() {
 }
 
 #[test]
-fn a_forced_removal_gives_the_last_node_a_map_again_also_after_its_restart() {
+fn forced_removal_restores_quorum_on_the_last_node_even_after_a_restart() {
     let mut nodes = Nodes::new(2).with_disks();
     nodes.start(0..2);
     nodes.settled();

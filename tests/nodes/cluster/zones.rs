@@ -1,9 +1,9 @@
-//! Zones: copies in different zones, the failure of a whole zone, and the warning about uneven zones.
+//! Zone-aware replica placement, the loss of a whole zone, and the warning about unbalanced zones.
 
 use ringpost_testkit::node::run;
 use ringpost_testkit::{Client, Cluster, Node, PATIENCE, Signal, promised, wait_until};
 
-/// Starts a node in each of these zones. An empty name means none.
+/// Starts one node per entry of `zones`. An empty name means no zone.
 fn cluster_in(zones: &[&str]) -> Cluster {
     let mut cluster = Cluster::reserve(zones.len());
     for (node, zone) in cluster.nodes.iter_mut().zip(zones) {
@@ -19,10 +19,10 @@ fn status(node: &Node) -> String {
 }
 
 #[test]
-fn nothing_is_lost_when_a_whole_zone_dies_at_once() {
-    // It takes a third zone for a majority to survive.
+fn nothing_is_lost_when_a_whole_zone_fails() {
+    // A third zone is needed for a quorum to survive.
     let mut cluster = cluster_in(&["a", "a", "b", "b", "c"]);
-    // Without zones, both copies of a tenth of these inboxes would be in zone a.
+    // Without zone awareness, a tenth of these inboxes would have both replicas in zone a.
     let users: Vec<String> = (0..100).map(|number| format!("user{number}")).collect();
     let url = cluster.nodes[2].url("sender") + "&redirect=never";
     let (mut sender, _) = Client::welcomed(&url);
@@ -44,7 +44,7 @@ fn nothing_is_lost_when_a_whole_zone_dies_at_once() {
 }
 
 #[test]
-fn uneven_zones_are_a_warning_until_a_restart_corrects_them() {
+fn unbalanced_zones_cause_a_warning_until_a_restart_fixes_them() {
     let mut cluster = cluster_in(&["a", "b", ""]);
     let owners = |cluster: &Cluster| -> Vec<usize> {
         let users = (0..50).map(|number| format!("user{number}"));
@@ -53,23 +53,23 @@ fn uneven_zones_are_a_warning_until_a_restart_corrects_them() {
     let before = owners(&cluster);
     for (zone, warning) in [
         ("a", "1 of 3 nodes have no --zone, such as n3"),
-        ("c", "of a have the weight 2, those of b only 1"),
+        ("c", "zone a has a total weight of 2, but zone b only 1"),
     ] {
         cluster.nodes[0].log_with(warning);
         assert!(status(&cluster.nodes[0]).contains(warning));
         let third = &mut cluster.nodes[2];
         third.signal(Signal::Kill);
-        *third.args.last_mut().expect("its zone") = format!("--zone={zone}");
+        *third.args.last_mut().expect("the zone flag") = format!("--zone={zone}");
         third.start();
         cluster.wait_settled(promised(3 * PATIENCE));
     }
     cluster.nodes[0].log_with("the zones are even again");
-    let view = cluster.nodes[0].view().expect("it answers").0;
+    let view = cluster.nodes[0].view().expect("the node responds").0;
     let zones = [0, 1, 2].map(|index| &view["members"][index]["zone"]);
     assert_eq!(zones, ["a", "b", "c"]);
     let text = status(&cluster.nodes[0]);
     assert!(text.contains("ZONE") && !text.contains("warning"), "{text}");
-    wait_until(PATIENCE, "all owners are as before", || {
+    wait_until(PATIENCE, "the original owners are back", || {
         owners(&cluster) == before
     });
 }

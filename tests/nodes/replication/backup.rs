@@ -1,4 +1,4 @@
-//! `ringpost backup` and `ringpost restore`, between clusters of real processes.
+//! `ringpost backup` and `ringpost restore`, run against real clusters.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _, symlink};
@@ -17,15 +17,15 @@ use ringpost_testkit::{
 };
 use serde_json::{Value, json};
 
-/// The end of a command.
+/// The exit code and output of a finished command.
 #[derive(Debug)]
-struct Ended {
+struct Finished {
     code: Option<i32>,
-    out: String,
-    errors: String,
+    stdout: String,
+    stderr: String,
 }
 
-impl Ended {
+impl Finished {
     #[track_caller]
     fn succeeded(self) -> Self {
         assert_eq!(self.code, Some(0), "{self:?}");
@@ -33,9 +33,9 @@ impl Ended {
     }
 
     #[track_caller]
-    fn failed_with(&self, words: &str) {
+    fn failed_with(&self, needle: &str) {
         assert!(
-            self.code == Some(1) && self.errors.contains(words),
+            self.code == Some(1) && self.stderr.contains(needle),
             "{self:?}"
         );
     }
@@ -49,35 +49,35 @@ fn command(name: &str, node: &Node, file: &Path) -> Command {
     command
 }
 
-fn run(command: &mut Command) -> Ended {
-    let output = command.output().expect("the program starts");
-    Ended {
+fn run(command: &mut Command) -> Finished {
+    let output = command.output().expect("the binary starts");
+    Finished {
         code: output.status.code(),
-        out: String::from_utf8_lossy(&output.stdout).into_owned(),
-        errors: String::from_utf8_lossy(&output.stderr).into_owned(),
+        stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+        stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
     }
 }
 
-fn backup(node: &Node, file: &Path) -> Ended {
+fn backup(node: &Node, file: &Path) -> Finished {
     run(&mut command("backup", node, file))
 }
 
-fn restore(node: &Node, file: &Path) -> Ended {
+fn restore(node: &Node, file: &Path) -> Finished {
     run(&mut command("restore", node, file))
 }
 
-/// Starts a command, and stops its process after the first line of progress with this word. Returns the process, and the
-/// rest of its lines.
-fn stopped_after(
+/// Starts a command and pauses it (SIGSTOP) after the first progress line that contains `word`.
+/// Returns the process and its remaining stderr lines.
+fn paused_after(
     word: &str,
     mut command: Command,
 ) -> (Killed, impl Iterator<Item = String> + use<>) {
     let child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
-    let mut child = Killed(child.expect("the program starts"));
+    let mut child = Killed(child.expect("the binary starts"));
     let mut lines = lines(child.0.stderr.take().expect("a pipe"));
     let first = lines
         .find(|line| line.contains(word))
-        .expect("a line of progress");
+        .expect("a progress line");
     signal(&child, "-STOP");
     assert!(!first.contains("100%"), "{first}");
     (child, lines)
@@ -89,10 +89,10 @@ fn signal(process: &Killed, name: &str) {
     assert!(status.expect("the shell starts").success());
 }
 
-/// A directory for a backup, which outlives the cluster that it comes from.
-struct Shelf(PathBuf);
+/// A temporary directory for a backup, which outlives the source cluster.
+struct BackupDir(PathBuf);
 
-impl Shelf {
+impl BackupDir {
     fn new() -> Self {
         Self(ringpost_testkit::cluster::log_directory())
     }
@@ -102,7 +102,7 @@ impl Shelf {
     }
 }
 
-impl Drop for Shelf {
+impl Drop for BackupDir {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
@@ -112,14 +112,14 @@ impl Drop for Shelf {
 #[track_caller]
 fn send(node: &Node, from: &str, recipients: &[Value], count: usize, bytes: usize) -> Vec<Value> {
     let body = "x".repeat(bytes);
-    let each = recipients
+    let pairs = recipients
         .iter()
         .flat_map(|to| (0..count).map(move |n| (to, format!("m{n}"))));
-    let all: Vec<_> = each
+    let all: Vec<_> = pairs
         .map(|(to, id)| json!({"from": from, "to": to, "id": id, "body": body}))
         .collect();
-    let receipts = all.chunks(100).flat_map(|some| {
-        let receipts = node.call_admin("POST", "/v1/send", &json!(some).to_string());
+    let receipts = all.chunks(100).flat_map(|batch| {
+        let receipts = node.call_admin("POST", "/v1/send", &json!(batch).to_string());
         receipts.as_array().expect("a list").clone()
     });
     let receipts: Vec<_> = receipts.collect();
@@ -162,7 +162,7 @@ fn stored(node: &Node, stream: &str) -> Vec<Value> {
 /// Number of inboxes that [`fill`] writes to.
 const INBOXES: usize = 40;
 
-/// Stores 8 MB, so that a backup has many blocks, and each inbox several parts.
+/// Stores 8 MB, so that a backup spans many blocks and each inbox is split into several parts.
 fn fill(node: &Node) {
     let users: Vec<_> = (0..INBOXES)
         .map(|n| json!({"user": format!("u{n}")}))
@@ -170,7 +170,7 @@ fn fill(node: &Node) {
     send(node, "shop", &users, 10, 20_000);
 }
 
-/// Returns the messages in the inboxes of [`fill`].
+/// Returns the contents of the inboxes that [`fill`] writes to.
 fn content(node: &Node) -> Vec<Vec<Value>> {
     (0..INBOXES)
         .map(|n| stored(node, &format!("users/u{n}")))
@@ -178,8 +178,8 @@ fn content(node: &Node) -> Vec<Vec<Value>> {
 }
 
 #[test]
-fn three_nodes_are_restored_into_one_and_into_four_with_acks_rooms_and_removals() {
-    let (shelf, old) = (Shelf::new(), Cluster::of(3, &[]));
+fn a_three_node_backup_restores_acks_rooms_and_removals_into_one_or_four_nodes() {
+    let (dir, old) = (BackupDir::new(), Cluster::of(3, &[]));
     let node = &old.nodes[0];
     fill(node);
     let [bob, cy, lobby] = [
@@ -202,16 +202,14 @@ fn three_nodes_are_restored_into_one_and_into_four_with_acks_rooms_and_removals(
     let before = all(node);
     assert_eq!(before.1.each_ref().map(Vec::len), [4, 0, 4]);
 
-    let saved = backup(&old.nodes[1], &shelf.file()).succeeded();
+    let saved = backup(&old.nodes[1], &dir.file()).succeeded();
     assert!(
-        saved
-            .out
-            .contains("408 messages, 4 marks of removal, 8.0 MB"),
+        saved.stdout.contains("408 messages, 4 tombstones, 8.0 MB"),
         "{saved:?}"
     );
-    assert!(saved.errors.contains("100% saved"), "{saved:?}");
-    let mode = fs::metadata(shelf.file())
-        .expect("the file is there")
+    assert!(saved.stderr.contains("100% saved"), "{saved:?}");
+    let mode = fs::metadata(dir.file())
+        .expect("the file exists")
         .permissions()
         .mode();
     assert_eq!(mode & 0o777, 0o600);
@@ -222,8 +220,8 @@ fn three_nodes_are_restored_into_one_and_into_four_with_acks_rooms_and_removals(
             .with(&["--cluster", "other"])
             .started();
         let node = &new.nodes[size - 1];
-        let restored = restore(node, &shelf.file()).succeeded();
-        assert!(restored.errors.contains("100% restored"), "{restored:?}");
+        let restored = restore(node, &dir.file()).succeeded();
+        assert!(restored.stderr.contains("100% restored"), "{restored:?}");
         assert!(all(node) == before);
         let (mut client, _) = Client::welcomed(&node.url("bob"));
         client.expect_messages(&["m2", "m3"]);
@@ -232,25 +230,24 @@ fn three_nodes_are_restored_into_one_and_into_four_with_acks_rooms_and_removals(
         assert_eq!(Client::welcomed(&ahead).1["recovered"], false);
         let page = node.call_admin("GET", "/v1/rooms/lobby/messages?since=0:0", "");
         assert_eq!(page["recovered"], false, "{page}");
-        let repeat = send(node, "ann", std::slice::from_ref(&bob), 1, 1);
-        assert_eq!(repeat[0]["duplicate"], true);
-        // The marks are there, too, and the progress of the restore is not saved.
+        let retry = send(node, "ann", std::slice::from_ref(&bob), 1, 1);
+        assert_eq!(retry[0]["duplicate"], true);
+        // A second backup has the same tombstones, and none of the restore's progress records.
         let again = backup(node, &new.directory.join("again")).succeeded();
         assert!(
-            again
-                .out
-                .contains("408 messages, 4 marks of removal, 8.0 MB"),
+            again.stdout.contains("408 messages, 4 tombstones, 8.0 MB"),
             "{again:?}"
         );
-        restore(node, &shelf.file()).failed_with("has been restored into it");
+        restore(node, &dir.file()).failed_with("has been restored into it");
     }
 }
 
-/// Version 0.2.0 has written this file, and nothing writes it again. If the test fails, users cannot upgrade.
+/// The fixture was written by version 0.2.0 and is never regenerated. If this test fails, users
+/// cannot upgrade.
 #[test]
-fn a_backup_of_version_0_2_0_is_restored_with_acks_members_changes_and_removals() {
+fn a_0_2_0_backup_restores_acks_members_changes_and_removals() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/0.2.0.backup");
-    // The node runs at the time of the backup, because a restore leaves out messages that are too old.
+    // Set the node's clock to the time of the backup, because a restore skips expired messages.
     let saved_at = UNIX_EPOCH + Duration::from_secs(1_798_529_944);
     let Some(runner) = runner_with_late_clock(saved_at.elapsed().unwrap_or_default()) else {
         return;
@@ -291,47 +288,47 @@ fn a_backup_of_version_0_2_0_is_restored_with_acks_members_changes_and_removals(
         table(&get("rooms/ticket/members")["members"], &["user", "rights"]),
         json!([["ann", "rw"], ["cy", "rw"], ["dee", "r"]])
     );
-    // Cy has read the first message, and a deleted one is not unread.
-    wait_until(PATIENCE, "Cy's list has the room", || {
+    // Cy has read the first message, and deleted messages do not count as unread.
+    wait_until(PATIENCE, "the room is in Cy's room list", || {
         table(&get("users/cy/rooms")["rooms"], &["room", "unread"]) == json!([["ticket", 2]])
     });
     let again = backup(node, &cluster.directory.join("again")).succeeded();
-    let content = "8 messages, 3 memberships, 4 marks of removal";
-    assert!(again.out.contains(content), "{again:?}");
+    let content = "8 messages, 3 memberships, 4 tombstones";
+    assert!(again.stdout.contains(content), "{again:?}");
 }
 
 #[test]
-fn a_damaged_file_or_a_cluster_that_is_not_empty_changes_nothing() {
-    let (shelf, old) = (Shelf::new(), Cluster::of(1, &[]));
+fn a_corrupt_file_or_a_nonempty_cluster_fails_without_changes() {
+    let (dir, old) = (BackupDir::new(), Cluster::of(1, &[]));
     fill(&old.nodes[0]);
-    backup(&old.nodes[0], &shelf.file()).succeeded();
+    backup(&old.nodes[0], &dir.file()).succeeded();
     drop(old);
-    let whole = fs::read(shelf.file()).expect("the file is there");
-    let mut damaged = whole.clone();
-    damaged[whole.len() - 1000] ^= 1;
+    let intact = fs::read(dir.file()).expect("the file exists");
+    let mut damaged = intact.clone();
+    damaged[intact.len() - 1000] ^= 1;
     let new = Cluster::of(1, &[]);
-    let (node, bad) = (&new.nodes[0], shelf.0.join("bad"));
-    for (bytes, words) in [
+    let (node, bad) = (&new.nodes[0], dir.0.join("bad"));
+    for (bytes, needle) in [
         (&damaged[..], "is damaged"),
-        (&whole[..whole.len() - 1], "is incomplete"),
+        (&intact[..intact.len() - 1], "is incomplete"),
         (&[], "not a backup"),
     ] {
         fs::write(&bad, bytes).expect("the file can be written");
-        restore(node, &bad).failed_with(words);
+        restore(node, &bad).failed_with(needle);
     }
-    backup(node, &shelf.file()).failed_with("the cluster is empty");
-    assert!(fs::read(shelf.file()).expect("the file is there") == whole);
+    backup(node, &dir.file()).failed_with("the cluster is empty");
+    assert!(fs::read(dir.file()).expect("the file exists") == intact);
     send(node, "ann", &[json!({"room": "lobby"})], 1, 1);
-    restore(node, &shelf.file()).failed_with("the cluster is not empty");
+    restore(node, &dir.file()).failed_with("the cluster is not empty");
     assert!(content(node).iter().all(Vec::is_empty));
 }
 
 #[test]
-fn a_backup_replaces_only_an_earlier_one_or_an_empty_file_and_follows_links() {
-    let (shelf, cluster) = (Shelf::new(), Cluster::of(1, &[]));
-    let (node, path) = (&cluster.nodes[0], |name: &str| shelf.0.join(name));
+fn a_backup_only_overwrites_backups_or_empty_files_and_follows_symlinks() {
+    let (dir, cluster) = (BackupDir::new(), Cluster::of(1, &[]));
+    let (node, path) = (&cluster.nodes[0], |name: &str| dir.0.join(name));
     send(node, "ann", &[json!({"user": "bob"})], 1, 1);
-    let read = |name: &str| fs::read(path(name)).expect("the file is there");
+    let read = |name: &str| fs::read(path(name)).expect("the file exists");
     let links = [
         ("to-notes", "notes"),
         ("loop", "loop"),
@@ -339,29 +336,29 @@ fn a_backup_replaces_only_an_earlier_one_or_an_empty_file_and_follows_links() {
         ("today", "directory/new"),
     ];
     for (link, target) in links {
-        symlink(target, path(link)).expect("our own directory");
+        symlink(target, path(link)).expect("the directory is writable");
     }
     for (name, text) in [
         ("notes", "precious"),
         ("empty", ""),
         ("cut-off", "Ringpost backup\n1"),
     ] {
-        fs::write(path(name), text).expect("our own directory");
+        fs::write(path(name), text).expect("the directory is writable");
     }
-    fs::create_dir(path("directory")).expect("our own directory");
+    fs::create_dir(path("directory")).expect("the directory is writable");
     run(Command::new("mkfifo").arg(path("fifo"))).succeeded();
 
-    for (name, words) in [
+    for (name, needle) in [
         ("notes", "is not a backup"),
         ("to-notes", "is not a backup"),
         ("directory", "not a regular file"),
         ("fifo", "not a regular file"),
         ("loop", "symbolic links"),
     ] {
-        let ended = backup(node, &path(name));
+        let finished = backup(node, &path(name));
         assert!(
-            ended.code == Some(2) && ended.errors.contains(words),
-            "{name}: {ended:?}"
+            finished.code == Some(2) && finished.stderr.contains(needle),
+            "{name}: {finished:?}"
         );
     }
     assert_eq!(read("notes"), b"precious");
@@ -371,7 +368,7 @@ fn a_backup_replaces_only_an_earlier_one_or_an_empty_file_and_follows_links() {
             .is_ok_and(|metadata| metadata.file_type().is_fifo())
     );
 
-    // The links lead to nothing at first, and then to a backup.
+    // The symlinks dangle in the first round, and point to a backup in the second.
     for (name, written) in [
         ("latest", "directory/new"),
         ("latest", "directory/new"),
@@ -386,33 +383,36 @@ fn a_backup_replaces_only_an_earlier_one_or_an_empty_file_and_follows_links() {
 }
 
 #[test]
-fn a_backup_is_complete_although_an_owner_dies_and_fails_at_a_node_that_is_left_alone() {
-    let (shelf, mut old) = (Shelf::new(), Cluster::of(3, &[]));
+fn a_backup_survives_an_owner_crash_but_fails_without_a_quorum() {
+    let (dir, mut old) = (BackupDir::new(), Cluster::of(3, &[]));
     fill(&old.nodes[0]);
     let before = content(&old.nodes[0]);
-    let saving = command("backup", &old.nodes[0], &shelf.file());
-    let (mut process, lines) = stopped_after("saved", saving);
+    let saving = command("backup", &old.nodes[0], &dir.file());
+    let (mut process, lines) = paused_after("saved", saving);
     old.nodes[1].signal(Signal::Kill);
     signal(&process, "-CONT");
     let lines: Vec<_> = lines.collect();
-    assert!(process.0.wait().expect("it has run").success(), "{lines:?}");
+    assert!(
+        process.0.wait().expect("the backup exits").success(),
+        "{lines:?}"
+    );
 
     old.nodes[1].start();
     old.wait_settled(promised(3 * PATIENCE));
-    let good = fs::read(shelf.file()).expect("the file is there");
+    let good = fs::read(dir.file()).expect("the file exists");
     old.nodes[1].signal(Signal::Kill);
     old.nodes[2].signal(Signal::Kill);
-    let mut alone = command("backup", &old.nodes[0], &shelf.file());
+    let mut alone = command("backup", &old.nodes[0], &dir.file());
     run(alone.args(["--timeout", "8s"])).failed_with("no backup was written");
-    assert!(fs::read(shelf.file()).expect("the file is there") == good);
-    assert_eq!(fs::read_dir(&shelf.0).expect("a directory").count(), 1);
+    assert!(fs::read(dir.file()).expect("the file exists") == good);
+    assert_eq!(fs::read_dir(&dir.0).expect("a directory").count(), 1);
     let mut rest = command("backup", &old.nodes[0], &old.directory.join("rest"));
     let saved = run(rest.arg("--allow-incomplete")).succeeded();
-    assert!(saved.errors.contains("may be incomplete"), "{saved:?}");
+    assert!(saved.stderr.contains("may be incomplete"), "{saved:?}");
     drop(old);
 
     let new = Cluster::of(1, &[]);
-    restore(&new.nodes[0], &shelf.file()).succeeded();
+    restore(&new.nodes[0], &dir.file()).succeeded();
     assert!(content(&new.nodes[0]) == before);
 }
 
@@ -423,43 +423,44 @@ fn start_without_waiting(node: &Node) -> Killed {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn();
-    Killed(child.expect("the program starts"))
+    Killed(child.expect("the binary starts"))
 }
 
 #[track_caller]
-fn wait_not_ready(node: &Node, why: &str) {
-    wait_until(promised(3 * PATIENCE), why, || {
+fn wait_not_ready(node: &Node, reason: &str) {
+    wait_until(promised(3 * PATIENCE), reason, || {
         let ready = http::call(node.admin, ("GET", "/readyz"), &[], b"");
-        ready.is_ok_and(|response| response.text().contains(why))
+        ready.is_ok_and(|response| response.text().contains(reason))
     });
 }
 
-/// Makes a backup with `--allow-incomplete`. Checks that one without the flag is refused, and names the flag.
+/// Takes a backup with `--allow-incomplete`, and asserts that without the flag it fails with an
+/// error that suggests it.
 #[track_caller]
 fn save_incomplete(node: &Node, file: &Path) {
     let saved = run(command("backup", node, file).arg("--allow-incomplete")).succeeded();
-    assert!(saved.errors.contains("may be incomplete"), "{saved:?}");
+    assert!(saved.stderr.contains("may be incomplete"), "{saved:?}");
     let strict = run(command("backup", node, file).args(["--timeout", "3s"]));
     strict.failed_with("--allow-incomplete; no backup was written");
 }
 
 #[test]
-fn a_node_that_has_never_met_its_cluster_is_saved_only_with_allow_incomplete() {
-    let (shelf, mut with_seeds) = (Shelf::new(), Cluster::reserve(2));
+fn backing_up_a_node_that_never_joined_requires_allow_incomplete() {
+    let (dir, mut with_seeds) = (BackupDir::new(), Cluster::reserve(2));
     with_seeds.nodes[0].start();
-    save_incomplete(&with_seeds.nodes[0], &shelf.file());
+    save_incomplete(&with_seeds.nodes[0], &dir.file());
     drop(with_seeds);
 
     let too_small = Cluster::reserve(1).with(&["--min-members", "2"]);
     let _process = start_without_waiting(&too_small.nodes[0]);
     wait_not_ready(&too_small.nodes[0], "--min-members");
-    save_incomplete(&too_small.nodes[0], &shelf.file());
+    save_incomplete(&too_small.nodes[0], &dir.file());
 }
 
 #[test]
-fn the_last_survivor_is_saved_only_with_allow_incomplete_also_after_its_restart() {
-    let shelf = Shelf::new();
-    // So the survivor has a copy of everything.
+fn backing_up_the_last_survivor_requires_allow_incomplete_even_after_a_restart() {
+    let dir = BackupDir::new();
+    // With three replicas, the survivor has all the data.
     let old = Cluster::reserve(3).with(&["--replicas", "3"]);
     let mut old = old.with_disks("always").started();
     let users: Vec<_> = (0..INBOXES)
@@ -475,7 +476,7 @@ fn the_last_survivor_is_saved_only_with_allow_incomplete_also_after_its_restart(
         wait_not_ready(node, "no majority");
         save_incomplete(node, file);
     };
-    let files = ["running", "restarted"].map(|name| shelf.0.join(name));
+    let files = ["running", "restarted"].map(|name| dir.0.join(name));
     let survivor = &mut old.nodes[0];
     save(survivor, &files[0]);
     survivor.signal(Signal::Kill);
@@ -487,7 +488,7 @@ fn the_last_survivor_is_saved_only_with_allow_incomplete_also_after_its_restart(
         let new = Cluster::of(1, &[]);
         let restored = restore(&new.nodes[0], &file).succeeded();
         assert!(
-            restored.errors.contains("it may lack messages"),
+            restored.stderr.contains("it may be missing messages"),
             "{restored:?}"
         );
         assert_eq!(content(&new.nodes[0]), before, "{file:?}");
@@ -495,9 +496,9 @@ fn the_last_survivor_is_saved_only_with_allow_incomplete_also_after_its_restart(
 }
 
 #[test]
-fn a_node_whose_disk_has_failed_is_saved_from_its_memory() {
-    let (shelf, old) = (
-        Shelf::new(),
+fn a_node_with_a_failed_disk_is_backed_up_from_memory() {
+    let (dir, old) = (
+        BackupDir::new(),
         Cluster::reserve(1).with_disks("always").started(),
     );
     let node = &old.nodes[0];
@@ -508,40 +509,40 @@ fn a_node_whose_disk_has_failed_is_saved_from_its_memory() {
     wait_until(PATIENCE, "the node is not ready", || {
         node.get_admin("/readyz").status == 503
     });
-    backup(node, &shelf.file()).succeeded();
+    backup(node, &dir.file()).succeeded();
     drop((alice, old));
 
     let new = Cluster::of(1, &[]);
-    restore(&new.nodes[0], &shelf.file()).succeeded();
+    restore(&new.nodes[0], &dir.file()).succeeded();
     assert_eq!(stored(&new.nodes[0], "users/bob")[0][1], "before");
 }
 
 #[test]
-fn a_restore_goes_on_after_a_full_node_a_crash_and_an_interruption() {
-    let (shelf, old) = (Shelf::new(), Cluster::of(1, &[]));
+fn a_restore_resumes_after_a_full_node_a_crash_and_an_interruption() {
+    let (dir, old) = (BackupDir::new(), Cluster::of(1, &[]));
     fill(&old.nodes[0]);
     let before = content(&old.nodes[0]);
-    backup(&old.nodes[0], &shelf.file()).succeeded();
-    backup(&old.nodes[0], &shelf.0.join("other")).succeeded();
+    backup(&old.nodes[0], &dir.file()).succeeded();
+    backup(&old.nodes[0], &dir.0.join("other")).succeeded();
     drop(old);
 
-    // Only the restore itself makes the node write in time.
+    // With this sync interval, data only reaches the disk in time if the restore flushes it.
     let new = Cluster::reserve(1).with_disks("60s");
     let mut new = new.with(&["--max-node-inbox-bytes", "3000000"]).started();
-    restore(&new.nodes[0], &shelf.file()).failed_with("of 400 messages do not fit");
-    restore(&new.nodes[0], &shelf.0.join("other")).failed_with("another backup");
-    backup(&new.nodes[0], &shelf.file()).failed_with("is not finished");
+    restore(&new.nodes[0], &dir.file()).failed_with("of 400 messages do not fit");
+    restore(&new.nodes[0], &dir.0.join("other")).failed_with("another backup");
+    backup(&new.nodes[0], &dir.file()).failed_with("is not finished");
     new.nodes[0].signal(Signal::Kill);
     *new.nodes[0].args.last_mut().expect("the budget") = "100000000".to_owned();
     let mut new = new.started();
     let node = &mut new.nodes[0];
-    drop(stopped_after(
+    drop(paused_after(
         "restored:",
-        command("restore", node, &shelf.file()),
+        command("restore", node, &dir.file()),
     ));
-    let restored = restore(node, &shelf.file()).succeeded();
+    let restored = restore(node, &dir.file()).succeeded();
     assert!(
-        restored.errors.contains("an earlier restore"),
+        restored.stderr.contains("an earlier restore"),
         "{restored:?}"
     );
     node.signal(Signal::Kill);
@@ -550,7 +551,7 @@ fn a_restore_goes_on_after_a_full_node_a_crash_and_an_interruption() {
 }
 
 #[test]
-fn a_block_is_rejected_if_a_body_is_not_json_or_the_node_has_no_majority() {
+fn a_block_is_rejected_for_invalid_json_or_without_a_quorum() {
     let mut cluster = Cluster::of(2, &[]);
     let bob = UserId::new("bob").expect("a valid name");
     let block = |body| {
@@ -571,16 +572,16 @@ fn a_block_is_rejected_if_a_body_is_not_json_or_the_node_has_no_majority() {
         RestoreStep::Block { number: 0, block }
     };
     let admin = cluster.nodes[0].admin;
-    let expect = |step, status, words: &str| {
+    let expect = |step, status, needle: &str| {
         let body = RestoreRequest { backup: 1, step }.encode_to_vec();
         let headers = [("Content-Type", MEDIA_TYPE)];
-        let answer = http::call(admin, ("POST", "/v1/restore"), &headers, &body);
-        let answer = answer.expect("the node answers");
-        let text = String::from_utf8_lossy(&answer.body);
+        let response = http::call(admin, ("POST", "/v1/restore"), &headers, &body);
+        let response = response.expect("the node responds");
+        let text = String::from_utf8_lossy(&response.body);
         assert!(
-            answer.status == status && text.contains(words),
+            response.status == status && text.contains(needle),
             "{}: {text}",
-            answer.status
+            response.status
         );
     };
     expect(RestoreStep::Begin, 200, "");
@@ -591,14 +592,14 @@ fn a_block_is_rejected_if_a_body_is_not_json_or_the_node_has_no_majority() {
 }
 
 #[test]
-fn both_commands_need_a_key_where_the_node_has_keys() {
-    let (shelf, cluster) = (Shelf::new(), Cluster::reserve(1));
-    let keys = shelf.0.join("keys");
+fn both_commands_need_an_api_key_if_the_node_has_keys() {
+    let (dir, cluster) = (BackupDir::new(), Cluster::reserve(1));
+    let keys = dir.0.join("keys");
     fs::write(&keys, "a-key-of-sixteen-characters\n").expect("the file can be written");
     let mut cluster = cluster.with(&["--api-keys-file", keys.to_str().expect("UTF-8")]);
     cluster.nodes[0].start();
     for name in ["backup", "restore"] {
-        let mut command = command(name, &cluster.nodes[0], &shelf.file());
+        let mut command = command(name, &cluster.nodes[0], &dir.file());
         run(&mut command).failed_with("--api-key-file");
         run(command.arg("--api-key-file").arg(&keys)).succeeded();
     }

@@ -1,4 +1,4 @@
-//! Messages on disk: restarts, wrong directories, damaged files, full disks, and erasing.
+//! The data directory: restarts, wrong directories, corrupt files, full disks and erasure.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use ringpost_testkit::cluster::free_addresses;
 use ringpost_testkit::{Client, Cluster, Node, PATIENCE, Position, Signal, http, wait_until};
 
-/// Returns a cluster of one node with a data directory, not started yet, and the directory.
+/// Reserves a single-node cluster with a data directory. Returns the cluster and that directory.
 fn node_with_disk(sync: &str) -> (Cluster, PathBuf) {
     let cluster = Cluster::reserve(1).with_disks(sync);
     let directory = cluster.directory.join("n1");
     (cluster, directory)
 }
 
-/// Like [`node_with_disk`], and starts the node.
+/// Like [`node_with_disk`], but also starts the node.
 fn started_with_disk(sync: &str) -> (Cluster, PathBuf) {
     let (mut cluster, directory) = node_with_disk(sync);
     cluster.nodes[0].start();
@@ -27,29 +27,29 @@ fn connect(node: &Node, user: &str) -> Client {
     Client::welcomed(&node.url(user)).0
 }
 
-/// Ends a node with a drain.
+/// Stops a node gracefully.
 #[track_caller]
 fn stop(node: &mut Node) {
     node.signal(Signal::Terminate);
     node.wait_exit(PATIENCE);
 }
 
-/// Kills a node, starts it again, and checks that bob gets these messages.
+/// Kills and restarts a node, and asserts that bob then receives these messages.
 #[track_caller]
-fn assert_a_crash_leaves(node: &mut Node, ids: &[&str]) {
+fn assert_survives_crash(node: &mut Node, ids: &[&str]) {
     node.signal(Signal::Kill);
     node.start();
     node.wait_ready();
     connect(node, "bob").expect_messages(ids);
 }
 
-/// Lets a node run under a `ulimit` for the size of files, from its next start on.
+/// Applies a `ulimit` on file size to a node, from its next start.
 fn limit_files(node: &mut Node, limit: &str) {
     let script = format!("trap '' XFSZ; ulimit {limit}; exec \"$0\" \"$@\"");
     node.runner = ["bash", "-c", &script].map(str::to_owned).to_vec();
 }
 
-/// Returns the files of a directory whose names begin like this, sorted.
+/// Returns the sorted paths of the files in `directory` whose names start with `prefix`.
 fn files(directory: &Path, prefix: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).expect("the directory exists");
     let names = entries.map(|entry| entry.expect("a readable directory").file_name());
@@ -60,7 +60,7 @@ fn files(directory: &Path, prefix: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn a_node_has_its_messages_and_read_positions_after_a_crash() {
+fn messages_and_acks_survive_a_crash() {
     let (mut cluster, _) = started_with_disk("always");
     let node = &mut cluster.nodes[0];
     let mut alice = connect(node, "alice");
@@ -91,7 +91,7 @@ fn a_node_has_its_messages_and_read_positions_after_a_crash() {
 }
 
 #[test]
-fn the_directory_of_another_node_is_rejected() {
+fn another_nodes_directory_is_rejected() {
     let (mut cluster, directory) = started_with_disk("always");
     let node = &mut cluster.nodes[0];
     let args = node.args.clone();
@@ -99,19 +99,19 @@ fn the_directory_of_another_node_is_rejected() {
         let ip = Ipv4Addr::LOCALHOST.into();
         let mut other = Node::new(id, free_addresses(ip), &directory);
         other.args.clone_from(&args);
-        let output = other.command().output().expect("the program starts");
+        let output = other.command().output().expect("the binary starts");
         assert!(!output.status.success());
         String::from_utf8(output.stderr).expect("UTF-8")
     };
     let used = rejection("n1");
-    assert!(used.contains("another process uses it"), "{used}");
+    assert!(used.contains("in use by another process"), "{used}");
     node.signal(Signal::Kill);
-    let strange = rejection("n2");
-    assert!(strange.contains("it belongs to the node n1"), "{strange}");
+    let foreign = rejection("n2");
+    assert!(foreign.contains("it belongs to node n1"), "{foreign}");
 }
 
 #[test]
-fn entries_before_a_damaged_one_are_restored() {
+fn entries_before_a_corrupt_one_are_recovered() {
     let (mut cluster, directory) = started_with_disk("always");
     let node = &mut cluster.nodes[0];
     let mut alice = connect(node, "alice");
@@ -122,11 +122,11 @@ fn entries_before_a_damaged_one_are_restored() {
     let journal = files(&directory, "journal").remove(0);
     let mut bytes = fs::read(&journal).expect("a readable file");
     let text = b"a flipped bit";
-    let places: Vec<usize> = (0..bytes.len() - text.len())
+    let offsets: Vec<usize> = (0..bytes.len() - text.len())
         .filter(|at| bytes[*at..].starts_with(text))
         .collect();
-    assert!(!places.is_empty(), "the file has the message");
-    for at in places {
+    assert!(!offsets.is_empty(), "the message is not in the journal");
+    for at in offsets {
         bytes[at] ^= 1;
     }
     fs::write(&journal, bytes).expect("a writable file");
@@ -144,7 +144,7 @@ fn entries_before_a_damaged_one_are_restored() {
 }
 
 #[test]
-fn a_deleted_directory_is_reported_and_written_again_once_it_exists() {
+fn a_deleted_directory_is_reported_and_rewritten_once_recreated() {
     let (mut cluster, directory) = started_with_disk("always");
     let node = &mut cluster.nodes[0];
     let mut alice = connect(node, "alice");
@@ -157,13 +157,13 @@ fn a_deleted_directory_is_reported_and_written_again_once_it_exists() {
     node.log_with("its file was deleted");
     fs::create_dir(&directory).expect("a new directory");
     let receipt = alice.find(2 * PATIENCE, |reply| reply["id"] == "during");
-    let receipt = receipt.expect("the message has an outcome");
+    let receipt = receipt.expect("a receipt arrives");
     assert_eq!(receipt["status"], "accepted", "{receipt}");
-    assert_a_crash_leaves(node, &["before", "during"]);
+    assert_survives_crash(node, &["before", "during"]);
 }
 
-/// Starts a node that can write at most 3 MB to a file.
-fn with_a_small_disk(sync: &str) -> Cluster {
+/// Starts a node whose files are limited to 3 MB each.
+fn with_small_disk(sync: &str) -> Cluster {
     let (mut cluster, _) = node_with_disk(sync);
     limit_files(&mut cluster.nodes[0], "-f 3000");
     cluster.nodes[0].start();
@@ -172,8 +172,8 @@ fn with_a_small_disk(sync: &str) -> Cluster {
 }
 
 #[test]
-fn with_immediate_sync_a_node_is_not_ready_if_its_disk_is_full() {
-    let cluster = with_a_small_disk("always");
+fn with_immediate_sync_a_full_disk_makes_the_node_unready() {
+    let cluster = with_small_disk("always");
     let node = &cluster.nodes[0];
     let mut alice = connect(node, "alice");
     let body = format!("\"{}\"", "x".repeat(50_000));
@@ -196,8 +196,8 @@ fn with_immediate_sync_a_node_is_not_ready_if_its_disk_is_full() {
 }
 
 #[test]
-fn with_delayed_sync_messages_are_accepted_if_the_disk_is_full() {
-    let cluster = with_a_small_disk("10ms");
+fn with_delayed_sync_a_full_disk_does_not_block_sends() {
+    let cluster = with_small_disk("10ms");
     let node = &cluster.nodes[0];
     let mut alice = connect(node, "alice");
     let body = format!("\"{}\"", "x".repeat(50_000));
@@ -215,7 +215,7 @@ fn with_delayed_sync_messages_are_accepted_if_the_disk_is_full() {
 
 #[cfg(unix)]
 #[test]
-fn the_directory_and_its_files_are_private_also_if_they_were_not() {
+fn the_directory_and_its_files_are_made_private() {
     use std::os::unix::fs::PermissionsExt as _;
 
     let (mut cluster, directory) = node_with_disk("always");
@@ -225,14 +225,15 @@ fn the_directory_and_its_files_are_private_also_if_they_were_not() {
         cluster.nodes[0].signal(Signal::Kill);
         let mut files = files(&directory, "");
         files.retain(|path| path.is_file());
-        let of_files = files.iter().fold(0, |all, file| all | mode(file));
-        let modes = (mode(&directory), of_files);
+        let file_modes = files.iter().fold(0, |all, file| all | mode(file));
+        let modes = (mode(&directory), file_modes);
         for (path, mode) in files
             .iter()
             .map(|path| (path, 0o644))
             .chain([(&directory, 0o755)])
         {
-            fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("our own path");
+            fs::set_permissions(path, fs::Permissions::from_mode(mode))
+                .expect("the mode can be changed");
         }
         modes
     };
@@ -243,7 +244,7 @@ fn the_directory_and_its_files_are_private_also_if_they_were_not() {
 }
 
 #[test]
-fn the_check_rejects_a_directory_that_the_node_cannot_use() {
+fn serve_check_rejects_an_unusable_directory() {
     let mut cluster = Cluster::reserve(1);
     let directory = cluster.directory.join("new/data");
     let check = |id: &str, directory: &Path| {
@@ -256,17 +257,17 @@ fn the_check_rejects_a_directory_that_the_node_cannot_use() {
             id,
             "--data-dir",
         ]);
-        let output = command.arg(directory).output().expect("the program starts");
+        let output = command.arg(directory).output().expect("the binary starts");
         (
             output.status.code(),
             String::from_utf8_lossy(&output.stderr).into_owned(),
         )
     };
-    let assert_rejected = |id: &str, directory: &Path, words: &str| {
+    let assert_rejected = |id: &str, directory: &Path, needle: &str| {
         let (code, error) = check(id, directory);
         assert_eq!(code, Some(2), "{error}");
         assert!(
-            error.contains("--data-dir") && error.contains(words),
+            error.contains("--data-dir") && error.contains(needle),
             "{error}"
         );
     };
@@ -279,10 +280,10 @@ fn the_check_rejects_a_directory_that_the_node_cannot_use() {
     assert_eq!(
         check("n1", &directory).0,
         Some(0),
-        "beside the running node"
+        "the check works while the node is running"
     );
     node.signal(Signal::Kill);
-    assert_rejected("n2", &directory, "belongs to the node n1");
+    assert_rejected("n2", &directory, "belongs to node n1");
     assert_eq!(check("n1", &directory).0, Some(0));
     let file = directory.join("manifest");
     assert_rejected("n1", &file, "cannot be written");
@@ -290,19 +291,20 @@ fn the_check_rejects_a_directory_that_the_node_cannot_use() {
     #[cfg(target_os = "linux")]
     assert_rejected("n1", Path::new("/proc/ringpost"), "cannot be written");
     node.args.extend(["--cluster", "other"].map(String::from));
-    let start = node.command().output().expect("the program starts");
+    let start = node.command().output().expect("the binary starts");
     let error = String::from_utf8_lossy(&start.stderr);
     assert!(
         start.status.code() == Some(1) && error.contains("--data-dir"),
         "{error}"
     );
-    // A node starts in spite of damage.
-    fs::write(&file, "garbage").expect("our own file");
+    // Corruption does not prevent a node from starting, so the check passes.
+    fs::write(&file, "garbage").expect("the file is writable");
     assert_eq!(check("n1", &directory).0, Some(0));
 }
 
-/// Returns true if a file in the directory has this text. A compaction may delete files meanwhile.
-fn has_text(directory: &Path, text: &str) -> bool {
+/// Returns whether any file in the directory contains `text`. Skips files that a concurrent
+/// compaction deletes.
+fn contains_text(directory: &Path, text: &str) -> bool {
     let contents = files(directory, "").into_iter().flat_map(fs::read);
     contents
         .into_iter()
@@ -310,7 +312,7 @@ fn has_text(directory: &Path, text: &str) -> bool {
 }
 
 #[test]
-fn a_compaction_that_one_node_is_asked_for_erases_removed_text_on_all_disks() {
+fn compacting_via_one_node_erases_removed_text_from_all_disks() {
     let cluster = Cluster::reserve(3).with_disks("always").started();
     cluster.wait_settled(3 * PATIENCE);
     let node = &cluster.nodes[0];
@@ -324,11 +326,11 @@ fn a_compaction_that_one_node_is_asked_for_erases_removed_text_on_all_disks() {
             .iter()
             .map(|node| cluster.directory.join(&node.id));
         directories
-            .filter(|directory| has_text(directory, text))
+            .filter(|directory| contains_text(directory, text))
             .count()
     };
     let call = |method: &str, target: &str| {
-        let response = http::call(node.admin, (method, target), &[], b"").expect("an answer");
+        let response = http::call(node.admin, (method, target), &[], b"").expect("a response");
         assert_eq!(response.status, 200, "{response:?}");
         response.json()
     };
@@ -341,7 +343,7 @@ fn a_compaction_that_one_node_is_asked_for_erases_removed_text_on_all_disks() {
 }
 
 #[test]
-fn a_client_that_was_ahead_of_a_restored_directory_does_not_hear_recovered() {
+fn a_client_is_not_recovered_after_the_directory_is_rolled_back() {
     let (mut cluster, directory) = started_with_disk("always");
     let node = &mut cluster.nodes[0];
     let mut alice = connect(node, "alice");
@@ -354,10 +356,10 @@ fn a_client_that_was_ahead_of_a_restored_directory_does_not_hear_recovered() {
     alice.store_accepted("bob", "lost", "2");
     node.signal(Signal::Kill);
     for path in files(&directory, "") {
-        fs::remove_file(path).expect("our own file");
+        fs::remove_file(path).expect("the file is writable");
     }
     for (bytes, path) in backup {
-        fs::write(path, bytes).expect("our own directory");
+        fs::write(path, bytes).expect("the directory is writable");
     }
     for _ in 0..2 {
         node.start();
@@ -370,7 +372,7 @@ fn a_client_that_was_ahead_of_a_restored_directory_does_not_hear_recovered() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_lone_node_that_cannot_write_its_raft_log_starts_and_serves_once_it_can() {
+fn a_single_node_with_an_unwritable_raft_log_starts_and_serves_once_it_recovers() {
     let (mut cluster, directory) = started_with_disk("10ms");
     let node = &mut cluster.nodes[0];
     let mut alice = connect(node, "alice");
@@ -379,7 +381,7 @@ fn a_lone_node_that_cannot_write_its_raft_log_starts_and_serves_once_it_can() {
     stop(node);
     limit_files(node, "-S -f 0");
     node.start();
-    wait_until(2 * PATIENCE, "the node blames its disk", || {
+    wait_until(2 * PATIENCE, "the node reports the disk failure", || {
         node.get_admin("/readyz")
             .text()
             .contains("the data directory cannot be written")
@@ -388,8 +390,8 @@ fn a_lone_node_that_cannot_write_its_raft_log_starts_and_serves_once_it_can() {
     assert!(!directory.join("complete").exists());
     let mut prlimit = std::process::Command::new("prlimit");
     prlimit.args(["--fsize=unlimited:", "--pid", &node.pid().to_string()]);
-    assert!(prlimit.status().expect("prlimit of util-linux").success());
-    node.log_with("the data directory works again");
+    assert!(prlimit.status().expect("prlimit is installed").success());
+    node.log_with("the data directory has recovered");
     node.wait_ready();
     connect(node, "alice").store_accepted("bob", "after", "2");
     stop(node);

@@ -1,6 +1,8 @@
-//! This build restores the backups of earlier versions. If a test here fails, users cannot upgrade.
+//! Checks that this build can restore backups from earlier releases. If a test here fails, users
+//! cannot upgrade.
 //!
-//! `tests/data/record` has written the files with the program of each release, and nothing writes them again.
+//! `tests/data/record` wrote the fixtures with each release's own binary. They are never
+//! regenerated.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,36 +14,38 @@ use ringpost_testkit::{Cluster, Node, PATIENCE, wait_until};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// The folders in `tests/data`.
+/// The releases that have a folder in `tests/data`.
 const RELEASES: [&str; 1] = ["0.3.0"];
 
-/// What the node of a release has answered when it had the recorded data.
+/// The API responses that a release returned for the recorded data.
 #[derive(Deserialize)]
 struct Recording {
     unix_seconds: u64,
-    /// By the path below `/v1/`.
+    /// Responses, keyed by the path below `/v1/`.
     answers: BTreeMap<String, Value>,
 }
 
 impl Recording {
-    fn of(release: &str) -> Self {
-        let text = fs::read(file(release, "answers.json")).expect("the file is there");
+    fn load(release: &str) -> Self {
+        let text = fs::read(file(release, "answers.json")).expect("the file exists");
         serde_json::from_slice(&text).expect("a recording")
     }
 
-    /// Reserves a node whose clock shows the time just after the recording, so that no message has expired.
+    /// Reserves a node whose clock is set to just after the recording, so that no message has
+    /// expired.
     fn reserve_node(&self) -> Option<Cluster> {
-        let then = UNIX_EPOCH + Duration::from_secs(self.unix_seconds + 60);
-        let runner = runner_with_late_clock(then.elapsed().unwrap_or_default())?;
+        let recorded_at = UNIX_EPOCH + Duration::from_secs(self.unix_seconds + 60);
+        let runner = runner_with_late_clock(recorded_at.elapsed().unwrap_or_default())?;
         let mut cluster = Cluster::reserve(1);
         cluster.nodes[0].runner = runner;
         Some(cluster)
     }
 
-    /// Waits until the node gives the recorded answers. A user's list of rooms fills a moment after the rooms.
-    fn await_answers(&self, node: &Node, ignored: &[&str]) {
+    /// Waits until the node returns the recorded responses. Polling is needed because a user's room
+    /// list is rebuilt shortly after the rooms are restored.
+    fn wait_for_responses(&self, node: &Node, ignored: &[&str]) {
         for (path, recorded) in &self.answers {
-            wait_until(PATIENCE, &format!("{path} has {recorded}"), || {
+            wait_until(PATIENCE, &format!("{path} returns {recorded}"), || {
                 let found = node.get_admin(&format!("/v1/{path}")).json();
                 includes(&found, recorded, ignored)
             });
@@ -53,7 +57,8 @@ fn file(release: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/data/{release}/{name}"))
 }
 
-/// Compares two values, except for the `ignored` fields and those that a later version has added to `found`.
+/// Compares two values, skipping the `ignored` fields and any that a later version added to
+/// `found`.
 fn includes(found: &Value, recorded: &Value, ignored: &[&str]) -> bool {
     match (found, recorded) {
         (Value::Object(_), Value::Object(fields)) => fields.iter().all(|(name, value)| {
@@ -71,9 +76,9 @@ fn includes(found: &Value, recorded: &Value, ignored: &[&str]) -> bool {
 }
 
 #[test]
-fn the_backup_of_each_release_is_restored() {
+fn each_releases_backup_can_be_restored() {
     for release in RELEASES {
-        let recording = Recording::of(release);
+        let recording = Recording::load(release);
         let Some(cluster) = recording.reserve_node() else {
             return;
         };
@@ -81,9 +86,9 @@ fn the_backup_of_each_release_is_restored() {
         let node = &cluster.nodes[0];
         let url = format!("http://{}", node.admin);
         let backup = file(release, "backup").display().to_string();
-        let (said, is_restored) = run(&["restore", "--node", &url, "--from", &backup]);
-        assert!(is_restored, "{said}");
-        // A restore gives the messages new positions.
-        recording.await_answers(node, &["epoch", "offset"]);
+        let (output, is_restored) = run(&["restore", "--node", &url, "--from", &backup]);
+        assert!(is_restored, "{output}");
+        // A restore assigns new positions to messages.
+        recording.wait_for_responses(node, &["epoch", "offset"]);
     }
 }

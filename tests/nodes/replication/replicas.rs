@@ -1,4 +1,5 @@
-//! What `accepted` and `recovered` promise while nodes are absent: `--min-copies auto`, restarts, drains, failed disks.
+//! The guarantees behind `accepted` and `recovered` while nodes are absent: `--min-copies auto`,
+//! restarts, drains and disk failures.
 
 use std::time::Duration;
 
@@ -8,18 +9,19 @@ use ringpost_testkit::{
 };
 use serde_json::{Value, json};
 
-/// So many users that each set of two nodes has the copies of some.
+/// Enough users that every pair of nodes holds both replicas of some inbox.
 const USERS: usize = 40;
-/// Sends outlast a failover, also on a busy machine.
-const PATIENT: [&str; 2] = ["--request-timeout", "9s"];
+/// A request timeout that outlasts a failover, even on a busy machine.
+const LONG_TIMEOUT: [&str; 2] = ["--request-timeout", "9s"];
 
-/// Deadline for a cluster to settle. After a map in doubt, partitions wait 15 s for old leases.
-fn settling() -> Duration {
+/// Deadline for a cluster to settle. It covers the 15 s that unclean recovery waits for old leases
+/// to expire.
+fn settle_timeout() -> Duration {
     promised(3 * PATIENCE)
 }
 
 fn with_disks(count: usize, sync: &str) -> Cluster {
-    let cluster = Cluster::reserve(count).with(&PATIENT);
+    let cluster = Cluster::reserve(count).with(&LONG_TIMEOUT);
     cluster.with_disks(sync).started()
 }
 
@@ -27,21 +29,22 @@ fn users() -> impl Iterator<Item = String> {
     (0..USERS).map(|n| format!("user{n}"))
 }
 
-/// Sends a message to each user, as a backend. Checks that all are accepted with this number of copies.
+/// Sends a message to every user via the HTTP API, and asserts that each is accepted with this
+/// number of replicas.
 #[track_caller]
 fn send_to_all(node: &Node, id: &str, copies: u64) {
     let message = |user| json!({"from": "shop", "to": {"user": user}, "id": id, "body": 1});
     let batch = Value::Array(users().map(message).collect()).to_string();
     let headers = [("Content-Type", "application/json")];
-    let answer = http::call(node.admin, ("POST", "/v1/send"), &headers, batch.as_bytes());
-    let receipts = answer.expect("the node answers").json();
+    let response = http::call(node.admin, ("POST", "/v1/send"), &headers, batch.as_bytes());
+    let receipts = response.expect("the node responds").json();
     for receipt in receipts.as_array().expect("a list") {
         assert_eq!(receipt["status"], "accepted", "{receipt}");
         assert_eq!(receipt["copies"], copies, "{receipt}");
     }
 }
 
-/// Returns the position of each user after the message with this id, the only one so far.
+/// Reads each user's only message, which must have this ID, and returns the positions.
 fn read_all(node: &Node, id: &str) -> Vec<Position> {
     let read = |user: String| {
         let (mut client, _) = Client::welcomed(&node.url(&user));
@@ -50,12 +53,13 @@ fn read_all(node: &Node, id: &str) -> Vec<Position> {
     users().map(read).collect()
 }
 
-/// Resumes each user. Those that hear `recovered:true` must get these messages. Returns their number.
+/// Resumes every user's inbox, and returns how many report `recovered:true`. Those must receive the
+/// `missed` messages.
 #[track_caller]
 fn resume_all(node: &Node, positions: &[Position], missed: &[&str]) -> usize {
     let is_recovered = |(user, position): &(String, &Position)| {
         let (mut client, welcome) = Client::welcomed(&(node.url(user) + &position.query()));
-        // The field is missing while the inbox waits for absent nodes.
+        // The field is missing while the inbox is unavailable.
         let is_recovered = welcome["recovered"] == true;
         if is_recovered {
             client.expect_messages(missed);
@@ -66,7 +70,7 @@ fn resume_all(node: &Node, positions: &[Position], missed: &[&str]) -> usize {
 }
 
 fn kill(cluster: &mut Cluster, indexes: &[usize]) {
-    // No node must have the time to notice the end of another one.
+    // Pause them all first, so that none can notice that another has died.
     for signal in [Signal::Stop, Signal::Kill] {
         for index in indexes {
             cluster.nodes[*index].signal(signal);
@@ -78,19 +82,19 @@ fn kill(cluster: &mut Cluster, indexes: &[usize]) {
 fn drain(cluster: &mut Cluster, index: usize) {
     let node = &mut cluster.nodes[index];
     node.signal(Signal::Terminate);
-    // Less than `--drain-timeout`.
+    // Shorter than `--drain-timeout`.
     assert!(node.wait_exit(Duration::from_secs(25)).success());
 }
 
 #[track_caller]
 fn restart(cluster: &mut Cluster, indexes: &[usize]) {
     cluster.start_in_order(indexes);
-    cluster.wait_settled(settling());
+    cluster.wait_settled(settle_timeout());
 }
 
 #[test]
-fn a_node_that_is_cut_off_accepts_nothing_and_is_not_ready_until_the_others_are_back() {
-    let mut cluster = Cluster::of(3, &PATIENT);
+fn an_isolated_node_is_unready_and_accepts_nothing_until_the_others_return() {
+    let mut cluster = Cluster::of(3, &LONG_TIMEOUT);
     let user = cluster.user_of(0, "bob");
     let url = cluster.nodes[0].url(&user);
     let (mut bob, _) = Client::welcomed(&url);
@@ -112,7 +116,7 @@ fn a_node_that_is_cut_off_accepts_nothing_and_is_not_ready_until_the_others_are_
     for node in &mut cluster.nodes[1..] {
         node.signal(Signal::Continue);
     }
-    cluster.wait_settled(settling());
+    cluster.wait_settled(settle_timeout());
     send_to_all(&cluster.nodes[0], "after", 2);
     let (mut bob, welcome) = Client::welcomed(&url);
     assert_eq!(welcome["recovered"], true, "{welcome}");
@@ -120,36 +124,38 @@ fn a_node_that_is_cut_off_accepts_nothing_and_is_not_ready_until_the_others_are_
 }
 
 #[test]
-fn sends_outlast_a_failover_and_a_dead_node_no_longer_counts_after_the_longest_absence() {
-    let flags = [&PATIENT[..], &["--max-absence", "2s"]].concat();
+fn sends_survive_a_failover_and_a_dead_node_stops_counting_after_max_absence() {
+    let flags = [&LONG_TIMEOUT[..], &["--max-absence", "2s"]].concat();
     let mut cluster = Cluster::of(3, &flags);
     kill(&mut cluster, &[2]);
     send_to_all(&cluster.nodes[0], "during", 2);
-    wait_until(settling(), "one copy is enough", || {
+    wait_until(settle_timeout(), "one replica is enough", || {
         cluster.nodes[0].metric("ringpost_min_copies") == 1
     });
     drain(&mut cluster, 1);
-    cluster.wait_settled(settling());
+    cluster.wait_settled(settle_timeout());
     send_to_all(&cluster.nodes[0], "alone", 1);
 }
 
 #[test]
-fn nodes_that_leave_by_a_drain_do_not_count_until_they_come_back() {
-    let mut cluster = Cluster::of(3, &PATIENT);
+fn drained_nodes_do_not_count_until_they_return() {
+    let mut cluster = Cluster::of(3, &LONG_TIMEOUT);
     let min_copies = |cluster: &Cluster| cluster.nodes[0].metric("ringpost_min_copies");
     drain(&mut cluster, 2);
-    wait_until(PATIENCE, "two nodes count", || min_copies(&cluster) == 1);
+    wait_until(PATIENCE, "only two nodes are counted", || {
+        min_copies(&cluster) == 1
+    });
     restart(&mut cluster, &[2]);
     assert_eq!(min_copies(&cluster), 2);
     drain(&mut cluster, 2);
     drain(&mut cluster, 1);
-    cluster.wait_settled(settling());
+    cluster.wait_settled(settle_timeout());
     assert_eq!(cluster.nodes[0].metric("ringpost_members_absent"), 0);
     send_to_all(&cluster.nodes[0], "alone", 1);
 }
 
 #[test]
-fn nodes_that_have_stopped_in_turn_regain_a_quorum_without_the_last_one() {
+fn nodes_stopped_one_by_one_regain_a_quorum_without_the_last() {
     let mut cluster = with_disks(3, "100ms");
     send_to_all(&cluster.nodes[0], "first", 2);
     let positions = read_all(&cluster.nodes[0], "first");
@@ -157,7 +163,7 @@ fn nodes_that_have_stopped_in_turn_regain_a_quorum_without_the_last_one() {
         drain(&mut cluster, index);
     }
     cluster.start_in_order(&[2, 1]);
-    wait_until(settling(), "n2 and n3 have a quorum", || {
+    wait_until(settle_timeout(), "n2 and n3 have a quorum", || {
         cluster.nodes[1].metric("ringpost_has_majority") == 1
     });
     restart(&mut cluster, &[0]);
@@ -165,7 +171,7 @@ fn nodes_that_have_stopped_in_turn_regain_a_quorum_without_the_last_one() {
 }
 
 #[test]
-fn after_a_stop_of_all_nodes_two_of_three_have_everything_and_one_alone_waits() {
+fn after_a_full_outage_two_of_three_nodes_recover_everything_but_one_waits() {
     let mut cluster = with_disks(3, "always");
     send_to_all(&cluster.nodes[0], "first", 2);
     let positions = read_all(&cluster.nodes[0], "first");
@@ -174,7 +180,7 @@ fn after_a_stop_of_all_nodes_two_of_three_have_everything_and_one_alone_waits() 
         node.signal(Signal::Terminate);
     }
     for node in &mut cluster.nodes {
-        node.wait_exit(settling());
+        node.wait_exit(settle_timeout());
     }
     restart(&mut cluster, &[0, 1, 2]);
     assert_eq!(
@@ -193,17 +199,17 @@ fn after_a_stop_of_all_nodes_two_of_three_have_everything_and_one_alone_waits() 
 }
 
 #[test]
-fn old_copies_are_not_taken_for_the_newest_while_absent_nodes_may_have_more() {
+fn stale_replicas_are_not_served_while_absent_nodes_may_have_newer_data() {
     let mut cluster = with_disks(5, "always");
     send_to_all(&cluster.nodes[0], "first", 2);
     let positions = read_all(&cluster.nodes[0], "first");
     kill(&mut cluster, &[0]);
-    cluster.wait_settled(settling());
+    cluster.wait_settled(settle_timeout());
     send_to_all(&cluster.nodes[1], "second", 2);
     kill(&mut cluster, &[1, 2, 3, 4]);
     cluster.start_in_order(&[0, 1, 2]);
     cluster.running().for_each(Node::wait_ready);
-    // The partitions of n4 and n5 wait, although n1 has old copies of some.
+    // Partitions on n4 and n5 stay unavailable, even though n1 has stale replicas of some.
     let served = resume_all(&cluster.nodes[0], &positions, &["second"]);
     assert!((1..USERS).contains(&served), "{served}");
     restart(&mut cluster, &[3]);
@@ -214,15 +220,15 @@ fn old_copies_are_not_taken_for_the_newest_while_absent_nodes_may_have_more() {
 }
 
 #[test]
-fn a_node_that_has_lost_its_disk_does_not_vouch_for_old_copies() {
+fn a_node_that_lost_its_disk_does_not_vouch_for_stale_replicas() {
     let mut cluster = with_disks(3, "always");
     send_to_all(&cluster.nodes[0], "first", 2);
     let positions = read_all(&cluster.nodes[0], "first");
     kill(&mut cluster, &[0]);
     send_to_all(&cluster.nodes[1], "second", 2);
     kill(&mut cluster, &[1, 2]);
-    std::fs::remove_dir_all(cluster.directory.join("n2")).expect("our own directory");
-    // These two do not know where the second messages went, so they wait for n3.
+    std::fs::remove_dir_all(cluster.directory.join("n2")).expect("the directory is writable");
+    // Neither of these knows where the second messages were stored, so they wait for n3.
     cluster.start_in_order(&[0, 1]);
     cluster.running().for_each(Node::wait_cut_off);
     cluster.start_in_order(&[2]);
@@ -236,12 +242,12 @@ fn a_node_that_has_lost_its_disk_does_not_vouch_for_old_copies() {
 }
 
 #[test]
-fn a_damaged_map_is_reported_and_learned_from_the_others() {
+fn a_corrupt_map_is_reported_and_fetched_from_peers() {
     let mut cluster = with_disks(3, "always");
     send_to_all(&cluster.nodes[0], "first", 2);
     let positions = read_all(&cluster.nodes[0], "first");
     kill(&mut cluster, &[0]);
-    std::fs::write(cluster.directory.join("n1/map"), "damaged").expect("our own file");
+    std::fs::write(cluster.directory.join("n1/map"), "damaged").expect("the file is writable");
     restart(&mut cluster, &[0]);
     let node = &cluster.nodes[0];
     node.log_with("the partition map in the data directory is damaged");
@@ -251,8 +257,8 @@ fn a_damaged_map_is_reported_and_learned_from_the_others() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_node_whose_disk_fails_hands_over_and_serves_sessions_until_the_disk_works_again() {
-    let flags = [&PATIENT[..], &["--redirect", "never"]].concat();
+fn a_node_with_a_failed_disk_hands_off_and_keeps_serving_sessions_until_it_recovers() {
+    let flags = [&LONG_TIMEOUT[..], &["--redirect", "never"]].concat();
     let mut cluster = Cluster::reserve(3).with(&flags).with_disks("always");
     let runner = ["bash", "-c", "trap '' XFSZ; exec \"$0\" \"$@\""];
     cluster.nodes[0].runner = runner.map(str::to_owned).to_vec();
@@ -270,26 +276,30 @@ fn a_node_whose_disk_fails_hands_over_and_serves_sessions_until_the_disk_works_a
 
     limit_files("1");
     alice.send_stored(&user, "during", "1");
-    let receipt = alice.reply_to("during", settling());
+    let receipt = alice.reply_to("during", settle_timeout());
     assert_ne!(outcome(&receipt), "unreachable", "{receipt}");
-    wait_until(settling(), "the node has given its copies away", || {
-        node.metric("ringpost_streams_held") == 0
-    });
-    cluster.wait_settled(settling());
+    wait_until(
+        settle_timeout(),
+        "the node has handed off its replicas",
+        || node.metric("ringpost_streams_held") == 0,
+    );
+    cluster.wait_settled(settle_timeout());
     assert_eq!(alice.store_accepted(&user, "during", "1"), 2);
     send_to_all(node, "second", 2);
 
     limit_files("unlimited");
-    wait_until(settling(), "the node has its share again", || {
+    wait_until(settle_timeout(), "the node owns partitions again", || {
         node.metric("ringpost_streams_owned") > 0
     });
-    cluster.wait_settled(settling());
+    cluster.wait_settled(settle_timeout());
     kill(&mut cluster, &[0, 1, 2]);
     cluster.nodes[0].start();
-    wait_until(PATIENCE, "the disk has the copies of the node", || {
-        cluster.nodes[0].metric("ringpost_streams_held") > 0
-    });
-    // The vote of n1 was only in its memory since the failure, so the map needs both other nodes.
+    wait_until(
+        PATIENCE,
+        "the node has loaded its replicas from disk",
+        || cluster.nodes[0].metric("ringpost_streams_held") > 0,
+    );
+    // Since the failure, n1's vote existed only in memory, so a quorum needs both other nodes.
     restart(&mut cluster, &[1, 2]);
     assert_eq!(
         resume_all(&cluster.nodes[0], &positions, &["second"]),
@@ -298,9 +308,9 @@ fn a_node_whose_disk_fails_hands_over_and_serves_sessions_until_the_disk_works_a
 }
 
 #[test]
-fn a_node_with_a_disk_is_expected_back_after_sigterm_and_nobody_copies_its_data() {
+fn a_durable_node_is_expected_back_after_sigterm_and_its_data_is_not_copied() {
     let cluster = Cluster::reserve(3)
-        .with(&PATIENT)
+        .with(&LONG_TIMEOUT)
         .with(&["--repair-after", "10m"]);
     let mut cluster = cluster.with_disks("100ms").started();
     send_to_all(&cluster.nodes[0], "before", 2);
@@ -314,16 +324,16 @@ fn a_node_with_a_disk_is_expected_back_after_sigterm_and_nobody_copies_its_data(
     let before = held(&cluster);
 
     cluster.nodes[2].signal(Signal::Terminate);
-    assert!(cluster.nodes[2].wait_exit(settling()).success());
-    let absent = || cluster.nodes[0].view().expect("the node answers").0["absent"].clone();
-    wait_until(settling(), "n3 is an absent member", || {
+    assert!(cluster.nodes[2].wait_exit(settle_timeout()).success());
+    let absent = || cluster.nodes[0].view().expect("the node responds").0["absent"].clone();
+    wait_until(settle_timeout(), "n3 is an absent member", || {
         absent() == json!(["n3"])
     });
     assert_eq!(held(&cluster), before);
     send_to_all(&cluster.nodes[0], "meanwhile", 2);
 
     cluster.nodes[2].start();
-    cluster.wait_settled(settling());
+    cluster.wait_settled(settle_timeout());
     assert!(cluster.nodes[2].metric("ringpost_fetched_bytes_total") > 0);
     cluster.nodes[0].signal(Signal::Kill);
     send_to_all(&cluster.nodes[2], "after", 2);
@@ -334,13 +344,13 @@ fn a_node_with_a_disk_is_expected_back_after_sigterm_and_nobody_copies_its_data(
 }
 
 #[test]
-fn nodes_that_start_without_a_third_one_are_ready_although_they_put_off_its_repair() {
+fn nodes_starting_without_the_third_are_ready_while_repair_is_deferred() {
     let cluster = Cluster::reserve(3)
-        .with(&PATIENT)
+        .with(&LONG_TIMEOUT)
         .with(&["--repair-after", "10m"]);
     let mut cluster = cluster.with_disks("always").started();
-    // A new owner gives its stand-in the last operations, because it does not know that they were committed. Only those
-    // before them are old data.
+    // A new owner sends its temporary replica the latest operations, because it does not know that
+    // they were committed. Only earlier operations count as old data, hence two rounds.
     for id in ["old", "last"] {
         send_to_all(&cluster.nodes[0], id, 2);
     }
@@ -351,37 +361,41 @@ fn nodes_that_start_without_a_third_one_are_ready_although_they_put_off_its_repa
     assert!(!cluster.settled());
 }
 
-/// Returns a cluster whose last node has stopped for a restart. The others stand in for it, and would put off its repair for longer
-/// than any test waits. No drain ends by its time-out.
+/// Returns a cluster whose last node has stopped for a restart. The other nodes hold temporary
+/// replicas in its place. Repair and the drain timeout are both set longer than any test waits.
 fn cluster_with_temp_replicas(nodes: usize) -> Cluster {
     let flags = ["--repair-after", "10m", "--drain-timeout", "10m"];
-    let cluster = Cluster::reserve(nodes).with(&PATIENT).with(&flags);
+    let cluster = Cluster::reserve(nodes).with(&LONG_TIMEOUT).with(&flags);
     let mut cluster = cluster.with_disks("100ms").started();
     for id in ["old", "last"] {
         send_to_all(&cluster.nodes[0], id, 2);
     }
     cluster.nodes[nodes - 1].signal(Signal::Terminate);
-    assert!(cluster.nodes[nodes - 1].wait_exit(settling()).success());
+    assert!(
+        cluster.nodes[nodes - 1]
+            .wait_exit(settle_timeout())
+            .success()
+    );
     send_to_all(&cluster.nodes[0], "meanwhile", 2);
     cluster
 }
 
 #[test]
-fn the_restart_of_a_temp_replica_does_not_wait_for_a_repair_that_is_put_off() {
+fn restarting_a_temp_replica_does_not_wait_for_a_deferred_repair() {
     let mut cluster = cluster_with_temp_replicas(3);
     cluster.nodes[1].signal(Signal::Terminate);
-    assert!(cluster.nodes[1].wait_exit(settling()).success());
+    assert!(cluster.nodes[1].wait_exit(settle_timeout()).success());
     cluster.start_in_order(&[1]);
     cluster.running().for_each(Node::wait_ready);
     send_to_all(&cluster.nodes[0], "after", 2);
 }
 
 #[test]
-fn a_temp_replica_that_leaves_for_good_is_replaced_at_once() {
+fn a_removed_temp_replica_is_replaced_immediately() {
     let mut cluster = cluster_with_temp_replicas(4);
     let target = ("DELETE", "/v1/cluster/members/n3");
-    let answer = http::call(cluster.nodes[0].admin, target, &[], b"").unwrap();
-    assert!([200, 202].contains(&answer.status), "{}", answer.text());
-    assert!(cluster.nodes[2].wait_exit(settling()).success());
+    let response = http::call(cluster.nodes[0].admin, target, &[], b"").unwrap();
+    assert!([200, 202].contains(&response.status), "{}", response.text());
+    assert!(cluster.nodes[2].wait_exit(settle_timeout()).success());
     send_to_all(&cluster.nodes[0], "after", 2);
 }

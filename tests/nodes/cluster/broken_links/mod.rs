@@ -1,4 +1,4 @@
-//! Two nodes that cannot reach each other, while a third one reaches both.
+//! Link relaying: two nodes cannot reach each other, but a third can reach both.
 #![cfg(target_os = "linux")]
 
 use std::fs;
@@ -11,12 +11,12 @@ use ringpost_testkit::stored::RECEIPT;
 use ringpost_testkit::{Client, Cluster, PATIENCE, Signal, promised, wait_until};
 use serde_json::json;
 
-/// Both ways between n1 and n2.
-const BOTH_WAYS: [Way; 2] = [(0, 1), (1, 0)];
-/// The default of `--request-timeout`. The nodes of a busy machine get more.
+/// Both directions between n1 and n2.
+const BOTH_DIRECTIONS: [Way; 2] = [(0, 1), (1, 0)];
+/// The default `--request-timeout`, before it is scaled for slow machines.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Creates nodes with TLS between them. They are not started.
+/// Reserves a cluster with peer TLS and a controllable network, without starting it.
 fn reserve(count: usize) -> (Cluster, Network) {
     let cluster = Cluster::reserve(count);
     let secret = cluster.directory.join("secret");
@@ -36,7 +36,8 @@ fn started(count: usize) -> (Cluster, Network) {
     (cluster, network)
 }
 
-/// Waits until all links are up, each node has this number of relayed ones, and no copies are missing.
+/// Waits until all links are up, each node has its `expected` number of relayed links, and all
+/// partitions are fully replicated.
 #[track_caller]
 fn wait_relayed(cluster: &Cluster, expected: &[u64]) {
     let others = cluster.running().count() as u64 - 1;
@@ -50,23 +51,24 @@ fn wait_relayed(cluster: &Cluster, expected: &[u64]) {
     cluster.wait_settled(promised(3 * PATIENCE));
 }
 
-/// A user of a node, with a session at that node.
+/// A user connected to the node that owns it.
 struct User {
     name: String,
     client: Client,
 }
 
 impl User {
-    fn of(cluster: &Cluster, index: usize) -> Self {
+    fn connect(cluster: &Cluster, index: usize) -> Self {
         let name = cluster.user_of(index, "user");
         let (client, _) = Client::welcomed(&cluster.nodes[index].url(&name));
         Self { name, client }
     }
 
-    /// Checks that a stored message, a transient one and a question about presence reach the other user's node.
+    /// Asserts that a stored message, a transient message and a presence query all reach the other
+    /// user's node.
     #[track_caller]
-    fn reaches(&mut self, other: &mut Self, id: &str) {
-        // Larger than a chunk of a tunnel, together with the frames around it.
+    fn assert_reaches(&mut self, other: &mut Self, id: &str) {
+        // With its framing, this is larger than one tunnel chunk.
         let body = json!("x".repeat(60_000)).to_string();
         self.client.send_stored(&other.name, id, &body);
         let receipt = self.client.reply_to(id, promised(RECEIPT));
@@ -77,15 +79,15 @@ impl User {
         let transient = format!("{id}-transient");
         assert_eq!(self.client.deliver(&other.name, &transient, "1"), "sent");
         other.client.expect_messages(&[&transient]);
-        let question = json!({"type":"presence","id":"p","users":[other.name]});
-        self.client.send_json(&question);
-        let answer = self.client.reply_to("p", RECEIPT);
-        assert_eq!(answer["online"][&other.name], true, "{answer}");
+        let query = json!({"type":"presence","id":"p","users":[other.name]});
+        self.client.send_json(&query);
+        let reply = self.client.reply_to("p", RECEIPT);
+        assert_eq!(reply["online"][&other.name], true, "{reply}");
     }
 }
 
 #[track_caller]
-fn assert_nobody_was_down(cluster: &Cluster) {
+fn assert_no_node_was_down(cluster: &Cluster) {
     for node in cluster.running() {
         let log = node.log_text();
         let is_about_a_node = |line: &&str| !line.contains("link is down");
@@ -95,30 +97,30 @@ fn assert_nobody_was_down(cluster: &Cluster) {
 }
 
 #[test]
-fn messages_go_through_a_third_node_from_the_moment_that_a_link_breaks() {
+fn messages_are_relayed_as_soon_as_a_link_breaks() {
     let (cluster, network) = started(3);
-    let (mut alice, mut bob) = (User::of(&cluster, 0), User::of(&cluster, 1));
-    for (id, fault, ways, relayed) in [
-        ("dropped", Fault::Drop, &BOTH_WAYS[..], [1, 1, 0]),
-        ("refused", Fault::Reject, &BOTH_WAYS[..1], [1, 0, 0]),
+    let (mut alice, mut bob) = (User::connect(&cluster, 0), User::connect(&cluster, 1));
+    for (id, fault, directions, relayed) in [
+        ("dropped", Fault::Drop, &BOTH_DIRECTIONS[..], [1, 1, 0]),
+        ("rejected", Fault::Reject, &BOTH_DIRECTIONS[..1], [1, 0, 0]),
     ] {
-        network.cut(fault, ways);
-        alice.reaches(&mut bob, id);
+        network.cut(fault, directions);
+        alice.assert_reaches(&mut bob, id);
         wait_relayed(&cluster, &relayed);
-        bob.reaches(&mut alice, id);
+        bob.assert_reaches(&mut alice, id);
         network.heal();
         wait_relayed(&cluster, &[0, 0, 0]);
     }
     assert!(cluster.nodes[2].metric("ringpost_tunnel_bytes_total") > 3 * 60_000);
     let log = cluster.nodes[0].log_with("link is direct again");
     assert!(log.contains("link is relayed") && log.contains("relay=n3"));
-    assert_nobody_was_down(&cluster);
+    assert_no_node_was_down(&cluster);
 }
 
 #[test]
-fn a_node_joins_although_it_cannot_reach_one_member() {
+fn a_node_joins_even_if_one_member_is_unreachable() {
     let (mut cluster, network) = reserve(3);
-    network.cut(Fault::Drop, &BOTH_WAYS);
+    network.cut(Fault::Drop, &BOTH_DIRECTIONS);
     network.start(&mut cluster, &[0, 2]);
     wait_relayed(&cluster, &[0, 0]);
     let users: Vec<String> = (0..20).map(|number| format!("early{number}")).collect();
@@ -128,19 +130,20 @@ fn a_node_joins_although_it_cannot_reach_one_member() {
     }
     network.start(&mut cluster, &[1]);
     wait_relayed(&cluster, &[1, 1, 0]);
-    let (mut alice, mut bob) = (User::of(&cluster, 0), User::of(&cluster, 1));
-    alice.reaches(&mut bob, "there");
-    bob.reaches(&mut alice, "back");
+    let (mut alice, mut bob) = (User::connect(&cluster, 0), User::connect(&cluster, 1));
+    alice.assert_reaches(&mut bob, "there");
+    bob.assert_reaches(&mut alice, "back");
     for user in &users {
         let (mut reader, _) = Client::welcomed(&cluster.nodes[cluster.owner(user)].url(user));
         reader.expect_messages(&[user]);
     }
-    assert_nobody_was_down(&cluster);
+    assert_no_node_was_down(&cluster);
 }
 
-/// Sends transient messages, which nobody repeats, until `is_over`. All must be confirmed, and arrive once and in order.
+/// Streams transient messages until `is_done` returns true. They are never retried, so any
+/// interruption of the link shows up: each must get a receipt and arrive once, in order.
 #[track_caller]
-fn stream_until(from: &mut User, to: &mut User, is_over: impl Fn() -> bool) {
+fn stream_until(from: &mut User, to: &mut User, is_done: impl Fn() -> bool) {
     let deadline = Instant::now() + promised(3 * PATIENCE);
     let send = |from: &mut User, round: usize| {
         let ids: Vec<String> = (0..50).map(|number| format!("{round}-{number}")).collect();
@@ -148,56 +151,57 @@ fn stream_until(from: &mut User, to: &mut User, is_over: impl Fn() -> bool) {
         from.client.send_texts(&texts.collect::<Vec<_>>());
         ids
     };
-    let mut under_way = send(from, 0);
+    let mut in_flight = send(from, 0);
     for round in 1.. {
         assert!(Instant::now() < deadline, "the link has not moved");
-        // The next messages are sent first, so that the link is never idle.
-        let next = if is_over() {
+        // Send the next batch before checking this one, so that the link is never idle.
+        let next = if is_done() {
             Vec::new()
         } else {
             send(from, round)
         };
-        for id in &under_way {
+        for id in &in_flight {
             assert_eq!(outcome(&from.client.reply_to(id, RECEIPT)), "sent", "{id}");
             to.client.expect_messages(&[id]);
         }
-        under_way = next;
-        if under_way.is_empty() {
+        in_flight = next;
+        if in_flight.is_empty() {
             return;
         }
     }
 }
 
 #[test]
-fn a_link_moves_to_another_relay_and_back_to_the_direct_route_without_a_break() {
+fn a_link_switches_relays_and_returns_to_the_direct_route_without_interruption() {
     let (mut cluster, network) = started(4);
-    let (mut alice, mut bob) = (User::of(&cluster, 0), User::of(&cluster, 1));
-    network.cut(Fault::Reject, &BOTH_WAYS[..1]);
+    let (mut alice, mut bob) = (User::connect(&cluster, 0), User::connect(&cluster, 1));
+    network.cut(Fault::Reject, &BOTH_DIRECTIONS[..1]);
     wait_relayed(&cluster, &[1, 0, 0, 0]);
-    let count = |cluster: &Cluster, words: &str| {
+    let count = |cluster: &Cluster, needle: &str| {
         let log = cluster.nodes[0].log_text();
         let lines = log.lines().filter(|line| line.contains("peer=n2}"));
-        lines.filter(|line| line.contains(words)).count()
+        lines.filter(|line| line.contains(needle)).count()
     };
     let log = cluster.nodes[0].log_with("link is relayed");
     let last = log.lines().rfind(|line| line.contains("link is relayed"));
-    let relay = 2 + usize::from(last.is_some_and(|line| line.contains("relay=n4")));
-    let (breaks, relays) = (count(&cluster, "is down"), count(&cluster, "is relayed"));
+    let is_n4 = last.is_some_and(|line| line.contains("relay=n4"));
+    let relay = if is_n4 { 3 } else { 2 };
+    let (down_before, relayed_before) = (count(&cluster, "is down"), count(&cluster, "is relayed"));
 
-    // A session keeps the relay draining for a while.
-    let _stays = User::of(&cluster, relay);
+    // An open session keeps the relay draining for a while.
+    let _session = User::connect(&cluster, relay);
     cluster.nodes[relay].signal(Signal::Terminate);
     wait_until(PATIENCE, "the link has another relay", || {
-        count(&cluster, "is relayed") > relays
+        count(&cluster, "is relayed") > relayed_before
     });
     cluster.nodes[relay].wait_exit(promised(4 * PATIENCE));
     wait_relayed(&cluster, &[1, 0, 0]);
 
-    let returns = count(&cluster, "is direct again");
+    let direct_before = count(&cluster, "is direct again");
     network.heal();
     stream_until(&mut alice, &mut bob, || {
-        count(&cluster, "is direct again") > returns
+        count(&cluster, "is direct again") > direct_before
     });
-    alice.reaches(&mut bob, "afterwards");
-    assert_eq!(count(&cluster, "is down"), breaks);
+    alice.assert_reaches(&mut bob, "afterwards");
+    assert_eq!(count(&cluster, "is down"), down_before);
 }

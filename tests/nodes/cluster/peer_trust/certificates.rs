@@ -1,22 +1,23 @@
-//! Nodes with certificates of a CA.
+//! Peer authentication with CA-signed certificates.
 
 use ringpost_testkit::{Cluster, Node, PATIENCE, wait_until};
 use tonic::{Code, Status};
 
-use super::files::{Ca, Certified, give_certificate, peer_file, write};
+use super::files::{Ca, CertifiedKey, peer_file, set_certificate, write};
 use super::peer::{self, Caller};
-use super::talk::Talk;
+use super::talk::Traffic;
 use super::{assert_apart, members};
 
-/// Starts nodes with certificates of this CA. The last node of the cluster has no certificate, and is not started.
-fn cluster_and_stranger(count: usize, ca: &Ca) -> Cluster {
+/// Starts `count` nodes with certificates from `ca`, and reserves one more node, the outsider,
+/// which has no certificate and is not started.
+fn cluster_and_outsider(count: usize, ca: &Ca) -> Cluster {
     let mut cluster = Cluster::reserve(count + 1).with_seeds(count);
     if count > 1 {
-        // n1 calls the stranger, too. Another node founds the map without waiting for it.
+        // n1 also dials the outsider. Another node bootstraps the map without waiting for it.
         cluster.nodes[0].seeds = cluster.seeds();
     }
     for index in 0..count {
-        give_certificate(&mut cluster, index, ca, ca);
+        set_certificate(&mut cluster, index, ca, ca);
     }
     let members: Vec<usize> = (0..count).collect();
     cluster.start_in_order(&members);
@@ -24,9 +25,12 @@ fn cluster_and_stranger(count: usize, ca: &Ca) -> Cluster {
     cluster
 }
 
-/// Makes the three calls that peers make, and returns their results.
-async fn three_calls(
-    (node, ca, own): (&Node, &Ca, &Certified),
+/// Makes the gossip, exchange and link calls with the certificate `own`, and returns their results.
+/// `author` is the node that the payloads claim to come from.
+async fn peer_calls(
+    node: &Node,
+    ca: &Ca,
+    own: &CertifiedKey,
     caller: &Caller,
     author: &str,
 ) -> [Result<(), Status>; 3] {
@@ -41,29 +45,29 @@ async fn three_calls(
     ]
 }
 
-fn codes(answers: &[Result<(), Status>]) -> Vec<Code> {
+fn codes(results: &[Result<(), Status>]) -> Vec<Code> {
     let code =
-        |answer: &Result<(), Status>| answer.as_ref().map_or_else(Status::code, |()| Code::Ok);
-    answers.iter().map(code).collect()
+        |result: &Result<(), Status>| result.as_ref().map_or_else(Status::code, |()| Code::Ok);
+    results.iter().map(code).collect()
 }
 
 #[test]
-fn nodes_with_certificates_of_one_ca_form_a_cluster() {
+fn nodes_with_certificates_from_one_ca_form_a_cluster() {
     let ca = Ca::new("ours");
-    let cluster = cluster_and_stranger(3, &ca);
-    let talk = Talk::begin(&cluster, 2, 0);
-    talk.goes_on();
-    talk.end();
+    let cluster = cluster_and_outsider(3, &ca);
+    let traffic = Traffic::start(&cluster, 2, 0);
+    traffic.wait_for_progress();
+    traffic.finish();
 }
 
 #[test]
-fn a_node_with_a_certificate_of_another_ca_stays_alone() {
+fn a_node_with_a_certificate_from_another_ca_cannot_join() {
     let (ours, theirs) = (Ca::new("ours"), Ca::new("theirs"));
-    let mut cluster = cluster_and_stranger(2, &ours);
-    // This node trusts the certificates of the others.
-    give_certificate(&mut cluster, 2, &ours, &theirs);
+    let mut cluster = cluster_and_outsider(2, &ours);
+    // The outsider trusts our CA, so only its own certificate is at fault.
+    set_certificate(&mut cluster, 2, &ours, &theirs);
     cluster.nodes[2].start();
-    wait_until(PATIENCE, "n1 refuses the new node", || {
+    wait_until(PATIENCE, "n1 rejects the new node", || {
         cluster.nodes[0].metric("ringpost_peer_tls_errors_total") > 0
     });
     assert_apart(&cluster, 2);
@@ -72,21 +76,21 @@ fn a_node_with_a_certificate_of_another_ca_stays_alone() {
 #[test]
 fn a_certificate_is_valid_only_for_its_own_node() {
     let ca = Ca::new("ours");
-    let cluster = cluster_and_stranger(1, &ca);
+    let cluster = cluster_and_outsider(1, &ca);
     let node = &cluster.nodes[0];
-    let n2 = ca.certify("n2");
+    let n2 = ca.issue("n2");
     peer::runtime().block_on(async {
         let denied = [Code::PermissionDenied; 3];
-        let as_another = three_calls((node, &ca, &n2), &Caller::new("n3"), "n3").await;
-        assert_eq!(codes(&as_another), denied);
-        let about_another = three_calls((node, &ca, &n2), &Caller::new("n2"), "n3").await;
+        let as_other_node = peer_calls(node, &ca, &n2, &Caller::new("n3"), "n3").await;
+        assert_eq!(codes(&as_other_node), denied);
+        let with_forged_author = peer_calls(node, &ca, &n2, &Caller::new("n2"), "n3").await;
         assert_eq!(
-            codes(&about_another)[..2],
+            codes(&with_forged_author)[..2],
             denied[..2],
             "n2 could speak for n3"
         );
         assert_eq!(members(node), ["n1"]);
-        let as_itself = three_calls((node, &ca, &n2), &Caller::new("n2"), "n2").await;
+        let as_itself = peer_calls(node, &ca, &n2, &Caller::new("n2"), "n2").await;
         assert_eq!(codes(&as_itself), [Code::Ok; 3]);
     });
     wait_until(PATIENCE, "n2 is a member", || members(node).len() == 2);
@@ -96,15 +100,15 @@ fn a_certificate_is_valid_only_for_its_own_node() {
 #[test]
 fn peers_without_a_valid_certificate_are_rejected() {
     let (ca, theirs) = (Ca::new("ours"), Ca::new("theirs"));
-    let cluster = cluster_and_stranger(1, &ca);
-    let foreign = theirs.certify("n2");
+    let cluster = cluster_and_outsider(1, &ca);
+    let foreign = theirs.issue("n2");
     peer::runtime().block_on(async {
         for own in [None, Some(&foreign)] {
             let rejected = match peer::with_certificate(&cluster.nodes[0], &ca, own).await {
                 Ok(mut client) => client.exchange(Caller::new("n2").exchange("n2")).await,
                 Err(status) => Err(status),
             };
-            let status = rejected.expect_err("the node refuses the peer");
+            let status = rejected.expect_err("the node rejects the peer");
             assert_ne!(
                 status.code(),
                 Code::PermissionDenied,
@@ -115,15 +119,15 @@ fn peers_without_a_valid_certificate_are_rejected() {
     assert_eq!(members(&cluster.nodes[0]), ["n1"]);
 }
 
-/// The record of n9 has the address of n2, which has a valid certificate of its own.
+/// n9's record points at the address of n2, whose certificate is valid but names n2.
 #[test]
-fn a_link_is_rejected_if_another_node_answers() {
+fn a_link_is_rejected_if_the_wrong_node_responds() {
     let ca = Ca::new("ours");
-    let cluster = cluster_and_stranger(2, &ca);
+    let cluster = cluster_and_outsider(2, &ca);
     let [n1, n2] = &cluster.nodes[..2] else {
         unreachable!()
     };
-    let n9 = ca.certify("n9");
+    let n9 = ca.issue("n9");
     let mut from = Caller::identity("n9");
     from.peer = n2.peer.to_string().into();
     let exchange = Caller::new("n9").exchange_with(from, Vec::new());
@@ -135,8 +139,8 @@ fn a_link_is_rejected_if_another_node_answers() {
             .await
             .expect("the node accepts the exchange");
     });
-    wait_until(PATIENCE, "n1 refuses the link", || {
-        n1.log_text().contains("and n9 was called")
+    wait_until(PATIENCE, "n1 rejects the link", || {
+        n1.log_text().contains("but expected n9")
     });
     assert_eq!(
         n1.metric("ringpost_links_connected"),
@@ -146,21 +150,21 @@ fn a_link_is_rejected_if_another_node_answers() {
 }
 
 #[test]
-fn a_node_does_not_start_with_the_certificate_of_another() {
+fn a_node_does_not_start_with_another_nodes_certificate() {
     let ca = Ca::new("ours");
     let mut cluster = Cluster::reserve(1);
-    give_certificate(&mut cluster, 0, &ca, &ca);
-    let other = ca.certify("n2");
+    set_certificate(&mut cluster, 0, &ca, &ca);
+    let other = ca.issue("n2");
     write(&peer_file(&cluster, 0, "cert"), &other.certificate);
     write(&peer_file(&cluster, 0, "key"), &other.key);
     let output = cluster.nodes[0]
         .command()
         .output()
-        .expect("the program starts");
+        .expect("the binary starts");
     assert_eq!(output.status.code(), Some(2));
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
-        said.contains("--peer-cert") && said.contains("this node, n1"),
-        "{said}"
+        stderr.contains("--peer-cert") && stderr.contains("this node, n1"),
+        "{stderr}"
     );
 }

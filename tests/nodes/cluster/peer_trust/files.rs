@@ -1,4 +1,4 @@
-//! Secrets, certificates and keys, which the tests write into the directory of their cluster.
+//! Writes test secrets, certificates and keys to the cluster's directory.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,21 +13,21 @@ pub fn secret(name: &str) -> String {
     format!("{name}-0123456789abcdef0123456789abcdef")
 }
 
-/// Replaces a file atomically, so that a node never reads half of it.
+/// Replaces a file atomically, so that a node never reads a partial write.
 pub fn write(path: &Path, text: &str) {
     let new = path.with_extension("new");
     fs::write(&new, text).expect("the directory is writable");
     fs::rename(&new, path).expect("the new file exists");
 }
 
-/// Returns the path of a node's file with secrets.
+/// Returns the path of a node's cluster secret file.
 pub fn secret_file(cluster: &Cluster, index: usize) -> PathBuf {
     let id = &cluster.nodes[index].id;
     cluster.directory.join(format!("{id}.secret"))
 }
 
-/// Gives a node these secrets, which it uses from its next start.
-pub fn give_secrets(cluster: &mut Cluster, index: usize, secrets: &[String]) {
+/// Configures a node to use these secrets from its next start.
+pub fn set_secrets(cluster: &mut Cluster, index: usize, secrets: &[String]) {
     let file = secret_file(cluster, index);
     write(&file, &secrets.join("\n"));
     let file = file.display().to_string();
@@ -41,8 +41,8 @@ pub struct Ca {
     pub pem: String,
 }
 
-/// A certificate and its key, as PEM.
-pub struct Certified {
+/// A PEM-encoded certificate and its private key.
+pub struct CertifiedKey {
     pub certificate: String,
     pub key: String,
 }
@@ -61,13 +61,13 @@ impl Ca {
     }
 
     /// Issues a certificate for a node, with the DNS name `ID.nodes`.
-    pub fn certify(&self, id: &str) -> Certified {
+    pub fn issue(&self, id: &str) -> CertifiedKey {
         let params = CertificateParams::new(vec![format!("{id}.nodes")]).expect("a valid name");
         let key = KeyPair::generate().expect("the key is generated");
         let certificate = params
             .signed_by(&key, &self.issuer)
             .expect("the certificate is signed");
-        Certified {
+        CertifiedKey {
             certificate: pem("CERTIFICATE", certificate.der()),
             key: pem("PRIVATE KEY", &key.serialize_der()),
         }
@@ -79,15 +79,16 @@ fn pem(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{text}\n-----END {label}-----\n")
 }
 
-/// Returns the path of one of a node's files: `ca`, `cert` or `key`.
+/// Returns the path of a node's PEM file. `kind` is `ca`, `cert` or `key`.
 pub fn peer_file(cluster: &Cluster, index: usize, kind: &str) -> PathBuf {
     let id = &cluster.nodes[index].id;
     cluster.directory.join(format!("{id}.{kind}.pem"))
 }
 
-/// Gives a node a CA that it trusts, and a certificate. The node uses them from its next start.
-pub fn give_certificate(cluster: &mut Cluster, index: usize, trusted: &Ca, signed_by: &Ca) {
-    let certified = signed_by.certify(&cluster.nodes[index].id);
+/// Configures a node to trust one CA and present a certificate from another (or the same), from its
+/// next start.
+pub fn set_certificate(cluster: &mut Cluster, index: usize, trusted: &Ca, signed_by: &Ca) {
+    let certified = signed_by.issue(&cluster.nodes[index].id);
     for (kind, text) in [
         ("ca", &trusted.pem),
         ("cert", &certified.certificate),

@@ -1,4 +1,4 @@
-//! The link that a node opens to another one.
+//! Links and tunnels between nodes, exercised by a fake peer.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -17,7 +17,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use ringpost::error::Outcome;
 use ringpost::id::UserId;
 use ringpost_cluster::ring::view::Member;
-use ringpost_protocol::link::{Answer, Question, Reply, Request};
+use ringpost_protocol::link::{PeerQuery, Reply, ReplyBody, Request};
 use ringpost_protocol::wire::proto::peer_client::PeerClient;
 use ringpost_protocol::wire::{Replies, Requests, Wire as _, proto};
 use ringpost_testkit::{Cluster, Node, PATIENCE, Signal};
@@ -39,45 +39,46 @@ async fn call(
 fn a_link_is_an_ordinary_grpc_call() {
     let cluster = Cluster::of(1, &[]);
     let user = UserId::new("bob").expect("a valid name");
-    // Longer than a frame of HTTP/2.
-    let question = Request::Ask(Question::Online(vec![user; 20_000]));
-    let batch = Requests::new(vec![(7, question)]).into_proto();
+    // Larger than one HTTP/2 frame.
+    let query = Request::Query(PeerQuery::Online(vec![user; 20_000]));
+    let batch = Requests::new(vec![(7, query)]).into_proto();
     let replies = peer::runtime().block_on(async {
         let mut link = call(&cluster.nodes[0], vec![batch]).await;
         tokio::time::timeout(PATIENCE, link.message()).await
     });
     let replies = replies
-        .expect("the node answers")
-        .expect("the call goes on");
+        .expect("the node responds")
+        .expect("the call stays open");
     let replies = Replies::from_proto(replies.expect("a batch"));
     let replies = replies.expect("a valid batch").items;
     let cpu_us = replies[0].cpu_us;
-    assert!(cpu_us > 0, "the node reports what the question has cost");
+    assert!(cpu_us > 0, "the node reports the query's CPU time");
     let expected = Reply {
         cpu_us,
         seq: 7,
         outcome: Outcome::Done,
-        answer: Answer::Online(vec![false; 20_000]),
+        body: ReplyBody::Online(vec![false; 20_000]),
     };
     assert!(replies == [expected]);
 }
 
-/// The node forgets the state of the first link. The caller must notice the end, to send that state again.
+/// The node discards the first link's state, and the caller only resends that state if it sees the
+/// link close.
 #[test]
-fn a_link_ends_at_once_when_its_node_opens_another() {
+fn a_link_closes_when_the_same_peer_opens_another() {
     let cluster = Cluster::of(1, &[]);
     peer::runtime().block_on(async {
         let mut first = call(&cluster.nodes[0], Vec::new()).await;
         let _second = call(&cluster.nodes[0], Vec::new()).await;
-        let ended = async { while let Ok(Some(_)) = first.message().await {} };
-        let ended = tokio::time::timeout(PATIENCE, ended).await;
-        ended.expect("the first link ends");
+        let closed = async { while let Ok(Some(_)) = first.message().await {} };
+        let closed = tokio::time::timeout(PATIENCE, closed).await;
+        closed.expect("the first link closes");
     });
 }
 
-/// Otherwise a link could run on the thread of gossip, or gossip wait behind a link.
+/// Otherwise a link could run on the gossip thread, or gossip could queue behind link traffic.
 #[test]
-fn a_link_shares_its_connection_with_no_other_call() {
+fn a_link_needs_a_dedicated_connection() {
     let cluster = Cluster::of(1, &[]);
     let caller = Caller::new("n9");
     peer::runtime().block_on(async {
@@ -93,29 +94,35 @@ fn a_link_shares_its_connection_with_no_other_call() {
                 .await
         };
 
-        let of_link = connect().await;
-        let _open = link(of_link.clone()).await.expect("the first call");
-        let second = link(of_link.clone()).await.expect_err("a second link");
+        let link_channel = connect().await;
+        let _open = link(link_channel.clone()).await.expect("the first call");
+        let second = link(link_channel.clone()).await.expect_err("a second link");
         assert_eq!(second.code(), Code::Unimplemented);
-        let gossip = exchange(of_link).await.expect_err("gossip beside a link");
+        let gossip = exchange(link_channel)
+            .await
+            .expect_err("gossip on a link connection");
         assert_eq!(gossip.code(), Code::Unimplemented);
 
-        let of_gossip = connect().await;
-        exchange(of_gossip.clone()).await.expect("the first call");
-        exchange(of_gossip.clone()).await.expect("more gossip");
-        let late = link(of_gossip).await.expect_err("a link beside gossip");
+        let gossip_channel = connect().await;
+        exchange(gossip_channel.clone())
+            .await
+            .expect("the first call");
+        exchange(gossip_channel.clone()).await.expect("more gossip");
+        let late = link(gossip_channel)
+            .await
+            .expect_err("a link on a gossip connection");
         assert_eq!(late.code(), Code::Unimplemented);
     });
 }
 
 #[test]
-fn only_a_member_gets_a_tunnel_and_only_to_another_member() {
-    const OPENING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+fn tunnels_are_only_opened_between_members() {
+    const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     const SETTINGS: u8 = 4;
     let cluster = Cluster::of(3, &[]);
     let relay = &cluster.nodes[0];
     let generation = relay.view().and_then(|view| view.generation("n2"));
-    let member = Caller::new("n2").of_generation(generation.expect("n2 is a member"));
+    let member = Caller::new("n2").with_generation(generation.expect("n2 is a member"));
     let address = cluster.nodes[2].peer.to_string();
     peer::runtime().block_on(async {
         for (caller, target, reason) in [
@@ -123,32 +130,34 @@ fn only_a_member_gets_a_tunnel_and_only_to_another_member() {
             (&Caller::new("n2"), "n3", "the caller is not a member"),
             (&member, "n9", "the target is not a member"),
             (&member, "n1", "the target is not a member"),
-            (&member, &address, "the call names no target"),
+            (&member, &address, "the request has no target"),
         ] {
-            let rejected = peer::tunnel(relay, caller, target, OPENING).await;
+            let rejected = peer::tunnel(relay, caller, target, PREFACE).await;
             assert_eq!(rejected.expect_err(reason).message(), reason);
         }
-        let tunnel = peer::tunnel(relay, &member, "n3", OPENING).await;
-        let answer = tunnel.expect("a tunnel").message().await;
-        let answer = answer.expect("it is open").expect("n3 answers");
-        assert_eq!(answer.data[3], SETTINGS);
+        let tunnel = peer::tunnel(relay, &member, "n3", PREFACE).await;
+        let chunk = tunnel.expect("a tunnel").message().await;
+        let chunk = chunk.expect("the tunnel is open").expect("n3 responds");
+        assert_eq!(chunk.data[3], SETTINGS);
     });
 }
 
 /// Returns batches of 1,000 invalid requests each.
 fn invalid(batches: usize) -> impl Iterator<Item = proto::RequestBatch> {
-    // Each request has only the number 1.
+    // A sequence number without a payload.
     let requests = vec![proto::Request { seq: 1, kind: None }; 1000];
     std::iter::repeat_n(proto::RequestBatch { requests }, batches)
 }
 
-/// Reads the replies to [`invalid`].
+/// Reads all replies to the requests from [`invalid`].
 async fn await_replies(link: &mut Streaming<proto::ReplyBatch>, batches: usize) {
-    let mut answered = 0;
-    while answered < batches * 1000 {
+    let mut received = 0;
+    while received < batches * 1000 {
         let batch = tokio::time::timeout(PATIENCE, link.message()).await;
-        let batch = batch.expect("the node answers").expect("the call goes on");
-        answered += batch.expect("a batch").replies.len();
+        let batch = batch
+            .expect("the node responds")
+            .expect("the call stays open");
+        received += batch.expect("a batch").replies.len();
     }
 }
 
@@ -158,9 +167,9 @@ fn flood(node: &Node, batches: usize) {
     });
 }
 
-/// Returns the processor time of the node's threads with this name, in nanoseconds.
+/// Returns the total CPU time of the node's threads with this name, in nanoseconds.
 #[cfg(target_os = "linux")]
-fn time_of_threads(node: &Node, name: &str) -> u64 {
+fn thread_cpu_time(node: &Node, name: &str) -> u64 {
     use std::fs;
     let threads = fs::read_dir(format!("/proc/{}/task", node.pid())).expect("the node runs");
     let time = |thread: fs::DirEntry| {
@@ -171,22 +180,25 @@ fn time_of_threads(node: &Node, name: &str) -> u64 {
     threads.flatten().filter_map(time).sum()
 }
 
-/// A busy link on the thread of gossip would make a healthy node look dead.
+/// A busy link on the gossip thread would make a healthy node look dead.
 #[test]
 #[cfg(target_os = "linux")]
-fn the_link_of_a_peer_runs_on_the_network_threads() {
+fn links_run_on_the_network_threads() {
     let cluster = Cluster::of(1, &[]);
     let node = &cluster.nodes[0];
-    let times = || ["ringpost-net", "ringpost-gossip"].map(|name| time_of_threads(node, name));
+    let times = || ["ringpost-net", "ringpost-gossip"].map(|name| thread_cpu_time(node, name));
     let before = times();
     flood(node, 500);
     let after = times();
     let (network, gossip) = (after[0] - before[0], after[1] - before[1]);
-    assert!(network > 2 * gossip, "{network} ns, and {gossip} ns");
+    assert!(
+        network > 2 * gossip,
+        "network: {network} ns, gossip: {gossip} ns"
+    );
 }
 
 #[test]
-fn a_flood_of_invalid_requests_is_answered_and_does_not_flood_the_log() {
+fn a_flood_of_invalid_requests_gets_replies_without_flooding_the_log() {
     let cluster = Cluster::of(1, &[]);
     let node = &cluster.nodes[0];
     flood(node, 500);
@@ -196,8 +208,8 @@ fn a_flood_of_invalid_requests_is_answered_and_does_not_flood_the_log() {
 }
 
 #[test]
-fn a_peer_that_reads_no_replies_is_not_read_until_it_does() {
-    // Much more than the windows of both directions and the queue of replies hold.
+fn a_peer_that_does_not_read_replies_gets_backpressure() {
+    // Far more than fits in both flow control windows and the reply queue.
     const BATCHES: usize = 1500;
     let cluster = Cluster::of(1, &[]);
     let sent = Arc::new(AtomicUsize::new(0));
@@ -217,9 +229,9 @@ fn a_peer_that_reads_no_replies_is_not_read_until_it_does() {
     });
 }
 
-/// A broken network path reports no error, like a process that is stopped.
+/// The stopped process simulates a broken network path: neither produces an error.
 #[test]
-fn a_link_to_a_silent_peer_ends_while_the_peer_is_still_a_member() {
+fn a_link_to_a_silent_peer_closes_while_it_is_still_a_member() {
     let mut cluster = Cluster::of(2, &["--suspicion-timeout", "10m"]);
     cluster.nodes[0].log_with("link is up");
     cluster.nodes[1].signal(Signal::Stop);
@@ -227,7 +239,8 @@ fn a_link_to_a_silent_peer_ends_while_the_peer_is_still_a_member() {
     assert!(!log.contains("n2 is down"), "{log}");
 }
 
-/// Fails every call with details that are not base64, in the headers or in the trailers. Reports each call of a link.
+/// Fails every call with status details that are not valid base64, in either the headers or the
+/// trailers. Reports each `Link` call on `links`.
 async fn fail_calls(listener: TcpListener, in_trailers: bool, links: mpsc::UnboundedSender<()>) {
     let service = service_fn(move |call: hyper::Request<Incoming>| {
         if call.uri().path().ends_with("/Link") {
@@ -237,9 +250,10 @@ async fn fail_calls(listener: TcpListener, in_trailers: bool, links: mpsc::Unbou
         status.insert("grpc-status", HeaderValue::from_static("2"));
         status.insert("grpc-status-details-bin", HeaderValue::from_static("!"));
         let trailers = in_trailers.then(|| Ok(std::mem::take(&mut status)));
-        let mut answer = hyper::Response::new(Empty::<Bytes>::new().with_trailers(ready(trailers)));
-        *answer.headers_mut() = status;
-        ready(Ok::<_, Infallible>(answer))
+        let mut response =
+            hyper::Response::new(Empty::<Bytes>::new().with_trailers(ready(trailers)));
+        *response.headers_mut() = status;
+        ready(Ok::<_, Infallible>(response))
     });
     while let Ok((stream, _)) = listener.accept().await {
         let server = http2::Builder::new(TokioExecutor::new());
@@ -248,7 +262,7 @@ async fn fail_calls(listener: TcpListener, in_trailers: bool, links: mpsc::Unbou
 }
 
 #[test]
-fn a_node_calls_again_after_a_status_with_invalid_details() {
+fn a_node_redials_after_a_status_with_invalid_details() {
     let cluster = Cluster::of(1, &["--suspicion-timeout", "10m"]);
     peer::runtime().block_on(async {
         for (id, in_trailers) in [("n8", false), ("n9", true)] {
@@ -274,17 +288,17 @@ fn a_node_calls_again_after_a_status_with_invalid_details() {
     });
 }
 
-/// On a slow path the answer to a ping waits behind data.
+/// On a slow path, a ping's ACK can be stuck behind data.
 #[test]
-fn a_peer_that_answers_no_ping_stays_connected_until_it_is_silent() {
+fn a_peer_that_ignores_pings_stays_connected_until_it_goes_silent() {
     const EMPTY_SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
     // A frame of an unknown type, which the node ignores (RFC 9113, section 5.5).
     const FILLER: &[u8] = &[0, 0, 0, 0xee, 0, 0, 0, 0, 0];
     let cluster = Cluster::of(1, &[]);
     let mut stream = std::net::TcpStream::connect(cluster.nodes[0].peer).expect("connected");
-    let opening = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", EMPTY_SETTINGS].concat();
-    stream.write_all(&opening).expect("the node reads");
-    // Much longer than a silent peer stays connected.
+    let preface = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", EMPTY_SETTINGS].concat();
+    stream.write_all(&preface).expect("the node reads");
+    // Keep sending for much longer than a silent peer would stay connected.
     for _ in 0..40 {
         std::thread::sleep(Duration::from_millis(250));
         stream.write_all(FILLER).expect("the connection is open");

@@ -1,4 +1,4 @@
-//! Which peers a node accepts, on clusters of real processes.
+//! Peer authentication, and the peer port's defenses against misbehaving or hostile peers.
 
 mod certificates;
 mod files;
@@ -15,12 +15,12 @@ use std::time::Duration;
 
 use ringpost_testkit::{Cluster, Node, holds_for};
 
-/// In this time nodes try several times to reach each other.
-const A_WHILE: Duration = Duration::from_secs(2);
+/// Long enough for nodes to make several connection attempts.
+const OBSERVATION_TIME: Duration = Duration::from_secs(2);
 
-/// Returns the ids in a node's list of members.
+/// Returns the IDs in a node's member list.
 fn members(node: &Node) -> Vec<String> {
-    let view = node.view().expect("the node answers");
+    let view = node.view().expect("the node responds");
     let members = view.0["members"]
         .as_array()
         .expect("`members` is an array")
@@ -28,18 +28,18 @@ fn members(node: &Node) -> Vec<String> {
     let ids = members.map(|member| {
         member["id"]
             .as_str()
-            .expect("a member has an id")
+            .expect("a member has an ID")
             .to_owned()
     });
     ids.collect()
 }
 
-/// Asserts that this node and the others do not accept each other as members.
+/// Asserts that the node at index `outsider` and the other nodes never list each other as members.
 #[track_caller]
-fn assert_apart(cluster: &Cluster, stranger: usize) {
-    let id = &cluster.nodes[stranger].id;
+fn assert_apart(cluster: &Cluster, outsider: usize) {
+    let id = &cluster.nodes[outsider].id;
     holds_for(
-        A_WHILE,
+        OBSERVATION_TIME,
         &format!("{id} and the other nodes do not see each other"),
         || {
             cluster.running().all(|node| {

@@ -1,10 +1,10 @@
-//! `--peer-networks`, and the validation of what other nodes say.
+//! `--peer-networks`, and validation of the member records that peers send.
 
 use std::net::{IpAddr, SocketAddr};
 
 use ringpost::id::Generation;
-use ringpost_cluster::ring::Partitions;
 use ringpost_cluster::ring::view::Member;
+use ringpost_testkit::node::partitions;
 use ringpost_testkit::{Cluster, PATIENCE, wait_until};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpSocket;
@@ -14,9 +14,10 @@ use super::members;
 use super::peer::{self, Caller};
 
 /// A loopback address that no node uses.
-const ELSEWHERE: &str = "127.66.6.6";
+const FOREIGN_IP: &str = "127.66.6.6";
 
-/// Returns nodes that allow only their own address and 127.0.0.1, where loopback connections come from.
+/// Reserves nodes that allow only the cluster's IP address and 127.0.0.1, the source address of
+/// loopback connections.
 fn cluster(count: usize) -> Cluster {
     let cluster = Cluster::reserve(count);
     let networks = format!("127.0.0.1/32,{}/32", cluster.ip);
@@ -33,12 +34,12 @@ fn nodes_in_the_allowed_networks_form_a_cluster() {
 }
 
 #[test]
-fn a_connection_from_another_network_is_closed_at_once() {
+fn a_connection_from_another_network_is_closed_immediately() {
     let cluster = cluster(1).started();
     let node = &cluster.nodes[0];
     let read = peer::runtime().block_on(async {
         let socket = TcpSocket::new_v4().expect("the socket opens");
-        let from = SocketAddr::new(ELSEWHERE.parse::<IpAddr>().expect("a valid address"), 0);
+        let from = SocketAddr::new(FOREIGN_IP.parse::<IpAddr>().expect("a valid address"), 0);
         socket.bind(from).expect("a loopback address");
         let mut stream = socket.connect(node.peer).await.expect("the node listens");
         let read = stream.read_u8();
@@ -46,21 +47,21 @@ fn a_connection_from_another_network_is_closed_at_once() {
     });
     assert!(read.expect("the node closes the connection").is_err());
     assert_eq!(node.metric("ringpost_peers_refused_total"), 1);
-    // The reason must be the address, not a timeout.
+    // Make sure that the address caused the close, rather than a timeout.
     node.log_with("it is not in --peer-networks");
 }
 
 #[test]
-fn a_node_with_an_address_in_another_network_does_not_become_a_member() {
+fn a_node_with_an_address_in_another_network_cannot_join() {
     let mut cluster = cluster(2);
     let id = cluster.add();
-    let stranger = &mut cluster.nodes[id];
-    stranger
+    let outsider = &mut cluster.nodes[id];
+    outsider
         .peer
-        .set_ip(ELSEWHERE.parse().expect("a valid address"));
-    stranger.args.clear();
+        .set_ip(FOREIGN_IP.parse().expect("a valid address"));
+    outsider.args.clear();
     cluster.start_in_order(&[0, 1, id]);
-    wait_until(PATIENCE, "n1 refuses the record of n3", || {
+    wait_until(PATIENCE, "n1 rejects the record of n3", || {
         cluster.nodes[0].metric("ringpost_records_refused_total") > 0
     });
     for node in &cluster.nodes[..2] {
@@ -68,7 +69,7 @@ fn a_node_with_an_address_in_another_network_does_not_become_a_member() {
             members(node) == ["n1", "n2"]
         });
     }
-    // The node counts the refusal before it logs the reason.
+    // The counter is incremented before the reason is logged.
     wait_until(PATIENCE, "the node logs the reason", || {
         let log = cluster.nodes[0].log_text();
         log.contains("is not in --peer-networks")
@@ -76,7 +77,7 @@ fn a_node_with_an_address_in_another_network_does_not_become_a_member() {
 }
 
 #[test]
-fn a_seed_whose_name_resolves_to_another_network_is_not_called() {
+fn a_seed_that_resolves_to_another_network_is_not_dialed() {
     let mut cluster = Cluster::reserve(1);
     let networks = format!("{}/32", cluster.ip);
     let node = &mut cluster.nodes[0];
@@ -84,24 +85,24 @@ fn a_seed_whose_name_resolves_to_another_network_is_not_called() {
     "localhost:9".clone_into(&mut node.seeds);
     node.start();
     let node = &cluster.nodes[0];
-    wait_until(PATIENCE, "the node refuses the seed", || {
+    wait_until(PATIENCE, "the node rejects the seed", || {
         node.metric("ringpost_peers_refused_total") > 0
     });
-    // The node counts the refusal before it logs the reason.
+    // The counter is incremented before the reason is logged.
     wait_until(PATIENCE, "the node logs the reason", || {
-        node.log_text().contains("not called")
+        node.log_text().contains("not dialed")
     });
 }
 
-/// An accepted peer sends records of other members, most of them invalid.
+/// A trusted peer sends records for other members, most of them invalid.
 #[test]
 fn invalid_records_are_dropped_and_valid_ones_are_used() {
     let cluster = cluster(1).started();
     let node = &cluster.nodes[0];
     let identity = |change: &dyn Fn(&mut Member)| {
-        let mut parts = Caller::identity("x");
-        change(&mut parts);
-        parts
+        let mut record = Caller::identity("x");
+        change(&mut record);
+        record
     };
     let others = vec![
         identity(&|member| member.weight = 0),
@@ -120,9 +121,9 @@ fn invalid_records_are_dropped_and_valid_ones_are_used() {
         .push(ringpost_protocol::wire::proto::MemberRecord::default());
     peer::runtime().block_on(async {
         let mut client = peer::plain(node).await.expect("the node listens");
-        client.exchange(exchange).await.expect("the node answers");
+        client.exchange(exchange).await.expect("the node responds");
     });
-    // The node may answer before it publishes the new view.
+    // The node may respond before it publishes the new view.
     wait_until(PATIENCE, "the valid records are members", || {
         members(node) == ["good", "n1", "n9"]
     });
@@ -130,7 +131,7 @@ fn invalid_records_are_dropped_and_valid_ones_are_used() {
 }
 
 #[test]
-fn a_node_with_another_number_of_partitions_is_rejected_with_both_numbers() {
+fn a_partition_count_mismatch_is_rejected_and_reports_both_counts() {
     let cluster = cluster(1).started();
     let node = &cluster.nodes[0];
     let mut exchange = Caller::new("n9").exchange("n9");
@@ -144,13 +145,13 @@ fn a_node_with_another_number_of_partitions_is_rejected_with_both_numbers() {
         client
             .exchange(exchange)
             .await
-            .expect_err("the node refuses the call")
+            .expect_err("the node rejects the call")
     });
     assert_eq!(rejected.code(), Code::FailedPrecondition);
-    let count = Partitions::DEFAULT.count();
-    let said = format!("node \"n9\" has 8192 partitions, this node {count}");
-    assert_eq!(rejected.message(), said);
-    wait_until(PATIENCE, "the node logs the refusal", || {
+    let count = partitions().count();
+    let expected = format!("node \"n9\" has 8192 partitions, but expected {count}");
+    assert_eq!(rejected.message(), expected);
+    wait_until(PATIENCE, "the node logs the rejection", || {
         node.log_text().contains("8192")
     });
 }

@@ -1,4 +1,4 @@
-//! A peer whose calls are made by the test.
+//! A fake peer, with which tests make gRPC calls to a node's peer port.
 
 use std::io;
 use std::pin::Pin;
@@ -11,11 +11,11 @@ use hyper_util::rt::TokioIo;
 use prost::Message as _;
 use ringpost::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Exchange, Identity, Record};
-use ringpost_cluster::ring::Partitions;
 use ringpost_cluster::ring::view::{Member, MemberState};
 use ringpost_protocol::wire::proto::links_client::LinksClient;
 use ringpost_protocol::wire::proto::peer_client::PeerClient;
 use ringpost_protocol::wire::{GossipCodec, PROTOCOL_VERSION, proto};
+use ringpost_testkit::node::partitions;
 use ringpost_testkit::{Node, PATIENCE};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -30,7 +30,7 @@ use tonic::metadata::BinaryMetadataValue;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status, Streaming};
 
-use super::files::{Ca, Certified};
+use super::files::{Ca, CertifiedKey};
 
 pub fn runtime() -> Runtime {
     Runtime::new().expect("the runtime starts")
@@ -41,17 +41,18 @@ pub async fn plain(node: &Node) -> Result<PeerClient<Channel>, Status> {
     Ok(PeerClient::new(connect(node, None).await?))
 }
 
-/// Connects with TLS, and with the certificate `own` if there is one. The node's certificate must be from `ca`.
+/// Connects with TLS, presenting the client certificate `own` if given. The node's certificate must
+/// be signed by `ca`.
 pub async fn with_certificate(
     node: &Node,
     ca: &Ca,
-    own: Option<&Certified>,
+    own: Option<&CertifiedKey>,
 ) -> Result<PeerClient<Channel>, Status> {
     let channel = connect(node, Some(tls(ca, own))).await;
     Ok(PeerClient::new(channel?))
 }
 
-/// Opens a link with tonic's client, which sends `batches` and stays open.
+/// Opens a link with a plain tonic client, sends `batches`, and keeps the link open.
 pub async fn link(
     node: &Node,
     tls: Option<TlsConnector>,
@@ -61,7 +62,7 @@ pub async fn link(
     link_on(connect(node, tls).await?, caller, batches).await
 }
 
-/// Like [`link`], on a connection that exists.
+/// Like [`link`], but on an existing connection.
 pub async fn link_on(
     channel: Channel,
     caller: &Caller,
@@ -103,11 +104,11 @@ pub async fn connect(node: &Node, tls: Option<TlsConnector>) -> Result<Channel, 
 
 fn endpoint(node: &Node) -> Endpoint {
     let endpoint = Endpoint::from_shared(format!("http://{}", node.peer));
-    // A request can wait forever if the node closes the connection just before it.
+    // Without a timeout, a request hangs if the node closes the connection just before it is sent.
     endpoint.expect("a valid address").timeout(PATIENCE)
 }
 
-pub fn tls(ca: &Ca, own: Option<&Certified>) -> TlsConnector {
+pub fn tls(ca: &Ca, own: Option<&CertifiedKey>) -> TlsConnector {
     let certificate =
         |text: &str| CertificateDer::from_pem_slice(text.as_bytes()).expect("valid PEM");
     let mut roots = RootCertStore::empty();
@@ -124,7 +125,7 @@ pub fn tls(ca: &Ca, own: Option<&Certified>) -> TlsConnector {
             let chain = vec![certificate(&own.certificate)];
             config
                 .with_client_auth_cert(chain, key)
-                .expect("the key fits the certificate")
+                .expect("the key matches the certificate")
         }
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
@@ -160,7 +161,7 @@ impl tower_service::Service<Uri> for Connector {
     }
 }
 
-/// The node that a call claims to come from.
+/// The identity that a call claims.
 pub struct Caller(proto::Caller);
 
 impl Caller {
@@ -170,13 +171,13 @@ impl Caller {
             protocol_version: PROTOCOL_VERSION,
             node: node.to_owned(),
             generation: 1,
-            partitions: Partitions::DEFAULT.count().into(),
+            partitions: partitions().count().into(),
             identity: None,
         })
     }
 
-    /// Claims to be this generation of the node.
-    pub fn of_generation(self, generation: u64) -> Self {
+    /// Overrides the claimed generation.
+    pub fn with_generation(self, generation: u64) -> Self {
         Self(proto::Caller {
             generation,
             ..self.0
@@ -186,7 +187,7 @@ impl Caller {
     /// Returns a member with valid addresses.
     pub fn identity(id: &str) -> Member {
         Member {
-            id: NodeId::new(id).expect("a valid id"),
+            id: NodeId::new(id).expect("a valid ID"),
             generation: Generation(1),
             revision: 0,
             peer: "127.0.0.1:1".into(),
@@ -203,14 +204,14 @@ impl Caller {
         }
     }
 
-    /// Returns an exchange with this node's record as its sender.
+    /// Builds a membership exchange whose sender is the node `from`.
     pub fn exchange(&self, from: &str) -> proto::MemberList {
         self.exchange_with(Self::identity(from), Vec::new())
     }
 
-    /// Returns an exchange with the records of its sender and of other members.
+    /// Builds a membership exchange from the sender's record and those of other members.
     pub fn exchange_with(&self, from: Member, others: Vec<Member>) -> proto::MemberList {
-        let record = |parts| Record::alive(Identity::new(parts));
+        let record = |member| Record::alive(Identity::new(member));
         proto::MemberList {
             caller: Some(self.0.clone()),
             ..proto::MemberList::from(Exchange {
@@ -222,7 +223,7 @@ impl Caller {
         }
     }
 
-    /// Returns a gossip packet with this node as its sender.
+    /// Builds a gossip packet whose sender is the node `from`.
     pub fn packet(&self, from: &str) -> proto::GossipPacket {
         let header = foca::Header {
             src: Identity::new(Self::identity(from)),

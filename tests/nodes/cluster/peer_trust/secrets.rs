@@ -1,4 +1,4 @@
-//! Nodes with and without a cluster secret.
+//! Peer authentication with a shared cluster secret.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -6,20 +6,21 @@ use std::net::TcpStream;
 use ringpost_testkit::{Cluster, PATIENCE, wait_until};
 use tonic::Status;
 
-use super::files::{give_secrets, secret};
+use super::files::{secret, set_secrets};
 use super::peer::{self, Caller};
-use super::talk::Talk;
+use super::talk::Traffic;
 use super::{assert_apart, members};
 
-/// Starts nodes with the same secret. The last node of the cluster has no secret, and is not started.
-fn cluster_and_stranger(count: usize) -> Cluster {
+/// Starts `count` nodes with the same secret, and reserves one more node, the outsider, which has
+/// no secret and is not started.
+fn cluster_and_outsider(count: usize) -> Cluster {
     let mut cluster = Cluster::reserve(count + 1).with_seeds(count);
     if count > 1 {
-        // n1 calls the stranger, too. Another node founds the map without waiting for it.
+        // n1 also dials the outsider. Another node bootstraps the map without waiting for it.
         cluster.nodes[0].seeds = cluster.seeds();
     }
     for index in 0..count {
-        give_secrets(&mut cluster, index, &[secret("ours")]);
+        set_secrets(&mut cluster, index, &[secret("ours")]);
     }
     let members: Vec<usize> = (0..count).collect();
     cluster.start_in_order(&members);
@@ -29,10 +30,10 @@ fn cluster_and_stranger(count: usize) -> Cluster {
 
 #[test]
 fn nodes_with_the_same_secret_form_a_cluster() {
-    let cluster = cluster_and_stranger(3);
-    let talk = Talk::begin(&cluster, 0, 1);
-    talk.goes_on();
-    let (sent, _) = talk.end();
+    let cluster = cluster_and_outsider(3);
+    let traffic = Traffic::start(&cluster, 0, 1);
+    traffic.wait_for_progress();
+    let (sent, _) = traffic.finish();
     assert!(sent > 0);
     for node in cluster.running() {
         assert_eq!(node.metric("ringpost_links_connected"), 2, "{}", node.id);
@@ -42,12 +43,12 @@ fn nodes_with_the_same_secret_form_a_cluster() {
             "{}",
             node.id
         );
-        // On a busy machine a caller may give up during the handshake. The log has the reason.
+        // On a busy machine a caller may time out mid-handshake, which the log then shows.
         let errors = node.metric("ringpost_peer_tls_errors_total");
         let log = node.log_text();
-        let given_up = ["tls handshake eof", "reset by peer"];
+        let aborted = ["tls handshake eof", "reset by peer"];
         assert!(
-            errors == 0 || given_up.iter().any(|why| log.contains(why)),
+            errors == 0 || aborted.iter().any(|reason| log.contains(reason)),
             "{}: {errors}",
             node.id
         );
@@ -55,9 +56,9 @@ fn nodes_with_the_same_secret_form_a_cluster() {
 }
 
 #[test]
-fn a_node_with_another_secret_stays_alone() {
-    let mut cluster = cluster_and_stranger(2);
-    give_secrets(&mut cluster, 2, &[secret("theirs")]);
+fn a_node_with_a_different_secret_cannot_join() {
+    let mut cluster = cluster_and_outsider(2);
+    set_secrets(&mut cluster, 2, &[secret("theirs")]);
     cluster.nodes[2].start();
     wait_until(PATIENCE, "both nodes have failed to connect", || {
         let failed = |index: usize| cluster.nodes[index].metric("ringpost_peer_tls_errors_total");
@@ -71,10 +72,10 @@ fn a_node_with_another_secret_stays_alone() {
 }
 
 #[test]
-fn a_node_without_a_secret_is_rejected_and_stays_alone() {
-    let mut cluster = cluster_and_stranger(2);
+fn a_node_without_a_secret_cannot_join() {
+    let mut cluster = cluster_and_outsider(2);
     cluster.nodes[2].start();
-    wait_until(PATIENCE, "n1 refuses the new node", || {
+    wait_until(PATIENCE, "n1 rejects the new node", || {
         cluster.nodes[0].metric("ringpost_peer_tls_errors_total") > 0
     });
     assert_apart(&cluster, 2);
@@ -86,9 +87,9 @@ fn a_node_without_a_secret_is_rejected_and_stays_alone() {
 #[test]
 fn a_node_with_a_secret_and_one_without_reject_each_other() {
     let mut cluster = Cluster::reserve(2);
-    give_secrets(&mut cluster, 0, &[secret("ours")]);
+    set_secrets(&mut cluster, 0, &[secret("ours")]);
     cluster.start_in_order(&[0, 1]);
-    wait_until(PATIENCE, "the nodes refuse each other", || {
+    wait_until(PATIENCE, "the nodes reject each other", || {
         cluster.nodes[0].metric("ringpost_peer_tls_errors_total") > 0
             && cluster.nodes[1].metric("ringpost_peers_refused_total") > 0
     });
@@ -97,17 +98,18 @@ fn a_node_with_a_secret_and_one_without_reject_each_other() {
 }
 
 #[test]
-fn a_port_with_tls_does_not_answer_plain_grpc() {
-    let cluster = cluster_and_stranger(1);
+fn a_tls_peer_port_does_not_serve_plaintext_grpc() {
+    let cluster = cluster_and_outsider(1);
     let node = &cluster.nodes[0];
     let rejected = peer::runtime().block_on(async {
         let mut client = peer::plain(node).await?;
-        // The client may wait for ever if the node closes the connection before the client has sent anything.
-        let answer = client.exchange(Caller::new("n9").exchange("n9"));
-        let answer = tokio::time::timeout(PATIENCE, answer).await;
-        answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")))
+        // The client can hang if the node closes the connection before the client has sent
+        // anything.
+        let response = client.exchange(Caller::new("n9").exchange("n9"));
+        let response = tokio::time::timeout(PATIENCE, response).await;
+        response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")))
     });
-    assert!(rejected.is_err(), "the node answered without TLS");
+    assert!(rejected.is_err(), "the node responded without TLS");
     let mut stream = TcpStream::connect(node.peer).expect("the node listens");
     stream
         .set_read_timeout(Some(PATIENCE))
@@ -115,12 +117,12 @@ fn a_port_with_tls_does_not_answer_plain_grpc() {
     stream
         .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")
         .expect("the node reads");
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer);
-    // The node may send a TLS alert, which has the type 21, but no HTTP/2.
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response);
+    // The node may send a TLS alert (record type 21), but no HTTP/2.
     assert!(
-        answer.len() <= 7 && answer.first().is_none_or(|kind| *kind == 21),
-        "{answer:?}"
+        response.len() <= 7 && response.first().is_none_or(|kind| *kind == 21),
+        "{response:?}"
     );
     assert_eq!(members(node), ["n1"]);
 }

@@ -1,4 +1,4 @@
-//! Two users at two nodes, one of whom sends messages to the other all the time.
+//! Background traffic that shows whether the link between two nodes keeps working.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -7,57 +7,55 @@ use std::time::{Duration, Instant};
 
 use ringpost_testkit::{Client, Cluster, PATIENCE, wait_until};
 
-/// Pause between two messages, which keeps the writer well below the message rate of a session.
+/// Delay between messages, which keeps the writer well below the session rate limit.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// A conversation between users of two nodes.
-pub struct Talk {
+/// A continuous stream of stored messages from a user on one node to a user on another.
+pub struct Traffic {
     writer: JoinHandle<Duration>,
     reader: JoinHandle<()>,
     sent: Arc<AtomicUsize>,
     read: Arc<AtomicUsize>,
-    /// Tells the writer to stop.
-    over: Arc<AtomicBool>,
-    /// Tells the reader to stop, because it has read all messages.
-    heard: Arc<AtomicBool>,
+    /// Stops the writer.
+    stop_writer: Arc<AtomicBool>,
+    /// Stops the reader. Set once it has read every message.
+    stop_reader: Arc<AtomicBool>,
 }
 
-impl Talk {
-    /// Starts a conversation from a user of one node to a user of another.
-    pub fn begin(cluster: &Cluster, from: usize, to: usize) -> Self {
-        let [mut writer, mut reader] = [from, to].map(|index| {
+impl Traffic {
+    /// Starts sending from a user of node `from` to a user of node `to`.
+    pub fn start(cluster: &Cluster, from: usize, to: usize) -> Self {
+        let [(_, mut writer), (recipient, mut reader)] = [from, to].map(|index| {
             let user = cluster.user_of(index, &format!("talker{index}-"));
             let (client, _) = Client::welcomed(&cluster.nodes[index].url(&user));
             (user, client)
         });
-        let zero = || Arc::new(AtomicUsize::new(0));
-        let no = || Arc::new(AtomicBool::new(false));
-        let (sent, read, over, heard) = (zero(), zero(), no(), no());
-        let (counted, stop) = (Arc::clone(&sent), Arc::clone(&over));
-        let recipient = reader.0;
+        let sent = Arc::new(AtomicUsize::new(0));
+        let read = Arc::new(AtomicUsize::new(0));
+        let stop_writer = Arc::new(AtomicBool::new(false));
+        let stop_reader = Arc::new(AtomicBool::new(false));
+        let (counter, stop) = (Arc::clone(&sent), Arc::clone(&stop_writer));
         let writer = thread::spawn(move || {
             let mut longest = Duration::ZERO;
             while !stop.load(Ordering::Relaxed) {
-                let number = counted.load(Ordering::Relaxed);
-                let began = Instant::now();
+                let number = counter.load(Ordering::Relaxed);
+                let started_at = Instant::now();
                 let body = number.to_string();
-                writer
-                    .1
-                    .store_accepted(&recipient, &format!("m{number}"), &body);
-                longest = longest.max(began.elapsed());
-                counted.store(number + 1, Ordering::Relaxed);
+                writer.store_accepted(&recipient, &format!("m{number}"), &body);
+                longest = longest.max(started_at.elapsed());
+                counter.store(number + 1, Ordering::Relaxed);
                 thread::sleep(PAUSE);
             }
             longest
         });
-        let (counted, stop) = (Arc::clone(&read), Arc::clone(&heard));
+        let (counter, stop) = (Arc::clone(&read), Arc::clone(&stop_reader));
         let reader = thread::spawn(move || {
             // Each message must arrive once, and in order.
-            while let Some(message) = next(&mut reader.1, &stop) {
-                let number = counted.load(Ordering::Relaxed);
+            while let Some(message) = next(&mut reader, &stop) {
+                let number = counter.load(Ordering::Relaxed);
                 assert_eq!(message["body"], number, "{message}");
-                reader.1.ack(&message);
-                counted.store(number + 1, Ordering::Relaxed);
+                reader.ack(&message);
+                counter.store(number + 1, Ordering::Relaxed);
             }
         });
         Self {
@@ -65,42 +63,43 @@ impl Talk {
             reader,
             sent,
             read,
-            over,
-            heard,
+            stop_writer,
+            stop_reader,
         }
     }
 
-    /// Waits until a message is accepted that was sent after this call.
+    /// Waits until a message sent after this call is accepted.
     #[track_caller]
-    pub fn goes_on(&self) {
+    pub fn wait_for_progress(&self) {
         let before = self.sent.load(Ordering::Relaxed);
         wait_until(PATIENCE, "another message is accepted", || {
             self.sent.load(Ordering::Relaxed) > before + 1
         });
     }
 
-    /// Ends the conversation after all messages are read. Returns their number, and the longest time for a receipt.
+    /// Stops the traffic and waits until every message is read. Returns the message count and the
+    /// highest receipt latency.
     #[track_caller]
-    pub fn end(self) -> (usize, Duration) {
-        self.over.store(true, Ordering::Relaxed);
+    pub fn finish(self) -> (usize, Duration) {
+        self.stop_writer.store(true, Ordering::Relaxed);
         let longest = self.writer.join().expect("the writer gets all receipts");
         let sent = self.sent.load(Ordering::Relaxed);
         wait_until(PATIENCE, "all messages are read", || {
             self.read.load(Ordering::Relaxed) == sent
         });
-        self.heard.store(true, Ordering::Relaxed);
+        self.stop_reader.store(true, Ordering::Relaxed);
         self.reader.join().expect("the reader gets all messages");
         (sent, longest)
     }
 }
 
-/// Returns the next message, or `None` if the reader is told to stop.
-fn next(reader: &mut Client, heard: &AtomicBool) -> Option<serde_json::Value> {
+/// Returns the next message, or `None` once `stop_reader` is set.
+fn next(reader: &mut Client, stop_reader: &AtomicBool) -> Option<serde_json::Value> {
     loop {
         let text = reader.text(Duration::from_secs(1));
         match text {
             Some(text) => return serde_json::from_str(&text).ok(),
-            None if heard.load(Ordering::Relaxed) => return None,
+            None if stop_reader.load(Ordering::Relaxed) => return None,
             None => {}
         }
     }
