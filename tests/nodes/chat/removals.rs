@@ -1,4 +1,4 @@
-//! Removals that some nodes miss: while they are absent, or in a power failure.
+//! Removed data stays removed, even if a node was absent for the removal or loses power after it.
 
 use ringpost_testkit::{Cluster, Node, PATIENCE, Response, Signal, http, wait_until};
 use serde_json::{Value, json};
@@ -18,16 +18,16 @@ fn send(node: &Node, from: &str, to: &Value, id: &str) {
 
 #[track_caller]
 fn remove(node: &Node, target: &str) {
-    let answer = call(node, "DELETE", target, "");
-    assert_eq!(answer.status, 200, "{answer:?}");
+    let response = call(node, "DELETE", target, "");
+    assert_eq!(response.status, 200, "{response:?}");
 }
 
-/// Returns the ids of the messages in a stream, such as `users/bob`.
+/// Returns the message IDs in a stream such as `users/bob`.
 #[track_caller]
 fn stored(node: &Node, stream: &str) -> Vec<String> {
     let page = node.get_admin(&format!("/v1/{stream}/messages")).json();
     let messages = page["messages"].as_array().expect("a page");
-    let id = |message: &Value| message["id"].as_str().expect("an id").to_owned();
+    let id = |message: &Value| message["id"].as_str().expect("an ID").to_owned();
     messages.iter().map(id).collect()
 }
 
@@ -39,9 +39,9 @@ fn start(cluster: &mut Cluster, nodes: &[usize]) {
 }
 
 #[test]
-fn a_node_that_has_missed_removals_brings_nothing_back_from_its_disk() {
+fn a_node_that_missed_removals_does_not_resurrect_data_from_its_disk() {
     let mut cluster = Cluster::reserve(3).with_disks("always").started();
-    // A room has the owner of the user with its name.
+    // A room has the same owner as the user with the same name.
     let [bob, desk] = ["bob", "desk"].map(|prefix| cluster.user_of(2, prefix));
     let users = cluster.users_of(2, "user", 10);
     let node = &cluster.nodes[0];
@@ -73,7 +73,7 @@ fn a_node_that_has_missed_removals_brings_nothing_back_from_its_disk() {
 }
 
 #[test]
-fn a_removal_is_on_disk_when_it_is_answered() {
+fn a_removal_is_durable_before_its_response() {
     let mut cluster = Cluster::reserve(2).with_disks("60s").started();
     let node = &cluster.nodes[0];
     send(node, "shop", &json!({"user": "bob"}), "removed");
@@ -102,19 +102,19 @@ fn a_removal_is_on_disk_when_it_is_answered() {
 }
 
 #[test]
-fn a_removal_without_a_majority_gets_503() {
+fn a_removal_without_a_quorum_returns_503() {
     let mut cluster = Cluster::of(2, &["--request-timeout", "2s"]);
     send(&cluster.nodes[0], "shop", &json!({"user": "bob"}), "1");
     cluster.nodes[1].signal(Signal::Kill);
     cluster.nodes[0].wait_cut_off();
     for target in ["/v1/users/bob/messages", "/v1/users/shop/sent"] {
-        let answer = call(&cluster.nodes[0], "DELETE", target, "");
-        assert_eq!(answer.status, 503, "{answer:?}");
+        let response = call(&cluster.nodes[0], "DELETE", target, "");
+        assert_eq!(response.status, 503, "{response:?}");
     }
 }
 
 #[test]
-fn a_disk_that_has_missed_a_forgotten_removal_does_not_undo_it() {
+fn a_stale_disk_does_not_undo_a_removal_whose_tombstone_expired() {
     let cluster = Cluster::reserve(3).with_disks("always");
     let flags = [
         "--max-absence",
@@ -128,12 +128,13 @@ fn a_disk_that_has_missed_a_forgotten_removal_does_not_undo_it() {
     let bob = cluster.user_of(1, "bob");
     send(&cluster.nodes[0], "shop", &json!({"user": bob}), "removed");
     cluster.nodes[1].signal(Signal::Kill);
-    // A cluster counts as settled while the node is only suspected, and the failover may then outlast the removal's 2 s.
+    // A cluster counts as settled while n2 is merely suspect, and the failover could then outlast
+    // the removal's 2 s timeout.
     cluster.wait_down("n2", 3 * PATIENCE);
     cluster.wait_settled(3 * PATIENCE);
     let node = &cluster.nodes[0];
     remove(node, &format!("/v1/users/{bob}/messages"));
-    wait_until(3 * PATIENCE, "the mark is forgotten", || {
+    wait_until(3 * PATIENCE, "the tombstone has expired", || {
         cluster
             .running()
             .all(|node| node.metric("ringpost_removal_marks") == 0)

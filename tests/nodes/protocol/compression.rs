@@ -1,4 +1,4 @@
-//! Compressed messages (RFC 7692) between a node and its clients.
+//! WebSocket compression (`permessage-deflate`, RFC 7692) between a node and its clients.
 
 use ringpost_testkit::raw_ws::{CLOSE, ClientFrame, RawWs, TEXT};
 use ringpost_testkit::{Cluster, Node};
@@ -9,7 +9,7 @@ const AUTO: [&str; 2] = ["--compression", "auto"];
 const EXTENSION: &str = "Sec-WebSocket-Extensions";
 /// RSV1, the bit that marks a compressed message.
 const COMPRESSED: u8 = 4;
-/// A sender removes these bytes from the end of a compressed message (RFC 7692, 7.2.1).
+/// Senders strip these bytes from the end of a compressed message (RFC 7692, section 7.2.1).
 const TAIL: &[u8] = &[0, 0, 0xff, 0xff];
 
 fn connect(node: &Node, path: &str, offer: &str) -> RawWs {
@@ -46,7 +46,7 @@ fn next(client: &mut RawWs) -> (Value, bool) {
     (value, is_compressed)
 }
 
-fn next_of(client: &mut RawWs, kind: &str) -> (Value, bool) {
+fn next_of_type(client: &mut RawWs, kind: &str) -> (Value, bool) {
     loop {
         let (value, is_compressed) = next(client);
         if value["type"] == kind {
@@ -56,22 +56,22 @@ fn next_of(client: &mut RawWs, kind: &str) -> (Value, bool) {
 }
 
 #[test]
-fn large_messages_are_compressed_for_clients_that_can_read_them() {
+fn large_messages_are_compressed_for_clients_that_support_it() {
     let cluster = Cluster::of(1, &AUTO);
     let node = &cluster.nodes[0];
     let offers = [
         ("permessage-deflate; client_max_window_bits", true),
         ("permessage-deflate; server_max_window_bits=15", true),
-        // The large message does not fit into a window of 2^10 bytes.
+        // The large message does not fit in a 2^10-byte window.
         ("permessage-deflate; server_max_window_bits=10", false),
         ("permessage-deflate; unknown=1", false),
     ];
     let mut members = offers.map(|(offer, _)| {
         let mut member = connect(node, "/ws?user=u", offer);
-        next_of(&mut member, "welcome");
+        next_of_type(&mut member, "welcome");
         let join = json!({"type": "join", "id": "j", "room": "lobby"}).to_string();
         member.send(&ClientFrame::text(&join)).expect("frame sent");
-        next_of(&mut member, "receipt");
+        next_of_type(&mut member, "receipt");
         member
     });
     let accepted = members
@@ -87,7 +87,7 @@ fn large_messages_are_compressed_for_clients_that_can_read_them() {
             .send(&compressed(&send.to_string()))
             .expect("frame sent");
         for (member, (offer, reads_large)) in members.iter_mut().zip(offers) {
-            let (message, is_compressed) = next_of(member, "message");
+            let (message, is_compressed) = next_of_type(member, "message");
             assert_eq!(message["body"], body, "{offer}");
             assert_eq!(is_compressed, reads_large && id == "large", "{offer} {id}");
         }
@@ -95,11 +95,11 @@ fn large_messages_are_compressed_for_clients_that_can_read_them() {
 }
 
 #[test]
-fn a_client_can_receive_more_compressed_messages_than_fit_into_its_queue() {
+fn a_client_can_receive_more_compressed_data_than_its_queue_holds() {
     let cluster = Cluster::of(1, &AUTO);
     let mut client = connect(&cluster.nodes[0], "/ws?user=u", "permessage-deflate");
-    next_of(&mut client, "welcome");
-    // All messages together exceed the limit of the session's queue.
+    next_of_type(&mut client, "welcome");
+    // In total, these messages exceed the session's queue limit.
     for number in 0..40 {
         let body = format!("{number} ").repeat(15_000);
         let to = json!({"user": "u"});
@@ -107,7 +107,7 @@ fn a_client_can_receive_more_compressed_messages_than_fit_into_its_queue() {
         client
             .send(&compressed(&send.to_string()))
             .expect("frame sent");
-        let (message, is_compressed) = next_of(&mut client, "message");
+        let (message, is_compressed) = next_of_type(&mut client, "message");
         assert!(is_compressed && message["body"] == body, "{number}");
     }
 }
@@ -140,29 +140,29 @@ fn centrifugo_clients_get_large_messages_compressed() {
 }
 
 #[test]
-fn an_invalid_or_too_large_compressed_message_closes_the_connection() {
+fn an_invalid_or_oversized_compressed_message_closes_the_connection() {
     let cluster = Cluster::of(1, &AUTO);
     let node = &cluster.nodes[0];
-    // The compressed message is about 1,000 times smaller.
+    // A decompression bomb, with a ratio of about 1,000:1.
     let bomb = compressed(&"0".repeat(60_000_000));
     assert!(bomb.payload.len() < 65536);
-    let damaged = ClientFrame::text([0xff; 9]).rsv(COMPRESSED);
+    let corrupt = ClientFrame::text([0xff; 9]).rsv(COMPRESSED);
     let not_text = ClientFrame::text(b"\x00\x01\x00\xfe\xff\xff").rsv(COMPRESSED);
     let in_the_middle = ClientFrame::continuation("").rsv(COMPRESSED);
-    let pieces = [
+    let fragmented = [
         ClientFrame::text("").more().encode(),
         in_the_middle.encode(),
     ]
     .concat();
     for (bytes, code) in [
         (bomb.encode(), 1009),
-        (damaged.encode(), 1002),
+        (corrupt.encode(), 1002),
         (not_text.encode(), 1007),
-        (pieces, 1002),
+        (fragmented, 1002),
         (ClientFrame::ping("").rsv(COMPRESSED).encode(), 1002),
     ] {
         let mut client = connect(node, "/ws?user=u", "permessage-deflate");
-        next_of(&mut client, "welcome");
+        next_of_type(&mut client, "welcome");
         // The first violation closes the connection, so the metric does not count the second one.
         client
             .send_raw(&[&bytes[..], &bytes].concat())
@@ -181,7 +181,7 @@ fn messages_sent_in_one_packet_arrive_one_by_one() {
     let session = format!("/ws?user={user}");
     let mut readers = ["", "permessage-deflate"].map(|offer| {
         let mut reader = at(1, &session, offer);
-        next_of(&mut reader, "welcome");
+        next_of_type(&mut reader, "welcome");
         reader
     });
     let mut other = at(1, &format!("/connection/websocket?user={user}"), "");
@@ -189,7 +189,7 @@ fn messages_sent_in_one_packet_arrive_one_by_one() {
     other.send(&ClientFrame::text(&hello)).expect("frame sent");
     next(&mut other);
     let mut sender = at(0, &format!("/ws?user={sender}"), "");
-    next_of(&mut sender, "welcome");
+    next_of_type(&mut sender, "welcome");
     let body = |number: usize| format!("{number} ").repeat(1 + number % 3 * 500);
     let packet = (0..20).map(|number| {
         let to = json!({"user": user});
@@ -200,7 +200,7 @@ fn messages_sent_in_one_packet_arrive_one_by_one() {
     sender.send_raw(&packet).expect("frames sent");
     for number in 0..20 {
         for (reader, compresses) in readers.iter_mut().zip([false, true]) {
-            let (message, is_compressed) = next_of(reader, "message");
+            let (message, is_compressed) = next_of_type(reader, "message");
             assert_eq!(message["body"], body(number));
             assert_eq!(is_compressed, compresses && number % 3 > 0, "{number}");
         }

@@ -1,17 +1,18 @@
-//! Mentions, silent messages and the setting `alerts`: what counts as unread, and what causes a push.
+//! Mentions, silent messages and the `alerts` preference: what counts as unread, and what triggers
+//! a push notification.
 
 use std::net::SocketAddr;
 
 use ringpost_testkit::{Client, Cluster, Node};
 use serde_json::{Value, json};
 
-use super::calls::{each, ok, send};
-use super::chat::{accepted, add_members, ask, entry, messages, post, try_post};
+use super::calls::{ok, pluck, send};
+use super::chat::{add_members, entry, expect_accepted, messages, post, request_outcome, try_post};
 use super::sessions::{event, session_at};
 use crate::messaging::webhooks::hooked;
 use crate::messaging::webhooks::receiver::Receiver;
 
-/// Returns the user's unread messages and mentions in the room, and the total of all rooms.
+/// Returns the user's unread and mention counts for the room, and the total across all rooms.
 #[track_caller]
 fn counts(node: &Node, user: &str) -> [u64; 3] {
     let entry = entry(node, user);
@@ -27,11 +28,11 @@ fn set_alerts(node: &Node, user: &str, alerts: &str) {
 #[track_caller]
 fn read(client: &mut Client, at: &Value) {
     let request = json!({"type": "read", "epoch": at["epoch"], "offset": at["offset"]});
-    accepted(client, request);
+    expect_accepted(client, request);
 }
 
 #[test]
-fn mentions_follow_the_changes_of_their_messages_and_alerts_select_what_the_total_counts() {
+fn mentions_track_edits_and_alerts_control_the_unread_total() {
     let cluster = Cluster::of(2, &[]);
     let (one, two) = (&cluster.nodes[0], &cluster.nodes[1]);
     add_members(one, &["ann", "bob", "cy"]);
@@ -39,12 +40,12 @@ fn mentions_follow_the_changes_of_their_messages_and_alerts_select_what_the_tota
     let say = |id, mentions| json!({"type": "send", "id": id, "body": 1, "mentions": mentions});
     let edit =
         |id, mentions| json!({"type": "edit", "target": id, "body": 2, "mentions": mentions});
-    accepted(&mut ann, say("1", json!(["bob", "ann", "bob"])));
-    accepted(&mut ann, say("2", json!([])));
+    expect_accepted(&mut ann, say("1", json!(["bob", "ann", "bob"])));
+    expect_accepted(&mut ann, say("2", json!([])));
     let (first, second) = (event(&mut bob, "message"), event(&mut bob, "message"));
-    let mut named: Vec<String> = serde_json::from_value(first["mentions"].clone()).unwrap();
-    named.sort();
-    assert_eq!(named, ["ann", "bob"]);
+    let mut mentioned: Vec<String> = serde_json::from_value(first["mentions"].clone()).unwrap();
+    mentioned.sort();
+    assert_eq!(mentioned, ["ann", "bob"]);
     assert_eq!((second.get("mentions"), second.get("silent")), (None, None));
     let all = ["ann", "bob", "cy"].map(|user| counts(one, user));
     assert_eq!(all, [[0, 0, 0], [2, 1, 2], [2, 0, 2]]);
@@ -61,33 +62,33 @@ fn mentions_follow_the_changes_of_their_messages_and_alerts_select_what_the_tota
         let users = (0..count).map(|number| format!("u{number}"));
         users.collect::<Value>()
     };
-    for (wrong, code) in [
+    for (invalid, code) in [
         (say("3", users(51)), "too_large"),
         (edit("1", users(51)), "too_large"),
         (say("3", json!("bob")), "bad_request"),
         (edit("1", json!([""])), "bad_request"),
     ] {
-        assert_eq!(ask(&mut ann, wrong.clone()), code);
-        assert_eq!(try_post(two, "ann", wrong), code);
+        assert_eq!(request_outcome(&mut ann, invalid.clone()), code);
+        assert_eq!(try_post(two, "ann", invalid), code);
     }
     assert_eq!(messages(one), json!([first, second]));
 
     let keep = json!({"type": "edit", "target": "1", "body": 3});
-    for (change, shown, of_bob) in [
+    for (change, shown, bob_mentions) in [
         (keep, first["mentions"].clone(), 1),
         (edit("2", json!(["bob"])), json!(["bob"]), 2),
         (edit("1", json!([])), Value::Null, 1),
         (edit("1", json!(["cy"])), json!(["cy"]), 1),
         (json!({"type": "delete", "target": "2"}), Value::Null, 0),
     ] {
-        accepted(&mut ann, change.clone());
+        expect_accepted(&mut ann, change.clone());
         let changed = event(&mut bob, "changed");
         assert_eq!(changed["message"]["mentions"], shown, "{change}");
-        assert_eq!(counts(two, "bob")[1], of_bob, "{change}");
+        assert_eq!(counts(two, "bob")[1], bob_mentions, "{change}");
     }
     assert_eq!(counts(two, "cy"), [1, 1, 1]);
 
-    // An answer counts from its end, also for a member who has read its beginning.
+    // A streaming response becomes unread when it finishes, even if the member has read its start.
     let open = json!({"id": "answer", "body": "", "open": true, "mentions": ["bob"]});
     post(one, "bot", open);
     let beginning = event(&mut bob, "message");
@@ -99,11 +100,11 @@ fn mentions_follow_the_changes_of_their_messages_and_alerts_select_what_the_tota
     let end = event(&mut bob, "changed");
     read(&mut bob, &end);
     assert_eq!(counts(one, "bob"), [0, 0, 1]);
-    accepted(&mut ann, say("3", users(50)));
+    expect_accepted(&mut ann, say("3", users(50)));
 }
 
 #[test]
-fn a_mention_and_the_last_message_outlast_a_small_history() {
+fn mentions_and_the_last_message_survive_history_trimming() {
     let cluster = Cluster::of(2, &["--max-conversation-messages", "5"]);
     let (one, two) = (&cluster.nodes[0], &cluster.nodes[1]);
     add_members(one, &["bob"]);
@@ -119,7 +120,7 @@ fn a_mention_and_the_last_message_outlast_a_small_history() {
             json!({"body": 1, "silent": true, "mentions": ["bob"]}),
         );
     }
-    let kept = each(&messages(two), "id");
+    let kept = pluck(&messages(two), "id");
     assert!(
         !kept.as_array().unwrap().contains(&json!("second")),
         "{kept}"
@@ -127,22 +128,26 @@ fn a_mention_and_the_last_message_outlast_a_small_history() {
     assert_eq!(counts(two, "bob"), [12, 2, 12]);
     assert_eq!(entry(two, "bob")["last"]["id"], "9");
 
-    let got: Vec<_> = (0..42).map(|_| event(&mut bob, "message")).collect();
-    assert!(got[12..].iter().all(|message| message["silent"] == true));
-    read(&mut bob, &got[0]);
+    let received: Vec<_> = (0..42).map(|_| event(&mut bob, "message")).collect();
+    assert!(
+        received[12..]
+            .iter()
+            .all(|message| message["silent"] == true)
+    );
+    read(&mut bob, &received[0]);
     assert_eq!(counts(one, "bob"), [11, 1, 11]);
-    read(&mut bob, &got[11]);
+    read(&mut bob, &received[11]);
     assert_eq!(counts(one, "bob"), [0, 0, 0]);
 }
 
 #[test]
-fn a_push_follows_the_alerts_of_its_user_and_no_silent_message_causes_one() {
+fn pushes_respect_alerts_and_skip_silent_messages() {
     let cluster = Cluster::reserve(2);
     let receiver = Receiver::start(SocketAddr::new(cluster.ip, 0), |_| 204);
     let flags = ["--webhook-events=unread,message", "--unread-after=1s"];
     let cluster = hooked(cluster, receiver.address, &flags);
     let node = &cluster.nodes[0];
-    // Each user has the name of its setting.
+    // Each user is named after their `alerts` value.
     let users = ["all", "mentions", "none"];
     add_members(node, &users);
     for user in users {
@@ -161,11 +166,11 @@ fn a_push_follows_the_alerts_of_its_user_and_no_silent_message_causes_one() {
     );
     receiver.wait_for("all", 2);
     post(node, "ann", json!({"id": "later", "body": 1}));
-    // The events of a room come in order, so those for the others have come before the last one for `all`.
+    // A room's events are ordered, so the other users' events arrive before the last one for `all`.
     receiver.wait_for("all", 3);
     let pushes = users.map(|user| {
         let events = json!(receiver.events_of(user));
-        ["message_id", "mentioned", "count"].map(|field| each(&events, field))
+        ["message_id", "mentioned", "count"].map(|field| pluck(&events, field))
     });
     let expected = json!([
         [["plain", "named", "later"], [false, true, false], [1, 2, 3]],
@@ -174,7 +179,7 @@ fn a_push_follows_the_alerts_of_its_user_and_no_silent_message_causes_one() {
     ]);
     assert_eq!(json!(pushes), expected);
     assert_eq!(receiver.events_of("mentions")[0]["mentions"], json!(users));
-    let told = &receiver.events_of("room:r")[1];
-    let fields = ["type", "silent", "mentions"].map(|field| &told[field]);
+    let webhook = &receiver.events_of("room:r")[1];
+    let fields = ["type", "silent", "mentions"].map(|field| &webhook[field]);
     assert_eq!(json!(fields), json!(["message", true, users]));
 }

@@ -1,10 +1,10 @@
-//! Pages of history around one message.
+//! History pages centered on one message (`around`).
 
 use ringpost_testkit::client::outcome;
 use ringpost_testkit::{Client, Cluster};
 use serde_json::{Value, json};
 
-/// Asks for the page around a message of `ann` in the room `r`.
+/// Requests the page around one of ann's messages in room `r`.
 pub fn around(client: &mut Client, id: u64, limit: u64) -> Value {
     let name = json!({"from": "ann", "id": id.to_string()});
     client.request(
@@ -12,7 +12,7 @@ pub fn around(client: &mut Client, id: u64, limit: u64) -> Value {
     )
 }
 
-/// Returns the ids of a page as numbers, and whether there are older and later messages.
+/// Returns a page's message IDs as numbers, and whether older and newer messages exist.
 #[track_caller]
 pub fn outline(page: &Value) -> (Vec<u64>, bool, bool) {
     let messages = page["messages"]
@@ -20,12 +20,12 @@ pub fn outline(page: &Value) -> (Vec<u64>, bool, bool) {
         .unwrap_or_else(|| panic!("{page}"));
     let ids = messages
         .iter()
-        .map(|message| message["id"].as_str().expect("an id"))
+        .map(|message| message["id"].as_str().expect("an ID"))
         .map(|id| id.parse().expect("a number"));
     (ids.collect(), page["more"] == true, page["newer"] == true)
 }
 
-/// Checks the pages around each of the messages from 0 to before `count`.
+/// Checks the pages around every message in `0..count`.
 #[track_caller]
 pub fn assert_all_pages(client: &mut Client, count: u64) {
     for (id, limit) in (0..count).flat_map(|id| [1, 4, 9].map(|limit| (id, limit))) {
@@ -41,7 +41,7 @@ pub fn assert_all_pages(client: &mut Client, count: u64) {
     assert_eq!(outcome(&around(client, count, 5)), "not_found");
 }
 
-/// Sends the messages 0 to 7 with half a page each, and checks that a reader gets past each of them.
+/// Sends eight messages of half a page each, and asserts that a reader can page past each one.
 pub fn assert_large_messages_are_passed(cluster: &Cluster, client: &mut Client, wait: impl Fn()) {
     for id in 0..8 {
         let message = json!({"from": "ann", "to": {"room": "r"}, "id": id.to_string(), "body": "x".repeat(40_000)});
@@ -57,7 +57,7 @@ pub fn assert_large_messages_are_passed(cluster: &Cluster, client: &mut Client, 
 }
 
 #[test]
-fn a_page_has_its_message_in_the_middle_at_any_node() {
+fn a_page_is_centered_on_its_message_on_any_node() {
     let cluster = Cluster::of(2, &[]);
     cluster.nodes[0].post_numbered(&json!({"room": "r"}), 0..12);
     for (index, node) in cluster.nodes.iter().enumerate() {
@@ -73,7 +73,7 @@ fn a_page_has_its_message_in_the_middle_at_any_node() {
 }
 
 #[test]
-fn large_messages_neither_push_out_the_message_nor_stop_a_reader() {
+fn large_messages_neither_displace_the_target_nor_block_paging() {
     let cluster = Cluster::of(1, &[]);
     let mut bob = Client::welcomed(&cluster.nodes[0].url("bob")).0;
     assert_large_messages_are_passed(&cluster, &mut bob, || ());

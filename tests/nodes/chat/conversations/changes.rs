@@ -15,11 +15,11 @@ fn connect(cluster: &Cluster, index: usize, user: &str, query: &str) -> Client {
     .0
 }
 
-/// Sends a request to `to`, and returns its outcome.
-fn ask(client: &mut Client, to: &Value, mut request: Value) -> String {
+/// Sends a request addressed to `to`, and returns its receipt status or error code.
+fn request_outcome(client: &mut Client, to: &Value, mut request: Value) -> String {
     request["to"] = to.clone();
     client.send_json(&request);
-    outcome(&client.reply_to(request["id"].as_str().expect("an id"), RECEIPT))
+    outcome(&client.reply_to(request["id"].as_str().expect("an ID"), RECEIPT))
 }
 
 /// Returns the next message or change.
@@ -31,11 +31,11 @@ fn next(client: &mut Client) -> Value {
 fn post(cluster: &Cluster, index: usize, message: &Value) -> u16 {
     let (address, body) = (cluster.nodes[index].admin, message.to_string());
     let response = http::call(address, ("POST", "/v1/send"), &[], body.as_bytes());
-    response.expect("an answer").status
+    response.expect("a response").status
 }
 
 #[test]
-fn readers_of_rooms_and_inboxes_get_each_change_and_history_has_the_result() {
+fn room_and_inbox_readers_get_every_change_and_history_has_the_result() {
     let cluster = Cluster::of(2, &[]);
     let (name, room) = (cluster.user_of(0, "bob"), cluster.user_of(0, "room"));
     let (mut ann, mut bob) = (
@@ -43,7 +43,7 @@ fn readers_of_rooms_and_inboxes_get_each_change_and_history_has_the_result() {
         connect(&cluster, 1, &name, ""),
     );
     assert_eq!(
-        ask(
+        request_outcome(
             &mut bob,
             &Value::Null,
             json!({"type": "join", "id": "j", "room": room})
@@ -58,7 +58,7 @@ fn readers_of_rooms_and_inboxes_get_each_change_and_history_has_the_result() {
         let id = |name: &str| format!("{name}{round}");
         let m = id("m");
         assert_eq!(
-            ask(
+            request_outcome(
                 &mut ann,
                 to,
                 json!({"type": "send", "id": m, "body": "The", "open": true})
@@ -68,13 +68,13 @@ fn readers_of_rooms_and_inboxes_get_each_change_and_history_has_the_result() {
         let first = next(&mut bob);
         assert_eq!(first["state"], "open");
         let append = |id| json!({"type": "append", "id": id, "target": m, "text": " \"answer\""});
-        assert_eq!(ask(&mut ann, to, append(id("a"))), "accepted");
+        assert_eq!(request_outcome(&mut ann, to, append(id("a"))), "accepted");
         let appended = next(&mut bob);
         let expected = json!({"type": "appended", "stream": stream, "epoch": first["epoch"],
             "offset": appended["offset"], "from": "ann", "target": m, "text": " \"answer\""});
         assert_eq!(appended, expected);
         assert_eq!(
-            ask(
+            request_outcome(
                 &mut bob,
                 to,
                 json!({"type": "delete", "id": id("x"), "target": m})
@@ -82,7 +82,7 @@ fn readers_of_rooms_and_inboxes_get_each_change_and_history_has_the_result() {
             "not_found"
         );
         assert_eq!(
-            ask(
+            request_outcome(
                 &mut bob,
                 to,
                 json!({"type": "cancel", "id": id("c"), "target": m, "author": "ann"})
@@ -92,9 +92,9 @@ fn readers_of_rooms_and_inboxes_get_each_change_and_history_has_the_result() {
         let mut message = first.clone();
         (message["body"], message["state"]) = (json!("The \"answer\""), json!("cancelled"));
         assert_eq!(next(&mut bob)["message"], message);
-        assert_eq!(ask(&mut ann, to, append(id("b"))), "closed");
+        assert_eq!(request_outcome(&mut ann, to, append(id("b"))), "closed");
         assert_eq!(
-            ask(
+            request_outcome(
                 &mut ann,
                 to,
                 json!({"type": "edit", "id": id("e"), "target": m, "body": [1]})
@@ -129,19 +129,19 @@ fn readers_of_rooms_and_inboxes_get_each_change_and_history_has_the_result() {
     }
     let foreign = json!({"type": "cancel", "id": "y", "target": "m1", "author": "ann"});
     assert_eq!(
-        ask(&mut connect(&cluster, 0, "eve", ""), &streams[1].0, foreign),
+        request_outcome(&mut connect(&cluster, 0, "eve", ""), &streams[1].0, foreign),
         "not_allowed"
     );
 }
 
 #[test]
-fn a_growing_text_survives_its_owner_and_a_client_that_resumes_gets_it_whole() {
+fn an_open_message_survives_failover_and_a_resuming_client_gets_all_of_it() {
     let mut cluster = Cluster::of(3, &[]);
     let name = cluster.user_of(0, "bob");
     let (to, mut ann) = (json!({"user": name}), connect(&cluster, 1, "ann", ""));
     let mut bob = connect(&cluster, 2, &name, "");
     assert_eq!(
-        ask(
+        request_outcome(
             &mut ann,
             &to,
             json!({"type": "send", "id": "m", "body": "", "open": true})
@@ -158,7 +158,7 @@ fn a_growing_text_survives_its_owner_and_a_client_that_resumes_gets_it_whole() {
         expected += &text;
         let append =
             json!({"type": "append", "id": text, "target": "m", "text": text, "done": word == 39});
-        assert_eq!(ask(&mut ann, &to, append), "accepted");
+        assert_eq!(request_outcome(&mut ann, &to, append), "accepted");
     }
     let mut resumed = connect(&cluster, 1, &name, &Position::of(&first).query());
     for client in [&mut bob, &mut resumed] {
@@ -182,7 +182,7 @@ fn a_growing_text_survives_its_owner_and_a_client_that_resumes_gets_it_whole() {
 }
 
 #[test]
-fn a_member_gets_changes_without_a_join_but_none_of_hidden_messages_or_of_its_own_without_echo() {
+fn members_get_changes_without_joining_except_hidden_or_unechoed_ones() {
     let cluster = Cluster::of(2, &[]);
     let room = cluster.user_of(0, "room");
     let to = json!({"room": room});
@@ -198,10 +198,10 @@ fn a_member_gets_changes_without_a_join_but_none_of_hidden_messages_or_of_its_ow
         &[],
         br#"{"history":false}"#,
     );
-    assert_eq!(added.expect("an answer").status, 200);
+    assert_eq!(added.expect("a response").status, 200);
     let mut bob = connect(&cluster, 1, "bob", "");
     assert_eq!(
-        ask(
+        request_outcome(
             &mut bob,
             &to,
             json!({"type": "send", "id": "own", "body": 1})
@@ -210,7 +210,7 @@ fn a_member_gets_changes_without_a_join_but_none_of_hidden_messages_or_of_its_ow
     );
     assert_eq!(next(&mut bob)["id"], "own");
     let edit = json!({"type": "edit", "id": "e", "target": "own", "body": 2, "echo": false});
-    assert_eq!(ask(&mut bob, &to, edit), "accepted");
+    assert_eq!(request_outcome(&mut bob, &to, edit), "accepted");
     backend(json!({"type": "append", "id": "a", "target": "old", "text": "s"}));
     backend(json!({"type": "cancel", "id": "c", "target": "old"}));
     backend(json!({"id": "new", "body": "a", "open": true}));
@@ -238,7 +238,7 @@ fn a_session_with_too_many_failed_appends_is_closed() {
 }
 
 #[test]
-fn an_append_over_the_rate_or_the_size_leaves_no_hole() {
+fn an_append_over_the_rate_or_size_limit_leaves_no_gap() {
     let flags = "--message-rate 100 --message-burst 20 --max-open-message-bytes 1024";
     let cluster = Cluster::of(1, &flags.split(' ').collect::<Vec<_>>());
     let (to, mut ann) = (json!({"room": "r"}), connect(&cluster, 0, "ann", ""));
@@ -247,7 +247,7 @@ fn an_append_over_the_rate_or_the_size_leaves_no_hole() {
         json!({"type": "append", "to": to, "id": id, "target": "m", "text": text})
     };
     let open = json!({"type": "send", "id": "m", "body": "", "open": true});
-    assert_eq!(ask(&mut ann, &to, open), "accepted");
+    assert_eq!(request_outcome(&mut ann, &to, open), "accepted");
     let rejected = (0..300).step_by(30).find_map(|first| {
         (first..first + 30).for_each(|id| ann.send_json(&append(id, "w")));
         let receipts: Vec<_> = (0..30)
@@ -261,12 +261,12 @@ fn an_append_over_the_rate_or_the_size_leaves_no_hole() {
             .min()
     });
     let rejected: usize = rejected.expect("an append over the rate");
-    let mut word = |id| ask(&mut ann, &to, append(id, "w"));
-    // The rate allows ten more in this time.
+    let mut word = |id| request_outcome(&mut ann, &to, append(id, "w"));
+    // In this time the rate limit frees up ten more sends, but the gap still blocks later appends.
     holds_for(Duration::from_millis(100), "a later append fails", || {
         word(999) == "rate_limited"
     });
-    wait_until(PATIENCE, "the repeat is accepted", || {
+    wait_until(PATIENCE, "the retry is accepted", || {
         word(rejected) == "accepted"
     });
 
@@ -280,7 +280,7 @@ fn an_append_over_the_rate_or_the_size_leaves_no_hole() {
     assert_eq!(statuses, [200, 413, 413, 200]);
 }
 
-/// Sends a backend's request to the room `r` in the name `bot`, and returns its receipt.
+/// Sends a request to room `r` as `bot` via the HTTP API, and returns the receipt.
 fn post_as_bot(cluster: &Cluster, index: usize, fields: &str) -> Value {
     let body = format!(r#"{{"from":"bot","to":{{"room":"r"}},{fields}}}"#);
     let response = http::call(
@@ -289,10 +289,10 @@ fn post_as_bot(cluster: &Cluster, index: usize, fields: &str) -> Value {
         &[],
         body.as_bytes(),
     );
-    response.expect("an answer").json()
+    response.expect("a response").json()
 }
 
-/// Returns a cluster of two nodes in which `ann` is a member of the room `r`, and a session of hers.
+/// Starts two nodes, adds ann to room `r`, and returns the cluster and her session.
 fn with_member() -> (Cluster, Client) {
     let cluster = Cluster::of(2, &[]);
     let added = http::call(
@@ -301,13 +301,13 @@ fn with_member() -> (Cluster, Client) {
         &[],
         b"",
     );
-    assert_eq!(added.expect("an answer").status, 200);
+    assert_eq!(added.expect("a response").status, 200);
     let ann = connect(&cluster, 1, "ann", "");
     (cluster, ann)
 }
 
 #[test]
-fn an_answer_grows_by_parts_and_an_append_of_the_wrong_form_changes_nothing() {
+fn parts_can_be_appended_and_a_malformed_append_changes_nothing() {
     let (cluster, mut ann) = with_member();
     let bot = |fields: &str| outcome(&post_as_bot(&cluster, 0, fields));
     let append = |id: &str, fields: &str| {
@@ -315,25 +315,25 @@ fn an_answer_grows_by_parts_and_an_append_of_the_wrong_form_changes_nothing() {
             r#""type":"append","id":"{id}","target":"a",{fields}"#
         ))
     };
-    for wrong in [
+    for invalid in [
         r#""body":[1],"open":true"#,
         r#""body":"","timeout_s":5"#,
         r#""body":"","open":true,"timeout_s":3601"#,
     ] {
-        assert_eq!(bot(&format!(r#""id":"a",{wrong}"#)), "bad_request");
+        assert_eq!(bot(&format!(r#""id":"a",{invalid}"#)), "bad_request");
     }
     assert_eq!(
         bot(r#""id":"a","body":[],"open":true,"timeout_s":3600"#),
         "accepted"
     );
     assert_eq!(next(&mut ann)["body"], json!([]));
-    for wrong in [
+    for invalid in [
         r#""text":"x""#,
         r#""parts":[1]"#,
         r#""text":{"parts":[]}"#,
         r#""parts":[{}],"text":"x""#,
     ] {
-        assert_eq!(append("wrong", wrong), "bad_request");
+        assert_eq!(append("wrong", invalid), "bad_request");
     }
     let parts = json!([{"type": "tool-call"}, {"text": "It", "type": "text"}]);
     assert_eq!(
@@ -346,16 +346,19 @@ fn an_answer_grows_by_parts_and_an_append_of_the_wrong_form_changes_nothing() {
         (&parts, &json!(" arrives"))
     );
     assert_eq!(append("2", r#""text":" today.","done":true"#), "accepted");
-    let whole = json!([{"type": "tool-call"}, {"text": "It arrives today.", "type": "text"}]);
-    assert_eq!(next(&mut ann)["message"]["body"], whole);
+    let full_body = json!([{"type": "tool-call"}, {"text": "It arrives today.", "type": "text"}]);
+    assert_eq!(next(&mut ann)["message"]["body"], full_body);
 }
 
 #[test]
-fn the_error_closed_tells_a_timeout_from_the_stop_button() {
+fn the_closed_error_distinguishes_timeout_from_cancellation() {
     let (cluster, mut ann) = with_member();
     post_as_bot(&cluster, 0, r#""id":"stopped","body":"","open":true"#);
     let cancel = json!({"type": "cancel", "id": "c", "target": "stopped", "author": "bot"});
-    assert_eq!(ask(&mut ann, &json!({"room": "r"}), cancel), "accepted");
+    assert_eq!(
+        request_outcome(&mut ann, &json!({"room": "r"}), cancel),
+        "accepted"
+    );
     post_as_bot(
         &cluster,
         0,
@@ -363,7 +366,7 @@ fn the_error_closed_tells_a_timeout_from_the_stop_button() {
     );
     let timed_out = ann.find(PATIENCE, |frame| frame["message"]["state"] == "timed_out");
     assert_eq!(timed_out.expect("a change")["message"]["id"], "slow");
-    // One of the two nodes has to ask the other.
+    // Try both nodes, so that one of them has to forward the request to the owner.
     for (index, (target, state)) in [("stopped", "cancelled"), ("slow", "timed_out")]
         .repeat(2)
         .into_iter()
@@ -379,7 +382,7 @@ fn the_error_closed_tells_a_timeout_from_the_stop_button() {
 }
 
 #[test]
-fn an_answer_takes_512_kib_of_utf8_and_a_list_has_only_its_beginning() {
+fn an_open_message_holds_512_kib_and_the_room_list_truncates_it() {
     let (cluster, mut ann) = with_member();
     post_as_bot(&cluster, 0, r#""id":"a","body":"","open":true"#);
     let append = |id: usize, text: &str, done: bool| {
@@ -387,23 +390,23 @@ fn an_answer_takes_512_kib_of_utf8_and_a_list_has_only_its_beginning() {
             format!(r#""type":"append","id":"{id}","target":"a","text":"{text}","done":{done}"#);
         outcome(&post_as_bot(&cluster, 0, &fields))
     };
-    // 16 KiB of UTF-8, which take nearly 48 KiB as they are written here.
-    let piece = r"\u044f".repeat(8191) + r#"\n\""#;
-    (0..32).for_each(|id| assert_eq!(append(id, &piece, false), "accepted"));
+    // 16 KiB of UTF-8, or nearly 48 KiB with these escapes.
+    let chunk = r"\u044f".repeat(8191) + r#"\n\""#;
+    (0..32).for_each(|id| assert_eq!(append(id, &chunk, false), "accepted"));
     assert_eq!(
         [append(32, "x", false), append(33, "", true)],
         ["too_large", "accepted"]
     );
 
-    let whole = ("я".repeat(8191) + "\n\"").repeat(32);
-    // Together these pages are several times as large as the session's outbox.
+    let full_body = ("я".repeat(8191) + "\n\"").repeat(32);
+    // Together, these pages are several times larger than the session's outbound queue.
     let ids = ["h1", "h2", "h3", "h4", "h5", "h6"];
     for id in ids {
         ann.send_json(&json!({"type": "history", "id": id, "stream": "room:r"}));
     }
     for _ in ids {
         let page = ann.find(PATIENCE, |frame| frame["type"] == "history");
-        assert!(page.expect("a page")["messages"][0]["body"] == whole);
+        assert!(page.expect("a page")["messages"][0]["body"] == full_body);
     }
     let reply = ann.request(&json!({"type": "rooms", "id": "q"}));
     let last = &reply["rooms"][0]["last"];

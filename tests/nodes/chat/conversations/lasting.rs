@@ -1,4 +1,5 @@
-//! Changed messages, data, settings and reactions: on disk, in a second copy and in a backup.
+//! Durability of message changes, data, preferences and reactions across restarts, failover and
+//! backups.
 
 use std::fs;
 use std::path::Path;
@@ -8,8 +9,10 @@ use ringpost_testkit::node::built_binary;
 use ringpost_testkit::{Cluster, Node, PATIENCE, Signal, wait_until};
 use serde_json::{Value, json};
 
-use super::calls::{bare, each, ok};
-use super::chat::{accepted, add_members, completed, entry, messages, post, react, reply};
+use super::calls::{ok, ok_no_body, pluck};
+use super::chat::{
+    add_members, entry, expect_accepted, messages, post, react, reply, with_defaults,
+};
 use super::sessions::{event, session_at};
 
 #[track_caller]
@@ -18,7 +21,7 @@ fn send(node: &Node, mut message: Value) -> Value {
     node.call_admin("POST", "/v1/send", &message.to_string())
 }
 
-/// Returns the bodies and states of the room's messages, and how many of them bob has not read.
+/// Returns the bodies and states of the room's messages, and bob's unread count.
 fn content(node: &Node) -> Value {
     let page = node.call_admin("GET", "/v1/rooms/r/messages", "");
     let messages = page["messages"].as_array().expect("a list").iter();
@@ -33,42 +36,42 @@ fn content(node: &Node) -> Value {
     json!([messages, list["unread"]])
 }
 
-/// Runs `ringpost backup` or `ringpost restore`, and returns what it prints.
-fn run(node: &Node, [command, flag]: [&str; 2], file: &Path) -> String {
+/// Runs `ringpost backup` or `ringpost restore`, and returns its stdout.
+fn run(node: &Node, command: &str, flag: &str, file: &Path) -> String {
     let url = format!("http://{}", node.admin);
     let mut program = Command::new(built_binary());
     let output = program
         .args([command, "--node", &url, flag])
         .arg(file)
         .output();
-    let output = output.expect("the program starts");
+    let output = output.expect("the binary starts");
     assert!(output.status.success(), "{output:?}");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Ends a cluster, and restores a backup from its directory in a new one. A test that waited for a second cluster while it
-/// has the first might wait for ever.
+/// Stops a cluster and restores a backup from its directory into a new one. The old cluster must go
+/// first: waiting for a second cluster permit while holding one could deadlock.
 fn restored_in_new_cluster(old: Cluster, file: &Path) -> Cluster {
-    let backup = fs::read(file).expect("the backup is there");
+    let backup = fs::read(file).expect("the backup exists");
     drop(old);
     let new = Cluster::reserve(1).with(&["--cluster", "other"]).started();
     let file = new.directory.join("backup");
     fs::write(&file, backup).expect("the directory is writable");
-    run(&new.nodes[0], ["restore", "--from"], &file);
+    run(&new.nodes[0], "restore", "--from", &file);
     new
 }
 
-fn has_text(directory: &Path, text: &str) -> bool {
+fn contains_text(directory: &Path, text: &str) -> bool {
     let files = fs::read_dir(directory).expect("the directory exists");
     let mut contents = files.flatten().flat_map(|file| fs::read(file.path()));
     contents.any(|bytes| String::from_utf8_lossy(&bytes).contains(text))
 }
 
 #[test]
-fn changes_survive_crashes_and_a_backup_and_old_texts_leave_the_files() {
+fn changes_survive_crashes_and_a_backup_and_old_text_is_erased() {
     let mut old = Cluster::reserve(1).with_disks("always").started();
     let (directory, file) = (old.directory.join("n1"), old.directory.join("backup"));
-    let has_text = |text| has_text(&directory, text);
+    let contains_text = |text| contains_text(&directory, text);
     let node = &mut old.nodes[0];
     node.call_admin(
         "PATCH",
@@ -85,14 +88,14 @@ fn changes_survive_crashes_and_a_backup_and_old_texts_leave_the_files() {
     ] {
         send(node, message);
     }
-    assert!(has_text("secret"));
+    assert!(contains_text("secret"));
     send(
         node,
         json!({"type": "edit", "id": "e", "target": "1", "body": "final"}),
     );
     send(node, json!({"type": "delete", "id": "x", "target": "2"}));
     let with = |text| json!([[["final", "edited"], [null, "deleted"], [text, "open"]], 1]);
-    // The first start reads the changes from the journal, and the second one has their result in a checkpoint.
+    // The first restart replays the changes from the journal; the second loads a checkpoint.
     for (before, id) in [("ab", "c"), ("abc", "d")] {
         node.signal(Signal::Kill);
         node.start();
@@ -100,14 +103,14 @@ fn changes_survive_crashes_and_a_backup_and_old_texts_leave_the_files() {
         assert_eq!(send(node, append("b", "b"))["duplicate"], true);
         send(node, append(id, id));
         node.call_admin("POST", "/v1/compact", "");
-        assert!(!has_text("secret") && has_text("final"));
+        assert!(!contains_text("secret") && contains_text("final"));
     }
-    let saved = run(node, ["backup", "--to"], &file);
+    let saved = run(node, "backup", "--to", &file);
     assert!(
-        saved.contains("3 messages, 2 memberships, 2 marks of removal"),
+        saved.contains("3 messages, 2 memberships, 2 tombstones"),
         "{saved}"
     );
-    let bytes = fs::read(&file).expect("the backup is there");
+    let bytes = fs::read(&file).expect("the backup exists");
     assert!(!String::from_utf8_lossy(&bytes).contains("secret"));
 
     let new = restored_in_new_cluster(old, &file);
@@ -117,8 +120,8 @@ fn changes_survive_crashes_and_a_backup_and_old_texts_leave_the_files() {
     assert_eq!(content(node), with("abcde"));
 }
 
-/// Gives the room data, and leaves traces of bob and eve in it. Each text of eve contains `private`. Returns a request of bob
-/// whose effect a later one has undone.
+/// Populates the room with data, and with member data, preferences and reactions from bob and eve.
+/// All of eve's text contains `private`. Returns a request from bob that a later request undid.
 fn fill_room(node: &Node) -> Value {
     add_members(node, &["ann"]);
     ok(node, "PATCH", "rooms/r/data", &json!({"title": "Tea"}));
@@ -127,7 +130,7 @@ fn fill_room(node: &Node) -> Value {
         "ann",
         json!({"id": "m", "body": 1, "mentions": ["bob"]}),
     );
-    let undone = completed(react("m", "undone", true));
+    let undone = with_defaults(react("m", "undone", true));
     for (user, text) in [("bob", "public"), ("eve", "private")] {
         let member = format!("rooms/r/members/{user}");
         ok(node, "PUT", &member, &json!({"data": {"name": text}}));
@@ -139,7 +142,7 @@ fn fill_room(node: &Node) -> Value {
             undone.clone(),
             react("m", "undone", false),
         ] {
-            accepted(&mut session, request);
+            expect_accepted(&mut session, request);
         }
     }
     post(node, "ann", json!({"id": "named", "body": 1}));
@@ -154,11 +157,11 @@ fn fill_room(node: &Node) -> Value {
     undone
 }
 
-/// Checks that the room has all that [`fill_room`] has put there, with or without the traces of eve.
+/// Asserts that the room has everything from [`fill_room`], with or without eve's data.
 #[track_caller]
 fn assert_filled(node: &Node, has_eve: bool) {
     wait_until(PATIENCE, "bob's index has the room", || {
-        bare(node, "GET", "users/bob/rooms")["rooms"][0]["room"] == "r"
+        ok_no_body(node, "GET", "users/bob/rooms")["rooms"][0]["room"] == "r"
     });
     let entry = entry(node, "bob");
     let fields = ["data", "prefs", "unread", "mentions", "total"].map(|field| &entry[field]);
@@ -173,9 +176,9 @@ fn assert_filled(node: &Node, has_eve: bool) {
         (reactions["👍"], reactions["private"]) = (by(&["bob", "eve"]), by(&["eve"]));
         members.push(json!({"name": "private"}));
     }
-    let page = bare(node, "GET", "rooms/r/members");
-    assert_eq!(each(&page["members"], "data"), json!(members));
-    let fields = ["reactions", "mentions", "silent"].map(|field| each(&messages(node), field));
+    let page = ok_no_body(node, "GET", "rooms/r/members");
+    assert_eq!(pluck(&page["members"], "data"), json!(members));
+    let fields = ["reactions", "mentions", "silent"].map(|field| pluck(&messages(node), field));
     let expected = json!([
         [reactions, null, null, null],
         [["bob"], ["bob"], null, null],
@@ -185,26 +188,26 @@ fn assert_filled(node: &Node, has_eve: bool) {
 }
 
 #[test]
-fn data_settings_and_reactions_survive_crashes_and_a_backup_and_an_erased_user_leaves_none() {
+fn data_prefs_and_reactions_survive_crashes_and_a_backup_unless_their_user_is_erased() {
     let mut old = Cluster::reserve(1).with_disks("always").started();
     let (directory, file) = (old.directory.join("n1"), old.directory.join("backup"));
     let node = &mut old.nodes[0];
     let undone = fill_room(node);
-    // The first start reads the journal, and the second one a checkpoint.
+    // The first restart replays the journal; the second loads a checkpoint.
     for _ in 0..2 {
         node.signal(Signal::Kill);
         node.start();
         assert_filled(node, true);
         let receipt = reply(&mut session_at(node, "bob"), undone.clone());
         assert_eq!(receipt["duplicate"], true);
-        bare(node, "POST", "compact");
+        ok_no_body(node, "POST", "compact");
     }
-    run(node, ["backup", "--to"], &file);
+    run(node, "backup", "--to", &file);
 
-    assert!(has_text(&directory, "private"));
-    bare(node, "DELETE", "users/eve");
-    bare(node, "POST", "compact");
-    assert!(!has_text(&directory, "private") && has_text(&directory, "public"));
+    assert!(contains_text(&directory, "private"));
+    ok_no_body(node, "DELETE", "users/eve");
+    ok_no_body(node, "POST", "compact");
+    assert!(!contains_text(&directory, "private") && contains_text(&directory, "public"));
     node.signal(Signal::Kill);
     node.start();
     assert_filled(node, false);
@@ -212,14 +215,14 @@ fn data_settings_and_reactions_survive_crashes_and_a_backup_and_an_erased_user_l
     let new = restored_in_new_cluster(old, &file);
     let node = &new.nodes[0];
     assert_filled(node, true);
-    bare(node, "DELETE", "users/eve");
+    ok_no_body(node, "DELETE", "users/eve");
     assert_filled(node, false);
 }
 
 #[test]
-fn data_settings_and_reactions_survive_the_death_of_their_owner() {
+fn data_prefs_and_reactions_survive_failover() {
     let mut cluster = Cluster::of(3, &[]);
-    // A room has the owner of the user with its name.
+    // A room has the same owner as the user with the same name.
     let owner = cluster.owner("r");
     let other = (owner + 1) % 3;
     let undone = fill_room(&cluster.nodes[other]);
@@ -231,13 +234,13 @@ fn data_settings_and_reactions_survive_the_death_of_their_owner() {
 }
 
 #[test]
-fn live_readers_see_the_reactions_of_an_erased_user_go() {
+fn live_readers_see_an_erased_users_reactions_disappear() {
     let cluster = Cluster::of(1, &[]);
     let node = &cluster.nodes[0];
     fill_room(node);
     let mut bob = session_at(node, "bob");
-    bare(node, "DELETE", "users/eve");
-    // Without replicas the owner folds the changes at once, so they come as one.
+    ok_no_body(node, "DELETE", "users/eve");
+    // Without followers the owner compacts the changes immediately, so they arrive as one event.
     let reactions = &event(&mut bob, "changed")["message"]["reactions"];
     assert_eq!(reactions["👍"]["count"], 1, "{reactions}");
     assert!(reactions.get("private").is_none(), "{reactions}");

@@ -1,4 +1,5 @@
-//! Data, settings, reactions and answers with parts, through the `Handle` of a program.
+//! Data, preferences, reactions and multi-part responses through an embedding application's
+//! `Handle`.
 
 use ringpost::error::ErrorCode;
 use ringpost::handler::{
@@ -19,7 +20,7 @@ async fn result_of(sent: Sent) -> Result<(), ErrorCode> {
 }
 
 #[test]
-fn a_handle_sets_data_and_settings_mentions_reacts_and_appends_parts() {
+fn a_handle_supports_data_prefs_mentions_reactions_and_parts() {
     let ring = Ring::plain(2);
     let name = RoomName::new(&ring.user_of(1, "room")).unwrap();
     let (handle, [bot, bob]) = (
@@ -32,8 +33,8 @@ fn a_handle_sets_data_and_settings_mentions_reacts_and_appends_parts() {
         data: data(r#"{"pinned":true}"#),
     };
     ring.runtime.block_on(async {
-        let no_member = room.patch_prefs(&bob, &prefs).await.unwrap_err();
-        assert_eq!(no_member.code, ErrorCode::NotFound);
+        let not_a_member = room.patch_prefs(&bob, &prefs).await.unwrap_err();
+        assert_eq!(not_a_member.code, ErrorCode::NotFound);
         assert_eq!(room.data().await.unwrap_err().code, ErrorCode::NotFound);
         let options = MemberOptions {
             data: Some(data(r#"{"name":"Bob"}"#)),
@@ -90,14 +91,14 @@ fn a_handle_sets_data_and_settings_mentions_reacts_and_appends_parts() {
     };
     ring.runtime.block_on(async {
         result_of(open("answer", 3600)).await.unwrap();
-        for wrong in [
+        for invalid in [
             open("never", 0),
             open("long", 3601),
             parts("[1]"),
             parts("{}"),
             react("", true),
         ] {
-            assert_eq!(result_of(wrong).await, Err(ErrorCode::BadRequest));
+            assert_eq!(result_of(invalid).await, Err(ErrorCode::BadRequest));
         }
         for sent in [
             parts(r#"[{"type":"tool-call"},{"text":"It"}]"#),
@@ -109,8 +110,8 @@ fn a_handle_sets_data_and_settings_mentions_reacts_and_appends_parts() {
         }
         result_of(open("slow", 1)).await.unwrap();
     });
-    let whole = json!([{"type": "tool-call"}, {"text": "It works"}]);
-    assert_eq!(event(&mut reader, "changed")["message"]["body"], whole);
+    let full_body = json!([{"type": "tool-call"}, {"text": "It works"}]);
+    assert_eq!(event(&mut reader, "changed")["message"]["body"], full_body);
     for (on, count) in [(true, 1), (false, 0)] {
         let reacted = event(&mut reader, "reacted");
         let fields = ["from", "author", "name", "on", "count"].map(|field| &reacted[field]);

@@ -1,4 +1,4 @@
-//! Conversations: members, unread counts, messages that change, data, settings and reactions.
+//! Conversations: members, unread counts, message changes, data, preferences and reactions.
 
 mod alerts;
 pub mod around;

@@ -1,4 +1,4 @@
-//! Reactions: their events, how pages show them, and their limits.
+//! Reactions: their events, their representation in history, and their limits.
 
 use std::net::SocketAddr;
 
@@ -6,17 +6,17 @@ use ringpost_testkit::client::outcome;
 use ringpost_testkit::{Client, Cluster, PATIENCE, backend, wait_until};
 use serde_json::{Value, json};
 
-use super::calls::{bare, each, ok};
+use super::calls::{ok, ok_no_body, pluck};
 use super::chat::{
-    accepted, add_members, ask, completed, entry, frames_so_far, messages, post, react, reply,
-    try_post,
+    add_members, entry, expect_accepted, frames_so_far, messages, post, react, reply,
+    request_outcome, try_post, with_defaults,
 };
 use super::sessions::{event, session_at};
 use crate::messaging::webhooks::hooked;
 use crate::messaging::webhooks::receiver::Receiver;
 
 #[test]
-fn readers_and_the_feed_get_each_reaction_once_and_without_the_text() {
+fn readers_and_the_feed_get_each_reaction_once_without_the_body() {
     let cluster = Cluster::reserve(2);
     let receiver = Receiver::start(SocketAddr::new(cluster.ip, 0), |_| 204);
     let flags = ["--webhook-events=reacted,changed"];
@@ -28,19 +28,19 @@ fn readers_and_the_feed_get_each_reaction_once_and_without_the_text() {
     let [mut message, _] = sessions.each_mut().map(|session| event(session, "message"));
     let [ann, bob] = &mut sessions;
     let read = json!({"type": "read", "epoch": message["epoch"], "offset": message["offset"]});
-    accepted(bob, read);
+    expect_accepted(bob, read);
 
-    let first = completed(react("m", "👍", true));
-    accepted(bob, first.clone());
-    accepted(ann, json!({"type": "react", "target": "m", "name": "👍"}));
-    accepted(ann, react("m", "👍", true));
-    accepted(ann, react("m", "🎉", false));
-    accepted(bob, react("m", "👍", false));
+    let first = with_defaults(react("m", "👍", true));
+    expect_accepted(bob, first.clone());
+    expect_accepted(ann, json!({"type": "react", "target": "m", "name": "👍"}));
+    expect_accepted(ann, react("m", "👍", true));
+    expect_accepted(ann, react("m", "🎉", false));
+    expect_accepted(bob, react("m", "👍", false));
     assert_eq!(reply(bob, first)["duplicate"], true);
     post(two, "cy", react("m", "\"é\"", true));
     let mut without_echo = react("m", "👍", true);
     without_echo["echo"] = false.into();
-    accepted(bob, without_echo);
+    expect_accepted(bob, without_echo);
 
     let steps = [
         ("bob", "👍", true, 1),
@@ -49,26 +49,26 @@ fn readers_and_the_feed_get_each_reaction_once_and_without_the_text() {
         ("cy", "\"é\"", true, 1),
         ("bob", "👍", true, 2),
     ];
-    let [of_ann, of_bob] = sessions.each_mut().map(|session| {
+    let [ann_frames, bob_frames] = sessions.each_mut().map(|session| {
         let mut frames = frames_so_far(one, session);
         frames.retain(|frame| frame["type"] != "read");
         frames
     });
-    assert_eq!((of_ann.len(), &of_ann[..4]), (5, &of_bob[..]));
-    let (told, mut offset) = (receiver.wait_for("room:r", 5), &message["offset"]);
-    for ((frame, told), (from, name, on, count)) in of_ann.iter().zip(&told).zip(steps) {
+    assert_eq!((ann_frames.len(), &ann_frames[..4]), (5, &bob_frames[..]));
+    let (webhooks, mut offset) = (receiver.wait_for("room:r", 5), &message["offset"]);
+    for ((frame, webhook), (from, name, on, count)) in ann_frames.iter().zip(&webhooks).zip(steps) {
         assert!(frame["offset"].as_u64() > offset.as_u64(), "{frame}");
         offset = &frame["offset"];
         let expected = json!({"type": "reacted", "stream": "room:r", "epoch": message["epoch"], "offset": offset,
             "author": "ann", "target": "m", "from": from, "name": name, "on": on, "count": count});
         assert_eq!(*frame, expected);
         for (field, value) in expected.as_object().unwrap() {
-            assert_eq!(told[field], *value, "{field} of {told}");
+            assert_eq!(webhook[field], *value, "{field} of {webhook}");
         }
-        assert_eq!(told.get("body"), None);
+        assert_eq!(webhook.get("body"), None);
     }
 
-    // A reaction is no edit, and nothing unread.
+    // A reaction neither marks the message as edited nor counts as unread.
     message["reactions"] = json!({"👍": {"count": 2, "users": ["ann", "bob"]}, "\"é\"": {"count": 1, "users": ["cy"]}});
     assert_eq!(messages(two)[0], message);
     assert_eq!(entry(one, "bob")["unread"], 0);
@@ -86,10 +86,10 @@ fn readers_and_the_feed_get_each_reaction_once_and_without_the_text() {
 }
 
 #[test]
-fn a_page_has_the_first_twenty_users_of_a_reaction_and_always_its_reader() {
+fn a_page_lists_the_first_twenty_users_of_a_reaction_plus_the_reader() {
     let cluster = Cluster::of(2, &[]);
     let node = &cluster.nodes[0];
-    // The order of the reactions is not that of the names.
+    // React in reverse name order, to tell insertion order from sorted order.
     let users: Vec<_> = (10..35).rev().map(|number| format!("u{number}")).collect();
     backend::add_members(node, "r", &users);
     post(node, "ann", json!({"id": "m", "body": 1}));
@@ -111,9 +111,9 @@ fn a_page_has_the_first_twenty_users_of_a_reaction_and_always_its_reader() {
             let list = reader.request(&json!({"type": "rooms", "id": "list"}));
             assert_eq!(list["rooms"][0]["last"]["reactions"], expected);
 
-            // A client that resumes gets one `changed` for all that it has missed.
+            // A resuming client gets a single `changed` event for everything it missed.
             let resume = json!({"type": "join", "since": since});
-            assert_eq!(ask(&mut reader, resume), "joined");
+            assert_eq!(request_outcome(&mut reader, resume), "joined");
             let changed = reader.expect("changed");
             assert_eq!(changed["message"]["reactions"], expected);
             assert_eq!(changed["offset"], history["top"]["offset"]);
@@ -130,7 +130,7 @@ fn a_page_has_the_first_twenty_users_of_a_reaction_and_always_its_reader() {
 }
 
 #[test]
-fn a_reaction_that_is_rejected_changes_nothing() {
+fn a_rejected_reaction_changes_nothing() {
     let rules = "[[room]]\nname = \"*\"\njoin = \"anyone\"\nsend = \"members\"\n";
     let cluster = Cluster::reserve(2).with_rules(rules).started();
     let (one, two) = (&cluster.nodes[0], &cluster.nodes[1]);
@@ -163,7 +163,7 @@ fn a_reaction_that_is_rejected_changes_nothing() {
     };
     for node in [one, two] {
         let mut bob = session_at(node, "bob");
-        for (wrong, code) in [
+        for (invalid, code) in [
             (react("five", "6", true), "too_large"),
             (react("twenty", "21", true), "too_large"),
             (react("unknown", "1", true), "not_found"),
@@ -177,35 +177,46 @@ fn a_reaction_that_is_rejected_changes_nothing() {
             (with("to", json!({"user": "ann"})), "bad_request"),
             (with("qos", json!(0)), "bad_request"),
         ] {
-            assert_eq!(ask(&mut bob, wrong.clone()), code, "{wrong}");
-            assert_eq!(try_post(node, "bob", wrong.clone()), code, "{wrong}");
+            assert_eq!(
+                request_outcome(&mut bob, invalid.clone()),
+                code,
+                "{invalid}"
+            );
+            assert_eq!(try_post(node, "bob", invalid.clone()), code, "{invalid}");
         }
         let mut reader = session_at(node, "cy");
-        assert_eq!(ask(&mut reader, react("five", "1", true)), "not_allowed");
+        assert_eq!(
+            request_outcome(&mut reader, react("five", "1", true)),
+            "not_allowed"
+        );
     }
     assert_eq!(messages(two), before);
     assert_eq!(json!(frames_so_far(one, &mut ann)), json!([]));
 
-    // At the limits, a name that is there can still be used, and one that is taken off makes room.
+    // At the limits, existing names can still be used, and removing one frees a slot.
     let mut bob = session_at(two, "bob");
-    accepted(&mut bob, react("twenty", "1", true));
-    accepted(&mut bob, react("five", "1", true));
-    accepted(&mut bob, react("five", "1", false));
-    accepted(&mut bob, react("five", "6", true));
+    expect_accepted(&mut bob, react("twenty", "1", true));
+    expect_accepted(&mut bob, react("five", "1", true));
+    expect_accepted(&mut bob, react("five", "1", false));
+    expect_accepted(&mut bob, react("five", "6", true));
 }
 
-/// Sends five reactions to each of these messages, and returns how many are accepted. The others must find the share full.
+/// Sends five reactions to each target and returns how many are accepted. The rest must fail on the
+/// user's quota.
 fn react_to_all(client: &mut Client, targets: &[String], on: bool) -> usize {
     let mut count = 0;
     for target in targets {
-        let requests = ["1", "2", "3", "4", "5"].map(|name| completed(react(target, name, on)));
+        let requests = ["1", "2", "3", "4", "5"].map(|name| with_defaults(react(target, name, on)));
         client.send_texts(&requests.each_ref().map(Value::to_string));
         for _ in requests {
             let receipt = event(client, "receipt");
-            let why = receipt["error"]["message"].as_str().unwrap_or_default();
+            let reason = receipt["error"]["message"].as_str().unwrap_or_default();
             match &*outcome(&receipt) {
                 "accepted" => count += 1,
-                code => assert!(code == "inbox_full" && why.contains("share"), "{receipt}"),
+                code => assert!(
+                    code == "inbox_full" && reason.contains("share"),
+                    "{receipt}"
+                ),
             }
         }
     }
@@ -213,8 +224,8 @@ fn react_to_all(client: &mut Client, targets: &[String], on: bool) -> usize {
 }
 
 #[test]
-fn reactions_and_settings_count_in_the_share_of_their_user_until_they_are_gone() {
-    // The share has 100 KiB, and a reaction counts as about 470 bytes.
+fn reactions_and_prefs_count_toward_the_users_quota_until_removed() {
+    // The quota is 100 KiB, and a reaction costs about 470 bytes.
     let cluster = Cluster::of(1, &["--max-node-inbox-bytes", "1048576"]);
     let node = &cluster.nodes[0];
     add_members(node, &["bob", "eve"]);
@@ -225,11 +236,11 @@ fn reactions_and_settings_count_in_the_share_of_their_user_until_they_are_gone()
     let count = react_to_all(&mut eve, &ids[..60], true);
     assert!((100..300).contains(&count), "{count}");
     let prefs = json!({"type": "prefs", "data": {"draft": "x".repeat(1000)}});
-    assert_eq!(ask(&mut eve, prefs.clone()), "inbox_full");
-    accepted(&mut session_at(node, "bob"), react("0", "1", true));
+    assert_eq!(request_outcome(&mut eve, prefs.clone()), "inbox_full");
+    expect_accepted(&mut session_at(node, "bob"), react("0", "1", true));
     post(node, "eve", react("119", "by a backend", true));
 
-    // Each request leaves its id in the share, so fewer fit than were taken off.
+    // Each request's ID also counts toward the quota, so fewer fit than were removed.
     assert_eq!(react_to_all(&mut eve, &ids[..4], false), 20);
     let count = react_to_all(&mut eve, &ids[60..70], true);
     assert!((10..20).contains(&count), "{count}");
@@ -237,14 +248,14 @@ fn reactions_and_settings_count_in_the_share_of_their_user_until_they_are_gone()
     for id in &ids[4..14] {
         post(node, "ann", json!({"type": "delete", "target": id}));
     }
-    wait_until(PATIENCE, "the deletes have freed the share", || {
-        ask(&mut eve, prefs.clone()) == "accepted"
+    wait_until(PATIENCE, "the deletes have freed quota", || {
+        request_outcome(&mut eve, prefs.clone()) == "accepted"
     });
     let count = react_to_all(&mut eve, &ids[70..90], true);
     assert!((30..50).contains(&count), "{count}");
 
-    bare(node, "DELETE", "users/eve/sent");
-    let left = each(&messages(node), "reactions").to_string();
+    ok_no_body(node, "DELETE", "users/eve/sent");
+    let left = pluck(&messages(node), "reactions").to_string();
     assert!(!left.contains("eve"), "{left}");
     assert_eq!(react_to_all(&mut eve, &ids[90..110], true), 100);
 }

@@ -1,4 +1,4 @@
-//! The room list stays small: previews, refreshing single rows, and the order of empty rooms.
+//! The room list: bounded previews, refreshing individual rows, and the sort order of empty rooms.
 
 use ringpost_testkit::{Client, Cluster, Node};
 use serde_json::{Value, json};
@@ -64,7 +64,7 @@ fn the_preview_follows_a_response_through_reasoning_text_an_edit_and_a_delete() 
 }
 
 #[test]
-fn a_new_empty_room_sorts_by_the_time_that_the_user_was_added() {
+fn an_empty_room_sorts_by_when_the_user_was_added() {
     let cluster = Cluster::of(1, &[]);
     let node = &cluster.nodes[0];
     let list = || ok(node, "GET", "users/ann/rooms", &Value::Null);
@@ -80,7 +80,7 @@ fn a_new_empty_room_sorts_by_the_time_that_the_user_was_added() {
 }
 
 #[test]
-fn a_client_refreshes_named_rooms_and_learns_nothing_about_those_of_others() {
+fn a_client_can_refresh_only_its_own_rooms() {
     let cluster = Cluster::of(2, &[]);
     let node = &cluster.nodes[0];
     for (room, user) in [("a", "ann"), ("b", "ann"), ("secret", "bob")] {

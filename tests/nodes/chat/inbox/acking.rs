@@ -18,7 +18,7 @@ fn wait_acked(cluster: &Cluster, user: &str, message: &Value) {
 }
 
 #[test]
-fn the_furthest_of_several_acks_counts() {
+fn the_highest_of_several_acks_wins() {
     let cluster = Cluster::of(2, &[]);
     let mut alice = session_at(&cluster, 0, "alice", "").0;
     for owner in 0..2 {
@@ -27,7 +27,7 @@ fn the_furthest_of_several_acks_counts() {
         for id in ids {
             alice.store_accepted(&bob, &format!("{id}-{owner}"), "1");
         }
-        // The device is at the owner in the first round, and a guest in the second.
+        // The device is on the owner in the first round, and a guest in the second.
         let mut device = session_at(&cluster, 0, &bob, "").0;
         let ids = ids.map(|id| format!("{id}-{owner}"));
         let messages = device.expect_messages(&ids.each_ref().map(String::as_str));
@@ -54,7 +54,7 @@ fn an_ack_covers_earlier_messages_and_does_not_affect_other_devices() {
         .iter_mut()
         .map(|device| device.expect_messages(&ids))
         .collect();
-    // A guest acks message 3. Then the session at the owner acks message 1, which changes nothing.
+    // A guest acks message 3. The session on the owner then acks message 1, which is a no-op.
     devices[0].ack(&messages[0][3]);
     wait_acked(&cluster, &bob, &messages[0][3]);
     devices[1].ack(&messages[1][1]);
@@ -89,7 +89,7 @@ fn an_ack_with_an_unknown_epoch_changes_nothing() {
         let (mut client, _) = session_at(&cluster, index, &bob, "");
         let message = client.expect_messages(&["m1"]).remove(0);
         client.send_json(&json!({"type":"ack","stream":"inbox","epoch":"nobodys","offset":9}));
-        // This epoch has the form of a real one.
+        // A well-formed but unknown epoch.
         let mut unknown = Position::of(&message);
         unknown.epoch = unknown.epoch.chars().rev().collect();
         client.send_json(&unknown.ack());
@@ -100,65 +100,65 @@ fn an_ack_with_an_unknown_epoch_changes_nothing() {
 }
 
 #[test]
-fn a_send_with_notify_is_reported_as_delivered_to_all_sessions_of_the_sender() {
+fn notify_reports_delivery_to_all_of_the_senders_sessions() {
     let cluster = Cluster::of(3, &[]);
     let bob = cluster.user_of(1, "bob");
     let alice = cluster.user_of(2, "alice");
-    let mut alices: Vec<_> = (0..3)
+    let mut alice_sessions: Vec<_> = (0..3)
         .map(|index| session_at(&cluster, index, &alice, "").0)
         .collect();
     for (round, reads_at) in [0, 1, 2].into_iter().enumerate() {
-        let (asked, quiet) = (format!("asked{round}"), format!("quiet{round}"));
-        let body = json!({"type":"send","id":asked,"to":{"user":bob},"notify":true,"body":1});
-        alices[round].send_json(&body);
-        let receipt = alices[round].reply_to(&asked, RECEIPT);
+        let (notified, quiet) = (format!("notified{round}"), format!("quiet{round}"));
+        let body = json!({"type":"send","id":notified,"to":{"user":bob},"notify":true,"body":1});
+        alice_sessions[round].send_json(&body);
+        let receipt = alice_sessions[round].reply_to(&notified, RECEIPT);
         assert_eq!(receipt["status"], "accepted", "{receipt}");
-        alices[round].store_accepted(&bob, &quiet, "2");
-        for session in &mut alices {
+        alice_sessions[round].store_accepted(&bob, &quiet, "2");
+        for session in &mut alice_sessions {
             session.assert_quiet_and_alive();
         }
-        let (mut bobs, _) = session_at(&cluster, reads_at, &bob, "");
-        let messages = bobs.expect_messages(&[&asked, &quiet]);
+        let (mut bob_session, _) = session_at(&cluster, reads_at, &bob, "");
+        let messages = bob_session.expect_messages(&[&notified, &quiet]);
         assert!(messages[0].get("notify").is_none(), "{}", messages[0]);
-        bobs.ack(&messages[1]);
-        for session in &mut alices {
+        bob_session.ack(&messages[1]);
+        for session in &mut alice_sessions {
             let delivered = session.text(PATIENCE).expect("a message arrives");
-            let expected = format!(r#"{{"type":"delivered","id":"{asked}","user":"{bob}"}}"#);
+            let expected = format!(r#"{{"type":"delivered","id":"{notified}","user":"{bob}"}}"#);
             assert_eq!(delivered, expected);
         }
-        // A repeated ack causes no second `delivered`.
-        bobs.ack(&messages[1]);
-        bobs.assert_quiet_and_alive();
+        // A duplicate ack does not trigger a second `delivered`.
+        bob_session.ack(&messages[1]);
+        bob_session.assert_quiet_and_alive();
         wait_acked(&cluster, &bob, &messages[1]);
-        for session in &mut alices {
+        for session in &mut alice_sessions {
             session.assert_quiet_and_alive();
         }
     }
 }
 
 #[test]
-fn an_ack_survives_the_death_of_the_owner() {
+fn an_ack_survives_failover() {
     let mut cluster = Cluster::of(3, &[]);
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
     for id in ["m1", "m2", "m3"] {
         alice.store_accepted(&bob, id, "1");
     }
-    let (mut bobs, _) = session_at(&cluster, 2, &bob, "");
-    let messages = bobs.expect_messages(&["m1", "m2", "m3"]);
-    bobs.ack(&messages[1]);
+    let (mut bob_session, _) = session_at(&cluster, 2, &bob, "");
+    let messages = bob_session.expect_messages(&["m1", "m2", "m3"]);
+    bob_session.ack(&messages[1]);
     wait_acked(&cluster, &bob, &messages[1]);
-    // The replica applies operations in order, so this receipt means that it has the ack, too.
+    // The follower applies operations in order, so this receipt implies that it has the ack.
     alice.store_accepted(&bob, "m4", "1");
     cluster.nodes[1].signal(Signal::Kill);
     cluster.wait_down("n2", PATIENCE);
     let (mut fresh, _) = session_at(&cluster, 0, &bob, "");
     fresh.expect_messages(&["m3", "m4"]);
     fresh.assert_quiet_and_alive();
-    bobs.expect_messages(&["m4"]);
+    bob_session.expect_messages(&["m4"]);
     assert_eq!(
-        bobs.text(Duration::from_millis(300)),
+        bob_session.text(Duration::from_millis(300)),
         None,
-        "a message came twice"
+        "a message was delivered twice"
     );
 }

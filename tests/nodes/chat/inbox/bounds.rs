@@ -1,4 +1,4 @@
-//! Limits of inboxes and of pending sends.
+//! Inbox limits, and backpressure on pending sends.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use serde_json::json;
 use super::session_at;
 
 #[test]
-fn an_inbox_with_too_many_messages_rejects_more_until_some_are_acked() {
+fn an_inbox_at_its_message_limit_rejects_sends_until_some_are_acked() {
     let cluster = Cluster::of(2, &["--max-inbox-messages", "10"]);
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
@@ -20,7 +20,7 @@ fn an_inbox_with_too_many_messages_rejects_more_until_some_are_acked() {
     let rejected = alice.store(&bob, "over", "1");
     assert_eq!(outcome(&rejected), "inbox_full", "{rejected}");
     assert_eq!(rejected["error"]["retry"], true, "{rejected}");
-    // The sender's node counts the refusal.
+    // The rejection is counted on the sender's node.
     assert_eq!(
         cluster.nodes[0].metric("ringpost_messages_inbox_full_total"),
         1
@@ -28,26 +28,26 @@ fn an_inbox_with_too_many_messages_rejects_more_until_some_are_acked() {
     // Other inboxes and `qos` 0 messages are not affected.
     let carol = cluster.user_of(1, "carol");
     alice.store_accepted(&carol, "m", "1");
-    let (mut bobs, _) = session_at(&cluster, 1, &bob, "");
-    let messages: Vec<_> = (0..10).map(|_| bobs.expect("message")).collect();
+    let (mut bob_session, _) = session_at(&cluster, 1, &bob, "");
+    let messages: Vec<_> = (0..10).map(|_| bob_session.expect("message")).collect();
     assert_eq!(alice.deliver(&bob, "passing", "1"), "sent");
-    bobs.expect_messages(&["passing"]);
-    bobs.ack(&messages[3]);
-    bobs.assert_quiet_and_alive();
+    bob_session.expect_messages(&["passing"]);
+    bob_session.ack(&messages[3]);
+    bob_session.assert_quiet_and_alive();
     for number in 10..14 {
         alice.store_accepted(&bob, &format!("m{number}"), "1");
     }
     assert_eq!(outcome(&alice.store(&bob, "over", "1")), "inbox_full");
-    bobs.expect_messages(&["m10", "m11", "m12", "m13"]);
-    bobs.assert_quiet_and_alive();
+    bob_session.expect_messages(&["m10", "m11", "m12", "m13"]);
+    bob_session.assert_quiet_and_alive();
 }
 
 #[test]
-fn a_full_inbox_rejects_many_messages_at_once_without_delay() {
+fn a_full_inbox_rejects_a_burst_without_delay() {
     let cluster = Cluster::of(3, &["--max-inbox-messages", "10"]);
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
-    let began = Instant::now();
+    let started_at = Instant::now();
     for number in 0..200 {
         alice.send_stored(&bob, &format!("m{number}"), &number.to_string());
     }
@@ -60,17 +60,17 @@ fn a_full_inbox_rejects_many_messages_at_once_without_delay() {
         };
         assert_eq!(outcome(&receipt), expected, "{receipt}");
     }
-    let took = began.elapsed();
-    assert!(took < promised(Duration::from_secs(2)), "{took:?}");
-    let (mut bobs, _) = session_at(&cluster, 1, &bob, "");
+    let elapsed = started_at.elapsed();
+    assert!(elapsed < promised(Duration::from_secs(2)), "{elapsed:?}");
+    let (mut bob_session, _) = session_at(&cluster, 1, &bob, "");
     for number in 0..10 {
-        assert_eq!(bobs.expect("message")["body"], number);
+        assert_eq!(bob_session.expect("message")["body"], number);
     }
-    bobs.assert_quiet_and_alive();
+    bob_session.assert_quiet_and_alive();
 }
 
 #[test]
-fn an_inbox_with_too_many_bytes_rejects_more_until_some_are_acked() {
+fn an_inbox_at_its_byte_limit_rejects_sends_until_some_are_acked() {
     let flags = ["--max-inbox-bytes", "20000", "--max-message-bytes", "8000"];
     let cluster = Cluster::of(2, &flags);
     let bob = cluster.user_of(1, "bob");
@@ -81,17 +81,17 @@ fn an_inbox_with_too_many_bytes_rejects_more_until_some_are_acked() {
     }
     assert_eq!(outcome(&alice.store(&bob, "over", &body)), "inbox_full");
     alice.store_accepted(&bob, "small", "1");
-    let (mut bobs, _) = session_at(&cluster, 0, &bob, "");
-    let messages = bobs.expect_messages(&["m1", "m2", "m3", "small"]);
-    bobs.ack(&messages[0]);
+    let (mut bob_session, _) = session_at(&cluster, 0, &bob, "");
+    let messages = bob_session.expect_messages(&["m1", "m2", "m3", "small"]);
+    bob_session.ack(&messages[0]);
     wait_until(PATIENCE, "the ack frees space in the inbox", || {
         outcome(&alice.store(&bob, "over", &body)) == "accepted"
     });
-    bobs.expect_messages(&["over"]);
+    bob_session.expect_messages(&["over"]);
 }
 
 #[test]
-fn messages_without_an_ack_expire_and_the_next_reader_is_not_recovered() {
+fn unacked_messages_expire_and_the_next_reader_is_not_recovered() {
     let cluster = Cluster::of(2, &["--inbox-age", "5s"]);
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
@@ -155,10 +155,10 @@ fn a_slow_reader_gets_all_messages_of_a_full_inbox_in_order() {
         let (mut client, _) = session_at(&cluster, index, &bob, "");
         for number in 0..1_000 {
             if number % 100 == 50 {
-                // Stop reading until the kernel's buffers and the session's queue are full.
+                // Stop reading until the socket buffers and the session's queue are full.
                 let sent = || cluster.nodes[index].metric("ringpost_messages_out_total");
                 let mut before = None;
-                wait_until(PATIENCE, "the node sends nothing more", || {
+                wait_until(PATIENCE, "the node has stopped sending", || {
                     let now = sent();
                     before.replace(now) == Some(now)
                 });
@@ -171,7 +171,7 @@ fn a_slow_reader_gets_all_messages_of_a_full_inbox_in_order() {
 }
 
 #[test]
-fn a_session_with_max_pending_sends_is_not_read_and_no_message_fails() {
+fn max_pending_sends_applies_backpressure_without_failing_messages() {
     let cluster = Cluster::of(2, &["--max-pending-sends", "4"]);
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
@@ -186,19 +186,19 @@ fn a_session_with_max_pending_sends_is_not_read_and_no_message_fails() {
     alice.assert_quiet_and_alive();
     let paused = cluster.nodes[0].metric("ringpost_sends_paused_total");
     assert!((1..=200).contains(&paused), "{paused}");
-    let (mut bobs, _) = session_at(&cluster, 1, &bob, "");
+    let (mut bob_session, _) = session_at(&cluster, 1, &bob, "");
     for number in 0..200 {
-        assert_eq!(bobs.expect("message")["body"], number);
+        assert_eq!(bob_session.expect("message")["body"], number);
     }
 }
 
 #[test]
-fn a_session_waits_for_its_pages_before_it_may_request_more() {
+fn pending_history_requests_apply_backpressure() {
     let cluster = Cluster::of(2, &[]);
     let bob = cluster.user_of(1, "bob");
     let mut guest = session_at(&cluster, 0, &bob, "").0;
-    let ask = |number| format!(r#"{{"type":"history","id":"h{number}","stream":"inbox"}}"#);
-    guest.send_texts(&(0..100).map(ask).collect::<Vec<_>>());
+    let request = |number| format!(r#"{{"type":"history","id":"h{number}","stream":"inbox"}}"#);
+    guest.send_texts(&(0..100).map(request).collect::<Vec<_>>());
     for number in 0..100 {
         assert_eq!(guest.expect("history")["id"], format!("h{number}"));
     }
@@ -206,18 +206,18 @@ fn a_session_waits_for_its_pages_before_it_may_request_more() {
 }
 
 #[test]
-fn a_session_with_max_pending_sends_is_not_read_while_the_owner_is_down() {
-    waits_for_the_owner(&["--max-pending-sends", "4"], 8 * 1024);
+fn max_pending_sends_pauses_reading_while_the_owner_is_down() {
+    assert_backpressure_while_owner_is_down(&["--max-pending-sends", "4"], 8 * 1024);
 }
 
 #[test]
-fn a_session_with_1_mib_of_pending_sends_is_not_read_while_the_owner_is_down() {
-    waits_for_the_owner(&["--max-inbox-bytes", "8388608"], 60_000);
+fn one_mib_of_pending_sends_pauses_reading_while_the_owner_is_down() {
+    assert_backpressure_while_owner_is_down(&["--max-inbox-bytes", "8388608"], 60_000);
 }
 
-/// Sends 20 messages of this size and a ping while the owner is down. The node must read the ping only after the first
-/// messages have receipts.
-fn waits_for_the_owner(flags: &[&str], bytes: usize) {
+/// Sends 20 messages of this size and then a ping while the owner is down. Backpressure must keep
+/// the node from reading the ping until the first messages have receipts.
+fn assert_backpressure_while_owner_is_down(flags: &[&str], bytes: usize) {
     let mut cluster = Cluster::of(3, flags);
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
@@ -228,13 +228,13 @@ fn waits_for_the_owner(flags: &[&str], bytes: usize) {
         alice.send_stored(&bob, &format!("m{number}"), &body);
     }
     alice.send_text(r#"{"type":"ping","id":"behind"}"#);
-    let answer = alice.find(RECEIPT, |m| m["type"] == "pong" || m["id"] == "m0");
-    let answer = answer.expect("a pong or a receipt arrives");
-    assert_eq!(answer["type"], "receipt", "{answer}");
-    let (mut bobs, _) = Client::welcomed(&cluster.nodes[2].url(&bob));
-    bobs.expect_messages(&["before"]);
+    let reply = alice.find(RECEIPT, |m| m["type"] == "pong" || m["id"] == "m0");
+    let reply = reply.expect("a pong or a receipt arrives");
+    assert_eq!(reply["type"], "receipt", "{reply}");
+    let (mut bob_session, _) = Client::welcomed(&cluster.nodes[2].url(&bob));
+    bob_session.expect_messages(&["before"]);
     for number in 0..20 {
-        bobs.expect_messages(&[&format!("m{number}")]);
+        bob_session.expect_messages(&[&format!("m{number}")]);
     }
     alice
         .find(RECEIPT, |m| m["type"] == "pong")

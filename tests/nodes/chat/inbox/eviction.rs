@@ -1,4 +1,5 @@
-//! History gives way when memory runs short, and unread messages do only where a rule says so.
+//! Eviction under memory pressure. History is evicted, but unread messages are only dropped if a
+//! rule allows it.
 
 use ringpost_testkit::client::outcome;
 use ringpost_testkit::stored::{Position, RECEIPT};
@@ -11,12 +12,12 @@ const BUDGET: u64 = 4 << 20;
 const SMALL: [&str; 2] = ["--max-node-inbox-bytes", "4194304"];
 const BODY_BYTES: usize = 20_000;
 
-/// Returns a message of a backend.
+/// Builds a large message for the HTTP API.
 fn large(to: &Value, id: &str) -> Value {
     json!({"from":"shop","to":to,"id":id,"body":"x".repeat(BODY_BYTES)})
 }
 
-/// Returns the ids of the stored messages of a user's inbox or of a room, the oldest first.
+/// Returns the IDs of all stored messages in an inbox or room, oldest first.
 fn stored(client: &mut Client, stream: &str) -> Vec<String> {
     let (mut ids, mut before) = (Vec::new(), None::<Position>);
     loop {
@@ -37,7 +38,7 @@ fn stored(client: &mut Client, stream: &str) -> Vec<String> {
 
 fn id_of(message: &Value) -> String {
     let id = message["id"].as_str();
-    id.expect("a message has an id").to_owned()
+    id.expect("a message has an ID").to_owned()
 }
 
 fn wait_within_budget(node: &Node) {
@@ -47,7 +48,7 @@ fn wait_within_budget(node: &Node) {
 }
 
 #[test]
-fn acknowledged_messages_give_way_and_unread_ones_stay() {
+fn acked_messages_are_evicted_and_unread_ones_are_kept() {
     let cluster = Cluster::of(3, &SMALL);
     let waiting = [0, 1, 2].map(|index| cluster.user_of(index, "away"));
     for user in &waiting {
@@ -56,9 +57,9 @@ fn acknowledged_messages_give_way_and_unread_ones_stay() {
     let users: Vec<String> = (0..30).map(|number| format!("reader{number}")).collect();
     let open = |user: &String| session_at(&cluster, 0, user, "");
     let (mut readers, welcomes): (Vec<_>, Vec<_>) = users.iter().map(open).unzip();
-    // Each node gets three times its budget, and no inbox reaches its own limits.
-    for turn in 0..32 {
-        let message = |user: &String| large(&json!({"user":user}), &format!("{turn}-{user}"));
+    // Each node receives three times its budget, while every inbox stays within its own limits.
+    for round in 0..32 {
+        let message = |user: &String| large(&json!({"user":user}), &format!("{round}-{user}"));
         send_all(&cluster.nodes[1], users.iter().map(message));
         for reader in &mut readers {
             let message = reader.expect("message");
@@ -73,7 +74,7 @@ fn acknowledged_messages_give_way_and_unread_ones_stay() {
     for (reader, user) in readers.iter_mut().zip(&users) {
         let ids = stored(reader, "inbox");
         assert!((2..32).contains(&ids.len()), "{ids:?}");
-        let newest = (32 - ids.len()..32).map(|turn| format!("{turn}-{user}"));
+        let newest = (32 - ids.len()..32).map(|round| format!("{round}-{user}"));
         assert_eq!(ids, newest.collect::<Vec<_>>());
     }
     let start = Position::of(&welcomes[0]).query();
@@ -85,13 +86,13 @@ fn acknowledged_messages_give_way_and_unread_ones_stay() {
 }
 
 #[test]
-fn a_node_that_is_full_of_copies_makes_their_owner_evict() {
+fn a_full_follower_makes_the_owner_evict() {
     let mut cluster = Cluster::reserve(2);
     cluster.nodes[1].args.extend(SMALL.map(String::from));
     let cluster = cluster.started();
     let rooms = cluster.users_of(0, "room", 20);
-    for turn in 0..20 {
-        let message = |room: &String| large(&json!({"room":room}), &format!("{turn}-{room}"));
+    for round in 0..20 {
+        let message = |room: &String| large(&json!({"room":room}), &format!("{round}-{room}"));
         send_all(&cluster.nodes[0], rooms.iter().map(message));
     }
     wait_within_budget(&cluster.nodes[1]);
@@ -102,7 +103,7 @@ fn a_node_that_is_full_of_copies_makes_their_owner_evict() {
 }
 
 #[test]
-fn quiet_rooms_give_way_after_their_owner_has_left() {
+fn idle_rooms_are_evicted_after_their_owner_leaves() {
     let mut cluster = Cluster::of(2, &SMALL);
     let fill = |node: &Node, rooms: &[String]| {
         for room in rooms {
@@ -126,7 +127,7 @@ fn quiet_rooms_give_way_after_their_owner_has_left() {
 }
 
 #[test]
-fn a_user_can_send_more_than_a_share_and_pushes_out_only_own_history() {
+fn a_sender_over_quota_evicts_only_their_own_history() {
     let cluster = Cluster::of(2, &SMALL);
     let bob = cluster.user_of(1, "bob");
     let (mut reader, _) = session_at(&cluster, 1, &bob, "");
@@ -138,12 +139,12 @@ fn a_user_can_send_more_than_a_share_and_pushes_out_only_own_history() {
     deliver(&mut session_at(&cluster, 0, "alice", "").0, "first", "1");
     let (mut eve, _) = session_at(&cluster, 0, "eve", "");
     let body = format!("\"{}\"", "x".repeat(BODY_BYTES));
-    // More than twice the share, and less than the inbox holds.
+    // More than twice eve's quota, but less than the inbox limit.
     for number in 0..48 {
         deliver(&mut eve, &number.to_string(), &body);
     }
     let mut ids = Vec::new();
-    wait_until(PATIENCE, "eve is within her share", || {
+    wait_until(PATIENCE, "eve is within her quota", || {
         ids = stored(&mut reader, "inbox");
         ids.len() <= 21
     });
@@ -169,7 +170,7 @@ fn a_rule_lets_a_full_inbox_drop_its_oldest_messages() {
         assert_eq!(outcome(&eve.reply_to(id, RECEIPT)), "accepted");
     }
     assert_eq!(cluster.nodes[1].metric("ringpost_unread_dropped_total"), 80);
-    // Eve has a share of 20 messages, and has pushed out only her own.
+    // Eve's quota is 20 messages, and only her own were dropped.
     let (mut reader, welcome) = session_at(&cluster, 1, &sensor, &start);
     assert_eq!(welcome["recovered"], false);
     reader.expect_messages(&["first"]);

@@ -1,4 +1,4 @@
-//! Guests whose node stops for a while, or who fall behind.
+//! Guest sessions whose node pauses, or that fall behind.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use ringpost_testkit::{Cluster, PATIENCE, Position, Signal, wait_until, within};
 use super::session_at;
 
 #[test]
-fn a_guest_gets_all_messages_after_its_node_was_considered_dead() {
+fn a_guest_gets_all_messages_after_its_node_was_declared_down() {
     let mut cluster = Cluster::of(3, &[]);
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
@@ -30,14 +30,15 @@ fn a_guest_gets_all_messages_after_its_node_was_considered_dead() {
 }
 
 #[test]
-fn a_guest_that_has_missed_messages_is_closed_and_not_recovered() {
+fn a_guest_that_missed_messages_is_closed_and_not_recovered() {
     let flags = ["--replicas", "1", "--max-inbox-messages", "5"];
     let mut cluster = Cluster::of(3, &flags);
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 1, "alice", "").0;
     let (mut home, _) = session_at(&cluster, 1, &bob, "");
     let (mut guest, welcome) = session_at(&cluster, 0, &bob, "");
-    // While the guest's node is stopped, another device acks all messages, and the inbox drops the oldest.
+    // While the guest's node is paused, another device acks everything and the inbox drops the
+    // oldest messages.
     cluster.nodes[0].signal(Signal::Stop);
     let mut last = 0;
     for number in 0..20 {
@@ -48,7 +49,7 @@ fn a_guest_that_has_missed_messages_is_closed_and_not_recovered() {
         last = Position::of(&message).offset;
     }
     cluster.nodes[0].signal(Signal::Continue);
-    // The gap may be noticed only at the next message.
+    // The gap may go unnoticed until the next message.
     alice.store_accepted(&bob, "more", "1");
     let (texts, code) = guest.read_to_close(PATIENCE);
     assert_eq!(code, Some(1012), "{texts:?}");
@@ -64,15 +65,15 @@ fn a_guest_that_has_missed_messages_is_closed_and_not_recovered() {
         position = next;
     }
     assert!(position.offset < last - 5, "{position:?} of {last}");
-    let (mut back, welcome) = session_at(&cluster, 0, &bob, &position.query());
+    let (mut resumed, welcome) = session_at(&cluster, 0, &bob, &position.query());
     assert_eq!(welcome["recovered"], false, "{welcome}");
-    let next = Position::of(&back.expect("message")).offset;
+    let next = Position::of(&resumed.expect("message")).offset;
     assert!(next > position.offset + 1, "{next} after {position:?}");
 }
 
 #[test]
-fn the_owner_does_not_send_messages_again_while_a_guest_reads_slowly() {
-    // The inbox has 15 MB, which is more than all buffers between the owner and the client hold.
+fn the_owner_does_not_resend_to_a_slow_guest() {
+    // The inbox holds 15 MB, more than all the buffers between the owner and the client.
     let flags = [
         "--max-inbox-bytes",
         "16777216",
@@ -91,13 +92,16 @@ fn the_owner_does_not_send_messages_again_while_a_guest_reads_slowly() {
     }
     let (mut guest, _) = session_at(&cluster, 0, &bob, "");
     let deliveries = || cluster.nodes[1].metric("ringpost_deliveries_total");
-    let several = 4;
+    let batches_max = 4;
     wait_until(
         3 * PATIENCE,
         "the owner sends the guest at most a few batches in 2 s",
         || {
             let before = deliveries();
-            within(Duration::from_secs(2), || deliveries() > before + several).is_none()
+            within(Duration::from_secs(2), || {
+                deliveries() > before + batches_max
+            })
+            .is_none()
         },
     );
     let ids: Vec<&str> = ids.iter().map(String::as_str).collect();

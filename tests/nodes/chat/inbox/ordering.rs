@@ -1,4 +1,4 @@
-//! The order of stored messages and receipts when senders do not wait.
+//! Ordering of stored messages and receipts when sends are pipelined.
 
 use std::collections::HashMap;
 
@@ -10,8 +10,8 @@ use super::session_at;
 const COUNT: usize = 500;
 
 #[test]
-fn messages_sent_without_waiting_keep_their_order_and_get_one_receipt_each() {
-    // The recipients are read only at the end, so they would not answer pings in time.
+fn pipelined_messages_keep_their_order_and_get_one_receipt_each() {
+    // The recipients do not read until the end, so they would miss heartbeats.
     let cluster = Cluster::of(3, &["--heartbeat-interval", "10m"]);
     let bob = cluster.user_of(1, "bob");
     let (mut home, _) = session_at(&cluster, 1, &bob, "");
@@ -25,7 +25,7 @@ fn messages_sent_without_waiting_keep_their_order_and_get_one_receipt_each() {
                 for number in 0..COUNT {
                     sender.send_stored(bob, &format!("m{number}"), &number.to_string());
                 }
-                // Receipts keep the order of the sends from one session to one recipient.
+                // Between one session and one recipient, receipts arrive in send order.
                 for number in 0..COUNT {
                     let receipt = sender.expect("receipt");
                     assert_eq!(receipt["id"], format!("m{number}"), "{receipt}");

@@ -1,4 +1,4 @@
-//! Repeats of a message: at the same node, at other nodes, and after the death of the owner.
+//! Deduplication of retries: on the same node, on other nodes, and after a failover.
 
 use ringpost_testkit::client::outcome;
 use ringpost_testkit::{Client, Cluster, PATIENCE, Signal};
@@ -6,9 +6,9 @@ use serde_json::Value;
 
 use super::session_at;
 
-/// Sends a message again. The owner must recognise the repeat.
+/// Retries a message and asserts that the owner reports it as a duplicate.
 #[track_caller]
-fn repeat(sender: &mut Client, user: &str, id: &str, body: &str) -> Value {
+fn retry(sender: &mut Client, user: &str, id: &str, body: &str) -> Value {
     let receipt = sender.store(user, id, body);
     assert_eq!(outcome(&receipt), "accepted", "{receipt}");
     assert_eq!(receipt["duplicate"], true, "{receipt}");
@@ -16,7 +16,7 @@ fn repeat(sender: &mut Client, user: &str, id: &str, body: &str) -> Value {
 }
 
 #[test]
-fn a_repeat_gets_the_receipt_again_and_is_stored_once() {
+fn a_retry_gets_the_same_receipt_and_is_stored_once() {
     let cluster = Cluster::of(3, &[]);
     let bob = cluster.user_of(1, "bob");
     let mut senders: Vec<_> = (0..3)
@@ -27,25 +27,25 @@ fn a_repeat_gets_the_receipt_again_and_is_stored_once() {
     let receipt = senders[0].store(&bob, "m1", "1");
     assert!(receipt.get("duplicate").is_none(), "{receipt}");
     for sender in &mut senders {
-        let again = repeat(sender, &bob, "m1", "2");
+        let again = retry(sender, &bob, "m1", "2");
         assert_eq!(again["copies"], receipt["copies"], "{again}");
     }
-    // Another sender may use the same id.
+    // IDs are scoped to the sender.
     other.store_accepted(&bob, "m1", "3");
     let bodies = [1, 3].map(|_| online.expect("message")["body"].clone());
     assert_eq!(bodies, [1, 3]);
     online.assert_quiet_and_alive();
-    // A repeat is recognised even after the message was acked.
+    // A duplicate is detected even after the message was acked.
     let (mut reader, _) = session_at(&cluster, 1, &bob, "");
     let messages = reader.expect_messages(&["m1", "m1"]);
     reader.ack(&messages[1]);
     reader.assert_quiet_and_alive();
-    repeat(&mut senders[2], &bob, "m1", "1");
+    retry(&mut senders[2], &bob, "m1", "1");
     online.assert_quiet_and_alive();
 }
 
 #[test]
-fn a_repeat_is_recognised_after_the_owner_has_died_or_left() {
+fn a_retry_is_deduplicated_after_failover_or_handoff() {
     for signal in [Signal::Kill, Signal::Terminate] {
         let mut cluster = Cluster::of(3, &[]);
         let bob = cluster.user_of(1, "bob");
@@ -59,12 +59,12 @@ fn a_repeat_is_recognised_after_the_owner_has_died_or_left() {
         if signal == Signal::Terminate {
             cluster.nodes[1].wait_exit(PATIENCE);
         }
-        // The receipts wait until another node owns the user.
+        // The receipts are delayed until the failover completes.
         for id in ["m2", "m1"] {
-            repeat(&mut alice, &bob, id, "1");
+            retry(&mut alice, &bob, id, "1");
         }
         let mut elsewhere = session_at(&cluster, 2, "alice", "").0;
-        repeat(&mut elsewhere, &bob, "m1", "1");
+        retry(&mut elsewhere, &bob, "m1", "1");
         elsewhere.store_accepted(&bob, "m3", "1");
         online.expect_messages(&["m3"]);
         online.assert_quiet_and_alive();
@@ -75,14 +75,14 @@ fn a_repeat_is_recognised_after_the_owner_has_died_or_left() {
 }
 
 #[test]
-fn a_failed_message_may_be_sent_again_under_its_id() {
+fn a_failed_message_can_be_retried_with_the_same_id() {
     let cluster = Cluster::of(2, &["--max-inbox-messages", "1"]);
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
     alice.store_accepted(&bob, "m1", "1");
     assert_eq!(outcome(&alice.store(&bob, "m2", "2")), "inbox_full");
-    // A repeat is recognised even if the inbox is full.
-    repeat(&mut alice, &bob, "m1", "1");
+    // A duplicate is detected even if the inbox is full.
+    retry(&mut alice, &bob, "m1", "1");
     let (mut reader, _) = session_at(&cluster, 1, &bob, "");
     let message = reader.expect_messages(&["m1"]).remove(0);
     reader.ack(&message);
@@ -94,13 +94,13 @@ fn a_failed_message_may_be_sent_again_under_its_id() {
 }
 
 #[test]
-fn an_id_that_was_used_for_another_recipient_is_rejected() {
+fn reusing_an_id_for_another_recipient_is_rejected() {
     let cluster = Cluster::of(2, &[]);
     let (mut sender, _) = session_at(&cluster, 0, "alice", "");
     sender.store_accepted("bob", "m1", "1");
     let receipt = sender.store("carol", "m1", "1");
     assert_eq!(outcome(&receipt), "id_reused", "{receipt}");
     assert_eq!(receipt["error"]["retry"], false, "{receipt}");
-    repeat(&mut sender, "bob", "m1", "1");
+    retry(&mut sender, "bob", "m1", "1");
     sender.store_accepted("carol", "m2", "1");
 }

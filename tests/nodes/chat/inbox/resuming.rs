@@ -1,12 +1,17 @@
-//! Resuming an inbox from a position, at any node.
+//! Resuming an inbox from a position, on any node.
 
 use ringpost_testkit::{Client, Cluster, PATIENCE, Position, Signal, wait_until};
 use serde_json::{Value, json};
 
 use super::session_at;
 
-/// Sends messages `m1`, `m2`, … and returns them as the reader has received them.
-fn sent_and_seen(sender: &mut Client, reader: &mut Client, user: &str, count: u64) -> Vec<Value> {
+/// Sends messages `m1`, `m2`, … and returns them as the reader received them.
+fn send_and_receive(
+    sender: &mut Client,
+    reader: &mut Client,
+    user: &str,
+    count: u64,
+) -> Vec<Value> {
     for number in 1..=count {
         sender.store_accepted(user, &format!("m{number}"), &number.to_string());
     }
@@ -14,12 +19,12 @@ fn sent_and_seen(sender: &mut Client, reader: &mut Client, user: &str, count: u6
 }
 
 #[test]
-fn a_client_with_a_position_gets_all_later_messages_at_any_node() {
+fn a_client_with_a_position_gets_all_later_messages_on_any_node() {
     let cluster = Cluster::of(3, &[]);
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
     let mut reader = session_at(&cluster, 1, &bob, "").0;
-    let messages = sent_and_seen(&mut alice, &mut reader, &bob, 5);
+    let messages = send_and_receive(&mut alice, &mut reader, &bob, 5);
     for index in 0..3 {
         for known in [1, 3, 5] {
             let query = Position::of(&messages[known - 1]).query();
@@ -32,7 +37,7 @@ fn a_client_with_a_position_gets_all_later_messages_at_any_node() {
             client.assert_quiet_and_alive();
         }
     }
-    // The URL of a redirect contains the position.
+    // A redirect URL preserves the position.
     let query = Position::of(&messages[3]).query();
     let url = cluster.nodes[0].url(&bob) + &query;
     let (mut client, welcome) = Client::welcomed(&url);
@@ -49,7 +54,8 @@ fn a_client_that_has_received_nothing_yet_resumes_from_its_welcome() {
     let cluster = Cluster::of(2, &[]);
     for index in [1, 0] {
         let mut alice = session_at(&cluster, 0, "alice", "").0;
-        // The client resumes from the welcome of a new inbox, and later from that of an inbox with an acked message.
+        // Resume first from the welcome of a new inbox, then from that of an inbox with an acked
+        // message.
         let bob = cluster.user_of(1, &format!("bob{index}-"));
         let (client, welcome) = session_at(&cluster, index, &bob, "");
         drop(client);
@@ -80,14 +86,14 @@ fn an_unknown_position_replays_all_messages_and_sets_recovered_to_false() {
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
     let mut reader = session_at(&cluster, 1, &bob, "").0;
-    let messages = sent_and_seen(&mut alice, &mut reader, &bob, 3);
+    let messages = send_and_receive(&mut alice, &mut reader, &bob, 3);
     let tip = Position::of(&messages[2]);
     let unknown = [
         Position {
             epoch: "somebody_elses-1".to_owned(),
             ..tip.clone()
         },
-        // This epoch has the form of a real one.
+        // A well-formed but unknown epoch.
         Position {
             epoch: tip.epoch.chars().rev().collect(),
             ..tip.clone()
@@ -100,7 +106,7 @@ fn an_unknown_position_replays_all_messages_and_sets_recovered_to_false() {
         client.expect_messages(&["m1", "m2", "m3"]);
         client.assert_quiet_and_alive();
     }
-    // The epoch is known, but the offset is after its last message.
+    // A known epoch, but an offset past its last message.
     let beyond = Position {
         offset: tip.offset + 1000,
         ..tip
@@ -111,7 +117,7 @@ fn an_unknown_position_replays_all_messages_and_sets_recovered_to_false() {
 }
 
 #[test]
-fn a_position_that_is_too_old_replays_the_rest_and_sets_recovered_to_false() {
+fn an_expired_position_replays_the_rest_and_sets_recovered_to_false() {
     let cluster = Cluster::of(2, &["--max-inbox-messages", "5"]);
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
@@ -124,7 +130,7 @@ fn a_position_that_is_too_old_replays_the_rest_and_sets_recovered_to_false() {
         reader.assert_quiet_and_alive();
         messages.push(message);
     }
-    // Acked messages stay within the limits of the inbox, here the last five.
+    // Acked messages are retained up to the inbox limit, here the last five.
     let at = |number: usize| Position::of(&messages[number - 1]).query();
     for index in 0..2 {
         let (mut client, welcome) = session_at(&cluster, index, &bob, &at(7));
@@ -169,7 +175,7 @@ fn each_device_resumes_from_its_own_position_and_all_see_the_same_order() {
 }
 
 /// Starts a cluster that keeps messages only for a short time.
-fn forgetful(nodes: usize, inbox_age: &str) -> Cluster {
+fn with_short_retention(nodes: usize, inbox_age: &str) -> Cluster {
     let args = "--dedupe-window 2s --request-timeout 1s --inbox-age";
     let args: Vec<_> = args.split(' ').chain([inbox_age]).collect();
     Cluster::of(nodes, &args)
@@ -177,7 +183,7 @@ fn forgetful(nodes: usize, inbox_age: &str) -> Cluster {
 
 #[test]
 fn a_client_that_returns_after_all_its_messages_have_expired_is_not_recovered() {
-    let cluster = forgetful(2, "3s");
+    let cluster = with_short_retention(2, "3s");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
     let bob = cluster.user_of(1, "bob");
     let (client, welcome) = session_at(&cluster, 0, &bob, "");
@@ -191,7 +197,7 @@ fn a_client_that_returns_after_all_its_messages_have_expired_is_not_recovered() 
     for index in 0..2 {
         let welcome = session_at(&cluster, index, &bob, &query).1;
         assert_eq!(welcome["recovered"], false, "{welcome}");
-        // The welcome has a valid new position.
+        // The welcome still carries a position that the client can resume from.
         let query = Position::of(&welcome).query();
         let welcome = session_at(&cluster, index, &bob, &query).1;
         assert_eq!(welcome["recovered"], true, "{welcome}");
@@ -200,7 +206,7 @@ fn a_client_that_returns_after_all_its_messages_have_expired_is_not_recovered() 
 
 #[test]
 fn a_client_whose_messages_have_expired_stays_connected_when_its_owner_drains() {
-    let mut cluster = forgetful(3, "12s");
+    let mut cluster = with_short_retention(3, "12s");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
     let bob = cluster.user_of(2, "bob");
     let mut reader = session_at(&cluster, 0, &bob, "").0;

@@ -1,4 +1,4 @@
-//! Memory for stored messages: how it is counted, and the share that one sender may fill.
+//! Memory accounting for stored messages, and per-sender quotas.
 
 use ringpost_testkit::client::outcome;
 use ringpost_testkit::stored::RECEIPT;
@@ -8,7 +8,7 @@ use serde_json::json;
 use super::{send_all, session_at};
 
 #[test]
-fn one_sender_can_fill_only_a_share_of_all_nodes_and_others_can_still_send() {
+fn a_sender_is_limited_to_its_memory_quota_and_others_can_still_send() {
     let cluster = Cluster::of(3, &["--max-node-inbox-bytes", "4194304"]);
     let mut greedy = session_at(&cluster, 0, "greedy", "").0;
     let body = format!("\"{}\"", "x".repeat(60_000));
@@ -20,10 +20,10 @@ fn one_sender_can_fill_only_a_share_of_all_nodes_and_others_can_still_send() {
     assert!((50..95).contains(&rejected.len()), "{}", rejected.len());
     for receipt in &rejected {
         assert_eq!(outcome(receipt), "inbox_full", "{receipt}");
-        let why = receipt["error"]["message"]
+        let reason = receipt["error"]["message"]
             .as_str()
             .expect("the error has a message");
-        assert!(why.contains("your share of the memory"), "{why}");
+        assert!(reason.contains("your share of the memory"), "{reason}");
     }
     let metric = |name: &str| {
         cluster
@@ -38,8 +38,9 @@ fn one_sender_can_fill_only_a_share_of_all_nodes_and_others_can_still_send() {
     );
     assert_eq!(metric("ringpost_messages_inbox_full_total"), 0);
     let log = cluster.nodes[0].log_with("share of a node's memory");
-    let named = |line: &&str| line.contains("share of a node's memory") && line.contains("greedy");
-    assert!(log.lines().any(|line| named(&line)), "{log}");
+    let names_sender =
+        |line: &str| line.contains("share of a node's memory") && line.contains("greedy");
+    assert!(log.lines().any(names_sender), "{log}");
     let mut alice = session_at(&cluster, 1, "alice", "").0;
     for number in 0..50 {
         alice.store_accepted(&format!("friend{number}"), &format!("m{number}"), "1");
@@ -58,29 +59,32 @@ fn one_sender_can_fill_half_of_an_inbox_and_backends_can_send_to_a_full_one() {
     }
     let rejected = eve.store(&bob, "over", "1");
     assert_eq!(outcome(&rejected), "inbox_full", "{rejected}");
-    let why = rejected["error"]["message"]
+    let reason = rejected["error"]["message"]
         .as_str()
         .expect("the error has a message");
-    assert!(why.contains("your share of the recipient's inbox"), "{why}");
+    assert!(
+        reason.contains("your share of the recipient's inbox"),
+        "{reason}"
+    );
     for name in &names {
         alice.store_accepted(&bob, name, "1");
     }
     assert_eq!(outcome(&alice.store(&bob, "over", "1")), "inbox_full");
-    let of_backend =
+    let from_backend =
         |number: usize| json!({"from":"eve","to":{"user":bob},"id":format!("o{number}"),"body":1});
-    send_all(&cluster.nodes[0], (0..40).map(of_backend));
-    // Acked messages no longer count towards eve's share.
-    let (mut bobs, _) = session_at(&cluster, 1, &bob, "");
+    send_all(&cluster.nodes[0], (0..40).map(from_backend));
+    // Acked messages no longer count toward eve's quota.
+    let (mut bob_session, _) = session_at(&cluster, 1, &bob, "");
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let messages = bobs.expect_messages(&names);
-    bobs.ack(&messages[19]);
+    let messages = bob_session.expect_messages(&names);
+    bob_session.ack(&messages[19]);
     wait_until(PATIENCE, "eve can send again", || {
         outcome(&eve.store(&bob, "again", "1")) == "accepted"
     });
 }
 
 #[test]
-fn one_sender_can_leave_500_messages_for_a_user_who_is_away() {
+fn one_sender_can_queue_500_messages_for_an_offline_user() {
     let cluster = Cluster::of(2, &[]);
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
@@ -94,7 +98,7 @@ fn one_sender_can_leave_500_messages_for_a_user_who_is_away() {
 }
 
 #[test]
-fn a_node_counts_all_the_memory_that_inboxes_and_rooms_use() {
+fn a_node_accounts_for_all_memory_used_by_inboxes_and_rooms() {
     const COUNT: usize = 8000;
     let cluster = Cluster::of(1, &[]);
     let node = &cluster.nodes[0];
@@ -108,17 +112,17 @@ fn a_node_counts_all_the_memory_that_inboxes_and_rooms_use() {
         }
     };
     for kind in ["user", "room"] {
-        // Each of the 4,096 partitions and each thread allocates some memory once. That is not measured, so the first
-        // messages must reach nearly all partitions.
+        // Each of the 4,096 partitions and each thread makes one-time allocations. Warm up nearly
+        // all partitions first, to keep those out of the measurement.
         send(kind, 100_000, if kind == "user" { COUNT } else { 1000 });
         let counted = || node.metric("ringpost_inbox_bytes") / 1024;
         let before = (node.resident_kib(), counted());
         send(kind, 0, COUNT);
-        let taken = node.resident_kib() - before.0;
+        let used = node.resident_kib() - before.0;
         let counted = usize::try_from(counted() - before.1).unwrap();
         assert!(
-            taken <= counted,
-            "{kind}: {taken} KiB used, {counted} KiB counted"
+            used <= counted,
+            "{kind}: {used} KiB used, {counted} KiB counted"
         );
     }
 }

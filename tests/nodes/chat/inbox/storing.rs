@@ -1,4 +1,4 @@
-//! Which messages are stored, the number of their copies, and their text.
+//! Which messages are stored, on how many replicas, and that their bodies are preserved exactly.
 
 use ringpost_testkit::client::outcome;
 use ringpost_testkit::{Client, Cluster, PATIENCE, Position, Signal, wait_until};
@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::session_at;
 
 #[test]
-fn a_message_is_stored_unless_it_says_qos_0() {
+fn a_message_is_stored_unless_its_qos_is_0() {
     let cluster = Cluster::of(2, &[]);
     let bob = cluster.user_of(1, "bob");
     let mut alice = Client::welcomed(&cluster.nodes[0].url("alice")).0;
@@ -47,7 +47,7 @@ fn a_message_is_stored_unless_it_says_qos_0() {
 }
 
 #[test]
-fn messages_for_an_absent_user_wait_until_they_are_acked() {
+fn messages_for_an_offline_user_are_kept_until_acked() {
     let cluster = Cluster::of(3, &[]);
     for (index, at) in [(0, 1), (1, 1), (2, 0)] {
         let bob = cluster.user_of(index, "bob");
@@ -62,7 +62,7 @@ fn messages_for_an_absent_user_wait_until_they_are_acked() {
         let offsets = messages.iter().map(|m| Position::of(m).offset);
         assert!(offsets.is_sorted_by(|a, b| a < b), "{messages:?}");
         first.ack(&messages[1]);
-        // The pong shows that the node has read the ack. The ack may still be on its way to the owner.
+        // The pong proves that this node has read the ack, but not that the owner has it yet.
         first.assert_quiet_and_alive();
         first.close();
         wait_until(PATIENCE, "the ack has reached the owner", || {
@@ -77,7 +77,7 @@ fn messages_for_an_absent_user_wait_until_they_are_acked() {
 }
 
 #[test]
-fn a_receipt_has_the_number_of_copies() {
+fn a_receipt_reports_the_replica_count() {
     let mut cluster =
         Cluster::reserve(3)
             .with_seeds(2)
@@ -97,18 +97,18 @@ fn a_receipt_has_the_number_of_copies() {
 }
 
 #[test]
-fn a_message_in_flight_is_not_accepted_when_too_few_nodes_are_left() {
+fn an_in_flight_message_is_not_accepted_if_too_few_nodes_remain() {
     let flags = ["--replicas=3", "--min-copies=3", "--request-timeout=6s"];
     let mut cluster = Cluster::of(3, &flags);
     let bob = cluster.user_of(0, "bob");
     let (mut alice, _) = session_at(&cluster, 0, "alice", "");
     assert_eq!(alice.store_accepted(&bob, "m1", "1"), 3);
-    // The replica's process is stopped: its connections stay open, but it acknowledges nothing.
+    // The follower is paused: its connections stay open, but it acknowledges nothing.
     cluster.nodes[1].signal(Signal::Stop);
     alice.send_stored(&bob, "m2", "1");
     cluster.wait_down("n2", PATIENCE);
-    let (mut bobs, _) = session_at(&cluster, 0, &bob, "");
-    bobs.expect_messages(&["m1", "m2"]);
+    let (mut bob_session, _) = session_at(&cluster, 0, &bob, "");
+    bob_session.expect_messages(&["m1", "m2"]);
     let receipt = alice.reply_to("m2", PATIENCE);
     assert_eq!(outcome(&receipt), "unknown", "{receipt}");
     let rejected = alice.store(&bob, "m3", "1");
@@ -118,39 +118,35 @@ fn a_message_in_flight_is_not_accepted_when_too_few_nodes_are_left() {
     cluster.wait_settled(3 * PATIENCE);
     let again = alice.store(&bob, "m2", "1");
     assert_eq!(again["copies"], 3, "{again}");
-    bobs.assert_quiet_and_alive();
+    bob_session.assert_quiet_and_alive();
 }
 
 #[test]
-fn a_draining_node_keeps_its_copies_until_its_clients_have_moved() {
+fn a_draining_node_keeps_its_replicas_until_its_clients_have_moved() {
     let mut cluster = Cluster::of(2, &["--drain-timeout", "60s"]);
     let bob = cluster.user_of(0, "bob");
     let carol = cluster.user_of(1, "carol");
     let (mut alice, _) = session_at(&cluster, 0, "alice", "");
     assert_eq!(alice.store_accepted(&bob, "m1", "1"), 2);
     // Carol's client ignores the redirect and stays until the node closes the connection.
-    let (mut carols, _) = Client::welcomed(&cluster.nodes[1].url(&carol));
+    let (mut carol_session, _) = Client::welcomed(&cluster.nodes[1].url(&carol));
     cluster.nodes[1].signal(Signal::Terminate);
-    carols.expect("redirect");
-    wait_until(
-        PATIENCE,
-        "every partition has its owner and its copies",
-        || {
-            let view = cluster.nodes[0].view().expect("the node answers");
-            let members = view.0["members"].as_array().expect("`members` is an array");
-            members.iter().all(|member| member["under_replicated"] == 0)
-        },
-    );
+    carol_session.expect("redirect");
+    wait_until(PATIENCE, "every partition is fully replicated", || {
+        let view = cluster.nodes[0].view().expect("the node responds");
+        let members = view.0["members"].as_array().expect("`members` is an array");
+        members.iter().all(|member| member["under_replicated"] == 0)
+    });
     assert_eq!(alice.store_accepted(&bob, "m2", "1"), 2);
     cluster.nodes[0].signal(Signal::Kill);
     cluster.nodes[0].start();
     cluster.nodes[1].wait_exit(3 * PATIENCE);
-    let (mut bobs, _) = session_at(&cluster, 0, &bob, "");
-    bobs.expect_messages(&["m1", "m2"]);
+    let (mut bob_session, _) = session_at(&cluster, 0, &bob, "");
+    bob_session.expect_messages(&["m1", "m2"]);
 }
 
 #[test]
-fn one_of_two_nodes_stores_nothing_alone_and_gives_its_copy_to_the_successor_of_the_other() {
+fn one_of_two_nodes_stores_nothing_alone_and_backfills_the_restarted_peer() {
     let mut cluster = Cluster::of(2, &["--request-timeout", "5s"]);
     let bob = cluster.user_of(1, "bob");
     let (mut alice, _) = session_at(&cluster, 0, "alice", "");
@@ -165,12 +161,12 @@ fn one_of_two_nodes_stores_nothing_alone_and_gives_its_copy_to_the_successor_of_
     cluster.nodes[0].signal(Signal::Kill);
     cluster.nodes[0].start();
     cluster.wait_settled(3 * PATIENCE);
-    let (mut bobs, _) = session_at(&cluster, 1, &bob, "");
-    bobs.expect_messages(&["m1", "m2"]);
+    let (mut bob_session, _) = session_at(&cluster, 1, &bob, "");
+    bob_session.expect_messages(&["m1", "m2"]);
 }
 
 #[test]
-fn a_body_stays_the_same_byte_for_byte_in_all_copies_and_after_a_take_over() {
+fn bodies_are_preserved_byte_for_byte_across_replicas_and_failover() {
     let mut cluster = Cluster::of(3, &[]);
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;

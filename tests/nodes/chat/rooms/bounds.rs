@@ -1,4 +1,4 @@
-//! Limits of a room's history, and messages from backends.
+//! Room history limits, and sending to rooms via the HTTP API.
 
 use std::time::Duration;
 
@@ -75,7 +75,8 @@ fn an_empty_room_is_removed_after_its_history_expired() {
     sender.close();
     wait_until(Duration::from_secs(40), "all rooms are removed", || {
         let empty = |node: &ringpost_testkit::Node| {
-            // A few bytes remain of each room, so that returning clients learn that they have missed messages.
+            // Each room leaves a few bytes behind, so that returning clients can be told that they
+            // missed messages.
             let bytes = node.metric("ringpost_inbox_bytes");
             node.metric("ringpost_streams_held") == 0 && bytes <= 30 * 20
         };
@@ -112,7 +113,7 @@ fn a_full_room_drops_old_messages_and_accepts_new_ones() {
             late.send_json(&json!({"type":"ping","id":"end"}));
             loop {
                 let next = late.find(PATIENCE, |m| m["type"] == "message" || m["id"] == "end");
-                let next = next.expect("a pong at least");
+                let next = next.expect("a message or the pong");
                 if next["type"] == "pong" {
                     break;
                 }
@@ -124,7 +125,7 @@ fn a_full_room_drops_old_messages_and_accepts_new_ones() {
 }
 
 #[test]
-fn new_ids_above_the_dedupe_limit_are_rejected_at_once_but_repeats_are_not() {
+fn new_ids_over_the_dedupe_limit_are_rejected_immediately_but_retries_are_not() {
     let args = ["--max-room-dedupe-ids", "3", "--max-dedupe-ids", "9"];
     let cluster = Cluster::of(2, &args);
     for owner in 0..2 {
@@ -138,7 +139,7 @@ fn new_ids_above_the_dedupe_limit_are_rejected_at_once_but_repeats_are_not() {
         assert_eq!(receipt["error"]["code"], "rate_limited", "{receipt}");
         assert_eq!(receipt["error"]["retry"], true, "{receipt}");
         send(&mut sender, &room, "c");
-        // The refusals come at once, without waiting for the messages before.
+        // Rejections are immediate: they do not wait for earlier messages.
         let ids: Vec<_> = (0..200).map(|number| format!("m{number}")).collect();
         for id in &ids {
             sender.send_json(&to_room(&room, id, &json!(1)));
@@ -153,14 +154,14 @@ fn new_ids_above_the_dedupe_limit_are_rejected_at_once_but_repeats_are_not() {
 }
 
 #[test]
-fn a_room_accepts_messages_again_after_a_stopped_node_is_removed() {
+fn a_room_accepts_messages_again_after_a_paused_node_is_removed() {
     let mut cluster = Cluster::of(3, &["--replicas", "1"]);
     let room = cluster.user_of(0, "room");
     let mut member = session_at(&cluster, 1, "ann");
     join(&mut member, &room);
     let mut sender = session_at(&cluster, 0, &cluster.user_of(0, "eve"));
     cluster.nodes[1].signal(Signal::Stop);
-    // More than 8 MiB, which the stopped node does not read.
+    // More than 8 MiB, none of which the paused node reads.
     let body = json!("x".repeat(60_000));
     let ids: Vec<_> = (0..150).map(|number| format!("m{number}")).collect();
     for id in &ids {
@@ -185,18 +186,19 @@ fn backends_send_to_rooms_through_any_node() {
         for node in &cluster.nodes {
             for qos in [1, 0] {
                 let id = format!("{owner}-{}-{qos}", node.id);
-                let order = json!({"from":"shop","id":id,"to":{"room":room},"body":[1],"qos":qos});
+                let request =
+                    json!({"from":"shop","id":id,"to":{"room":room},"body":[1],"qos":qos});
                 let headers = [("Content-Type", "application/json")];
-                let text = order.to_string();
+                let text = request.to_string();
                 let call = ("POST", "/v1/send");
-                let answer = http::call(node.admin, call, &headers, text.as_bytes());
-                let answer = answer.expect("an answer");
+                let response = http::call(node.admin, call, &headers, text.as_bytes());
+                let response = response.expect("a response");
                 let mut receipt = json!({"type":"receipt","id":id,"status":"sent"});
                 if qos == 1 {
                     receipt["status"] = json!("accepted");
                     receipt["copies"] = json!(2);
                 }
-                assert_eq!((answer.status, answer.json()), (200, receipt));
+                assert_eq!((response.status, response.json()), (200, receipt));
                 for member in &mut members {
                     let message = expect_messages(member, &[&id]).remove(0);
                     assert_eq!(message["from"], "shop", "{message}");

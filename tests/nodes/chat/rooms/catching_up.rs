@@ -1,4 +1,4 @@
-//! Joins with a position: the client first gets the messages after the position, then new ones.
+//! Joining with a position: the client catches up on missed messages, then receives live ones.
 
 use std::thread;
 
@@ -23,7 +23,7 @@ fn history(cluster: &Cluster, room: &str, count: usize) -> Vec<Value> {
 }
 
 #[test]
-fn a_join_with_a_position_gets_all_later_messages_at_any_node() {
+fn a_join_with_a_position_gets_all_later_messages_on_any_node() {
     let cluster = Cluster::of(3, &[]);
     for owner in 0..3 {
         let room = cluster.user_of(owner, "room");
@@ -37,10 +37,10 @@ fn a_join_with_a_position_gets_all_later_messages_at_any_node() {
                 for expected in &messages[known..] {
                     assert_eq!(&message(&mut client), expected);
                 }
-                let mut passing = to_room(&room, &format!("{owner}-{index}-{known}"), &json!(1));
-                passing["qos"] = json!(0);
-                sender.send_json(&passing);
-                assert_eq!(message(&mut client)["id"], passing["id"]);
+                let mut transient = to_room(&room, &format!("{owner}-{index}-{known}"), &json!(1));
+                transient["qos"] = json!(0);
+                sender.send_json(&transient);
+                assert_eq!(message(&mut client)["id"], transient["id"]);
             }
             let mut client = session_at(&cluster, index, "ann");
             let (position, recovered) = join_since(&mut client, &room, &beginning());
@@ -146,7 +146,7 @@ fn a_join_with_a_position_before_dropped_messages_is_not_recovered() {
 }
 
 #[test]
-fn a_member_catches_up_with_many_pages_while_others_send() {
+fn a_member_catches_up_over_many_pages_while_others_send() {
     const BEFORE: usize = 120;
     const MEANWHILE: usize = 200;
     let cluster = Cluster::of(3, &["--max-room-bytes", "16777216"]);
@@ -159,31 +159,31 @@ fn a_member_catches_up_with_many_pages_while_others_send() {
             .map(|n| format!("{owner}-{n}"))
             .collect();
         let (before, meanwhile) = ids.split_at(BEFORE);
-        let take_receipts = |sender: &mut Client, ids: &[String]| {
+        let await_receipts = |sender: &mut Client, ids: &[String]| {
             for id in ids {
                 assert_eq!(outcome(&sender.reply_to(id, RECEIPT)), "accepted");
             }
         };
-        for part in before.chunks(40) {
-            for id in part {
+        for batch in before.chunks(40) {
+            for id in batch {
                 sender.send_json(&to_room(&room, id, &body));
             }
-            take_receipts(&mut sender, part);
+            await_receipts(&mut sender, batch);
         }
         let mut clients = [0, 1, 2].map(|index| session_at(&cluster, index, "ann"));
         thread::scope(|scope| {
             scope.spawn(|| {
-                for part in meanwhile.chunks(20) {
-                    for id in part {
+                for batch in meanwhile.chunks(20) {
+                    for id in batch {
                         sender.send_json(&to_room(&room, id, &body));
                     }
-                    take_receipts(&mut sender, part);
+                    await_receipts(&mut sender, batch);
                 }
             });
             for client in &mut clients {
                 scope.spawn(|| {
                     let request = join_request(&room, &beginning());
-                    let receipt = super::ask(client, request);
+                    let receipt = super::send_request(client, request);
                     assert_eq!(receipt["recovered"], true, "{receipt}");
                     let mut last = 0;
                     for message in expect_messages(client, &ids) {
@@ -200,7 +200,7 @@ fn a_member_catches_up_with_many_pages_while_others_send() {
 
 #[test]
 fn a_member_that_catches_up_too_slowly_gets_an_error_for_missed_messages() {
-    // More bytes than the socket buffers take. Otherwise the member would catch up without reading.
+    // More than fits in the socket buffers. Otherwise the member would catch up without reading.
     const STORED: usize = 100;
     const ALL: usize = 400;
     let body = json!("x".repeat(60_000));
@@ -211,7 +211,7 @@ fn a_member_that_catches_up_too_slowly_gets_an_error_for_missed_messages() {
         "--max-room-bytes",
         "16777216",
     ];
-    // The test does not read from the slow member meanwhile, so it answers no pings.
+    // The slow member is not read for a while, so it would miss heartbeats.
     let flags = [&flags[..], &["--heartbeat-interval", "10m"]].concat();
     let cluster = Cluster::of(2, &flags);
     for owner in 0..2 {
@@ -223,7 +223,8 @@ fn a_member_that_catches_up_too_slowly_gets_an_error_for_missed_messages() {
             assert_eq!(outcome(&sender.reply_to(&id, RECEIPT)), "accepted");
         };
         (0..STORED).for_each(&mut accepted);
-        // After the join, the slow member does not read until new messages have displaced those that it still needs.
+        // After joining, the slow member does not read until new messages have displaced the ones
+        // it still needs.
         let mut slow = session_at(&cluster, 0, "ann");
         let mut request = join_request(&room, &beginning());
         request["id"] = json!("join");
@@ -235,53 +236,53 @@ fn a_member_that_catches_up_too_slowly_gets_an_error_for_missed_messages() {
         assert_eq!(slow.reply_to("join", PATIENCE)["recovered"], true);
         (STORED..ALL).for_each(&mut accepted);
         let mut next = 0;
-        let mut told = false;
+        let mut gap_reported = false;
         while next < ALL {
             let frame = slow.find(PATIENCE, |m| m["type"] == "message" || m["type"] == "error");
             let frame = frame.expect("the remaining messages");
             if frame["type"] == "error" {
                 assert_eq!(frame["room"], room.as_str(), "{frame}");
-                told = true;
+                gap_reported = true;
                 continue;
             }
-            let id = frame["id"].as_str().expect("an id");
+            let id = frame["id"].as_str().expect("an ID");
             let number: usize = id
                 .rsplit('-')
                 .next()
                 .and_then(|n| n.parse().ok())
-                .expect("an id ends with a number");
+                .expect("an ID ends with a number");
             assert!(
-                number == next || told && number > next,
+                number == next || gap_reported && number > next,
                 "{number} instead of {next}"
             );
-            told &= number == next;
+            gap_reported &= number == next;
             next = number + 1;
         }
     }
 }
 
-/// Reads a page of a room's history. Returns the ids of its messages, and whether there are more.
+/// Reads a page of a room's history. Returns its message IDs, and whether there are more.
 fn page(client: &mut Client, room: &str, page: &Value) -> (Vec<String>, bool) {
     let mut request = json!({"type": "history", "id": "h", "stream": format!("room:{room}")});
     let page = page.as_object().expect("an object").clone();
     request.as_object_mut().expect("an object").extend(page);
-    let mut answer = Value::Null;
+    let mut reply = Value::Null;
     wait_until(PATIENCE, "the owner returns the history", || {
         client.send_json(&request);
-        answer = client.reply_to("h", PATIENCE);
+        reply = client.reply_to("h", PATIENCE);
         // The request may fail if the owner changes meanwhile.
-        answer["error"]["retry"] != true
+        reply["error"]["retry"] != true
     });
-    assert_eq!(answer["type"], "history", "{answer}");
-    let messages = answer["messages"].as_array().expect("a list");
+    assert_eq!(reply["type"], "history", "{reply}");
+    let messages = reply["messages"].as_array().expect("a list");
     let ids = messages
         .iter()
-        .map(|message| message["id"].as_str().expect("an id").to_owned());
-    (ids.collect(), answer["more"] == true)
+        .map(|message| message["id"].as_str().expect("an ID").to_owned());
+    (ids.collect(), reply["more"] == true)
 }
 
 #[test]
-fn history_is_read_page_by_page_at_any_node_and_after_a_crash() {
+fn history_can_be_paged_on_any_node_and_after_a_crash() {
     let mut cluster = Cluster::of(3, &[]);
     let room = cluster.user_of(1, "room");
     let messages = history(&cluster, &room, 7);
@@ -293,7 +294,7 @@ fn history_is_read_page_by_page_at_any_node_and_after_a_crash() {
     };
     let read_all = |cluster: &Cluster, index: usize| {
         let mut reader = session_at(cluster, index, "reader");
-        let mut read = |wanted: &Value| page(&mut reader, &room, wanted);
+        let mut read = |query: &Value| page(&mut reader, &room, query);
         assert_eq!(read(&json!({})), (ids(1..=7), false));
         assert_eq!(read(&json!({"limit": 3})), (ids(5..=7), true));
         assert_eq!(
@@ -310,7 +311,7 @@ fn history_is_read_page_by_page_at_any_node_and_after_a_crash() {
             (ids(4..=5), true)
         );
         assert_eq!(read(&json!({"since": at(7)})), (Vec::new(), false));
-        // No node knows this position, so the page has the latest messages.
+        // For an unknown position, the page contains the latest messages.
         let unknown = json!({"epoch": "gone", "offset": 3});
         assert_eq!(
             read(&json!({"limit": 1, "before": unknown})),
@@ -326,11 +327,11 @@ fn history_is_read_page_by_page_at_any_node_and_after_a_crash() {
         messages[2]["epoch"].as_str().expect("text"),
         messages[2]["offset"]
     );
-    let answer = cluster.nodes[2].get_admin(&url).json();
-    let found = answer["messages"].as_array().expect("a list").iter();
+    let reply = cluster.nodes[2].get_admin(&url).json();
+    let found = reply["messages"].as_array().expect("a list").iter();
     let found: Vec<_> = found.map(|message| message["id"].clone()).collect();
     assert_eq!(
-        (found, &answer["more"]),
+        (found, &reply["more"]),
         (vec![json!("m1"), json!("m2")], &json!(false))
     );
 }

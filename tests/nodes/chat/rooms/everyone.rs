@@ -1,4 +1,4 @@
-//! Messages to everyone.
+//! Broadcasts: messages addressed to `everyone`.
 
 use ringpost_testkit::client::outcome;
 use ringpost_testkit::stored::RECEIPT;
@@ -11,7 +11,7 @@ fn to_everyone(id: &str) -> Value {
     json!({"type":"send","id":id,"to":"everyone","body":{"n":1}})
 }
 
-/// Opens sessions at every node. Two of them are of one user.
+/// Opens sessions on every node, two of them for the same user.
 fn sessions(cluster: &Cluster) -> Vec<Client> {
     let users = [(0, "ann"), (1, "bob"), (2, "cyd"), (1, "ann"), (2, "dan")];
     let sessions = users.map(|(index, user)| session_at(cluster, index, user));
@@ -32,7 +32,7 @@ fn expect_everywhere(sessions: &mut [Client], from: &str, id: &str) {
 }
 
 #[test]
-fn clients_may_not_send_to_everyone_but_backends_may() {
+fn only_backends_may_broadcast_by_default() {
     let cluster = Cluster::of(3, &[]);
     let mut sessions = sessions(&cluster);
     sessions[0].send_json(&to_everyone("m1"));
@@ -43,9 +43,10 @@ fn clients_may_not_send_to_everyone_but_backends_may() {
         let message = json!({"from":"shop","id":id,"to":"everyone","body":{"n":1}}).to_string();
         let headers = [("Content-Type", "application/json")];
         let call = ("POST", "/v1/send");
-        let answer = http::call(node.admin, call, &headers, message.as_bytes()).expect("an answer");
+        let response =
+            http::call(node.admin, call, &headers, message.as_bytes()).expect("a response");
         let sent = json!({"type":"receipt","id":id,"status":"sent"});
-        assert_eq!((answer.status, answer.json()), (200, sent));
+        assert_eq!((response.status, response.json()), (200, sent));
         expect_everywhere(&mut sessions, "shop", &id);
     }
 }

@@ -1,17 +1,17 @@
-//! Joins of one or many rooms, and their limit.
+//! Joining one or many rooms, and the per-session room limit.
 
 use ringpost_testkit::client::outcome;
 use ringpost_testkit::{Client, Cluster, PATIENCE, Position};
 use serde_json::{Value, json};
 
 use super::{
-    ask, assert_no_message, beginning, expect_messages, join, leave, message, present, send,
-    session_at, to_room,
+    assert_no_message, beginning, expect_messages, join, leave, message, present, send,
+    send_request, session_at, to_room,
 };
 
 #[track_caller]
 fn join_many(client: &mut Client, rooms: &[Value]) -> Value {
-    ask(client, json!({"type":"join","rooms":rooms}))
+    send_request(client, json!({"type":"join","rooms":rooms}))
 }
 
 fn named(names: &[&str]) -> Vec<Value> {
@@ -19,7 +19,7 @@ fn named(names: &[&str]) -> Vec<Value> {
 }
 
 #[test]
-fn messages_with_qos_0_arrive_as_soon_as_several_rooms_are_joined() {
+fn transient_messages_arrive_immediately_after_a_multi_room_join() {
     let cluster = Cluster::of(3, &[]);
     let mut sender = session_at(&cluster, 0, "eve");
     for round in 0..6 {
@@ -32,17 +32,17 @@ fn messages_with_qos_0_arrive_as_soon_as_several_rooms_are_joined() {
             message["qos"] = json!(0);
             sender.send_json(&message);
         }
-        let mut got: Vec<_> = rooms
+        let mut received: Vec<_> = rooms
             .iter()
             .map(|_| member.expect("message")["id"].as_str().unwrap().to_owned())
             .collect();
-        got.sort_unstable();
-        assert_eq!(got, rooms);
+        received.sort_unstable();
+        assert_eq!(received, rooms);
     }
 }
 
 #[test]
-fn many_rooms_are_joined_at_once_with_one_reply() {
+fn one_request_joins_many_rooms_with_one_reply() {
     let cluster = Cluster::of(3, &[]);
     let rooms: Vec<_> = (0..60).map(|number| format!("room{number}")).collect();
     let mut sender = session_at(&cluster, 0, "eve");
@@ -51,7 +51,7 @@ fn many_rooms_are_joined_at_once_with_one_reply() {
     }
     let mut clients = [0, 1, 2].map(|index| session_at(&cluster, index, &format!("u{index}")));
     for client in &mut clients {
-        let wanted = rooms.iter().enumerate().map(|(number, room)| {
+        let requested = rooms.iter().enumerate().map(|(number, room)| {
             let since = beginning();
             if number < 10 {
                 json!({"room":room,"since":{"epoch":since.epoch,"offset":since.offset}})
@@ -59,19 +59,19 @@ fn many_rooms_are_joined_at_once_with_one_reply() {
                 json!({"room":room})
             }
         });
-        let wanted: Vec<_> = wanted.collect();
-        let receipt = join_many(client, &wanted);
+        let requested: Vec<_> = requested.collect();
+        let receipt = join_many(client, &requested);
         assert_eq!(outcome(&receipt), "joined", "{receipt}");
-        let answers = receipt["rooms"].as_array().expect("a list");
-        assert_eq!(answers.len(), rooms.len(), "{receipt}");
-        for (number, (answer, room)) in answers.iter().zip(&rooms).enumerate() {
-            assert_eq!(answer["room"], room.as_str(), "{receipt}");
+        let entries = receipt["rooms"].as_array().expect("a list");
+        assert_eq!(entries.len(), rooms.len(), "{receipt}");
+        for (number, (entry, room)) in entries.iter().zip(&rooms).enumerate() {
+            assert_eq!(entry["room"], room.as_str(), "{receipt}");
             assert_eq!(
-                answer["recovered"].as_bool(),
+                entry["recovered"].as_bool(),
                 (number < 10).then_some(true),
-                "{answer}"
+                "{entry}"
             );
-            Position::of(answer);
+            Position::of(entry);
         }
         let mut before: Vec<_> = (0..10).map(|_| super::message(client)).collect();
         before.sort_by_key(|m| m["id"].as_str().map(str::to_owned));
@@ -99,16 +99,16 @@ fn a_session_may_join_a_limited_number_of_rooms() {
     join(&mut client, "b");
     let rejected = join_many(&mut client, &named(&["c", "d"]));
     assert_eq!(outcome(&rejected), "not_allowed", "{rejected}");
-    // A request joins all its rooms or none. Rooms that the session is already in do not count again.
+    // A join is all-or-nothing, and rooms that the session is already in are not counted twice.
     assert!(present(&mut client, "c").is_empty());
     let receipt = join_many(&mut client, &named(&["a", "b", "c"]));
     assert_eq!(outcome(&receipt), "joined", "{receipt}");
-    let rejected = ask(&mut client, json!({"type":"join","room":"d"}));
+    let rejected = send_request(&mut client, json!({"type":"join","room":"d"}));
     assert_eq!(outcome(&rejected), "not_allowed", "{rejected}");
     leave(&mut client, "b");
     join(&mut client, "d");
-    for (room, there) in [("a", true), ("b", false), ("c", true), ("d", true)] {
-        assert_eq!(!present(&mut client, room).is_empty(), there, "{room}");
+    for (room, is_joined) in [("a", true), ("b", false), ("c", true), ("d", true)] {
+        assert_eq!(!present(&mut client, room).is_empty(), is_joined, "{room}");
     }
     // The limit is per session.
     join(&mut session_at(&cluster, 0, "ann"), "e");
@@ -121,14 +121,14 @@ fn a_session_may_join_a_thousand_rooms_by_default() {
     let cluster = Cluster::of(3, &[]);
     let rooms: Vec<_> = (0..1000).map(|number| format!("room{number}")).collect();
     let mut client = session_at(&cluster, 0, "ann");
-    let mut at_once = join_many(
+    let mut receipt = join_many(
         &mut client,
         &rooms
             .iter()
             .map(|room| json!({"room":room}))
             .collect::<Vec<_>>(),
     );
-    let joined = at_once["rooms"].take();
+    let joined = receipt["rooms"].take();
     assert_eq!(joined.as_array().map(Vec::len), Some(1000));
     assert!(
         joined
@@ -138,7 +138,7 @@ fn a_session_may_join_a_thousand_rooms_by_default() {
             .all(|room| room["offset"].is_u64()),
         "{joined}"
     );
-    let rejected = ask(&mut client, json!({"type":"join","room":"one more"}));
+    let rejected = send_request(&mut client, json!({"type":"join","room":"one more"}));
     assert_eq!(outcome(&rejected), "not_allowed", "{rejected}");
     let mut sender = session_at(&cluster, 1, "eve");
     for room in &rooms {
@@ -175,7 +175,7 @@ fn invalid_requests_are_rejected_without_effect() {
         json!({"type":"leave"}),
     ];
     for request in requests {
-        let rejected = ask(&mut client, request);
+        let rejected = send_request(&mut client, request);
         assert_eq!(outcome(&rejected), "bad_request", "{rejected}");
     }
     assert!(present(&mut client, "a").is_empty());
@@ -202,7 +202,7 @@ fn a_session_that_joins_a_room_twice_gets_each_message_once() {
 }
 
 #[test]
-fn two_joins_of_a_room_that_arrive_together_both_succeed() {
+fn pipelined_joins_of_the_same_room_both_succeed() {
     let cluster = Cluster::of(3, &[]);
     for owner in 0..3 {
         let room = cluster.user_of(owner, "room");

@@ -1,4 +1,4 @@
-//! Rooms and messages to everyone, on clusters of real processes: delivery, presence and failures of nodes.
+//! Rooms and broadcasts: delivery, presence and node failures.
 
 mod bounds;
 mod catching_up;
@@ -25,19 +25,19 @@ fn beginning() -> Position {
     }
 }
 
-/// Opens a session at this node, even if another node owns the user.
+/// Opens a session on this node, even if another node owns the user.
 #[track_caller]
 fn session_at(cluster: &Cluster, index: usize, user: &str) -> Client {
     let url = format!("{}&redirect=never", cluster.nodes[index].url(user));
-    let mut client = Client::connect(&url).expect("101");
+    let mut client = Client::connect(&url).expect("the handshake succeeds");
     let welcome = client.expect("welcome");
     assert_eq!(welcome["node"], cluster.nodes[index].id.as_str());
     client
 }
 
-/// Sends a request with a unique id and returns the reply.
+/// Sends a request with a unique ID and returns the reply.
 #[track_caller]
-fn ask(client: &mut Client, mut request: Value) -> Value {
+fn send_request(client: &mut Client, mut request: Value) -> Value {
     static REQUESTS: AtomicU64 = AtomicU64::new(0);
     let id = format!("request{}", REQUESTS.fetch_add(1, Ordering::Relaxed));
     request["id"] = json!(id);
@@ -45,20 +45,19 @@ fn ask(client: &mut Client, mut request: Value) -> Value {
     client.reply_to(&id, RECEIPT)
 }
 
-/// Joins a room without a position. Returns the position from which the session gets messages.
+/// Joins a room without a position. Returns the position at which delivery starts.
 #[track_caller]
 fn join(client: &mut Client, room: &str) -> Position {
-    let receipt = ask(client, json!({"type":"join","room":room}));
+    let receipt = send_request(client, json!({"type":"join","room":room}));
     assert_eq!(outcome(&receipt), "joined", "{receipt}");
     assert!(receipt.get("recovered").is_none(), "{receipt}");
     Position::of(&receipt)
 }
 
-/// Joins a room with a position. Returns the position in the receipt, and whether the room still has all messages
-/// after `since`.
+/// Joins a room from `since`. Returns the receipt's position and its `recovered` flag.
 #[track_caller]
 fn join_since(client: &mut Client, room: &str, since: &Position) -> (Position, bool) {
-    let receipt = ask(client, join_request(room, since));
+    let receipt = send_request(client, join_request(room, since));
     assert_eq!(outcome(&receipt), "joined", "{receipt}");
     let recovered = receipt["recovered"].as_bool();
     (
@@ -74,11 +73,11 @@ fn join_request(room: &str, since: &Position) -> Value {
 
 #[track_caller]
 fn leave(client: &mut Client, room: &str) {
-    let receipt = ask(client, json!({"type":"leave","room":room}));
+    let receipt = send_request(client, json!({"type":"leave","room":room}));
     assert_eq!(outcome(&receipt), "left", "{receipt}");
 }
 
-/// Returns a `send` request for a room.
+/// Builds a `send` request for a room.
 fn to_room(room: &str, id: &str, body: &Value) -> Value {
     json!({"type":"send","id":id,"to":{"room":room},"body":body})
 }
@@ -98,7 +97,7 @@ fn message(client: &mut Client) -> Value {
     message.unwrap_or_else(|| panic!("{}: no message", client.url))
 }
 
-/// Returns the next messages and checks their ids.
+/// Returns the next messages, asserting that they have these IDs.
 #[track_caller]
 fn expect_messages<T: AsRef<str>>(client: &mut Client, ids: &[T]) -> Vec<Value> {
     let messages = ids.iter().map(|id| {
@@ -109,7 +108,7 @@ fn expect_messages<T: AsRef<str>>(client: &mut Client, ids: &[T]) -> Vec<Value> 
     messages.collect()
 }
 
-/// Returns the users in a room. Reads all pages.
+/// Returns all users present in a room, following pagination.
 #[track_caller]
 fn present(client: &mut Client, room: &str) -> Vec<String> {
     let mut users = Vec::new();
@@ -119,14 +118,14 @@ fn present(client: &mut Client, room: &str) -> Vec<String> {
         if !after.is_null() {
             request["after"] = after;
         }
-        let page = ask(client, request);
+        let page = send_request(client, request);
         assert_eq!(
             (&page["type"], &page["room"]),
             (&json!("presence"), &json!(room)),
             "{page}"
         );
-        let named = page["users"].as_array().expect("a list");
-        users.extend(named.iter().filter_map(Value::as_str).map(str::to_owned));
+        let names = page["users"].as_array().expect("a list");
+        users.extend(names.iter().filter_map(Value::as_str).map(str::to_owned));
         after = page["next"].clone();
         if after.is_null() {
             assert_eq!(page["count"], users.len(), "{page}");
@@ -135,7 +134,8 @@ fn present(client: &mut Client, room: &str) -> Vec<String> {
     }
 }
 
-/// Checks that the session still works and has no unread message. Ignores `joined` and `left` events.
+/// Asserts that the session still works and has no unread messages. Ignores `joined` and `left`
+/// events.
 #[track_caller]
 fn assert_no_message(client: &mut Client) {
     client.send_json(&json!({"type":"ping","id":"alive?"}));

@@ -1,4 +1,4 @@
-//! Clients that follow the protocol while nodes fail: members rejoin with their last position, and senders repeat
+//! Well-behaved clients for fault tests. Members rejoin from their last position, and senders retry
 //! messages that have no receipt.
 
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -14,27 +14,27 @@ use serde_json::{Value, json};
 
 use super::{beginning, join_request, to_room};
 
-/// Maximum number of messages of a sender without a receipt.
+/// Maximum number of in-flight messages per sender.
 const WINDOW: usize = 8;
-/// A client waits this long for a frame before it checks whether to go on.
-const LOOK: Duration = Duration::from_millis(5);
+/// How long a client waits for a frame before it checks whether to stop.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Deadline for outstanding receipts, and for the delivery of all messages.
-const SETTLED: Duration = Duration::from_secs(30);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Progress of a member.
+/// What a member has received so far.
 #[derive(Debug, Default)]
-struct Has {
+struct MemberLog {
     joins: usize,
     order: Vec<String>,
     seen: HashSet<String>,
     last: HashMap<String, u64>,
-    wrong: Vec<String>,
-    /// The last event and its time.
+    violations: Vec<String>,
+    /// The most recent event and when it happened, for failure messages.
     state: Option<(String, Instant)>,
 }
 
-impl Has {
-    fn now(&mut self, state: &str) {
+impl MemberLog {
+    fn record(&mut self, state: &str) {
         self.state = Some((state.to_owned(), Instant::now()));
     }
 
@@ -50,17 +50,17 @@ impl Has {
     }
 }
 
-/// Progress of a sender.
+/// Which of a sender's messages have receipts.
 #[derive(Debug, Default)]
-struct Told {
+struct SenderLog {
     accepted: Vec<String>,
     pending: usize,
 }
 
 /// The members and senders of a room, each with its own thread.
 pub struct ReconnectingClients {
-    members: Vec<Arc<Mutex<Has>>>,
-    senders: Vec<Arc<Mutex<Told>>>,
+    members: Vec<Arc<Mutex<MemberLog>>>,
+    senders: Vec<Arc<Mutex<SenderLog>>>,
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -69,13 +69,13 @@ struct Shared {
     nodes: Vec<SocketAddr>,
     room: String,
     sending: AtomicBool,
-    over: AtomicBool,
+    stopped: AtomicBool,
 }
 
-/// Returns the number at the end of a message's id.
+/// Returns the numeric suffix of a message ID.
 fn number_of(id: &str) -> u64 {
     let number = id.rsplit('-').next().and_then(|number| number.parse().ok());
-    number.expect("an id ends with a number")
+    number.expect("an ID ends with a number")
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -90,7 +90,7 @@ impl ReconnectingClients {
             nodes,
             room: room.to_owned(),
             sending: AtomicBool::new(true),
-            over: AtomicBool::new(false),
+            stopped: AtomicBool::new(false),
         });
         let mut clients = Self {
             members: Vec::new(),
@@ -99,25 +99,30 @@ impl ReconnectingClients {
             threads: Vec::new(),
         };
         for number in 0..members {
-            let has = Arc::new(Mutex::new(Has::default()));
-            clients.members.push(Arc::clone(&has));
+            let member = Arc::new(Mutex::new(MemberLog::default()));
+            clients.members.push(Arc::clone(&member));
             let shared = Arc::clone(&shared);
             clients
                 .threads
-                .push(thread::spawn(move || shared.be_member(number, &has)));
+                .push(thread::spawn(move || shared.run_member(number, &member)));
         }
-        let all_in = || clients.members.iter().all(|has| locked(has).joins > 0);
+        let all_joined = || {
+            clients
+                .members
+                .iter()
+                .all(|member| locked(member).joins > 0)
+        };
         assert!(
-            within(PATIENCE, all_in).is_some(),
+            within(PATIENCE, all_joined).is_some(),
             "not all members have joined"
         );
         for number in 0..senders {
-            let told = Arc::new(Mutex::new(Told::default()));
-            clients.senders.push(Arc::clone(&told));
+            let sender = Arc::new(Mutex::new(SenderLog::default()));
+            clients.senders.push(Arc::clone(&sender));
             let shared = Arc::clone(&shared);
             clients
                 .threads
-                .push(thread::spawn(move || shared.be_sender(number, &told)));
+                .push(thread::spawn(move || shared.run_sender(number, &sender)));
         }
         clients
     }
@@ -125,74 +130,90 @@ impl ReconnectingClients {
     /// Waits until every sender has `count` more accepted messages.
     #[track_caller]
     pub fn wait_for_more(&self, count: usize) {
-        let accepted = |told: &Arc<Mutex<Told>>| locked(told).accepted.len();
-        let wanted: Vec<_> = self
+        let accepted = |sender: &Arc<Mutex<SenderLog>>| locked(sender).accepted.len();
+        let targets: Vec<_> = self
             .senders
             .iter()
-            .map(|told| accepted(told) + count)
+            .map(|sender| accepted(sender) + count)
             .collect();
         let all = || {
             self.senders
                 .iter()
-                .zip(&wanted)
-                .all(|(told, n)| accepted(told) >= *n)
+                .zip(&targets)
+                .all(|(sender, n)| accepted(sender) >= *n)
         };
         assert!(
-            within(SETTLED, all).is_some(),
-            "the senders get no more receipts"
+            within(SETTLE_TIMEOUT, all).is_some(),
+            "the senders stopped receiving receipts"
         );
     }
 
-    /// Stops the senders and checks that every member has all accepted messages, in the same order and without a
-    /// gap. Members recognise repeats by their ids.
+    /// Stops the senders and asserts that every member received all accepted messages, in the same
+    /// order and without gaps. Members deduplicate by ID.
     #[track_caller]
     pub fn finish(mut self) {
         self.shared.sending.store(false, Ordering::Relaxed);
-        let told = |senders: &[Arc<Mutex<Told>>]| senders.iter().all(|t| locked(t).pending == 0);
+        let is_drained = || {
+            self.senders
+                .iter()
+                .all(|sender| locked(sender).pending == 0)
+        };
         assert!(
-            within(SETTLED, || told(&self.senders)).is_some(),
-            "a sender still lacks receipts"
+            within(SETTLE_TIMEOUT, is_drained).is_some(),
+            "a sender is still waiting for receipts"
         );
         let accepted: HashSet<String> = self
             .senders
             .iter()
-            .flat_map(|told| locked(told).accepted.clone())
+            .flat_map(|sender| locked(sender).accepted.clone())
             .collect();
         let all = || {
             self.members
                 .iter()
-                .all(|has| locked(has).seen.is_superset(&accepted))
+                .all(|member| locked(member).seen.is_superset(&accepted))
         };
-        let _ = within(SETTLED, all);
-        let states: Vec<_> = self.members.iter().map(|has| locked(has).state()).collect();
-        self.end();
+        let _ = within(SETTLE_TIMEOUT, all);
+        let states: Vec<_> = self
+            .members
+            .iter()
+            .map(|member| locked(member).state())
+            .collect();
+        self.stop();
         let first = locked(&self.members[0]);
-        for (number, has) in self.members.iter().enumerate().skip(1) {
-            let has = locked(has);
-            let missing: Vec<_> = accepted.difference(&has.seen).collect();
+        for (number, member) in self.members.iter().enumerate().skip(1) {
+            let member = locked(member);
+            let missing: Vec<_> = accepted.difference(&member.seen).collect();
             assert!(
                 missing.is_empty(),
-                "member {number} ({}) lacks {missing:?}",
+                "member {number} ({}) is missing {missing:?}",
                 states[number]
             );
-            assert!(has.wrong.is_empty(), "member {number}: {:?}", has.wrong);
-            assert_eq!(has.order, first.order, "members 0 and {number}");
+            assert!(
+                member.violations.is_empty(),
+                "member {number}: {:?}",
+                member.violations
+            );
+            assert_eq!(member.order, first.order, "members 0 and {number}");
         }
-        assert!(first.wrong.is_empty(), "member 0: {:?}", first.wrong);
-        for told in &self.senders {
-            // Sort by sending order: a repeated message may get its receipt after the next message.
-            let mut sent = locked(told).accepted.clone();
+        assert!(
+            first.violations.is_empty(),
+            "member 0: {:?}",
+            first.violations
+        );
+        for sender in &self.senders {
+            // Sort into send order: a retried message may get its receipt after the next message.
+            let mut sent = locked(sender).accepted.clone();
             sent.sort_by_key(|id| number_of(id));
-            let places = sent
+            let indexes = sent
                 .iter()
                 .map(|id| first.order.iter().position(|known| known == id));
             assert!(
-                places.is_sorted_by(|a, b| a.is_some() && a < b),
+                indexes.is_sorted_by(|a, b| a.is_some() && a < b),
                 "out of order: {sent:?}"
             );
         }
         drop(first);
-        let joins: usize = self.members.iter().map(|has| locked(has).joins).sum();
+        let joins: usize = self.members.iter().map(|member| locked(member).joins).sum();
         println!(
             "{} messages to {} members with {joins} joins",
             accepted.len(),
@@ -200,23 +221,24 @@ impl ReconnectingClients {
         );
     }
 
-    fn end(&mut self) {
-        self.shared.over.store(true, Ordering::Relaxed);
+    fn stop(&mut self) {
+        self.shared.stopped.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
-            let ended = thread.join();
-            assert!(ended.is_ok() || thread::panicking(), "a client panicked");
+            let result = thread.join();
+            assert!(result.is_ok() || thread::panicking(), "a client panicked");
         }
     }
 }
 
 impl Drop for ReconnectingClients {
     fn drop(&mut self) {
-        self.end();
+        self.stop();
     }
 }
 
 impl Shared {
-    /// Opens a session and reads its `welcome`. `attempt` selects the node and whether redirects are allowed.
+    /// Opens a session and reads its `welcome`. `attempt` selects the node and whether redirects
+    /// are allowed.
     fn connect(&self, user: &str, attempt: usize) -> Option<Client> {
         let node = self.nodes[attempt % self.nodes.len()];
         let never = if attempt.is_multiple_of(2) {
@@ -240,84 +262,86 @@ impl Shared {
         }
     }
 
-    /// Calls `step` until it returns `None`, then reconnects. Goes on until the clients ends.
-    fn live(
+    /// Calls `step` until it returns `None`, then reconnects, until the clients are stopped. The
+    /// second argument of `step` is true on the first call for each connection.
+    fn run_with_reconnects(
         &self,
         user: &str,
         first: usize,
         mut step: impl FnMut(&mut Client, bool) -> Option<()>,
     ) {
-        let over = || self.over.load(Ordering::Relaxed);
+        let stopped = || self.stopped.load(Ordering::Relaxed);
         let mut attempt = first;
-        while !over() {
+        while !stopped() {
             if let Some(mut client) = self.connect(user, attempt) {
-                let mut new = true;
-                while !over() && step(&mut client, std::mem::take(&mut new)).is_some() {}
+                let mut is_new = true;
+                while !stopped() && step(&mut client, std::mem::take(&mut is_new)).is_some() {}
             } else {
-                let _ = within(LOOK * 20, over);
+                let _ = within(POLL_INTERVAL * 20, stopped);
             }
             attempt += 1;
         }
     }
 
-    fn be_member(&self, number: usize, has: &Mutex<Has>) {
+    fn run_member(&self, number: usize, member: &Mutex<MemberLog>) {
         let mut position = beginning();
-        self.live(&format!("member{number}"), number, |client, new| {
-            if new {
+        self.run_with_reconnects(&format!("member{number}"), number, |client, is_new| {
+            if is_new {
                 let mut join = join_request(&self.room, &position);
                 join["id"] = json!("join");
                 client
                     .try_send_frame(true, TEXT, join.to_string().as_bytes())
                     .ok()?;
-                locked(has).now(&format!("sent its join to {}", client.url));
+                locked(member).record(&format!("sent its join to {}", client.url));
             }
-            let Some(frame) = next(client, LOOK).or_else(|| {
-                locked(has).now("lost the connection");
-                None
-            })?
-            else {
+            let Some(polled) = next(client, POLL_INTERVAL) else {
+                locked(member).record("lost the connection");
+                return None;
+            };
+            let Some(frame) = polled else {
                 return Some(());
             };
-            let mut has = locked(has);
-            has.now(&frame.to_string());
+            let mut member = locked(member);
+            member.record(&frame.to_string());
             match frame["type"].as_str() {
                 Some("receipt") if frame["status"] == "joined" => {
-                    has.joins += 1;
+                    member.joins += 1;
                     position = Position::of(&frame);
                     if frame["recovered"] != true {
-                        has.wrong.push(frame.to_string());
+                        member.violations.push(frame.to_string());
                     }
                 }
                 Some("message") => {
                     position = Position::of(&frame);
                     let id = frame["id"].as_str().unwrap_or_default().to_owned();
-                    let last = has.last.insert(position.epoch.clone(), position.offset);
+                    let last = member.last.insert(position.epoch.clone(), position.offset);
                     if last.is_some_and(|last| last >= position.offset) {
-                        has.wrong
+                        member
+                            .violations
                             .push(format!("offset not above {last:?}: {frame}"));
                     }
-                    if has.seen.insert(id.clone()) {
-                        has.order.push(id);
+                    if member.seen.insert(id.clone()) {
+                        member.order.push(id);
                     }
                 }
                 Some("joined" | "left") => {}
-                // The node redirects the member, or the join has failed. Reconnect.
+                // The member was redirected, or its join failed. Reconnect.
                 Some("redirect" | "receipt") => return None,
-                _ => has.wrong.push(frame.to_string()),
+                _ => member.violations.push(frame.to_string()),
             }
             Some(())
         });
     }
 
-    fn be_sender(&self, number: usize, told: &Mutex<Told>) {
+    fn run_sender(&self, number: usize, sender: &Mutex<SenderLog>) {
         let mut pending: VecDeque<String> = VecDeque::new();
         let mut count = 0;
         let send = |client: &mut Client, id: &str| {
             let text = to_room(&self.room, id, &json!(number)).to_string();
             client.try_send_frame(true, TEXT, text.as_bytes()).ok()
         };
-        self.live(&format!("sender{number}"), number, |client, new| {
-            if new {
+        self.run_with_reconnects(&format!("sender{number}"), number, |client, is_new| {
+            if is_new {
                 for id in &pending {
                     send(client, id)?;
                 }
@@ -325,22 +349,22 @@ impl Shared {
             if self.sending.load(Ordering::Relaxed) && pending.len() < WINDOW {
                 pending.push_back(format!("{number}-{count}"));
                 count += 1;
-                locked(told).pending += 1;
+                locked(sender).pending += 1;
                 send(client, &pending[pending.len() - 1])?;
             }
-            let Some(frame) = next(client, LOOK)? else {
+            let Some(frame) = next(client, POLL_INTERVAL)? else {
                 return Some(());
             };
             match frame["type"].as_str() {
                 Some("receipt") if frame["status"] == "accepted" => {
                     let id = frame["id"].as_str().unwrap_or_default();
                     pending.retain(|sent| sent != id);
-                    let mut told = locked(told);
-                    told.pending = pending.len();
-                    told.accepted.push(id.to_owned());
+                    let mut sender = locked(sender);
+                    sender.pending = pending.len();
+                    sender.accepted.push(id.to_owned());
                     Some(())
                 }
-                // After a failure, reconnect and repeat all pending messages.
+                // After a failure, reconnect and retry all pending messages.
                 _ => None,
             }
         });

@@ -1,4 +1,4 @@
-//! Messages to rooms.
+//! Sending to rooms: ordering, transient messages, echo and deduplication.
 
 use ringpost_testkit::client::outcome;
 use ringpost_testkit::stored::RECEIPT;
@@ -10,7 +10,7 @@ use super::{
     session_at, to_room,
 };
 
-/// Returns members at every node. Two of them are sessions of one user at the first node.
+/// Joins sessions on every node to the room. Two of them belong to the same user on the first node.
 fn members(cluster: &Cluster, room: &str) -> Vec<Client> {
     let users = [(0, "ann"), (1, "bob"), (2, "cyd"), (0, "ann"), (1, "dan")];
     let members = users.map(|(index, user)| {
@@ -22,7 +22,7 @@ fn members(cluster: &Cluster, room: &str) -> Vec<Client> {
 }
 
 #[test]
-fn all_members_get_all_messages_of_a_room_in_the_same_order() {
+fn all_members_get_all_messages_in_the_same_order() {
     let cluster = Cluster::of(3, &[]);
     for owner in 0..3 {
         let room = cluster.user_of(owner, "room");
@@ -58,8 +58,8 @@ fn all_members_get_all_messages_of_a_room_in_the_same_order() {
             .map(|m| m["offset"].as_u64().expect("an offset"));
         assert!(offsets.is_sorted_by(|a, b| a < b), "{:?}", orders[0]);
         for number in 0..8 {
-            let of_sender = orders[0].iter().filter(|m| m["body"][0] == number);
-            let rounds = of_sender.map(|m| m["body"][1].as_u64().expect("a number"));
+            let from_sender = orders[0].iter().filter(|m| m["body"][0] == number);
+            let rounds = from_sender.map(|m| m["body"][1].as_u64().expect("a number"));
             assert!(rounds.eq(0..8), "{:?}", orders[0]);
         }
         for message in &orders[0] {
@@ -72,23 +72,23 @@ fn all_members_get_all_messages_of_a_room_in_the_same_order() {
 }
 
 #[test]
-fn messages_with_qos_0_reach_only_the_current_members() {
+fn transient_messages_reach_only_current_members() {
     let cluster = Cluster::of(3, &[]);
     for owner in 0..3 {
         let room = cluster.user_of(owner, "room");
         let mut eve = session_at(&cluster, 0, "eve");
-        let passing = |id: &str| {
+        let transient = |id: &str| {
             let mut message = to_room(&room, id, &json!("now"));
             message["qos"] = json!(0);
             message
         };
         // An empty room accepts the message too.
-        eve.send_json(&passing("alone"));
+        eve.send_json(&transient("alone"));
         assert_eq!(outcome(&eve.reply_to("alone", RECEIPT)), "sent");
         let mut members = members(&cluster, &room);
         let ids = ["a", "b", "c"].map(|id| format!("{id}{owner}"));
         for id in &ids {
-            eve.send_json(&passing(id));
+            eve.send_json(&transient(id));
             assert_eq!(outcome(&eve.reply_to(id, RECEIPT)), "sent");
         }
         for member in &mut members {
@@ -149,14 +149,14 @@ fn a_user_who_has_left_gets_no_messages_and_may_still_send() {
             leave(&mut members[index], &room);
             let id = format!("{owner}-{index}");
             send(&mut sender, &room, &id);
-            let mut passing = to_room(&room, &format!("{id}-passing"), &json!(1));
-            passing["qos"] = json!(0);
-            sender.send_json(&passing);
-            for stays in (0..5).filter(|member| *member != index && *member != 3) {
-                let of_both = |m: &Value| m["id"].as_str().is_some_and(|i| i.starts_with(&id));
+            let mut transient = to_room(&room, &format!("{id}-passing"), &json!(1));
+            transient["qos"] = json!(0);
+            sender.send_json(&transient);
+            for remaining in (0..5).filter(|member| *member != index && *member != 3) {
+                let is_expected = |m: &Value| m["id"].as_str().is_some_and(|i| i.starts_with(&id));
                 for _ in 0..2 {
-                    let found = members[stays].find(PATIENCE, |m| m["type"] == "message");
-                    assert!(found.as_ref().is_some_and(of_both), "{found:?}");
+                    let found = members[remaining].find(PATIENCE, |m| m["type"] == "message");
+                    assert!(found.as_ref().is_some_and(is_expected), "{found:?}");
                 }
             }
             assert_no_message(&mut members[index]);
@@ -171,7 +171,7 @@ fn a_user_who_has_left_gets_no_messages_and_may_still_send() {
 }
 
 #[test]
-fn a_repeat_is_recognised_at_any_node() {
+fn a_retry_is_deduplicated_on_any_node() {
     let cluster = Cluster::of(3, &[]);
     let room = cluster.user_of(2, "room");
     let mut member = session_at(&cluster, 0, "bob");
@@ -187,7 +187,7 @@ fn a_repeat_is_recognised_at_any_node() {
             "{receipt}"
         );
     }
-    // The user with the name of the room is another recipient, so the id cannot be used for both.
+    // A user with the room's name is a different recipient, so one ID cannot be used for both.
     let mut ann = session_at(&cluster, 0, "ann");
     ann.store_accepted(&room, "m2", "1");
     ann.send_json(&to_room(&room, "m2", &json!(1)));
@@ -198,7 +198,7 @@ fn a_repeat_is_recognised_at_any_node() {
 }
 
 #[test]
-fn a_message_goes_once_to_each_node_with_members() {
+fn a_message_is_sent_once_per_node_with_members() {
     let cluster = Cluster::of(3, &[]);
     let room = cluster.user_of(0, "room");
     let mut sender = session_at(&cluster, 0, "eve");
@@ -219,12 +219,12 @@ fn a_message_goes_once_to_each_node_with_members() {
             let mut message = to_room(&room, &id, &json!(1));
             message["qos"] = json!(qos);
             sender.send_json(&message);
-            // Wait for each message before the next, so that the node does not send two of them together.
+            // Wait for each delivery, so that the node cannot batch two messages.
             for member in &mut members {
                 expect_messages(member, &[&id]);
             }
         }
-        // The counter may change shortly after the delivery.
+        // The counter may lag slightly behind the delivery.
         wait_until(PATIENCE, "all messages are counted", || {
             count(name) - before >= 10 * 2
         });

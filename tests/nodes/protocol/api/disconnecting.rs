@@ -1,4 +1,4 @@
-//! Backends close all sessions of a user.
+//! `DELETE /v1/users/{user}/sessions`, which closes a user's sessions on all nodes.
 
 use ringpost_testkit::{Cluster, PATIENCE, Signal, wait_until};
 use serde_json::json;
@@ -6,7 +6,7 @@ use serde_json::json;
 use super::{call, look_up, session_at};
 
 #[test]
-fn sessions_of_a_user_are_closed_with_4510_on_all_nodes() {
+fn a_users_sessions_are_closed_with_4510_on_all_nodes() {
     let cluster = Cluster::of(3, &[]);
     let bob = cluster.user_of(1, "bob");
     let mut carol = session_at(&cluster, 1, &cluster.user_of(1, "carol")).0;
@@ -26,18 +26,18 @@ fn sessions_of_a_user_are_closed_with_4510_on_all_nodes() {
         assert_eq!(again, json!({"user": bob, "closed": 0}));
     }
     carol.assert_quiet_and_alive();
-    // The user may connect again.
+    // A disconnect is not a ban: the user can reconnect.
     session_at(&cluster, 0, &bob).0.assert_quiet_and_alive();
 }
 
 #[test]
-fn a_user_is_disconnected_although_the_owner_has_just_crashed() {
+fn a_disconnect_works_right_after_the_owner_crashes() {
     let mut cluster = Cluster::of(3, &[]);
     let bob = cluster.user_of(1, "bob");
     let mut guest = session_at(&cluster, 0, &bob).0;
     let _home = session_at(&cluster, 1, &bob);
     cluster.nodes[1].signal(Signal::Kill);
-    // The other nodes have not noticed the crash yet. Only the session on the first node is left.
+    // The other nodes have not noticed the crash yet. Only the session on n1 is left.
     let target = format!("/v1/users/{bob}/sessions");
     let response = call(&cluster.nodes[2], "DELETE", &target, "");
     assert_eq!(response.status, 200, "{response:?}");
@@ -46,10 +46,11 @@ fn a_user_is_disconnected_although_the_owner_has_just_crashed() {
 }
 
 #[test]
-fn a_node_considered_dead_closes_the_sessions_when_it_returns() {
-    // Two nodes will be away at once.
+fn a_node_declared_down_closes_the_sessions_when_it_returns() {
+    // Five nodes, because two will be down at the same time.
     let mut cluster = Cluster::of(5, &[]);
-    // The third node owns the first user, so no other node knows that session. The second user is a guest.
+    // n3 owns the first user, so no other node knows about that session. The second user is a
+    // guest.
     let users = [2, 0].map(|owner| cluster.user_of(owner, "bob"));
     let mut sessions = users.clone().map(|user| session_at(&cluster, 2, &user).0);
     let mut carol = session_at(&cluster, 2, &cluster.user_of(2, "carol")).0;
@@ -60,15 +61,16 @@ fn a_node_considered_dead_closes_the_sessions_when_it_returns() {
         let response = call(&cluster.nodes[0], "DELETE", &target, "");
         assert_eq!(response.status, 200, "{response:?}");
     }
-    // A second crash before the streams have new copies would lose messages.
-    wait_until(3 * PATIENCE, "every stream has its copies again", || {
+    // A second crash before re-replication finishes would lose messages.
+    wait_until(3 * PATIENCE, "all streams are fully replicated", || {
         let mut live = cluster.running().filter(|node| node.id != "n3");
         live.all(|node| node.metric("ringpost_streams_under_replicated") == 0)
     });
-    // The node that took the requests dies. The others have to repeat them to the third.
+    // Kill the node that handled the requests, so that the others have to replay them to n3.
     cluster.nodes[0].signal(Signal::Kill);
-    // It may have been the coordinator. A node that wakes up and gets no lease would close all its sessions.
-    wait_until(3 * PATIENCE, "the others have another coordinator", || {
+    // n1 may have been the coordinator. If n3 resumed and could not get a lease, it would close all
+    // its sessions.
+    wait_until(3 * PATIENCE, "a new coordinator is elected", || {
         let mut live = cluster.running().filter(|node| node.id != "n3");
         live.any(|node| node.metric("ringpost_is_coordinator") == 1)
     });
@@ -84,10 +86,10 @@ fn a_node_considered_dead_closes_the_sessions_when_it_returns() {
 }
 
 #[test]
-fn a_disconnect_gets_504_if_a_node_does_not_answer() {
-    // With this suspicion timeout, the paused node stays a member.
-    let patient = ["--request-timeout", "500ms", "--suspicion-timeout", "20s"];
-    let mut cluster = Cluster::of(2, &patient);
+fn a_disconnect_returns_504_if_a_node_is_unresponsive() {
+    // The long suspicion timeout keeps the paused node in the cluster.
+    let flags = ["--request-timeout", "500ms", "--suspicion-timeout", "20s"];
+    let mut cluster = Cluster::of(2, &flags);
     let mut session = session_at(&cluster, 0, "bob").0;
     cluster.nodes[1].signal(Signal::Stop);
     let response = call(&cluster.nodes[0], "DELETE", "/v1/users/bob/sessions", "");

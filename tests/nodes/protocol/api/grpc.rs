@@ -1,4 +1,4 @@
-//! The backend API over gRPC, on the same port as over HTTP.
+//! The gRPC API, which shares the admin port with the HTTP API.
 
 use std::time::{Duration, Instant};
 
@@ -25,7 +25,7 @@ pub async fn channel(node: &Node) -> Channel {
     endpoint.connect().await.expect("the node listens")
 }
 
-/// Returns a message of the user `shop` to a user.
+/// Builds a message from `shop` to the user `to`.
 pub fn request(to: &str, id: &str, body: &str) -> SendRequest {
     SendRequest {
         from: "shop".to_owned(),
@@ -47,8 +47,8 @@ fn grpc_sends_messages_and_returns_receipts_like_http() {
         for (index, node) in cluster.nodes.iter().enumerate() {
             let mut client = ApiClient::new(channel(node).await);
             let id = format!("m{index}");
-            let order = request(&bob, &id, "{ \"n\" : 1.0 }");
-            let receipt = client.send(order).await.expect("a receipt").into_inner();
+            let stored = request(&bob, &id, "{ \"n\" : 1.0 }");
+            let receipt = client.send(stored).await.expect("a receipt").into_inner();
             assert_eq!(
                 (&receipt.id, receipt.status()),
                 (&id, api::Status::Accepted)
@@ -68,13 +68,13 @@ fn grpc_sends_messages_and_returns_receipts_like_http() {
     });
     let text = session.text(PATIENCE).expect("a message");
     assert!(text.contains("\"body\":{ \"n\" : 1.0 },"), "{text}");
-    // A repeat over HTTP is recognised.
+    // A retry over HTTP is deduplicated against the gRPC send.
     let (_, receipt) = send(&cluster.nodes[0], &message("shop", &bob, "m2", &1.into()));
     assert_eq!(receipt["duplicate"], true, "{receipt}");
 }
 
 #[test]
-fn a_batch_has_a_receipt_for_each_user_of_a_message() {
+fn a_batch_returns_one_receipt_per_recipient() {
     let cluster = Cluster::of(1, &[]);
     let to_users = |users: &[&str]| {
         let users = users.iter().map(ToString::to_string).collect();
@@ -115,7 +115,7 @@ fn a_batch_has_a_receipt_for_each_user_of_a_message() {
 }
 
 #[test]
-fn receipts_of_a_batch_are_in_its_order() {
+fn batch_receipts_are_in_request_order() {
     let cluster = Cluster::of(2, &[]);
     let users = [0, 1].map(|index| cluster.user_of(index, "u"));
     let mut messages: Vec<_> = (0..100)
@@ -156,32 +156,33 @@ fn receipts_of_a_batch_are_in_its_order() {
 async fn health(node: &Node, service: &str) -> ServingStatus {
     let mut client = HealthClient::new(channel(node).await);
     let service = service.to_owned();
-    let answer = client.check(HealthCheckRequest { service }).await;
-    let answer: HealthCheckResponse = answer.expect("an answer").into_inner();
-    answer.status()
+    let response = client.check(HealthCheckRequest { service }).await;
+    let response: HealthCheckResponse = response.expect("a response").into_inner();
+    response.status()
 }
 
 #[test]
 fn the_service_is_healthy_when_the_node_is_ready() {
     let mut cluster = Cluster::reserve(2);
     let runtime = runtime();
-    let all_are = |node: &Node, expected: ServingStatus| {
+    let all_report = |node: &Node, expected: ServingStatus| {
         let mut services = ["", "ringpost.v1.Api"].into_iter();
         services.all(|service| runtime.block_on(health(node, service)) == expected)
     };
     for attempt in 1..=3 {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         cluster.start_in_order(&[0]);
         // The node has not found its cluster yet.
         let node = &cluster.nodes[0];
-        let told = within(PATIENCE, || all_are(node, ServingStatus::NotServing));
+        let not_serving = within(PATIENCE, || all_report(node, ServingStatus::NotServing));
         let rejected = runtime.block_on(async {
             let mut client = ApiClient::new(channel(node).await);
             client.send(request("bob", "o1", "1")).await
         });
-        // On a busy machine the grace period may have ended before the calls. Then try again.
-        if begun.elapsed() < GRACE || attempt == 3 {
-            assert!(told.is_some(), "the node reports that it is not ready");
+        // On a busy machine the grace period may expire before the calls are made. If so, try
+        // again.
+        if started_at.elapsed() < GRACE || attempt == 3 {
+            assert!(not_serving.is_some(), "the node never reported NOT_SERVING");
             assert_eq!(rejected.expect_err("no cluster").code(), Code::Unavailable);
             break;
         }
@@ -189,12 +190,12 @@ fn the_service_is_healthy_when_the_node_is_ready() {
     }
     cluster.start_in_order(&[1]);
     wait_until(3 * PATIENCE, "the node is ready", || {
-        all_are(&cluster.nodes[0], ServingStatus::Serving)
+        all_report(&cluster.nodes[0], ServingStatus::Serving)
     });
 }
 
 #[test]
-fn grpc_has_parts_timeouts_mentions_silent_messages_and_reactions() {
+fn grpc_supports_parts_timeouts_mentions_silent_messages_and_reactions() {
     use api::change::Type;
 
     let cluster = Cluster::of(1, &[]);
@@ -268,6 +269,6 @@ fn grpc_has_parts_timeouts_mentions_silent_messages_and_reactions() {
     let fields = ["silent", "mentions", "reactions"].map(|field| &page["messages"][0][field]);
     let reactions = json!({"👍": {"count": 1, "users": ["bob"]}});
     assert_eq!(json!(fields), json!([true, ["bob"], reactions]));
-    let whole = json!([{"type": "tool-call"}, {"text": "It works!"}]);
-    assert_eq!(page["messages"][1]["body"], whole);
+    let full_body = json!([{"type": "tool-call"}, {"text": "It works!"}]);
+    assert_eq!(page["messages"][1]["body"], full_body);
 }

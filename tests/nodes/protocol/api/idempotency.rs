@@ -1,4 +1,4 @@
-//! A repeat of a removal with the same `Idempotency-Key` removes nothing newer.
+//! Retrying a removal with the same `Idempotency-Key` does not remove newer data.
 
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ use super::{call, send};
 
 fn delete(node: &Node, target: &str, keys: &[&str]) -> Response {
     let headers: Vec<_> = keys.iter().map(|key| ("Idempotency-Key", *key)).collect();
-    http::call(node.admin, ("DELETE", target), &headers, b"").expect("an answer")
+    http::call(node.admin, ("DELETE", target), &headers, b"").expect("a response")
 }
 
 #[track_caller]
 fn removed(node: &Node, target: &str, key: &str) -> Value {
-    let answer = delete(node, target, &[key]);
-    assert_eq!(answer.status, 200, "{target}: {answer:?}");
-    answer.json()["removed"].take()
+    let response = delete(node, target, &[key]);
+    assert_eq!(response.status, 200, "{target}: {response:?}");
+    response.json()["removed"].take()
 }
 
 #[track_caller]
@@ -26,7 +26,7 @@ fn store(node: &Node, from: &str, to: &Value, id: &str) {
     assert_eq!(receipt["status"], "accepted", "{receipt}");
 }
 
-/// Returns one field of each entry of a list, such as the ids of `/v1/rooms/a/messages`.
+/// Returns one field of each entry in a list, such as the IDs in `/v1/rooms/a/messages`.
 #[track_caller]
 fn listed(node: &Node, target: &str, field: &str) -> Vec<Value> {
     let page = call(node, "GET", target, "").json();
@@ -36,9 +36,9 @@ fn listed(node: &Node, target: &str, field: &str) -> Vec<Value> {
 }
 
 #[test]
-fn a_repeat_at_another_node_removes_nothing_newer_also_after_the_owner_has_died() {
+fn a_retry_on_another_node_removes_nothing_newer_even_after_failover() {
     let mut cluster = Cluster::of(3, &[]);
-    // A room has the owner of the user with its name.
+    // A room has the same owner as the user with the same name.
     let names = cluster.users_of(0, "name", 7);
     let [inbox, room, erased_room, spammer, lobby, erased, chat] = &names[..] else {
         panic!("seven names");
@@ -61,7 +61,7 @@ fn a_repeat_at_another_node_removes_nothing_newer_also_after_the_owner_has_died(
         (format!("/v1/users/{spammer}/sent"), 1),
         (format!("/v1/users/{erased}"), 2),
     ];
-    let repeat = |node: &Node| {
+    let retry = |node: &Node| {
         for (target, _) in &removals {
             assert_eq!(removed(node, target, "first"), 0, "{target}");
         }
@@ -81,17 +81,17 @@ fn a_repeat_at_another_node_removes_nothing_newer_also_after_the_owner_has_died(
         assert_eq!(removed(&cluster.nodes[0], target, "first"), *count);
     }
     write(&cluster.nodes[0], "new");
-    repeat(&cluster.nodes[1]);
+    retry(&cluster.nodes[1]);
     cluster.nodes[0].signal(Signal::Kill);
     cluster.wait_settled(6 * PATIENCE);
-    repeat(&cluster.nodes[2]);
+    retry(&cluster.nodes[2]);
     for (target, count) in &removals {
         assert_eq!(removed(&cluster.nodes[2], target, "second"), *count);
     }
 }
 
 #[test]
-fn a_key_outlives_a_restart_and_names_only_one_kind_of_call() {
+fn a_key_survives_a_restart_and_is_scoped_to_its_endpoint() {
     let mut cluster = Cluster::reserve(1).with_disks("always").started();
     let (lobby, clear) = (json!({"room": "lobby"}), "/v1/rooms/lobby/messages");
     assert_eq!(removed(&cluster.nodes[0], clear, "k"), 0);
@@ -108,18 +108,18 @@ fn a_key_outlives_a_restart_and_names_only_one_kind_of_call() {
 }
 
 #[test]
-fn a_key_is_forgotten_after_the_dedupe_window() {
+fn a_key_expires_after_the_dedupe_window() {
     let cluster = Cluster::of(1, &["--request-timeout", "1s", "--dedupe-window", "2s"]);
     let (node, clear) = (&cluster.nodes[0], "/v1/rooms/lobby/messages");
     assert_eq!(removed(node, clear, "k"), 0);
     store(node, "shop", &json!({"room": "lobby"}), "new");
-    wait_until(3 * PATIENCE, "the key names a new removal", || {
+    wait_until(3 * PATIENCE, "the key has expired", || {
         removed(node, clear, "k") == 1
     });
 }
 
 #[test]
-fn a_removal_with_a_key_covers_what_a_node_with_a_later_clock_has_accepted() {
+fn a_keyed_removal_covers_messages_accepted_by_a_node_with_a_faster_clock() {
     let Some(runner) = runner_with_late_clock(Duration::from_secs(60)) else {
         return;
     };

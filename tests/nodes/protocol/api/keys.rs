@@ -1,4 +1,4 @@
-//! The API keys of backends.
+//! API key authentication, key scopes and key rotation.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,9 +17,9 @@ use tonic_health::pb::health_client::HealthClient;
 use super::message;
 
 const KEY: &str = "first-key-0123456789abcdef";
-const OTHER: &str = "other-key-0123456789abcdef";
+const OTHER_KEY: &str = "other-key-0123456789abcdef";
 
-/// Starts a node that requires one of these keys. Also returns the file with the keys.
+/// Starts a node that requires one of these keys. Also returns the path of the key file.
 fn node_with(keys: &str) -> (Cluster, PathBuf) {
     let mut cluster = Cluster::reserve(1);
     let file = cluster.directory.join("keys");
@@ -33,34 +33,34 @@ fn node_with(keys: &str) -> (Cluster, PathBuf) {
     (cluster, file)
 }
 
-/// Replaces the file atomically, so that the node never reads half a file.
+/// Replaces the file atomically, so that the node never reads a partial write.
 fn replace(file: &Path, keys: &str) {
     let new = file.with_extension("new");
     fs::write(&new, keys).expect("the directory is writable");
     fs::rename(&new, file).expect("the file can be replaced");
 }
 
-fn ask(node: &Node, call: (&str, &str), authorization: &[&str], body: &str) -> Response {
+fn call_with_auth(node: &Node, call: (&str, &str), authorization: &[&str], body: &str) -> Response {
     let mut headers = vec![("Content-Type", "application/json")];
     headers.extend(authorization.iter().map(|value| ("Authorization", *value)));
-    http::call(node.admin, call, &headers, body.as_bytes()).expect("an answer")
+    http::call(node.admin, call, &headers, body.as_bytes()).expect("a response")
 }
 
 fn bearer(key: &str) -> String {
     format!("Bearer {key}")
 }
 
-/// Reads a counter from the metrics, which require the key.
-fn counted(node: &Node, name: &str) -> u64 {
-    let metrics = ask(node, ("GET", "/metrics"), &[&bearer(KEY)], "").text();
+/// Reads a counter from `/metrics`, authenticating with [`KEY`].
+fn counter(node: &Node, name: &str) -> u64 {
+    let metrics = call_with_auth(node, ("GET", "/metrics"), &[&bearer(KEY)], "").text();
     let line = format!("ringpost_{name}_total ");
     let value = metrics.lines().find_map(|text| text.strip_prefix(&line));
     value.expect("a counter").parse().expect("a number")
 }
 
 #[test]
-fn all_calls_require_a_key_except_health_and_the_dashboard_page() {
-    let (cluster, _) = node_with(&format!("{KEY}\n{OTHER}\n"));
+fn all_endpoints_require_a_key_except_health_and_the_dashboard_page() {
+    let (cluster, _) = node_with(&format!("{KEY}\n{OTHER_KEY}\n"));
     let node = &cluster.nodes[0];
     let send = message("shop", "bob", "o1", &json!(1)).to_string();
     let calls = [
@@ -86,7 +86,7 @@ fn all_calls_require_a_key_except_health_and_the_dashboard_page() {
             &[&good, &good],
             &[KEY],
         ] {
-            let response = ask(node, call, keys, &send);
+            let response = call_with_auth(node, call, keys, &send);
             assert_eq!(response.status, 401, "{call:?} {keys:?}");
             assert_eq!(response.header("www-authenticate"), Some("Bearer"));
             assert_eq!(response.header("cache-control"), Some("no-store"));
@@ -94,20 +94,24 @@ fn all_calls_require_a_key_except_health_and_the_dashboard_page() {
             assert!(!response.text().contains(KEY), "{response:?}");
             rejected += 1;
         }
-        for key in [KEY, OTHER] {
-            let response = ask(node, call, &[&bearer(key)], &send);
+        for key in [KEY, OTHER_KEY] {
+            let response = call_with_auth(node, call, &[&bearer(key)], &send);
             assert_ne!(response.status, 401, "{call:?}");
         }
     }
     for open in ["/healthz", "/readyz", "/"] {
-        assert_eq!(ask(node, ("GET", open), &[], "").status, 200, "{open}");
         assert_eq!(
-            ask(node, ("GET", open), &[&wrong], "").status,
+            call_with_auth(node, ("GET", open), &[], "").status,
+            200,
+            "{open}"
+        );
+        assert_eq!(
+            call_with_auth(node, ("GET", open), &[&wrong], "").status,
             200,
             "{open}"
         );
     }
-    assert_eq!(counted(node, "api_unauthorized"), rejected);
+    assert_eq!(counter(node, "api_unauthorized"), rejected);
     assert!(!node.log_text().contains(KEY));
 }
 
@@ -122,46 +126,50 @@ fn grpc_calls_require_a_key_and_health_checks_do_not() {
         let to_bob = || super::grpc::request("bob", "o1", "1");
         let status = api.send(to_bob()).await.expect_err("no key");
         assert_eq!(status.code(), Code::Unauthenticated, "{status}");
-        for (key, good) in [(OTHER, false), (KEY, true)] {
+        for (key, good) in [(OTHER_KEY, false), (KEY, true)] {
             let mut request = tonic::Request::new(to_bob());
             let value = MetadataValue::try_from(bearer(key)).expect("the key is ASCII");
             request.metadata_mut().insert("authorization", value);
-            let answer = api.send(request).await;
-            assert_eq!(answer.is_ok(), good, "{answer:?}");
+            let response = api.send(request).await;
+            assert_eq!(response.is_ok(), good, "{response:?}");
         }
         let mut health = HealthClient::new(channel);
-        let asked = HealthCheckRequest::default();
-        health.check(asked).await.expect("no key is needed");
-        // Without a key, requests must be small and calls must not stay open.
+        let health_request = HealthCheckRequest::default();
+        health
+            .check(health_request)
+            .await
+            .expect("no key is needed");
+        // Unauthenticated requests must be small, and may not hold a stream open.
         let service = "s".repeat(2000);
         let large = health.check(HealthCheckRequest { service }).await;
         assert_eq!(large.expect_err("too large").code(), Code::OutOfRange);
         let endless = health.watch(HealthCheckRequest::default()).await;
         assert_eq!(endless.expect_err("no key").code(), Code::Unauthenticated);
     });
-    assert_eq!(counted(node, "api_unauthorized"), 3);
+    assert_eq!(counter(node, "api_unauthorized"), 3);
 }
 
 #[test]
-fn keys_are_replaced_without_a_restart() {
+fn keys_are_rotated_without_a_restart() {
     let (cluster, file) = node_with(KEY);
     let node = &cluster.nodes[0];
-    let status = |key: &str| ask(node, ("GET", "/v1/cluster"), &[&bearer(key)], "").status;
-    assert_eq!((status(KEY), status(OTHER)), (200, 401));
-    replace(&file, &format!("{KEY}\n{OTHER}\n"));
+    let status =
+        |key: &str| call_with_auth(node, ("GET", "/v1/cluster"), &[&bearer(key)], "").status;
+    assert_eq!((status(KEY), status(OTHER_KEY)), (200, 401));
+    replace(&file, &format!("{KEY}\n{OTHER_KEY}\n"));
     wait_until(PATIENCE, "both keys are accepted", || {
-        (status(KEY), status(OTHER)) == (200, 200)
+        (status(KEY), status(OTHER_KEY)) == (200, 200)
     });
     replace(&file, "short");
     wait_until(
         PATIENCE,
         "the node has rejected the file with a short key",
-        || counted(node, "key_reload_errors") == 1,
+        || counter(node, "key_reload_errors") == 1,
     );
-    assert_eq!((status(KEY), status(OTHER)), (200, 200));
-    replace(&file, OTHER);
-    wait_until(PATIENCE, "the old key is refused", || {
-        (status(KEY), status(OTHER)) == (401, 200)
+    assert_eq!((status(KEY), status(OTHER_KEY)), (200, 200));
+    replace(&file, OTHER_KEY);
+    wait_until(PATIENCE, "the old key is rejected", || {
+        (status(KEY), status(OTHER_KEY)) == (401, 200)
     });
 }
 
@@ -170,20 +178,20 @@ fn the_status_command_needs_a_key_and_names_the_missing_flag() {
     let (cluster, file) = node_with(KEY);
     let url = format!("http://{}", cluster.nodes[0].admin);
     let file = file.display().to_string();
-    let (out, good) = node::run(&["status", "--node", &url, "--api-key-file", &file]);
-    assert!(good && out.contains("n1"), "{out}");
+    let (stdout, good) = node::run(&["status", "--node", &url, "--api-key-file", &file]);
+    assert!(good && stdout.contains("n1"), "{stdout}");
     let output = Command::new(built_binary())
         .args(["status", "--node", &url])
         .output();
-    let output = output.expect("the program starts");
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(said.contains("--api-key-file"), "{said}");
+    let output = output.expect("the binary starts");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("--api-key-file"), "{stderr}");
 }
 
 #[test]
-fn a_marked_key_allows_only_reads_or_only_the_metrics() {
-    let (cluster, _) = node_with(&format!("{KEY} read-only\n{OTHER} metrics\n"));
+fn scoped_keys_allow_only_reads_or_only_metrics() {
+    let (cluster, _) = node_with(&format!("{KEY} read-only\n{OTHER_KEY} metrics\n"));
     let node = &cluster.nodes[0];
     for (call, expected) in [
         (("GET", "/metrics"), [200, 200]),
@@ -201,7 +209,8 @@ fn a_marked_key_allows_only_reads_or_only_the_metrics() {
         (("POST", "/api"), [403, 403]),
     ] {
         let body = if call.1 == "/api/info" { "{}" } else { "" };
-        let statuses = [KEY, OTHER].map(|key| ask(node, call, &[&bearer(key)], body).status);
+        let statuses =
+            [KEY, OTHER_KEY].map(|key| call_with_auth(node, call, &[&bearer(key)], body).status);
         assert_eq!(statuses, expected, "{call:?}");
     }
     tokio::runtime::Runtime::new().unwrap().block_on(async {
@@ -215,7 +224,7 @@ fn a_marked_key_allows_only_reads_or_only_the_metrics() {
         let channel = super::grpc::channel(node).await;
         let mut health = HealthClient::new(channel.clone());
         let watched = health.watch(with_key(HealthCheckRequest::default())).await;
-        watched.expect("it changes nothing");
+        watched.expect("a read-only key may watch health");
         let mut api = ApiClient::new(channel);
         let message = super::grpc::request("bob", "o1", "1");
         let rejected = api.send(with_key(message)).await.unwrap_err();
@@ -239,8 +248,8 @@ fn a_tail_ends_when_its_key_is_removed() {
         .arg(&file)
         .stderr(Stdio::piped());
     let mut tail = Killed(command.spawn().unwrap());
-    let mut said = lines(tail.0.stderr.take().unwrap());
-    assert!(said.next().unwrap().contains("following"));
-    replace(&file, OTHER);
-    assert!(said.next().unwrap().contains("the tail has ended"));
+    let mut stderr = lines(tail.0.stderr.take().unwrap());
+    assert!(stderr.next().unwrap().contains("following"));
+    replace(&file, OTHER_KEY);
+    assert!(stderr.next().unwrap().contains("the tail has ended"));
 }

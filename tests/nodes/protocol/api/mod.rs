@@ -17,10 +17,10 @@ use std::time::Duration;
 use ringpost_testkit::{Client, Cluster, Node, Response, http};
 use serde_json::{Value, json};
 
-/// After this time without an answer from a seed, a node forms a cluster of its own.
+/// How long a node waits for a seed to respond before it forms its own cluster.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// Sends a request with a JSON body to the admin address.
+/// Sends a request with a JSON body to the admin port.
 #[track_caller]
 fn call(node: &Node, method: &str, target: &str, body: &str) -> Response {
     let headers = [("Content-Type", "application/json")];
@@ -28,7 +28,7 @@ fn call(node: &Node, method: &str, target: &str, body: &str) -> Response {
     response.unwrap_or_else(|e| panic!("{} {method} {target}: {e}", node.id))
 }
 
-/// Calls `POST /v1/send`. Returns the status and the body of the response.
+/// Calls `POST /v1/send` and returns the response status and body.
 #[track_caller]
 fn send(node: &Node, message: &Value) -> (u16, Value) {
     let response = call(node, "POST", "/v1/send", &message.to_string());
@@ -39,7 +39,7 @@ fn message(from: &str, to: &str, id: &str, body: &Value) -> Value {
     json!({"from": from, "to": {"user": to}, "id": id, "body": body})
 }
 
-/// Calls `GET /v1/users/ID`. Returns the body of the response.
+/// Calls `GET /v1/users/{user}` and returns the response body.
 #[track_caller]
 fn look_up(node: &Node, user: &str) -> Value {
     let response = call(node, "GET", &format!("/v1/users/{user}"), "");

@@ -1,25 +1,25 @@
-//! The server behaves as `api/openapi.json` describes.
+//! Checks the server against its OpenAPI spec, `api/openapi.json`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::{env, fs};
 
+use ringpost_testkit::generated::assert_up_to_date;
 use ringpost_testkit::schema::validator;
 use ringpost_testkit::{Cluster, Response};
 use serde_json::{Value, json};
 
 use super::{call, message};
 
-/// HEAD is left out, because its responses have a length but no body.
+/// HEAD is omitted because its responses have a `Content-Length` but no body.
 const METHODS: [&str; 5] = ["GET", "POST", "PUT", "DELETE", "PATCH"];
 
-fn description() -> Value {
+fn spec() -> Value {
     serde_json::from_str(&ringpost_server::openapi_json()).expect("valid JSON")
 }
 
-/// Returns the methods of each path, in capitals. GET implies HEAD.
+/// Returns each path's documented methods in uppercase. GET implies HEAD.
 fn documented() -> BTreeMap<String, BTreeSet<String>> {
-    let description = description();
-    let paths = description["paths"].as_object().expect("paths");
+    let spec = spec();
+    let paths = spec["paths"].as_object().expect("paths");
     let methods = |path: &Value| {
         let path = path.as_object().expect("methods");
         let mut methods: BTreeSet<_> = path.keys().map(|name| name.to_uppercase()).collect();
@@ -28,55 +28,45 @@ fn documented() -> BTreeMap<String, BTreeSet<String>> {
         }
         methods
     };
-    let each = paths
+    let entries = paths
         .iter()
         .map(|(name, path)| (name.clone(), methods(path)));
-    each.collect()
+    entries.collect()
 }
 
-/// Validates a value against a schema of the description `root`.
-fn fits(root: &Value, schema: &Value, value: &Value) -> Result<(), String> {
+/// Validates a value against `schema`, resolving references in the spec `root`.
+fn validate(root: &Value, schema: &Value, value: &Value) -> Result<(), String> {
     let validator = validator(root, schema);
     validator
         .validate(value)
         .map_err(|error| format!("{}: {error}", error.instance_path()))
 }
 
-/// Asserts that the description has this status for the call, and a schema that fits the body.
+/// Asserts that the spec lists the response's status for this operation, and that the body matches
+/// its schema.
 #[track_caller]
-fn assert_described(root: &Value, path: &str, method: &str, response: &Response) {
+fn assert_matches_spec(root: &Value, path: &str, method: &str, response: &Response) {
     let operation = &root["paths"][path][method.to_lowercase()];
     let status = response.status.to_string();
-    let described = &operation["responses"][&status];
+    let response_spec = &operation["responses"][&status];
     assert!(
-        described.is_object(),
-        "{method} {path}: {status} is not described"
+        response_spec.is_object(),
+        "{method} {path}: {status} is not documented"
     );
-    let content = &described["content"]["application/json"]["schema"];
+    let content = &response_spec["content"]["application/json"]["schema"];
     if !content.is_null() {
-        let fits = fits(root, content, &response.json());
-        assert_eq!(fits, Ok(()), "{method} {path} {status}");
+        let result = validate(root, content, &response.json());
+        assert_eq!(result, Ok(()), "{method} {path} {status}");
     }
 }
 
 #[test]
-fn the_checked_in_description_is_the_one_that_the_handlers_declare() {
-    let (file, declared) = (
-        concat!(env!("CARGO_MANIFEST_DIR"), "/api/openapi.json"),
-        ringpost_server::openapi_json(),
-    );
-    if env::var_os("RINGPOST_WRITE_OPENAPI").is_some() {
-        fs::write(file, &declared).expect("the file is writable");
-    }
-    let is_current = fs::read_to_string(file).expect("the file exists") == declared;
-    assert!(
-        is_current,
-        "api/openapi.json is outdated: run `just openapi`"
-    );
+fn the_checked_in_spec_is_up_to_date() {
+    assert_up_to_date("api/openapi.json", &ringpost_server::openapi_json());
 }
 
 #[test]
-fn the_server_has_exactly_the_described_paths_and_methods() {
+fn the_server_has_exactly_the_documented_paths_and_methods() {
     let cluster = Cluster::of(1, &[]);
     let node = &cluster.nodes[0];
     let documented = documented();
@@ -87,12 +77,13 @@ fn the_server_has_exactly_the_described_paths_and_methods() {
             .replace("{member}", "n9");
         assert!(!target.contains('{'), "an unknown parameter in {path}");
         for method in METHODS {
-            // The calls about data answer 404 for a room without members, and other calls remove the member.
+            // Re-add the member: other requests remove it, and the data endpoints return 404 for a
+            // room without members.
             node.call_admin("PUT", "/v1/rooms/lobby/members/bob", "");
             let response = call(node, method, &target, "");
             if methods.contains(method) {
                 assert!(![404, 405].contains(&response.status), "{method} {path}");
-                assert_described(&description(), path, method, &response);
+                assert_matches_spec(&spec(), path, method, &response);
             } else {
                 assert_eq!(response.status, 405, "{method} {path}");
                 let allow = response.header("allow").expect("an Allow header");
@@ -101,18 +92,20 @@ fn the_server_has_exactly_the_described_paths_and_methods() {
             }
         }
     }
-    // The answer to an unknown path lists all paths.
-    let answer = call(node, "GET", "/nothing", "").json();
-    let text = answer["error"]["message"].as_str().expect("a sentence");
-    let told = text.split([' ', ',']).filter(|word| word.starts_with('/'));
-    let told: BTreeSet<_> = told.map(str::to_owned).collect();
-    assert_eq!(told, documented.into_keys().collect());
+    // The error for an unknown path lists all valid paths.
+    let error = call(node, "GET", "/nothing", "").json();
+    let text = error["error"]["message"]
+        .as_str()
+        .expect("an error message");
+    let listed = text.split([' ', ',']).filter(|word| word.starts_with('/'));
+    let listed: BTreeSet<_> = listed.map(str::to_owned).collect();
+    assert_eq!(listed, documented.into_keys().collect());
 }
 
 #[test]
-fn every_call_rejects_what_it_does_not_take_and_changes_nothing() {
+fn endpoints_reject_unknown_parameters_without_side_effects() {
     let cluster = Cluster::of(1, &[]);
-    let (node, root) = (&cluster.nodes[0], description());
+    let (node, root) = (&cluster.nodes[0], spec());
     let mut bob = super::session_at(&cluster, 0, "bob").0;
     let to = |to, id| json!({"from": "bob", "to": to, "id": id, "body": 1});
     let stored = [json!({"user": "bob"}), json!({"room": "lobby"})].map(|target| to(target, "m1"));
@@ -135,7 +128,7 @@ fn every_call_rejects_what_it_does_not_take_and_changes_nothing() {
             let mut requests = vec![
                 ("?id=m1", body),
                 ("?limit=1&limit=2", body),
-                // The data of a room may have any field.
+                // Room data accepts any field, so it needs a different invalid body.
                 (
                     "",
                     if path.ends_with("/data") {
@@ -152,7 +145,7 @@ fn every_call_rejects_what_it_does_not_take_and_changes_nothing() {
                 let response = call(node, method, &format!("{target}{query}"), body);
                 assert_eq!(response.status, 400, "{method} {target}{query} {body}");
                 assert_eq!(response.json()["error"]["code"], "bad_request");
-                assert_described(&root, &path, method, &response);
+                assert_matches_spec(&root, &path, method, &response);
             }
         }
     }
@@ -164,10 +157,10 @@ fn every_call_rejects_what_it_does_not_take_and_changes_nothing() {
 }
 
 #[test]
-fn answers_fit_their_schemas() {
+fn responses_match_their_schemas() {
     let cluster = Cluster::of(2, &["--max-inbox-messages", "1"]);
     let node = &cluster.nodes[0];
-    let root = description();
+    let root = spec();
     let bob = cluster.user_of(1, "bob");
     let _session = super::session_at(&cluster, 0, &bob);
     let stored = message("shop", &bob, "o1", &json!(1));
@@ -193,11 +186,11 @@ fn answers_fit_their_schemas() {
         if body.is_object() {
             let request = &root["paths"]["/v1/send"]["post"]["requestBody"];
             let schema = &request["content"]["application/json"]["schema"];
-            let fitting = fits(&root, schema, &body).is_ok();
-            assert_eq!(fitting, body["id"].is_string(), "{body}");
+            let is_valid = validate(&root, schema, &body).is_ok();
+            assert_eq!(is_valid, body["id"].is_string(), "{body}");
         }
         let response = call(node, "POST", "/v1/send", &body.to_string());
-        assert_described(&root, "/v1/send", "POST", &response);
+        assert_matches_spec(&root, "/v1/send", "POST", &response);
         statuses.insert(response.status);
     }
     assert_eq!(statuses, [200, 400, 507].into());
@@ -228,14 +221,14 @@ fn answers_fit_their_schemas() {
         ),
     ] {
         let response = call(node, method, &target, "");
-        assert_described(&root, path, method, &response);
+        assert_matches_spec(&root, path, method, &response);
     }
 }
 
 #[test]
-fn requests_and_answers_with_data_settings_and_reactions_fit_their_schemas() {
+fn data_prefs_and_reaction_payloads_match_their_schemas() {
     let cluster = Cluster::of(1, &[]);
-    let (node, root) = (&cluster.nodes[0], description());
+    let (node, root) = (&cluster.nodes[0], spec());
     let (data, prefs) = (
         "/v1/rooms/{room}/data",
         "/v1/rooms/{room}/members/{user}/prefs",
@@ -280,20 +273,20 @@ fn requests_and_answers_with_data_settings_and_reactions_fit_their_schemas() {
         if !body.is_null() {
             let request = &root["paths"][path][method.to_lowercase()]["requestBody"];
             let schema = &request["content"]["application/json"]["schema"];
-            assert_eq!(fits(&root, schema, &body), Ok(()), "{method} {path}");
+            assert_eq!(validate(&root, schema, &body), Ok(()), "{method} {path}");
             text = body.to_string();
         }
         let target = path.replace("{user}", "bob").replace("{room}", "lobby");
         let response = call(node, method, &target, &text);
         assert_eq!(response.status, status, "{method} {path}");
-        assert_described(&root, path, method, &response);
+        assert_matches_spec(&root, path, method, &response);
     }
 }
 
 #[test]
-fn a_field_that_is_missing_or_not_described_does_not_fit() {
-    let (root, fault) = (description(), json!({"$ref": "#/components/schemas/Fault"}));
-    let check = |error: Value| fits(&root, &fault, &json!({"error": error}));
+fn missing_or_undocumented_fields_fail_validation() {
+    let (root, fault) = (spec(), json!({"$ref": "#/components/schemas/Fault"}));
+    let check = |error: Value| validate(&root, &fault, &json!({"error": error}));
     assert_eq!(
         check(json!({"code": "offline", "message": "", "retry": true})),
         Ok(())
@@ -303,8 +296,8 @@ fn a_field_that_is_missing_or_not_described_does_not_fit() {
 }
 
 #[test]
-fn generators_find_no_default_to_send_and_no_reference_into_a_schema() {
-    let root = description();
+fn schemas_avoid_defaults_and_nested_refs_that_break_generators() {
+    let root = spec();
     let mut schemas = vec![&root["components"]["schemas"]];
     while let Some(schema) = schemas.pop() {
         assert!(schema.get("default").is_none(), "{schema}");
@@ -321,10 +314,10 @@ fn generators_find_no_default_to_send_and_no_reference_into_a_schema() {
 }
 
 #[test]
-fn every_error_code_is_described_with_its_status() {
-    let root = description();
+fn every_error_code_and_status_is_documented() {
+    let root = spec();
     let codes = root["components"]["schemas"]["Error"]["properties"]["code"]["enum"].clone();
-    let told: BTreeSet<_> = codes
+    let listed: BTreeSet<_> = codes
         .as_array()
         .expect("codes")
         .iter()
@@ -344,7 +337,7 @@ fn every_error_code_is_described_with_its_status() {
         "unreachable",
         "unsupported",
     ];
-    assert_eq!(told, all.map(str::to_owned).into());
+    assert_eq!(listed, all.map(str::to_owned).into());
     let responses = root["paths"]["/v1/send"]["post"]["responses"].as_object();
     let statuses: BTreeSet<_> = responses.expect("responses").keys().cloned().collect();
     for status in [400, 403, 404, 409, 413, 429, 503, 504, 507] {

@@ -1,4 +1,5 @@
-//! A node that has stood still begins no change that a backend has asked for meanwhile.
+//! After a process pause, a node rejects the writes that queued up meanwhile instead of applying
+//! them late.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -12,7 +13,7 @@ use tokio::runtime::Runtime;
 
 use super::{call, send};
 
-/// Longer than the shortest standstill.
+/// Long enough to trigger the pause detector.
 const PAUSE: Duration = Duration::from_millis(2500);
 
 fn request(method: &str, target: &str, body: &str) -> String {
@@ -22,18 +23,21 @@ fn request(method: &str, target: &str, body: &str) -> String {
     )
 }
 
-/// Opens a connection and writes to it. That needs only the kernel of the node.
-fn written(node: &Node, bytes: &str) -> TcpStream {
+/// Opens a connection and writes to it. This works while the node is paused, because the kernel
+/// accepts the connection and buffers the data.
+fn connect_and_write(node: &Node, bytes: &str) -> TcpStream {
     let mut connection = TcpStream::connect(node.admin).expect("the node listens");
     connection
         .set_read_timeout(Some(PATIENCE))
-        .expect("a timeout");
-    connection.write_all(bytes.as_bytes()).expect("a write");
+        .expect("a valid timeout");
+    connection
+        .write_all(bytes.as_bytes())
+        .expect("the write succeeds");
     connection
 }
 
-fn answer(connection: &mut TcpStream) -> Response {
-    http::read_response(connection).expect("an answer").0
+fn receive(connection: &mut TcpStream) -> Response {
+    http::read_response(connection).expect("a response").0
 }
 
 fn to_lobby(id: &str) -> Value {
@@ -41,18 +45,18 @@ fn to_lobby(id: &str) -> Value {
 }
 
 #[test]
-fn changes_that_reach_a_paused_node_are_rejected_and_later_ones_are_not() {
+fn writes_that_reach_a_paused_node_are_rejected_but_later_ones_succeed() {
     let mut cluster = Cluster::of(1, &[]);
     let node = &mut cluster.nodes[0];
     assert_eq!(send(node, &to_lobby("before")).0, 200);
     let runtime = Runtime::new().expect("a runtime");
     let mut grpc = ApiClient::new(runtime.block_on(super::grpc::channel(node)));
-    // The node has the head of this request before the pause, and gets the rest when it takes calls again.
+    // This request starts before the pause, and is completed once the node accepts writes again.
     let slow = request("POST", "/v1/send", &to_lobby("slow").to_string());
     let (start, rest) = slow.split_at(slow.len() - 1);
-    let mut slow = written(node, start);
-    let mut kept_alive = written(node, &request("GET", "/healthz", ""));
-    assert_eq!(answer(&mut kept_alive).status, 200);
+    let mut slow = connect_and_write(node, start);
+    let mut kept_alive = connect_and_write(node, &request("GET", "/healthz", ""));
+    assert_eq!(receive(&mut kept_alive).status, 200);
 
     node.signal(Signal::Stop);
     let clear = request("DELETE", "/v1/rooms/lobby/messages", "");
@@ -64,33 +68,33 @@ fn changes_that_reach_a_paused_node_are_rejected_and_later_ones_are_not() {
         request("PUT", "/v1/rooms/lobby/members/bob", ""),
         request("POST", "/v1/send", &to_lobby("meanwhile").to_string()),
     ] {
-        changes.push(written(node, &change));
+        changes.push(connect_and_write(node, &change));
     }
     let command = request("POST", "/api/history_remove", r#"{"channel":"lobby"}"#);
-    let mut centrifugo = written(node, &command);
-    let mut read = written(node, &request("GET", "/v1/rooms/lobby/messages", ""));
+    let mut centrifugo = connect_and_write(node, &command);
+    let mut read = connect_and_write(node, &request("GET", "/v1/rooms/lobby/messages", ""));
     let message = super::grpc::request("bob", "by-grpc", "1");
     let by_grpc = runtime.spawn(async move { grpc.send(message).await });
     thread::sleep(PAUSE);
     node.signal(Signal::Continue);
 
     for connection in &mut changes {
-        let rejection = answer(connection);
+        let rejection = receive(connection);
         assert_eq!(rejection.status, 503, "{rejection:?}");
         assert_eq!(rejection.json()["error"]["retry"], true);
     }
-    assert_eq!(answer(&mut centrifugo).json()["error"]["code"], 100);
-    let rejection = runtime.block_on(by_grpc).unwrap().expect_err("a refusal");
+    assert_eq!(receive(&mut centrifugo).json()["error"]["code"], 100);
+    let rejection = runtime.block_on(by_grpc).unwrap().expect_err("a rejection");
     assert_eq!(rejection.code(), tonic::Code::Unavailable);
-    assert_eq!(answer(&mut read).status, 200);
+    assert_eq!(receive(&mut read).status, 200);
     assert_eq!(node.metric("ringpost_api_stale_calls_total"), 7);
     assert_eq!(node.metric("ringpost_standstills_total"), 1);
 
-    wait_until(PATIENCE, "the node takes changes again", || {
+    wait_until(PATIENCE, "the node accepts writes again", || {
         send(node, &to_lobby("after")).0 == 200
     });
     slow.write_all(rest.as_bytes()).unwrap();
-    assert_eq!(answer(&mut slow).json()["error"]["retry"], true);
+    assert_eq!(receive(&mut slow).json()["error"]["retry"], true);
     let page = call(node, "GET", "/v1/rooms/lobby/messages", "").json();
     let messages = page["messages"].as_array().expect("a list");
     let ids: Vec<_> = messages.iter().map(|message| &message["id"]).collect();

@@ -1,4 +1,4 @@
-//! Requests that the backend API refuses, and idle connections.
+//! API error responses, cross-origin protection, and idle connections.
 
 use std::io::Read as _;
 use std::net::TcpStream;
@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::{GRACE, call, message};
 
-/// Returns the status and the error code. Checks the shape of the error.
+/// Checks the shape of an error response, and returns its status and error code.
 #[track_caller]
 fn error(response: &Response) -> (u16, String) {
     assert_eq!(response.header("content-type"), Some("application/json"));
@@ -58,7 +58,7 @@ fn errors_are_json() {
         assert_eq!(error(&response), rejected(405, "bad_request"), "{target}");
         assert_eq!(response.header("allow"), Some(allow), "{target}");
     }
-    let wrong = message("shop", "bob", "o1", &json!(1));
+    let valid = message("shop", "bob", "o1", &json!(1));
     for (field, value, code, status) in [
         ("from", json!(null), "bad_request", 400),
         ("from", json!("a\n"), "bad_request", 400),
@@ -68,7 +68,7 @@ fn errors_are_json() {
         ("qos", json!(2), "bad_request", 400),
         ("notify", json!(1), "bad_request", 400),
     ] {
-        let mut message = wrong.clone();
+        let mut message = valid.clone();
         message[field] = value;
         let response = call(node, "POST", "/v1/send", &message.to_string());
         assert_eq!(error(&response), rejected(status, code), "{message}");
@@ -79,7 +79,7 @@ fn errors_are_json() {
 }
 
 #[test]
-fn a_wrong_name_in_a_path_gets_400_and_an_unknown_path_404() {
+fn an_invalid_name_in_a_path_gets_400_and_an_unknown_path_gets_404() {
     let cluster = Cluster::of(1, &[]);
     let too_long = format!("/v1/users/{}", "u".repeat(257));
     for (method, target, status) in [
@@ -121,22 +121,22 @@ fn requests_and_messages_over_a_limit_get_413() {
     let json = [("Content-Type", "application/json")];
     let response = post(node, &json, &vec![b' '; 4 * 1024 * 1024 + 1]);
     assert_eq!(error(&response), too_large);
-    let most = format!("[{}]", vec!["{}"; 1000].join(","));
-    assert_eq!(call(node, "POST", "/v1/send", &most).status, 200);
+    let largest = format!("[{}]", vec!["{}"; 1000].join(","));
+    assert_eq!(call(node, "POST", "/v1/send", &largest).status, 200);
 }
 
 #[test]
-fn requests_of_web_pages_are_rejected() {
+fn cross_site_browser_requests_are_rejected() {
     let cluster = Cluster::of(1, &[]);
     let node = &cluster.nodes[0];
     let body = message("shop", "bob", "o1", &json!(1)).to_string();
-    // A page of any site may send these types without a CORS preflight.
+    // Any website can send these content types without a CORS preflight.
     for kind in ["text/plain", "application/x-www-form-urlencoded"] {
         let headers = [("Content-Type", kind), ("Sec-Fetch-Site", "cross-site")];
         let response = post(node, &headers, body.as_bytes());
         assert_eq!(error(&response), (415, "bad_request".to_owned()));
     }
-    // curl sends this type by default, and other programs send none.
+    // curl sends this content type by default, and some clients send none.
     let form = [("Content-Type", "application/x-www-form-urlencoded")];
     for headers in [&form[..], &[]] {
         assert_eq!(post(node, headers, body.as_bytes()).status, 200);
@@ -152,7 +152,7 @@ fn requests_of_web_pages_are_rejected() {
     }
     let image = http::get_with(node.admin, "/v1/rooms", &[("Sec-Fetch-Site", "cross-site")]);
     assert_eq!(image.unwrap().status, 403);
-    // The dashboard marks its message with a header, which other pages may not set.
+    // The dashboard identifies itself with a custom header, which cross-origin pages cannot set.
     let marked = [("Origin", &*own), ("X-Ringpost-Dashboard", "1")];
     assert_eq!(post(node, &marked, body.as_bytes()).status, 200);
     let preflight = call(node, "OPTIONS", "/v1/send", "");
@@ -173,14 +173,15 @@ fn a_node_rejects_requests_until_it_has_a_cluster() {
     let body = message("shop", "bob", "o1", &json!(1)).to_string();
     for attempt in 1..=3 {
         let mut cluster = Cluster::reserve(2);
-        let begun = Instant::now();
+        let started_at = Instant::now();
         // The second node never starts.
         cluster.start_in_order(&[0]);
         let node = &cluster.nodes[0];
         let sent = call(node, "POST", "/v1/send", &body);
         let found = call(node, "GET", "/v1/users/bob", "");
-        // On a busy machine the node may have formed a cluster before the calls. Then try again.
-        if begun.elapsed() < GRACE || attempt == 3 {
+        // On a busy machine the node may form a cluster before the requests are made. If so, try
+        // again.
+        if started_at.elapsed() < GRACE || attempt == 3 {
             for response in [sent, found] {
                 assert_eq!(error(&response), (503, "unreachable".to_owned()));
             }
@@ -190,11 +191,14 @@ fn a_node_rejects_requests_until_it_has_a_cluster() {
 }
 
 #[test]
-fn a_connection_without_a_request_is_closed() {
+fn an_idle_connection_is_closed() {
     let cluster = Cluster::of(1, &[]);
-    let mut silent = TcpStream::connect(cluster.nodes[0].admin).expect("the node listens");
-    let patience = Duration::from_secs(20);
-    silent.set_read_timeout(Some(patience)).expect("valid time");
-    let read = silent.read(&mut [0; 100]).expect("an end of the stream");
+    let mut idle = TcpStream::connect(cluster.nodes[0].admin).expect("the node listens");
+    let timeout = Duration::from_secs(20);
+    idle.set_read_timeout(Some(timeout))
+        .expect("a valid timeout");
+    let read = idle
+        .read(&mut [0; 100])
+        .expect("the node closes the connection");
     assert_eq!(read, 0);
 }

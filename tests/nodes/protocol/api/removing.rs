@@ -1,35 +1,35 @@
-//! Backends remove stored messages.
+//! Removing stored messages via the HTTP API.
 
 use ringpost_testkit::{Cluster, PATIENCE, Position, Signal, wait_until};
 use serde_json::{Value, json};
 
 use super::{call, look_up, message, send, session_at};
 
-fn accepted(cluster: &Cluster, message: &Value) {
+fn send_accepted(cluster: &Cluster, message: &Value) {
     let (status, receipt) = send(&cluster.nodes[0], message);
     assert_eq!((status, &receipt["status"]), (200, &json!("accepted")));
 }
 
 #[test]
-fn messages_from_one_user_are_removed_from_all_nodes_and_copies() {
+fn a_senders_messages_are_removed_from_all_replicas() {
     let mut cluster = Cluster::of(3, &[]);
     let users: Vec<_> = (0..3).map(|owner| cluster.user_of(owner, "bob")).collect();
     for user in &users {
         for (from, id) in [("spammer", "1"), ("carol", "2"), ("spammer", "3")] {
             let unique = format!("{user}-{id}");
-            accepted(&cluster, &message(from, user, &unique, &json!(id)));
+            send_accepted(&cluster, &message(from, user, &unique, &json!(id)));
         }
     }
-    accepted(
+    send_accepted(
         &cluster,
         &json!({"from":"spammer","to":{"room":"lobby"},"id":"4","body":4}),
     );
     for removed in [7, 0] {
-        let answer = call(&cluster.nodes[1], "DELETE", "/v1/users/spammer/sent", "");
-        assert_eq!(answer.status, 200, "{answer:?}");
-        assert_eq!(answer.json(), json!({"user":"spammer","removed":removed}));
+        let response = call(&cluster.nodes[1], "DELETE", "/v1/users/spammer/sent", "");
+        assert_eq!(response.status, 200, "{response:?}");
+        assert_eq!(response.json(), json!({"user":"spammer","removed":removed}));
     }
-    // The replicas that take over after a crash do not have the messages either.
+    // The removal must also hold on the followers that take over after a crash.
     cluster.nodes[0].signal(Signal::Kill);
     for user in &users {
         let url = format!("{}&redirect=never", cluster.nodes[1].url(user));
@@ -43,18 +43,18 @@ fn messages_from_one_user_are_removed_from_all_nodes_and_copies() {
 fn only_clients_with_unread_messages_notice_a_cleared_inbox() {
     let cluster = Cluster::of(2, &[]);
     let bob = cluster.user_of(1, "bob");
-    accepted(&cluster, &message("shop", &bob, "1", &json!(1)));
+    send_accepted(&cluster, &message("shop", &bob, "1", &json!(1)));
     let (mut session, _) = session_at(&cluster, 1, &bob);
     let first = Position::of(&session.expect("message"));
-    accepted(&cluster, &message("shop", &bob, "2", &json!(2)));
+    send_accepted(&cluster, &message("shop", &bob, "2", &json!(2)));
     let second = Position::of(&session.expect("message"));
     session.close();
     wait_until(PATIENCE, "the user is offline", || {
         look_up(&cluster.nodes[0], &bob)["online"] == false
     });
     let target = format!("/v1/users/{bob}/messages");
-    let answer = call(&cluster.nodes[0], "DELETE", &target, "");
-    assert_eq!(answer.json(), json!({"user":bob,"removed":2}));
+    let response = call(&cluster.nodes[0], "DELETE", &target, "");
+    assert_eq!(response.json(), json!({"user":bob,"removed":2}));
     for (position, recovered) in [(first, false), (second, true)] {
         let url = format!(
             "{}&redirect=never{}",
@@ -65,35 +65,35 @@ fn only_clients_with_unread_messages_notice_a_cleared_inbox() {
         assert_eq!(welcome["recovered"], recovered, "{welcome}");
         session.assert_quiet_and_alive();
     }
-    // The owner still recognises a repeat of a removed message.
+    // The owner still deduplicates a retry of a removed message.
     let (_, receipt) = send(&cluster.nodes[0], &message("shop", &bob, "2", &json!(2)));
     assert_eq!(receipt["duplicate"], true, "{receipt}");
 }
 
 #[test]
-fn a_removal_gets_504_if_a_node_does_not_answer() {
-    // With this suspicion timeout, the paused node stays a member.
-    let patient = ["--request-timeout", "500ms", "--suspicion-timeout", "20s"];
-    let mut cluster = Cluster::of(2, &patient);
+fn a_removal_returns_504_if_a_node_is_unresponsive() {
+    // The long suspicion timeout keeps the paused node in the cluster.
+    let flags = ["--request-timeout", "500ms", "--suspicion-timeout", "20s"];
+    let mut cluster = Cluster::of(2, &flags);
     cluster.nodes[1].signal(Signal::Stop);
-    let answer = call(&cluster.nodes[0], "DELETE", "/v1/users/bob/sent", "");
+    let response = call(&cluster.nodes[0], "DELETE", "/v1/users/bob/sent", "");
     cluster.nodes[1].signal(Signal::Continue);
-    assert_eq!(answer.status, 504, "{answer:?}");
-    assert_eq!(answer.json()["error"]["code"], "unknown");
+    assert_eq!(response.status, 504, "{response:?}");
+    assert_eq!(response.json()["error"]["code"], "unknown");
 }
 
 #[test]
-fn a_node_that_returns_does_not_bring_back_removed_messages() {
+fn a_returning_node_does_not_resurrect_removed_messages() {
     let mut cluster = Cluster::of(3, &[]);
     let users: Vec<_> = (0..3).map(|owner| cluster.user_of(owner, "bob")).collect();
     for user in &users {
-        accepted(&cluster, &message("spammer", user, user, &json!(1)));
+        send_accepted(&cluster, &message("spammer", user, user, &json!(1)));
     }
     cluster.nodes[2].signal(Signal::Stop);
-    // The API waits until the other nodes have taken over the partitions of the paused node.
-    let answer = call(&cluster.nodes[0], "DELETE", "/v1/users/spammer/sent", "");
-    assert_eq!(answer.status, 200, "{answer:?}");
-    assert_eq!(answer.json()["removed"], 3);
+    // The request blocks until the paused node's partitions have failed over.
+    let response = call(&cluster.nodes[0], "DELETE", "/v1/users/spammer/sent", "");
+    assert_eq!(response.status, 200, "{response:?}");
+    assert_eq!(response.json()["removed"], 3);
     cluster.nodes[2].signal(Signal::Continue);
     cluster.wait_settled(3 * PATIENCE);
     for (owner, user) in users.iter().enumerate() {
@@ -102,7 +102,7 @@ fn a_node_that_returns_does_not_bring_back_removed_messages() {
 }
 
 #[test]
-fn removals_of_nothing_succeed_and_a_compaction_names_all_nodes() {
+fn empty_removals_succeed_and_compaction_lists_all_nodes() {
     let cluster = Cluster::of(3, &[]);
     let node = &cluster.nodes[2];
     for target in [
@@ -110,8 +110,8 @@ fn removals_of_nothing_succeed_and_a_compaction_names_all_nodes() {
         "users/bob/sent",
         "rooms/lobby/messages",
     ] {
-        let answer = call(node, "DELETE", &format!("/v1/{target}"), "").json();
-        assert_eq!(answer["removed"], 0, "{target}");
+        let response = call(node, "DELETE", &format!("/v1/{target}"), "").json();
+        assert_eq!(response["removed"], 0, "{target}");
     }
     let compacted = call(node, "POST", "/v1/compact", "").json();
     assert_eq!(compacted, json!({"nodes": ["n1", "n2", "n3"]}));

@@ -1,4 +1,4 @@
-//! Backends send to rooms and to everyone, and list the users in a room.
+//! Sending to rooms, broadcasting, and listing a room's users via the HTTP API.
 
 use ringpost_testkit::{Client, Cluster, PATIENCE, wait_until};
 use serde_json::{Value, json};
@@ -12,12 +12,12 @@ fn member(cluster: &Cluster, index: usize, user: &str) -> Client {
     client
 }
 
-fn enter(client: &mut Client, room: &str) {
+fn join(client: &mut Client, room: &str) {
     client.send_json(&json!({"type":"join","id":"j","room":room}));
     assert_eq!(client.reply_to("j", PATIENCE)["status"], "joined");
 }
 
-fn message_of(client: &mut Client) -> Value {
+fn next_message(client: &mut Client) -> Value {
     let message = client.find(PATIENCE, |message| message["type"] == "message");
     message.expect("a message")
 }
@@ -30,31 +30,31 @@ fn a_backend_reaches_a_room_and_everyone_from_any_node() {
         .collect();
     let mut other = member(&cluster, 0, "other");
     for client in &mut members {
-        enter(client, "lobby");
+        join(client, "lobby");
     }
     for (index, node) in cluster.nodes.iter().enumerate() {
         let (stored, transient) = (format!("kept-{index}"), format!("unkept-{index}"));
         let to = json!({"room":"lobby"});
-        let order = json!({"from":"shop","to":to,"id":stored,"body":index});
-        assert_eq!(send(node, &order).1["status"], "accepted");
-        assert_eq!(send(node, &order).1["duplicate"], true);
-        let order = json!({"from":"shop","to":to,"id":transient,"body":index,"qos":0});
-        assert_eq!(send(node, &order).1["status"], "sent");
+        let request = json!({"from":"shop","to":to,"id":stored,"body":index});
+        assert_eq!(send(node, &request).1["status"], "accepted");
+        assert_eq!(send(node, &request).1["duplicate"], true);
+        let request = json!({"from":"shop","to":to,"id":transient,"body":index,"qos":0});
+        assert_eq!(send(node, &request).1["status"], "sent");
         for client in &mut members {
             let mut ids = [
-                message_of(client)["id"].clone(),
-                message_of(client)["id"].clone(),
+                next_message(client)["id"].clone(),
+                next_message(client)["id"].clone(),
             ];
             ids.sort_by_key(ToString::to_string);
             assert_eq!(ids, [json!(stored), json!(transient)]);
         }
-        let order = json!({"from":"shop","to":"everyone","id":"all","body":index});
+        let request = json!({"from":"shop","to":"everyone","id":"all","body":index});
         assert_eq!(
-            send(node, &order),
+            send(node, &request),
             (200, json!({"type":"receipt","id":"all","status":"sent"}))
         );
         for client in members.iter_mut().chain([&mut other]) {
-            let message = message_of(client);
+            let message = next_message(client);
             assert_eq!(
                 (&message["stream"], &message["to"], &message["body"]),
                 (&json!("everyone"), &json!("everyone"), &json!(index))
@@ -82,7 +82,7 @@ fn every_node_lists_the_users_of_a_room_in_pages() {
         .map(|number| member(&cluster, number % 3, &format!("user-{number}")))
         .collect();
     for client in &mut clients {
-        enter(client, "a/b");
+        join(client, "a/b");
     }
     let all: Vec<_> = (0..6).map(|number| format!("user-{number}")).collect();
     for index in 0..3 {
@@ -95,15 +95,15 @@ fn every_node_lists_the_users_of_a_room_in_pages() {
         let last = room(index, "?limit=4&after=user-3");
         assert_eq!((&last["users"], last.get("next")), (&json!(all[4..]), None));
     }
-    // A user stays in the list until the last session ends. `user-0` has two sessions.
+    // `user-0` has a second session, but only the first has joined the room.
     let second = member(&cluster, 0, "user-0");
     clients.remove(5).close();
     clients.remove(0).close();
     second.close();
     wait_until(PATIENCE, "two users left", || room(1, "")["count"] == 4);
-    let wrong = call(&cluster.nodes[0], "GET", "/v1/rooms/a%2Fb?limit=0", "");
+    let invalid = call(&cluster.nodes[0], "GET", "/v1/rooms/a%2Fb?limit=0", "");
     assert_eq!(
-        (wrong.status, &wrong.json()["error"]["code"]),
+        (invalid.status, &invalid.json()["error"]["code"]),
         (400, &json!("bad_request"))
     );
 }

@@ -1,4 +1,4 @@
-//! Backends send messages to users and get receipts.
+//! Sending to users via the HTTP API, and the resulting receipts.
 
 use ringpost_testkit::{Cluster, PATIENCE, Signal, http, wait_until};
 use serde_json::{Value, json};
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::{call, message, send, session_at};
 
 #[test]
-fn every_node_accepts_messages_for_users_of_all_nodes() {
+fn every_node_accepts_messages_for_any_user() {
     let cluster = Cluster::of(3, &[]);
     for owner in 0..3 {
         let bob = cluster.user_of(owner, "bob");
@@ -18,18 +18,18 @@ fn every_node_accepts_messages_for_users_of_all_nodes() {
             let accepted = json!({"type":"receipt","id":stored,"status":"accepted","copies":2});
             assert_eq!((status, receipt), (200, accepted));
             let transient = format!("unkept-{owner}-{index}");
-            let mut now = message("shop", &bob, &transient, &json!(index));
-            now["qos"] = json!(0);
+            let mut transient_message = message("shop", &bob, &transient, &json!(index));
+            transient_message["qos"] = json!(0);
             let sent = json!({"type":"receipt","id":transient,"status":"sent"});
-            assert_eq!(send(node, &now), (200, sent));
+            assert_eq!(send(node, &transient_message), (200, sent));
             for session in [&mut home, &mut guest] {
                 let first = session.find(PATIENCE, |m| m["id"] == stored.as_str());
-                let first = first.expect("the kept message");
+                let first = first.expect("the stored message");
                 assert_eq!(first["from"], "shop", "{first}");
                 assert_eq!(first["body"], json!([1, "é"]), "{first}");
                 assert!(first["offset"].is_u64(), "{first}");
                 let second = session.find(PATIENCE, |m| m["id"] == transient.as_str());
-                let second = second.expect("the message with qos 0");
+                let second = second.expect("the transient message");
                 assert_eq!(second["body"], index, "{second}");
             }
         }
@@ -50,7 +50,7 @@ fn a_body_arrives_byte_for_byte() {
 }
 
 #[test]
-fn an_offline_user_gets_stored_messages_later_and_no_others() {
+fn an_offline_user_gets_only_stored_messages() {
     let cluster = Cluster::of(3, &[]);
     let bob = cluster.user_of(2, "bob");
     let (status, receipt) = send(&cluster.nodes[0], &message("shop", &bob, "o1", &json!(1)));
@@ -59,10 +59,10 @@ fn an_offline_user_gets_stored_messages_later_and_no_others() {
     session.expect_messages(&["o1"]);
 
     let carol = cluster.user_of(2, "carol");
-    let mut now = message("shop", &carol, "o2", &json!(1));
-    now["qos"] = json!(0);
+    let mut transient_message = message("shop", &carol, "o2", &json!(1));
+    transient_message["qos"] = json!(0);
     for node in &cluster.nodes {
-        let (status, receipt) = send(node, &now);
+        let (status, receipt) = send(node, &transient_message);
         assert_eq!((status, &receipt["status"]), (404, &json!("failed")));
         assert_eq!(receipt["error"]["code"], "offline", "{receipt}");
         assert_eq!(receipt["error"]["retry"], true, "{receipt}");
@@ -70,22 +70,23 @@ fn an_offline_user_gets_stored_messages_later_and_no_others() {
 }
 
 #[test]
-fn a_repeat_is_recognised_by_its_id_at_any_node() {
+fn a_retry_is_deduplicated_by_id_on_any_node() {
     let cluster = Cluster::of(3, &[]);
     let bob = cluster.user_of(1, "bob");
     let mut session = session_at(&cluster, 1, &bob).0;
-    let order = message("shop", &bob, "o1", &json!("paid"));
-    let (_, first) = send(&cluster.nodes[0], &order);
+    let payload = message("shop", &bob, "o1", &json!("paid"));
+    let (_, first) = send(&cluster.nodes[0], &payload);
     assert_eq!(first.get("duplicate"), None, "{first}");
     for node in &cluster.nodes {
-        let (status, again) = send(node, &order);
+        let (status, again) = send(node, &payload);
         assert_eq!(
             (status, &again["duplicate"]),
             (200, &json!(true)),
             "{again}"
         );
     }
-    // The id counts for each sender, so `bank` may use it. A client of `shop` repeats the backend's message.
+    // IDs are scoped to the sender, so `bank` can reuse this one. The same ID from a client of
+    // `shop` is a duplicate of the backend's message.
     let (_, other) = send(&cluster.nodes[0], &message("bank", &bob, "o1", &json!(1)));
     assert_eq!(other.get("duplicate"), None, "{other}");
     let mut shop = session_at(&cluster, 2, "shop").0;
@@ -95,9 +96,9 @@ fn a_repeat_is_recognised_by_its_id_at_any_node() {
 }
 
 #[test]
-fn one_id_goes_to_several_users_and_is_a_repeat_only_for_the_same_one() {
+fn deduplication_is_per_recipient() {
     let cluster = Cluster::of(3, &[]);
-    // With so many users, some share a partition.
+    // With this many users, some share a partition.
     let mut users: Vec<_> = (0..998).map(|number| format!("u{number}")).collect();
     users.extend([0, 1].map(|index| cluster.user_of(index, "bob")));
     let mut sessions = [998, 999].map(|at| (session_at(&cluster, 2, &users[at]).0, &users[at]));
@@ -129,7 +130,7 @@ fn one_id_goes_to_several_users_and_is_a_repeat_only_for_the_same_one() {
 }
 
 #[test]
-fn messages_and_receipts_of_a_batch_keep_its_order() {
+fn a_batch_preserves_message_and_receipt_order() {
     let cluster = Cluster::of(3, &[]);
     let users = [0, 1, 2].map(|index| cluster.user_of(index, "u"));
     let mut sessions = [0, 1, 2].map(|index| session_at(&cluster, index, &users[index]).0);
@@ -167,16 +168,16 @@ fn messages_and_receipts_of_a_batch_keep_its_order() {
 }
 
 #[test]
-fn sessions_of_the_sending_user_get_the_delivery_notice() {
+fn the_senders_sessions_get_the_delivery_notice() {
     let cluster = Cluster::of(2, &[]);
     let bob = cluster.user_of(1, "bob");
     let mut shop = session_at(&cluster, 0, "shop").0;
-    let mut order = message("shop", &bob, "o1", &json!(1));
-    order["notify"] = json!(true);
-    assert_eq!(send(&cluster.nodes[0], &order).0, 200);
+    let mut payload = message("shop", &bob, "o1", &json!(1));
+    payload["notify"] = json!(true);
+    assert_eq!(send(&cluster.nodes[0], &payload).0, 200);
     let mut session = session_at(&cluster, 1, &bob).0;
-    let got = session.expect("message");
-    session.ack(&got);
+    let received = session.expect("message");
+    session.ack(&received);
     assert_eq!(shop.expect("delivered")["id"], "o1");
 }
 
@@ -210,22 +211,22 @@ fn a_message_that_cannot_be_stored_in_time_gets_503_or_504() {
     assert_eq!(response.json()["error"]["code"], "unreachable");
     drop(alone);
 
-    // With this suspicion timeout, the paused node stays a member.
-    let patient = [&timeouts[..], &["--suspicion-timeout", "20s"]].concat();
-    let mut cluster = Cluster::of(2, &patient);
+    // The long suspicion timeout keeps the paused node in the cluster.
+    let flags = [&timeouts[..], &["--suspicion-timeout", "20s"]].concat();
+    let mut cluster = Cluster::of(2, &flags);
     let bob = cluster.user_of(1, "bob");
     cluster.nodes[1].signal(Signal::Stop);
-    let order = message("shop", &bob, "o1", &json!(1));
-    let (status, receipt) = send(&cluster.nodes[0], &order);
+    let payload = message("shop", &bob, "o1", &json!(1));
+    let (status, receipt) = send(&cluster.nodes[0], &payload);
     cluster.nodes[1].signal(Signal::Continue);
     assert_eq!(
         (status, &receipt["error"]["code"]),
         (504, &json!("unknown"))
     );
     cluster.wait_settled(3 * PATIENCE);
-    // The first repeats may exceed the request timeout, because the node has just resumed.
-    wait_until(PATIENCE, "a repeat is accepted", || {
-        send(&cluster.nodes[0], &order).0 == 200
+    // The first retries may time out, because the node has only just resumed.
+    wait_until(PATIENCE, "a retry is accepted", || {
+        send(&cluster.nodes[0], &payload).0 == 200
     });
 }
 
@@ -243,8 +244,8 @@ fn the_owner_logs_the_traceparent_of_a_message() {
         message["qos"] = json!(qos);
         let (admin, body) = (cluster.nodes[0].admin, message.to_string());
         let response = http::call(admin, ("POST", "/v1/send"), &headers, body.as_bytes());
-        assert_eq!(response.expect("an answer").status, 200);
-        wait_until(PATIENCE, "the trace in the log", || {
+        assert_eq!(response.expect("a response").status, 200);
+        wait_until(PATIENCE, "the traceparent is logged", || {
             let log = cluster.nodes[1].log_text();
             let mut lines = log.lines();
             lines.any(|line| line.contains(parent) && line.contains(&format!("\"{id}\"")))

@@ -1,4 +1,4 @@
-//! Backends look up the sessions and the inbox of a user.
+//! Looking up a user's sessions and inbox via the HTTP API.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -13,16 +13,16 @@ fn now_ms() -> u64 {
     u64::try_from(since.as_millis()).expect("fewer than 2^64 ms")
 }
 
-/// Returns the node and the id of each session.
-fn places(user: &Value) -> Vec<(String, String)> {
+/// Returns the node and ID of each session.
+fn session_ids(user: &Value) -> Vec<(String, String)> {
     let sessions = user["sessions"].as_array().expect("a list");
     let text = |value: &Value| value.as_str().expect("a string").to_owned();
-    let place = |session: &Value| (text(&session["node"]), text(&session["session"]));
-    sessions.iter().map(place).collect()
+    let node_and_id = |session: &Value| (text(&session["node"]), text(&session["session"]));
+    sessions.iter().map(node_and_id).collect()
 }
 
-/// Returns the successors of the owner `n2`. Asserts that they are the other two nodes.
-fn others(user: &Value) -> Value {
+/// Returns the successors of the owner, n2, after asserting that they are the other two nodes.
+fn checked_successors(user: &Value) -> Value {
     let successors = user["successors"].as_array().expect("a list").clone();
     let mut sorted: Vec<_> = successors.iter().filter_map(Value::as_str).collect();
     sorted.sort_unstable();
@@ -64,14 +64,14 @@ fn an_inbox_reports_its_position_and_unread_messages() {
 fn every_node_lists_all_sessions_of_a_user() {
     let cluster = Cluster::of(3, &[]);
     let bob = cluster.user_of(1, "bob");
-    let owner = json!({"owner": cluster.nodes[1].id, "successors": others(&look_up(&cluster.nodes[0], &bob))});
-    let nobody = json!({
+    let owner = json!({"owner": cluster.nodes[1].id, "successors": checked_successors(&look_up(&cluster.nodes[0], &bob))});
+    let offline = json!({
         "user": bob, "online": false, "sessions": [], "owner": owner["owner"],
         "successors": owner["successors"],
     });
     let (before, brief) = (now_ms(), format!("/v1/users/{bob}?details=false"));
     for node in &cluster.nodes {
-        assert_eq!(node.get_admin(&brief).json(), nobody);
+        assert_eq!(node.get_admin(&brief).json(), offline);
     }
     let opened = [0, 1, 1, 2].map(|index| session_at(&cluster, index, &bob));
     let mut expected: Vec<_> = opened
@@ -88,7 +88,7 @@ fn every_node_lists_all_sessions_of_a_user() {
             (&user["user"], &user["online"]),
             (&json!(bob), &json!(true))
         );
-        assert_eq!(places(&user), expected, "{user}");
+        assert_eq!(session_ids(&user), expected, "{user}");
         for session in user["sessions"].as_array().expect("a list") {
             let since = session["since"].as_u64().expect("a number");
             assert!((before..=now_ms()).contains(&since), "{session}");
@@ -99,7 +99,7 @@ fn every_node_lists_all_sessions_of_a_user() {
     }
     for node in &cluster.nodes {
         wait_until(PATIENCE, "bob is offline", || {
-            node.get_admin(&brief).json() == nobody
+            node.get_admin(&brief).json() == offline
         });
     }
 }
@@ -111,7 +111,7 @@ fn only_the_sessions_of_a_dead_node_disappear() {
     let (_guest, welcome) = session_at(&cluster, 0, &bob);
     let _home = session_at(&cluster, 1, &bob);
     let since = look_up(&cluster.nodes[0], &bob)["sessions"][0]["since"].clone();
-    // The owner dies with one session. The first node registers the other session at the new owner.
+    // The owner dies along with one session. n1 registers the other session with the new owner.
     cluster.nodes[1].signal(Signal::Kill);
     let only = vec![(
         "n1".to_owned(),
@@ -121,7 +121,7 @@ fn only_the_sessions_of_a_dead_node_disappear() {
         let node = &cluster.nodes[node];
         wait_until(PATIENCE, "only the guest's session is left", || {
             let user = look_up(node, &bob);
-            places(&user) == only && user["sessions"][0]["since"] == since
+            session_ids(&user) == only && user["sessions"][0]["since"] == since
         });
     }
 }
@@ -151,10 +151,10 @@ fn a_user_id_in_a_path_is_percent_encoded() {
 }
 
 #[test]
-fn a_lookup_gets_503_if_the_owner_does_not_answer() {
-    // With this suspicion timeout, the paused node stays a member.
-    let patient = ["--request-timeout", "500ms", "--suspicion-timeout", "20s"];
-    let mut cluster = Cluster::of(2, &patient);
+fn a_lookup_returns_503_if_the_owner_is_unresponsive() {
+    // The long suspicion timeout keeps the paused node in the cluster.
+    let flags = ["--request-timeout", "500ms", "--suspicion-timeout", "20s"];
+    let mut cluster = Cluster::of(2, &flags);
     let bob = cluster.user_of(1, "bob");
     cluster.nodes[1].signal(Signal::Stop);
     let response = call(&cluster.nodes[0], "GET", &format!("/v1/users/{bob}"), "");
@@ -165,13 +165,13 @@ fn a_lookup_gets_503_if_the_owner_does_not_answer() {
         (&error["code"], &error["retry"]),
         (&json!("unreachable"), &json!(true))
     );
-    wait_until(Duration::from_secs(10), "the owner answers again", || {
+    wait_until(Duration::from_secs(10), "the owner responds again", || {
         call(&cluster.nodes[0], "GET", &format!("/v1/users/{bob}"), "").status == 200
     });
 }
 
 #[test]
-fn stored_messages_are_read_page_by_page() {
+fn stored_messages_are_paginated() {
     let cluster = Cluster::of(2, &[]);
     let (node, bob) = (&cluster.nodes[0], cluster.user_of(1, "bob"));
     for number in 1..=5 {
@@ -206,7 +206,7 @@ fn stored_messages_are_read_page_by_page() {
     let newer = read(&format!("since={fourth}")).json();
     assert_eq!(outline(&newer), json!([["m5"], false, true]));
     assert_eq!(newer["offset"], latest["offset"]);
-    for wrong in ["since=:0", "limit=1001", "since=0:0&before=0:0"] {
-        assert_eq!(read(wrong).status, 400, "{wrong}");
+    for invalid in ["since=:0", "limit=1001", "since=0:0&before=0:0"] {
+        assert_eq!(read(invalid).status, 400, "{invalid}");
     }
 }

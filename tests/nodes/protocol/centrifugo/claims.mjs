@@ -1,13 +1,14 @@
-// Uses tokens with Centrifugo's claims, whose key the node does not have yet, and prints what the JavaScript client sees.
+// Connects the Centrifugo JavaScript SDK with tokens that use Centrifugo's claims, starting before
+// the node has the signing key. Prints what the SDK reports.
 //
-// Arguments: URL, and the secret of the key "k".
+// Arguments: the URL, and the secret of key "k".
 
 import { createHmac } from "node:crypto";
 import { Centrifuge } from "centrifuge";
 import WebSocket from "ws";
 
 const [url, secret] = process.argv.slice(2);
-const say = (name, value) => console.log(name, JSON.stringify(value));
+const print = (name, value) => console.log(name, JSON.stringify(value));
 const next = (emitter, event) => new Promise((resolve) => emitter.once(event, resolve));
 const encode = (value) => Buffer.from(JSON.stringify(value)).toString("base64url");
 const inSeconds = (seconds) => Math.ceil(Date.now() / 1000) + seconds;
@@ -17,7 +18,7 @@ function sign(claims) {
   return `${signed}.${createHmac("sha256", secret).update(signed).digest("base64url")}`;
 }
 
-// Gives a token that must be renewed in a few seconds, and then one for ever.
+// Issues tokens that expire in a few seconds until `accepted` is called, then non-expiring ones.
 function tokens(claims) {
   const { promise: renewed, resolve } = resolvers();
   let isDue = false;
@@ -34,25 +35,36 @@ function resolvers() {
   return { promise, resolve };
 }
 
-const ofClient = tokens({ subs: { team: { data: { motd: "hello" } } } });
-const client = new Centrifuge(url, { websocket: WebSocket, getToken: ofClient.getToken, minReconnectDelay: 50, maxReconnectDelay: 500 });
-client.on("disconnected", ({ code }) => say("disconnected", code));
-client.on("subscribed", ({ channel, data }) => say(channel, data ?? null));
+const clientTokens = tokens({ subs: { team: { data: { motd: "hello" } } } });
+const client = new Centrifuge(url, {
+  websocket: WebSocket,
+  getToken: clientTokens.getToken,
+  minReconnectDelay: 50,
+  maxReconnectDelay: 500,
+});
+client.on("disconnected", ({ code }) => print("disconnected", code));
+client.on("subscribed", ({ channel, data }) => print(channel, data ?? null));
 client.connect();
-say("refused", (await next(client, "error")).error.temporary);
+print("rejected", (await next(client, "error")).error.temporary);
 const connected = await next(client, "connected");
-ofClient.accepted();
+clientTokens.accepted();
 
-const stolen = client.newSubscription("stolen", { token: sign({ channel: "stolen", client: "another" }) });
+const stolen = client.newSubscription("stolen", {
+  token: sign({ channel: "stolen", client: "another" }),
+});
 stolen.subscribe();
-say("stolen", (await next(stolen, "unsubscribed")).code);
+print("stolen", (await next(stolen, "unsubscribed")).code);
 
-const ofRoom = tokens({ channel: "paid", client: connected.client, b64data: Buffer.from("[1]").toString("base64") });
-const paid = client.newSubscription("paid", { getToken: ofRoom.getToken });
+const roomTokens = tokens({
+  channel: "paid",
+  client: connected.client,
+  b64data: Buffer.from("[1]").toString("base64"),
+});
+const paid = client.newSubscription("paid", { getToken: roomTokens.getToken });
 paid.subscribe();
-say("paid", (await next(paid, "subscribed")).data);
-ofRoom.accepted();
+print("paid", (await next(paid, "subscribed")).data);
+roomTokens.accepted();
 
-await Promise.all([ofClient.renewed, ofRoom.renewed]);
-say("renewed", [client.state, paid.state]);
+await Promise.all([clientTokens.renewed, roomTokens.renewed]);
+print("renewed", [client.state, paid.state]);
 process.exit(0);

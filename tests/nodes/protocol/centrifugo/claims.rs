@@ -1,4 +1,4 @@
-//! Tokens with Centrifugo's claims, and keys from a URL, as its JavaScript client sees them.
+//! Centrifugo's token claims and keys fetched from a URL, tested with the JavaScript SDK.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -11,7 +11,7 @@ use crate::docs::snippets::SECRET;
 use crate::messaging::tokens::provider::Provider;
 
 #[test]
-fn the_javascript_client_outlasts_a_provider_that_is_away_and_follows_its_claims() {
+fn the_javascript_client_survives_a_key_provider_outage_and_honors_claims() {
     if !Sandbox::can_run("node claims.mjs") {
         return;
     }
@@ -21,12 +21,12 @@ fn the_javascript_client_outlasts_a_provider_that_is_away_and_follows_its_claims
     let address = sandbox.cluster.nodes[0].listen;
     let command = format!("node claims.mjs ws://{address}/connection/websocket '{SECRET}'");
     let mut running = sandbox.start(&command);
-    wait_until(3 * PATIENCE, "the client is refused", || {
+    wait_until(3 * PATIENCE, "the client is rejected", || {
         !running.output().is_empty()
     });
     let key = json!({"kty": "oct", "kid": "k", "k": URL_SAFE_NO_PAD.encode(SECRET)});
-    provider.answer("/keys", "200 OK", &json!({"keys": [key]}).to_string());
-    wait_until(6 * PATIENCE, "the client has ended", || {
+    provider.respond("/keys", "200 OK", &json!({"keys": [key]}).to_string());
+    wait_until(6 * PATIENCE, "the client has exited", || {
         running.status().is_some()
     });
     let output = running.output();
@@ -35,7 +35,7 @@ fn the_javascript_client_outlasts_a_provider_that_is_away_and_follows_its_claims
     let expected = [
         "#42 null",
         "paid [1]",
-        "refused true",
+        "rejected true",
         r#"renewed ["connected","subscribed"]"#,
         "stolen 103",
         r#"team {"motd":"hello"}"#,

@@ -1,4 +1,4 @@
-"""Becomes a member with Centrifugo's Python client, in protobuf, and prints what a program would see."""
+"""Exercises conversations with the Centrifugo Python SDK over protobuf, and prints its events."""
 
 import asyncio
 import json
@@ -8,14 +8,18 @@ from urllib.request import Request, urlopen
 
 from centrifuge import Client, ClientEventHandler, SubscriptionEventHandler
 
-# Ends this process if the test has died.
+# Exit eventually if the test process has died.
 signal.alarm(120)
 listen, admin = sys.argv[1:]
 
 
 def call(method, path, **body):
     data = json.dumps(body).encode() if body else None
-    urlopen(Request(f"http://{admin}/v1/{path}", data, {"Content-Type": "application/json"}, method=method)).close()
+    urlopen(
+        Request(
+            f"http://{admin}/v1/{path}", data, {"Content-Type": "application/json"}, method=method
+        )
+    ).close()
 
 
 async def main():
@@ -33,27 +37,29 @@ async def main():
             position["offset"] = ctx.pub.offset
             lines.put_nowait(f"{json.loads(ctx.pub.data)} {ctx.pub.tags.get('ringpost.state')}")
 
-    client = Client(f"ws://{listen}/connection/websocket?user=alice", events=Events(), use_protobuf=True)
+    client = Client(
+        f"ws://{listen}/connection/websocket?user=alice", events=Events(), use_protobuf=True
+    )
     await client.connect()
     print(await lines.get())
     call("PUT", "rooms/chat/members/alice")
     print(await lines.get())
-    of_bob = {"from": "bob", "to": {"room": "chat"}}
-    call("POST", "send", id="m", body="hello", **of_bob)
+    from_bob = {"from": "bob", "to": {"room": "chat"}}
+    call("POST", "send", id="m", body="hello", **from_bob)
     print(await lines.get())
-    call("POST", "send", id="d", type="delete", target="m", **of_bob)
+    call("POST", "send", id="d", type="delete", target="m", **from_bob)
     print(await lines.get())
     result = await client.rpc("ringpost.read", json.dumps({"room": "chat", **position}).encode())
     print("read", json.loads(result.data)["status"])
     call("DELETE", "rooms/chat/members/alice")
     print(await lines.get())
 
-    # The program's own subscription takes over a conversation, at each connection.
-    got = asyncio.Queue()
+    # An explicit subscription takes over the conversation's channel, on every reconnect.
+    received = asyncio.Queue()
 
     class Own(SubscriptionEventHandler):
         async def on_publication(self, ctx):
-            got.put_nowait(json.loads(ctx.pub.data))
+            received.put_nowait(json.loads(ctx.pub.data))
 
     call("PUT", "rooms/chat/members/alice")
     own, numbers = client.new_subscription("chat", events=Own()), []
@@ -62,10 +68,10 @@ async def main():
     for number in range(6):
         if number % 2:
             await client.disconnect()
-        call("POST", "send", id=str(number), body=number, **of_bob)
+        call("POST", "send", id=str(number), body=number, **from_bob)
         if number % 2:
             await client.connect()
-        numbers.append(await got.get())
+        numbers.append(await received.get())
     print("own", numbers)
     await client.disconnect()
 

@@ -1,4 +1,4 @@
-//! Conversations, as the libraries for JavaScript and Python show them to a program.
+//! Conversations as seen through the Centrifugo JavaScript and Python SDKs.
 
 use ringpost_testkit::wait::{PATIENCE, wait_until};
 use ringpost_testkit::{Cluster, Signal};
@@ -6,29 +6,30 @@ use ringpost_testkit::{Cluster, Signal};
 use crate::docs::sandbox::{Running, Sandbox};
 use crate::docs::snippets::{SECRET, taking_tokens};
 
-/// Starts a scene of `conversations.mjs` against the first node. Tokens give no rights.
-fn start(cluster: Cluster, scene: &str) -> Option<(Sandbox, Running)> {
+/// Starts a scenario from `conversations.mjs` against the first node. Tokens grant no permissions
+/// by default.
+fn start(cluster: Cluster, scenario: &str) -> Option<(Sandbox, Running)> {
     if !Sandbox::can_run("node conversations.mjs") {
         return None;
     }
     let mut sandbox = Sandbox::new(taking_tokens(cluster).started());
     sandbox.write("conversations.mjs", include_str!("conversations.mjs"));
     let running = sandbox.start(&format!(
-        "node conversations.mjs 127.0.0.1:7001 127.0.0.1:7201 '{SECRET}' {scene}"
+        "node conversations.mjs 127.0.0.1:7001 127.0.0.1:7201 '{SECRET}' {scenario}"
     ));
     Some((sandbox, running))
 }
 
 #[track_caller]
 fn output_of(mut running: Running) -> String {
-    wait_until(12 * PATIENCE, "the client has ended", || {
+    wait_until(12 * PATIENCE, "the client has exited", || {
         running.status().is_some()
     });
     running.output()
 }
 
 #[test]
-fn a_member_has_its_conversations_as_subscriptions_in_both_encodings() {
+fn conversations_appear_as_subscriptions_in_both_encodings() {
     let cluster = Cluster::reserve(3).with(&["--max-rooms-per-session", "2"]);
     let Some((_sandbox, running)) = start(cluster, "chat") else {
         return;
@@ -36,7 +37,7 @@ fn a_member_has_its_conversations_as_subscriptions_in_both_encodings() {
     let expected = r#"connected ["a","b","c","named"]
 own subscription to the token's channel 105
 beyond the conversations "subscribed"
-rights [103,103,103,["alice"]]
+permissions [103,103,103,["alice"]]
 added ["+ new","new later"]
 hidden ["later"]
 changes ["a mine","a draft open","a appended q , more","a changed q draft, more cancelled","a changed q secret edited","named once"]
@@ -54,7 +55,7 @@ not a member [103,103]
 }
 
 #[test]
-fn a_member_reacts_and_has_settings_and_the_data_of_its_room_in_both_encodings() {
+fn reactions_prefs_and_room_data_work_in_both_encodings() {
     let Some((_sandbox, running)) = start(Cluster::reserve(2), "reactions") else {
         return;
     };
@@ -65,23 +66,23 @@ accepted ["reacted alice bob m 👍 true 1",1]
 room [true,null,{"title":"Tea"}]
 prefs [true,"none",{"pinned":true}]
 accepted [{"title":"Tea"},{"alerts":"none","data":{"pinned":true}}]
-refused [107,103,107,103]
+rejected [107,103,107,103]
 changed m {"👍":{"count":2,"users":["alice","bob"]}} "hello"
 "#;
     assert_eq!(output_of(running), expected.repeat(2));
 }
 
 #[test]
-fn a_program_that_subscribes_by_itself_goes_on_when_its_user_is_a_member() {
+fn an_explicit_subscription_is_unaffected_by_membership_changes() {
     let Some((_sandbox, running)) = start(Cluster::reserve(1), "own") else {
         return;
     };
-    let expected = r#"heard ["new",1,"recovered",2,3,"recovered",4,5,6]"#;
+    let expected = r#"received ["new",1,"recovered",2,3,"recovered",4,5,6]"#;
     assert_eq!(output_of(running).trim_end(), expected);
 }
 
 #[test]
-fn a_thousand_conversations_are_recovered_also_while_an_owner_is_dead() {
+fn a_thousand_conversations_are_recovered_even_while_an_owner_is_down() {
     let Some((mut sandbox, running)) = start(Cluster::reserve(3), "many") else {
         return;
     };

@@ -1,4 +1,4 @@
-"""Connects without a token with Centrifugo's Python client, in protobuf: by a cookie that expires, and anonymously."""
+"""Connects the Centrifugo Python SDK without a token: with an expiring cookie, then anonymously."""
 
 import asyncio
 import signal
@@ -6,7 +6,7 @@ import sys
 
 from centrifuge import Client, ClientEventHandler
 
-# Ends this process if the test has died.
+# Exit eventually if the test process has died.
 signal.alarm(120)
 url = f"ws://{sys.argv[1]}/connection/websocket"
 
@@ -23,13 +23,13 @@ async def main():
     print("connected again", await connections.get() != await connections.get())
     await brief.disconnect()
 
-    stranger = Client(url, use_protobuf=True)
-    await stranger.connect()
-    news = stranger.new_subscription("news:1")
+    anonymous = Client(url, use_protobuf=True)
+    await anonymous.connect()
+    news = anonymous.new_subscription("news:1")
     await news.subscribe()
     await news.ready()
     print("anonymous", news.state.value)
-    await stranger.disconnect()
+    await anonymous.disconnect()
 
 
 asyncio.run(main())

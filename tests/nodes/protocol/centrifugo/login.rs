@@ -1,4 +1,4 @@
-//! Logins by cookie, anonymous clients and protected channels, as the JavaScript library shows them to a program.
+//! Cookie logins, anonymous clients and protected channels, tested with the Centrifugo SDKs.
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,32 +19,32 @@ fn the_javascript_client_connects_by_cookie_and_anonymously() {
         return;
     }
     let has_failed = AtomicBool::new(false);
-    let (cluster, _) = logging_in(1, &ARGS, move |question| {
-        // The first login meets a backend that is broken.
+    let (cluster, _) = logging_in(1, &ARGS, move |callback| {
+        // The first login callback gets an invalid response.
         if has_failed.swap(true, Ordering::Relaxed) {
-            by_cookie(question)
+            by_cookie(callback)
         } else {
             "an error page".to_owned()
         }
     });
     let mut sandbox = Sandbox::new(cluster);
-    let program = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo/login.mjs"));
-    sandbox.write("login.mjs", &program.expect("a program"));
+    let script = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo/login.mjs"));
+    sandbox.write("login.mjs", &script.expect("the script exists"));
     let mut running = sandbox.start(&format!(
         "node login.mjs {} {} {}",
         sandbox.cluster.nodes[0].listen,
         signed(json!({"channel": "$news:1"})),
         signed(json!({"channel": "$news:1", "sub": "alice"})),
     ));
-    wait_until(6 * PATIENCE, "the client has ended", || {
+    wait_until(6 * PATIENCE, "the client has exited", || {
         running.status().is_some()
     });
-    let expected = r##"asked ["connect",{"cookie":"user=alice"},{"n":1},"app","2"]
+    let expected = r##"callback ["connect",{"cookie":"user=alice"},{"n":1},"app","2"]
 alice ["ok",103,"ok",103,102,103,"ok"]
 publish 102
 join "club"
 stream ["#bob"]
-refused 3500
+rejected 3500
 expired 3005
 anonymous [[],"ok",103,103,"ok"]
 "##;
@@ -52,18 +52,18 @@ anonymous [[],"ok",103,103,"ok"]
 }
 
 #[test]
-fn the_python_client_connects_again_when_its_login_expires() {
+fn the_python_client_reconnects_when_its_login_expires() {
     if !Sandbox::can_run("python login.py") {
         return;
     }
     let mut sandbox = Sandbox::new(logging_in(1, &ARGS, by_cookie).0);
-    let program = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo/login.py"));
-    sandbox.write("login.py", &program.expect("a program"));
+    let script = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo/login.py"));
+    sandbox.write("login.py", &script.expect("the script exists"));
     let mut running = sandbox.start(&format!(
         "python login.py {}",
         sandbox.cluster.nodes[0].listen
     ));
-    wait_until(6 * PATIENCE, "the client has ended", || {
+    wait_until(6 * PATIENCE, "the client has exited", || {
         running.status().is_some()
     });
     assert_eq!(

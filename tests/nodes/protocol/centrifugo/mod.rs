@@ -1,4 +1,4 @@
-//! Centrifugo's client libraries, unchanged, connect to Ringpost.
+//! Compatibility tests that run unmodified Centrifugo SDKs against Ringpost.
 
 mod claims;
 mod conversations;
@@ -24,20 +24,20 @@ const WEBSOCKET: (&str, &str) = ("ws", "websocket");
 
 /// The parsed output of a client.
 #[derive(Debug, Default)]
-struct Heard {
-    /// Received numbers by channel and sender.
-    got: BTreeMap<(String, String), Vec<u64>>,
-    /// Channels and numbers of messages that were published again.
-    again: BTreeSet<(String, u64)>,
-    /// Count of published messages by channel, printed at the end.
+struct ClientOutput {
+    /// Numbers received, keyed by channel and sender.
+    received: BTreeMap<(String, String), Vec<u64>>,
+    /// The channel and number of each publish that was retried.
+    retried: BTreeSet<(String, u64)>,
+    /// Number of messages published per channel, which the client prints when it stops.
     sent: BTreeMap<String, u64>,
     /// Unexpected lines.
-    faults: Vec<String>,
+    unexpected: Vec<String>,
 }
 
-impl Heard {
-    fn of(running: &Running) -> Self {
-        let mut heard = Self::default();
+impl ClientOutput {
+    fn parse(running: &Running) -> Self {
+        let mut parsed = Self::default();
         // The last line may be incomplete.
         let output = running.output();
         let (lines, _) = output.rsplit_once('\n').unwrap_or_default();
@@ -46,39 +46,39 @@ impl Heard {
             match words[..] {
                 ["got", .., "stop"] | ["subscribed" | "error", ..] => {}
                 ["got", channel, from, number] => {
-                    let of = (channel.to_owned(), from.to_owned());
-                    heard
-                        .got
-                        .entry(of)
+                    let key = (channel.to_owned(), from.to_owned());
+                    parsed
+                        .received
+                        .entry(key)
                         .or_default()
                         .push(number.parse().expect("a number"));
                 }
                 ["again", channel, number, ..] => {
                     let number = number.parse().expect("a number");
-                    heard.again.insert((channel.to_owned(), number));
+                    parsed.retried.insert((channel.to_owned(), number));
                 }
                 ["sent", channel, count] => {
                     let count = count.parse().expect("a number");
-                    heard.sent.insert(channel.to_owned(), count);
+                    parsed.sent.insert(channel.to_owned(), count);
                 }
-                _ => heard.faults.push(line.to_owned()),
+                _ => parsed.unexpected.push(line.to_owned()),
             }
         }
-        heard
+        parsed
     }
 
     fn count(&self) -> usize {
-        self.got.values().map(Vec::len).sum()
+        self.received.values().map(Vec::len).sum()
     }
 }
 
-/// Two clients of the same library that write to each other and to a room.
-struct Talk {
+/// Two clients of the same SDK that publish to each other and to a room.
+struct Traffic {
     sandbox: Sandbox,
     users: [Running; 2],
 }
 
-impl Talk {
+impl Traffic {
     const USERS: [&str; 2] = ["alice", "bob"];
 
     /// Starts both clients. `urls` has the scheme and the last path segment of each client's URL.
@@ -88,8 +88,8 @@ impl Talk {
         }
         let cluster = taking_tokens(Cluster::reserve(3)).with(&["--compression", "auto"]);
         let mut sandbox = Sandbox::new(cluster.started());
-        let program = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo").join(file));
-        sandbox.write(file, &program.expect("a program"));
+        let script = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo").join(file));
+        sandbox.write(file, &script.expect("the script exists"));
         let mut start = |index: usize, encoding| {
             let (user, peer) = (Self::USERS[index], Self::USERS[1 - index]);
             let permissions = json!({"sub": user, "rooms": {"talk": "rw"}, "users": {peer: "w"}});
@@ -101,19 +101,22 @@ impl Talk {
             ))
         };
         let users = [start(0, "json"), start(1, "protobuf")];
-        let mut talk = Self { sandbox, users };
-        talk.wait_for_more();
-        Some(talk)
+        let mut traffic = Self { sandbox, users };
+        traffic.wait_for_more();
+        Some(traffic)
     }
 
     /// Waits until both clients have received more than 100 new messages.
     #[track_caller]
     fn wait_for_more(&mut self) {
-        let before = self.users.each_ref().map(|user| Heard::of(user).count());
+        let before = self
+            .users
+            .each_ref()
+            .map(|user| ClientOutput::parse(user).count());
         wait_until(6 * PATIENCE, "both clients receive messages", || {
             let more = self.users.iter().zip(before);
             more.into_iter()
-                .all(|(user, before)| Heard::of(user).count() > before + 100)
+                .all(|(user, before)| ClientOutput::parse(user).count() > before + 100)
         });
     }
 
@@ -123,21 +126,21 @@ impl Talk {
             |user| json!({"from": "backend", "to": {"user": user}, "id": user, "body": "stop"});
         let stop = json!(Self::USERS.map(stop)).to_string();
         let admin = self.sandbox.cluster.nodes[0].admin;
-        let answer = http::call(admin, ("POST", "/v1/send"), &[], stop.as_bytes());
-        assert_eq!(answer.expect("an answer").status, 200);
+        let response = http::call(admin, ("POST", "/v1/send"), &[], stop.as_bytes());
+        assert_eq!(response.expect("a response").status, 200);
         wait_until(3 * PATIENCE, "both clients have stopped writing", || {
             self.users
                 .iter_mut()
-                .all(|user| Heard::of(user).sent.len() == 2)
+                .all(|user| ClientOutput::parse(user).sent.len() == 2)
         });
         // Messages in flight may still arrive.
-        let heard = || self.users.each_ref().map(Heard::of);
+        let parse_outputs = || self.users.each_ref().map(ClientOutput::parse);
         let is_complete = || {
-            let heard = heard();
+            let outputs = parse_outputs();
             let last = |index: usize, channel: &str, from: usize| {
-                let of = (channel.to_owned(), Self::USERS[from].to_owned());
-                let last = heard[index].got.get(&of).and_then(|all| all.last());
-                last.map(|last| last + 1) == heard[from].sent.get(channel).copied()
+                let key = (channel.to_owned(), Self::USERS[from].to_owned());
+                let last = outputs[index].received.get(&key).and_then(|all| all.last());
+                last.map(|last| last + 1) == outputs[from].sent.get(channel).copied()
             };
             let inbox = |user: usize| format!("#{}", Self::USERS[user]);
             (0..2).all(|user| {
@@ -145,34 +148,38 @@ impl Talk {
             })
         };
         wait_until(PATIENCE, "all messages have arrived", is_complete);
-        let heard = heard();
-        for (user, one) in heard.iter().enumerate() {
-            assert!(one.faults.is_empty(), "{:?}", one.faults);
-            for ((channel, from), got) in &one.got {
-                let sender = &heard[usize::from(from == Self::USERS[1])];
-                // The sender may have written to the room before this client joined.
-                let mut next = if channel == "talk" { got[0] } else { 0 };
-                for number in got {
-                    let may_repeat = sender.again.contains(&(channel.clone(), *number));
+        let outputs = parse_outputs();
+        for (user, output) in outputs.iter().enumerate() {
+            assert!(output.unexpected.is_empty(), "{:?}", output.unexpected);
+            for ((channel, from), received) in &output.received {
+                let sender = if from == Self::USERS[0] {
+                    &outputs[0]
+                } else {
+                    &outputs[1]
+                };
+                // The sender may have published to the room before this client joined.
+                let mut next = if channel == "talk" { received[0] } else { 0 };
+                for number in received {
+                    let may_be_duplicate = sender.retried.contains(&(channel.clone(), *number));
                     assert!(
-                        *number == next || *number < next && may_repeat,
+                        *number == next || *number < next && may_be_duplicate,
                         "user {user} got {number} from {from} in {channel} instead of {next}"
                     );
                     next = next.max(number + 1);
                 }
                 println!(
-                    "{from} to {channel}: {} messages, {} published again",
-                    got.len(),
-                    sender.again.len()
+                    "{from} to {channel}: {} messages, {} retried",
+                    received.len(),
+                    sender.retried.len()
                 );
             }
         }
     }
 }
 
-/// Kills a node without clients and a node with a client, and then restarts all nodes one after the other.
+/// Kills a node without clients and then one with a client, and finishes with a rolling restart.
 fn survives_crashes_and_restarts(command: &str, file: &str, urls: [(&str, &str); 2]) {
-    let Some(mut talk) = Talk::start(command, file, urls) else {
+    let Some(mut traffic) = Traffic::start(command, file, urls) else {
         return;
     };
     for (node, signal) in [
@@ -182,16 +189,16 @@ fn survives_crashes_and_restarts(command: &str, file: &str, urls: [(&str, &str);
         (1, Signal::Terminate),
         (2, Signal::Terminate),
     ] {
-        let cluster = &mut talk.sandbox.cluster;
+        let cluster = &mut traffic.sandbox.cluster;
         cluster.nodes[node].signal(signal);
         if signal == Signal::Terminate {
             cluster.nodes[node].wait_exit(3 * PATIENCE);
         }
         cluster.nodes[node].start();
         cluster.wait_settled(3 * PATIENCE);
-        talk.wait_for_more();
+        traffic.wait_for_more();
     }
-    talk.finish();
+    traffic.finish();
 }
 
 #[test]
@@ -241,13 +248,13 @@ fn only_a_subscription_with_a_token_expires() {
 }
 
 #[test]
-fn the_admin_address_tells_the_clients_of_each_protocol_that_they_have_the_wrong_port() {
+fn the_admin_port_tells_clients_that_they_have_the_wrong_port() {
     let cluster = Cluster::of(1, &[]);
     for path in ["/ws", "/locate", "/connection/websocket", "/emulation"] {
-        let answer = cluster.nodes[0].get_admin(path);
-        assert_eq!(answer.status, 404, "{path}");
+        let response = cluster.nodes[0].get_admin(path);
+        assert_eq!(response.status, 404, "{path}");
         assert!(
-            answer.text().contains("this is the admin address"),
+            response.text().contains("this is the admin address"),
             "{path}"
         );
     }
@@ -258,8 +265,8 @@ fn emulation_requests_need_an_existing_session() {
     let cluster = Cluster::of(2, &[]);
     let listen = cluster.nodes[0].listen;
     let status = |method, path, body: &str| {
-        let answer = http::call(listen, (method, path), &[], body.as_bytes());
-        answer.expect("an answer").status
+        let response = http::call(listen, (method, path), &[], body.as_bytes());
+        response.expect("a response").status
     };
     for node in ["n1", "n2"] {
         let command = json!({"session": "0123", "node": node, "data": "{}"}).to_string();
@@ -268,8 +275,8 @@ fn emulation_requests_need_an_existing_session() {
     assert_eq!(status("POST", "/emulation", "{}"), 400);
     assert_eq!(status("GET", "/emulation", ""), 405);
     assert_eq!(status("OPTIONS", "/connection/http_stream", ""), 204);
-    let too_much = "x".repeat(1024 * 1024);
-    assert_eq!(status("POST", "/emulation", &too_much), 413);
+    let oversized = "x".repeat(1024 * 1024);
+    assert_eq!(status("POST", "/emulation", &oversized), 413);
 }
 
 #[test]
@@ -279,8 +286,8 @@ fn the_javascript_client_can_do_what_its_tokens_allow() {
     }
     let cluster = taking_tokens(Cluster::reserve(1)).started();
     let mut sandbox = Sandbox::new(cluster);
-    let program = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo/features.mjs"));
-    sandbox.write("features.mjs", &program.expect("a program"));
+    let script = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo/features.mjs"));
+    sandbox.write("features.mjs", &script.expect("the script exists"));
     let address = sandbox.cluster.nodes[0].listen;
     let permissions = json!({"sub": "alice", "rooms": {"open": "rw"}, "channels": ["news"], "subs": {"team": {}}});
     let expired = issuer::sign_with_secret(
@@ -292,7 +299,7 @@ fn the_javascript_client_can_do_what_its_tokens_allow() {
         "node features.mjs ws://{address}/connection/websocket {} {expired} {subscription}",
         signed(permissions)
     ));
-    wait_until(6 * PATIENCE, "the client has ended", || {
+    wait_until(6 * PATIENCE, "the client has exited", || {
         running.status().is_some()
     });
     let expected = r##"server-side ["#alice","news","team"]
@@ -300,8 +307,8 @@ closed unsubscribed 103
 private unsubscribed 103
 private "subscribed"
 publish {}
-heard [{"n":1},"alice","string"]
-publish to a stranger "error 103"
+received [{"n":1},"alice","string"]
+publish to another user "error 103"
 history [1,2]
 latest [3,2]
 since [2,3]
@@ -312,7 +319,7 @@ presence ["alice"]
 stats {"numUsers":1,"numClients":1}
 rpc "error 108"
 open unsubscribed 0
-nobody [{"clients":{}},{"numUsers":0,"numClients":0}]
+empty [{"clients":{}},{"numUsers":0,"numClients":0}]
 "##;
     assert_eq!(running.output(), expected);
 }

@@ -1,4 +1,4 @@
-//! Client ids, infos, presence, joins and leaves, as the JavaScript library shows them to a program.
+//! Client IDs, client info, presence, and join and leave events, tested with the JavaScript SDK.
 
 use std::fs;
 
@@ -31,33 +31,33 @@ presence = "anyone"
 push_join_leave = true
 "#;
 
-/// Starts three nodes, and one scene of `presence.mjs`.
-fn start(scene: &str) -> Option<(Sandbox, Running)> {
+/// Starts three nodes and one scenario from `presence.mjs`.
+fn start(scenario: &str) -> Option<(Sandbox, Running)> {
     if !Sandbox::can_run("node presence.mjs") {
         return None;
     }
     let cluster = taking_tokens(Cluster::reserve(3)).with_rules(RULES);
     let mut sandbox = Sandbox::new(cluster.started());
-    let program = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo/presence.mjs"));
-    sandbox.write("presence.mjs", &program.expect("a program"));
+    let script = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo/presence.mjs"));
+    sandbox.write("presence.mjs", &script.expect("the script exists"));
     let nodes = sandbox.cluster.nodes.iter();
     let nodes: Vec<_> = nodes.map(|node| node.listen.to_string()).collect();
     let nodes = nodes.join(" ");
-    let running = sandbox.start(&format!("node presence.mjs {scene} '{SECRET}' {nodes}"));
+    let running = sandbox.start(&format!("node presence.mjs {scenario} '{SECRET}' {nodes}"));
     Some((sandbox, running))
 }
 
-/// Waits for the end of a scene, or for its first unexpected line.
+/// Asserts that a scenario prints `expected`, failing early on the first unexpected line.
 #[track_caller]
 fn assert_prints(mut running: Running, expected: &str) {
-    wait_until(3 * PATIENCE, "the client has ended", || {
+    wait_until(3 * PATIENCE, "the client has exited", || {
         running.status().is_some() || !expected.starts_with(&running.output())
     });
     assert_eq!(running.output(), expected);
 }
 
 #[test]
-fn each_connection_has_its_own_id_infos_presence_join_and_leave() {
+fn each_connection_has_its_own_id_info_presence_and_events() {
     let Some((_sandbox, running)) = start("tabs") else {
         return;
     };
@@ -71,7 +71,7 @@ history ["second/alice/guest","first/alice/Alice"]
 presence ["bob/bob/Robert/regular","first/alice/Alice","second/alice/guest"]
 stats {"numUsers":2,"numClients":3}
 unsubscribed [["leave bob/bob/Robert/regular"],["leave bob/bob/Robert/regular"]]
-not asked []
+not requested []
 closed [["leave second/alice/guest"],["leave second/alice"]]
 by rules [["join first/alice/Alice","join bob/bob/Robert"],[]]
 "#;
@@ -79,17 +79,17 @@ by rules [["join first/alice/Alice","join bob/bob/Robert"],[]]
 }
 
 #[test]
-fn the_clients_of_a_dead_node_leave_once_and_new_owners_cause_no_events() {
+fn a_dead_nodes_clients_leave_once_and_failover_causes_no_events() {
     kill_and_restart(true);
 }
 
-/// The new process is the home of rooms whose clients it has never seen.
+/// The restarted process owns rooms whose clients it has never seen.
 #[test]
-fn the_clients_of_a_node_that_is_restarted_at_once_leave_once() {
+fn a_quickly_restarted_nodes_clients_leave_once() {
     kill_and_restart(false);
 }
 
-fn kill_and_restart(is_noticed: bool) {
+fn kill_and_restart(wait_for_detection: bool) {
     let Some((mut sandbox, running)) = start("owners") else {
         return;
     };
@@ -98,7 +98,7 @@ fn kill_and_restart(is_noticed: bool) {
     });
     let cluster = &mut sandbox.cluster;
     cluster.nodes[2].signal(Signal::Kill);
-    if is_noticed {
+    if wait_for_detection {
         cluster.wait_down("n3", PATIENCE);
     }
     cluster.nodes[2].start();

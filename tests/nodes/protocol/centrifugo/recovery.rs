@@ -1,4 +1,4 @@
-//! Positions, recovery and renewals, as the JavaScript library shows them to a program.
+//! Positions, recovery and token refresh, tested with the JavaScript SDK.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -13,28 +13,28 @@ use crate::docs::markdown::root;
 use crate::docs::sandbox::Sandbox;
 use crate::docs::snippets::{SECRET, signed, taking_tokens};
 
-/// Runs one scene of `recovery.mjs` against the first node, and checks what it prints.
+/// Runs a scenario from `recovery.mjs` against the first node, and checks its output.
 #[track_caller]
-fn play(cluster: Cluster, scene: &str, arguments: &[&str], expected: &str) {
+fn run_scenario(cluster: Cluster, scenario: &str, arguments: &[&str], expected: &str) {
     if !Sandbox::can_run("node recovery.mjs") {
         return;
     }
     let mut sandbox = Sandbox::new(cluster.started());
-    let program = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo/recovery.mjs"));
-    sandbox.write("recovery.mjs", &program.expect("a program"));
+    let script = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo/recovery.mjs"));
+    sandbox.write("recovery.mjs", &script.expect("the script exists"));
     let node = &sandbox.cluster.nodes[0];
     let (listen, admin, arguments) = (node.listen, node.admin, arguments.join(" "));
     let mut running = sandbox.start(&format!(
-        "node recovery.mjs {scene} {listen} {admin} {arguments}"
+        "node recovery.mjs {scenario} {listen} {admin} {arguments}"
     ));
-    wait_until(6 * PATIENCE, "the client has ended", || {
+    wait_until(6 * PATIENCE, "the client has exited", || {
         running.status().is_some()
     });
     assert_eq!(running.output(), expected);
 }
 
 #[test]
-fn a_subscription_gets_all_that_it_has_missed_or_nothing() {
+fn recovery_is_all_or_nothing() {
     let rules = "[[room]]\nname = \"short\"\njoin = \"anyone\"\nmessages = 2\n\n\
         [[room]]\nname = \"*\"\njoin = \"anyone\"\n";
     let expected = r#"no epoch, offset 0 [true,true,true,[1,2,3,"live"]]
@@ -48,7 +48,7 @@ large history [40,0,39]
 large history, reversed [30,39,10]
 large recovery [true,41]
 "#;
-    play(
+    run_scenario(
         Cluster::reserve(3).with_rules(rules),
         "rooms",
         &[],
@@ -57,24 +57,24 @@ large recovery [true,41]
 }
 
 #[test]
-fn a_message_in_the_personal_channel_comes_on_one_page_only() {
-    let expected = r#"first page ["waiting","second","end"]
-second page ["end"]
+fn a_personal_channel_message_is_not_redelivered_to_the_next_tab() {
+    let expected = r#"first tab ["waiting","second","end"]
+second tab ["end"]
 from another server [true,false,["end"]]
-next page ["end"]
+next tab ["end"]
 "#;
-    play(Cluster::reserve(3), "inbox", &[], expected);
+    run_scenario(Cluster::reserve(3), "inbox", &[], expected);
 }
 
 #[test]
 fn quiet_channels_are_recovered_after_their_first_position_has_expired() {
     let ages = "--inbox-age 3s --room-age 3s --dedupe-window 2s --request-timeout 1s";
     let cluster = Cluster::reserve(1).with(&ages.split(' ').collect::<Vec<_>>());
-    play(cluster, "quiet", &[], "not recovered []\n");
+    run_scenario(cluster, "quiet", &[], "not recovered []\n");
 }
 
 #[test]
-fn the_library_gets_another_token_after_an_expired_one_at_a_refresh() {
+fn the_sdk_fetches_a_new_token_after_refreshing_with_an_expired_one() {
     let token = |seconds_ago, left| {
         let claims = json!({"sub": "alice", "exp": issuer::now() - seconds_ago + left});
         issuer::sign_with_secret(SECRET, &claims)
@@ -82,7 +82,7 @@ fn the_library_gets_another_token_after_an_expired_one_at_a_refresh() {
     let tokens = [token(0, 600), token(600, 0)];
     let cluster = taking_tokens(Cluster::reserve(1));
     let arguments = tokens.each_ref().map(String::as_str);
-    play(
+    run_scenario(
         cluster,
         "refresh",
         &arguments,
@@ -91,16 +91,16 @@ fn the_library_gets_another_token_after_an_expired_one_at_a_refresh() {
 }
 
 #[test]
-fn the_backend_is_asked_about_many_subscriptions_at_once_and_gets_their_data() {
+fn subscription_callbacks_run_concurrently_and_include_their_data() {
     let [backend, ..] = free_addresses(Ipv4Addr::LOCALHOST.into());
     let cluster = taking_tokens(Cluster::reserve(1));
     let secret = cluster.write_rules("").with_file_name("webhook-secret");
-    fs::write(&secret, SECRET).expect("a file");
+    fs::write(&secret, SECRET).expect("the directory is writable");
     let (url, secret) = (format!("http://{backend}/"), secret.display().to_string());
     let cluster = cluster
         .with_rules("[[room]]\nname = \"*\"\njoin = \"backend\"\n")
         .with(&["--access-url", &url, "--webhook-secret-file", &secret]);
     let (port, token) = (backend.port().to_string(), signed(json!({"sub": "alice"})));
-    let expected = "subscribed 29\nrefused [\"room7\"]\nasked again with data true\n";
-    play(cluster, "backend", &[&port, &token], expected);
+    let expected = "subscribed 29\nrejected [\"room7\"]\nrenewed with data true\n";
+    run_scenario(cluster, "backend", &[&port, &token], expected);
 }

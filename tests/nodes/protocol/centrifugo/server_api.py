@@ -1,4 +1,4 @@
-"""A backend with `cent`, and clients with `centrifuge-python`. Each call goes to the next of three nodes."""
+"""Runs a `cent` backend against `centrifuge-python` clients. API calls rotate over three nodes."""
 
 import asyncio
 import itertools
@@ -9,45 +9,45 @@ import time
 import cent
 from centrifuge import Client, ClientEventHandler, SubscriptionEventHandler
 
-# Ends this process if the test has died.
+# Exit eventually if the test process has died.
 signal.alarm(300)
 setup = json.load(open("setup.json"))
 
 
 class Events(ClientEventHandler, SubscriptionEventHandler):
-    """Records what a client hears, in any channel but its inbox."""
+    """Records a client's events, except for subscription changes on its inbox channel."""
 
     def __init__(self):
-        self.heard = asyncio.Queue()
+        self.queue = asyncio.Queue()
 
-    def note(self, channel, *event):
+    def record(self, channel, *event):
         if not channel.startswith("#"):
-            self.heard.put_nowait(event)
+            self.queue.put_nowait(event)
 
     async def on_connected(self, context):
         self.id = context.client
-        self.note("", "connected")
+        self.record("", "connected")
 
     async def on_subscribed(self, context):
-        self.note(context.channel, "subscribed", context.channel, context.data)
+        self.record(context.channel, "subscribed", context.channel, context.data)
 
     async def on_unsubscribed(self, context):
-        self.note(context.channel, "unsubscribed", context.channel)
+        self.record(context.channel, "unsubscribed", context.channel)
 
     async def on_publication(self, context):
         self.last = context.pub
-        self.note("", "got", context.pub.data)
+        self.record("", "got", context.pub.data)
 
     async def on_disconnected(self, context):
-        self.note("", "disconnected", context.code, context.reason)
+        self.record("", "disconnected", context.code, context.reason)
 
     async def on_connecting(self, context):
         if context.code != 0:
-            self.note("", "connecting", context.code)
+            self.record("", "connecting", context.code)
 
     async def expect(self, *event):
-        heard = await asyncio.wait_for(self.heard.get(), setup["patience"])
-        assert heard == event, f"{heard} instead of {event}"
+        actual = await asyncio.wait_for(self.queue.get(), setup["timeout"])
+        assert actual == event, f"{actual} instead of {event}"
 
 
 async def connect(node, user):
@@ -71,9 +71,13 @@ async def error_of(method, **fields):
 
 
 async def publishing():
-    first = await call("publish", channel="news", data=0, tags={"a": "b"}, idempotency_key="k" * 100)
+    first = await call(
+        "publish", channel="news", data=0, tags={"a": "b"}, idempotency_key="k" * 100
+    )
     for _ in range(3):
-        assert await call("publish", channel="news", data="other", idempotency_key="k" * 100) == first
+        assert (
+            await call("publish", channel="news", data="other", idempotency_key="k" * 100) == first
+        )
     assert (await call("publish", channel="news", data="lost", skip_history=True)).offset == 0
     assert await error_of("publish", channel="unknown:news", data=1) == 102
 
@@ -85,7 +89,11 @@ async def publishing():
     assert [it.data for it in history.publications] == [0] + texts
     assert [it.offset for it in history.publications] == [it.offset for it in [first] + replies]
     assert (history.epoch, history.offset) == (first.epoch, replies[-1].offset)
-    assert history.publications[0].model_dump(exclude_none=True) == {"data": 0, "offset": first.offset, "tags": {"a": "b"}}
+    assert history.publications[0].model_dump(exclude_none=True) == {
+        "data": 0,
+        "offset": first.offset,
+        "tags": {"a": "b"},
+    }
 
     async def read(**fields):
         result = await call("history", channel="news", **fields)
@@ -97,7 +105,10 @@ async def publishing():
     since = cent.StreamPosition(offset=replies[1].offset)
     assert await read(limit=2, since=since) == texts[2:4]
     assert await read(limit=-1, since=since, reverse=True) == [texts[0], 0]
-    assert await error_of("history", channel="news", limit=1, since=cent.StreamPosition(epoch="xyz")) == 112
+    assert (
+        await error_of("history", channel="news", limit=1, since=cent.StreamPosition(epoch="xyz"))
+        == 112
+    )
     await call("history_remove", channel="news")
     assert (await call("history", channel="news", limit=-1)).publications == []
 
@@ -122,21 +133,33 @@ async def subscribing(ann, ann2, bob):
         await client.expect("subscribed", "team", "hello")
     for client in ann, ann2, bob:
         await client.expect("got", "new")
-        assert (client.last.offset, client.last.info, client.last.tags) == (sent.offset, None, {"a": "b"})
+        assert (client.last.offset, client.last.info, client.last.tags) == (
+            sent.offset,
+            None,
+            {"a": "b"},
+        )
 
     presence = (await call("presence", channel="team")).presence
     described = {id: (it.client, it.user, it.chan_info) for id, it in presence.items()}
     assert described == {it.id: (it.id, "ann", {"role": "admin"}) for it in (ann, ann2)}, presence
     stats = await call("presence_stats", channel="team")
     assert (stats.num_clients, stats.num_users) == (2, 1)
-    assert (await call("channels", pattern="t?a*")).model_dump() == {"channels": {"team": {"num_clients": 3}}}
+    assert (await call("channels", pattern="t?a*")).model_dump() == {
+        "channels": {"team": {"num_clients": 3}}
+    }
     assert (await call("channels", pattern="tea")).channels == {}
     nodes = (await call("info")).nodes
     counts = [(it.name, it.num_clients, it.num_users, it.num_channels, it.num_subs) for it in nodes]
     assert counts == [(f"n{number}", 1, 1, 1, 1) for number in (1, 2, 3)], counts
     assert all(it.uptime < 600 for it in nodes), nodes
 
-    await call("refresh", user="ann", client=ann.id, expire_at=int(time.time()) + 3600, info={"name": "Ann"})
+    await call(
+        "refresh",
+        user="ann",
+        client=ann.id,
+        expire_at=int(time.time()) + 3600,
+        info={"name": "Ann"},
+    )
     while (await call("presence", channel="team")).presence[ann.id].conn_info != {"name": "Ann"}:
         await asyncio.sleep(0.05)
 
@@ -147,13 +170,18 @@ async def subscribing(ann, ann2, bob):
     for client in ann2, bob:
         await client.expect("unsubscribed", "team")
         await client.expect("got", "personal")
-    both = [await asyncio.wait_for(ann.heard.get(), setup["patience"]) for _ in range(2)]
+    both = [await asyncio.wait_for(ann.queue.get(), setup["timeout"]) for _ in range(2)]
     assert sorted(both) == [("got", "personal"), ("got", "private")]
 
 
 async def closing(ann, ann2, bob):
     await call("disconnect", user="ann", client="no such client")
-    await call("disconnect", user="ann", whitelist=[ann.id], disconnect=cent.Disconnect(code=4501, reason="banned"))
+    await call(
+        "disconnect",
+        user="ann",
+        whitelist=[ann.id],
+        disconnect=cent.Disconnect(code=4501, reason="banned"),
+    )
     await ann2.expect("disconnected", 4501, "banned")
     await call("disconnect", user="ann")
     await ann.expect("disconnected", 3503, "force disconnect")
@@ -163,7 +191,9 @@ async def closing(ann, ann2, bob):
 
 async def main():
     global backends
-    sessions = [cent.AsyncClient(url, setup["key"], timeout=setup["patience"]) for url in setup["backends"]]
+    sessions = [
+        cent.AsyncClient(url, setup["key"], timeout=setup["timeout"]) for url in setup["backends"]
+    ]
     backends = itertools.cycle(sessions)
     await publishing()
     clients = [await connect(node, user) for node, user in enumerate(["ann", "ann", "bob"])]

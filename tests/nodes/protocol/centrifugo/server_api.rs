@@ -1,4 +1,4 @@
-//! Centrifugo's backend libraries, unchanged, call the admin address.
+//! Centrifugo's server API on the admin port, tested with unmodified backend libraries.
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,10 +17,10 @@ use crate::messaging::tokens::logins::{by_cookie, logging_in};
 const KEY: &str = "first-key-0123456789abcdef";
 
 fn post(node: &Node, path: &str, headers: &[(&str, &str)], body: &str) -> Response {
-    http::call(node.admin, ("POST", path), headers, body.as_bytes()).expect("an answer")
+    http::call(node.admin, ("POST", path), headers, body.as_bytes()).expect("a response")
 }
 
-/// Calls a method of a node without keys, and returns the body of the response.
+/// Calls a server API method without an API key, and returns the response body.
 #[track_caller]
 fn call(node: &Node, method: &str, params: &Value) -> Value {
     let response = post(node, &format!("/api/{method}"), &[], &params.to_string());
@@ -28,7 +28,7 @@ fn call(node: &Node, method: &str, params: &Value) -> Value {
     response.json()
 }
 
-/// Opens a session of Ringpost's own protocol that stays on this node.
+/// Opens a native-protocol session that is never redirected from this node.
 fn session_at(node: &Node, query: &str) -> Client {
     let url = format!("ws://{}/ws?{query}&redirect=never", node.listen);
     let mut client = Client::connect(&url).expect("the handshake succeeds");
@@ -37,7 +37,7 @@ fn session_at(node: &Node, query: &str) -> Client {
 }
 
 #[test]
-fn the_python_libraries_of_backends_and_clients_work_together() {
+fn the_python_backend_library_and_client_sdk_work_together() {
     if !Sandbox::can_run("python server_api.py") {
         return;
     }
@@ -49,13 +49,13 @@ fn the_python_libraries_of_backends_and_clients_work_together() {
         "clients": urls(|node| format!("ws://{}/connection/websocket", node.listen)),
         "tokens": {"ann": signed(json!({"sub": "ann"})), "bob": signed(json!({"sub": "bob"}))},
         "key": KEY,
-        "patience": 3 * PATIENCE.as_secs(),
+        "timeout": 3 * PATIENCE.as_secs(),
     });
     sandbox.write("setup.json", &setup.to_string());
-    let program = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo/server_api.py"));
-    sandbox.write("server_api.py", &program.expect("a program"));
+    let script = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo/server_api.py"));
+    sandbox.write("server_api.py", &script.expect("the script exists"));
     let mut running = sandbox.start("python server_api.py");
-    wait_until(12 * PATIENCE, "the program has ended", || {
+    wait_until(12 * PATIENCE, "the script has exited", || {
         running.status().is_some()
     });
     assert!(
@@ -66,7 +66,7 @@ fn the_python_libraries_of_backends_and_clients_work_together() {
 }
 
 #[test]
-fn the_server_api_needs_a_key_and_tells_errors_in_the_way_that_was_asked_for() {
+fn the_server_api_requires_a_key_and_honors_the_error_mode() {
     let mut cluster = Cluster::reserve(1);
     let file = cluster.directory.join("keys");
     fs::write(&file, KEY).expect("the directory is writable");
@@ -113,13 +113,13 @@ fn the_server_api_needs_a_key_and_tells_errors_in_the_way_that_was_asked_for() {
     let rejected = post(node, "/api/publish", &[key, transport], "{}");
     let error = r#"{"code":107,"message":"bad request"}"#;
     assert_eq!((rejected.status, &*rejected.text()), (400, error));
-    let old = "{\"id\":1,\"method\":\"publish\"}\n{\"method\":\"channels\",\"params\":{}}";
-    let answers = format!("{{\"id\":1,\"error\":{error}}}\n{{\"result\":{{\"channels\":{{}}}}}}");
-    assert_eq!(post(node, "/api", &[key], old).text(), answers);
+    let legacy_body = "{\"id\":1,\"method\":\"publish\"}\n{\"method\":\"channels\",\"params\":{}}";
+    let expected = format!("{{\"id\":1,\"error\":{error}}}\n{{\"result\":{{\"channels\":{{}}}}}}");
+    assert_eq!(post(node, "/api", &[key], legacy_body).text(), expected);
 }
 
 #[test]
-fn a_subscription_by_a_backend_outlasts_a_new_token_but_not_its_own_end() {
+fn a_server_side_subscription_survives_a_token_refresh_but_still_expires() {
     let cluster = taking_tokens(Cluster::reserve(1))
         .with(&["--max-rooms-per-session", "2"])
         .started();
@@ -160,74 +160,74 @@ fn a_subscription_by_a_backend_outlasts_a_new_token_but_not_its_own_end() {
 }
 
 #[test]
-fn an_empty_user_selects_the_anonymous_clients_and_no_others() {
+fn an_empty_user_selects_only_anonymous_clients() {
     let cluster = taking_tokens(Cluster::reserve(1))
         .with(&["--anonymous"])
         .started();
     let node = &cluster.nodes[0];
     let mut bob = session_at(node, &format!("token={}", signed(json!({"sub": "bob"}))));
-    let mut stranger = session_at(node, "");
+    let mut anonymous = session_at(node, "");
     call(node, "subscribe", &json!({"user": "", "channel": "news"}));
     call(node, "publish", &json!({"channel": "news", "data": 1}));
-    stranger.expect("subscribed");
-    stranger.expect("message");
+    anonymous.expect("subscribed");
+    anonymous.expect("message");
     call(node, "disconnect", &json!({"disconnect": {"code": 4000}}));
-    assert_eq!(stranger.read_to_close(PATIENCE).1, Some(4000));
+    assert_eq!(anonymous.read_to_close(PATIENCE).1, Some(4000));
     bob.assert_quiet_and_alive();
 }
 
 #[test]
-fn a_node_considered_dead_carries_out_only_the_unsubscribes_that_it_has_missed() {
+fn a_node_declared_down_applies_only_the_unsubscribes_it_missed() {
     let mut cluster = Cluster::of(3, &[]);
     let mut bob = session_at(&cluster.nodes[2], "user=bob");
-    let order = |node: &Node, method, room| {
-        let answer = call(node, method, &json!({"user": "bob", "channel": room}));
-        assert_eq!(answer, json!({"result": {}}));
+    let command = |node: &Node, method, room| {
+        let response = call(node, method, &json!({"user": "bob", "channel": room}));
+        assert_eq!(response, json!({"result": {}}));
     };
     for (method, room) in [
         ("unsubscribe", "again"),
         ("subscribe", "again"),
         ("subscribe", "secret"),
     ] {
-        order(&cluster.nodes[0], method, room);
+        command(&cluster.nodes[0], method, room);
     }
     cluster.nodes[2].signal(Signal::Stop);
     cluster.wait_down("n3", 3 * PATIENCE);
-    order(&cluster.nodes[0], "unsubscribe", "secret");
+    command(&cluster.nodes[0], "unsubscribe", "secret");
     cluster.nodes[2].signal(Signal::Continue);
-    // Missed orders are repeated in their order, so an error about the other room would come first.
+    // Missed commands are replayed in order, so an error for the other room would come first.
     let removed = bob.find(3 * PATIENCE, |message| message["code"] == "not_allowed");
     assert_eq!(removed.expect("an error")["room"], "secret");
 }
 
 #[test]
-fn a_join_that_waits_for_the_backend_does_not_outlive_an_unsubscribe() {
-    let (meeting, is_first) = (Arc::new(Barrier::new(2)), AtomicBool::new(true));
-    let in_backend = Arc::clone(&meeting);
+fn an_unsubscribe_cancels_a_join_that_is_awaiting_authorization() {
+    let (barrier, is_first) = (Arc::new(Barrier::new(2)), AtomicBool::new(true));
+    let backend_barrier = Arc::clone(&barrier);
     let (cluster, _) = logging_in(1, &["--access-timeout", "30s"], move |_| {
         let allow = is_first.swap(false, Ordering::Relaxed);
         if allow {
-            // The test gives its order between these.
-            in_backend.wait();
-            in_backend.wait();
+            // The test sends its unsubscribe between these two waits.
+            backend_barrier.wait();
+            backend_barrier.wait();
         }
         json!({"allow": allow, "for_ms": 600_000}).to_string()
     });
     let node = &cluster.nodes[0];
     let mut bob = session_at(node, &format!("token={}", signed(json!({"sub": "bob"}))));
     bob.send_json(&json!({"type": "join", "id": "j", "room": "asked"}));
-    meeting.wait();
+    barrier.wait();
     call(
         node,
         "unsubscribe",
         &json!({"user": "bob", "channel": "asked"}),
     );
-    meeting.wait();
+    barrier.wait();
     assert_eq!(bob.reply_to("j", PATIENCE)["error"]["code"], "not_allowed");
 }
 
 #[test]
-fn an_unsubscribe_ends_the_presence_that_only_members_may_watch() {
+fn an_unsubscribe_ends_a_members_only_presence_subscription() {
     let (cluster, _) = logging_in(1, &[], by_cookie);
     let node = &cluster.nodes[0];
     let mut bob = session_at(node, &format!("token={}", signed(json!({"sub": "bob"}))));
@@ -243,7 +243,7 @@ fn an_unsubscribe_ends_the_presence_that_only_members_may_watch() {
         "unsubscribe",
         &json!({"user": "bob", "channel": "club"}),
     );
-    // One error is about the room, and one about its presence.
+    // One error for the room, and one for its presence subscription.
     for _ in 0..2 {
         assert!(
             bob.find(PATIENCE, |message| message["code"] == "not_allowed")
@@ -261,8 +261,8 @@ fn a_chat_with_personal_channels_gets_each_broadcast_once_and_recovers() {
     let mut sandbox = Sandbox::new(cluster.started());
     sandbox.write("personal.mjs", include_str!("personal.mjs"));
     let tokens = |user: &str| {
-        let of_channel = json!({"sub": user, "channel": format!("personal:{user}")});
-        json!({"connection": signed(json!({"sub": user})), "channel": signed(of_channel)})
+        let channel_claims = json!({"sub": user, "channel": format!("personal:{user}")});
+        json!({"connection": signed(json!({"sub": user})), "channel": signed(channel_claims)})
     };
     let nodes = &sandbox.cluster.nodes;
     let setup = json!({
@@ -272,7 +272,7 @@ fn a_chat_with_personal_channels_gets_each_broadcast_once_and_recovers() {
     });
     sandbox.write("setup.json", &setup.to_string());
     let mut running = sandbox.start("node personal.mjs");
-    wait_until(6 * PATIENCE, "the program has ended", || {
+    wait_until(6 * PATIENCE, "the script has exited", || {
         running.status().is_some()
     });
     assert_eq!(running.output(), "done\n");

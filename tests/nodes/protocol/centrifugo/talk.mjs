@@ -1,9 +1,14 @@
-// Writes numbers to a room and to another user with Centrifugo's JavaScript client, and prints the received messages.
+// Publishes increasing numbers to a room and to another user with the Centrifugo JavaScript SDK,
+// and prints the messages it receives.
 //
-// Arguments: URL, token, the other user, `json` or `protobuf`. With an HTTP URL, the client uses HTTP streaming.
+// Arguments: the URL, a token, the other user, and `json` or `protobuf`. An HTTP URL selects HTTP
+// streaming.
 //
-// Output: "got CHANNEL SENDER DATA" for a message, "again CHANNEL NUMBER" if a publish failed and is repeated,
-// "gap CHANNEL" if messages may be missing, "sent CHANNEL COUNT" at the end.
+// Output:
+// - "got CHANNEL SENDER DATA" for each message
+// - "again CHANNEL NUMBER" when a publish failed and will be retried
+// - "gap CHANNEL" when messages may be missing
+// - "sent CHANNEL COUNT" at the end
 
 import WebSocket from "ws";
 
@@ -13,12 +18,18 @@ const { Centrifuge } = await import(isProtobuf ? "centrifuge/build/protobuf" : "
 const encode = (data) => (isProtobuf ? new TextEncoder().encode(JSON.stringify(data)) : data);
 const decode = (data) => (isProtobuf ? JSON.parse(new TextDecoder().decode(data)) : data);
 
-// Ends this process if the test has died.
+// Exit eventually if the test process has died.
 setTimeout(() => process.exit(1), 300_000).unref();
 let isStopped = false;
 const endpoints = url.startsWith("http") ? [{ transport: "http_stream", endpoint: url }] : url;
 const emulationEndpoint = new URL("/emulation", url).href;
-const client = new Centrifuge(endpoints, { websocket: WebSocket, emulationEndpoint, token, protocol, maxReconnectDelay: 1000 });
+const client = new Centrifuge(endpoints, {
+  websocket: WebSocket,
+  emulationEndpoint,
+  token,
+  protocol,
+  maxReconnectDelay: 1000,
+});
 const room = client.newSubscription("talk");
 for (const source of [client, room]) {
   source.on("publication", ({ channel, data, info }) => {

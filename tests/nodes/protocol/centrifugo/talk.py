@@ -1,4 +1,4 @@
-"""The same program as talk.mjs, with Centrifugo's Python client."""
+"""The equivalent of talk.mjs for the Centrifugo Python SDK."""
 
 import asyncio
 import json
@@ -7,7 +7,7 @@ import sys
 
 from centrifuge import Client, ClientEventHandler, SubscriptionEventHandler
 
-# Ends this process if the test has died.
+# Exit eventually if the test process has died.
 signal.alarm(300)
 url, token, peer, protocol = sys.argv[1:5]
 is_protobuf = protocol == "protobuf"
@@ -18,36 +18,36 @@ def encode(data):
     return json.dumps(data).encode() if is_protobuf else data
 
 
-def say(*words):
+def emit(*words):
     print(*words, flush=True)
 
 
-def heard(channel, publication):
+def report_publication(channel, publication):
     global is_stopped
     data = json.loads(publication.data) if is_protobuf else publication.data
-    say("got", channel, publication.info.user, data)
+    emit("got", channel, publication.info.user, data)
     is_stopped |= data == "stop"
 
 
 def subscribed(channel, context):
     is_gap = context.was_recovering and not context.recovered
-    say("gap" if is_gap else "subscribed", channel)
+    emit("gap" if is_gap else "subscribed", channel)
 
 
 class Events(ClientEventHandler):
     async def on_publication(self, context):
-        heard(context.channel, context.pub)
+        report_publication(context.channel, context.pub)
 
     async def on_subscribed(self, context):
         subscribed(context.channel, context)
 
     async def on_disconnected(self, context):
-        say("disconnected", context.code, context.reason)
+        emit("disconnected", context.code, context.reason)
 
 
 class RoomEvents(SubscriptionEventHandler):
     async def on_publication(self, context):
-        heard("talk", context.pub)
+        report_publication("talk", context.pub)
 
     async def on_subscribed(self, context):
         subscribed("talk", context)
@@ -60,19 +60,21 @@ async def write(client, channel):
             await client.publish(channel, encode(number))
             number += 1
         except Exception as error:
-            say("again", channel, number, type(error).__name__)
+            emit("again", channel, number, type(error).__name__)
         await asyncio.sleep(0.005)
-    say("sent", channel, number)
+    emit("sent", channel, number)
 
 
 async def main():
-    client = Client(url, events=Events(), token=token, use_protobuf=is_protobuf, max_reconnect_delay=1)
+    client = Client(
+        url, events=Events(), token=token, use_protobuf=is_protobuf, max_reconnect_delay=1
+    )
     room = client.new_subscription("talk", RoomEvents())
     await client.connect()
     await room.subscribe()
     await room.ready()
     await asyncio.gather(write(client, "talk"), write(client, f"#{peer}"))
-    # Keep receiving, because the other client may still write.
+    # Keep receiving, because the other client may still be publishing.
     await asyncio.Event().wait()
 
 

@@ -1,5 +1,6 @@
-# Settings of openapi-python-client. It does not know the media type of backups, whose bodies are bytes to it.
+# Settings for openapi-python-client. It does not know the backup media type, so treat those bodies
+# as raw bytes.
 content_type_overrides:
   application/x-protobuf: application/octet-stream
-# The test does not format the code.
+# Skip formatting the generated code.
 post_hooks: []

@@ -1,7 +1,7 @@
-//! Clients and Schemathesis requests that are generated from `api/openapi.json` call real nodes.
+//! Runs API clients and Schemathesis requests generated from `api/openapi.json` against real nodes.
 //!
-//! `.ci/run tools` installs the generators, in the versions of `package.json` and `requirements.txt` here. The test for Python
-//! takes its interpreter from `RINGPOST_PYTHON`.
+//! `.ci/run tools` installs the generators, at the versions pinned in this folder's `package.json`
+//! and `requirements.txt`. The Python tests use the interpreter in `RINGPOST_PYTHON`.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -13,10 +13,11 @@ use ringpost_testkit::{Client, Cluster, PATIENCE, skipped, wait_until};
 
 use crate::docs::markdown::root;
 
-/// Returns a directory with the description of the API and these files of this folder. It goes with the cluster.
+/// Creates a directory containing the OpenAPI spec and these files from this folder. It is deleted
+/// with the cluster.
 fn directory_with(cluster: &Cluster, files: &[&str]) -> PathBuf {
     let directory = cluster.directory.join("generated");
-    fs::create_dir_all(&directory).expect("the directory can be made");
+    fs::create_dir_all(&directory).expect("the directory can be created");
     let own = files
         .iter()
         .map(|name| format!("tests/nodes/protocol/generated/{name}"));
@@ -28,7 +29,7 @@ fn directory_with(cluster: &Cluster, files: &[&str]) -> PathBuf {
     directory
 }
 
-/// Runs a program with arguments that are separated by spaces, and asserts that it succeeds.
+/// Runs a program with space-separated arguments, and asserts that it succeeds.
 #[track_caller]
 fn run(directory: &Path, program: &str, arguments: &str) {
     let mut command = Command::new(program);
@@ -37,20 +38,20 @@ fn run(directory: &Path, program: &str, arguments: &str) {
 
 #[track_caller]
 fn assert_succeeds(command: &mut Command) {
-    let output = command.output().expect("the program starts");
+    let output = command.output().expect("the command starts");
     let [stdout, stderr] =
         [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
     assert!(output.status.success(), "{command:?}: {stdout}{stderr}");
 }
 
 #[test]
-fn a_client_of_openapi_python_client_makes_every_call_and_knows_every_field() {
+fn the_generated_python_client_covers_every_endpoint_and_field() {
     let Some(python) = python_with("openapi_python_client") else {
         return;
     };
     let cluster = Cluster::of(2, &[]);
     let directory = directory_with(&cluster, &["calls.py", "generator.yaml"]);
-    // After a warning the generator leaves out a call or a model.
+    // Fail on warnings, because each means that the generator skipped an endpoint or a model.
     let generate = "-m openapi_python_client generate --path openapi.json --config generator.yaml --meta none \
                     --output-path ringpost_api --overwrite --fail-on-warning";
     run(&directory, &python, generate);
@@ -66,14 +67,14 @@ fn a_client_of_openapi_python_client_makes_every_call_and_knows_every_field() {
 }
 
 #[test]
-fn a_client_of_openapi_typescript_sends_and_reads_without_a_cast() {
+fn the_generated_typescript_client_sends_and_reads_without_casts() {
     let modules = root().join("target/openapi-tools/node_modules");
     if !modules.join("openapi-typescript").is_dir() {
         return skipped("no openapi-typescript in target/openapi-tools: run `.ci/run tools`");
     }
     let cluster = Cluster::of(2, &[]);
     let directory = directory_with(&cluster, &["calls.mts"]);
-    symlink(modules, directory.join("node_modules")).expect("the link can be made");
+    symlink(modules, directory.join("node_modules")).expect("the link can be created");
     let generate = "node_modules/openapi-typescript/bin/cli.js openapi.json --output api.d.mts";
     run(&directory, "node", generate);
     let compile = "node_modules/typescript/bin/tsc --strict --skipLibCheck --target es2022 --module nodenext --types node calls.mts";
@@ -85,15 +86,15 @@ fn a_client_of_openapi_typescript_sends_and_reads_without_a_cast() {
     );
 }
 
-/// Runs Schemathesis against a node with the settings of `schemathesis.toml`.
+/// Runs Schemathesis against a node, configured by `schemathesis.toml`.
 fn run_schemathesis(api_key: Option<&str>) {
     let Some(python) = python_with("schemathesis") else {
         return;
     };
     let mut cluster = Cluster::reserve(1);
     let directory = directory_with(&cluster, &[]);
-    // The settings name the hooks by a relative path.
-    symlink(root().join("tests"), directory.join("tests")).expect("the link can be made");
+    // The configuration refers to the hooks by a relative path.
+    symlink(root().join("tests"), directory.join("tests")).expect("the link can be created");
     let mut command = Command::new(python);
     command
         .args(["-m", "schemathesis.cli", "--config-file"])

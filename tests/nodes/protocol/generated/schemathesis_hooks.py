@@ -7,8 +7,8 @@ import schemathesis
 from schemathesis.core.failures import AcceptedNegativeData
 from schemathesis.openapi.checks import RejectedPositiveData, UseAfterFree
 
-# The errors that a request may get although it matches its schema. Add one only if no schema can
-# state the rule.
+# Errors that a request can get even though it matches its schema. Only add one if no schema can
+# express the rule.
 INEXPRESSIBLE = [
     # Limits count bytes, while `maxLength` counts characters.
     r"longer than 256 bytes|1 to 64 bytes|may have at most \d+ bytes|limited to 8 KiB in total",
@@ -18,7 +18,7 @@ INEXPRESSIBLE = [
     r"is in both `add` and `remove`|at most 1000 (users|messages) in one request",
     # Values that only the cluster can supply: cursors and node IDs.
     r"the `next` of|is not a live member",
-    # Values with a grammar of their own: log filters and protobuf.
+    # Values with their own grammar: log filters and protobuf.
     r"must have a filter with a level|^the body has ",
 ]
 
@@ -35,10 +35,13 @@ def filter_failure(context, failure, case, response):
             return not isinstance(case.body[field[1]], float)
         return not any(re.search(pattern, message) for pattern in INEXPRESSIBLE)
     if isinstance(failure, AcceptedNegativeData) and case.operation.label == "POST /v1/send":
-        # An invalid message in a list is rejected by its own receipt, in a response with status 200.
-        # A message to no users has no receipt.
+        # In a batch, an invalid message is rejected in its own receipt, with an overall status
+        # of 200. A message with no recipients has no receipt.
         receipts = response.json()
-        return not (isinstance(receipts, list) and (any(map(is_rejection, receipts)) or has_no_users(case.body)))
+        return not (
+            isinstance(receipts, list)
+            and (any(map(is_rejection, receipts)) or has_no_users(case.body))
+        )
     if isinstance(failure, UseAfterFree):
         # Users and rooms are never created, so an erased one reads as empty, like any unused name.
         return case.operation.label == "GET /v1/rooms/{room}/data"

@@ -1,26 +1,26 @@
-//! `/locate`, and the origins of pages that may use it and connect.
+//! `/locate`, and the origin checks on it and on WebSocket handshakes.
 
 use ringpost_testkit::http::{exchange, get_with};
 use ringpost_testkit::{Client, Cluster, Handshake, PATIENCE, Response};
 
-use super::{assert_is_owners_url, stranger};
+use super::{assert_is_owners_url, remote_user};
 
 #[test]
 fn locate_returns_the_owner_and_its_url() {
     let cluster = Cluster::of(3, &[]);
-    let (_, owner, user) = stranger(&cluster);
+    let (_, owner, user) = remote_user(&cluster);
     for node in &cluster.nodes {
         let response = node.get(&format!("/locate?user={user}"));
         assert_eq!(response.status, 200, "{response:?}");
         let cache = response.header("cache-control").unwrap_or_default();
         assert!(cache.contains("no-store"), "{response:?}");
-        let answer = response.json();
-        assert_eq!(answer["user"], user.as_str());
-        assert_eq!(answer["node"], cluster.nodes[owner].id.as_str());
-        assert_eq!(answer["ttl_ms"], 30_000);
+        let body = response.json();
+        assert_eq!(body["user"], user.as_str());
+        assert_eq!(body["node"], cluster.nodes[owner].id.as_str());
+        assert_eq!(body["ttl_ms"], 30_000);
         let view = node.view().expect("a view");
-        assert_eq!(answer["digest"], view.digest());
-        let url = answer["url"].as_str().expect("a URL");
+        assert_eq!(body["digest"], view.digest());
+        let url = body["url"].as_str().expect("a URL");
         assert_is_owners_url(url, cluster.nodes[owner].listen, &user);
         let mut client = Client::connect(url).expect("the handshake succeeds");
         client.expect("welcome");
@@ -28,7 +28,7 @@ fn locate_returns_the_owner_and_its_url() {
     }
 }
 
-/// Sends a CORS request to `/locate`. Returns the response and the origin that it allows.
+/// Sends a CORS request to `/locate`. Returns the response and its `Access-Control-Allow-Origin`.
 fn cors(cluster: &Cluster, method: &str, origin: &str) -> (Response, Option<String>) {
     let address = cluster.nodes[0].listen;
     let request = format!(
@@ -36,14 +36,14 @@ fn cors(cluster: &Cluster, method: &str, origin: &str) -> (Response, Option<Stri
          Access-Control-Request-Method: GET\r\n\
          Access-Control-Request-Headers: authorization\r\nConnection: close\r\n\r\n"
     );
-    let response = exchange(address, request.as_bytes()).expect("an answer");
+    let response = exchange(address, request.as_bytes()).expect("a response");
     let allowed = response.header("access-control-allow-origin");
     let allowed = allowed.map(str::to_owned);
     (response, allowed)
 }
 
 #[test]
-fn locate_answers_pages_of_allowed_origins_only() {
+fn locate_serves_only_allowed_origins() {
     let cluster = Cluster::of(1, &[]);
     let ours = format!("http://{}:8000", cluster.ip);
     let (preflight, allowed) = cors(&cluster, "OPTIONS", &ours);
@@ -54,26 +54,31 @@ fn locate_answers_pages_of_allowed_origins_only() {
     let headers = preflight.header("access-control-allow-headers");
     let headers = headers.unwrap_or_default().to_ascii_lowercase();
     assert!(headers.contains("authorization"), "{preflight:?}");
-    let (answer, allowed) = cors(&cluster, "GET", &ours);
-    assert_eq!((answer.status, allowed), (200, Some(ours)), "{answer:?}");
+    let (response, allowed) = cors(&cluster, "GET", &ours);
+    assert_eq!(
+        (response.status, allowed),
+        (200, Some(ours)),
+        "{response:?}"
+    );
 
     for method in ["OPTIONS", "GET"] {
-        let (answer, allowed) = cors(&cluster, method, "https://evil.example");
-        assert_eq!(allowed, None, "{answer:?}");
-        assert_eq!(answer.status, 403, "{answer:?}");
+        let (response, allowed) = cors(&cluster, method, "https://evil.example");
+        assert_eq!(allowed, None, "{response:?}");
+        assert_eq!(response.status, 403, "{response:?}");
     }
 }
 
 #[test]
-fn a_page_of_a_foreign_origin_is_rejected() {
+fn a_foreign_origin_is_rejected() {
     let cluster = Cluster::of(1, &[]);
     let url = format!("{}&redirect=http", cluster.nodes[0].url("alice"));
     for origin in ["https://evil.example", "null", "http://"] {
         let rejection = Handshake::to(&url).header("Origin", origin).connect();
-        let rejection = rejection.expect_err("a refusal");
+        let rejection = rejection.expect_err("a rejection");
         assert_eq!(rejection.status, 403, "{origin}: {rejection:?}");
     }
-    // Scripts cannot read a status. In these modes, a page gets an error message and a Close instead.
+    // Browser scripts cannot read the HTTP status, so these modes send an error message and a Close
+    // frame instead.
     for mode in ["frame", "never"] {
         let url = format!("{}&redirect={mode}", cluster.nodes[0].url("alice"));
         let browser = Handshake::to(&url).header("Origin", "https://evil.example");
@@ -89,12 +94,12 @@ fn a_page_of_a_foreign_origin_is_rejected() {
 }
 
 #[test]
-fn the_log_names_a_rejected_origin_only_once() {
+fn a_rejected_origin_is_logged_only_once() {
     let cluster = Cluster::of(1, &["--allowed-origins", "https://app.example"]);
     let node = &cluster.nodes[0];
     for _ in 0..3 {
-        let page = Handshake::to(&node.url("alice")).header("Origin", "https://other.example");
-        assert_eq!(page.connect().expect_err("a refusal").status, 403);
+        let handshake = Handshake::to(&node.url("alice")).header("Origin", "https://other.example");
+        assert_eq!(handshake.connect().expect_err("a rejection").status, 403);
     }
     let log = node.log_with("rejected a cross-origin request");
     let mut lines = log
@@ -121,11 +126,11 @@ fn listed_origins_match_exactly() {
         &own,
     ] {
         assert_eq!(
-            connect(origin).expect_err("refused").status,
+            connect(origin).expect_err("a rejection").status,
             403,
             "{origin}"
         );
     }
     let none = get_with(cluster.nodes[0].listen, "/locate?user=alice", &[]);
-    assert_eq!(none.expect("an answer").status, 200, "no origin is needed");
+    assert_eq!(none.expect("a response").status, 200, "no origin is needed");
 }

@@ -1,4 +1,4 @@
-//! Handshakes of clients: a node welcomes, redirects or refuses them. Also `/locate`, which returns the owner.
+//! Client handshakes, which a node accepts, redirects or rejects, and owner lookup with `/locate`.
 
 mod locating;
 mod redirecting;
@@ -9,8 +9,9 @@ use std::net::SocketAddr;
 use ringpost_testkit::Cluster;
 use ringpost_testkit::client::KEY;
 
-/// Returns the index of a node that does not own the user, the index of the owner, and the user.
-fn stranger(cluster: &Cluster) -> (usize, usize, String) {
+/// Picks a user, and returns the index of a node that does not own it, the owner's index, and the
+/// user.
+fn remote_user(cluster: &Cluster) -> (usize, usize, String) {
     let user = cluster.user_of(1, "u");
     (0, 1, user)
 }
@@ -18,7 +19,7 @@ fn stranger(cluster: &Cluster) -> (usize, usize, String) {
 #[track_caller]
 fn assert_is_owners_url(url: &str, owner: SocketAddr, user: &str) {
     let query = url.strip_prefix(&format!("ws://{owner}/ws?"));
-    let query = query.unwrap_or_else(|| panic!("{url} does not lead to {owner}"));
+    let query = query.unwrap_or_else(|| panic!("{url} does not point to {owner}"));
     let parameters: Vec<_> = query.split('&').collect();
     assert!(parameters.contains(&"hop=1"), "{url}");
     let user = format!("user={user}");
@@ -26,7 +27,7 @@ fn assert_is_owners_url(url: &str, owner: SocketAddr, user: &str) {
     assert!(!query.contains("redirect="), "{url}");
 }
 
-/// Returns the text of a valid handshake for alice. Tests make it invalid.
+/// Returns a valid handshake request for alice, which tests then corrupt.
 fn upgrade(cluster: &Cluster, at: usize) -> String {
     format!(
         "GET /ws?user=alice&hop=1 HTTP/1.1\r\nHost: {}\r\nConnection: Upgrade\r\n\

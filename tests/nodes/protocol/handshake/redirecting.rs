@@ -1,4 +1,4 @@
-//! A node redirects the users of other nodes, or serves them as guests.
+//! A node either redirects users that it does not own, or serves them as guests.
 
 use std::time::{Duration, Instant};
 
@@ -6,9 +6,9 @@ use ringpost_testkit::http::exchange;
 use ringpost_testkit::{Client, Cluster, Event, Handshake, PATIENCE, Response, Signal, holds_for};
 use serde_json::Value;
 
-use super::{assert_is_owners_url, stranger, upgrade};
+use super::{assert_is_owners_url, remote_user, upgrade};
 
-/// Checks a 307 response. Returns its location.
+/// Checks a 307 response and returns its `Location`.
 #[track_caller]
 fn check_redirect(rejection: &Response, cluster: &Cluster, user: &str, owner: usize) -> String {
     assert_eq!(rejection.status, 307, "{rejection:?}");
@@ -26,7 +26,7 @@ fn check_redirect(rejection: &Response, cluster: &Cluster, user: &str, owner: us
 
 #[test]
 fn a_thousand_users_reach_their_owners_through_every_node() {
-    // The test takes long. With this suspicion timeout, a slow node stays a member.
+    // This test is slow. The long suspicion timeout keeps a lagging node in the cluster.
     let cluster = Cluster::of(3, &["--suspicion-timeout", "30s"]);
     let mut per_node = [0; 3];
     for number in 0..1_000 {
@@ -56,9 +56,9 @@ fn a_thousand_users_reach_their_owners_through_every_node() {
 }
 
 #[test]
-fn a_redirect_keeps_the_query_and_ignores_the_headers_of_the_client() {
+fn a_redirect_keeps_the_query_and_ignores_client_headers() {
     let cluster = Cluster::of(3, &[]);
-    let (at, owner, user) = stranger(&cluster);
+    let (at, owner, user) = remote_user(&cluster);
     let own = "&colour=red&epoch=0&offset=0";
     let url = format!("{}{own}&redirect=http", cluster.nodes[at].url(&user));
     let rejection = Client::connect(&url).expect_err("a redirect");
@@ -88,10 +88,10 @@ fn a_redirect_keeps_the_query_and_ignores_the_headers_of_the_client() {
 }
 
 #[test]
-fn a_client_that_used_the_url_of_the_owner_is_not_redirected_to_it_again() {
-    // During a rolling restart, the first nodes already advertise the URL of the load balancer, and the others do not.
+fn a_client_that_used_the_owners_url_is_not_redirected_to_it_again() {
+    // Mid-rollout, some nodes already advertise the load balancer's URL while others do not.
     let cluster = Cluster::of(2, &[]);
-    let (at, owner, user) = stranger(&cluster);
+    let (at, owner, user) = remote_user(&cluster);
     let balanced = cluster.nodes[owner].listen.to_string();
     let handshake = Handshake::to(&cluster.nodes[at].url(&user)).header("Host", &balanced);
     let mut client = handshake.connect().expect("the handshake succeeds");
@@ -99,28 +99,28 @@ fn a_client_that_used_the_url_of_the_owner_is_not_redirected_to_it_again() {
         client.expect("welcome")["node"],
         cluster.nodes[at].id.as_str()
     );
-    // The node redirects other guests after two seconds.
-    holds_for(Duration::from_secs(4), "no redirect comes", || {
+    // Other guests would be redirected after two seconds.
+    holds_for(Duration::from_secs(4), "no redirect arrives", || {
         client.assert_quiet_and_alive();
         true
     });
 }
 
 #[test]
-fn nodes_with_a_shared_host_answer_below_the_paths_of_their_urls() {
-    // A proxy would choose the node by the path, and forward the path unchanged.
+fn nodes_sharing_a_host_serve_under_their_advertised_paths() {
+    // A proxy would route by path, and forward the path unchanged.
     let mut cluster = Cluster::reserve(2);
     for node in &mut cluster.nodes {
         let url = format!("ws://{}/{}", node.listen, node.id);
         node.args.extend(["--advertise-url".to_owned(), url]);
     }
     let cluster = cluster.started();
-    let (at, owner, user) = stranger(&cluster);
+    let (at, owner, user) = remote_user(&cluster);
     let rejection = Client::connect(&cluster.nodes[at].url(&user)).expect_err("a redirect");
     let location = rejection.header("location").expect("a Location");
     let owner = &cluster.nodes[owner];
-    let below = format!("//{}/{}/ws?", owner.listen, owner.id);
-    assert!(location.starts_with(&below), "{location}");
+    let prefix = format!("//{}/{}/ws?", owner.listen, owner.id);
+    assert!(location.starts_with(&prefix), "{location}");
     let mut client = Client::connect(location).expect("a connection");
     assert_eq!(client.expect("welcome")["node"], owner.id.as_str());
 
@@ -139,12 +139,12 @@ fn nodes_with_a_shared_host_answer_below_the_paths_of_their_urls() {
 #[test]
 fn a_browser_is_redirected_by_a_message_and_a_close() {
     let cluster = Cluster::of(3, &[]);
-    let (at, owner, user) = stranger(&cluster);
+    let (at, owner, user) = remote_user(&cluster);
     let plain = cluster.nodes[at].url(&user);
     let origin = format!("http://{}:8000", cluster.ip);
-    let asked = format!("{plain}&redirect=frame");
+    let explicit = format!("{plain}&redirect=frame");
     for handshake in [
-        Handshake::to(&asked),
+        Handshake::to(&explicit),
         Handshake::to(&plain).header("Origin", &origin),
         Handshake::to(&plain).header("Sec-Fetch-Mode", "websocket"),
     ] {
@@ -163,7 +163,7 @@ fn a_browser_is_redirected_by_a_message_and_a_close() {
         let mut next = Client::connect(url).expect("a connection");
         assert_eq!(next.expect("welcome")["user"], user.as_str());
     }
-    // The `redirect` parameter takes precedence over the headers of a browser.
+    // The `redirect` parameter takes precedence over browser headers.
     let http = Handshake::to(&format!("{plain}&redirect=http")).header("Origin", &origin);
     let rejection = http.connect().expect_err("a redirect");
     check_redirect(&rejection, &cluster, &user, owner);
@@ -174,9 +174,9 @@ fn a_browser_is_redirected_by_a_message_and_a_close() {
 }
 
 #[test]
-fn a_redirected_browser_that_does_not_answer_the_close_is_disconnected() {
+fn a_redirected_browser_that_ignores_the_close_is_disconnected() {
     let cluster = Cluster::of(2, &[]);
-    let (at, _, user) = stranger(&cluster);
+    let (at, _, user) = remote_user(&cluster);
     let url = format!("{}&redirect=frame", cluster.nodes[at].url(&user));
     let mut client = Client::connect(&url).expect("the handshake succeeds");
     client.expect("redirect");
@@ -196,7 +196,7 @@ fn a_redirected_browser_that_does_not_answer_the_close_is_disconnected() {
 #[test]
 fn a_client_that_may_not_be_redirected_is_served_as_a_guest() {
     let cluster = Cluster::of(3, &[]);
-    let (at, _, user) = stranger(&cluster);
+    let (at, _, user) = remote_user(&cluster);
     for query in [
         "&redirect=never",
         "&hop=1",
@@ -209,12 +209,12 @@ fn a_client_that_may_not_be_redirected_is_served_as_a_guest() {
         assert_eq!(welcome["node"], cluster.nodes[at].id.as_str(), "{query}");
         assert_eq!(welcome["user"], user.as_str());
         client.send_text(r#"{"type":"ping","id":"alive?"}"#);
-        let mut answer = client.recv_json(PATIENCE);
+        let mut reply = client.recv_json(PATIENCE);
         // After two seconds, the node redirects guests that allow a redirect.
-        if answer["type"] == "redirect" && !query.contains("never") {
-            answer = client.recv_json(PATIENCE);
+        if reply["type"] == "redirect" && !query.contains("never") {
+            reply = client.recv_json(PATIENCE);
         }
-        assert_eq!(answer["type"], "pong", "{query}: {answer}");
+        assert_eq!(reply["type"], "pong", "{query}: {reply}");
         client.close();
     }
 }
@@ -222,7 +222,7 @@ fn a_client_that_may_not_be_redirected_is_served_as_a_guest() {
 #[test]
 fn with_redirect_never_nodes_serve_all_clients_until_a_drain_closes_them() {
     let mut cluster = Cluster::of(2, &["--redirect", "never"]);
-    let (at, owner, user) = stranger(&cluster);
+    let (at, owner, user) = remote_user(&cluster);
     let node = &cluster.nodes[at];
     let located = node.get(&format!("/locate?user={user}")).json();
     assert_eq!(located["node"], cluster.nodes[owner].id.as_str());
@@ -240,7 +240,7 @@ fn with_redirect_never_nodes_serve_all_clients_until_a_drain_closes_them() {
         })
         .collect();
     // Without this setting, the node would redirect guests after two seconds.
-    holds_for(Duration::from_secs(3), "no redirect comes", || {
+    holds_for(Duration::from_secs(3), "no redirect arrives", || {
         for client in &mut clients {
             client.assert_quiet_and_alive();
         }
@@ -248,29 +248,29 @@ fn with_redirect_never_nodes_serve_all_clients_until_a_drain_closes_them() {
     });
     cluster.nodes[at].signal(Signal::Terminate);
     for client in &mut clients {
-        let (heard, code) = client.read_to_close(3 * PATIENCE);
-        assert_eq!((heard, code), (Vec::new(), Some(1012)));
+        let (texts, code) = client.read_to_close(3 * PATIENCE);
+        assert_eq!((texts, code), (Vec::new(), Some(1012)));
     }
 }
 
-/// The guests come from a wrong redirect (`hop=1`), and no later ring change moves them.
+/// These guests result from a stale redirect (`hop=1`), so no ring change will move them.
 #[test]
 fn a_guest_is_redirected_to_its_owner_later_unless_it_forbids_redirects() {
     let cluster = Cluster::of(3, &[]);
-    let (at, owner, user) = stranger(&cluster);
-    let [mut stays, mut goes] = ["&redirect=never", "&hop=1"].map(|query| {
+    let (at, owner, user) = remote_user(&cluster);
+    let [mut pinned, mut movable] = ["&redirect=never", "&hop=1"].map(|query| {
         let url = format!("{}{query}", cluster.nodes[at].url(&user));
         let mut client = Client::connect(&url).expect("the handshake succeeds");
         client.expect("welcome");
         client
     });
-    let redirect = goes.expect("redirect");
+    let redirect = movable.expect("redirect");
     assert_eq!(redirect["reason"], "moved");
     let url = redirect["url"].as_str().expect("a URL");
     assert!(
         url.starts_with(&format!("ws://{}/ws?", cluster.nodes[owner].listen)),
         "{url}"
     );
-    goes.assert_quiet_and_alive();
-    stays.assert_quiet_and_alive();
+    movable.assert_quiet_and_alive();
+    pinned.assert_quiet_and_alive();
 }

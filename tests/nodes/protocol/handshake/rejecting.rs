@@ -1,4 +1,4 @@
-//! Invalid handshakes get a status, and incomplete handshakes are dropped.
+//! Invalid handshakes get an HTTP error, and incomplete ones time out.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -10,36 +10,36 @@ use ringpost_testkit::{Client, Cluster, Handshake, Response};
 
 use super::upgrade;
 
-/// Sends a request. Asserts that the response has one of these statuses.
+/// Sends a raw request and asserts that the response has one of these statuses.
 #[track_caller]
-fn rejected(cluster: &Cluster, name: &str, request: &str, statuses: &[u16]) -> Response {
+fn expect_status(cluster: &Cluster, name: &str, request: &str, statuses: &[u16]) -> Response {
     let response = exchange(cluster.nodes[0].listen, request.as_bytes())
         .unwrap_or_else(|e| panic!("{name}: disconnected without a response ({e})"));
     assert!(statuses.contains(&response.status), "{name}: {response:?}");
     response
 }
 
-/// The name of the case, the request, and the allowed statuses of the response.
+/// A case's name, request, and acceptable response statuses.
 type BadCase = (&'static str, String, &'static [u16]);
 
 /// Returns handshakes with an invalid host, key or body.
-fn bad_heads(good: &str, host: &str) -> Vec<BadCase> {
+fn bad_heads(valid: &str, host: &str) -> Vec<BadCase> {
     let key = format!("Sec-WebSocket-Key: {KEY}\r\n");
-    let with = |more: &str| good.replace("\r\n\r\n", &format!("\r\n{more}\r\n\r\n"));
+    let with = |more: &str| valid.replace("\r\n\r\n", &format!("\r\n{more}\r\n\r\n"));
     vec![
-        ("no Host", good.replace(host, ""), &[400]),
-        ("two Hosts", good.replace(host, &host.repeat(2)), &[400]),
-        ("no key", good.replace(&key, ""), &[400]),
-        ("two keys", good.replace(&key, &key.repeat(2)), &[400]),
-        ("a short key", good.replace(KEY, "c2hvcnQ="), &[400]),
+        ("no Host", valid.replace(host, ""), &[400]),
+        ("two Hosts", valid.replace(host, &host.repeat(2)), &[400]),
+        ("no key", valid.replace(&key, ""), &[400]),
+        ("two keys", valid.replace(&key, &key.repeat(2)), &[400]),
+        ("a short key", valid.replace(KEY, "c2hvcnQ="), &[400]),
         (
             "a key that is not base64",
-            good.replace(KEY, "dGhlIHNhbXBsZSBub25j!!=="),
+            valid.replace(KEY, "dGhlIHNhbXBsZSBub25j!!=="),
             &[400],
         ),
         (
             "a key without padding",
-            good.replace(KEY, &KEY[..22]),
+            valid.replace(KEY, &KEY[..22]),
             &[400],
         ),
         ("a body", with("Content-Length: 5") + "hello", &[400]),
@@ -57,43 +57,43 @@ fn bad_heads(good: &str, host: &str) -> Vec<BadCase> {
 }
 
 /// Returns requests that are invalid for other reasons.
-fn bad_requests(good: &str) -> Vec<BadCase> {
-    let with = |more: &str| good.replace("\r\n\r\n", &format!("\r\n{more}\r\n\r\n"));
+fn bad_requests(valid: &str) -> Vec<BadCase> {
+    let with = |more: &str| valid.replace("\r\n\r\n", &format!("\r\n{more}\r\n\r\n"));
     vec![
-        ("POST", good.replacen("GET", "POST", 1), &[405]),
-        ("PUT", good.replacen("GET", "PUT", 1), &[405]),
+        ("POST", valid.replacen("GET", "POST", 1), &[405]),
+        ("PUT", valid.replacen("GET", "PUT", 1), &[405]),
         (
             "HTTP/1.0",
-            good.replacen("HTTP/1.1", "HTTP/1.0", 1),
+            valid.replacen("HTTP/1.1", "HTTP/1.0", 1),
             &[400, 426, 505],
         ),
         (
             "version 12",
-            good.replace("Version: 13", "Version: 12"),
+            valid.replace("Version: 13", "Version: 12"),
             &[426],
         ),
         (
             "no version",
-            good.replace("Sec-WebSocket-Version: 13\r\n", ""),
+            valid.replace("Sec-WebSocket-Version: 13\r\n", ""),
             &[400, 426],
         ),
         (
             "no Upgrade",
-            good.replace("Upgrade: websocket\r\n", ""),
+            valid.replace("Upgrade: websocket\r\n", ""),
             &[426],
         ),
         (
             "another Upgrade",
-            good.replace("Upgrade: websocket", "Upgrade: h2c"),
+            valid.replace("Upgrade: websocket", "Upgrade: h2c"),
             &[426],
         ),
         (
             "no Connection",
-            good.replace("Connection: Upgrade", "Connection: close"),
+            valid.replace("Connection: Upgrade", "Connection: close"),
             &[400, 426],
         ),
-        ("another path", good.replace("/ws?", "/nothing?"), &[404]),
-        ("a path below", good.replace("/ws?", "/ws/x?"), &[404]),
+        ("another path", valid.replace("/ws?", "/nothing?"), &[404]),
+        ("a subpath", valid.replace("/ws?", "/ws/x?"), &[404]),
         ("not HTTP", "\u{16}\u{3}\u{1}\r\n\r\n".to_owned(), &[400]),
         (
             "a long header",
@@ -107,21 +107,21 @@ fn bad_requests(good: &str) -> Vec<BadCase> {
         ),
         (
             "a long target",
-            good.replace("alice", &"a".repeat(40_000)),
+            valid.replace("alice", &"a".repeat(40_000)),
             &[400, 414, 431],
         ),
     ]
 }
 
 #[test]
-fn an_invalid_handshake_gets_a_status() {
+fn an_invalid_handshake_gets_an_http_error() {
     let cluster = Cluster::of(1, &[]);
-    let good = upgrade(&cluster, 0);
-    rejected(&cluster, "a valid one", &good, &[101]);
+    let valid = upgrade(&cluster, 0);
+    expect_status(&cluster, "a valid handshake", &valid, &[101]);
     let host = format!("Host: {}\r\n", cluster.nodes[0].listen);
-    let cases = [bad_heads(&good, &host), bad_requests(&good)].concat();
+    let cases = [bad_heads(&valid, &host), bad_requests(&valid)].concat();
     for (name, request, statuses) in cases {
-        let response = rejected(&cluster, name, &request, statuses);
+        let response = expect_status(&cluster, name, &request, statuses);
         if response.status == 426 {
             assert_eq!(
                 response.header("sec-websocket-version"),
@@ -136,15 +136,20 @@ fn an_invalid_handshake_gets_a_status() {
             );
         }
     }
-    rejected(&cluster, "a valid one at the end", &good, &[101]);
+    expect_status(
+        &cluster,
+        "a valid handshake after the invalid ones",
+        &valid,
+        &[101],
+    );
 }
 
 #[test]
 fn an_invalid_query_gets_400() {
     let cluster = Cluster::of(1, &[]);
     let long = format!("user={}", "a".repeat(257));
-    let nobody = upgrade(&cluster, 0).replace("user=alice&hop=1", "");
-    rejected(&cluster, "no user", &nobody, &[401]);
+    let without_user = upgrade(&cluster, 0).replace("user=alice&hop=1", "");
+    expect_status(&cluster, "no user", &without_user, &[401]);
     for query in [
         "user=",
         "user=a&user=b",
@@ -161,7 +166,7 @@ fn an_invalid_query_gets_400() {
         "user=a&hop=1&hop=1",
     ] {
         let request = upgrade(&cluster, 0).replace("user=alice&hop=1", query);
-        rejected(&cluster, query, &request, &[400]);
+        expect_status(&cluster, query, &request, &[400]);
         if !query.contains("redirect") && !query.contains("hop") {
             let response = cluster.nodes[0].get(&format!("/locate?{query}"));
             assert_eq!(response.status, 400, "/locate?{query}");
@@ -195,10 +200,10 @@ fn every_node_decodes_a_user_id_in_the_same_way() {
 }
 
 #[test]
-fn the_response_names_only_the_subprotocol_of_ringpost() {
+fn only_the_ringpost_subprotocol_is_selected() {
     let cluster = Cluster::of(1, &[]);
     let ours = "ringpost.v1.json";
-    for (offered, named) in [
+    for (offered, selected) in [
         (None, None),
         (Some("ringpost.v1.json"), Some(ours)),
         (Some("chat, ringpost.v1.json"), Some(ours)),
@@ -214,7 +219,7 @@ fn the_response_names_only_the_subprotocol_of_ringpost() {
         let mut client = handshake.connect().expect("the handshake succeeds");
         assert_eq!(
             client.head.header("sec-websocket-protocol"),
-            named,
+            selected,
             "{offered:?}"
         );
         client.expect("welcome");
@@ -226,44 +231,48 @@ fn the_response_names_only_the_subprotocol_of_ringpost() {
     client.expect("welcome");
 }
 
-/// Maximum time until the node drops a handshake with a timeout of 1 s. Less than the default timeout of 10 s.
-const DROPPED: Duration = Duration::from_secs(8);
+/// Deadline for dropping a handshake when the timeout is 1 s. It is below the default timeout of 10
+/// s, to prove that the flag took effect.
+const DROP_DEADLINE: Duration = Duration::from_secs(8);
 
 #[test]
 fn an_incomplete_handshake_is_dropped_after_the_timeout() {
     let cluster = Cluster::of(1, &["--handshake-timeout", "1s"]);
-    let good = upgrade(&cluster, 0);
-    for sent in [0, 20, good.len() - 2] {
+    let valid = upgrade(&cluster, 0);
+    for sent in [0, 20, valid.len() - 2] {
         let start = Instant::now();
         let mut stream = TcpStream::connect(cluster.nodes[0].listen).expect("a connection");
-        let patience = Some(Duration::from_secs(15));
-        stream.set_read_timeout(patience).expect("a valid timeout");
+        let timeout = Some(Duration::from_secs(15));
+        stream.set_read_timeout(timeout).expect("a valid timeout");
         stream
-            .write_all(&good.as_bytes()[..sent])
+            .write_all(&valid.as_bytes()[..sent])
             .expect("an open connection");
-        let mut answer = Vec::new();
-        let end = stream.read_to_end(&mut answer);
+        let mut response = Vec::new();
+        let end = stream.read_to_end(&mut response);
         let took = start.elapsed();
-        let text = String::from_utf8_lossy(&answer);
+        let text = String::from_utf8_lossy(&response);
         let kind = end.err().map(|e| e.kind());
-        assert!(took < DROPPED, "{sent} bytes: {took:?} {kind:?} {text}");
+        assert!(
+            took < DROP_DEADLINE,
+            "{sent} bytes: {took:?} {kind:?} {text}"
+        );
         assert!(took > Duration::from_millis(500), "{sent} bytes: {took:?}");
         assert!(text.is_empty() || text.contains(" 408 "), "{text}");
     }
-    // Further bytes do not extend the timeout.
+    // Trickling bytes does not extend the timeout.
     let mut stream = TcpStream::connect(cluster.nodes[0].listen).expect("a connection");
     let poll = Some(Duration::from_millis(100));
     stream.set_read_timeout(poll).expect("a valid timeout");
     let start = Instant::now();
-    for byte in good.bytes() {
+    for byte in valid.bytes() {
         let ended = stream.write_all(&[byte]).is_err();
         if ended || matches!(stream.read(&mut [0; 512]), Ok(0)) {
             break;
         }
         let elapsed = start.elapsed();
-        assert!(elapsed < DROPPED, "not dropped after {elapsed:?}");
+        assert!(elapsed < DROP_DEADLINE, "not dropped after {elapsed:?}");
     }
-    // The timeout does not close sessions.
+    // The timeout does not apply to established sessions.
     let (mut client, _) = Client::welcomed(&cluster.nodes[0].url("alice"));
     assert_eq!(client.text(Duration::from_millis(1_500)), None);
     client.assert_quiet_and_alive();

@@ -1,4 +1,4 @@
-//! Cases as data, and a runner that tests them against its own echo server.
+//! Declarative test cases, and a runner that plays them against a dedicated echo server.
 
 use std::io::{self, BufRead, BufReader};
 use std::path::Path;
@@ -16,7 +16,7 @@ pub const PROTOCOL: u16 = 1002;
 pub const INVALID_UTF8: u16 = 1007;
 pub const TOO_BIG: u16 = 1009;
 
-/// A connection with its steps and its end.
+/// One connection: the steps to run, and how it must end.
 pub struct Case {
     name: String,
     steps: Vec<Step>,
@@ -28,15 +28,15 @@ pub enum Step {
     Send(Vec<u8>),
     /// Sends bytes in writes of this size.
     Chop(Vec<u8>, usize),
-    /// Expects a frame with this opcode and payload. Skips pings of the heartbeat.
+    /// Expects a frame with this opcode and payload, skipping heartbeat pings.
     Receive(u8, Vec<u8>),
 }
 
 /// How the connection ends after the last step.
 pub enum End {
-    /// The client closes with 1000, the server answers 1000 and ends the connection.
+    /// The client sends Close 1000, and the server echoes it and disconnects.
     Clean,
-    /// The server sends a Close with one of these codes (`None`: without a code) and ends the connection.
+    /// The server sends a Close with one of these codes (`None` for no code) and disconnects.
     Closed(Vec<Option<u16>>),
 }
 
@@ -65,7 +65,7 @@ fn wire(frames: &[ClientFrame]) -> Vec<u8> {
     frames.iter().flat_map(ClientFrame::encode).collect()
 }
 
-/// Splits a message into frames with at most `size` bytes. An empty message has one empty frame.
+/// Splits a message into frames of at most `size` bytes. An empty message becomes one empty frame.
 pub fn fragments(opcode: u8, payload: &[u8], size: usize) -> Vec<ClientFrame> {
     let mut pieces: Vec<&[u8]> = payload.chunks(size).collect();
     if pieces.is_empty() {
@@ -79,7 +79,7 @@ pub fn fragments(opcode: u8, payload: &[u8], size: usize) -> Vec<ClientFrame> {
     pieces.iter().enumerate().map(frame).collect()
 }
 
-/// A process with the echo server, killed when dropped.
+/// An echo server process, killed on drop.
 struct EchoServer {
     process: Child,
     address: String,
@@ -114,7 +114,7 @@ impl EchoServer {
             address: String::new(),
         };
         let line = ready.recv_timeout(PATIENCE).expect("a ready line in time");
-        let ready: serde_json::Value = serde_json::from_str(&line).expect("a ready line of JSON");
+        let ready: serde_json::Value = serde_json::from_str(&line).expect("the ready line is JSON");
         let url = ready["url"].as_str().expect("a url in the ready line");
         url.strip_prefix("ws://")
             .expect("a ws:// url")
@@ -172,7 +172,7 @@ fn run_case(address: &str, case: &Case) -> Result<(), String> {
             if !codes.contains(&code) {
                 return Err(format!("closed with {code:?} instead of {codes:?}"));
             }
-            // A client answers a Close. The server may have closed the socket already.
+            // Reply to the Close, as a client must. The server may have closed the socket already.
             let _ = client.send(&ClientFrame::close(NORMAL, ""));
             let _ = client.finish();
         }
@@ -192,7 +192,7 @@ fn run_step(client: &mut RawWs, step: &Step, end: &End) -> Result<(), String> {
             }
             let length = payload.len();
             return Err(format!(
-                "wanted opcode {opcode:#x} with {length} bytes, got a {frame:?}"
+                "expected opcode {opcode:#x} with {length} bytes, got a {frame:?}"
             ));
         }
     };
@@ -203,7 +203,7 @@ fn run_step(client: &mut RawWs, step: &Step, end: &End) -> Result<(), String> {
     }
 }
 
-/// Returns the next frame. Skips pings of the server's heartbeat.
+/// Returns the next frame, skipping heartbeat pings.
 fn read(client: &mut RawWs) -> Result<ServerFrame, String> {
     loop {
         match client.read_frame() {
@@ -220,13 +220,13 @@ fn read_close(client: &mut RawWs) -> Result<Option<u16>, String> {
     if frame.opcode == CLOSE {
         Ok(frame.close_code())
     } else {
-        Err(format!("wanted a close, got a {frame:?}"))
+        Err(format!("expected a close, got a {frame:?}"))
     }
 }
 
 fn describe(error: &io::Error) -> String {
     match error.kind() {
-        io::ErrorKind::TimedOut => "no frame in time".to_owned(),
+        io::ErrorKind::TimedOut => "timed out waiting for a frame".to_owned(),
         _ => error.to_string(),
     }
 }

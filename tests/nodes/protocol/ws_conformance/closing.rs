@@ -4,7 +4,7 @@ use super::case::{End, INVALID_UTF8, NORMAL, PROTOCOL, case, chop, closed, recei
 use super::raw_ws::{CLOSE, ClientFrame, TEXT};
 
 #[test]
-fn section_7_closes_are_answered_and_end_the_connection() {
+fn section_7_closes_are_echoed_and_end_the_connection() {
     let close = || ClientFrame::close(NORMAL, "");
     let hello = || ClientFrame::text("Hello World!");
     let large = vec![b'*'; 256 << 10];
@@ -15,12 +15,12 @@ fn section_7_closes_are_answered_and_end_the_connection() {
             closed(NORMAL),
         ),
         case(
-            "7 two closes, one answer",
+            "7 two closes, one reply",
             vec![send(&[close(), close()])],
             closed(NORMAL),
         ),
         case(
-            "7 ping after close is not answered",
+            "7 ping after close is ignored",
             vec![send(&[close(), ClientFrame::ping("late")])],
             closed(NORMAL),
         ),

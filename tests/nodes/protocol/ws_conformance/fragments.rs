@@ -1,4 +1,4 @@
-//! Section 5: fragmented messages, and frames between the fragments.
+//! Section 5: fragmented messages and interleaved frames.
 
 use super::case::{Case, End, PROTOCOL, case, chop, closed, receive, run};
 use super::raw_ws::{BINARY, ClientFrame, PONG, TEXT};
@@ -23,18 +23,18 @@ fn whole() -> ClientFrame {
     ClientFrame::text("whole")
 }
 
-/// Returns a case for each of three write sizes. `answers` are the opcodes and payloads of the expected frames, and
-/// `violation` is the expected close code if the frames are invalid.
+/// Returns one case for each of three write sizes. `replies` holds the opcode and payload of each
+/// expected frame, and `violation` is the expected close code if the frames are invalid.
 fn fragmented(
     name: &str,
     frames: &[ClientFrame],
-    answers: &[(u8, &str)],
+    replies: &[(u8, &str)],
     violation: Option<u16>,
 ) -> [Case; 3] {
     [usize::MAX, 5, 1].map(|size| {
         let mut steps = vec![chop(frames, size)];
         steps.extend(
-            answers
+            replies
                 .iter()
                 .map(|(opcode, payload)| receive(*opcode, payload)),
         );
@@ -47,9 +47,9 @@ fn fragmented(
 }
 
 #[test]
-fn section_5_fragments_are_joined_with_control_frames_between_them() {
-    let good = |name, frames: &[ClientFrame], answers: &[(u8, &str)]| {
-        fragmented(name, frames, answers, None)
+fn section_5_fragments_are_reassembled_around_control_frames() {
+    let good = |name, frames: &[ClientFrame], replies: &[(u8, &str)]| {
+        fragmented(name, frames, replies, None)
     };
     let pong = (PONG, "ping");
     let two = (TEXT, "fragment1fragment3");
@@ -110,8 +110,8 @@ fn section_5_fragments_are_joined_with_control_frames_between_them() {
 
 #[test]
 fn section_5_fragments_out_of_order_are_rejected() {
-    let bad = |name, frames: &[ClientFrame], answers: &[(u8, &str)]| {
-        fragmented(name, frames, answers, Some(PROTOCOL))
+    let bad = |name, frames: &[ClientFrame], replies: &[(u8, &str)]| {
+        fragmented(name, frames, replies, Some(PROTOCOL))
     };
     let two = (TEXT, "fragment1fragment3");
     run(&[

@@ -1,4 +1,4 @@
-//! Sections 3 and 4, masks, forms of the length, and limits: valid and invalid frame headers.
+//! Frame header validation: sections 3 and 4, plus masking, length encodings and size limits.
 
 use super::case::{
     End, MESSAGE_BYTES_MAX, PROTOCOL, TOO_BIG, case, chop, closed, fragments, receive, run, send,
@@ -55,7 +55,7 @@ fn section_4_reserved_opcodes_are_rejected() {
 }
 
 #[test]
-fn frames_need_a_mask_and_the_shortest_form_of_the_length() {
+fn frames_need_a_mask_and_the_minimal_length_encoding() {
     let form = LengthForm::Bits64;
     let mut cases = vec![
         case(
@@ -93,7 +93,7 @@ fn frames_need_a_mask_and_the_shortest_form_of_the_length() {
             closed(PROTOCOL),
         ),
         case(
-            "a length with the top bit",
+            "a length with the top bit set",
             vec![send(&[ClientFrame::text("a").length(form(1 << 63 | 1))])],
             closed(PROTOCOL),
         ),

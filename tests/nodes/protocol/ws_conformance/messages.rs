@@ -31,7 +31,7 @@ fn section_1_messages_of_all_sizes_are_echoed_with_their_opcode() {
 }
 
 #[test]
-fn section_2_pings_are_answered_and_pongs_are_not() {
+fn section_2_pings_get_pongs_and_pongs_are_ignored() {
     let mut cases = Vec::new();
     let payloads: [(&str, Vec<u8>); 4] = [
         ("no payload", vec![]),
@@ -54,10 +54,10 @@ fn section_2_pings_are_answered_and_pongs_are_not() {
             vec![chop(&ping, 1), receive(PONG, payload)],
             End::Clean,
         ));
-        let unasked = [ClientFrame::pong(payload), ClientFrame::ping("after")];
+        let unsolicited = [ClientFrame::pong(payload), ClientFrame::ping("after")];
         cases.push(case(
-            format!("2 unasked pong with {name}, then a ping"),
-            vec![send(&unasked), receive(PONG, "after")],
+            format!("2 unsolicited pong with {name}, then a ping"),
+            vec![send(&unsolicited), receive(PONG, "after")],
             End::Clean,
         ));
     }

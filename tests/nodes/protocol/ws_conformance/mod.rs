@@ -1,12 +1,14 @@
-//! WebSocket conformance of the echo server in `examples/echo.rs`, over a real socket.
+//! WebSocket conformance tests against the echo server in `examples/echo.rs`, over a real socket.
 //!
-//! The cases follow sections 1 to 7, 9 and 10 of the Autobahn test suite, and add masks, forms of the length and
-//! limits. Each case is data: bytes to send, expected answers, and the expected end of the connection.
+//! The cases follow sections 1 to 7, 9 and 10 of the Autobahn test suite, and add coverage of
+//! masking, length encodings and size limits. Each case lists the bytes to send, the expected
+//! replies, and how the connection must end.
 
 mod case;
 mod closing;
 mod fragments;
 mod headers;
 mod messages;
-use ringpost_testkit::raw_ws;
 mod utf8;
+
+use ringpost_testkit::raw_ws;

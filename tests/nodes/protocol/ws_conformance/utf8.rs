@@ -1,11 +1,11 @@
-//! Section 6: text must be UTF-8, and other text is refused early.
+//! Section 6: text must be valid UTF-8, and invalid text is rejected as early as possible.
 
 use super::case::{
     Case, End, INVALID_UTF8, Step, case, chop, closed, fragments, receive, run, send,
 };
 use super::raw_ws::{BINARY, ClientFrame, PONG, TEXT};
 
-/// UTF-8 at the limits of valid ranges.
+/// Valid UTF-8, mostly at the boundaries of the encoding ranges.
 const VALID_UTF8: [&[u8]; 14] = [
     b"",
     b"Hello-\xc2\xb5@\xc3\x9f\xc3\xb6\xc3\xa4\xc3\xbc\xc3\xa0\xc3\xa1-UTF-8!!",
@@ -23,7 +23,8 @@ const VALID_UTF8: [&[u8]; 14] = [
     b"\xf4\x8f\xbf\xbf",
 ];
 
-/// Invalid UTF-8 and the index of its first invalid byte. If the index is the length, the last character is incomplete.
+/// Invalid UTF-8 with the index of its first invalid byte. An index equal to the length means that
+/// the last character is truncated.
 const INVALID_UTF8_AT: [(&[u8], usize); 27] = [
     (b"\x80", 0),
     (b"\xbf\x80", 0),
@@ -61,13 +62,13 @@ const INVALID_UTF8_AT: [(&[u8], usize); 27] = [
 ];
 
 #[test]
-fn section_6_text_that_is_not_utf8_is_rejected_at_once() {
+fn section_6_invalid_utf8_is_rejected_immediately() {
     let mut cases = Vec::new();
     for text in VALID_UTF8 {
         let name = text.escape_ascii();
-        for (way, size) in [("whole", usize::MAX), ("in fragments of one byte", 1)] {
+        for (mode, size) in [("whole", usize::MAX), ("in fragments of one byte", 1)] {
             cases.push(case(
-                format!("6 valid \"{name}\" {way}"),
+                format!("6 valid \"{name}\" {mode}"),
                 vec![send(&fragments(TEXT, text, size)), receive(TEXT, text)],
                 End::Clean,
             ));
@@ -81,13 +82,13 @@ fn section_6_text_that_is_not_utf8_is_rejected_at_once() {
     for (text, at) in INVALID_UTF8_AT {
         let name = text.escape_ascii();
         let whole = [ClientFrame::text(text)];
-        for (way, step) in [
+        for (mode, step) in [
             ("whole", send(&whole)),
             ("in fragments of one byte", send(&fragments(TEXT, text, 1))),
             ("in pieces of one byte", chop(&whole, 1)),
         ] {
             cases.push(case(
-                format!("6 invalid \"{name}\" {way}"),
+                format!("6 invalid \"{name}\" {mode}"),
                 vec![step],
                 closed(INVALID_UTF8),
             ));
@@ -107,7 +108,8 @@ fn section_6_text_that_is_not_utf8_is_rejected_at_once() {
     run(&cases);
 }
 
-/// Cases in which the server refuses a message at its first invalid byte. The rest of the message is never sent.
+/// Returns cases in which the server must reject a message at its first invalid byte, because the
+/// rest is never sent.
 fn fail_fast(text: &[u8], at: usize) -> Vec<Case> {
     let name = text.escape_ascii();
     let (good, bad) = text.split_at(at);
