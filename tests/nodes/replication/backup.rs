@@ -585,7 +585,7 @@ fn a_block_is_rejected_for_invalid_json_or_without_a_quorum() {
         );
     };
     expect(RestoreStep::Begin, 200, "");
-    expect(block(r#"1,"from":"admin""#), 400, "not JSON");
+    expect(block(r#"1,"from":"admin""#), 400, "not valid JSON");
     cluster.nodes[1].signal(Signal::Kill);
     cluster.nodes[0].wait_cut_off();
     expect(block("1"), 503, "no majority");
