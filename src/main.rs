@@ -1,8 +1,9 @@
-//! The `ringpost` command.
+//! The `ringpost` binary.
 
 mod cli;
 
-/// Takes about a tenth less processor time for a message than the allocator of glibc, and less memory for a connection.
+/// Compared with glibc's allocator, this uses about 10% less CPU per message, and less memory per
+/// connection.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

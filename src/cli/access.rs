@@ -1,4 +1,4 @@
-//! `ringpost access`: checks the rights of a user.
+//! `ringpost access`: evaluates access rules for a user, without contacting a node.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -13,13 +13,18 @@ use super::outcome::Failure;
 use super::outcome::{CommandResult, rejected};
 use super::output::print;
 
-/// Prints the decision. Exits with 0 if the action is allowed, else with 1.
+/// Prints the decision and its reason. Exits with 0 if the action is allowed, and 1 otherwise.
 pub fn run(args: &AccessArgs) -> CommandResult {
     let (is_allowed, reason) = decide(args)?;
     print(&reason);
-    Ok(ExitCode::from(u8::from(!is_allowed)))
+    if is_allowed {
+        Ok(ExitCode::SUCCESS)
+    } else {
+        Ok(ExitCode::FAILURE)
+    }
 }
 
+/// Returns whether the action is allowed, along with an explanation.
 fn decide(args: &AccessArgs) -> Result<(bool, String), Failure> {
     let mut access = Access::default();
     if let Some(file) = &args.rules {
@@ -27,25 +32,23 @@ fn decide(args: &AccessArgs) -> Result<(bool, String), Failure> {
     }
     let claims = parse_object(args.claims.as_deref().unwrap_or("{}").as_bytes())
         .map_err(|error| rejected(format!("--claims must be a JSON object: {error}")))?;
-    let user =
-        user_of(&claims).map_err(|error| rejected(format!("\"sub\" is no user id: {error}")))?;
-    let user = user.or_else(|| {
-        UserId::new(ANONYMOUS_PREFIX)
-            .ok()
-            .filter(|_| args.anonymous)
-    });
-    let user = user.ok_or_else(|| rejected("--claims needs the user as \"sub\""))?;
+    let mut user = user_of(&claims)
+        .map_err(|error| rejected(format!("\"sub\" is not a valid user ID: {error}")))?;
+    if user.is_none() && args.anonymous {
+        user = UserId::new(ANONYMOUS_PREFIX).ok();
+    }
+    let user = user.ok_or_else(|| rejected("--claims must contain the user ID as \"sub\""))?;
     let session_claims = SessionClaims::new(&claims);
     let decide = |action| access.decide(&Subject::new(&user, Some(&session_claims)), action);
     let decision = match (args.action, &args.room, &args.to) {
         (AccessAction::Join, None, _) => return Err(rejected("only rooms can be joined")),
         (AccessAction::History, None, _) => {
-            return Err(rejected("users read only their own inbox"));
+            return Err(rejected("users can only read their own inbox"));
         }
         (AccessAction::Presence, None, Some(to)) => decide(Action::UserPresence(to)),
         (AccessAction::Send, None, Some(to)) => decide(Action::SendToUser(to)),
         (action, Some(room), _) => {
-            let act = |is_subscriber| {
+            let decide_in_room = |is_subscriber| {
                 decide(match action {
                     AccessAction::Join => Action::Join(room),
                     AccessAction::Send => Action::SendToRoom {
@@ -62,15 +65,18 @@ fn decide(args: &AccessArgs) -> Result<(bool, String), Failure> {
                     },
                 })
             };
-            let (member, other, join) = (act(true), act(false), decide(Action::Join(room)));
-            let is_for_members =
-                member.verdict == AccessVerdict::Allowed && other.verdict != AccessVerdict::Allowed;
-            // A client that may join would do so first.
+            let as_subscriber = decide_in_room(true);
+            let as_outsider = decide_in_room(false);
+            let join = decide(Action::Join(room));
+            let requires_join = as_subscriber.verdict == AccessVerdict::Allowed
+                && as_outsider.verdict != AccessVerdict::Allowed;
+            // If the action requires joining the room, the outcome depends on the permission to
+            // join, because a real client would join first.
             match join.verdict {
-                AccessVerdict::Allowed if is_for_members => {
-                    return Ok((true, format!("{member}, after joining it")));
+                AccessVerdict::Allowed if requires_join => {
+                    return Ok((true, format!("{as_subscriber}, after joining it")));
                 }
-                AccessVerdict::AskBackend if is_for_members => {
+                AccessVerdict::AskBackend if requires_join => {
                     let what = if action == AccessAction::Send {
                         "send"
                     } else {
@@ -78,7 +84,7 @@ fn decide(args: &AccessArgs) -> Result<(bool, String), Failure> {
                     };
                     return Ok((false, format!("{join}, and members may {what}")));
                 }
-                _ => other,
+                _ => as_outsider,
             }
         }
         (_, None, None) => return Err(rejected("a room or --to is required")),
@@ -89,10 +95,10 @@ fn decide(args: &AccessArgs) -> Result<(bool, String), Failure> {
     ))
 }
 
-/// Reads a file of access rules.
+/// Reads and parses an access rules file.
 pub fn rules(path: &Path) -> Result<Rules, Failure> {
-    let text = std::fs::read_to_string(path);
-    let text = text.map_err(|error| format!("it cannot be read ({error})"));
-    let rules = text.and_then(|text| Rules::parse(&text).map_err(|error| error.to_string()));
-    rules.map_err(|reason| rejected(format!("--rules = {}: {reason}", path.display())))
+    std::fs::read_to_string(path)
+        .map_err(|error| format!("it cannot be read ({error})"))
+        .and_then(|text| Rules::parse(&text).map_err(|error| error.to_string()))
+        .map_err(|reason| rejected(format!("--rules = {}: {reason}", path.display())))
 }

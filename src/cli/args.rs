@@ -1,4 +1,7 @@
-//! The subcommands and their flags. Most flags of `serve` are the settings in [`Config`].
+//! Subcommand and flag definitions.
+//!
+//! Doc comments in this module become `--help` text and man pages. Most `serve` flags are defined
+//! by [`Config`].
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -14,26 +17,36 @@ use super::bench::BenchArgs;
 use super::manual::{CompletionsArgs, ManArgs};
 use super::output::LogFormat;
 
-/// A WebSocket cluster on a consistent hash ring, with no broker.
+/// A consistent-hash-ring WebSocket cluster with no broker.
 ///
-/// Equal nodes find each other by gossip, and each computes which node owns which user. A client connects to any node
-/// and is redirected to the owner of its user. Messages wait in inboxes that are stored on two nodes.
+/// Identical nodes discover each other by gossip, and each computes which node owns each user. A
+/// client can connect to any node, and is redirected to its user's owner. Messages wait in
+/// replicated inboxes until they are acknowledged.
 #[derive(Debug, Parser)]
 #[command(
     name = "ringpost",
     version,
     after_help = "\
-Try it:
-  ringpost demo                                     a cluster of three, with web pages
-  ringpost serve --id n1 --insecure-users           one node on the default ports
-  ringpost status --node http://127.0.0.1:7201      its members
-  ringpost locate --node 127.0.0.1:7001 alice       who owns alice
-  ringpost send --node 127.0.0.1:7001 --from bob --to alice 'hi'
-  ringpost user alice                               why has she not got it?
-  ringpost access --claims '{\"sub\":\"alice\"}' join lobby   may alice join?
-  ringpost bench --node 127.0.0.1:7001              a load test
+Examples:
+  # Run a three-node demo cluster with a web UI
+  ringpost demo
 
-Exit codes: 0 done, 1 it did not work, 2 the command line or the configuration was refused."
+  # Start a single node on the default ports, and show its cluster
+  ringpost serve --id n1 --insecure-users &
+  ringpost status
+
+  # Find alice's node, send her a message, and check whether it was delivered
+  ringpost locate alice
+  ringpost send --from bob --to alice 'hi'
+  ringpost user alice
+
+  # Check whether alice can join a room
+  ringpost access --claims '{\"sub\":\"alice\"}' join lobby
+
+  # Run a load test
+  ringpost bench --node 127.0.0.1:7001
+
+Exit codes: 0 on success, 1 on failure, 2 if the arguments or configuration are invalid."
 )]
 pub enum Cli {
     Serve(Box<ServeArgs>),
@@ -59,13 +72,15 @@ pub enum Cli {
 
 const CONFIGURATION: &str = "Configuration";
 
-/// Run one node of a cluster.
+/// Run a cluster node.
 ///
-/// When the node listens, it prints one line of JSON on standard output,
-/// {"ready":true,"id":…,"url":…,"peer":…,"admin":…}, with the real ports. It logs to standard error. After SIGTERM or
-/// SIGINT it drains: it hands over its messages, sends its clients to other nodes, and exits with 0 within
-/// --drain-timeout. A second signal ends it at once. After SIGHUP it reads its keys, certificates and rules again.
-/// Closing its terminal drains it, unless it was started with nohup or setsid.
+/// Logs go to standard error. Once the node is listening, it prints its bound addresses to standard
+/// output as one line of JSON: {"ready":true,"id":…,"url":…,"peer":…,"admin":…}.
+///
+/// SIGTERM or SIGINT drains the node: it hands off its data, redirects its clients, and exits with
+/// code 0 within --drain-timeout. A second signal stops it immediately. SIGHUP reloads keys,
+/// certificates and access rules. Closing the terminal also drains the node, unless it was started
+/// with nohup or setsid.
 #[derive(Debug, Args)]
 #[command(
     allow_negative_numbers = true,
@@ -73,13 +88,14 @@ const CONFIGURATION: &str = "Configuration";
         .long("help-all")
         .action(ArgAction::HelpLong)
         .help_heading(None)
-        .help("Print all settings, by topic"),
+        .help("Print help for all settings, grouped by topic"),
     after_help = "\
-Every flag is also an environment variable, RINGPOST_ and its name (RINGPOST_PEER_LISTEN), and a key
-of the --config file, with _ for - (peer_listen; lists are arrays). A flag beats the environment,
-which beats the file. Times are 500ms, 30s, 5m, 1h, 30d or a number of seconds.
+Every flag can also be set with an environment variable (RINGPOST_PEER_LISTEN) or with a key in
+the --config file (peer_listen), where lists are arrays. Flags override environment variables,
+which override the file. Durations are written as 500ms, 30s, 5m, 1h, 30d or a number of seconds.
 
-A cluster of three on one machine:
+Examples:
+  # Run a three-node cluster on one machine
   S=127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
   ringpost serve --id n1 --insecure-users --seeds $S &
   ringpost serve --id n2 --insecure-users --seeds $S --listen 127.0.0.1:7002 \\
@@ -88,31 +104,32 @@ A cluster of three on one machine:
                  --peer-listen 127.0.0.1:7103 --admin-listen 127.0.0.1:7203 &
   ringpost status --node http://127.0.0.1:7201
 
-Exit codes: 0 drained, 1 the node could not start or was ended, 2 the configuration was refused."
+Exit codes: 0 after a drain, 1 if the node fails, 2 if the configuration is invalid."
 )]
 pub struct ServeArgs {
     #[command(flatten)]
     pub node: Config,
 
-    /// The form of the log on standard error: text or json. Default: text
+    /// Format of the log on standard error: text or json. Default: text
     ///
-    /// RUST_LOG sets what is logged; without it info.
-    // Help on a terminal has no Markdown.
+    /// Use RUST_LOG to set log levels. The default level is info.
+    // Backticks would appear verbatim in the help output.
     #[allow(clippy::doc_markdown)]
     #[arg(long, env = "RINGPOST_LOG_FORMAT", value_name = "FORM", help_heading = "Log", value_enum,
           default_value_t = LogFormat::Text, hide_default_value = true, hide_possible_values = true)]
     pub log_format: LogFormat,
 
-    /// A TOML file with settings. Flags and environment variables override it. Default: none
+    /// Path to a TOML configuration file. Flags and environment variables take precedence. Default:
+    /// none
     #[arg(long, env = "RINGPOST_CONFIG", value_name = "FILE", help_heading = CONFIGURATION)]
     pub config: Option<PathBuf>,
 
-    /// Only check the configuration: print it as TOML, with the source of each value, and exit 0
+    /// Validate the configuration, print it as TOML with the source of each value, and exit
     #[arg(long, help_heading = CONFIGURATION)]
     pub check: bool,
 }
 
-/// The flags that `serve --help` shows: those of a first cluster in production.
+/// The flags listed by `serve --help`, which are enough for a basic production cluster.
 const COMMON_FLAGS: [&str; 15] = [
     "id",
     "listen",
@@ -131,11 +148,11 @@ const COMMON_FLAGS: [&str; 15] = [
     "help-all",
 ];
 
-/// Shortens the help of `serve` to the [`COMMON_FLAGS`], in one list. All other flags still work.
+/// Limits the `serve` help to a single list of [`COMMON_FLAGS`]. The hidden flags still work.
 pub fn with_common_help(serve: Command) -> Command {
-    let rest = serve.get_after_help().cloned().unwrap_or_default();
-    let hint = "These are the settings that most nodes need. --help-all shows the rest, by topic.";
-    let serve = serve.after_help(format!("{hint}\n\n{rest}"));
+    let footer = serve.get_after_help().cloned().unwrap_or_default();
+    let hint = "Only the most common settings are listed above; --help-all shows the rest.";
+    let serve = serve.after_help(format!("{hint}\n\n{footer}"));
     serve.mut_args(|arg| {
         let is_common = arg
             .get_long()
@@ -144,427 +161,449 @@ pub fn with_common_help(serve: Command) -> Command {
     })
 }
 
-/// Run a whole cluster in one process, with web pages to try it.
+/// Run a demo cluster with a web UI.
 ///
-/// Starts real nodes on free loopback ports above 10000, prints their addresses, and serves a page. It is a support desk, where
-/// you are up to six users at once, and an assistant answers word by word. Stop, kill and add nodes, and see that no
-/// accepted message is lost. Ctrl-C ends the demo.
+/// Starts real nodes in a single process, on free loopback ports above 10000, and serves a support
+/// desk app. You can chat as up to six users and watch an assistant stream its responses. Stop,
+/// kill and add nodes to see that no accepted message is lost. Press Ctrl-C to exit.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Example:
-  ringpost demo --nodes 5 --listen 127.0.0.1:9000     then open http://127.0.0.1:9000/")]
+Examples:
+  # Start five nodes, and serve the UI at http://127.0.0.1:9000/
+  ringpost demo --nodes 5 --listen 127.0.0.1:9000")]
 pub struct DemoArgs {
-    /// How many nodes, 1 to 8; more can be added on the page, up to 8
+    /// Number of nodes to start (1-8). You can add more in the UI, up to a total of 8
     #[arg(long, value_name = "N", default_value_t = 3,
           value_parser = clap::value_parser!(u8).range(1..=8))]
     pub nodes: u8,
 
-    /// Where the web pages are served. Port 0 takes a free one
+    /// Address to serve the web UI on. Use port 0 to pick a free port
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:8080")]
     pub listen: SocketAddr,
 }
 
-/// Ask a node which node owns a user.
+/// Show which node owns a user.
 ///
-/// Prints a table of user, node and the URL a client of that user would connect to. Any node gives the same answer,
-/// once the nodes agree who is in the cluster.
+/// Prints each user's owner and the URL that the user's clients should connect to. All nodes return
+/// the same result once they agree on the cluster's membership.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Example:
+Examples:
   ringpost locate --node http://127.0.0.1:7001 alice bob
 
-Exit codes: 0 all located, 1 some were not (a sentence on standard error says why).")]
+Exit codes: 0 if all users were located, 1 otherwise.")]
 pub struct LocateArgs {
     #[command(flatten)]
     pub server: ClientAddress,
 
-    /// Print the node's answers, one line of JSON a user, instead of a table
+    /// Print one line of JSON per user instead of a table
     #[arg(long)]
     pub json: bool,
 
-    /// How long each answer may take
+    /// Timeout for each request
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     pub timeout: Duration,
 
-    /// The user ids
+    /// User IDs to look up
     #[arg(value_name = "USER", required = true)]
     pub users: Vec<String>,
 }
 
-/// Show a cluster as one node sees it.
+/// Show the cluster status as seen by one node.
 ///
-/// Prints a table of the members (id, state, whether draining, generation, weight, share of the users, URL for clients,
-/// address for peers, zone), then the digest of the ring, which is the same on all nodes that agree, the number of
-/// sessions, the coordinator and the voters, absent members, partitions that are unavailable or being copied, and warnings.
-/// If the cluster is waiting for an operator, it prints the safe action first, and then the
-/// destructive one with what that would lose.
+/// Lists each member's ID, state, drain status, generation, weight, share of users, client URL,
+/// peer address and zone. Below the table are the ring digest (identical on all nodes that agree),
+/// the session count, the coordinator and voters, absent members, partitions that are unavailable
+/// or being copied, and any warnings.
+///
+/// If the cluster is waiting for an operator, the output also shows the safe action, the
+/// destructive alternative, and what that alternative would lose.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Example:
+Examples:
   ringpost status --node http://127.0.0.1:7201
   ringpost status --node http://127.0.0.1:7201 --json | jq '.members[] | select(.state != \"alive\")'
 
-Exit codes: 0 shown, 1 the node did not answer.")]
+Exit codes: 0 on success, 1 if the request failed.")]
 pub struct StatusArgs {
     #[command(flatten)]
     pub query: AdminQuery,
 }
 
-/// Start a new cluster without waiting for the missing seeds.
+/// Start a new cluster without waiting for missing seeds.
 ///
-/// New nodes with data directories wait for all their seeds and for --min-members, because a missing
-/// node may have the data of an existing cluster. Run this against one of the waiting nodes if you
-/// are sure that none has. It does nothing if the node already belongs to a cluster.
+/// New nodes with data directories wait for all of their seeds and for --min-members, because a
+/// missing node may hold the data of an existing cluster. If you are sure that none of them does,
+/// run this command against one of the waiting nodes. It has no effect if the node already belongs
+/// to a cluster.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Example:
+Examples:
   ringpost bootstrap --node http://127.0.0.1:7201
 
-Exit codes: 0 the node belongs to a cluster, 1 it does not (a sentence says why).")]
+Exit codes: 0 if the node now belongs to a cluster, 1 otherwise.")]
 pub struct BootstrapArgs {
     #[command(flatten)]
     pub query: AdminQuery,
 }
 
-/// Take a node out of its cluster.
+/// Remove a node from the cluster.
 ///
-/// A live member moves its clients and its copies to the others, and stops. For an absent member the
-/// command first says what would be lost. It shows the progress, and ends when the member is gone. A node that is started
-/// again joins as a new member. After --accept-loss or --force, it stays out until its data
-/// directory is emptied.
+/// A live member transfers its clients and replicas to the other nodes, and then exits. For an
+/// absent member, the command first reports what would be lost. It prints progress until the
+/// removal is complete.
+///
+/// A removed node that is restarted joins as a new member. After --accept-loss or --force, it
+/// cannot rejoin until its data directory is emptied.
 #[derive(Debug, Args)]
 #[command(
     args_override_self = true,
     after_help = "\
-Example:
+Examples:
+  # Remove one node
   ringpost remove --node http://127.0.0.1:7201 n3
+
+  # Restore the quorum after n2 and n3 were permanently lost
   ringpost remove --node http://127.0.0.1:7201 --force n2 n3
 
-Exit codes: 0 removed, 1 refused or not finished (a sentence says why)."
+Exit codes: 0 on success, 1 if the removal was rejected or did not complete."
 )]
 pub struct RemoveArgs {
     #[command(flatten)]
     pub query: AdminQuery,
 
-    /// Give up an absent member, or the missing data directory of a running one, even if it has the
+    /// Abandon an absent member, or a running member's missing data directory, even if it holds the
     /// only in-sync replicas of some partitions
     #[arg(long)]
     pub accept_loss: bool,
 
-    /// Like --accept-loss, but also works without a quorum. Make sure that absent nodes have really
-    /// stopped: if they are only cut off, the cluster never gets what they accept
+    /// Like --accept-loss, but works without a quorum. Make sure that the absent nodes have
+    /// stopped: if they are only unreachable, the cluster never receives the writes that they
+    /// accept
     #[arg(long)]
     pub force: bool,
 
-    /// Also each member whose id differs from NAME only by a higher number at its end, one after the other. It is no error
-    /// if there is none. It waits for each to stop, and stops none. For the pods that a stateful set has lost by scaling down
+    /// Also remove members whose ID is NAME with a higher trailing number, one at a time. Waits for
+    /// each to stop, but does not stop it. Succeeds if no member matches. Use this after scaling
+    /// down on Kubernetes
     #[arg(long, conflicts_with = "force")]
     pub and_higher: bool,
 
-    /// The id of the node; with --accept-loss or --force, several may be given
+    /// ID of the node to remove. You can list several with --accept-loss or --force
     #[arg(value_name = "NAME", value_parser = NodeId::new, required = true)]
     pub members: Vec<NodeId>,
 }
 
-/// How a command asks an admin address, and how it prints the answer.
+/// Flags shared by the commands that query the admin API.
 #[derive(Debug, Args)]
 pub struct AdminQuery {
     #[command(flatten)]
     pub server: AdminAddress,
 
-    /// A file whose first line is a key of the node's --api-keys-file; needed where there is one
+    /// File whose first line is an API key. Required if the node has --api-keys-file
     #[arg(long, env = "RINGPOST_API_KEY_FILE", value_name = "FILE")]
     pub api_key_file: Option<PathBuf>,
 
-    /// Print the node's answer as it is, in JSON
+    /// Print the raw JSON response
     #[arg(long)]
     pub json: bool,
 
-    /// How long the answer may take
+    /// Request timeout
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     pub timeout: Duration,
 }
 
-/// Show a user: sessions, what waits, the last refusals and closes.
+/// Show a user's sessions, inbox and recent errors.
 ///
-/// Begin here if somebody has not got a message. Any node asks all others. Times are in UTC.
+/// Start here when a user has not received a message. The output covers all nodes, and includes
+/// recently rejected requests and closed sessions. Times are in UTC.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Example:
+Examples:
   ringpost user bob
   ringpost user bob --json | jq .inbox.waiting
 
-Exit codes: 0 shown, 1 the node did not answer.")]
+Exit codes: 0 on success, 1 if the request failed.")]
 pub struct UserArgs {
     #[command(flatten)]
     pub query: AdminQuery,
 
-    /// The user id
+    /// User ID
     #[arg(value_name = "USER", value_parser = UserId::new)]
     pub user: UserId,
 }
 
-/// Show a room: its owner, its messages, who is in it, the last refusals.
+/// Show a room's owner, message counts, users and recent errors.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Example:
+Examples:
   ringpost room lobby
 
-Exit codes: 0 shown, 1 the node did not answer.")]
+Exit codes: 0 on success, 1 if the request failed.")]
 pub struct RoomArgs {
     #[command(flatten)]
     pub query: AdminQuery,
 
-    /// The name of the room
+    /// Room name
     #[arg(value_name = "ROOM", value_parser = RoomName::new)]
     pub room: RoomName,
 }
 
-/// List the rooms of the cluster, the busiest first.
+/// List rooms, busiest first.
 ///
-/// The order is by the stored messages of the last minute, then by the users who have joined, then by the last message.
+/// Rooms are sorted by the number of messages stored in the last minute, then by the number of
+/// subscribed users, and then by the time of the last message.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Example:
+Examples:
   ringpost rooms --prefix ticket: --limit 10
 
-Exit codes: 0 shown, 1 the node did not answer.")]
+Exit codes: 0 on success, 1 if the request failed.")]
 pub struct RoomsArgs {
     #[command(flatten)]
     pub query: AdminQuery,
 
-    /// Only rooms whose names begin with this
+    /// Only list rooms whose name starts with this prefix
     #[arg(long, value_name = "TEXT")]
     pub prefix: Option<String>,
 
-    /// How many rooms, 1 to 1000
+    /// Maximum number of rooms to list (1-1000)
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=1000))]
     pub limit: u16,
 }
 
-/// Follow a user or a room live, on all nodes.
+/// Stream live events for a user or room from all nodes.
 ///
-/// Prints a line for each message that is accepted, refused, delivered or acknowledged, and for each session of the user
-/// that connects or closes. Times are in UTC. Ctrl-C ends it.
+/// Prints a line whenever a message is accepted, rejected, delivered or acknowledged, and whenever
+/// one of the user's sessions connects or closes. Times are in UTC. Press Ctrl-C to exit.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("subject").required(true), after_help = "\
-Example:
+Examples:
   ringpost tail --user bob
   ringpost tail --room lobby --bodies --json
 
-Exit codes: 0 the output was closed, 1 the node did not answer, or has gone.")]
+Exit codes: 0 if standard output was closed, 1 if the request failed or the stream ended.")]
 pub struct TailArgs {
     #[command(flatten)]
     pub query: AdminQuery,
 
-    /// The user to follow, as sender and as recipient
+    /// User to follow, both as a sender and as a recipient
     #[arg(long, value_name = "USER", value_parser = UserId::new, group = "subject")]
     pub user: Option<UserId>,
 
-    /// The room to follow
+    /// Room to follow
     #[arg(long, value_name = "ROOM", value_parser = RoomName::new, group = "subject")]
     pub room: Option<RoomName>,
 
-    /// Also print the first KiB of each body
+    /// Include the first KiB of each message body
     #[arg(long)]
     pub bodies: bool,
 }
 
-/// Show the running settings of a node, and where the other nodes differ.
+/// Show a node's running configuration and how other nodes differ.
 ///
-/// Files are named and not read, and URLs that may have a secret are cut after their host.
+/// File settings are shown as paths, never as contents. URLs that may contain a secret are
+/// truncated after the host.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Example:
+Examples:
   ringpost config --json | jq .settings.min_copies
 
-Exit codes: 0 shown, 1 the node did not answer.")]
+Exit codes: 0 on success, 1 if the request failed.")]
 pub struct ConfigArgs {
     #[command(flatten)]
     pub query: AdminQuery,
 }
 
-/// Check whether one node lives, or is ready.
+/// Check whether a node is live or ready.
 ///
-/// Asks /healthz of the admin address, or /readyz with --ready, prints the answer, and exits with 0 or 1. It needs no
-/// key, and no https:// where the node has --admin-tls-cert. Use it for health checks where there is no curl, as in the
-/// container image.
+/// Requests /healthz from the admin port, or /readyz with --ready, and prints the response. It
+/// needs no API key, and plain HTTP works even if the node has --admin-tls-cert. Use it for health
+/// checks where curl is not available, such as in the container image.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Example:
-  ringpost health                                         the node on the default ports lives
-  ringpost health --ready --node http://127.0.0.1:7202    this one is in the ring and not draining
+Examples:
+  # Check that the node on the default ports is up
+  ringpost health
 
-Exit codes: 0 it lives or is ready, 1 it is not, or did not answer.")]
+  # Check that another node is ready for traffic
+  ringpost health --ready --node http://127.0.0.1:7202
+
+Exit codes: 0 if the check passed, 1 if it failed or the node did not respond.")]
 pub struct HealthArgs {
     #[command(flatten)]
     pub server: AdminAddress,
 
-    /// Check whether it is ready: it has found its cluster, has taken over the users that it owns, and does not drain
+    /// Check readiness instead of liveness: the node has joined its cluster, has taken over the
+    /// users that it owns, and is not draining
     #[arg(long)]
     pub ready: bool,
 
-    /// How long the answer may take
+    /// Request timeout
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_duration)]
     pub timeout: Duration,
 }
 
-/// The node through which `backup` and `restore` reach a cluster.
+/// Connection flags shared by `backup` and `restore`.
 #[derive(Debug, Args)]
 pub struct BackupNode {
     #[command(flatten)]
     pub server: AdminAddress,
 
-    /// A file whose first line is a key of the node's --api-keys-file; needed where there is one
+    /// File whose first line is an API key. Required if the node has --api-keys-file
     #[arg(long, env = "RINGPOST_API_KEY_FILE", value_name = "FILE")]
     pub api_key_file: Option<PathBuf>,
 
-    /// How long to wait without progress, for example while the cluster replaces a node
+    /// Maximum time to wait without progress, for example during a failover
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_duration)]
     pub timeout: Duration,
 }
 
-/// Write all that a running cluster stores into a file.
+/// Back up a running cluster to a file.
 ///
-/// Asks any node, which asks the others. Clients are served meanwhile. The file has the messages of all inboxes and
-/// rooms, what is acknowledged, and the marks of removals. Only its owner can read it. It gets its name when it is
-/// complete, so a backup that fails leaves an earlier file as it is.
+/// Run this against any node. The cluster keeps serving clients during the backup. The file
+/// contains all inbox and room messages, acknowledgments, memberships and tombstones, and is
+/// readable only by its owner. It is replaced atomically, so a failed backup leaves the previous
+/// one intact.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Example:
+Examples:
   ringpost backup --node http://127.0.0.1:7201 --to ringpost.backup
 
-Exit codes: 0 written, 1 nothing was written, 2 the file cannot be created, or is not a backup.")]
+Exit codes: 0 on success, 1 if the backup failed, 2 if --to cannot be created or overwritten.")]
 pub struct BackupArgs {
     #[command(flatten)]
     pub node: BackupNode,
 
-    /// The file to write. It replaces only an earlier backup or an empty file; a symbolic link is followed
+    /// Output file. Only a previous backup or an empty file is overwritten. Symbolic links are
+    /// followed
     #[arg(long, value_name = "FILE")]
     pub to: PathBuf,
 
-    /// Save what is left, although nodes are absent that may have had the only copies of some messages, or a restore is not finished
+    /// Save the available data even if absent nodes may hold the only replicas of some messages, or
+    /// a restore is unfinished
     #[arg(long)]
     pub allow_incomplete: bool,
 }
 
-/// Put a backup into an empty cluster.
+/// Restore a backup into an empty cluster.
 ///
-/// The cluster may have any size and name. The whole file is checked first. After an interruption, run the same
-/// command again: it goes on, and repeats no message. Let clients and backends in when it is done.
+/// The cluster can have any size and name. The whole file is verified before anything is changed.
+/// If the restore is interrupted, run the same command again to resume it without creating
+/// duplicates. Keep clients and backends disconnected until it finishes.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Example:
+Examples:
   ringpost restore --node http://127.0.0.1:7201 --from ringpost.backup
 
-Exit codes: 0 restored, 1 the file or the cluster was refused, or a part is missing (a sentence says which).")]
+Exit codes: 0 on success, 1 if the file or cluster is unsuitable or the restore is incomplete.")]
 pub struct RestoreArgs {
     #[command(flatten)]
     pub node: BackupNode,
 
-    /// The file that `ringpost backup` has written
+    /// Backup file created by `ringpost backup`
     #[arg(long, value_name = "FILE")]
     pub from: PathBuf,
 }
 
-/// Send one message and print its receipt.
+/// Send a message and print its receipt.
 ///
-/// Connects over WebSocket as the sender, follows redirects, sends the message and prints its receipt. `accepted` means
-/// that as many nodes as `copies` says have stored the message. It waits there until the recipient has acknowledged it.
-/// With --qos 0 the message is not stored, and `sent` means that at least one session of the recipient was given the
-/// message.
+/// Connects over WebSocket as the sender, following any redirects. The status `accepted` means that
+/// the message is stored on the number of nodes shown in `copies`, where it waits until the
+/// recipient acknowledges it. With --qos 0 the message is not stored, and `sent` means that it was
+/// passed to at least one of the recipient's sessions.
 ///
-/// The receipt of a message to a room is the same whether anybody is in the room or not. Messages to everyone are not
-/// stored, and need nodes with --clients-may-broadcast.
+/// The receipt for a room message does not depend on whether anyone is in the room. Messages sent
+/// with --everyone are never stored, and require --clients-may-broadcast on the nodes.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("recipient").required(true), after_help = "\
-Example:
+Examples:
   ringpost send --node ws://127.0.0.1:7001 --from alice --to bob 'good morning'
   ringpost send --node ws://127.0.0.1:7001 --from alice --to-room lobby 'good morning'
   ringpost send --node ws://127.0.0.1:7001 --from alice --to bob --json-body '{\"n\":1}'
 
-Exit codes: 0 sent or accepted, 1 failed, or no receipt came.")]
+Exit codes: 0 if the message was sent or accepted, 1 if it failed or no receipt arrived.")]
 pub struct SendArgs {
     #[command(flatten)]
     pub server: ClientAddress,
 
-    /// The user who sends
+    /// User ID of the sender
     #[arg(long, value_name = "USER", value_parser = UserId::new)]
     pub from: UserId,
 
-    /// The user to send to
+    /// Send to this user
     #[arg(long, value_name = "USER", value_parser = UserId::new, group = "recipient")]
     pub to: Option<UserId>,
 
-    /// The room to send to
+    /// Send to this room
     #[arg(long, value_name = "ROOM", value_parser = RoomName::new, group = "recipient")]
     pub to_room: Option<RoomName>,
 
-    /// Send to every user who is connected
+    /// Send to all connected users
     #[arg(long, group = "recipient")]
     pub everyone: bool,
 
-    /// 1: store the message until the recipient acknowledges it; 0: only for sessions that are there. Default: 1, or 0
-    /// with --everyone
+    /// 1 stores the message until it is acknowledged; 0 delivers it only to connected sessions.
+    /// Default: 1, or 0 with --everyone
     #[arg(long, value_name = "0|1", value_parser = clap::value_parser!(u8).range(0..=1))]
     pub qos: Option<u8>,
 
-    /// Take TEXT as JSON and send it as it is, instead of as a string
+    /// Send TEXT as a JSON value instead of a string
     #[arg(long)]
     pub json_body: bool,
 
-    /// How long all of it may take
+    /// Timeout for the whole command, including connecting
     #[arg(long, value_name = "TIME", default_value = "20s", value_parser = parse_duration)]
     pub timeout: Duration,
 
-    /// The body of the message
+    /// Message body
     #[arg(value_name = "TEXT")]
     pub text: String,
 }
 
-/// Say whether a user may do something, and why.
+/// Check whether a user is allowed to perform an action.
 ///
-/// Answers as a node with the same rules would, without one. Rules that leave a decision to the backend are named; the
-/// backend is not asked.
+/// Evaluates the rules locally, exactly as a node would, and prints the reason for the decision. If
+/// a rule defers to the backend, the command reports that rule without calling the backend.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Example:
+Examples:
   ringpost access --rules access.toml --claims '{\"sub\":\"alice\",\"rooms\":{\"ticket:42\":\"r\"}}' join ticket:42
   ringpost access --rules access.toml --claims '{\"sub\":\"alice\"}' send --to bob
 
-Exit codes: 0 allowed, 1 not allowed or left to the backend, 2 the rules or claims were refused.")]
+Exit codes: 0 if allowed, 1 if denied or deferred to the backend, 2 if the input is invalid.")]
 pub struct AccessArgs {
-    /// The file of --access. Default: none, the claims decide
+    /// Access rules file, as passed to `serve --access`. Default: none (only the claims apply)
     #[arg(long, value_name = "FILE")]
     pub rules: Option<PathBuf>,
 
-    /// The claims of the user's token, a JSON object; sub is the user
+    /// Token claims as a JSON object, with the user ID in "sub"
     #[arg(long, value_name = "JSON", required_unless_present = "anonymous")]
     pub claims: Option<String>,
 
-    /// Ask for an anonymous client instead of a user
+    /// Check an anonymous client instead of a user
     #[arg(long, conflicts_with = "claims")]
     pub anonymous: bool,
 
-    /// The action of the user
+    /// Action to check
     #[arg(value_name = "ACTION")]
     pub action: AccessAction,
 
-    /// The room
+    /// Room that the action applies to
     #[arg(value_name = "ROOM", value_parser = RoomName::new, required_unless_present = "to", conflicts_with = "to")]
     pub room: Option<RoomName>,
 
-    /// A user instead of a room, for send and presence
+    /// User that the action applies to, instead of a room (send and presence only)
     #[arg(long, value_name = "USER", value_parser = UserId::new)]
     pub to: Option<UserId>,
 }
 
-/// The action that `ringpost access` asks about.
+/// An action that `ringpost access` can check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum AccessAction {
-    /// Be in a room
+    /// Join a room
     Join,
-    /// Read the history of a room
+    /// Read a room's history
     History,
     /// Send to a room or a user
     Send,

@@ -1,4 +1,5 @@
-//! The commands for a running node: `ringpost locate` and `health` over HTTP, `ringpost send` over a WebSocket.
+//! The one-shot commands `locate`, `health` and `send`, and the HTTP helpers that other commands
+//! use to call a node.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -18,23 +19,25 @@ use super::address::explain;
 use super::args::{AdminQuery, HealthArgs, LocateArgs, SendArgs};
 use super::outcome::Failure;
 use super::outcome::{CommandResult, rejected};
-use super::output::{complain, print, table};
+use super::output::{print, print_diagnostic, table};
 
-/// Sends a GET request and returns the body of the answer.
-async fn ask(
+/// Sends a GET request and returns the response body.
+async fn get(
     node: &Target,
     path: &str,
     authorization: Option<HeaderValue>,
     limit: Duration,
 ) -> Result<String, Failure> {
     let has_credential = authorization.is_some();
-    let answer = timeout(limit, http::get(node, path, authorization)).await;
-    let answer = answer.map_err(|_| format!("no answer of {node} within {limit:?}"))?;
-    let body = answer.map_err(|error| explain(&error, has_credential))?;
+    let body = timeout(limit, http::get(node, path, authorization))
+        .await
+        .map_err(|_| format!("no response from {node} within {limit:?}"))?
+        .map_err(|error| explain(&error, has_credential))?;
     Ok(String::from_utf8_lossy(&body).into_owned())
 }
 
-/// Asks who owns each user, one after the other. Prints the answers even if some are missing.
+/// `ringpost locate`: looks up each user's owner in turn. A failed lookup sets the exit code, but
+/// does not prevent the other results from being printed.
 pub async fn locate(args: LocateArgs) -> CommandResult {
     let roots = args.server.ca.unwrap_or_default();
     let node = args.server.node.trusting(&roots);
@@ -45,16 +48,16 @@ pub async fn locate(args: LocateArgs) -> CommandResult {
     let mut code = ExitCode::SUCCESS;
     for user in &args.users {
         let path = format!("/locate?user={}", encoded(user));
-        let answer = ask(&node, &path, token.clone(), args.timeout).await;
-        match answer.and_then(|text| Ok((parsed(&node, &text)?, text))) {
+        let response = get(&node, &path, token.clone(), args.timeout).await;
+        match response.and_then(|text| Ok((parse_json(&node, &text)?, text))) {
             Ok((_, text)) if args.json => print(&text),
             Ok((located, _)) => rows.push(columns.map(|field| match field {
-                // Nodes that do not redirect clients may not know their own URL.
+                // A node with redirects disabled may not know its own URL.
                 "url" if located[field].is_null() => node.to_string(),
                 _ => text(&located[field]),
             })),
             Err(failure) => {
-                complain(&format!("{user}: {failure}"));
+                print_diagnostic(&format!("{user}: {failure}"));
                 code = ExitCode::FAILURE;
             }
         }
@@ -65,37 +68,39 @@ pub async fn locate(args: LocateArgs) -> CommandResult {
     Ok(code)
 }
 
-/// Asks an admin address, and prints the answer as it is, or as `for_people` writes it.
+/// Fetches `path` from the admin API and prints the response: raw with `--json`, and formatted by
+/// `render` otherwise.
 pub async fn show(
     query: &AdminQuery,
     path: &str,
-    for_people: impl FnOnce(&Value) -> String,
+    render: impl FnOnce(&Value) -> String,
 ) -> CommandResult {
-    let answer = ask_admin(query, path).await?;
+    let response = get_admin(query, path).await?;
     if query.json {
-        print(&answer);
+        print(&response);
     } else {
-        print(&for_people(&parsed(&query.server.node(), &answer)?));
+        print(&render(&parse_json(&query.server.node(), &response)?));
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Sends a GET request to an admin address, and returns the body of the answer.
-pub async fn ask_admin(query: &AdminQuery, path: &str) -> Result<String, Failure> {
+/// Sends a GET request to the admin API and returns the response body.
+pub async fn get_admin(query: &AdminQuery, path: &str) -> Result<String, Failure> {
     let key = query.api_key_file.as_deref().map(authorization);
-    ask(&query.server.node(), path, key.transpose()?, query.timeout).await
+    get(&query.server.node(), path, key.transpose()?, query.timeout).await
 }
 
-/// The result of a call that the node has not rejected for good.
+/// The outcome of a request that either succeeded or is worth retrying.
 pub enum Attempt<T> {
     Done(T),
-    /// A retry may succeed. Has the reason.
-    Later(String),
-    /// No connection could be made. Has the reason.
-    NoNode(String),
+    /// The request timed out or failed temporarily, for the given reason.
+    Retry(String),
+    /// The connection could not be established, for the given reason.
+    Unreachable(String),
 }
 
-/// Sends a request without a body to an admin address, for a command that retries.
+/// Sends a bodiless request to the admin API once, leaving retries to the caller. A rejection with
+/// a status below 503 is permanent, and is returned as an error.
 pub async fn attempt(
     query: &AdminQuery,
     request: hyper::http::request::Builder,
@@ -103,17 +108,17 @@ pub async fn attempt(
     const RESPONSE_BYTES_MAX: usize = 64 * 1024;
     let (node, limit) = (query.server.node(), query.timeout);
     let key = query.api_key_file.as_deref().map(authorization);
-    let sending = http::send(
+    let response = http::send(
         &node,
         request,
         key.transpose()?,
         Bytes::new(),
         RESPONSE_BYTES_MAX,
     );
-    let error = match timeout(limit, sending).await {
+    let error = match timeout(limit, response).await {
         Err(_) => {
-            return Ok(Attempt::Later(format!(
-                "no answer of {node} within {limit:?}"
+            return Ok(Attempt::Retry(format!(
+                "no response from {node} within {limit:?}"
             )));
         }
         Ok(Ok(body)) => return Ok(Attempt::Done(String::from_utf8_lossy(&body).into_owned())),
@@ -121,20 +126,20 @@ pub async fn attempt(
     };
     let reason = explain(&error, query.api_key_file.is_some());
     match error {
-        Error::Connect { .. } => Ok(Attempt::NoNode(reason)),
+        Error::Connect { .. } => Ok(Attempt::Unreachable(reason)),
         Error::Rejected { status, .. } if status < 503 => Err(reason.into()),
-        _ => Ok(Attempt::Later(reason)),
+        _ => Ok(Attempt::Retry(reason)),
     }
 }
 
-/// `ringpost health`: prints whether one node lives, or is ready.
+/// `ringpost health`: runs a liveness or readiness check against one node.
 pub async fn health(args: HealthArgs) -> CommandResult {
     let path = if args.ready { "/readyz" } else { "/healthz" };
-    print(&ask(&args.server.node(), path, None, args.timeout).await?);
+    print(&get(&args.server.node(), path, None, args.timeout).await?);
     Ok(ExitCode::SUCCESS)
 }
 
-/// Reads the first key of the file for the `Authorization` header.
+/// Builds an `Authorization` header from the first API key in a file.
 pub fn authorization(path: &Path) -> Result<HeaderValue, Failure> {
     let (text, path) = (std::fs::read_to_string(path), path.display());
     let text = text.map_err(|error| format!("--api-key-file = {path}: {error}"))?;
@@ -143,23 +148,23 @@ pub fn authorization(path: &Path) -> Result<HeaderValue, Failure> {
     key.map_err(|error| format!("--api-key-file = {path}: {error}").into())
 }
 
-/// Reads the JSON of an answer.
-pub fn parsed(node: &Target, answer: &str) -> Result<Value, Failure> {
-    parse_value(answer.as_bytes())
-        .map_err(|error| format!("the answer of {node} is not understood: {error}").into())
+/// Parses a response body as JSON. `node` is only used in the error message.
+pub fn parse_json(node: &Target, response: &str) -> Result<Value, Failure> {
+    parse_value(response.as_bytes())
+        .map_err(|error| format!("invalid response from {node}: {error}").into())
 }
 
-/// The text of a field, without quotes.
+/// Formats a JSON value for display, without quotes if it is a string.
 pub fn text(field: &Value) -> String {
     field
         .as_str()
         .map_or_else(|| field.to_string(), str::to_owned)
 }
 
-/// `ringpost send`: sends one message, and prints its receipt.
+/// `ringpost send`: sends one message and prints its receipt.
 pub async fn send(args: SendArgs) -> CommandResult {
     if args.everyone && args.qos == Some(1) {
-        let reason = "--everyone goes with --qos 0 only: what goes to everyone is not kept";
+        let reason = "--everyone requires --qos 0, because broadcasts are not stored";
         return Err(rejected(reason));
     }
     let body = if args.json_body {
@@ -168,7 +173,7 @@ pub async fn send(args: SendArgs) -> CommandResult {
         to_raw_value(&args.text)
     };
     let body = body.map_err(|error| {
-        let advice = "leave out --json-body for a string";
+        let advice = "omit --json-body to send it as a string";
         rejected(format!("TEXT is not JSON ({error}); {advice}"))
     })?;
     let limit = args.timeout;
@@ -182,9 +187,10 @@ async fn deliver(args: SendArgs, body: &RawValue) -> CommandResult {
     let mut options = Options::for_user(args.from.as_str());
     options.root_certificates = args.server.ca.clone().unwrap_or_default();
     options.token.clone_from(&args.server.token);
-    // The limit for the whole command replaces the limits of the client.
+    // Make sure that `--timeout` fires before the client's own timeout.
     options.connect_timeout = args.timeout.saturating_mul(2);
-    // Messages to the sender stay unread: its next connection gets them. They must not keep the client from reading.
+    // Leave the sender's incoming messages unacknowledged for its next connection. Nothing consumes
+    // them here, so buffer them without limit, or they would block the receipt.
     options.auto_ack = false;
     options.catch_up = false;
     options.events_ahead = usize::MAX;
@@ -195,20 +201,20 @@ async fn deliver(args: SendArgs, body: &RawValue) -> CommandResult {
         (_, Some(room)) => Recipient::room(room.as_str()),
         _ => Recipient::Everyone,
     };
-    let how = match args.qos {
+    let send_options = match args.qos {
         Some(0) => SendOptions::at_most_once(),
         _ => SendOptions::default(),
     };
-    let code = match client.send(&to, body, how).await {
+    let code = match client.send(&to, body, send_options).await {
         Ok(receipt) => {
             print(&receipt.json);
             ExitCode::SUCCESS
         }
         Err(ref error @ SendError::Failed(ref failure)) => {
             print(&failure.json);
-            // The receipt is about the last try only.
+            // The receipt only describes the last attempt. An earlier one may have succeeded.
             if !failure.definite {
-                complain(&error.to_string());
+                print_diagnostic(&error.to_string());
             }
             ExitCode::FAILURE
         }

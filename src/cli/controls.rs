@@ -1,4 +1,7 @@
-//! What `ringpost serve` offers to `GET /v1/config` and `PUT /v1/log-filter`.
+//! The process-level state behind `GET /v1/config` and `PUT /v1/log-filter`.
+//!
+//! The server crate does not parse settings or own the logger, so `ringpost serve` exposes them to
+//! the node through [`Controls`].
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -9,7 +12,7 @@ use tracing_subscriber::filter::LevelFilter;
 use super::output::{LogFilter, parse_filter};
 use super::settings::Settings;
 
-/// The settings whose URLs every client knows.
+/// Settings whose URLs are known to every client, and therefore need no redaction.
 const PUBLIC_URLS: [&str; 4] = [
     "advertise_url",
     "allowed_origins",
@@ -17,7 +20,7 @@ const PUBLIC_URLS: [&str; 4] = [
     "jwt_audience",
 ];
 
-/// The settings and the log of this process.
+/// This process's settings and log filter.
 #[derive(Debug)]
 pub struct Controls {
     settings: Map<String, Value>,
@@ -25,16 +28,17 @@ pub struct Controls {
 }
 
 impl Controls {
-    /// Copies the settings. Secrets are in files, of which they have only the names, or in URLs, which are cut.
+    /// Takes a snapshot of the settings that is safe to expose. Secrets are either in files, which
+    /// appear only as paths, or in URLs, which are redacted.
     pub fn new(settings: &Settings, log: LogFilter) -> Self {
-        let shown = settings.values().map(|(key, value)| {
+        let redacted = settings.values().map(|(key, value)| {
             let mut value = serde_json::to_value(value).unwrap_or_default();
             if !PUBLIC_URLS.contains(&&*key) {
-                cut_urls(&mut value);
+                redact_urls(&mut value);
             }
             (key, value)
         });
-        let (settings, log) = (shown.collect(), log.into());
+        let (settings, log) = (redacted.collect(), log.into());
         Self { settings, log }
     }
 
@@ -51,14 +55,15 @@ impl ProgramControls for Controls {
     }
 
     fn is_log_filter(&self, filter: &str) -> bool {
-        // A misspelt level would count as the name of a module.
+        // A misspelled level would otherwise parse as a module name.
         let has_level =
             |part: &str| part.contains('=') || part.trim().parse::<LevelFilter>().is_ok();
         parse_filter(filter).is_ok() && filter.split(',').all(has_level)
     }
 
     fn set_log_filter(&self, filter: &str) -> Option<String> {
-        // Any word is the name of a module. Without a level for the others, a misspelt one would silence the log.
+        // Any word is a valid module name. Without a default level, a filter with a misspelled
+        // module would silence the whole log.
         let filter = parse_filter(filter).ok()?.map(|targets| {
             let level = targets.default_level().unwrap_or(LevelFilter::INFO);
             targets.with_default(level)
@@ -69,10 +74,10 @@ impl ProgramControls for Controls {
     }
 }
 
-/// Leaves only the scheme and the host of each URL. Some services take their secret in the path.
-fn cut_urls(value: &mut Value) {
+/// Reduces each URL to its scheme and host, because some services put secrets in the path.
+fn redact_urls(value: &mut Value) {
     if let Some(list) = value.as_array_mut() {
-        list.iter_mut().for_each(cut_urls);
+        list.iter_mut().for_each(redact_urls);
     } else if let Some((scheme, rest)) = value.as_str().and_then(|text| text.split_once("://")) {
         let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
         let host = authority.rsplit('@').next().unwrap_or_default();
@@ -87,13 +92,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_keeps_only_its_scheme_and_host() {
+    fn redaction_keeps_only_the_scheme_and_host() {
         let mut value = json!([
             "https://me:secret@a:1/secret",
             "http://b?secret",
             "/etc/keys"
         ]);
-        cut_urls(&mut value);
+        redact_urls(&mut value);
         assert_eq!(value, json!(["https://a:1/…", "http://b/…", "/etc/keys"]));
     }
 }

@@ -1,4 +1,5 @@
-//! `ringpost completions` and `ringpost man`: files for packages, made from the same definitions as the help.
+//! `ringpost completions` and `ringpost man`, which generate files for packagers from the same
+//! definitions as `--help`.
 
 use std::io;
 use std::path::PathBuf;
@@ -11,36 +12,36 @@ use clap_mangen::Man;
 use super::outcome::CommandResult;
 use super::output::print;
 
-/// Print the completions of a shell.
+/// Generate a shell completion script.
 ///
-/// To standard output, for all commands, flags and fixed values.
+/// Prints a script that completes all commands, flags and enumerated values.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Example:
+Examples:
   ringpost completions bash > /usr/share/bash-completion/completions/ringpost
   ringpost completions zsh > /usr/share/zsh/site-functions/_ringpost
   ringpost completions fish > /usr/share/fish/vendor_completions.d/ringpost.fish")]
 pub struct CompletionsArgs {
-    /// The shell
+    /// Shell to generate completions for
     #[arg(value_enum, value_name = "SHELL")]
     pub shell: Shell,
 }
 
-/// Write the manual pages.
+/// Generate man pages.
 ///
-/// ringpost.1 and one for each command, ringpost-serve.1 and so on; prints the paths. Files of these names are written
-/// over.
+/// Writes ringpost.1 and one page per command, such as ringpost-serve.1, and prints their paths.
+/// Existing files are overwritten.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Example:
+Examples:
   ringpost man --out /usr/share/man/man1")]
 pub struct ManArgs {
-    /// Where to; made if it is not there
+    /// Output directory, created if it does not exist
     #[arg(long, value_name = "DIR")]
     pub out: PathBuf,
 }
 
-/// `ringpost completions`: prints the script for a shell.
+/// `ringpost completions`: prints the completion script for a shell.
 pub fn completions(args: &CompletionsArgs, mut command: Command) -> ExitCode {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut command, "ringpost", &mut script);
@@ -48,20 +49,22 @@ pub fn completions(args: &CompletionsArgs, mut command: Command) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// `ringpost man`: writes a manual page for the command and for each subcommand.
+/// `ringpost man`: writes a man page for `ringpost` and for each subcommand.
 pub fn pages(args: &ManArgs, command: Command) -> CommandResult {
-    let reject = |error: io::Error| format!("{} cannot be written: {error}", args.out.display());
-    std::fs::create_dir_all(&args.out).map_err(reject)?;
+    let write_error =
+        |error: io::Error| format!("{} cannot be written: {error}", args.out.display());
+    std::fs::create_dir_all(&args.out).map_err(write_error)?;
     let mut command = command.disable_help_subcommand(true);
     command.build();
     for command in command.get_subcommands().cloned().chain([command.clone()]) {
         let page = Man::new(command).manual("Ringpost");
         let path = args.out.join(page.get_filename());
         let mut text = Vec::new();
-        page.render(&mut text).map_err(reject)?;
-        // The text after the help has examples: it gets a section of its own, and keeps its lines.
+        page.render(&mut text).map_err(write_error)?;
+        // The `after_help` text contains examples, so retitle its section and preserve its line
+        // breaks.
         let text = String::from_utf8_lossy(&text).replace("\n.SH EXTRA\n", "\n.SH NOTES\n.nf\n");
-        std::fs::write(&path, text).map_err(reject)?;
+        std::fs::write(&path, text).map_err(write_error)?;
         print(&path.display().to_string());
     }
     Ok(ExitCode::SUCCESS)

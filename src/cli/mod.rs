@@ -1,6 +1,10 @@
-//! The command line. [`args::Cli`] lists the commands.
+//! The `ringpost` command-line interface.
 //!
-//! Exit codes: 0 done, 1 failed, 2 refused before anything was tried.
+//! [`args::Cli`] defines the subcommands, [`settings`] merges flags with the environment and the
+//! configuration file, and [`run`] dispatches to the module that implements each command.
+//!
+//! Commands exit with 0 on success, 1 on failure, and 2 if the arguments or configuration are
+//! invalid.
 
 mod access;
 mod address;
@@ -29,15 +33,15 @@ use clap::CommandFactory as _;
 
 use args::Cli;
 use outcome::{CommandResult, Failure};
-use output::{complain, flush_log};
+use output::{flush_log, print_diagnostic};
 use settings::Settings;
 
-/// Runs the command that the arguments of the process name.
+/// Runs the command given on the command line and returns its exit code.
 pub fn main() -> ExitCode {
-    // The log has the panic, and must be flushed after it, too.
+    // Panics are written to the log, so catch them to make sure that it is still flushed.
     let outcome = std::panic::catch_unwind(run).unwrap_or(Ok(ExitCode::FAILURE));
-    let code = outcome.unwrap_or_else(|Failure { code, sentence }| {
-        complain(&sentence);
+    let code = outcome.unwrap_or_else(|Failure { code, message }| {
+        print_diagnostic(&message);
         ExitCode::from(code)
     });
     flush_log();
@@ -48,33 +52,33 @@ fn run() -> CommandResult {
     let (command, settings) =
         Settings::read(std::env::args_os(), ringpost::config::memory::limit())?;
     match command {
-        Cli::Serve(args) => on_runtime(serve::run(*args, &settings)),
-        Cli::Demo(args) => on_runtime(demo::run(args)),
-        Cli::Locate(args) => on_runtime(ask::locate(args)),
-        Cli::Status(args) => on_runtime(status::run(args)),
-        Cli::Bootstrap(args) => on_runtime(bootstrap::run(args)),
-        Cli::Remove(args) => on_runtime(remove::run(args)),
-        Cli::User(args) => on_runtime(inspect::user(args)),
-        Cli::Room(args) => on_runtime(inspect::room(args)),
-        Cli::Rooms(args) => on_runtime(inspect::rooms(args)),
-        Cli::Tail(args) => on_runtime(inspect::tail(args)),
-        Cli::Config(args) => on_runtime(inspect::config(args)),
-        Cli::Health(args) => on_runtime(ask::health(args)),
-        Cli::Backup(args) => on_runtime(backup::backup(args)),
-        Cli::Restore(args) => on_runtime(backup::restore(args)),
-        Cli::Send(args) => on_runtime(ask::send(args)),
+        Cli::Serve(args) => run_async(serve::run(*args, &settings)),
+        Cli::Demo(args) => run_async(demo::run(args)),
+        Cli::Locate(args) => run_async(ask::locate(args)),
+        Cli::Status(args) => run_async(status::run(args)),
+        Cli::Bootstrap(args) => run_async(bootstrap::run(args)),
+        Cli::Remove(args) => run_async(remove::run(args)),
+        Cli::User(args) => run_async(inspect::user(args)),
+        Cli::Room(args) => run_async(inspect::room(args)),
+        Cli::Rooms(args) => run_async(inspect::rooms(args)),
+        Cli::Tail(args) => run_async(inspect::tail(args)),
+        Cli::Config(args) => run_async(inspect::config(args)),
+        Cli::Health(args) => run_async(ask::health(args)),
+        Cli::Backup(args) => run_async(backup::backup(args)),
+        Cli::Restore(args) => run_async(backup::restore(args)),
+        Cli::Send(args) => run_async(ask::send(args)),
         Cli::Access(args) => access::run(&args),
-        Cli::Bench(args) => on_runtime(bench::run(*args)),
+        Cli::Bench(args) => run_async(bench::run(*args)),
         Cli::Completions(args) => Ok(manual::completions(&args, Cli::command())),
         Cli::Man(args) => manual::pages(&args, Cli::command()),
     }
 }
 
-fn on_runtime(command: impl Future<Output = CommandResult>) -> CommandResult {
+fn run_async(command: impl Future<Output = CommandResult>) -> CommandResult {
     let runtime = tokio::runtime::Runtime::new()
-        .map_err(|error| format!("the runtime cannot be started: {error}"))?;
+        .map_err(|error| format!("failed to start the async runtime: {error}"))?;
     let outcome = runtime.block_on(command);
-    // A name look-up that hangs must not delay the exit.
+    // Do not wait for blocking tasks: a hung DNS lookup would delay the exit.
     runtime.shutdown_background();
     outcome
 }

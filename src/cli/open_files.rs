@@ -1,15 +1,16 @@
-//! The limit of open files, for commands that hold many connections.
+//! Raises the file descriptor limit for commands that hold many connections.
 
-/// Raises the limit of open files as far as the system allows. Returns a sentence if connections need more.
+/// Raises the open file limit as far as the system allows. Returns a warning if it is still too low
+/// for `connections`.
 pub fn raise_open_files(connections: usize) -> Option<String> {
-    /// Files besides connections: a node's own files, links to peers, calls of the API.
-    const OTHERS: u64 = 1024;
-    let wanted = connections as u64 + OTHERS;
+    /// Descriptors reserved for everything else: data files, peer links and API requests.
+    const RESERVED: u64 = 1024;
+    let needed = connections as u64 + RESERVED;
     let allowed = rlimit::increase_nofile_limit(u64::MAX).ok()?;
-    (allowed < wanted).then(|| {
+    (allowed < needed).then(|| {
         format!(
-            "this process may open {allowed} files, and {connections} connections need {wanted}: raise the hard limit \
-             (ulimit -Hn, LimitNOFILE=)"
+            "this process may open {allowed} files, but {connections} connections need {needed}: \
+             raise the hard limit (ulimit -Hn, LimitNOFILE=)"
         )
     })
 }

@@ -1,27 +1,29 @@
-//! How a command ends.
+//! The result and error types returned by every command.
 
 use std::fmt::Display;
 use std::process::ExitCode;
 
-/// The exit code of a command that has printed its own output, or a failure that is still to be printed.
+/// Either the exit code of a command that has printed its own output, or an error for the caller to
+/// print.
 pub type CommandResult = Result<ExitCode, Failure>;
 
-/// The exit code of a command that failed, and the reason in one sentence.
+/// A command failure, with its exit code and a one-line message. Converting from a `String` gives
+/// exit code 1.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{sentence}")]
+#[error("{message}")]
 pub struct Failure {
     pub code: u8,
-    pub sentence: String,
+    pub message: String,
 }
 
 impl From<String> for Failure {
-    fn from(sentence: String) -> Self {
-        Self { code: 1, sentence }
+    fn from(message: String) -> Self {
+        Self { code: 1, message }
     }
 }
 
-/// Returns the failure for an invalid command line or configuration, with exit code 2.
+/// Returns a failure with exit code 2, for invalid arguments or configuration.
 pub fn rejected(reason: impl Display) -> Failure {
-    let sentence = reason.to_string();
-    Failure { code: 2, sentence }
+    let message = reason.to_string();
+    Failure { code: 2, message }
 }

@@ -1,4 +1,7 @@
-//! Standard output and standard error, either of which may be closed or stand still, and the log.
+//! Terminal output and logging.
+//!
+//! Standard output and standard error may be closed or blocked at any time, and neither may crash
+//! or stall a node. Write errors are therefore ignored, and the log goes through a [`LogQueue`].
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, IsTerminal as _, Write};
@@ -17,26 +20,26 @@ use tracing_subscriber::{Registry, reload};
 
 use super::outcome::Failure;
 
-/// Longest wait for the log at the end of the process, and before a line on standard output.
+/// Maximum time to wait for the log to flush, both at exit and before a background print.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The target of the log's lines about panics.
+/// The log target for panics.
 const PANIC_TARGET: &str = "ringpost::panic";
 
-/// The target of its lines about changes of its filter.
+/// The log target for changes to the log filter.
 const FILTER_TARGET: &str = "ringpost::log_filter";
 
-/// The only way to standard error once the log has started.
+/// Once logging has started, everything written to standard error goes through this queue.
 static LOG: OnceLock<Arc<LogQueue>> = OnceLock::new();
 
-/// Waits until the log is written, unless its reader stands still.
+/// Flushes the log, waiting at most [`FLUSH_TIMEOUT`] in case standard error is blocked.
 pub fn flush_log() {
     if let Some(log) = LOG.get() {
         log.flush_within(FLUSH_TIMEOUT);
     }
 }
 
-/// Like [`print`], after the lines of the log so far, and without waiting for a reader.
+/// Like [`print`], but never blocks the caller. Pending log lines are flushed first.
 pub fn print_in_background(text: String) {
     thread::spawn(move || {
         flush_log();
@@ -44,33 +47,34 @@ pub fn print_in_background(text: String) {
     });
 }
 
-/// Prints lines to standard output. Ignores a reader that has gone away.
+/// Prints `text` to standard output, ending with a single newline. Ignores a closed pipe.
 pub fn print(text: &str) {
     let mut out = io::stdout().lock();
     let _ = writeln!(out, "{}", text.trim_end_matches('\n')).and_then(|()| out.flush());
 }
 
-/// Prints one sentence to standard error, behind the program's name.
-pub fn complain(sentence: &str) {
-    complain_as("ringpost: ", sentence);
+/// Prints a one-line message to standard error, prefixed with the binary's name.
+pub fn print_diagnostic(message: &str) {
+    print_stderr("ringpost: ", message);
 }
 
-/// Prints one sentence to standard error, behind a word that says what it is.
-pub fn complain_as(prefix: &str, sentence: &str) {
-    let line = format!("{prefix}{}\n", printable(sentence));
+/// Prints a one-line message to standard error with a custom prefix.
+pub fn print_stderr(prefix: &str, message: &str) {
+    let line = format!("{prefix}{}\n", printable(message));
     match LOG.get() {
         Some(log) => log.push(line.as_bytes()),
         None => drop(io::stderr().write_all(line.as_bytes())),
     }
 }
 
-/// Replaces control characters and changes of direction, which a terminal would obey.
+/// Replaces control characters and bidirectional overrides, so that untrusted text cannot
+/// manipulate the terminal.
 pub fn printable(text: &str) -> String {
-    let turns = |c| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    text.replace(|c: char| c.is_control() || turns(c), "\u{fffd}")
+    let is_bidi_control = |c| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    text.replace(|c: char| c.is_control() || is_bidi_control(c), "\u{fffd}")
 }
 
-/// Aligns rows, each with as many cells as there are headings, with two spaces between the columns.
+/// Formats a table with uppercase headings and left-aligned columns, two spaces apart.
 pub fn table<const N: usize>(headings: [&str; N], rows: &[[String; N]]) -> String {
     let headings = headings.map(str::to_uppercase);
     let lines = || std::iter::once(&headings).chain(rows);
@@ -84,16 +88,16 @@ pub fn table<const N: usize>(headings: [&str; N], rows: &[[String; N]]) -> Strin
     lines().map(line).collect()
 }
 
-/// The form of the log on standard error.
+/// The format of the log on standard error.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub enum LogFormat {
-    /// Lines for people.
+    /// Human-readable lines.
     Text,
-    /// A JSON object in each line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Reads levels such as `info,ringpost=debug`. Returns `None` for an empty text.
+/// Parses a log filter such as `info,ringpost=debug`. Returns `None` if it is empty.
 pub fn parse_filter(levels: &str) -> Result<Option<Targets>, ParseError> {
     let levels = levels.replace(char::is_whitespace, "");
     let levels: Vec<_> = levels.split(',').filter(|part| !part.is_empty()).collect();
@@ -102,66 +106,69 @@ pub fn parse_filter(levels: &str) -> Result<Option<Targets>, ParseError> {
         .transpose()
 }
 
-/// Returns the levels of `RUST_LOG`; without it `level` counts.
+/// Returns the filter from `RUST_LOG`, falling back to `level` if that is unset or empty.
 pub fn log_filter(level: LevelFilter) -> Result<Targets, Failure> {
     let filter = parse_filter(&std::env::var("RUST_LOG").unwrap_or_default());
-    let filter = filter.map_err(|error| format!("RUST_LOG is not a filter: {error}"))?;
+    let filter = filter.map_err(|error| format!("RUST_LOG is not a valid filter: {error}"))?;
     Ok(filter.unwrap_or_else(|| Targets::new().with_default(level)))
 }
 
-/// The filter of the running log.
+/// A handle for changing the log filter at runtime.
 #[derive(Debug)]
 pub struct LogFilter {
     handle: reload::Handle<Targets, Registry>,
-    first: Targets,
-    present: Targets,
+    initial: Targets,
+    current: Targets,
 }
 
 impl LogFilter {
-    /// Returns the present levels as text.
+    /// Returns the current filter in `RUST_LOG` syntax.
     pub fn levels(&self) -> String {
-        self.present.to_string()
+        self.current.to_string()
     }
 
-    /// Replaces the filter; `None` brings back the first.
+    /// Replaces the filter. `None` restores the one that the process started with.
     pub fn replace(&mut self, filter: Option<Targets>) {
-        self.present = filter.unwrap_or_else(|| self.first.clone());
-        let replaced = self.handle.reload(with_essentials(self.present.clone()));
-        replaced.expect("the log lives as long as the process");
-        tracing::info!(target: FILTER_TARGET, levels = self.levels(), "an operator has changed the filter of the log");
+        self.current = filter.unwrap_or_else(|| self.initial.clone());
+        let replaced = self.handle.reload(with_essentials(self.current.clone()));
+        replaced.expect("the subscriber is never dropped");
+        let levels = self.levels();
+        tracing::info!(target: FILTER_TARGET, levels, "an operator changed the log filter");
     }
 }
 
-/// No filter hides a panic, its own change, or the spans around the lines that it shows.
+/// Extends a filter so that it cannot hide panics, filter changes, or the spans that give other
+/// lines their context.
 fn with_essentials(filter: Targets) -> Targets {
     filter
         .with_target(FILTER_TARGET, LevelFilter::INFO)
         .with_targets([PANIC_TARGET, span::TARGET].map(|target| (target, LevelFilter::ERROR)))
 }
 
-/// Starts the log on standard error, with the levels of [`log_filter`]. Call [`flush_log`] before the process ends.
+/// Starts logging to standard error, filtered by [`log_filter`]. Call [`flush_log`] before the
+/// process exits.
 pub fn start_log(level: LevelFilter, format: LogFormat) -> Result<LogFilter, Failure> {
-    let first = log_filter(level)?;
-    let (filter, handle) = reload::Layer::new(with_essentials(first.clone()));
+    let initial = log_filter(level)?;
+    let (filter, handle) = reload::Layer::new(with_essentials(initial.clone()));
     let filtered = Registry::default().with(filter);
     let queue = LogQueue::start(io::stderr());
-    let queue = queue.map_err(|error| format!("the log cannot be started: {error}"))?;
+    let queue = queue.map_err(|error| format!("failed to start logging: {error}"))?;
     let log = tracing_subscriber::fmt::layer()
         .with_writer(Arc::clone(LOG.get_or_init(|| queue)))
         .with_ansi(io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none())
-        // These errors would go to standard error directly, which may block or panic.
+        // Internal errors would bypass the queue, and a direct write may block or panic.
         .log_internal_errors(false);
     match format {
         LogFormat::Text => filtered.with(log).init(),
         LogFormat::Json => filtered.with(log.json()).init(),
     }
-    // The default hook writes to standard error directly.
+    // The default hook would bypass the queue too.
     std::panic::set_hook(Box::new(log_panic));
-    let present = first.clone();
+    let current = initial.clone();
     Ok(LogFilter {
         handle,
-        first,
-        present,
+        initial,
+        current,
     })
 }
 

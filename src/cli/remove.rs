@@ -1,4 +1,7 @@
-//! `ringpost remove`: takes members out of a cluster, and shows the progress.
+//! `ringpost remove`: removes members from a cluster and reports progress.
+//!
+//! The command starts with a dry run to show what depends on each member. It then repeats
+//! `DELETE /v1/cluster/members/{member}` until every member is gone.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -11,14 +14,14 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use super::args::RemoveArgs;
-use super::ask::{Attempt, ask_admin, attempt, parsed};
+use super::ask::{Attempt, attempt, get_admin, parse_json};
 use super::outcome::{CommandResult, Failure, rejected};
 use super::output::print;
 
-/// Pause between two questions about the members.
-const PAUSE: Duration = Duration::from_millis(250);
-/// The command gives up after this time without progress. A drain has a limit of its own.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Delay between rounds of requests.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long to wait without progress. A drain counts as progress, as it has its own timeout.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -29,7 +32,7 @@ enum State {
     Gone,
 }
 
-/// The answer of `DELETE /v1/cluster/members/{member}`.
+/// The response from `DELETE /v1/cluster/members/{member}`.
 #[derive(Debug, PartialEq, Eq, Deserialize)]
 struct Report {
     state: State,
@@ -37,38 +40,39 @@ struct Report {
     copies: usize,
     only_copies: usize,
     shared_with_absent: usize,
-    /// The whole answer.
+    /// The raw response body, for `--json`.
     #[serde(skip)]
     json: String,
 }
 
 /// A removal in progress.
-struct Pending<'a> {
+struct PendingRemoval<'a> {
     member: &'a NodeId,
-    /// The node keeps running, and only its previous data directory is removed.
-    stays: bool,
-    /// What is being removed, for the output.
+    /// Whether the node keeps running, so that only its previous data directory is removed.
+    keeps_running: bool,
+    /// A description of what is being removed, for progress messages.
     subject: String,
     last: Report,
 }
 
-/// Removes the members, and returns when they are gone.
+/// Removes the members and waits until they are gone.
 pub async fn run(args: RemoveArgs) -> CommandResult {
     if args.members.len() > 1 && (args.and_higher || !accepts_loss(&args)) {
         return Err(rejected(
-            "only --force and --accept-loss take several members at once, and not with --and-higher",
+            "only --force and --accept-loss accept several members, and not with --and-higher",
         ));
     }
-    let cluster = ask_admin(&args.query, "/v1/cluster").await?;
-    let cluster = parsed(&args.query.server.node(), &cluster)?;
+    let cluster = get_admin(&args.query, "/v1/cluster").await?;
+    let cluster = parse_json(&args.query.server.node(), &cluster)?;
     if args.and_higher {
         let (first, found) = (&args.members[0], numbered_from(&args.members[0], &cluster)?);
         if found.is_empty() && !args.query.json {
             print(&format!(
-                "no member has the name {first}, or a higher number"
+                "no member is named {first} or has a higher number"
             ));
         }
-        // One at a time, so that the last of several absent members with a partition is seen to have its only copy.
+        // Remove members one at a time. If several absent members share a partition, the last of
+        // them is then correctly reported as holding its only replica.
         for member in found {
             remove(&args, &[member], &cluster).await?;
         }
@@ -82,13 +86,14 @@ fn accepts_loss(args: &RemoveArgs) -> bool {
     args.accept_loss || args.force
 }
 
-/// Splits an id into its beginning and the number at its end.
+/// Splits a node ID into its prefix and trailing number.
 fn split_number(id: &str) -> Option<(&str, u64)> {
     let prefix = id.trim_end_matches(|letter: char| letter.is_ascii_digit());
     Some((prefix, id[prefix.len()..].parse().ok()?))
 }
 
-/// Returns the nodes in an answer of `/v1/cluster` that are numbered like `first` and not lower, the highest first.
+/// Returns the members of `cluster` whose ID has the same prefix as `first` and an equal or higher
+/// number, highest first.
 fn numbered_from(first: &NodeId, cluster: &Value) -> Result<Vec<NodeId>, Failure> {
     let (prefix, lowest) = split_number(first.as_str())
         .ok_or_else(|| rejected("--and-higher needs a NAME that ends with a number"))?;
@@ -107,104 +112,116 @@ fn numbered_from(first: &NodeId, cluster: &Value) -> Result<Vec<NodeId>, Failure
 async fn remove(args: &RemoveArgs, members: &[NodeId], cluster: &Value) -> Result<(), Failure> {
     let mut pending = Vec::new();
     for member in members {
-        let report = match call(args, member, true).await? {
+        let report = match request_removal(args, member, true).await? {
             Attempt::Done(report) => report,
-            Attempt::Later(reason) | Attempt::NoNode(reason) => return Err(reason.into()),
+            Attempt::Retry(reason) | Attempt::Unreachable(reason) => return Err(reason.into()),
         };
         if report.state == State::Gone {
-            // Gossip lists a member for a while after its removal.
+            // Gossip keeps listing a member for a while after it is removed.
             if args.and_higher {
                 continue;
             }
-            return Err(format!("{member} is no member of this cluster").into());
+            return Err(format!("{member} is not a member of this cluster").into());
         }
         if report.state == State::Live && accepts_loss(args) && !args.and_higher {
             return Err(format!(
-                "{member} is running, and no data directory of it is missing: to remove it, leave out --accept-loss and --force"
-            ).into());
+                "{member} is running and has no missing data directory: to remove it, omit \
+                 --accept-loss and --force"
+            )
+            .into());
         }
-        // The node is running, so only its previous directory can be absent.
+        // If an absent member's node is running, what is missing is its previous data directory.
         let mut nodes = cluster["members"].as_array().into_iter().flatten();
-        let stays = accepts_loss(args)
+        let keeps_running = accepts_loss(args)
             && report.state == State::Absent
             && nodes.any(|node| node["id"] == member.as_str() && node["state"] != "down");
-        let subject = if stays {
+        let subject = if keeps_running {
             format!("the previous data directory of {member}")
         } else {
             member.to_string()
         };
-        show(args, &subject, &report);
-        pending.push(Pending {
+        print_report(args, &subject, &report);
+        pending.push(PendingRemoval {
             member,
-            stays,
+            keeps_running,
             subject,
             last: report,
         });
     }
     if args.force && cluster["majority"] == false && !args.query.json {
         print(
-            "without a majority the map may lack its last changes: then all clients hear recovered:false once",
+            "no quorum: if the partition map is stale, all clients will receive recovered:false once",
         );
     }
     let mut progress_at = Instant::now();
-    // In rounds, because a majority may need the operator's word about several members together.
+    // Advance all removals in each round, because restoring the quorum may require several members
+    // to be removed together.
     while !pending.is_empty() {
-        let mut obstacle = "the cluster has not agreed to the removal".to_owned();
-        for Pending {
+        let mut blocker = "the cluster has not agreed to the removal".to_owned();
+        for PendingRemoval {
             member,
-            stays,
+            keeps_running,
             subject,
             last,
         } in &mut pending
         {
-            // Another order would also stop the next process of this node, if a supervisor starts one.
-            // A job of an upgrade that was rolled back must not remove the pods that are wanted again.
+            // Only poll, using a dry run, in two cases. If the member is already leaving, repeating
+            // the request would also stop any replacement that a supervisor starts. With
+            // `--and-higher`, a live member is left alone, because a job left over from a
+            // rolled-back upgrade must not remove pods that are needed again.
             let awaits_stop = args.and_higher && last.state == State::Live;
             if awaits_stop {
-                obstacle = format!("{member} still runs");
+                blocker = format!("{member} is still running");
             }
-            match call(args, member, awaits_stop || last.state == State::Leaving).await? {
+            match request_removal(args, member, awaits_stop || last.state == State::Leaving).await?
+            {
                 Attempt::Done(mut report) => {
                     let is_back = last.state == State::Absent && report.state == State::Live;
-                    if *stays && is_back {
+                    if *keeps_running && is_back {
                         report.state = State::Gone;
-                    } else if !*stays
+                    } else if !*keeps_running
                         && (is_back
                             || (report.generation.is_some()
                                 && report.generation != last.generation))
                     {
-                        return Err(format!("{member} was started again, and is a member").into());
+                        return Err(format!("{member} restarted and is still a member").into());
                     }
                     if report != *last || report.state == State::Leaving {
                         progress_at = Instant::now();
                     }
                     if report != *last {
-                        show(args, subject, &report);
+                        print_report(args, subject, &report);
                     }
                     *last = report;
                 }
-                // With `--and-higher` the node has stopped for a signal, and is still a member. The next call may reach another one.
-                Attempt::NoNode(_) if cluster["node"] == member.as_str() && !args.and_higher => {
+                // The node serving these requests was the one being removed, and it has exited.
+                // With `--and-higher`, it was stopped by a signal instead and is still a member, so
+                // keep trying: the next request may reach another node.
+                Attempt::Unreachable(_)
+                    if cluster["node"] == member.as_str() && !args.and_higher =>
+                {
                     if !args.query.json {
                         print(&format!(
-                            "{member} has stopped; `ringpost status` at another node shows whether it has left the map"
+                            "{member} has stopped; run `ringpost status` against another node to \
+                             confirm the removal"
                         ));
                     }
                     last.state = State::Gone;
                 }
-                Attempt::Later(reason) | Attempt::NoNode(reason) => obstacle = reason,
+                Attempt::Retry(reason) | Attempt::Unreachable(reason) => blocker = reason,
             }
         }
         pending.retain(|removal| removal.last.state != State::Gone);
-        if progress_at.elapsed() > PATIENCE {
-            return Err(format!("no progress for {PATIENCE:?}: {obstacle}").into());
+        if progress_at.elapsed() > STALL_TIMEOUT {
+            return Err(format!("no progress for {STALL_TIMEOUT:?}: {blocker}").into());
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-async fn call(
+/// Sends one removal request. A dry run only reports the member's state.
+async fn request_removal(
     args: &RemoveArgs,
     member: &NodeId,
     is_dry_run: bool,
@@ -217,30 +234,34 @@ async fn call(
         Attempt::Done(json) => {
             let node = args.query.server.node();
             let report: Report = serde_json::from_str(&json)
-                .map_err(|error| format!("the answer of {node} is not understood: {error}"))?;
+                .map_err(|error| format!("invalid response from {node}: {error}"))?;
             Attempt::Done(Report { json, ..report })
         }
-        Attempt::Later(reason) => Attempt::Later(reason),
-        Attempt::NoNode(reason) => Attempt::NoNode(reason),
+        Attempt::Retry(reason) => Attempt::Retry(reason),
+        Attempt::Unreachable(reason) => Attempt::Unreachable(reason),
     })
 }
 
-fn show(args: &RemoveArgs, member: &str, report: &Report) {
+fn print_report(args: &RemoveArgs, member: &str, report: &Report) {
     if args.query.json {
         return print(&report.json);
     }
     let (copies, only, shared) = (report.copies, report.only_copies, report.shared_with_absent);
     print(&match report.state {
-        State::Live => format!("{member} lives, and has copies of {copies} partitions"),
-        State::Leaving => format!("{member} is leaving: {copies} partitions are left"),
+        State::Live => format!("{member} is live and holds replicas of {copies} partitions"),
+        State::Leaving => format!("{member} is leaving: {copies} partitions remaining"),
         State::Absent if only > 0 => format!(
-            "{member} is absent, and has the only in-sync copies of {only} partitions: without it, their messages and members may be lost"
+            "{member} is absent and holds the only in-sync replicas of {only} partitions: \
+             removing it may lose their messages and members"
         ),
         State::Absent if shared > 0 => format!(
-            "{member} is absent; only other absent members have {shared} of its partitions, which may be lost if they are removed, too"
+            "{member} is absent; {shared} of its partitions are replicated only on other absent \
+             members, and may be lost if those are also removed"
         ),
-        State::Absent => format!("{member} is absent; live members have all its partitions"),
-        State::Gone => format!("{member} is removed"),
+        State::Absent => {
+            format!("{member} is absent; all of its partitions are replicated on live members")
+        }
+        State::Gone => format!("{member} has been removed"),
     });
 }
 
@@ -249,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_ids_with_the_same_beginning_and_no_lower_number_are_higher() {
+    fn and_higher_selects_ids_by_prefix_and_number() {
         let cluster = serde_json::json!({
             "members": [{"id": "chat-2"}, {"id": "chat-3"}, {"id": "chat-10"}, {"id": "chat-eu-4"}, {"id": "chat"}],
             "absent": ["chat-1", "chat-4", "chat-10"],

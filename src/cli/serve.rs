@@ -1,4 +1,7 @@
-//! `ringpost serve`: one node, from its configuration to its end.
+//! `ringpost serve`: validates the configuration, runs a node, and drains it on shutdown.
+//!
+//! This module owns the process-level concerns that an embedded [`Node`] leaves to its application:
+//! logging, signals, the file descriptor limit and systemd notifications.
 
 use std::convert::Infallible;
 use std::io::ErrorKind;
@@ -18,21 +21,23 @@ use super::args::ServeArgs;
 use super::controls::Controls;
 use super::open_files::raise_open_files;
 use super::outcome::{CommandResult, rejected};
-use super::output::{complain_as, flush_log, log_filter, print, print_in_background, start_log};
-use super::settings::{Settings, misspelt};
+use super::output::{flush_log, log_filter, print, print_in_background, print_stderr, start_log};
+use super::settings::{Settings, unknown_variables};
 use super::signals::{reload_signals, signals};
 use super::terminal;
 
-/// Checks the configuration, and runs the node until it ends unless only the check was asked for.
+/// Validates the configuration and, unless `--check` is set, runs the node until it exits.
 pub async fn run(args: ServeArgs, settings: &Settings) -> CommandResult {
-    // Before any file is read, so that these signals do not end a node that is starting.
+    // Install these handlers before reading any files. By default, the reload signals would kill a
+    // node that is still starting.
     let hangup = terminal::hangup();
     let reloads = reload_signals();
-    let config = args.node;
+    let mut config = args.node;
+    config.partition_bits = test_partition_bits();
     let rejection =
         |error: ConfigError| rejected(settings.rejection(error.key, &error.value, &error.reason));
     Node::check(&config).map_err(rejection)?;
-    let misspelt = misspelt(std::env::vars_os().map(|(name, _)| name));
+    let env_warnings = unknown_variables(std::env::vars_os().map(|(name, _)| name));
     if args.check {
         Node::check_environment(&config).map_err(rejection)?;
         log_filter(LevelFilter::INFO).map_err(rejected)?;
@@ -41,34 +46,48 @@ pub async fn run(args: ServeArgs, settings: &Settings) -> CommandResult {
             .rules
             .iter()
             .filter_map(|file| access::rules(file).ok());
-        let of_rules = rules.flat_map(|rules| rules.warnings(config.users.anonymous));
-        let of_urls = Node::check_key_urls(&config).await.map_err(rejection)?;
-        let warnings = config.warnings().into_iter().chain(misspelt).chain(of_urls);
-        for warning in warnings.chain(of_rules).chain(foreign_addresses(&config)) {
-            // Like the output on standard output, this is TOML.
-            complain_as("# warning: ", &warning);
+        let rule_warnings = rules.flat_map(|rules| rules.warnings(config.users.anonymous));
+        let url_warnings = Node::check_key_urls(&config).await.map_err(rejection)?;
+        let warnings = config
+            .warnings()
+            .into_iter()
+            .chain(env_warnings)
+            .chain(url_warnings);
+        for warning in warnings
+            .chain(rule_warnings)
+            .chain(nonlocal_address_warnings(&config))
+        {
+            // Formatted as a comment, so the output is valid TOML even when merged with stdout.
+            print_stderr("# warning: ", &warning);
         }
         let (id, toml) = (&config.id, settings.to_toml());
-        print(&format!("# ok: {id} can start with this\n{toml}"));
+        print(&format!(
+            "# ok: the configuration for {id} is valid\n{toml}"
+        ));
         return Ok(ExitCode::SUCCESS);
     }
     let log = start_log(LevelFilter::INFO, args.log_format).map_err(rejected)?;
     let connections = config.limits.connections_max;
-    let files = raise_open_files(connections);
-    // A node on a developer's machine never needs the default of --max-connections.
+    let mut file_limit_warning = raise_open_files(connections);
+    // Skip the warning on a developer's machine, where a node never gets near the default
+    // `--max-connections`.
     let is_default = settings.is_default("max_connections");
     let is_local = config.listen.ip().to_canonical().is_loopback();
-    let files = files.filter(|_| !is_default || !is_local);
-    let warnings = config.contradictions().into_iter().chain(misspelt);
-    for warning in warnings.chain(files) {
+    if is_default && is_local {
+        file_limit_warning = None;
+    }
+    let warnings = config.contradictions().into_iter().chain(env_warnings);
+    for warning in warnings.chain(file_limit_warning) {
         warn!("{warning}");
     }
     run_node(config, Controls::new(settings, log), reloads, hangup).await
 }
 
-/// Returns a warning for each listener whose IP address this machine does not have. That is no error, because the
-/// settings may be for another machine. Ports are not tried: the node may be running.
-fn foreign_addresses(config: &Config) -> impl Iterator<Item = String> {
+/// Returns a warning for each listen address whose IP does not belong to this machine.
+///
+/// This is not an error, because the configuration may be meant for another machine. The ports are
+/// not probed, because the node may already be running.
+fn nonlocal_address_warnings(config: &Config) -> impl Iterator<Item = String> {
     let listeners = [
         ("listen", config.listen),
         ("peer-listen", config.peer_listen),
@@ -77,7 +96,10 @@ fn foreign_addresses(config: &Config) -> impl Iterator<Item = String> {
     listeners.into_iter().filter_map(|(flag, address)| {
         let error = TcpListener::bind((address.ip(), 0)).err()?;
         (error.kind() == ErrorKind::AddrNotAvailable).then(|| {
-            format!("--{flag} = {address}: this machine does not have this address, so the node cannot start here")
+            format!(
+                "--{flag} = {address}: this machine does not have this address, so the node \
+                 cannot start here"
+            )
         })
     })
 }
@@ -98,18 +120,18 @@ async fn run_node(
     let node = started.map_err(|error| format!("the node cannot start: {error}"))?;
     node.offer_controls(controls);
     announce(node.ready());
-    let has_had_signal = tokio::select! {
-        ended = node.wait() => return outcome(ended),
+    let drained_by_signal = tokio::select! {
+        result = node.wait() => return to_command_result(result),
         Some((signal, _)) = signals.recv() => {
-            info!(signal, "draining; a second signal exits at once");
+            info!(signal, "draining; send a second signal to exit immediately");
             true
         }
         () = hangup => {
-            info!("draining, because the terminal was closed");
+            info!("draining because the terminal was closed");
             false
         }
         () = node.dismissed() => {
-            info!("draining, because an operator removes this node");
+            info!("draining because an operator is removing this node");
             false
         }
         never = notify_readiness(&node) => match never {},
@@ -117,48 +139,50 @@ async fn run_node(
     };
     notify_systemd("STOPPING=1\nSTATUS=draining");
     let second_signal = async {
-        // A supervisor that scales down may stop a node that is being removed, and a logout may send
-        // SIGTERM after the hangup. Neither must cut the drain short.
-        if !has_had_signal {
+        // If the drain was not started by a signal, ignore the first one. A supervisor that is
+        // scaling down may stop a node that is already being removed, and a logout may send SIGTERM
+        // after the hangup. Neither should cut the drain short.
+        if !drained_by_signal {
             signals.recv().await;
         }
         signals.recv().await
     };
     tokio::select! {
         () = node.drain() => match node.wait().await {
-            // The next process of this node may start during the drain.
+            // A replacement process with the same ID may start during the drain.
             Err(RunError::Replaced { .. }) => Ok(ExitCode::SUCCESS),
-            ended => outcome(ended),
+            result => to_command_result(result),
         },
         never = reload_on(&mut reloads, &node) => match never {},
         Some((signal, exit_code)) = second_signal => {
-            warn!(signal, "exiting without having drained");
+            warn!(signal, "exiting before the drain has finished");
             flush_log();
             std::process::exit(exit_code)
         }
     }
 }
 
-fn outcome(ended: Result<(), RunError>) -> CommandResult {
-    ended.map(|()| ExitCode::SUCCESS).map_err(|error| {
-        error!(%error, "the node has ended");
+fn to_command_result(result: Result<(), RunError>) -> CommandResult {
+    result.map(|()| ExitCode::SUCCESS).map_err(|error| {
+        error!(%error, "the node stopped");
         error.to_string().into()
     })
 }
 
-/// Makes the node read its files at each signal. Never returns.
+/// Reloads the node's keys, certificates and rules on each signal. Never returns.
 async fn reload_on(signals: &mut mpsc::Receiver<&'static str>, node: &Node) -> Infallible {
     while let Some(signal) = signals.recv().await {
         info!(
             signal,
-            "reading keys, secrets, certificates and rules again; other settings need a restart"
+            "reloading keys, secrets, certificates and rules; other settings require a restart"
         );
         node.reload();
     }
     std::future::pending().await
 }
 
-/// Prints the addresses of the listeners, once they are bound. They are visible ASCII, which JSON quotes as Rust does.
+/// Prints the ready line with the bound addresses. They are printable ASCII, so `Debug` formatting
+/// yields valid JSON strings.
 fn announce(ready: &Ready) {
     let (id, url, peer, admin) = (&ready.id, &ready.url, &ready.peer, &ready.admin);
     print_in_background(format!(
@@ -166,12 +190,12 @@ fn announce(ready: &Ready) {
     ));
 }
 
-/// Tells systemd why the node is not ready, and then that it is. Never returns.
+/// Reports to systemd what the node is waiting for, and then that it is ready. Never returns.
 async fn notify_readiness(node: &Node) -> Infallible {
     let mut reported = None;
-    while let Some(why) = node.why_not_ready() {
-        if reported.replace(why) != Some(why) {
-            notify_systemd(&format!("STATUS={why}"));
+    while let Some(reason) = node.why_not_ready() {
+        if reported.replace(reason) != Some(reason) {
+            notify_systemd(&format!("STATUS={reason}"));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -179,10 +203,16 @@ async fn notify_readiness(node: &Node) -> Infallible {
     std::future::pending().await
 }
 
-/// Does nothing unless systemd has started the node with `Type=notify`.
+/// Sends a state update to systemd. Does nothing unless the service has `Type=notify`.
 fn notify_systemd(state: &str) {
     #[cfg(unix)]
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Custom(state)]) {
-        warn!(%error, "the state of the node cannot be reported to systemd");
+        warn!(%error, "failed to notify systemd");
     }
+}
+
+/// Reads the variable through which the test suite gives unoptimized nodes a smaller ring.
+fn test_partition_bits() -> Option<u8> {
+    let bits = std::env::var("RINGPOST_TEST_PARTITION_BITS").ok()?;
+    bits.parse().ok().filter(|bits| (6..=12).contains(bits))
 }

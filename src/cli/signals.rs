@@ -1,14 +1,15 @@
-//! Signals that end the program, and those that make a node read its files.
+//! Handlers for shutdown and reload signals.
 
 use tokio::signal::ctrl_c;
 #[cfg(unix)]
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-/// A signal that ends the program, with its exit code: 128 plus the number of the signal, as in shells.
+/// A shutdown signal's name and exit code. By shell convention, the code is 128 plus the signal
+/// number.
 pub type Signal = (&'static str, i32);
 
-/// Receives SIGINT and SIGTERM from now on, and elsewhere than on Unix Ctrl-C.
+/// Starts listening for SIGINT and SIGTERM, or for Ctrl-C on platforms other than Unix.
 pub fn signals() -> mpsc::UnboundedReceiver<Signal> {
     let (sender, receiver) = mpsc::unbounded_channel();
     #[cfg(unix)]
@@ -24,8 +25,10 @@ pub fn signals() -> mpsc::UnboundedReceiver<Signal> {
     receiver
 }
 
-/// Receives SIGHUP from now on, and SIGUSR1 and SIGUSR2, which hooks written for other servers send. By default each of
-/// them ends the process at once. Signals that arrive before the last one is taken count as one.
+/// Starts listening for SIGHUP, SIGUSR1 and SIGUSR2.
+///
+/// Reload hooks written for other servers often send the latter two, and all three would otherwise
+/// kill the process. Signals that arrive in quick succession may be coalesced.
 pub fn reload_signals() -> mpsc::Receiver<&'static str> {
     let (sender, receiver) = mpsc::channel(1);
     #[cfg(unix)]

@@ -1,4 +1,7 @@
-//! `ringpost status`: the state of a cluster, and what an operator should do about it.
+//! `ringpost status`: shows the state of a cluster, and what an operator should do about it.
+//!
+//! Each line below the member table starts with a label, such as `absent` or `help`. The runbooks
+//! in `docs/operations` refer to these labels.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
@@ -10,13 +13,13 @@ use super::ask::{show, text};
 use super::outcome::CommandResult;
 use super::output::{printable, table};
 
-/// Prints the cluster as one node sees it.
+/// Prints one node's view of the cluster.
 pub async fn run(args: StatusArgs) -> CommandResult {
     let node = args.query.server.node().to_string();
-    show(&args.query, "/v1/cluster", |cluster| shown(cluster, &node)).await
+    show(&args.query, "/v1/cluster", |cluster| render(cluster, &node)).await
 }
 
-/// Returns a table with these fields of each member.
+/// Formats the member table. Each column shows the JSON field of the same name.
 fn members_table<const N: usize>(columns: [&str; N], members: &[Value]) -> String {
     let cell = |column, value: &Value| match (column, value) {
         ("draining", Value::Bool(true)) => "yes".to_owned(),
@@ -37,7 +40,7 @@ fn names(list: &Value) -> Vec<String> {
     items(list).map(text).collect()
 }
 
-/// Returns the lines about the quorum and the partitions. A healthy cluster has none.
+/// Returns the lines about the quorum and partition availability. A healthy cluster has none.
 fn availability(cluster: &Value) -> Vec<String> {
     let (absent, partitions) = (names(&cluster["absent"]), &cluster["partitions"]);
     let counts = |field: &str| partitions[field].as_object().into_iter().flatten();
@@ -51,8 +54,8 @@ fn availability(cluster: &Value) -> Vec<String> {
         ));
     }
     if cluster["majority"] == false {
-        // The partition counts come from a map that may be long out of date.
-        lines.push("majority  no: this node stores nothing".to_owned());
+        // Skip the partition counts, because without a quorum the map may be far out of date.
+        lines.push("quorum    no: this node cannot store messages".to_owned());
         return lines;
     }
     if let Some(count @ 1..) = partitions["unavailable"].as_u64() {
@@ -62,7 +65,9 @@ fn availability(cluster: &Value) -> Vec<String> {
         ));
     }
     for (node, count) in counts("waiting_for") {
-        lines.push(format!("waiting   {count} partitions wait for {node}"));
+        lines.push(format!(
+            "waiting   {count} partitions are waiting for {node}"
+        ));
     }
     for (node, count) in counts("copying") {
         lines.push(format!("copying   {count} partitions to {node}"));
@@ -86,7 +91,7 @@ fn incidents(cluster: &Value) -> Vec<String> {
                 "cannot be joined: this node was forced out"
             }
             Some("forced_out") => {
-                "was forced out, and stays out until its data directory is emptied"
+                "was forced out, and cannot rejoin until its data directory is emptied"
             }
             Some("diverged") => "has continued this cluster separately",
             _ => &format!(
@@ -96,7 +101,7 @@ fn incidents(cluster: &Value) -> Vec<String> {
         format!("conflict  {node} at {address} {problem}")
     });
     let disks = failed_disks(cluster)
-        .map(|node| format!("disk      the disk of {node} is full, hung or failing: see its log"));
+        .map(|node| format!("disk      the disk on {node} is full, hung or failing: see its log"));
     let losses = items(&cluster["accepted_losses"]).map(|loss| {
         let time = UNIX_EPOCH + Duration::from_millis(loss["ts"].as_u64().unwrap_or_default());
         let (node, time) = (text(&loss["node"]), humantime::format_rfc3339_seconds(time));
@@ -105,10 +110,12 @@ fn incidents(cluster: &Value) -> Vec<String> {
     conflicts.chain(disks).chain(losses).collect()
 }
 
-/// Returns what to do if the cluster is waiting for an operator: the safe action, then the
-/// destructive one and what it would lose. Commands name the admin address `asked`, because the
-/// default may be another cluster.
-fn advice(cluster: &Value, asked: &str) -> Vec<String> {
+/// Returns advice for a cluster that is waiting for an operator: the safe action, the destructive
+/// alternative, and what that alternative would lose.
+///
+/// Suggested commands always include `--node {address}`, because the default address may belong to
+/// a different cluster.
+fn advice(cluster: &Value, address: &str) -> Vec<String> {
     let choice = |safe: &str, destructive: &str, loss: &str| {
         vec![
             format!("help      {safe}"),
@@ -119,30 +126,35 @@ fn advice(cluster: &Value, asked: &str) -> Vec<String> {
     if cluster["forced_out"] == true {
         return choice(
             &format!(
-                "this data directory was forced out; to save its data, restart this node and run: ringpost backup --allow-incomplete --to FILE --node {asked}"
+                "this data directory was forced out; to save its data, restart this node and run: \
+                 ringpost backup --allow-incomplete --to FILE --node {address}"
             ),
             "to rejoin: stop this node, empty its data directory, and start it again",
-            "whatever only this data directory has",
+            "any data that exists only in this directory",
         );
     }
     if cluster["cluster_id"].is_null() && cluster["conflicts"].is_array() {
-        return vec!["help      correct --seeds so that they all belong to one cluster, and restart this node".to_owned()];
+        let safe = "correct --seeds so that they all belong to one cluster, and restart this node";
+        return vec![format!("help      {safe}")];
     }
     if let Some(members) = cluster["bootstrap"]["missing_members"].as_u64() {
-        let mut awaited = names(&cluster["bootstrap"]["missing_seeds"]);
-        awaited.extend((members > 0).then(|| format!("{members} more for --min-members")));
+        let mut pending = names(&cluster["bootstrap"]["missing_seeds"]);
+        if members > 0 {
+            pending.push(format!("{members} more for --min-members"));
+        }
         return choice(
             &format!(
                 "start the nodes that the first bootstrap is waiting for: {}",
-                awaited.join(", ")
+                pending.join(", ")
             ),
-            &format!("only if none of them has data: ringpost bootstrap --node {asked}"),
+            &format!("only if none of them has data: ringpost bootstrap --node {address}"),
             "the data of any cluster that they belong to: this starts a separate, empty one",
         );
     }
     let [voters, mut absent, missing] =
         ["voters", "absent", "missing_directories"].map(|field| names(&cluster[field]));
-    // A node that has just been removed is no member, but stays a voter until that is committed.
+    // A node that was just removed is no longer a member, but remains a voter until that change is
+    // committed.
     let lost_votes = voters.iter().filter(|voter| {
         absent.contains(voter)
             || missing.contains(voter)
@@ -153,7 +165,8 @@ fn advice(cluster: &Value, asked: &str) -> Vec<String> {
         let safe = if failed_disks(cluster).next().is_some() {
             "free space on the failed disks or repair them, and start any absent nodes"
         } else {
-            "if this lasts, run status against the other nodes, and check that they can reach this node's peer address"
+            "if this persists, run status against the other nodes, and check that they can reach \
+             this node's peer address"
         };
         return vec![format!("help      {safe}")];
     }
@@ -186,7 +199,7 @@ fn advice(cluster: &Value, asked: &str) -> Vec<String> {
     choice(
         &steps.join("; "),
         &format!(
-            "only if that data is gone for good: ringpost remove {flag} {nodes} --node {asked}"
+            "only if that data is gone for good: ringpost remove {flag} {nodes} --node {address}"
         ),
         &format!(
             "messages and members in {} of {} partitions{unknown}",
@@ -195,7 +208,8 @@ fn advice(cluster: &Value, asked: &str) -> Vec<String> {
     )
 }
 
-fn shown(cluster: &Value, asked: &str) -> String {
+/// Formats the response from `GET /v1/cluster`, which was fetched from the admin port `address`.
+fn render(cluster: &Value, address: &str) -> String {
     const COLUMNS: [&str; 9] = [
         "id",
         "state",
@@ -228,17 +242,17 @@ fn shown(cluster: &Value, asked: &str) -> String {
     let id = cluster["cluster_id"]
         .as_str()
         .map(|id| format!("cluster   {id}"));
-    let caveat = "note      a cluster of two accepts no writes while either node is down";
+    let caveat = "note      a two-node cluster accepts no writes while either node is down";
     let lines = id
         .into_iter()
         .chain(incidents(cluster))
         .chain(availability(cluster))
-        .chain(advice(cluster, asked))
+        .chain(advice(cluster, address))
         .chain((voters.len() == 2).then(|| caveat.to_owned()));
     parts.extend(lines.map(|line| printable(&line)));
     for failed in &failed_seeds {
         let [seed, reason] = ["seed", "reason"].map(|field| printable(&text(&failed[field])));
-        parts.push(format!("no answer {seed}: {reason}"));
+        parts.push(format!("seed      {seed} failed: {reason}"));
     }
     for warning in &list("warnings") {
         parts.push(format!("warning   {}", printable(&text(warning))));
@@ -246,7 +260,7 @@ fn shown(cluster: &Value, asked: &str) -> String {
     let live = members.iter().filter(|member| member["state"] != "down");
     if !failed_seeds.is_empty() && live.count() == 1 {
         parts.push(format!(
-            "{node} is alone, although its seeds name other nodes"
+            "{node} is alone, although --seeds lists other nodes"
         ));
     }
     parts.join("\n")
@@ -257,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_is_shown_as_a_table_with_digest_and_sessions_below() {
+    fn renders_a_member_table_and_a_summary() {
         let cluster = serde_json::from_str(
             r#"{"node":"n1","digest":"00ab","sessions":7,"coordinator":"n22","voters":["n1","n22"],"members":[
                 {"id":"n1","generation":1732350000123,"state":"alive","draining":false,
@@ -268,7 +282,7 @@ mod tests {
                 "warnings":["the zones are uneven"]}"#,
         )
         .unwrap();
-        let text = shown(&cluster, "a:1");
+        let text = render(&cluster, "a:1");
         let lines: Vec<_> = text.lines().collect();
         assert_eq!(
             lines[0],
@@ -289,14 +303,14 @@ mod tests {
                 "digest    00ab",
                 "sessions  7",
                 "map       coordinator n22, voters n1 n22",
-                "note      a cluster of two accepts no writes while either node is down",
+                "note      a two-node cluster accepts no writes while either node is down",
                 "warning   the zones are uneven"
             ]
         );
     }
 
     #[test]
-    fn a_removed_node_that_is_still_a_voter_counts_against_the_majority() {
+    fn a_removed_node_that_is_still_a_voter_counts_against_the_quorum() {
         let cluster = serde_json::json!({
             "members": [{"id": "n1"}, {"id": "n2"}],
             "voters": ["n1", "n2", "n3"],
@@ -312,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_alone_despite_its_seeds_is_reported() {
+    fn reports_a_node_that_cannot_reach_its_seeds() {
         let cluster = serde_json::from_str(
             r#"{"node":"n1","digest":"00ab","sessions":7,"members":[
                 {"id":"n1","generation":5,"state":"alive","draining":false,
@@ -320,8 +334,8 @@ mod tests {
                 "failed_seeds":[{"seed":"b:1","reason":"refused"}]}"#,
         )
         .unwrap();
-        let text = shown(&cluster, "a:1");
-        assert!(text.contains("\nno answer b:1: refused\n"), "{text}");
-        assert!(text.ends_with("n1 is alone, although its seeds name other nodes"));
+        let text = render(&cluster, "a:1");
+        assert!(text.contains("\nseed      b:1 failed: refused\n"), "{text}");
+        assert!(text.ends_with("n1 is alone, although --seeds lists other nodes"));
     }
 }

@@ -1,12 +1,13 @@
-//! Detects that the terminal of a node was closed.
+//! Detects when a node's terminal is closed.
 //!
-//! SIGHUP is both a hangup and the request to reload. It is a hangup if the process has lost its
-//! controlling terminal. The npm launcher applies the same rule, in `packaging/npm/launcher.js`.
+//! SIGHUP means both "the terminal hung up" and "reload". It is treated as a hangup only if the
+//! process has lost its controlling terminal. The npm launcher in `packaging/npm/launcher.js`
+//! applies the same rule.
 
 #[cfg(unix)]
 pub use unix::hangup;
 
-/// Never completes: on other systems, closing the console ends the process.
+/// Never completes. On other platforms, closing the console terminates the process.
 #[cfg(not(unix))]
 pub fn hangup() -> impl Future<Output = ()> {
     std::future::pending()
@@ -22,14 +23,14 @@ mod unix {
     use tokio::signal::unix::{SignalKind, signal};
 
     const CONTROLLING_TERMINAL: &str = "/dev/tty";
-    /// Editors send SIGHUP before they close the terminal, so it is checked for 3 s after a signal.
+    /// Some editors send SIGHUP before closing the terminal, so poll for 3 s after each signal.
     const CHECKS: u32 = 30;
     const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-    /// Returns a future that completes when the terminal is closed. It never does for a process
-    /// without a terminal, under `nohup`, or that its shell has disowned.
+    /// Returns a future that completes when the terminal is closed. It never completes if the
+    /// process has no terminal, runs under `nohup`, or has been disowned by its shell.
     ///
-    /// Call this before installing any SIGHUP handler, which would hide `nohup`.
+    /// Call this before installing any other SIGHUP handler, which would make `nohup` undetectable.
     pub fn hangup() -> impl Future<Output = ()> {
         let is_attached = File::open(CONTROLLING_TERMINAL).is_ok() && !is_under_nohup();
         let mut signals = is_attached.then(|| signal(SignalKind::hangup()));
@@ -55,7 +56,8 @@ mod unix {
         })
     }
 
-    /// `nohup` ignores SIGHUP and redirects the output. Only Linux reveals the former to safe code.
+    /// Detects `nohup`, which ignores SIGHUP and redirects output. Safe code can only see ignored
+    /// signals on Linux, so other platforms check for the redirection.
     fn is_under_nohup() -> bool {
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
         let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

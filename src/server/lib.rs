@@ -52,5 +52,7 @@ mod session;
 mod storage;
 
 pub use self::admin::openapi_json;
+#[doc(hidden)]
+pub use self::admin::{BASE_CSS, DOM_JS, FAVICON_SVG};
 pub use self::frontend::client_paths;
 pub use self::node::{ClientSide, Node, Ready, StartError};

@@ -1,4 +1,8 @@
-//! Writes and reads the file of a backup. `backup.proto` describes its format.
+//! Reader and writer for the backup file format, which is specified in `backup.proto`.
+//!
+//! A file consists of a magic string, a header record, any number of block records, and an end
+//! record with the totals. Each record is length-prefixed and followed by a checksum that is seeded
+//! with the previous one, so missing or reordered records are detected too.
 
 use std::io::{self, Read, Write};
 
@@ -12,18 +16,18 @@ use ringpost_protocol::wire::{Wire as _, WireError};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 const MAGIC: &[u8; 16] = b"Ringpost backup\n";
-/// The format that this program writes, and the highest one that it reads.
+/// The format version that this build reads and writes.
 const FORMAT: u32 = 1;
 
-/// Why a file cannot be used. A retry can help only after [`Self::Io`].
+/// An error reading a backup file. Only [`Self::Io`] is worth retrying.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    #[error("it is not a backup of Ringpost")]
-    NoBackup,
-    #[error("it has format {0}, and this program reads format {FORMAT}")]
+    #[error("it is not a backup file")]
+    NotABackup,
+    #[error("it uses format {0}, but this version of Ringpost reads format {FORMAT}")]
     Format(u32),
-    #[error("it is incomplete: it ends within the record at byte {0}")]
-    CutOff(u64),
+    #[error("it is incomplete: the record at byte {0} is truncated")]
+    Truncated(u64),
     #[error("it is damaged in the record at byte {0}")]
     Damaged(u64),
     #[error("the record at byte {0} has {1}")]
@@ -32,18 +36,18 @@ pub enum FileError {
     Io(#[from] io::Error),
 }
 
-/// How much of a backup has been written or read.
+/// Running totals for the records written or read so far.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Totals {
     pub blocks: u64,
     pub messages: u64,
-    /// Keyed entries of all kinds.
+    /// Keyed entries of all kinds, including tombstones and memberships.
     pub keyed: u64,
-    /// Those of them that are marks of removal.
-    pub marks: u64,
-    /// Those of them that are memberships.
+    /// Keyed entries that are tombstones.
+    pub tombstones: u64,
+    /// Keyed entries that are memberships.
     pub members: u64,
-    /// Bytes of the file.
+    /// File size in bytes.
     pub bytes: u64,
 }
 
@@ -54,8 +58,12 @@ impl Totals {
             self.messages += saved.messages.len() as u64;
             self.keyed += saved.keyed.len() as u64;
             for value in saved.keyed.iter().map(|entry| &entry.state.value) {
-                self.marks += u64::from(value.is_mark() || *value == Value::Leaving);
-                self.members += u64::from(matches!(value, Value::Member(_)));
+                if value.is_mark() || *value == Value::Leaving {
+                    self.tombstones += 1;
+                }
+                if matches!(value, Value::Member(_)) {
+                    self.members += 1;
+                }
             }
         }
     }
@@ -70,7 +78,7 @@ impl Totals {
     }
 }
 
-/// Writes a backup. It is valid only after [`Self::finish`].
+/// Writes a backup file. The file is not valid until [`Self::finish`] succeeds.
 #[derive(Debug)]
 pub struct Writer<W> {
     to: W,
@@ -79,7 +87,7 @@ pub struct Writer<W> {
 }
 
 impl<W: Write> Writer<W> {
-    /// Writes the header. `created_ms` is the time since the Unix epoch.
+    /// Writes the magic string and the header. `created_ms` is a Unix timestamp in milliseconds.
     pub fn begin(mut to: W, id: u64, created_ms: u64) -> io::Result<Self> {
         to.write_all(MAGIC)?;
         let mut writer = Self {
@@ -96,7 +104,7 @@ impl<W: Write> Writer<W> {
         Ok(writer)
     }
 
-    /// Writes a block, unless it is empty.
+    /// Appends a block. Empty blocks are skipped.
     pub fn add(&mut self, block: Block) -> io::Result<()> {
         if block.0.is_empty() {
             return Ok(());
@@ -105,7 +113,7 @@ impl<W: Write> Writer<W> {
         self.write(Kind::Block(block.into_proto()))
     }
 
-    /// Writes the end. `may_lack` records that absent nodes may have had more.
+    /// Writes the end record. `may_lack` flags the backup as possibly incomplete.
     pub fn finish(mut self, may_lack: bool) -> io::Result<Totals> {
         self.write(Kind::End(self.totals.end(may_lack)))?;
         Ok(self.totals)
@@ -114,12 +122,12 @@ impl<W: Write> Writer<W> {
     fn write(&mut self, kind: Kind) -> io::Result<()> {
         let record = BackupRecord { kind: Some(kind) };
         let length = record.encoded_len();
-        let fitting = u32::try_from(length)
-            .ok()
-            .filter(|_| length <= BLOCK_BYTES_MAX);
-        let fitting = fitting.ok_or_else(|| io::Error::other("a message is too large"))?;
+        let prefix = match u32::try_from(length) {
+            Ok(prefix) if length <= BLOCK_BYTES_MAX => prefix,
+            _ => return Err(io::Error::other("a message is too large")),
+        };
         let mut frame = Vec::with_capacity(length + 12);
-        frame.extend(fitting.to_le_bytes());
+        frame.extend(prefix.to_le_bytes());
         record
             .encode(&mut frame)
             .expect("writing to a Vec cannot fail");
@@ -130,26 +138,26 @@ impl<W: Write> Writer<W> {
     }
 }
 
-/// Reads and checks a backup, one block at a time.
+/// Reads a backup file one block at a time, verifying checksums along the way.
 #[derive(Debug)]
 pub struct Reader<R> {
     from: R,
     checksum: u64,
     pub header: BackupHeader,
     pub totals: Totals,
-    /// True once the end has said that absent nodes may have had more.
+    /// Whether the backup is flagged as possibly incomplete. Only set once the end record is read.
     pub may_lack: bool,
 }
 
 impl<R: Read> Reader<R> {
-    /// Reads the header.
+    /// Reads and validates the header.
     pub fn open(mut from: R) -> Result<Self, FileError> {
         let mut magic = Vec::new();
         (&mut from)
             .take(MAGIC.len() as u64)
             .read_to_end(&mut magic)?;
         if magic != MAGIC {
-            return Err(FileError::NoBackup);
+            return Err(FileError::NotABackup);
         }
         let mut reader = Self {
             from,
@@ -162,12 +170,12 @@ impl<R: Read> Reader<R> {
         reader.header = match reader.record()? {
             Kind::Header(header) if header.format == FORMAT => header,
             Kind::Header(header) => return Err(FileError::Format(header.format)),
-            Kind::Block(_) | Kind::End(_) => return Err(FileError::NoBackup),
+            Kind::Block(_) | Kind::End(_) => return Err(FileError::NotABackup),
         };
         Ok(reader)
     }
 
-    /// Returns the next block, or `None` at an end that proves the file to be whole.
+    /// Returns the next block, or `None` once a matching end record proves the file complete.
     pub fn next_block(&mut self) -> Result<Option<Block>, FileError> {
         let at = self.totals.bytes;
         match self.record()? {
@@ -179,6 +187,7 @@ impl<R: Read> Reader<R> {
             }
             Kind::End(end) if end == self.totals.end(end.may_lack) => {
                 self.may_lack = end.may_lack;
+                // Nothing may follow the end record.
                 match self.from.read(&mut [0])? {
                     0 => Ok(None),
                     _ => Err(FileError::Damaged(self.totals.bytes)),
@@ -192,7 +201,7 @@ impl<R: Read> Reader<R> {
         let at = self.totals.bytes;
         let mut fill = |bytes: &mut [u8]| match self.from.read_exact(bytes) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                Err(FileError::CutOff(at))
+                Err(FileError::Truncated(at))
             }
             result => Ok(result?),
         };
@@ -226,7 +235,7 @@ mod tests {
 
     use super::*;
 
-    /// A file of format 1. Every later version of the program must read it.
+    /// A format 1 file, which all future versions must be able to read.
     const FORMAT_1: &[u8] = include_bytes!("format-1.backup");
 
     fn blocks() -> Vec<Block> {
@@ -239,14 +248,14 @@ mod tests {
             accepted_ms: 7,
             is_acked: true,
         };
-        let mark = Versioned::removed(Version(4));
-        let mark = SavedStream::of_entry(StreamKey::Inbox(bob), Key::Messages, mark);
+        let tombstone = Versioned::removed(Version(4));
+        let tombstone = SavedStream::of_entry(StreamKey::Inbox(bob), Key::Messages, tombstone);
         let messages = SavedStream {
             messages: vec![message],
             keyed: Vec::new(),
-            ..mark.clone()
+            ..tombstone.clone()
         };
-        vec![Block(vec![messages]), Block(vec![mark])]
+        vec![Block(vec![messages]), Block(vec![tombstone])]
     }
 
     fn written() -> Vec<u8> {
@@ -265,13 +274,13 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_as_it_was_written_also_by_a_later_version() {
+    fn round_trips_and_reads_format_1() {
         assert_eq!(read(&written()).unwrap(), blocks());
         assert_eq!(read(FORMAT_1).unwrap(), blocks());
     }
 
     #[test]
-    fn a_file_with_any_changed_missing_or_added_byte_is_rejected() {
+    fn rejects_any_changed_missing_or_extra_byte() {
         let file = written();
         for at in 0..file.len() {
             let mut changed = file.clone();
@@ -283,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_format_is_named() {
+    fn reports_an_unsupported_format() {
         let mut file = MAGIC.to_vec();
         let mut writer = Writer::begin(Vec::new(), 0, 0).unwrap();
         (writer.to, writer.checksum) = (Vec::new(), 0);

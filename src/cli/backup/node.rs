@@ -1,4 +1,4 @@
-//! Calls the admin address of a node, and repeats a call while the cluster recovers.
+//! A client for the backup and restore endpoints, which retries while the cluster recovers.
 
 use std::time::Duration;
 
@@ -16,41 +16,42 @@ use crate::cli::address::explain;
 use crate::cli::args::BackupNode;
 use crate::cli::ask::authorization;
 use crate::cli::outcome::Failure;
-use crate::cli::output::complain_as;
+use crate::cli::output::print_stderr;
 
-/// Pause before a call is repeated.
-const RETRY: Duration = Duration::from_millis(500);
+/// Delay between retries.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Why a call has failed in the end.
+/// A request failure that retrying did not or cannot fix.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// A node has no memory for a part of a block.
+    /// A node does not have enough memory to store part of a block.
     #[error("{0}")]
     Full(Failure),
     #[error("{0}")]
     Other(Failure),
 }
 
-/// The outcome of one attempt that has not succeeded.
+/// The failure of a single attempt.
 enum AttemptError {
-    /// The cluster may recover from this.
+    /// The cluster may recover, so the request should be retried.
     Temporary(Failure),
     Final(CallError),
 }
 
-/// The node through which a command reaches the cluster.
+/// The node that a backup or restore sends its requests to.
 #[derive(Debug)]
 pub struct Node {
     target: Target,
     key: Option<HeaderValue>,
-    /// Time for which one call is repeated.
-    patience: Duration,
-    /// Until the node has answered once, a failed connection is taken for a wrong address, and is not tried again.
-    has_answered: bool,
+    /// How long to keep retrying each request.
+    retry_timeout: Duration,
+    /// Whether the node has ever responded. Until it has, a connection failure probably means a
+    /// wrong address, and is not retried.
+    has_responded: bool,
 }
 
 impl Node {
-    /// Reads the key, if the flags name one.
+    /// Creates a client, loading the API key if `--api-key-file` is set.
     pub fn new(args: &BackupNode) -> Result<Self, Failure> {
         Ok(Self {
             target: args.server.node(),
@@ -59,86 +60,97 @@ impl Node {
                 .as_deref()
                 .map(authorization)
                 .transpose()?,
-            patience: args.timeout,
-            has_answered: false,
+            retry_timeout: args.timeout,
+            has_responded: false,
         })
     }
 
-    /// Returns the page after a cursor. Unless `may_lack`, it waits for nodes that may have more, and fails during a restore.
+    /// Fetches the backup page that follows the cursor `after`.
+    ///
+    /// Unless `allow_incomplete` is set, this waits for absent nodes that may hold more data, and
+    /// fails if a restore is in progress.
     pub async fn page(
         &mut self,
         after: Option<&str>,
-        may_lack: bool,
+        allow_incomplete: bool,
     ) -> Result<BackupPage, CallError> {
         let query = after
             .map(|cursor| format!("?after={cursor}"))
             .unwrap_or_default();
         let (path, node) = (format!("/v1/backup{query}"), self.target.clone());
-        let read = |body: &[u8]| match BackupPage::decode(body) {
-            // Not `Temporary`: the pages before may be from the middle of that restore.
-            Ok(page) if page.is_restoring && !may_lack => Err(AttemptError::Final(
+        let decode_body = |body: &[u8]| match BackupPage::decode(body) {
+            // Retrying would not help: the earlier pages may already contain partially restored
+            // data.
+            Ok(page) if page.is_restoring && !allow_incomplete => Err(AttemptError::Final(
                 CallError::Other(Failure::from(format!(
-                    "a restore into the cluster of {node} is not finished: finish it, or give --allow-incomplete"
+                    "a restore into the cluster at {node} is not finished: finish it, or pass \
+                     --allow-incomplete"
                 ))),
             )),
-            Ok(page) if page.may_lack && !may_lack => {
+            Ok(page) if page.may_lack && !allow_incomplete => {
                 Err(AttemptError::Temporary(Failure::from(format!(
-                    "{node} does not reach nodes that may have the only copies of some messages: bring them back, ask \
-                     another node, or save what is left with --allow-incomplete"
+                    "{node} cannot reach nodes that may hold the only replicas of some messages: \
+                     bring them back, try another node, or save the available data with \
+                     --allow-incomplete"
                 ))))
             }
-            page => page.map_err(|error| not_understood(&node, error)),
+            page => page.map_err(|error| invalid_response(&node, error)),
         };
-        self.call("GET", &path, Bytes::new(), read).await
+        self.call("GET", &path, Bytes::new(), decode_body).await
     }
 
-    /// Carries out one step of a restore.
+    /// Executes one step of a restore.
     pub async fn restore(&mut self, request: RestoreRequest) -> Result<RestoreReply, CallError> {
         let node = self.target.clone();
-        let read =
-            |body: &[u8]| RestoreReply::decode(body).map_err(|error| not_understood(&node, error));
+        let decode_body = |body: &[u8]| {
+            RestoreReply::decode(body).map_err(|error| invalid_response(&node, error))
+        };
         let body = request.encode_to_vec().into();
-        self.call("POST", "/v1/restore", body, read).await
+        self.call("POST", "/v1/restore", body, decode_body).await
     }
 
+    /// Sends a request and decodes the response, retrying temporary failures until the timeout.
     async fn call<T>(
         &mut self,
         method: &str,
         path: &str,
         body: Bytes,
-        read: impl Fn(&[u8]) -> Result<T, AttemptError>,
+        decode_body: impl Fn(&[u8]) -> Result<T, AttemptError>,
     ) -> Result<T, CallError> {
-        let (deadline, mut last) = (Instant::now() + self.patience, None);
+        let deadline = Instant::now() + self.retry_timeout;
+        let mut last_failure = None;
         while Instant::now() < deadline {
-            let request = Request::builder().method(method).uri(path);
-            let request = request.header(CONTENT_TYPE, MEDIA_TYPE);
+            let request = Request::builder()
+                .method(method)
+                .uri(path)
+                .header(CONTENT_TYPE, MEDIA_TYPE);
             let key = self.key.clone();
-            let answer = http::send(&self.target, request, key, body.clone(), BLOCK_BYTES_MAX);
-            let Ok(answer) = timeout_at(deadline, answer).await else {
+            let response = http::send(&self.target, request, key, body.clone(), BLOCK_BYTES_MAX);
+            let Ok(response) = timeout_at(deadline, response).await else {
                 break;
             };
-            self.has_answered |= matches!(answer, Ok(_) | Err(Error::Rejected { .. }));
-            match answer
+            self.has_responded |= matches!(response, Ok(_) | Err(Error::Rejected { .. }));
+            match response
                 .map_err(|error| self.classify(&error))
-                .and_then(|body| read(&body))
+                .and_then(|body| decode_body(&body))
             {
                 Ok(value) => return Ok(value),
                 Err(AttemptError::Final(error)) => return Err(error),
                 Err(AttemptError::Temporary(failure)) => {
-                    if last.as_ref() != Some(&failure) {
-                        complain_as("waiting: ", &failure.sentence);
+                    if last_failure.as_ref() != Some(&failure) {
+                        print_stderr("waiting: ", &failure.message);
                     }
-                    last = Some(failure);
+                    last_failure = Some(failure);
                 }
             }
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
-        let why = last.map_or_else(
-            || format!("{} does not answer", self.target),
-            |failure| failure.sentence,
+        let reason = last_failure.map_or_else(
+            || format!("{} is not responding", self.target),
+            |failure| failure.message,
         );
-        let sentence = format!("no progress within {:?}: {why}", self.patience);
-        Err(CallError::Other(sentence.into()))
+        let message = format!("no progress within {:?}: {reason}", self.retry_timeout);
+        Err(CallError::Other(message.into()))
     }
 
     fn classify(&self, error: &Error) -> AttemptError {
@@ -148,7 +160,7 @@ impl Node {
             Error::Rejected {
                 status: 502..=504, ..
             } => AttemptError::Temporary(failure),
-            Error::Connect { .. } | Error::Strange { .. } if self.has_answered => {
+            Error::Connect { .. } | Error::Strange { .. } if self.has_responded => {
                 AttemptError::Temporary(failure)
             }
             _ => AttemptError::Final(CallError::Other(failure)),
@@ -156,7 +168,7 @@ impl Node {
     }
 }
 
-fn not_understood(node: &Target, error: WireError) -> AttemptError {
-    let sentence = format!("the answer of {node} is not understood: it has {error}");
-    AttemptError::Final(CallError::Other(sentence.into()))
+fn invalid_response(node: &Target, error: WireError) -> AttemptError {
+    let message = format!("invalid response from {node}: it has {error}");
+    AttemptError::Final(CallError::Other(message.into()))
 }

@@ -1,31 +1,35 @@
-//! Shows on standard error how far a backup or a restore is.
+//! Progress output for backups and restores, written to standard error.
 
 use std::time::{Duration, Instant};
 
 use super::file::Totals;
-use crate::cli::output::complain_as;
+use crate::cli::output::print_stderr;
 
-/// Time between two lines.
+/// Minimum interval between progress lines.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The lines of one phase of a command.
+/// Reports the progress of one phase of a command.
 #[derive(Debug)]
 pub struct Progress {
     verb: &'static str,
-    shown: Option<Instant>,
+    last_shown_at: Option<Instant>,
 }
 
 impl Progress {
-    /// Begins a phase. `verb` is what it does, such as "saved".
+    /// Starts a phase. `verb` labels its progress lines, as in "42% saved".
     pub fn new(verb: &'static str) -> Self {
-        Self { verb, shown: None }
+        Self {
+            verb,
+            last_shown_at: None,
+        }
     }
 
-    /// Writes the first and the last line of the phase, and one a second between them.
+    /// Prints a progress line. Lines other than the first and the last are limited to one per
+    /// second.
     pub fn show(&mut self, percent: u64, totals: Totals) {
-        if percent == 100 || self.shown.is_none_or(|at| at.elapsed() >= INTERVAL) {
-            self.shown = Some(Instant::now());
-            complain_as(
+        if percent == 100 || self.last_shown_at.is_none_or(|at| at.elapsed() >= INTERVAL) {
+            self.last_shown_at = Some(Instant::now());
+            print_stderr(
                 "",
                 &format!("{percent:>3}% {}: {}", self.verb, summary(totals)),
             );
@@ -33,34 +37,34 @@ impl Progress {
     }
 }
 
-/// Describes the content of a backup, or of its beginning.
+/// Summarizes the contents of a backup, or of the part processed so far.
 pub fn summary(totals: Totals) -> String {
     let Totals {
         messages,
-        marks,
+        tombstones,
         members,
         bytes,
         ..
     } = totals;
-    let messages = counted(messages, "message");
+    let messages = pluralize(messages, "message");
     let members = match members {
         0 => String::new(),
-        count => format!(" {},", counted(count, "membership")),
+        count => format!(" {},", pluralize(count, "membership")),
     };
-    let marks = counted(marks, "mark");
-    format!("{messages},{members} {marks} of removal, {}", size(bytes))
+    let tombstones = pluralize(tombstones, "tombstone");
+    format!("{messages},{members} {tombstones}, {}", format_size(bytes))
 }
 
-fn counted(count: u64, noun: &str) -> String {
+fn pluralize(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// Formats a size in the largest decimal unit that it reaches, rounded down.
-fn size(bytes: u64) -> String {
+/// Formats a byte count using the largest decimal unit that fits, rounding down.
+fn format_size(bytes: u64) -> String {
     let units = [(1_000_000_000, "GB"), (1_000_000, "MB"), (1000, "kB")];
     match units.into_iter().find(|(unit, _)| bytes >= *unit) {
         Some((unit, name)) => format!("{}.{} {name}", bytes / unit, bytes % unit * 10 / unit),
-        None => counted(bytes, "byte"),
+        None => pluralize(bytes, "byte"),
     }
 }
 
@@ -69,8 +73,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_size_has_the_unit_that_fits_it() {
-        let sizes = [999, 3472, 999_999, 147_000_000, 2_500_000_000].map(size);
+    fn formats_sizes_with_the_largest_unit() {
+        let sizes = [999, 3472, 999_999, 147_000_000, 2_500_000_000].map(format_size);
         assert_eq!(
             sizes,
             ["999 bytes", "3.4 kB", "999.9 kB", "147.0 MB", "2.5 GB"]

@@ -1,4 +1,6 @@
-//! `ringpost restore`: checks a whole file, and then gives its blocks to a node, one after the other.
+//! `ringpost restore`: verifies a backup file, and then uploads its blocks to a node in order.
+//!
+//! The cluster records how many blocks it has applied, so an interrupted restore can resume.
 
 use std::fs::File;
 use std::io::Seek as _;
@@ -12,105 +14,113 @@ use super::node::{CallError, Node};
 use super::progress::{Progress, summary};
 use crate::cli::args::RestoreArgs;
 use crate::cli::outcome::{CommandResult, Failure};
-use crate::cli::output::{complain, complain_as, print};
+use crate::cli::output::{print, print_diagnostic, print_stderr};
 
-/// Maximum number of marks about senders in one block. They take up to 1 MiB.
-const MARKS_MAX: usize = 2048;
+/// Maximum number of sender tombstones per block, which keeps such a block within 1 MiB.
+const TOMBSTONES_MAX: usize = 2048;
 
-/// `ringpost restore`. After any failure the same command goes on where this one has ended.
+/// Restores a backup. After any failure, running the same command resumes where this one stopped.
 pub async fn restore(args: RestoreArgs) -> CommandResult {
-    let (mut node, from) = (Node::new(&args.node)?, args.from.display());
+    let mut node = Node::new(&args.node)?;
+    let from = args.from.display();
     let unusable = |error: FileError| format!("{from} cannot be used: {error}");
-    let unchanged = |error| format!("{}; nothing was restored", unusable(error));
-    let file = File::open(&args.from).map_err(|error| unchanged(error.into()))?;
-    let (all, marks) = verify(&file).map_err(unchanged)?;
-    // For each new mark about a sender every node searches all its messages, so these go first, while there are none.
-    // They change nothing when they come again at their places in the file.
-    let first = marks.chunks(MARKS_MAX);
-    let ahead = first.len() as u64;
-    let blocks = ahead + all.blocks;
-    let mut reader = Reader::open(&file).map_err(unchanged)?;
+    let nothing_restored = |error| format!("{}; nothing was restored", unusable(error));
+    let file = File::open(&args.from).map_err(|error| nothing_restored(error.into()))?;
+    let (total, tombstones) = verify(&file).map_err(nothing_restored)?;
+    // A sender tombstone erases everything that a user has sent, so each new one makes every node
+    // scan all of its messages. Restore these first, while there is nothing to scan. Applying them
+    // again at their original position in the file has no effect.
+    let tombstone_chunks = tombstones.chunks(TOMBSTONES_MAX);
+    let tombstone_blocks = tombstone_chunks.len() as u64;
+    let blocks = tombstone_blocks + total.blocks;
+    let mut reader = Reader::open(&file).map_err(nothing_restored)?;
     let backup = reader.header.id;
     let mut step = async |step| node.restore(RestoreRequest { backup, step }).await;
 
-    let begun = step(RestoreStep::Begin).await;
-    let mut done = begun.map_err(|error| error.to_string())?.blocks;
+    let mut done = step(RestoreStep::Begin)
+        .await
+        .map_err(|error| error.to_string())?
+        .blocks;
     if done > 0 {
-        complain_as(
+        print_stderr(
             "",
-            &format!("an earlier restore has done {done} of {blocks} blocks"),
+            &format!("resuming an earlier restore after {done} of {blocks} blocks"),
         );
     }
-    let (mut progress, mut skipped) = (Progress::new("restored"), Skipped::default());
+    let mut progress = Progress::new("restored");
+    let mut skipped = Skipped::default();
     let mut restored = reader.totals;
-    for (number, some) in (0..).zip(first) {
+    for (number, chunk) in (0..).zip(tombstone_chunks) {
         if number >= done {
-            let block = Block(some.to_vec());
+            let block = Block(chunk.to_vec());
             let reply = step(RestoreStep::Block { number, block }).await;
             done = reply
-                .map_err(|error| stopped(&error, restored, all))?
+                .map_err(|error| interrupted(&error, restored, total))?
                 .blocks;
         }
     }
     while let Some(block) = reader.next_block().map_err(unusable)? {
-        let number = ahead + restored.blocks;
+        let number = tombstone_blocks + restored.blocks;
         if number >= done {
             let reply = step(RestoreStep::Block { number, block }).await;
-            let reply = reply.map_err(|error| stopped(&error, restored, all))?;
+            let reply = reply.map_err(|error| interrupted(&error, restored, total))?;
             done = reply.blocks;
             skipped += reply.skipped;
         }
         restored = reader.totals;
-        progress.show(100 * restored.bytes / all.bytes, restored);
+        progress.show(100 * restored.bytes / total.bytes, restored);
     }
     let finished = step(RestoreStep::Finish { blocks }).await;
-    finished.map_err(|error| stopped(&error, restored, all))?;
-    progress.show(100, all);
-    print(&format!("{from} is restored: {}", summary(all)));
-    for (count, why) in [
-        (skipped.expired, "are older than the cluster keeps messages"),
-        (skipped.removed, "have been removed"),
+    finished.map_err(|error| interrupted(&error, restored, total))?;
+    progress.show(100, total);
+    print(&format!("restored {from}: {}", summary(total)));
+    for (count, reason) in [
+        (skipped.expired, "exceed the cluster's retention period"),
+        (skipped.removed, "were erased"),
         (
             skipped.overtaken,
-            "were acknowledged, and their inboxes have new messages",
+            "were already acknowledged, in inboxes that now have new messages",
         ),
     ] {
         if count > 0 {
-            print(&format!("left out: {count} messages that {why}"));
+            print(&format!("skipped {count} messages that {reason}"));
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Reads a whole file, and goes back to its beginning. Returns how much it has, and its marks about senders.
+/// Verifies the whole file and rewinds it. Returns its totals and its sender tombstones.
 fn verify(mut file: &File) -> Result<(Totals, Vec<SavedStream>), FileError> {
     let bytes = file.metadata()?.len().max(1);
-    let (mut reader, mut progress) = (Reader::open(file)?, Progress::new("checked"));
-    let mut marks = Vec::new();
+    let (mut reader, mut progress) = (Reader::open(file)?, Progress::new("verified"));
+    let mut tombstones = Vec::new();
     while let Some(block) = reader.next_block()? {
         for SavedStream { stream, keyed, .. } in block.0 {
             let sent = keyed.into_iter().filter(|entry| entry.key == Key::Sent);
-            marks.extend(
+            tombstones.extend(
                 sent.map(|entry| SavedStream::of_entry(stream.clone(), entry.key, entry.state)),
             );
         }
         progress.show(100 * reader.totals.bytes / bytes, reader.totals);
     }
     if reader.may_lack {
-        complain("the backup was made with --allow-incomplete: it may lack messages");
+        print_diagnostic(
+            "the backup was taken with --allow-incomplete, so it may be missing messages",
+        );
     }
     let totals = reader.totals;
     progress.show(100, totals);
     file.rewind()?;
-    Ok((totals, marks))
+    Ok((totals, tombstones))
 }
 
-/// Says how much is missing after a failure, and how to go on.
-fn stopped(error: &CallError, restored: Totals, all: Totals) -> Failure {
-    let (missing, messages) = (all.messages - restored.messages, all.messages);
+/// Builds the error for an interrupted restore, saying how much remains and how to resume.
+fn interrupted(error: &CallError, restored: Totals, total: Totals) -> Failure {
+    let (missing, messages) = (total.messages - restored.messages, total.messages);
     let advice = match error {
         CallError::Full(_) => "do not fit. Add nodes or memory, and run",
-        CallError::Other(_) => "are not restored. Run",
+        CallError::Other(_) => "were not restored. Run",
     };
-    format!("{error}; up to {missing} of {messages} messages {advice} the same command again: it goes on").into()
+    let remaining = format!("up to {missing} of {messages} messages");
+    format!("{error}; {remaining} {advice} the same command again to resume").into()
 }

@@ -1,4 +1,5 @@
-//! `ringpost backup`: writes the pages of a node into a file, which gets its name only when it is whole.
+//! `ringpost backup`: streams a cluster's data into a temporary file, and renames it into place
+//! once it is complete.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,71 +12,77 @@ use super::node::Node;
 use super::progress::{Progress, summary};
 use crate::cli::args::BackupArgs;
 use crate::cli::outcome::{CommandResult, Failure, rejected};
-use crate::cli::output::{complain, print};
+use crate::cli::output::{print, print_diagnostic};
 use crate::cli::signals::signals;
 
-/// Maximum length of a chain of symbolic links, as in Linux.
+/// Maximum number of symbolic links to follow. Matches the limit on Linux.
 const LINKS_MAX: usize = 40;
 
-/// `ringpost backup`. Leaves an earlier backup at `--to` as it is, unless the new one is whole. An empty backup does not
-/// replace one with messages.
+/// Takes a backup. An existing backup at `--to` is only replaced by a finished one, and a backup
+/// that contains messages is never replaced by an empty one.
 pub async fn backup(args: BackupArgs) -> CommandResult {
     let mut signals = signals();
     tokio::select! {
         outcome = save(&args) => outcome,
-        Some((name, _)) = signals.recv() => Err(format!("ended by {name}; no backup was written").into()),
+        Some((name, _)) = signals.recv() => {
+            Err(format!("interrupted by {name}; no backup was written").into())
+        }
     }
 }
 
 async fn save(args: &BackupArgs) -> CommandResult {
-    let (mut node, to) = (Node::new(&args.node)?, args.to.display());
+    let mut node = Node::new(&args.node)?;
+    let to = args.to.display();
     let id = rand::random();
-    let draft =
-        Draft::create(&args.to, id).map_err(|error| rejected(format!("--to = {to}: {error}")))?;
-    let unwritten = |error: io::Error| Failure::from(format!("{to} cannot be written: {error}"));
+    let temp = TempFile::create(&args.to, id)
+        .map_err(|error| rejected(format!("--to = {to}: {error}")))?;
+    let write_error = |error: io::Error| Failure::from(format!("{to} cannot be written: {error}"));
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
     let created_ms = now.as_millis().try_into().unwrap_or_default();
-    let mut writer = Writer::begin(&draft.file, id, created_ms).map_err(unwritten)?;
-    let (mut progress, mut after, mut may_lack) = (Progress::new("saved"), None, false);
+    let mut writer = Writer::begin(&temp.file, id, created_ms).map_err(write_error)?;
+    let mut progress = Progress::new("saved");
+    let mut after = None;
+    let mut may_lack = false;
     loop {
         let page = node.page(after.as_deref(), args.allow_incomplete).await;
         let page = page.map_err(|error| format!("{error}; no backup was written"))?;
         may_lack |= page.may_lack || page.is_restoring;
-        writer.add(page.block).map_err(unwritten)?;
+        writer.add(page.block).map_err(write_error)?;
         progress.show(page.percent.into(), writer.totals);
         let Some(next) = page.next else { break };
         after = Some(next);
     }
-    let totals = writer.finish(may_lack).map_err(unwritten)?;
-    // A cluster that has lost everything looks like this, and then the earlier file is all that is left.
+    let totals = writer.finish(may_lack).map_err(write_error)?;
+    // The cluster may be empty because it lost everything, in which case the previous backup is the
+    // only remaining copy of the data.
     if totals.blocks == 0 {
-        let unread = |error| {
+        let read_error = |error| {
             format!(
                 "the cluster is empty, and {to} cannot be checked: {error}; no backup was written"
             )
         };
-        let messages = messages_in(&draft.target).map_err(unread)?;
+        let messages = messages_in(&temp.target).map_err(read_error)?;
         if messages > 0 {
             return Err(format!(
-                "the cluster is empty, and {to} has {messages} messages; no backup was written. Restore that file, or \
-                 delete it if an empty backup is what you want"
+                "the cluster is empty, but {to} contains {messages} messages; no backup was \
+                 written. Restore that file, or delete it if you want an empty backup"
             )
             .into());
         }
     }
-    draft.publish().map_err(unwritten)?;
+    temp.publish().map_err(write_error)?;
     if may_lack {
-        complain(
-            "the backup may be incomplete: absent nodes may have more, or a restore is not finished",
+        print_diagnostic(
+            "the backup may be incomplete: some nodes are absent, or a restore is unfinished",
         );
     }
-    print(&format!("{to} has {}", summary(totals)));
+    print(&format!("saved {to}: {}", summary(totals)));
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the number of messages in an earlier backup: 0 if there is no such file, or no restore would take it.
+/// Counts the messages in an existing backup. Returns 0 if the file is missing or unrestorable.
 fn messages_in(path: &Path) -> Result<u64, FileError> {
     let count = || {
         let mut reader = Reader::open(File::open(path)?)?;
@@ -85,8 +92,8 @@ fn messages_in(path: &Path) -> Result<u64, FileError> {
     match count() {
         Err(FileError::Io(error)) if error.kind() == io::ErrorKind::NotFound => Ok(0),
         Err(
-            FileError::NoBackup
-            | FileError::CutOff(_)
+            FileError::NotABackup
+            | FileError::Truncated(_)
             | FileError::Damaged(_)
             | FileError::Invalid(..),
         ) => Ok(0),
@@ -94,23 +101,24 @@ fn messages_in(path: &Path) -> Result<u64, FileError> {
     }
 }
 
-/// Fails unless a path leads to nothing, to an empty file, or to an earlier backup, which may be damaged.
+/// Checks that `path` is safe to overwrite: it must be missing, empty, or a backup (even a damaged
+/// one).
 fn check_replaceable(path: &Path) -> io::Result<()> {
     match fs::metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
-        // A rename would replace a device or a FIFO, instead of writing to it.
-        Ok(there) if !there.is_file() => Err(io::Error::other("it is not a regular file")),
-        Ok(there) if there.len() == 0 => Ok(()),
+        // Renaming would replace a device or FIFO instead of writing to it.
+        Ok(existing) if !existing.is_file() => Err(io::Error::other("it is not a regular file")),
+        Ok(existing) if existing.len() == 0 => Ok(()),
         Ok(_) => match Reader::open(File::open(path)?) {
-            Err(FileError::NoBackup) => Err(io::Error::other(
-                "it exists, and is not a backup of Ringpost; delete it, or choose another name",
+            Err(FileError::NotABackup) => Err(io::Error::other(
+                "it exists and is not a backup; delete it or choose another name",
             )),
             Err(FileError::Io(error)) => Err(error),
             Ok(_)
             | Err(
                 FileError::Format(_)
-                | FileError::CutOff(_)
+                | FileError::Truncated(_)
                 | FileError::Damaged(_)
                 | FileError::Invalid(..),
             ) => Ok(()),
@@ -118,7 +126,8 @@ fn check_replaceable(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns the absolute path at the end of a chain of symbolic links. Unlike [`fs::canonicalize`], it needs no file there.
+/// Follows a chain of symbolic links and returns the absolute path at its end. Unlike with
+/// [`fs::canonicalize`], that path does not have to exist.
 fn follow_links(path: &Path) -> io::Result<PathBuf> {
     let mut path = std::path::absolute(path)?;
     for _ in 0..=LINKS_MAX {
@@ -129,18 +138,19 @@ fn follow_links(path: &Path) -> io::Result<PathBuf> {
         path.pop();
         path.push(next);
     }
-    Err(io::Error::other("it leads through too many symbolic links"))
+    Err(io::Error::other("too many levels of symbolic links"))
 }
 
-/// A file beside the one that it is to replace. It is removed on drop, unless it was published.
-struct Draft {
+/// A temporary file next to the backup's destination. It is deleted on drop unless it was
+/// published.
+struct TempFile {
     file: File,
     path: PathBuf,
     target: PathBuf,
 }
 
-impl Draft {
-    /// Creates a file that only its owner can read. `id` makes its name unique.
+impl TempFile {
+    /// Creates the file, readable only by its owner. `id` makes the name unique.
     fn create(target: &Path, id: u64) -> io::Result<Self> {
         check_replaceable(target)?;
         let target = follow_links(target)?;
@@ -156,10 +166,10 @@ impl Draft {
         })
     }
 
-    /// Gives the file its name, so that both survive a power failure.
+    /// Renames the file into place, syncing both its contents and its directory entry to disk.
     fn publish(self) -> io::Result<()> {
         self.file.sync_all()?;
-        // A backup may take minutes.
+        // Check again, because the destination may have changed during a long backup.
         check_replaceable(&self.target)?;
         fs::rename(&self.path, &self.target)?;
         match self.target.parent() {
@@ -169,9 +179,9 @@ impl Draft {
     }
 }
 
-impl Drop for Draft {
+impl Drop for TempFile {
     fn drop(&mut self) {
-        // After the rename there is no such file.
+        // This fails harmlessly if the file has been renamed.
         let _ = fs::remove_file(&self.path);
     }
 }

@@ -1,4 +1,4 @@
-//! The flags of `ringpost bench`, and which combinations are refused.
+//! Flags for `ringpost bench`, and their validation.
 
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::time::Duration;
@@ -11,25 +11,25 @@ use serde::Serialize;
 
 use crate::cli::address::root_certificates;
 
-/// The least `--size`: enough for the longest numbers in a body.
+/// The minimum `--size`, which leaves room for the largest metadata in a message body.
 pub const BODY_BYTES_MIN: usize = 48;
 
 const MESSAGES: &str = "Messages (closed and open)";
 const CONNECTIONS: &str = "Connections (idle and storm)";
 const OUTPUT: &str = "Output";
 
-/// Put a running cluster under load and measure it.
+/// Run a load test against a cluster.
 ///
-/// closed: each sender has up to --window messages without a receipt; measures throughput. open: messages are sent at a
-/// fixed --rate, even if receipts are late, and latency counts from the time when a message was due; measures the
-/// latency at that rate. idle: opens --connections and holds them. storm: opens --connections as fast as possible, and
-/// closes them.
+/// The closed mode measures throughput: each sender keeps up to --window messages in flight. The
+/// open mode measures latency at a fixed --rate: messages are sent on schedule even if receipts are
+/// late, and latency is counted from the scheduled send time. Both modes check for lost, duplicated
+/// and reordered messages, and exit with code 1 if they find any.
 ///
-/// With --rooms the receivers are members of rooms, and each message goes to a whole room; with --everyone each message
-/// goes to all receivers.
+/// Messages go to individual users by default. With --rooms, receivers join rooms and each message
+/// goes to a whole room. With --everyone, each message goes to all receivers.
 ///
-/// closed and open compare accepted messages with delivered ones: lost, repeated and reordered messages are counted,
-/// and each makes the exit code 1.
+/// The idle mode opens --connections and holds them. The storm mode opens them as fast as possible,
+/// and then closes them.
 #[derive(Debug, Clone, Args)]
 #[allow(clippy::struct_excessive_bools, reason = "each is a flag")]
 #[command(after_help = "\
@@ -40,132 +40,138 @@ Examples:
   ringpost bench --node 127.0.0.1:7001 --mode idle --connections 10000 --duration 60s
   ringpost bench --node 127.0.0.1:7001 --mode storm --connections 5000
 
-Users are named PREFIX-SEED-s0, … (senders), -r0, … (receivers) and -c0, … (connections), rooms
-PREFIX-SEED-room0, …. The nodes need --insecure-users, and for --everyone --clients-may-broadcast. They
-also need --message-rate 1000000 --message-burst 1000000, because a sender sends more than a client
-may; otherwise messages fail with rate_limited. Nodes on other machines limit the connections and
-handshakes of one address: see --exempt-networks. Every connection needs a file descriptor
-(ulimit -n). Ctrl-C ends the test with a report; a second one does not wait for missing receipts and
-deliveries.
+Start the nodes with --insecure-users --message-rate 1000000 --message-burst 1000000. With the
+default limits, sends fail with rate_limited. Using --everyone also needs --clients-may-broadcast.
+Remote nodes limit connections and handshakes per IP address; see --exempt-networks. Each
+connection uses a file descriptor (ulimit -n).
 
-Exit codes: 0 it worked and no message was lost, repeated or out of order, 1 otherwise, 2 the command
-line was refused.")]
+Generated names start with PREFIX-SEED-, followed by sN for senders, rN for receivers, cN for idle
+and storm connections, and roomN for rooms.
+
+Press Ctrl-C to stop early and print the report. Press it again to skip waiting for outstanding
+receipts and deliveries.
+
+Exit codes: 0 on success, 1 if the test failed or any message was lost, duplicated or reordered,
+2 if the arguments are invalid.")]
 pub struct BenchArgs {
-    /// The nodes' client addresses (--listen); sessions begin at them in turn
+    /// Client addresses of the nodes (their --listen). Connections are distributed round-robin
     #[arg(long, value_name = "URL,…", value_delimiter = ',', required = true)]
     pub node: Vec<Target>,
 
-    /// Root certificates in PEM for wss:// nodes. Default: those of the system
+    /// PEM file with the CA certificates for verifying wss:// nodes. Default: the system trust
+    /// store
     #[arg(long, value_name = "FILE", value_parser = root_certificates)]
     pub ca: Option<RootCertificates>,
 
-    /// Kind of load
+    /// Type of load to generate
     #[arg(long, value_enum, default_value_t = Mode::Closed)]
     pub mode: Mode,
 
-    /// Number of users who send, each over one connection
+    /// Number of senders, each with its own connection
     #[arg(long, help_heading = MESSAGES, value_name = "N", default_value = "50")]
     pub senders: NonZeroUsize,
 
-    /// Number of users who receive; each sender writes to up to 16 of them in turn
+    /// Number of receivers. Each sender cycles through up to 16 of them
     #[arg(long, help_heading = MESSAGES, value_name = "N", default_value = "50")]
     pub receivers: NonZeroUsize,
 
-    /// Send to this many rooms instead of single users. The receivers are shared out among them
+    /// Send to this many rooms instead of individual users. Receivers are divided among the rooms
     #[arg(long, help_heading = MESSAGES, value_name = "N", conflicts_with = "everyone")]
     pub rooms: Option<NonZeroUsize>,
 
-    /// Send to everyone, with --qos 0
+    /// Broadcast each message to all users. Requires --qos 0
     #[arg(long, help_heading = MESSAGES)]
     pub everyone: bool,
 
-    /// Messages that a sender may have without a receipt (closed)
+    /// Maximum messages in flight per sender (closed mode)
     #[arg(long, help_heading = MESSAGES, value_name = "N", default_value = "16")]
     pub window: NonZeroUsize,
 
-    /// Messages a second, of all senders together (open)
+    /// Total messages per second across all senders (open mode)
     #[arg(long, help_heading = MESSAGES, value_name = "N", default_value = "10000")]
     pub rate: NonZeroU32,
 
-    /// Number of connections
+    /// Number of connections to open
     #[arg(long, help_heading = CONNECTIONS, value_name = "N", default_value = "5000")]
     pub connections: NonZeroU32,
 
-    /// Connections opened a second (idle)
+    /// New connections per second (idle mode)
     #[arg(long, help_heading = CONNECTIONS, value_name = "N", default_value = "1000")]
     pub connect_rate: NonZeroU32,
 
-    /// Handshakes at the same time
+    /// Maximum number of concurrent handshakes
     #[arg(long, value_name = "N", default_value = "256")]
     pub connect_concurrency: NonZeroUsize,
 
-    /// Time limit of one handshake, redirects included
+    /// Timeout for each handshake, including redirects
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     pub connect_timeout: Duration,
 
-    /// Length of the measured time; idle: time for which connections are held; storm: time limit for opening new ones
+    /// How long to measure. In idle mode, how long to hold the connections; in storm mode, the time
+    /// limit for opening them
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     pub duration: Duration,
 
-    /// Time of sending before the measured time
+    /// How long to send before measuring starts
     #[arg(long, help_heading = MESSAGES, value_name = "TIME", default_value = "2s", value_parser = parse_duration)]
     pub warmup: Duration,
 
-    /// Longest wait for receipts and deliveries after the last send
+    /// Maximum time to wait for receipts and deliveries after the last send
     #[arg(long, help_heading = MESSAGES, value_name = "TIME", default_value = "5s", value_parser = parse_duration)]
     pub grace: Duration,
 
-    /// Size of a message's body
+    /// Message body size
     #[arg(long, help_heading = MESSAGES, value_name = "BYTES", default_value_t = 128,
           value_parser = clap::value_parser!(u32).range(BODY_BYTES_MIN as i64..=1 << 24))]
     pub size: u32,
 
-    /// 1: kept until acknowledged; 0: at most once
+    /// 1 for stored messages (at least once), 0 for transient messages (at most once)
     #[arg(long, help_heading = MESSAGES, value_name = "0|1", default_value_t = 1,
           value_parser = clap::value_parser!(u8).range(0..=1))]
     pub qos: u8,
 
-    /// Beginning of all users' names: 1 to 64 of A-Z a-z 0-9 . _ -
+    /// Prefix for generated user and room names: 1-64 characters from A-Z a-z 0-9 . _ -
     #[arg(long, value_name = "TEXT", default_value = "bench")]
     pub user_prefix: String,
 
-    /// Part of the users' names, and so decides which nodes own them. Default: random
+    /// Number included in generated names, which determines the nodes that own them. Default:
+    /// random
     #[arg(long, value_name = "N", default_value_t = rand::random(), hide_default_value = true)]
     pub seed: u32,
 
-    /// Print one JSON object instead of a table
+    /// Print the report as JSON instead of a table
     #[arg(long, help_heading = OUTPUT)]
     pub json: bool,
 
-    /// Print a line a second to standard error. Default: if that is a terminal
+    /// Print progress to standard error every second. Default: on if standard error is a terminal
     #[arg(long, help_heading = OUTPUT, overrides_with = "no_progress")]
     pub progress: bool,
 
-    /// Print no line a second
+    /// Do not print progress
     #[arg(long, help_heading = OUTPUT, overrides_with = "progress")]
     pub no_progress: bool,
 
-    /// Also load nodes that are not on this machine
+    /// Allow testing nodes on other machines
     #[arg(long)]
     pub yes: bool,
 }
 
-/// The kind of load.
+/// The type of load to generate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// Messages as fast as receipts allow
+    /// Send as fast as receipts arrive
     Closed,
-    /// Messages at a fixed rate
+    /// Send at a fixed rate
     Open,
-    /// Connections that do nothing
+    /// Hold idle connections
     Idle,
-    /// Connections that come all at once
+    /// Open connections as fast as possible
     Storm,
 }
 
 impl BenchArgs {
-    /// Returns the most connections that the test has open at once.
+    /// Returns the peak number of connections that the test opens.
     pub fn connections_max(&self) -> usize {
         match self.mode {
             Mode::Closed | Mode::Open => self.senders.get() + self.receivers.get(),
@@ -173,32 +179,34 @@ impl BenchArgs {
         }
     }
 
-    /// Returns the name of a user or room. Runs with different seeds share no names.
+    /// Generates a user or room name. Runs with different seeds never share a name.
     pub fn name(&self, kind: &str, number: usize) -> String {
         format!("{}-{}-{kind}{number}", self.user_prefix, self.seed)
     }
 
-    /// Checks combinations of flags.
+    /// Validates the constraints that clap cannot express.
     pub fn check(&self) -> Result<(), Failure> {
         if self.everyone && self.qos > 0 {
             return Err(rejected(
-                "--everyone needs --qos 0: messages to everyone are not kept",
+                "--everyone requires --qos 0, because broadcasts are not stored",
             ));
         }
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-        if !(1..=64).contains(&self.user_prefix.len()) || !self.user_prefix.bytes().all(is_plain) {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+        if !(1..=64).contains(&self.user_prefix.len()) || !self.user_prefix.bytes().all(is_allowed)
+        {
             return Err(rejected(
-                "--user-prefix must be 1 to 64 of A-Z a-z 0-9 . _ -",
+                "--user-prefix must be 1-64 characters from A-Z a-z 0-9 . _ -",
             ));
         }
         if self.duration.is_zero() || self.connect_timeout.is_zero() {
             return Err(rejected(
-                "--duration and --connect-timeout must be longer than 0",
+                "--duration and --connect-timeout must be greater than 0",
             ));
         }
         match self.node.iter().find(|node| !node.is_loopback()) {
             Some(node) if !self.yes => Err(rejected(format!(
-                "{node} is not on this machine, and a load test can put it out of service; --yes allows it"
+                "{node} is not on this machine, and a load test could take it down; pass --yes \
+                 to proceed"
             ))),
             _ => Ok(()),
         }
@@ -212,28 +220,28 @@ mod tests {
     use super::*;
 
     #[derive(Debug, Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
         args: BenchArgs,
     }
 
-    fn parsed(line: &str) -> BenchArgs {
+    fn parse_args(line: &str) -> BenchArgs {
         let words = ["bench"].into_iter().chain(line.split_whitespace());
-        Line::try_parse_from(words).unwrap().args
+        TestCli::try_parse_from(words).unwrap().args
     }
 
     #[test]
-    fn nodes_on_other_machines_need_a_flag() {
-        assert_eq!(parsed("--node 127.0.0.1:1,[::1]:2").check(), Ok(()));
-        let error = parsed("--node 127.0.0.1:1,10.0.0.1:2").check();
-        assert!(error.unwrap_err().sentence.contains("10.0.0.1:2"));
-        assert_eq!(parsed("--node 10.0.0.1:2 --yes").check(), Ok(()));
+    fn remote_nodes_require_the_yes_flag() {
+        assert_eq!(parse_args("--node 127.0.0.1:1,[::1]:2").check(), Ok(()));
+        let error = parse_args("--node 127.0.0.1:1,10.0.0.1:2").check();
+        assert!(error.unwrap_err().message.contains("10.0.0.1:2"));
+        assert_eq!(parse_args("--node 10.0.0.1:2 --yes").check(), Ok(()));
     }
 
     #[test]
-    fn messages_to_everyone_need_qos_0() {
-        assert!(parsed("--node 127.0.0.1:1 --everyone").check().is_err());
-        let args = parsed("--node 127.0.0.1:1 --everyone --qos 0");
+    fn broadcasts_require_qos_0() {
+        assert!(parse_args("--node 127.0.0.1:1 --everyone").check().is_err());
+        let args = parse_args("--node 127.0.0.1:1 --everyone --qos 0");
         assert_eq!(args.check(), Ok(()));
     }
 }

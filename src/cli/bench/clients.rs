@@ -1,4 +1,4 @@
-//! Opens the sessions of a load test, and counts and explains what happens to them.
+//! Opens load test sessions, and classifies their errors for the report.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -10,11 +10,12 @@ use super::args::BenchArgs;
 use crate::cli::address;
 
 impl BenchArgs {
-    /// Opens a session. The sessions begin at the nodes in turn.
+    /// Opens session `number` and waits until it is connected. Sessions are assigned to the nodes
+    /// round-robin, with the other nodes as fallbacks.
     pub async fn open(&self, number: usize, user: &str) -> Result<Client, Error> {
-        let turn = number % self.node.len();
+        let first = number % self.node.len();
         let mut nodes: Vec<_> = self.node.iter().map(Target::to_string).collect();
-        nodes.rotate_left(turn);
+        nodes.rotate_left(first);
         let mut options = Options::for_user(user);
         options.also = nodes.split_off(1);
         options.loopback_only = !self.yes;
@@ -22,15 +23,15 @@ impl BenchArgs {
         options.connect_timeout = self.connect_timeout;
         options.close_timeout = Duration::ZERO;
         options.outstanding_max = 65_536;
-        // The test itself looks for repeats.
+        // Disable deduplication, so that the test can count duplicates.
         options.seen_max = 0;
-        // Its users are members of no room.
+        // Test users are not members of any conversation.
         options.catch_up = false;
-        // The test counts refusals, and its load must not depend on them.
+        // Backing off would change the offered load. The test counts rejections instead.
         options.wait_out_overload = false;
         let opening = timeout(self.connect_timeout, Client::connect(&nodes[0], options));
         let client = opening.await.map_err(|_| Error::Timeout {
-            node: self.node[turn].clone(),
+            node: self.node[first].clone(),
             after: self.connect_timeout,
         })??;
         while !matches!(client.next().await, Some(Event::Connected { .. }) | None) {}
@@ -38,7 +39,7 @@ impl BenchArgs {
     }
 }
 
-/// Adds up the redirects, moves and reconnects of all clients.
+/// Sums the redirects, moves and reconnects of all clients.
 pub fn stats(clients: &[Client]) -> Stats {
     let mut sum = Stats::default();
     for stats in clients.iter().map(Client::stats) {
@@ -49,20 +50,20 @@ pub fn stats(clients: &[Client]) -> Stats {
     sum
 }
 
-/// The name under which an error is counted: `refused`, `http_503`, `close_1012`, …
+/// Returns the label that an error is counted under, such as `refused` or `http_503`.
 pub fn code(error: &Error) -> String {
     let code = match error {
         Error::Rejected { status, .. } => return format!("http_{status}"),
         Error::Closed { code, .. } => return format!("close_{code}"),
         Error::Connect { os_error, .. } => {
-            let number = os_error.unwrap_or_default();
-            match io::Error::from_raw_os_error(number).kind() {
+            let errno = os_error.unwrap_or_default();
+            match io::Error::from_raw_os_error(errno).kind() {
                 ErrorKind::ConnectionRefused => "refused",
                 ErrorKind::ConnectionReset => "reset",
                 ErrorKind::TimedOut => "timeout",
                 ErrorKind::AddrNotAvailable => "no_free_port",
-                // EMFILE has no kind of its own.
-                _ if cfg!(unix) && number == 24 => "too_many_open_files",
+                // `EMFILE` has no corresponding `ErrorKind`.
+                _ if cfg!(unix) && errno == 24 => "too_many_open_files",
                 _ => "io",
             }
         }
@@ -74,10 +75,12 @@ pub fn code(error: &Error) -> String {
     code.to_owned()
 }
 
-/// Explains why a session could not be opened.
+/// Formats a connection error, adding a hint where one applies.
 pub fn explain(error: &Error) -> String {
     match error {
-        Error::BadRedirect { .. } => format!("{error}, on this machine unless there is --yes"),
+        Error::BadRedirect { .. } => {
+            format!("{error} on this machine (pass --yes to allow others)")
+        }
         _ => address::explain(error, true),
     }
 }

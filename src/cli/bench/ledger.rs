@@ -1,12 +1,16 @@
-//! Accepted and received messages, by number. They are compared at the end: which were lost, repeated or out of order?
+//! Tracks accepted and received messages by sequence number, and compares them at the end of a test
+//! to find lost, duplicated and reordered messages.
 
 use std::collections::{BTreeSet, HashMap};
 
-/// Targets that a sender writes to in turn, more if there are few senders. A guess: enough to spread over the nodes.
+/// The number of targets that each sender cycles through, raised if necessary to cover all targets.
+/// The value is a guess that should spread each sender's load across the nodes.
 const FAN_OUT: usize = 16;
 
-/// The target of every message: a sender writes to a fixed number of targets in turn. Targets are groups among which
-/// the receivers are shared out; for single users there is a group for each.
+/// Maps each message to its target and receivers.
+///
+/// A *target* is what a message is addressed to: a user, a room or everyone. The receivers are
+/// divided among the targets, and each sender cycles through a fixed subset of the targets.
 #[derive(Debug, Clone, Copy)]
 pub struct Pairing {
     senders: usize,
@@ -16,7 +20,7 @@ pub struct Pairing {
 }
 
 impl Pairing {
-    /// All at least 1.
+    /// Creates a pairing. All counts must be at least 1.
     pub fn new(senders: usize, targets: usize, receivers: usize) -> Self {
         Self {
             senders,
@@ -26,33 +30,34 @@ impl Pairing {
         }
     }
 
-    /// Returns the user or room that a sender's message with this number goes to.
+    /// Returns the target of message `number` from `sender`.
     pub fn target(&self, sender: usize, number: usize) -> usize {
         let first = sender * self.targets / self.senders;
         (first + number % self.fan_out) % self.targets
     }
 
-    /// The receivers of a message. Number `n` belongs to the target `n % targets`.
+    /// Returns the receivers of a message. Receiver `n` belongs to target `n % targets`.
     pub fn receivers(&self, sender: usize, number: usize) -> impl ExactSizeIterator<Item = usize> {
         (self.target(sender, number)..self.receivers).step_by(self.targets)
     }
 
-    /// The place of a message among those of its sender to its target, from 0.
+    /// Returns a message's zero-based index among those from the same sender to the same target.
     fn index(&self, number: usize) -> usize {
         number / self.fan_out
     }
 }
 
-/// A set of numbers from 0 on. Takes little memory if few numbers are missing, as in a cluster that works.
+/// A set of sequence numbers, stored as an upper bound and the gaps below it. This is compact as
+/// long as gaps are rare, as they are in a healthy cluster.
 #[derive(Debug, Default)]
 pub struct NumberSet {
     next: usize,
-    /// Numbers before `next` that are not in the set.
+    /// Numbers below `next` that are not in the set.
     missing: BTreeSet<usize>,
 }
 
 impl NumberSet {
-    /// Adds a number. Returns `false` if it was there.
+    /// Adds a number. Returns `false` if it was already present.
     pub fn add(&mut self, number: usize) -> bool {
         if number < self.next {
             return self.missing.remove(&number);
@@ -67,37 +72,39 @@ impl NumberSet {
     }
 }
 
-/// The messages that one receiver has got.
+/// The messages that one receiver has received.
 #[derive(Debug, Default)]
 pub struct Arrivals {
     senders: HashMap<usize, FromSender>,
-    /// Repeats and messages out of order are no faults.
+    /// Whether duplicates and reordering are currently tolerated. See [`Self::begin_session`].
     lenient: bool,
-    repeated: u64,
+    duplicated: u64,
     redelivered: u64,
-    /// Sender and number of messages that came first after a later one.
+    /// The sender and number of each message that first arrived after a later one.
     late: Vec<(usize, usize)>,
 }
 
-/// Messages by [`Pairing::index`].
+/// The messages received from one sender, identified by [`Pairing::index`].
 #[derive(Debug, Default)]
 struct FromSender {
     arrived: NumberSet,
-    /// The next message at the beginning of the session.
-    began: usize,
+    /// The value of `arrived.next` when the current session started.
+    session_start: usize,
 }
 
 impl Arrivals {
-    /// The receiver has a new connection. With qos 0 there are no faults from then on but lost messages, because a
-    /// receiver that moves reads from its old and its new node at the same time.
+    /// Records that the receiver has reconnected.
+    ///
+    /// With `qos` 0, only losses count as errors from this point on, because a receiver that is
+    /// moving reads from its old and new nodes at the same time.
     pub fn begin_session(&mut self, qos: u8) {
         self.lenient = qos == 0;
         for from in self.senders.values_mut() {
-            from.began = from.arrived.next;
+            from.session_start = from.arrived.next;
         }
     }
 
-    /// Adds a message. Returns `false` if it had arrived before.
+    /// Records a message. Returns `false` if it was already received.
     pub fn add(&mut self, pairing: Pairing, sender: usize, number: usize) -> bool {
         let from = self.senders.entry(sender).or_default();
         let index = pairing.index(number);
@@ -105,8 +112,8 @@ impl Arrivals {
         let is_new = from.arrived.add(index);
         if is_new && is_late && !self.lenient {
             self.late.push((sender, number));
-        } else if !is_new && !self.lenient && index >= from.began {
-            self.repeated += 1;
+        } else if !is_new && !self.lenient && index >= from.session_start {
+            self.duplicated += 1;
         } else if !is_new {
             self.redelivered += 1;
         }
@@ -117,35 +124,37 @@ impl Arrivals {
 /// The differences between accepted and delivered messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Findings {
-    /// Deliveries of accepted messages that never came.
+    /// Expected deliveries of accepted messages that never arrived.
     pub lost: u64,
-    /// Delivered twice in one session.
-    pub repeated: u64,
-    /// Delivered again in a later session of the receiver, which at least once allows.
+    /// Messages delivered twice in one session.
+    pub duplicated: u64,
+    /// Messages delivered again in a later session, which at-least-once delivery allows.
     pub redelivered: u64,
-    /// Accepted, and delivered after a later message of the same sender to the same receiver.
+    /// Accepted messages delivered after a later one from the same sender to the same receiver.
     pub out_of_order: u64,
 }
 
-/// Compares the accepted messages of each sender with those that came to each receiver.
+/// Compares each sender's accepted messages with what each receiver received.
 pub fn compare(pairing: Pairing, senders: &[NumberSet], receivers: &[Arrivals]) -> Findings {
     let mut findings = Findings::default();
     for (sender, accepted) in senders.iter().enumerate() {
         for number in (0..accepted.next).filter(|number| accepted.contains(*number)) {
-            let has_come = |receiver: &usize| {
+            let has_arrived = |receiver: &usize| {
                 let from = receivers[*receiver].senders.get(&sender);
                 from.is_some_and(|from| from.arrived.contains(pairing.index(number)))
             };
             let to = pairing.receivers(sender, number);
-            findings.lost += to.filter(|receiver| !has_come(receiver)).count() as u64;
+            findings.lost += to.filter(|receiver| !has_arrived(receiver)).count() as u64;
         }
     }
     for arrivals in receivers {
-        findings.repeated += arrivals.repeated;
+        findings.duplicated += arrivals.duplicated;
         findings.redelivered += arrivals.redelivered;
-        // A message that was not accepted has no place in the order.
-        let late = arrivals.late.iter();
-        let late = late.filter(|(sender, number)| senders[*sender].contains(*number));
+        // Ordering is only guaranteed for accepted messages.
+        let late = arrivals
+            .late
+            .iter()
+            .filter(|(sender, number)| senders[*sender].contains(*number));
         findings.out_of_order += late.count() as u64;
     }
     findings
@@ -159,7 +168,7 @@ mod tests {
 
     use super::*;
 
-    /// The accepted messages of a sender: all below `next` except `refused`.
+    /// Returns a set of all numbers below `next`, except for `rejected`.
     fn accepted(next: usize, rejected: Option<usize>) -> NumberSet {
         NumberSet {
             next,
@@ -191,13 +200,13 @@ mod tests {
     }
 
     #[test]
-    fn accepted_messages_without_an_arrival_are_lost() {
+    fn undelivered_accepted_messages_count_as_lost() {
         let pairing = Pairing::new(1, 2, 2);
         let mut arrivals = [Arrivals::default(), Arrivals::default()];
         for number in [0, 2, 7] {
             assert!(arrivals[pairing.target(0, number)].add(pairing, 0, number));
         }
-        // Numbers 1, 3, 4, 5 and 6 did not arrive. Number 5 was not accepted.
+        // Messages 1, 3, 4, 5 and 6 never arrived, but message 5 was not accepted.
         let findings = compare(pairing, &[accepted(8, Some(5))], &arrivals);
         let expected = Findings {
             lost: 4,
@@ -207,10 +216,10 @@ mod tests {
     }
 
     #[test]
-    fn a_message_to_a_group_must_reach_each_member() {
+    fn a_room_message_must_reach_every_receiver() {
         let pairing = Pairing::new(1, 2, 5);
         let mut arrivals: Vec<_> = (0..5).map(|_| Arrivals::default()).collect();
-        // Receivers 0, 2 and 4 should get message 0; receivers 1 and 3 should get message 1.
+        // Message 0 is for receivers 0, 2 and 4. Message 1 is for receivers 1 and 3.
         for (receiver, number) in [(0, 0), (2, 0), (3, 1)] {
             arrivals[receiver].add(pairing, 0, number);
         }
@@ -218,9 +227,9 @@ mod tests {
     }
 
     #[test]
-    fn a_second_delivery_is_a_repeat_only_within_a_session() {
+    fn duplicates_only_count_within_a_session() {
         let pairing = Pairing::new(1, 1, 1);
-        for (qos, repeated, redelivered) in [(1, 2, 1), (0, 1, 2)] {
+        for (qos, duplicated, redelivered) in [(1, 2, 1), (0, 1, 2)] {
             let mut arrivals = Arrivals::default();
             let mut add = |number| arrivals.add(pairing, 0, number);
             assert!(add(0) && !add(0));
@@ -228,7 +237,7 @@ mod tests {
             let mut add = |number| arrivals.add(pairing, 0, number);
             assert!(!add(0) && add(1) && !add(1));
             let expected = Findings {
-                repeated,
+                duplicated,
                 redelivered,
                 ..Findings::default()
             };

@@ -1,7 +1,11 @@
-//! The modes `closed` and `open`: senders, receivers, and the comparison at the end.
+//! The `closed` and `open` modes, which send messages and verify their delivery.
+//!
+//! Each sender and receiver runs as its own task. In a closed loop, a sender sends whenever its
+//! window has a free slot. In an open loop, a pacing thread releases sends on a fixed schedule.
 
 use std::fmt::Display;
 use std::future::pending;
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
@@ -20,39 +24,44 @@ use super::args::{BenchArgs, Mode};
 use super::clients::{code, explain, stats};
 use super::ledger::{Arrivals, NumberSet, Pairing, compare};
 use super::progress::Progress;
-use super::report::{Counts, Figure, micros, per_second, sum};
+use super::report::{Counts, Stage, micros, per_second, sum};
 use crate::cli::outcome::CommandResult;
 
-/// Time for which a failed message keeps its place in the window, so that its sender does not spin. A guess.
-const FAILURE_PAUSE: Duration = Duration::from_millis(10);
-/// Bounds of a sleep of the open loop. At high rates, messages go out together; at low ones, the end is noticed.
-const PACE_US: (u64, u64) = (50, 100_000);
+/// How long a failed message keeps its window slot, so that the sender does not spin. Not tuned.
+const FAILURE_DELAY: Duration = Duration::from_millis(10);
+/// Bounds on the pacing thread's sleep. The minimum batches sends at high rates, and the maximum
+/// ensures that the thread notices the end of the test at low rates.
+const PACE_US: RangeInclusive<u64> = 50..=100_000;
 
-/// A message's body: run, sender, number, the time when it was due, and letters up to `--size`.
+/// A message body: run ID, sender, sequence number, scheduled send time, and padding up to
+/// `--size`.
 type Body<T> = (u32, usize, usize, u64, T);
 
-/// The state that all sessions share. Senders and receivers are in one process, so one monotonic clock times both ends;
-/// its times are in microseconds from the first message.
-struct Test {
+/// State shared by all sessions in a test.
+///
+/// Senders and receivers run in the same process, so one monotonic clock times both ends.
+/// Timestamps are in microseconds since `started`.
+struct LoadTest {
     args: BenchArgs,
-    /// Tells the messages from those of an earlier test with the same seed, which may still be stored.
+    /// A random ID that distinguishes this run's messages from any that are still stored from an
+    /// earlier run with the same seed.
     run: u32,
-    /// By target.
+    /// Indexed by target; see [`Pairing`].
     recipients: Vec<Recipient>,
-    letters: String,
+    filler: String,
     pairing: Pairing,
     started: Instant,
-    /// Nothing is sent from here on.
+    /// The time at which sending stops. An interrupt moves it earlier.
     stop_us: AtomicU64,
-    /// Open loop: a permit for each message that is due.
-    turns: Semaphore,
-    /// Permits that the senders have taken.
-    taken: AtomicU64,
+    /// In an open loop, holds one permit for each message that is due.
+    permits: Semaphore,
+    /// The number of permits acquired so far, which determines each message's scheduled time.
+    permits_taken: AtomicU64,
     counts: Mutex<Counts>,
     finished: CancellationToken,
 }
 
-/// Runs the mode `closed` or `open`, and prints its report.
+/// Runs the `closed` or `open` mode and prints the report.
 pub async fn run(args: BenchArgs, progress: &mut Progress) -> CommandResult {
     let (senders, receivers) = (args.senders.get(), args.receivers.get());
     let to_room = |room| Recipient::Room(args.name("room", room));
@@ -67,15 +76,15 @@ pub async fn run(args: BenchArgs, progress: &mut Progress) -> CommandResult {
         opened = open_all(&args, &recipients) => opened?,
         () = progress.signalled() => return Err("interrupted while connecting".to_owned().into()),
     };
-    let test = Arc::new(Test {
+    let test = Arc::new(LoadTest {
         run: rand::random(),
         recipients,
-        letters: "x".repeat(args.size as usize),
+        filler: "x".repeat(args.size as usize),
         pairing,
         started: Instant::now(),
         stop_us: AtomicU64::new(micros(args.warmup + args.duration)),
-        turns: Semaphore::new(0),
-        taken: AtomicU64::new(0),
+        permits: Semaphore::new(0),
+        permits_taken: AtomicU64::new(0),
         counts: Mutex::default(),
         finished: CancellationToken::new(),
         args,
@@ -91,16 +100,16 @@ pub async fn run(args: BenchArgs, progress: &mut Progress) -> CommandResult {
     }
     if args.mode == Mode::Open {
         let test = Arc::clone(&test);
-        thread::spawn(move || test.keep_pace());
+        thread::spawn(move || test.pace());
     }
 
-    let mut before = [0; 3];
+    let mut previous = [0; 3];
     let mut line = |since: Duration| {
         let counts = test.counts();
-        let now = [&counts.sent, &counts.accepted, &counts.delivered].map(|figure| figure.total);
-        let rate = |index: usize| per_second(now[index] - before[index], since);
+        let now = [&counts.sent, &counts.accepted, &counts.delivered].map(|stage| stage.total);
+        let rate = |index: usize| per_second(now[index] - previous[index], since);
         let [sent, accepted, delivered] = [0, 1, 2].map(rate);
-        before = now;
+        previous = now;
         let failed = sum(&counts.failures);
         format!(
             "{sent:.0} sent/s, {accepted:.0} accepted/s, {delivered:.0} delivered/s, {failed} failed"
@@ -109,13 +118,13 @@ pub async fn run(args: BenchArgs, progress: &mut Progress) -> CommandResult {
     let time = args.warmup + args.duration;
     progress.during(sleep(time), &mut line).await;
     test.stop_us.fetch_min(test.now_us(), Ordering::Relaxed);
-    let rest = timeout(args.grace, test.wait_for_the_rest());
-    progress.during(rest, &mut line).await;
+    let outstanding = timeout(args.grace, test.wait_for_outstanding());
+    progress.during(outstanding, &mut line).await;
     test.finished.cancel();
 
-    let broken = |error| format!("a session of the load test broke: {error}");
-    let arrivals = try_join_all(receiving).await.map_err(broken)?;
-    let accepted = try_join_all(sending).await.map_err(broken)?;
+    let task_error = |error| format!("a load test task failed: {error}");
+    let arrivals = try_join_all(receiving).await.map_err(task_error)?;
+    let accepted = try_join_all(sending).await.map_err(task_error)?;
     let mut counts = test.counts().clone();
     counts.stats = stats(&clients);
     join_all(clients.iter().map(Client::close)).await;
@@ -129,7 +138,7 @@ pub async fn run(args: BenchArgs, progress: &mut Progress) -> CommandResult {
     counts.report(args, progress.interrupted, measured)
 }
 
-/// Opens the sessions of all users, the receivers first, and waits until they are in their rooms.
+/// Opens all sessions, receivers first, and waits until the receivers have joined their rooms.
 async fn open_all(args: &BenchArgs, recipients: &[Recipient]) -> Result<Vec<Client>, Failure> {
     let receivers = (0..args.receivers.get()).map(|number| args.name("r", number));
     let senders = (0..args.senders.get()).map(|number| args.name("s", number));
@@ -142,7 +151,7 @@ async fn open_all(args: &BenchArgs, recipients: &[Recipient]) -> Result<Vec<Clie
             let joined = timeout(args.connect_timeout, join(&client, room)).await;
             let failed = |error: &dyn Display| format!("{user} cannot join {room}: {error}");
             joined
-                .map_err(|late| failed(&late))?
+                .map_err(|elapsed| failed(&elapsed))?
                 .map_err(|error| failed(&error))?;
         }
         Ok(client)
@@ -152,7 +161,7 @@ async fn open_all(args: &BenchArgs, recipients: &[Recipient]) -> Result<Vec<Clie
     opening.try_collect().await
 }
 
-/// Joins a room, again and again if a node asks for that.
+/// Joins a room, retrying for as long as the failure is retryable.
 async fn join(client: &Client, room: &str) -> Result<(), SendError> {
     loop {
         match client.join(room).await {
@@ -164,9 +173,9 @@ async fn join(client: &Client, room: &str) -> Result<(), SendError> {
     }
 }
 
-impl Test {
+impl LoadTest {
     fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.counts.lock().expect("no session panics")
+        self.counts.lock().expect("tasks do not panic")
     }
 
     fn now_us(&self) -> u64 {
@@ -177,13 +186,16 @@ impl Test {
         self.stop_us.load(Ordering::Relaxed)
     }
 
-    /// Counts a message that was due at this time.
-    fn count(&self, figure: &mut Figure, due_us: u64) {
-        let (now_us, measured) = (self.now_us(), micros(self.args.warmup)..self.stop_us());
-        figure.total += 1;
-        figure.measured += u64::from(measured.contains(&now_us));
+    /// Records an event for the message that was scheduled at `due_us`.
+    fn count(&self, stage: &mut Stage, due_us: u64) {
+        let now_us = self.now_us();
+        let measured = micros(self.args.warmup)..self.stop_us();
+        stage.total += 1;
+        if measured.contains(&now_us) {
+            stage.measured += 1;
+        }
         if measured.contains(&due_us) {
-            figure.latency.0 += now_us.saturating_sub(due_us);
+            stage.latency.0 += now_us.saturating_sub(due_us);
         }
     }
 
@@ -201,19 +213,19 @@ impl Test {
                         }
                         _ => self.counts().foreign += 1,
                     },
-                    event => self.note(&event),
+                    event => self.record_error(&event),
                 }
             }
         };
-        // A token of its own, because each wake-up locks it.
+        // Every poll locks the token, so each task uses its own child token to avoid contention.
         let finished = self.finished.child_token();
         finished.run_until_cancelled(receiving).await;
         arrivals
     }
 
-    /// Sends messages. Returns the numbers of the accepted ones.
+    /// Sends messages until the test finishes. Returns the sequence numbers that were accepted.
     async fn send(self: Arc<Self>, sender: usize, client: Client) -> NumberSet {
-        let how = match self.args.qos {
+        let send_options = match self.args.qos {
             0 => SendOptions::at_most_once(),
             _ => SendOptions::default(),
         };
@@ -222,7 +234,7 @@ impl Test {
         let mut receipts = FuturesUnordered::new();
         let sending = async {
             loop {
-                let unanswered = receipts.len();
+                let in_flight = receipts.len();
                 tokio::select! {
                     biased;
                     Some((number, is_accepted)) = receipts.next() => {
@@ -230,16 +242,16 @@ impl Test {
                             accepted.add(number);
                         }
                     }
-                    due_us = self.due(unanswered) => {
+                    due_us = self.due(in_flight) => {
                         let number = next;
                         next += 1;
                         self.count(&mut self.counts().sent, due_us);
                         let to = &self.recipients[self.pairing.target(sender, number)];
-                        let body = body(self.run, sender, number, due_us, &self.letters);
-                        let receipt = client.start_send(to, &body, how.clone()).await;
+                        let body = body(self.run, sender, number, due_us, &self.filler);
+                        let receipt = client.start_send(to, &body, send_options.clone()).await;
                         receipts.push(self.settle(sender, number, due_us, receipt));
                     }
-                    Some(event) = client.next() => self.note(&event),
+                    Some(event) = client.next() => self.record_error(&event),
                 }
             }
         };
@@ -248,7 +260,8 @@ impl Test {
         accepted
     }
 
-    fn note(&self, event: &Event) {
+    /// Counts disconnects, and errors that are not tied to a send.
+    fn record_error(&self, event: &Event) {
         let code = match event {
             Event::Disconnected { error, .. } | Event::Ended(error) => code(error),
             Event::Error { code, .. } => format!("error_{code}"),
@@ -258,13 +271,14 @@ impl Test {
         *self.counts().ended.entry(code).or_default() += 1;
     }
 
-    /// Waits until the next message is due, and returns that time. Never ends after the last one.
-    async fn due(&self, unanswered: usize) -> u64 {
+    /// Waits until the next message is due, and returns its scheduled time. Never completes if the
+    /// window is full or sending has stopped.
+    async fn due(&self, in_flight: usize) -> u64 {
         let due_us = if self.args.mode == Mode::Open {
             // The semaphore is never closed.
-            let _ = self.turns.acquire().await.map(SemaphorePermit::forget);
-            self.due_us(self.taken.fetch_add(1, Ordering::Relaxed))
-        } else if unanswered < self.args.window.get() {
+            let _ = self.permits.acquire().await.map(SemaphorePermit::forget);
+            self.due_us(self.permits_taken.fetch_add(1, Ordering::Relaxed))
+        } else if in_flight < self.args.window.get() {
             self.now_us()
         } else {
             pending().await
@@ -275,26 +289,30 @@ impl Test {
         due_us
     }
 
-    fn due_us(&self, turn: u64) -> u64 {
-        turn * 1_000_000 / u64::from(self.args.rate.get())
+    fn due_us(&self, index: u64) -> u64 {
+        index * 1_000_000 / u64::from(self.args.rate.get())
     }
 
-    /// Lets the senders send in the open loop. Blocks the thread, because timers of the runtime are no finer than a
-    /// millisecond, which is longer than most latencies.
-    fn keep_pace(&self) {
-        let mut turn = 0;
+    /// Releases permits on schedule in an open loop.
+    ///
+    /// This runs on its own thread because Tokio's timers have a resolution of one millisecond,
+    /// which is longer than most of the latencies being measured.
+    fn pace(&self) {
+        let mut index = 0;
         while self.now_us() < self.stop_us() {
-            let wait_us = self.due_us(turn).saturating_sub(self.now_us());
+            let wait_us = self.due_us(index).saturating_sub(self.now_us());
             if wait_us > 0 {
-                thread::sleep(Duration::from_micros(wait_us.clamp(PACE_US.0, PACE_US.1)));
+                let sleep_us = wait_us.clamp(*PACE_US.start(), *PACE_US.end());
+                thread::sleep(Duration::from_micros(sleep_us));
             } else {
-                self.turns.add_permits(1);
-                turn += 1;
+                self.permits.add_permits(1);
+                index += 1;
             }
         }
     }
 
-    /// Waits for the receipt of a message and counts it. Returns whether the message was accepted.
+    /// Waits for a message's receipt and records the outcome. Returns the message's number and
+    /// whether it was accepted.
     async fn settle(
         &self,
         sender: usize,
@@ -320,16 +338,16 @@ impl Test {
             *counts.failures.entry(code.to_owned()).or_default() += 1;
         }
         if self.args.mode == Mode::Closed {
-            sleep(FAILURE_PAUSE).await;
+            sleep(FAILURE_DELAY).await;
         }
         (number, false)
     }
 
-    /// Waits until each message has a receipt, and all deliveries that may still come have come.
-    async fn wait_for_the_rest(&self) {
+    /// Waits until every message has a receipt and every expected delivery has arrived.
+    async fn wait_for_outstanding(&self) {
         let is_done = || {
             let counts = self.counts();
-            counts.unanswered() == 0 && counts.delivered.total >= counts.expected
+            counts.in_flight() == 0 && counts.delivered.total >= counts.expected
         };
         while !is_done() {
             sleep(Duration::from_millis(20)).await;
@@ -337,11 +355,12 @@ impl Test {
     }
 }
 
-/// A body that has as many bytes in JSON as there are letters, and at least the numbers.
-fn body(run: u32, sender: usize, number: usize, due_us: u64, letters: &str) -> Body<&str> {
-    let others = format!("[{run},{sender},{number},{due_us},\"\"]").len();
-    let padding = letters.len().saturating_sub(others);
-    (run, sender, number, due_us, &letters[..padding])
+/// Builds a body, padded so that its JSON encoding is exactly `filler.len()` bytes long. The body
+/// is longer than that if the metadata alone does not fit.
+fn body(run: u32, sender: usize, number: usize, due_us: u64, filler: &str) -> Body<&str> {
+    let metadata_len = format!("[{run},{sender},{number},{due_us},\"\"]").len();
+    let padding = filler.len().saturating_sub(metadata_len);
+    (run, sender, number, due_us, &filler[..padding])
 }
 
 #[cfg(test)]
@@ -350,12 +369,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bodies_have_the_requested_size_for_all_numbers() {
+    fn bodies_have_the_requested_size() {
         let large = (u32::MAX, 99_999, 9_999_999_999, 9_999_999_999_999);
         for (run, sender, number, due_us) in [(0, 0, 0, 0), large] {
             for size in [BODY_BYTES_MIN, 128, 100_000] {
-                let letters = "x".repeat(size);
-                let body = body(run, sender, number, due_us, &letters);
+                let filler = "x".repeat(size);
+                let body = body(run, sender, number, due_us, &filler);
                 assert_eq!(serde_json::to_string(&body).unwrap().len(), size);
             }
         }

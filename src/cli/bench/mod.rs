@@ -1,6 +1,8 @@
-//! `ringpost bench`: a load test of a running cluster, with a client for each session.
+//! `ringpost bench`: a load generator for a running cluster.
 //!
-//! `load` has the modes that send messages, `connects` those that only open connections.
+//! Every session is a real [`ringpost::client::Client`], so it follows redirects and reconnects as
+//! an application would. [`load`] implements the modes that send messages, and [`connects`] the
+//! modes that only open connections.
 
 mod args;
 mod clients;
@@ -16,13 +18,13 @@ use progress::Progress;
 
 use super::open_files::raise_open_files;
 use super::outcome::CommandResult;
-use super::output::complain;
+use super::output::print_diagnostic;
 
-/// Checks the flags, runs the load test, and prints its report.
+/// Validates the flags, runs the load test and prints the report.
 pub async fn run(args: BenchArgs) -> CommandResult {
     args.check()?;
-    if let Some(sentence) = raise_open_files(args.connections_max()) {
-        complain(&sentence);
+    if let Some(warning) = raise_open_files(args.connections_max()) {
+        print_diagnostic(&warning);
     }
     let mut progress = Progress::start(&args);
     match args.mode {

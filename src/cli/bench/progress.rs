@@ -1,4 +1,4 @@
-//! Shows how a load test goes on, and notices when the user interrupts it.
+//! Progress output and Ctrl-C handling for load tests.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::pin::pin;
@@ -10,21 +10,21 @@ use tokio::time::sleep;
 use super::args::BenchArgs;
 use crate::cli::signals::{Signal, signals};
 
-/// Watches the phases of one load test.
+/// Runs the phases of a load test, printing progress and watching for interrupts.
 pub struct Progress {
     started: Instant,
-    is_shown: bool,
+    is_enabled: bool,
     signals: UnboundedReceiver<Signal>,
-    /// True once a signal has ended a phase.
+    /// Whether a signal has cut a phase short.
     pub interrupted: bool,
 }
 
 impl Progress {
-    /// Starts the clock, and takes over the signals that would end the process.
+    /// Starts the clock and installs the SIGINT and SIGTERM handlers.
     pub fn start(args: &BenchArgs) -> Self {
         Self {
             started: Instant::now(),
-            is_shown: !args.no_progress && (args.progress || io::stderr().is_terminal()),
+            is_enabled: !args.no_progress && (args.progress || io::stderr().is_terminal()),
             signals: signals(),
             interrupted: false,
         }
@@ -35,8 +35,8 @@ impl Progress {
         self.signals.recv().await;
     }
 
-    /// Waits for the work until the next interrupt, and writes a `line` each second to standard error. The line is
-    /// given the time since the last one.
+    /// Runs `work` until it completes or is interrupted, printing progress to standard error every
+    /// second. `line` formats the progress, given the time since the previous line.
     pub async fn during(&mut self, work: impl Future, mut line: impl FnMut(Duration) -> String) {
         let mut work = pin!(work);
         let mut last = Instant::now();
@@ -47,7 +47,7 @@ impl Progress {
                     self.interrupted = true;
                     return;
                 }
-                () = sleep(Duration::from_secs(1)), if self.is_shown => {}
+                () = sleep(Duration::from_secs(1)), if self.is_enabled => {}
             }
             let (seconds, line) = (self.started.elapsed().as_secs(), line(last.elapsed()));
             last = Instant::now();

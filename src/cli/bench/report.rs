@@ -1,4 +1,4 @@
-//! Counts of load tests, and their reports: a table for people, one JSON object for programs.
+//! Load test counters, and the final report in table or JSON form.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -14,21 +14,22 @@ use super::ledger::Findings;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::print;
 
-/// Number of failures by their codes.
+/// Failure counts, by error code.
 pub type Codes = BTreeMap<String, u64>;
 
-/// Latencies in microseconds, with three significant digits: an error of at most 0.1 %.
+/// A latency histogram in microseconds. It keeps three significant digits, so the error is at most
+/// 0.1%.
 #[derive(Debug, Clone)]
 pub struct Latencies(pub Histogram<u64>);
 
 impl Default for Latencies {
     fn default() -> Self {
-        Self(Histogram::new(3).expect("three digits are possible"))
+        Self(Histogram::new(3).expect("three significant digits are supported"))
     }
 }
 
 impl Latencies {
-    /// The percentiles 50, 90, 99 and 99.9, and the maximum; all 0 when there are no latencies.
+    /// Returns p50, p90, p99, p99.9 and the maximum. All are 0 if the histogram is empty.
     fn percentiles(&self) -> [u64; 5] {
         [0.5, 0.9, 0.99, 0.999, 1.0].map(|quantile| self.0.value_at_quantile(quantile))
     }
@@ -40,74 +41,82 @@ impl Latencies {
     }
 }
 
-/// Messages that were sent, accepted or delivered.
+/// Counts and latencies for one stage of a message's life: sent, accepted or delivered.
 #[derive(Debug, Clone, Default)]
-pub struct Figure {
-    /// In the whole test, warm-up and grace included.
+pub struct Stage {
+    /// Count over the whole test, including the warmup and the grace period.
     pub total: u64,
-    /// After the warm-up and before the last send.
+    /// Count between the end of the warmup and the last send.
     pub measured: u64,
-    /// From the time when a message was due.
+    /// Measured from each message's scheduled send time.
     pub latency: Latencies,
 }
 
-/// Counts of the modes `closed` and `open`. `sent` is the sum of `accepted`, `failures` and unanswered messages. A
-/// message to a room or to everyone is delivered, or lost, once for each receiver.
+/// Results of the `closed` and `open` modes.
+///
+/// `sent` is the sum of `accepted`, `failures` and the messages still in flight. Deliveries and
+/// losses of room messages and broadcasts are counted once per receiver.
 #[derive(Debug, Clone, Default)]
 pub struct Counts {
-    pub sent: Figure,
-    pub accepted: Figure,
-    pub delivered: Figure,
-    /// Due before the end, and not sent.
+    pub sent: Stage,
+    pub accepted: Stage,
+    pub delivered: Stage,
+    /// Messages that were scheduled before the end of the test, but never sent.
     pub not_sent: u64,
-    /// Deliveries to wait for: of accepted messages, and of those that may have been accepted.
+    /// Deliveries to wait for, counting every message that was or may have been accepted.
     pub expected: u64,
-    /// Messages of other load tests.
+    /// Messages received from other runs.
     pub foreign: u64,
     pub failures: Codes,
-    /// Counters of the client library, summed over all sessions.
+    /// Client library counters, summed over all sessions.
     pub stats: Stats,
-    /// Connections that ended, and errors that concern no send.
+    /// Disconnects, and errors that are not tied to a send.
     pub ended: Codes,
     pub findings: Findings,
 }
 
 impl Counts {
-    /// Returns the number of sent messages that have no receipt.
-    pub fn unanswered(&self) -> u64 {
+    /// Returns the number of sent messages that have no receipt yet.
+    pub fn in_flight(&self) -> u64 {
         self.sent.total - self.accepted.total - sum(&self.failures)
     }
 
-    /// Prints the report. An error says which promise the cluster has not kept.
+    /// Prints the report. Returns an error if nothing was accepted or delivered, or if a delivery
+    /// guarantee was violated.
     pub fn report(&self, args: &BenchArgs, interrupted: bool, measured: Duration) -> CommandResult {
         let (sent, accepted, delivered) = (&self.sent, &self.accepted, &self.delivered);
         let findings = &self.findings;
-        let (lost, repeated) = (findings.lost, findings.repeated);
+        let (lost, duplicated) = (findings.lost, findings.duplicated);
         let (redelivered, out_of_order) = (findings.redelivered, findings.out_of_order);
         let (moves, reconnects) = (self.stats.moves, self.stats.reconnects);
         let (opened, redirects) = (args.connections_max(), self.stats.redirects - moves);
-        let (failures, ended) = (listed(&self.failures), listed(&self.ended));
+        let (failures, ended) = (format_codes(&self.failures), format_codes(&self.ended));
         let (failed, seconds) = (sum(&self.failures), measured.as_secs_f64());
-        let each_s = |figure: &Figure| per_second(figure.measured, measured);
+        let rate = |stage: &Stage| per_second(stage.measured, measured);
         let is_open = args.mode == Mode::Open;
         let json = json!({
             "mode": args.mode, "seed": args.seed, "qos": args.qos, "size": args.size,
-            "senders": args.senders, "receivers": args.receivers, "rooms": args.rooms, "everyone": args.everyone,
+            "senders": args.senders, "receivers": args.receivers,
+            "rooms": args.rooms, "everyone": args.everyone,
             "window": (!is_open).then_some(args.window), "rate": is_open.then_some(args.rate),
             "interrupted": interrupted,
             "measured": {
                 "seconds": seconds,
-                "sent": sent.measured, "accepted": accepted.measured, "delivered": delivered.measured,
-                "sent_per_s": each_s(sent), "accepted_per_s": each_s(accepted), "delivered_per_s": each_s(delivered),
+                "sent": sent.measured, "accepted": accepted.measured,
+                "delivered": delivered.measured,
+                "sent_per_s": rate(sent), "accepted_per_s": rate(accepted),
+                "delivered_per_s": rate(delivered),
             },
             "total": {
-                "sent": sent.total, "accepted": accepted.total, "failed": failed, "unanswered": self.unanswered(),
-                "delivered": delivered.total, "lost": lost, "repeated": repeated, "redelivered": redelivered,
+                "sent": sent.total, "accepted": accepted.total, "failed": failed,
+                "unanswered": self.in_flight(), "delivered": delivered.total, "lost": lost,
+                "repeated": duplicated, "redelivered": redelivered,
                 "out_of_order": out_of_order, "foreign": self.foreign, "not_sent": self.not_sent,
             },
             "failures": self.failures,
             "connections": {
-                "opened": opened, "redirects": redirects, "moves": moves, "reconnects": reconnects, "failures": self.ended,
+                "opened": opened, "redirects": redirects, "moves": moves,
+                "reconnects": reconnects, "failures": self.ended,
             },
             "latency_us": {
                 "receipt": accepted.latency.json(), "delivery": delivered.latency.json(),
@@ -115,9 +124,9 @@ impl Counts {
             },
         });
 
-        let row = |name: &str, figure: &Figure| {
-            let (each_s, measured, total) = (each_s(figure), figure.measured, figure.total);
-            format!("{name:<15}{each_s:>12.0}{measured:>12}{total:>12}\n")
+        let row = |name: &str, stage: &Stage| {
+            let (rate, measured, total) = (rate(stage), stage.measured, stage.total);
+            format!("{name:<15}{rate:>12.0}{measured:>12}{total:>12}\n")
         };
         let text = [
             format!("measured for {seconds:.1} s\n\n"),
@@ -126,15 +135,15 @@ impl Counts {
             row("accepted", accepted),
             row("delivered", delivered),
             line("failed", format!("{failed}{failures}")),
-            line("without receipt", self.unanswered()),
+            line("no receipt", self.in_flight()),
             line("lost", lost),
-            line("repeated", repeated),
+            line("duplicated", duplicated),
             line("redelivered", redelivered),
             line("out of order", out_of_order),
-            line("due, not sent", self.not_sent),
-            line("of other tests", self.foreign),
+            line("unsent", self.not_sent),
+            line("from other runs", self.foreign),
             LATENCIES.to_owned(),
-            latency("due to sent", &sent.latency),
+            latency("send lag", &sent.latency),
             latency("send to receipt", &accepted.latency),
             latency("send to delivery", &delivered.latency),
             format!(
@@ -146,8 +155,8 @@ impl Counts {
             Err(format!("no message was accepted in time{failures}").into())
         } else if delivered.total == 0 {
             Err("no message was delivered".to_owned().into())
-        } else if lost + repeated + out_of_order > 0 {
-            let others = format!("{repeated} repeated, {out_of_order} out of order");
+        } else if lost + duplicated + out_of_order > 0 {
+            let others = format!("{duplicated} duplicated, {out_of_order} out of order");
             Err(format!("{lost} deliveries were lost, {others}").into())
         } else {
             Ok(ExitCode::SUCCESS)
@@ -155,7 +164,7 @@ impl Counts {
     }
 }
 
-/// Prints a report: one JSON object, or the command line, the seed and text.
+/// Prints `json` if `--json` is set. Otherwise, prints the command line, the seed and `text`.
 pub fn show(args: &BenchArgs, mut json: Value, text: &str) {
     if args.json {
         remove_nulls(&mut json);
@@ -166,7 +175,7 @@ pub fn show(args: &BenchArgs, mut json: Value, text: &str) {
     }
 }
 
-/// Removes the fields that have no value in this test.
+/// Recursively removes null fields, which are those that do not apply to this test.
 fn remove_nulls(json: &mut Value) {
     if let Value::Object(fields) = json {
         fields.retain(|_, value| !value.is_null());
@@ -174,38 +183,38 @@ fn remove_nulls(json: &mut Value) {
     }
 }
 
-/// Returns whole microseconds, at most `u64::MAX`.
+/// Converts a duration to whole microseconds, saturating at `u64::MAX`.
 pub fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// 0 when there was no time.
+/// Returns a rate per second, without dividing by zero if `time` is zero.
 #[expect(clippy::cast_precision_loss, reason = "far below 2^52")]
 pub fn per_second(number: u64, time: Duration) -> f64 {
     number as f64 / time.as_secs_f64().max(f64::MIN_POSITIVE)
 }
 
-/// Adds up the counts of all codes.
+/// Returns the total count across all codes.
 pub fn sum(codes: &Codes) -> u64 {
     codes.values().sum()
 }
 
-/// Lists each code with its count, on one line.
-pub fn listed(codes: &Codes) -> String {
-    let listed = |(code, number)| format!("  {code} {number}");
-    codes.iter().map(listed).collect()
+/// Formats the codes and their counts on one line.
+pub fn format_codes(codes: &Codes) -> String {
+    let entry = |(code, count)| format!("  {code} {count}");
+    codes.iter().map(entry).collect()
 }
 
-/// Returns a line of the report, with the value in its column.
+/// Formats a report row with an aligned value.
 pub fn line(name: &str, value: impl Display) -> String {
     format!("{name:<15}  {value}\n")
 }
 
-/// The heading of lines of [`latency`].
+/// The header for rows formatted by [`latency`].
 pub const LATENCIES: &str =
     "\nLATENCY IN MS           P50       P90       P99     P99.9       MAX\n";
 
-/// Returns a line of percentiles, in milliseconds.
+/// Formats a row of percentiles, in milliseconds.
 pub fn latency(name: &str, latencies: &Latencies) -> String {
     let cells = latencies.percentiles();
     let cells = cells.map(|us| format!("{:>6}.{:03}", us / 1000, us % 1000));

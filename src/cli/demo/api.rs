@@ -1,4 +1,4 @@
-//! The nodes' HTTP API, as the demonstration's backend calls it: at any running node, until one answers.
+//! The demo backend's client for the HTTP API. It tries each running node until one responds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,38 +11,40 @@ use tokio::time::{sleep, timeout};
 
 use super::cluster::{Cluster, Machine, State};
 
-/// Maximum time for one attempt. A call waits while another node takes a room over.
+/// Timeout for one attempt. A request can block while its room fails over to another node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay after all running nodes have failed.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// Maximum size of an answer, in bytes. A page of messages has about 64 KB.
-const ANSWER_BYTES_MAX: usize = 1024 * 1024;
+/// Delay before retrying once every running node has failed.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Maximum response size. A page of messages is about 64 KB.
+const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 
-/// A node has refused a call, and a repeat would be refused as well.
+/// A permanent rejection, which retrying would not fix.
 #[derive(Debug, thiserror::Error)]
-#[error("{answer}")]
+#[error("{detail}")]
 pub struct Rejection {
     pub status: u16,
-    answer: String,
+    detail: String,
 }
 
-/// The admin addresses of the cluster. Its calls may be repeated, so they go on through the loss of any node.
+/// A client for the cluster's admin API. All requests are idempotent and are retried indefinitely,
+/// so they survive the loss of any node.
 #[derive(Clone)]
 pub struct Api(pub Arc<Cluster>);
 
 impl Api {
-    /// Reads a resource.
+    /// Fetches a resource.
     pub async fn get(&self, path: &str) -> Result<Value, Rejection> {
         self.call(&Method::GET, path, Bytes::new()).await
     }
 
-    /// Changes a resource.
+    /// Updates a resource.
     pub async fn patch(&self, path: &str, change: &Value) -> Result<(), Rejection> {
         let body = change.to_string().into();
         self.call(&Method::PATCH, path, body).await.map(drop)
     }
 
-    /// Sends a message or a change, and waits until it is accepted. Nodes recognise a repeat by its `id`.
+    /// Sends a message or a change to one, and waits until it is accepted. Nodes deduplicate
+    /// retries by `id`.
     pub async fn send(&self, message: &Value) -> Result<(), Rejection> {
         let body = message.to_string().into();
         self.call(&Method::POST, "/v1/send", body).await.map(drop)
@@ -59,12 +61,12 @@ impl Api {
                     return outcome;
                 }
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 }
 
-/// Calls one node. Returns nothing if another attempt may succeed.
+/// Sends a request to one node. Returns `None` if it should be retried.
 async fn attempt(
     machine: &Machine,
     method: &Method,
@@ -73,12 +75,14 @@ async fn attempt(
 ) -> Option<Result<Value, Rejection>> {
     let admin: Target = machine.config.admin_listen.to_string().parse().ok()?;
     let request = Request::builder().method(method).uri(path);
-    let call = http::send(&admin, request, None, body, ANSWER_BYTES_MAX);
+    let call = http::send(&admin, request, None, body, RESPONSE_BYTES_MAX);
     match timeout(ATTEMPT_TIMEOUT, call).await.ok()? {
-        Ok(answer) => serde_json::from_slice(&answer).ok().map(Ok),
-        Err(Error::Rejected { status, answer, .. }) if status < 500 && status != 429 => {
-            Some(Err(Rejection { status, answer }))
-        }
+        Ok(response) => serde_json::from_slice(&response).ok().map(Ok),
+        Err(Error::Rejected {
+            status,
+            response: detail,
+            ..
+        }) if status < 500 && status != 429 => Some(Err(Rejection { status, detail })),
         Err(_) => None,
     }
 }

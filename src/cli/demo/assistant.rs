@@ -1,4 +1,5 @@
-//! The assistant: a backend that answers a customer as a model would, with a tool call and then word by word.
+//! A scripted assistant that imitates an AI model: it makes a tool call, and then streams its
+//! response word by word.
 
 use std::time::Duration;
 
@@ -9,51 +10,53 @@ use tokio::time::sleep;
 use super::api::{Api, Rejection};
 use super::desk::{AGENT, ASSISTANT, ASSISTED_ROOM, SCRIPTED_PREFIX};
 
-const ANSWER: &str = include_str!("answer.txt");
-/// Time between two words: slow enough to kill a node during an answer.
-const WORD_PAUSE: Duration = Duration::from_millis(130);
-/// Time that the tool seems to take: long enough to see that it runs.
-const TOOL_PAUSE: Duration = Duration::from_millis(900);
-/// Time between two looks at the room. A backend with more rooms would take webhooks.
-const POLL_PAUSE: Duration = Duration::from_millis(200);
+const RESPONSE: &str = include_str!("answer.txt");
+/// Delay between words, long enough for a visitor to kill a node mid-response.
+const WORD_DELAY: Duration = Duration::from_millis(130);
+/// Simulated duration of the tool call, long enough to be visible in the UI.
+const TOOL_DELAY: Duration = Duration::from_millis(900);
+/// How often to poll the room. A backend with many rooms would use webhooks instead.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Answers whenever a customer has the last word in the assistant's room, until the process ends.
+/// Responds whenever the latest message in the assistant's room is from a customer. Runs until the
+/// process exits.
 pub async fn run(api: Api) {
     let latest = format!("/v1/rooms/{ASSISTED_ROOM}/messages?limit=1");
     for turn in 0_u64.. {
         let outcome = match api.get(&latest).await {
-            Ok(page) if is_question(&page["messages"][0]) => answer(&api, turn).await,
+            Ok(page) if is_question(&page["messages"][0]) => respond(&api, turn).await,
             other => other.map(drop),
         };
         match outcome {
             Ok(()) => {}
-            // The code is `closed`: someone has pressed the stop button.
+            // The message was closed because someone pressed the stop button.
             Err(rejection) if rejection.status == StatusCode::CONFLICT => {}
-            Err(rejection) => tracing::warn!(%rejection, "the assistant cannot answer"),
+            Err(rejection) => tracing::warn!(%rejection, "the assistant failed to respond"),
         }
-        sleep(POLL_PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 fn is_question(message: &Value) -> bool {
     let from = message["from"].as_str();
     let is_customer = from.is_some_and(|from| from != AGENT && from != ASSISTANT);
-    // While the conversation is being created, the customer has the last word for a moment.
+    // While the conversation is being seeded, a scripted customer message is briefly the latest.
     let is_scripted = message["id"]
         .as_str()
         .is_some_and(|id| id.starts_with(SCRIPTED_PREFIX));
     is_customer && !is_scripted && message["state"] != "deleted"
 }
 
-/// Opens a list of parts: a tool call, its result, and a text. Appends each word when the last is accepted.
-async fn answer(api: &Api, turn: u64) -> Result<(), Rejection> {
+/// Streams one response as an open message with three parts: a tool call, its result and the text.
+/// Each word is appended only after the previous one has been accepted.
+async fn respond(api: &Api, turn: u64) -> Result<(), Rejection> {
     let (to, target) = (json!({"room": ASSISTED_ROOM}), format!("answer-{turn}"));
     let call = json!({"type": "tool-call", "name": "check_cluster"});
     let open = json!({"from": ASSISTANT, "to": to, "id": target, "body": [call], "open": true});
     api.send(&open).await?;
-    sleep(TOOL_PAUSE).await;
+    sleep(TOOL_DELAY).await;
     let result = json!({"type": "tool-result", "output": check_cluster(api).await?});
-    let words: Vec<_> = ANSWER.trim_end().split_inclusive(' ').collect();
+    let words: Vec<_> = RESPONSE.trim_end().split_inclusive(' ').collect();
     for (number, word) in words.iter().enumerate() {
         let mut append = json!({
             "type": "append",
@@ -68,12 +71,12 @@ async fn answer(api: &Api, turn: u64) -> Result<(), Rejection> {
             append["parts"] = json!([result, {"type": "text", "text": ""}]);
         }
         api.send(&append).await?;
-        sleep(WORD_PAUSE).await;
+        sleep(WORD_DELAY).await;
     }
     Ok(())
 }
 
-/// The assistant's tool: says which nodes are running.
+/// The assistant's only tool, which lists the running nodes.
 async fn check_cluster(api: &Api) -> Result<String, Rejection> {
     let cluster = api.get("/v1/cluster").await?;
     let members = cluster["members"].as_array().into_iter().flatten();
@@ -89,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scripted_message_is_no_question() {
+    fn scripted_messages_are_not_questions() {
         assert!(is_question(&json!({"from": "alice", "id": "m1"})));
         assert!(!is_question(&json!({"from": "alice", "id": "start-0"})));
     }

@@ -1,6 +1,7 @@
-//! The nodes of the demonstration, which can be started, stopped and killed.
+//! The demo's nodes, which the UI can start, stop and kill.
 //!
-//! A kill drops the node, as kill -9 would: its tasks end at once, the system closes its sockets, and no node is told.
+//! Killing a node drops it, which has the same effect as `kill -9`: its tasks stop immediately, its
+//! sockets close, and its peers are not notified.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::thread;
@@ -14,68 +15,68 @@ use tokio::sync::watch;
 
 use super::recovery::{Census, assist};
 
-/// The cluster's name, which seeds the ring. With it the page's first users, alice and bob, have different owners,
-/// and their first conversation has a third one.
+/// The cluster name, which seeds the ring. It was chosen so that the two initial users, alice and
+/// bob, and their first conversation are owned by three different nodes.
 pub const CLUSTER: &str = "demo-7";
-/// Maximum number of nodes, with those that the page adds.
+/// Maximum number of nodes, including those added from the UI.
 pub const NODES_MAX: u16 = 8;
-/// Maximum time for a drain. Users have five seconds to move after a redirect.
+/// Time limit for a drain. Redirected clients are given five seconds to move.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// What a node is doing, as the page shows it.
+/// A node's lifecycle state, as shown in the UI.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
-    /// The node was not added yet.
+    /// The node has not been added yet.
     Absent,
     Running,
-    /// The node redirects its users to other nodes.
+    /// The node is draining.
     Stopping,
-    /// The node ends at once.
+    /// The node has been killed, but its sockets may still be open.
     Killed,
     Stopped,
 }
 
-/// The place of one node. It keeps its id and ports when the node is stopped and started again.
+/// A simulated machine that hosts one node, and keeps the node's ID and ports across restarts.
 #[derive(Debug)]
 pub struct Machine {
     pub config: Config,
     state: watch::Sender<State>,
 }
 
-/// Why nodes cannot be started or stopped. The message is a sentence for the page or the terminal.
+/// An error starting or stopping nodes. The message is shown in the UI or the terminal.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
     #[error("there are not enough free ports")]
     NoPorts,
-    /// The first node has started on no range of ports. Has the last failure.
+    /// The first node failed to start on every port range. Contains the last error.
     #[error("the nodes cannot be started: {0}")]
     NoCluster(Box<Self>),
-    #[error("there are {NODES_MAX} nodes already, and more are not shown here")]
+    #[error("the demo is limited to {NODES_MAX} nodes")]
     Full,
     #[error("{node} cannot start: {error}")]
     Start {
         node: String,
         error: Box<StartError>,
     },
-    /// The node is in a state in which it cannot do that.
+    /// The action is not valid in the node's current state.
     #[error("{node} is {}", format!("{state:?}").to_lowercase())]
     WrongState { node: String, state: State },
 }
 
-/// All nodes, including those that can still be added. Their ports are chosen at the start, so that the page's
-/// Content-Security-Policy can name exactly the addresses that the page connects to.
+/// All machines, including those that have not been added yet. Ports are assigned up front so that
+/// the UI's Content-Security-Policy can list exactly the addresses that it connects to.
 pub struct Cluster(pub Vec<Machine>);
 
 impl Cluster {
-    /// Starts the nodes. Tries other ports if another program has just taken one.
+    /// Starts the cluster. If another process takes a port first, tries the next port range.
     pub async fn start(nodes: u8, origins: &[Origin]) -> Result<Self, ClusterError> {
-        let mut why = ClusterError::NoPorts;
-        for base in bases().filter(|base| are_free(*base)) {
+        let mut last_error = ClusterError::NoPorts;
+        for base in base_ports().filter(|base| is_range_free(*base)) {
             let machines = (1..=NODES_MAX).map(|number| Machine::new(base, number, origins));
             let cluster = Self(machines.collect());
             if let Err(error) = cluster.add().await {
-                why = error;
+                last_error = error;
                 continue;
             }
             for _ in 1..nodes {
@@ -83,17 +84,17 @@ impl Cluster {
             }
             return Ok(cluster);
         }
-        Err(ClusterError::NoCluster(Box::new(why)))
+        Err(ClusterError::NoCluster(Box::new(last_error)))
     }
 
-    /// The nodes in the cluster, running or not.
+    /// Returns the machines that have been added, whether or not they are running.
     pub fn machines(&self) -> impl Iterator<Item = &Machine> {
         self.0
             .iter()
             .filter(|machine| machine.state() != State::Absent)
     }
 
-    /// Starts the first node that was not added yet.
+    /// Adds the next unused machine and starts its node.
     pub async fn add(&self) -> Result<(), ClusterError> {
         let machine = self
             .0
@@ -102,7 +103,8 @@ impl Cluster {
         self.start_node(machine.ok_or(ClusterError::Full)?).await
     }
 
-    /// Starts a node. Its seeds are the nodes that run. If there are none, it founds a cluster at once.
+    /// Starts a node, using the running nodes as its seeds. If there are none, it bootstraps a new
+    /// cluster immediately.
     pub async fn start_node(&self, machine: &Machine) -> Result<(), ClusterError> {
         let mut config = machine.config.clone();
         let running = self
@@ -112,18 +114,19 @@ impl Cluster {
         config.seeds = seeds
             .map(|seed| seed.config.peer_listen.to_string())
             .collect();
-        // If the node runs already, its ports are taken.
-        let node = Node::start(config).await;
-        let node = node.map_err(|error| ClusterError::Start {
-            node: machine.id().to_owned(),
-            error: Box::new(error),
-        })?;
+        // This fails if the node is already running, because its ports are in use.
+        let node = Node::start(config)
+            .await
+            .map_err(|error| ClusterError::Start {
+                node: machine.id().to_owned(),
+                error: Box::new(error),
+            })?;
         machine.state.send_replace(State::Running);
-        tokio::spawn(run(node, machine.state.clone(), self.census()));
+        tokio::spawn(supervise(node, machine.state.clone(), self.census()));
         Ok(())
     }
 
-    /// Returns a function that says which nodes run at the moment of its call.
+    /// Returns a function that takes a snapshot of which nodes are running.
     fn census(&self) -> impl Fn() -> Census + Send + Sync + use<> {
         let watched = |machine: &Machine| (machine.config.id.clone(), machine.state.subscribe());
         let states: Vec<_> = self.0.iter().map(watched).collect();
@@ -135,7 +138,7 @@ impl Cluster {
                     State::Running | State::Stopping | State::Killed => {
                         census.running.push(id.clone());
                     }
-                    State::Stopped => census.ended.push(id.clone()),
+                    State::Stopped => census.stopped.push(id.clone()),
                 }
             }
             census
@@ -145,7 +148,7 @@ impl Cluster {
 
 impl Machine {
     fn new(base: u16, number: u16, origins: &[Origin]) -> Self {
-        let id = NodeId::new(&format!("n{number}")).expect("a valid id");
+        let id = NodeId::new(&format!("n{number}")).expect("the ID is valid");
         let mut config = Config::new(id);
         CLUSTER.clone_into(&mut config.cluster);
         [config.listen, config.peer_listen, config.admin_listen] =
@@ -153,9 +156,10 @@ impl Machine {
         config.insecure_users = true;
         config.allowed_origins = origins.iter().map(Origin::to_string).collect();
         config.drain_timeout = DRAIN_TIMEOUT;
-        // A visitor who kills a node wants to see the new copies, and may kill the next one soon.
+        // Repair immediately: a visitor who kills a node expects to see new replicas, and may soon
+        // kill another.
         config.repair_after = Some(Duration::ZERO);
-        // All nodes share the processors of this machine.
+        // All nodes share this machine's cores.
         config.threads = Some(1);
         Self {
             config,
@@ -167,7 +171,7 @@ impl Machine {
         self.config.id.as_str()
     }
 
-    /// URL for clients, without `/ws`.
+    /// Returns the client URL, without the `/ws` path.
     pub fn url(&self) -> String {
         format!("ws://{}", self.config.listen)
     }
@@ -176,37 +180,40 @@ impl Machine {
         *self.state.borrow()
     }
 
-    /// Starts to drain the node, and returns before that is done.
+    /// Starts draining the node, without waiting for the drain to finish.
     pub fn stop(&self) -> Result<(), ClusterError> {
-        self.turn(&[State::Running], State::Stopping)
+        self.transition(&[State::Running], State::Stopping)
     }
 
-    /// Ends the node at once. When this returns, its sockets are closed.
+    /// Kills the node, and waits until its sockets are closed.
     pub async fn kill(&self) -> Result<(), ClusterError> {
-        self.turn(&[State::Running, State::Stopping], State::Killed)?;
+        self.transition(&[State::Running, State::Stopping], State::Killed)?;
         let mut state = self.state.subscribe();
         drop(state.wait_for(|state| *state == State::Stopped).await);
         Ok(())
     }
 
-    fn turn(&self, from: &[State], to: State) -> Result<(), ClusterError> {
-        let has_turned = self.state.send_if_modified(|state| {
-            let may = from.contains(state);
-            if may {
+    /// Atomically changes the state to `to`, provided that the current state is one of `from`.
+    fn transition(&self, from: &[State], to: State) -> Result<(), ClusterError> {
+        let has_changed = self.state.send_if_modified(|state| {
+            let is_allowed = from.contains(state);
+            if is_allowed {
                 *state = to;
             }
-            may
+            is_allowed
         });
-        let rejection = || ClusterError::WrongState {
-            node: self.id().to_owned(),
-            state: self.state(),
-        };
-        has_turned.then_some(()).ok_or_else(rejection)
+        if !has_changed {
+            return Err(ClusterError::WrongState {
+                node: self.id().to_owned(),
+                state: self.state(),
+            });
+        }
+        Ok(())
     }
 }
 
-/// Waits until a node ends by itself, by a drain or by a kill.
-async fn run(node: Node, state: watch::Sender<State>, census: impl Fn() -> Census) {
+/// Supervises a node until it fails, finishes draining or is killed.
+async fn supervise(node: Node, state: watch::Sender<State>, census: impl Fn() -> Census) {
     let (mut stops, mut kills) = (state.subscribe(), state.subscribe());
     let drained = async {
         tokio::select! {
@@ -219,32 +226,34 @@ async fn run(node: Node, state: watch::Sender<State>, census: impl Fn() -> Censu
         () = drained => {}
         never = assist(&node, census) => match never {},
         _ = kills.wait_for(|state| *state == State::Killed) => {}
-        Err(error) = node.wait() => tracing::error!(%error, "a node has ended by itself"),
+        Err(error) = node.wait() => tracing::error!(%error, "a node stopped unexpectedly"),
     }
-    // Outside of async code the drop waits until the sockets are closed.
+    // Dropping a node only waits for its sockets to close when done outside the async runtime.
     thread::spawn(move || {
         drop(node);
         state.send_replace(State::Stopped);
     });
 }
 
-/// Distance between two bases: a hundred ports of each kind.
-const BLOCK: u16 = 300;
+/// Size of a port range: 100 ports each for clients, peers and the admin API.
+const PORT_RANGE_SIZE: u16 = 300;
 
-/// Possible bases of the nodes' ports. They leave the ports of `ringpost serve` and of the documentation free.
+/// Returns the first port of each candidate range. None of them overlaps the ports used by
+/// `ringpost serve` or in the documentation.
 ///
-/// A stopped node keeps its ports, so they must not be ephemeral: the system could give them to another connection, even to
-/// one that tries to reach the stopped node and then connects to itself. Most systems use them from 32768 on.
-fn bases() -> impl Iterator<Item = u16> {
-    (10_000..32_000).step_by(BLOCK.into())
+/// The ranges must also avoid ephemeral ports, which start at 32768 on most systems. A stopped node
+/// needs its ports back when it restarts, but the OS could assign an ephemeral port to another
+/// connection in the meantime. A peer dialing the stopped node could even connect to itself.
+fn base_ports() -> impl Iterator<Item = u16> {
+    (10_000..32_000).step_by(PORT_RANGE_SIZE.into())
 }
 
-/// The ports of a node for clients, for peers and for operators. Numbers begin at 1.
+/// Returns the client, peer and admin ports of node `number`, counting from 1.
 fn ports(base: u16, number: u16) -> [u16; 3] {
-    [0, 1, 2].map(|kind| base + BLOCK / 3 * kind + number)
+    [0, 1, 2].map(|kind| base + PORT_RANGE_SIZE / 3 * kind + number)
 }
 
-fn are_free(base: u16) -> bool {
+fn is_range_free(base: u16) -> bool {
     let mut ports = (1..=NODES_MAX).flat_map(|number| ports(base, number));
     ports.all(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok())
 }
@@ -256,8 +265,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_ports_are_distinct_and_between_the_default_and_the_ephemeral_ports() {
-        for base in bases() {
+    fn ports_are_distinct_and_avoid_default_and_ephemeral_ports() {
+        for base in base_ports() {
             let ports = (1..=NODES_MAX).flat_map(|number| ports(base, number));
             let ports: HashSet<_> = ports.collect();
             assert_eq!(ports.len(), 24);

@@ -1,4 +1,6 @@
-//! The conversations of the demonstration's support desk. The backend only creates them; the page gets all from the nodes.
+//! Seeds the demo's support desk with conversations.
+//!
+//! The backend only creates the conversations. The web app loads them directly from the nodes.
 
 use std::time::Duration;
 
@@ -7,31 +9,31 @@ use tokio::time::sleep;
 
 use super::api::{Api, Rejection};
 
-/// The user who works at the desk. The other people are customers.
+/// The support agent. All other human users are customers.
 pub const AGENT: &str = "bob";
-/// The user in whose name the assistant writes.
+/// The user that the assistant sends messages as.
 pub const ASSISTANT: &str = "assistant";
-/// The conversation in which the assistant answers, and which the page shows first.
+/// The conversation that the assistant responds in. The UI opens it first.
 pub const ASSISTED_ROOM: &str = "ticket:44";
-/// The beginning of the ids of the messages that a conversation has at the start.
+/// The ID prefix of seeded messages.
 pub const SCRIPTED_PREFIX: &str = "start-";
-/// Time between two checks that the conversations exist.
-const CHECK_PAUSE: Duration = Duration::from_secs(2);
+/// How often to check that the conversations still exist.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A conversation as it is at the start.
+/// The initial contents of a conversation.
 struct Conversation {
     room: &'static str,
     title: &'static str,
     members: &'static [&'static str],
-    /// Senders and texts. `@NAME` in a text mentions that member.
+    /// `(sender, text)` pairs. `@NAME` in a text mentions that member.
     messages: &'static [(&'static str, &'static str)],
-    /// Those who have reacted to the last message, and how.
+    /// `(user, emoji)` reactions to the last message.
     reactions: &'static [(&'static str, &'static str)],
-    /// The members whose total counts only the messages that mention them.
+    /// Members who have muted the conversation, so only mentions count toward their unread total.
     muted_by: &'static [&'static str],
 }
 
-/// The oldest first.
+/// Ordered from oldest to newest.
 const CONVERSATIONS: &[Conversation] = &[
     Conversation {
         room: "lobby",
@@ -95,22 +97,25 @@ const CONVERSATIONS: &[Conversation] = &[
     },
 ];
 
-/// Creates the conversations, until the process ends: the nodes have no disks, so killing all of them loses everything.
+/// Creates the conversations, and recreates them whenever they disappear. Demo nodes have no data
+/// directories, so killing all of them loses everything. Runs until the process exits.
 pub async fn run(api: Api) {
     let mut unfinished = [false; CONVERSATIONS.len()];
     loop {
         for (conversation, is_unfinished) in CONVERSATIONS.iter().zip(&mut unfinished) {
-            if let Err(rejection) = conversation.complete(&api, is_unfinished).await {
-                tracing::warn!(room = conversation.room, %rejection, "a conversation cannot be created");
+            if let Err(rejection) = conversation.ensure_exists(&api, is_unfinished).await {
+                let room = conversation.room;
+                tracing::warn!(room, %rejection, "failed to create a conversation");
             }
         }
-        sleep(CHECK_PAUSE).await;
+        sleep(CHECK_INTERVAL).await;
     }
 }
 
 impl Conversation {
-    /// Creates the conversation if it is missing, or if an earlier try `is_unfinished`. Each step is safe to repeat.
-    async fn complete(&self, api: &Api, is_unfinished: &mut bool) -> Result<(), Rejection> {
+    /// Creates the conversation if it is missing, or if an earlier attempt left it unfinished.
+    /// Every step is idempotent.
+    async fn ensure_exists(&self, api: &Api, is_unfinished: &mut bool) -> Result<(), Rejection> {
         let members = format!("/v1/rooms/{}/members", self.room);
         if !*is_unfinished && api.get(&members).await?["count"] != 0 {
             return Ok(());
@@ -118,13 +123,15 @@ impl Conversation {
         *is_unfinished = true;
         let to = json!({"room": self.room});
         for (number, (from, text)) in self.messages.iter().enumerate() {
-            // A backend cannot read in a member's name. So each joins just before its last message, and has nothing unread up to there.
+            // A backend cannot mark messages as read for a member. Instead, add each member just
+            // before their own last message, so that nothing earlier counts as unread.
             let later = &self.messages[number + 1..];
-            let is_done = |member: &&&str| later.iter().all(|(from, _)| from != *member);
-            let joining: Vec<_> = self.members.iter().filter(is_done).collect();
+            let has_no_later_message =
+                |member: &&&str| later.iter().all(|(from, _)| from != *member);
+            let joining: Vec<_> = self.members.iter().filter(has_no_later_message).collect();
             api.patch(&members, &json!({"add": joining})).await?;
             if number == 0 {
-                // A room takes data only once it has a member.
+                // Room data can only be set once the room has a member.
                 let data = format!("/v1/rooms/{}/data", self.room);
                 api.patch(&data, &json!({"title": self.title})).await?;
             }

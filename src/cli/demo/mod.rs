@@ -1,7 +1,7 @@
-//! `ringpost demo`: a cluster in one process, and a support desk that runs on it: a web page and its backend.
+//! `ringpost demo`: an in-process cluster running a support desk app, with its web UI and backend.
 //!
-//! The nodes are real. Each has its own ports, and they communicate over loopback sockets only, so the cluster reacts to a
-//! killed node as it would to a machine that fails.
+//! The nodes are real. Each has its own ports and communicates only over loopback sockets, so the
+//! cluster reacts to a killed node just as it would to a machine failure.
 
 mod api;
 mod assistant;
@@ -24,26 +24,27 @@ use api::Api;
 use cluster::Cluster;
 use page::Page;
 
-/// Starts the nodes and serves the page, until a signal comes.
+/// Starts the nodes and serves the UI until SIGINT or SIGTERM.
 pub async fn run(args: DemoArgs) -> CommandResult {
     start_log(LevelFilter::WARN, LogFormat::Text)?;
     let mut signals = signals();
-    let at = args.listen;
-    if !at.ip().is_loopback() {
-        // The page has buttons that kill nodes, and no login.
+    let address = args.listen;
+    if !address.ip().is_loopback() {
+        // The UI can kill nodes and has no authentication.
         return Err(format!(
-            "listen = {at}: the demonstration is for this machine only; it must be a loopback address, \
-             127.0.0.1:8080, say"
-        ).into());
+            "--listen = {address}: the demo only runs on a loopback address, such as 127.0.0.1:8080"
+        )
+        .into());
     }
-    let failed = |error| {
+    let bind_error = |error| {
         format!(
-            "listen = {at}: cannot serve the page there ({error}); --listen 127.0.0.1:0 takes a free port"
+            "--listen = {address}: cannot bind this address ({error}); use --listen 127.0.0.1:0 to \
+             pick a free port"
         )
     };
-    let listener = TcpListener::bind(at).await.map_err(failed)?;
-    let at = listener.local_addr().map_err(failed)?;
-    let origins = page::origins(at);
+    let listener = TcpListener::bind(address).await.map_err(bind_error)?;
+    let address = listener.local_addr().map_err(bind_error)?;
+    let origins = page::origins(address);
     let cluster = Cluster::start(args.nodes, &origins)
         .await
         .map_err(|error| error.to_string())?;
@@ -53,8 +54,8 @@ pub async fn run(args: DemoArgs) -> CommandResult {
         format!("  {id:<4} clients {url}   peers {peer}   admin http://{admin}\n")
     });
     print_in_background(format!(
-        "These nodes run in this process:\n\n{}\nOpen http://{at}/ in a browser: chat as some users, and kill \
-         their nodes. Ctrl-C ends everything.",
+        "Demo cluster started:\n\n{}\nOpen http://{address}/ in a browser to chat and to kill \
+         nodes. Press Ctrl-C to exit.",
         nodes.collect::<String>()
     ));
     let cluster = Arc::new(cluster);
@@ -62,7 +63,8 @@ pub async fn run(args: DemoArgs) -> CommandResult {
     tokio::spawn(assistant::run(Api(Arc::clone(&cluster))));
     tokio::spawn(Arc::new(Page { cluster, origins }).serve(listener));
     signals.recv().await;
-    // The nodes end with the process. A drain would be useless: no node remains to take over.
+    // The nodes exit with the process. Draining is pointless, as no node would be left to take
+    // over.
     Ok(ExitCode::SUCCESS)
 }
 
@@ -85,12 +87,12 @@ mod tests {
         usize::from(ring.owner(ring.partition(user.as_bytes())).unwrap())
     }
 
-    fn are_apart(cluster: &str, nodes: &[u16]) -> bool {
+    fn have_different_owners(cluster: &str, nodes: &[u16]) -> bool {
         owner(cluster, nodes, "alice") != owner(cluster, nodes, "bob")
     }
 
     #[test]
-    fn the_first_conversation_and_its_two_ends_are_on_three_nodes() {
+    fn the_first_conversation_and_its_users_have_three_different_owners() {
         let mut owners = ["alice", "bob", ASSISTED_ROOM].map(|key| owner(CLUSTER, &[1, 2, 3], key));
         owners.sort_unstable();
         assert_eq!(owners, [0, 1, 2]);
@@ -100,11 +102,11 @@ mod tests {
     fn alice_and_bob_have_different_owners() {
         for count in 2..=NODES_MAX {
             let nodes: Vec<_> = (1..=count).collect();
-            assert!(are_apart(CLUSTER, &nodes), "{count}");
+            assert!(have_different_owners(CLUSTER, &nodes), "{count}");
         }
-        // Their owners also differ with any two of three nodes.
+        // The owners also differ after any one of the first three nodes fails.
         for nodes in [[1, 2], [1, 3], [2, 3]] {
-            assert!(are_apart(CLUSTER, &nodes), "{nodes:?}");
+            assert!(have_different_owners(CLUSTER, &nodes), "{nodes:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The page and its small API, over HTTP/1.1.
+//! The HTTP/1.1 server for the demo's web UI: static files, and a small API to control the nodes.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -17,25 +17,27 @@ use ringpost::client::{Target, http};
 use ringpost::id::{NodeId, ZoneName};
 use ringpost_cluster::ring::{Partitions, Ring, RingNode, Seed};
 use ringpost_protocol::websocket::handshake::origin::Origin;
+use ringpost_server::{BASE_CSS, DOM_JS, FAVICON_SVG};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use super::cluster::{CLUSTER, Cluster, Machine, State};
 
-/// Delay after a failed `accept`. The usual cause is a lack of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// Maximum time for a node's state. Without an answer, the node is shown without details.
+/// Delay after a failed `accept`, which usually means that the process is out of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Timeout for fetching a node's state. A node that does not respond is shown without details.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of equal parts of the circle whose owner the page gets. The ring's 4,096 partitions would be too narrow to see.
-const PARTS: u32 = 720;
+/// Number of equal segments in the drawing of the ring. The 4,096 partitions would be too narrow to
+/// see individually.
+const SEGMENTS: u32 = 720;
 
-/// The web server of the demonstration.
+/// The demo's web server.
 pub struct Page {
     pub cluster: Arc<Cluster>,
     pub origins: Vec<Origin>,
 }
 
-/// The origins under which the page is served at a loopback address.
+/// Returns the origins under which a browser can reach a server bound to this loopback address.
 pub fn origins(at: SocketAddr) -> Vec<Origin> {
     let hosts = ["127.0.0.1", "localhost", "[::1]"].map(|host| format!("{host}:{}", at.port()));
     let hosts = hosts.into_iter().chain([at.to_string()]);
@@ -47,28 +49,29 @@ fn origin_of(host: &str) -> Option<Origin> {
 }
 
 impl Page {
-    /// Allows files of the page's server and connections to the nodes, and nothing else.
+    /// Returns a Content-Security-Policy that allows only this server's files and connections to
+    /// the nodes.
     fn policy(&self) -> String {
         let nodes = self.cluster.0.iter().map(|machine| machine.config.listen);
         let nodes: Vec<_> = nodes.map(|at| format!("ws://{at} http://{at}")).collect();
         format!(
-            "default-src 'self'; base-uri 'none'; form-action 'none'; object-src 'none'; frame-ancestors 'none'; \
-             require-trusted-types-for 'script'; connect-src 'self' {}",
+            "default-src 'self'; base-uri 'none'; form-action 'none'; object-src 'none'; \
+             frame-ancestors 'none'; require-trusted-types-for 'script'; connect-src 'self' {}",
             nodes.join(" ")
         )
     }
 
-    /// Answers requests until the process ends.
+    /// Serves requests until the process exits.
     pub async fn serve(self: Arc<Self>, listener: TcpListener) {
         loop {
             let Ok((stream, _)) = listener.accept().await else {
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             };
             let page = Arc::clone(&self);
             let service = service_fn(move |request| {
                 let page = Arc::clone(&page);
-                async move { Ok::<_, Infallible>(page.answer(&request).await) }
+                async move { Ok::<_, Infallible>(page.handle(&request).await) }
             });
             let mut server = http1::Builder::new();
             server.timer(TokioTimer::new());
@@ -76,15 +79,16 @@ impl Page {
         }
     }
 
-    async fn answer<B>(&self, request: &Request<B>) -> Response<Full<Bytes>> {
-        let (status, kind, body) = if self.is_of_page(request.method(), request.headers()) {
-            self.route(request).await
-        } else {
-            text(403, "only this page itself may do that")
-        };
+    async fn handle<B>(&self, request: &Request<B>) -> Response<Full<Bytes>> {
+        let (status, content_type, body) =
+            if self.is_same_origin(request.method(), request.headers()) {
+                self.route(request).await
+            } else {
+                text(403, "cross-origin requests are not allowed")
+            };
         Response::builder()
             .status(status)
-            .header(header::CONTENT_TYPE, kind)
+            .header(header::CONTENT_TYPE, content_type)
             .header(header::CONTENT_SECURITY_POLICY, self.policy())
             .header("x-content-type-options", "nosniff")
             .header("cache-control", "no-store")
@@ -92,13 +96,16 @@ impl Page {
             .header("cross-origin-opener-policy", "same-origin")
             .header("cross-origin-resource-policy", "same-origin")
             .body(Full::new(body))
-            .expect("the status and the fields are valid")
+            .expect("the status and headers are valid")
     }
 
-    /// Any web site can make a browser send requests to loopback addresses, and can even give those addresses a name of
-    /// its own (DNS rebinding). So `Host` must be one of the page's own names, and a change needs the `Origin` of the page,
-    /// which browsers always send with it.
-    fn is_of_page(&self, method: &Method, headers: &HeaderMap) -> bool {
+    /// Returns whether a request comes from the demo UI itself.
+    ///
+    /// Any website can make a browser send requests to a loopback address, and can even point its
+    /// own host name at one (DNS rebinding). `Host` must therefore be one of this server's names.
+    /// Requests that change state must also have a matching `Origin`, which browsers always send
+    /// with them.
+    fn is_same_origin(&self, method: &Method, headers: &HeaderMap) -> bool {
         let value = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
         let host = value(header::HOST).and_then(origin_of);
         let origin = value(header::ORIGIN).and_then(|origin| origin.parse().ok());
@@ -112,13 +119,13 @@ impl Page {
         let (path, query) = (request.uri().path(), request.uri().query());
         let parts: Vec<_> = path.split('/').skip(1).collect();
         let machine = |id: &str| self.cluster.machines().find(|machine| machine.id() == id);
-        let done = match (request.method(), &parts[..]) {
+        let result = match (request.method(), &parts[..]) {
             (&Method::POST, ["api", "nodes"]) => self.cluster.add().await,
-            (&Method::POST, ["api", "nodes", id, order]) => match (machine(id), *order) {
+            (&Method::POST, ["api", "nodes", id, action]) => match (machine(id), *action) {
                 (Some(machine), "start") => self.cluster.start_node(machine).await,
                 (Some(machine), "stop") => machine.stop(),
                 (Some(machine), "kill") => machine.kill().await,
-                _ => return text(404, "there is no such node or order"),
+                _ => return text(404, "no such node or action"),
             },
             (_, ["api", "state"]) => {
                 let state = self.state(query.unwrap_or_default()).await;
@@ -126,14 +133,19 @@ impl Page {
             }
             _ => return file_at(path).unwrap_or_else(|| text(404, "not found")),
         };
-        done.map_or_else(|why| text(409, &why.to_string()), |()| text(200, "done"))
+        result.map_or_else(
+            |error| text(409, &error.to_string()),
+            |()| text(200, "done"),
+        )
     }
 
-    /// All nodes, the cluster as a running node sees it, and the URLs of all nodes, including those that can still be added.
+    /// Builds the `/api/state` response: each node's state, one node's view of the cluster, and the
+    /// URLs of all nodes, including those that have not been added yet.
     async fn state(&self, query: &str) -> Value {
         let (mut nodes, mut cluster) = (Vec::new(), Value::Null);
         for machine in self.cluster.machines() {
-            let (state, view) = (machine.state(), ask(machine).await.unwrap_or_default());
+            let state = machine.state();
+            let view = fetch_cluster_view(machine).await.unwrap_or_default();
             nodes.push(json!({
                 "id": machine.id(),
                 "url": machine.url(),
@@ -142,7 +154,7 @@ impl Page {
                 "sessions": view["sessions"],
                 "digest": view["digest"],
             }));
-            // A stopping node may have an old view.
+            // Prefer a running node, because a stopping one may have a stale view.
             if cluster.is_null() || state == State::Running && !view.is_null() {
                 cluster = view;
             }
@@ -150,17 +162,18 @@ impl Page {
         let urls = self.cluster.0.iter().map(Machine::url);
         json!({
             "nodes": nodes,
-            "ring": ring_of(&cluster, query),
+            "ring": describe_ring(&cluster, query),
             "cluster": cluster,
             "addresses": urls.collect::<Vec<_>>(),
         })
     }
 }
 
-async fn ask(machine: &Machine) -> Option<Value> {
+async fn fetch_cluster_view(machine: &Machine) -> Option<Value> {
     let admin: Target = machine.config.admin_listen.to_string().parse().ok()?;
-    let answer = tokio::time::timeout(ADMIN_TIMEOUT, http::get(&admin, "/v1/cluster", None)).await;
-    serde_json::from_slice(&answer.ok()?.ok()?).ok()
+    let request = http::get(&admin, "/v1/cluster", None);
+    let response = tokio::time::timeout(ADMIN_TIMEOUT, request).await;
+    serde_json::from_slice(&response.ok()?.ok()?).ok()
 }
 
 fn text(status: u16, text: &str) -> (u16, &'static str, Bytes) {
@@ -168,8 +181,9 @@ fn text(status: u16, text: &str) -> (u16, &'static str, Bytes) {
     (status, "text/plain; charset=utf-8", text.into())
 }
 
-/// Describes the ring of a cluster, with the places of the keys in a query (`key=alice&key=bob`).
-fn ring_of(cluster: &Value, query: &str) -> Option<Value> {
+/// Describes a cluster's ring for drawing, including the position and owner of each key in `query`
+/// (`key=alice&key=bob`).
+fn describe_ring(cluster: &Value, query: &str) -> Option<Value> {
     let members = cluster["members"].as_array()?.iter();
     let owners = members.filter(|member| member["state"] != "down" && member["draining"] == false);
     let nodes = owners.map(|member| {
@@ -196,7 +210,7 @@ fn ring_of(cluster: &Value, query: &str) -> Option<Value> {
     Some(json!({
         "digest": ring.digest.to_string(),
         "nodes": ring.nodes.iter().map(|node| node.id.as_str()).collect::<Vec<_>>(),
-        "parts": ring.sampled(PARTS),
+        "parts": ring.sampled(SEGMENTS),
         "places": places.collect::<serde_json::Map<_, _>>(),
     }))
 }
@@ -207,32 +221,45 @@ macro_rules! files {
     };
 }
 
-/// Paths on the page's server, and texts.
+/// The embedded files, as `(URL path, contents)` pairs. See also [`SHARED_FILES`].
 const FILES: &[(&str, &str)] = files! {
     "/" from "page/":
-        "bubble.js" "chat.css" "cluster.js" "demo.js" "desk.js" "dom.js" "index.html" "ledger.js" "list.js" "network.js"
-        "nodes.js" "pane.js" "ring.js" "style.css" "thread.js" "traffic.js" "way.js";
-    "/" from "../../server/admin/page/": "base.css" "favicon.svg";
-    "/server/admin/page/" from "../../server/admin/page/": "dom.js";
+        "bubble.js" "chat.css" "cluster.js" "demo.js" "desk.js" "dom.js" "index.html" "ledger.js"
+        "list.js" "network.js" "nodes.js" "pane.js" "ring.js" "style.css" "thread.js" "traffic.js"
+        "way.js";
     "/ringpost/" from "../../../clients/js/src/":
-        "backoff.js" "catchup.js" "client.js" "connections.js" "errors.js" "events.js" "heartbeat.js" "inbox.js" "index.js"
-        "link.js" "machine.js" "options.js" "pace.js" "position.js" "rooms.js" "route.js" "seen.js" "shell.js" "standing.js"
-        "storage.js" "subscriptions.js" "urls.js" "watches.js" "wire.js";
+        "backoff.js" "catchup.js" "client.js" "connections.js" "errors.js" "events.js"
+        "heartbeat.js" "inbox.js" "index.js" "link.js" "machine.js" "options.js" "pace.js"
+        "position.js" "rooms.js" "route.js" "seen.js" "shell.js" "standing.js" "storage.js"
+        "subscriptions.js" "urls.js" "watches.js" "wire.js";
     "/ringpost/live/" from "../../../clients/js/src/live/":
-        "activity.js" "chat.js" "entries.js" "index.js" "list.js" "memory.js" "model.js" "outbox.js" "preview.js"
-        "readers.js" "timeline.js" "view.js";
+        "activity.js" "chat.js" "entries.js" "index.js" "list.js" "memory.js" "model.js" "outbox.js"
+        "preview.js" "readers.js" "timeline.js" "view.js";
 };
 
+/// Files shared with the dashboard. The server crate embeds them, because they are not part of
+/// this crate's package.
+const SHARED_FILES: &[(&str, &str)] = &[
+    ("/base.css", BASE_CSS),
+    ("/favicon.svg", FAVICON_SVG),
+    ("/server/admin/page/dom.js", DOM_JS),
+];
+
+fn all_files() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
+    FILES.iter().chain(SHARED_FILES)
+}
+
+/// Returns the status, content type and body for the static file at `path`.
 fn file_at(path: &str) -> Option<(u16, &'static str, Bytes)> {
     let path = if path == "/" { "/index.html" } else { path };
-    let (_, text) = FILES.iter().find(|(at, _)| *at == path)?;
-    let kind = match path.rsplit('.').next() {
+    let (_, text) = all_files().find(|(url, _)| *url == path)?;
+    let content_type = match path.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
         Some("svg") => "image/svg+xml",
         _ => "text/javascript; charset=utf-8",
     };
-    Some((200, kind, (*text).into()))
+    Some((200, content_type, (*text).into()))
 }
 
 #[cfg(test)]
@@ -241,19 +268,19 @@ mod tests {
 
     use super::*;
 
-    /// Returns whether a page at this port answers a request.
-    fn answers(port: u16, method: &Method, host: &str, origin: Option<&str>) -> bool {
+    /// Returns whether a server on `port` would accept a request.
+    fn accepts(port: u16, method: &Method, host: &str, origin: Option<&str>) -> bool {
         let cluster = Arc::new(Cluster(Vec::new()));
         let origins = origins(([127, 0, 0, 1], port).into());
         let origin = origin.map(|origin| (header::ORIGIN, origin));
         let fields = origin.into_iter().chain([(header::HOST, host)]);
         let fields = fields.map(|(name, value)| (name, value.parse().unwrap()));
-        Page { cluster, origins }.is_of_page(method, &fields.collect())
+        Page { cluster, origins }.is_same_origin(method, &fields.collect())
     }
 
     #[test]
-    fn the_page_is_served_only_under_its_own_host_names() {
-        let is_served = |host| answers(8080, &Method::GET, host, None);
+    fn serves_only_its_own_host_names() {
+        let is_served = |host| accepts(8080, &Method::GET, host, None);
         for host in [
             "127.0.0.1:8080",
             "localhost:8080",
@@ -271,13 +298,13 @@ mod tests {
         ] {
             assert!(!is_served(host), "{host}");
         }
-        assert!(answers(80, &Method::GET, "localhost", None));
+        assert!(accepts(80, &Method::GET, "localhost", None));
     }
 
     #[test]
-    fn a_change_requires_the_origin_of_the_page() {
-        let may = |host, origin| answers(8080, &Method::POST, host, origin);
-        assert!(may("localhost:8080", Some("http://localhost:8080")));
+    fn post_requires_a_matching_origin() {
+        let is_allowed = |host, origin| accepts(8080, &Method::POST, host, origin);
+        assert!(is_allowed("localhost:8080", Some("http://localhost:8080")));
         for origin in [
             None,
             Some("http://evil.example"),
@@ -286,16 +313,16 @@ mod tests {
             Some("https://localhost:8080"),
             Some("null"),
         ] {
-            assert!(!may("localhost:8080", origin), "{origin:?}");
+            assert!(!is_allowed("localhost:8080", origin), "{origin:?}");
         }
         let foreign = "evil.example:8080";
-        assert!(!may(foreign, Some("http://evil.example:8080")));
+        assert!(!is_allowed(foreign, Some("http://evil.example:8080")));
     }
 
-    fn described(states: &[(&str, &str, bool)], query: &str) -> Value {
+    fn ring_with(states: &[(&str, &str, bool)], query: &str) -> Value {
         let member = |(id, state, draining): &(&str, &str, bool)| json!({"id": id, "state": state, "draining": draining, "weight": 1});
         let members: Vec<_> = states.iter().map(member).collect();
-        ring_of(&json!({"members": members}), query).unwrap()
+        describe_ring(&json!({"members": members}), query).unwrap()
     }
 
     #[test]
@@ -306,28 +333,28 @@ mod tests {
             ("n3", "alive", true),
             ("n4", "down", false),
         ];
-        let ring = described(&members, "");
+        let ring = ring_with(&members, "");
         assert_eq!(ring["nodes"], json!(["n1", "n2"]));
         let parts = ring["parts"].as_array().unwrap();
-        assert_eq!(parts.len(), PARTS as usize);
-        let firsts = parts.iter().filter(|owner| **owner == 0).count();
-        assert!((250..470).contains(&firsts), "{firsts}");
+        assert_eq!(parts.len(), SEGMENTS as usize);
+        let owned_by_first = parts.iter().filter(|owner| **owner == 0).count();
+        assert!((250..470).contains(&owned_by_first), "{owned_by_first}");
     }
 
     #[test]
-    fn each_key_has_a_place_on_the_ring_and_an_owner() {
+    fn each_key_has_a_ring_position_and_an_owner() {
         let members = ["n1", "n2", "n3"].map(|id| (id, "alive", false));
-        let ring = described(&members, "key=alice&key=J%C3%BCrgen&other=1");
+        let ring = ring_with(&members, "key=alice&key=J%C3%BCrgen&other=1");
         assert_eq!(ring["places"].as_object().unwrap().len(), 2);
         assert!(ring["places"]["J\u{fc}rgen"]["at"].as_f64().unwrap() < 1.0);
         assert!(ring["places"]["alice"]["owner"].is_string());
         assert_eq!(
-            described(&[], "key=alice")["places"]["alice"]["owner"],
+            ring_with(&[], "key=alice")["places"]["alice"]["owner"],
             Value::Null
         );
     }
 
-    /// Returns the paths that a script imports, as a browser requests them.
+    /// Returns a script's imports, resolved to the paths that a browser would request.
     fn imports(path: &str, text: &str) -> Vec<String> {
         let folder = path.rsplit_once('/').map_or("", |(folder, _)| folder);
         let parent = folder.rsplit_once('/').map_or("", |(parent, _)| parent);
@@ -337,7 +364,7 @@ mod tests {
             .map(|(_, from)| from.trim_end_matches([';', '"']))
             .map(|from| match from.strip_prefix("./") {
                 Some(name) => format!("{folder}/{name}"),
-                // Browsers replace a path above the root by the root.
+                // Browsers ignore `..` segments that would go above the root.
                 None if from.starts_with("../../../") => from.replacen("../../..", "", 1),
                 None => from.replacen("..", parent, 1),
             })
@@ -345,9 +372,9 @@ mod tests {
     }
 
     #[test]
-    fn all_imports_of_the_scripts_are_served() {
+    fn serves_every_imported_script() {
         let mut count = 0;
-        for (script, text) in FILES.iter().filter(|(path, _)| path.contains(".js")) {
+        for (script, text) in all_files().filter(|(path, _)| path.contains(".js")) {
             for path in imports(script, text) {
                 assert!(file_at(&path).is_some(), "{script} imports {path}");
                 count += 1;
@@ -357,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn every_file_of_the_page_and_of_the_client_is_served() {
+    fn serves_every_ui_and_client_file() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR"));
         for (folder, prefix) in [
             ("src/cli/demo/page", "/"),

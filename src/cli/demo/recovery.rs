@@ -1,7 +1,8 @@
-//! The demonstration as the operator of its own cluster.
+//! Plays the role of the operator for the demo cluster.
 //!
-//! Nodes cannot tell a dead node from one that is cut off, so they wait: for `--max-absence`, and then for the end of all leases.
-//! The demonstration has ended these nodes itself. When the cluster cannot go on by itself, it says so, as `ringpost remove --force` does.
+//! Nodes cannot tell a dead peer from an unreachable one, so they wait for `--max-absence` and then
+//! for all leases to expire. The demo knows which nodes are dead, because it stopped them. When the
+//! cluster cannot recover on its own, the demo removes them, like `ringpost remove --force`.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -10,38 +11,45 @@ use ringpost::Node;
 use ringpost::id::NodeId;
 use ringpost_cluster::map::PartitionMap;
 
-/// Time between two looks at the map.
-const PAUSE: Duration = Duration::from_millis(250);
-/// An ordinary election of a coordinator is over within this time.
-const ELECTION: Duration = Duration::from_secs(2);
+/// How often to check the partition map.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long to wait for a normal coordinator election before assuming that the quorum is lost.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The nodes that were added to the cluster, at one moment.
+/// A snapshot of which of the added nodes are running.
 #[derive(Debug, Default)]
 pub struct Census {
     pub running: Vec<NodeId>,
-    pub ended: Vec<NodeId>,
+    pub stopped: Vec<NodeId>,
 }
 
-/// Helps one node whenever most nodes run, and the cluster still waits for the others. Never returns.
+/// Forces `node` to recover whenever most nodes are running but the cluster is still waiting for
+/// the stopped ones. Never returns.
 pub async fn assist(node: &Node, census: impl Fn() -> Census) -> Infallible {
-    let mut led_at = Instant::now();
+    let mut coordinator_seen_at = Instant::now();
     loop {
-        tokio::time::sleep(PAUSE).await;
-        let (standing, Census { running, mut ended }) = (node.standing(), census());
-        let (map, has_coordinator) = (&standing.map, standing.coordinator.is_some());
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let standing = node.standing();
+        let Census {
+            running,
+            mut stopped,
+        } = census();
+        let map = &standing.map;
+        let has_coordinator = standing.coordinator.is_some();
         if has_coordinator {
-            led_at = Instant::now();
+            coordinator_seen_at = Instant::now();
         }
-        if running.len() <= ended.len() {
+        if running.len() <= stopped.len() {
             continue;
         }
-        ended.retain(|id| map.members.contains_key(id));
-        let is_leaderless = led_at.elapsed() >= ELECTION;
-        if !ended.is_empty() && (is_leaderless || (has_coordinator && waits_for(map, &ended))) {
-            node.force_removal(ended);
-            led_at = Instant::now();
+        stopped.retain(|id| map.members.contains_key(id));
+        let is_leaderless = coordinator_seen_at.elapsed() >= ELECTION_TIMEOUT;
+        if !stopped.is_empty() && (is_leaderless || (has_coordinator && waits_for(map, &stopped))) {
+            node.force_removal(stopped);
+            coordinator_seen_at = Instant::now();
         }
-        // All processes that exist are members, so none can serve under the lease of a incarnation that is gone.
+        // Every running process has joined the map, so none of them can still be serving under the
+        // lease of a removed incarnation.
         let has_joined = |id: &NodeId| map.members.get(id).is_some_and(|member| member.has_joined);
         if let Some(index) = map.awaits_leases
             && running.iter().all(has_joined)
@@ -51,11 +59,12 @@ pub async fn assist(node: &Node, census: impl Fn() -> Census) -> Infallible {
     }
 }
 
-/// Returns true if some partition has no in-sync copy on a running node, and one of the `ended` nodes had a part of it.
-fn waits_for(map: &PartitionMap, ended: &[NodeId]) -> bool {
+/// Returns whether any partition is assigned to a `stopped` node and has no in-sync replica on a
+/// running one.
+fn waits_for(map: &PartitionMap, stopped: &[NodeId]) -> bool {
     map.entries.all.iter().any(|entry| {
-        let mut running = map.members.iter().filter(|(id, _)| !ended.contains(id));
+        let mut running = map.members.iter().filter(|(id, _)| !stopped.contains(id));
         !running.any(|(_, member)| entry.is_in_sync(member.incarnation))
-            && ended.iter().any(|id| entry.mentions(id))
+            && stopped.iter().any(|id| entry.mentions(id))
     })
 }

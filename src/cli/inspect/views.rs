@@ -1,4 +1,6 @@
-//! Writes the answers of a node for people. Users choose many of their texts, so all pass through [`printable`].
+//! Formats admin API responses for the terminal.
+//!
+//! Many of the values are controlled by users, so all of them pass through [`printable`].
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -7,16 +9,16 @@ use serde_json::Value;
 use crate::cli::ask::text;
 use crate::cli::output::{printable, table};
 
-/// The start of the year 10000 in milliseconds since the Unix epoch. RFC 3339 ends there.
+/// The start of the year 10000 in Unix milliseconds, which RFC 3339 cannot represent.
 const TIME_END_MS: u64 = 253_402_300_800_000;
 
-/// The answer of `GET /v1/users/{user}`.
+/// Formats the response from `GET /v1/users/{user}`.
 pub fn user(user: &Value) -> String {
     let is_online = user["online"] == true;
     let inbox = match user["inbox"]["waiting"].as_u64().unwrap_or_default() {
-        0 if user["inbox"].is_null() && !missing(user).is_empty() => "none is known".to_owned(),
-        0 => "nothing waits".to_owned(),
-        count if is_online => format!("{count} waiting: no client has acknowledged them yet"),
+        0 if user["inbox"].is_null() && !missing_nodes(user).is_empty() => "unknown".to_owned(),
+        0 => "no messages waiting".to_owned(),
+        count if is_online => format!("{count} waiting for a client to acknowledge"),
         count => format!("{count} waiting until the user connects"),
     };
     let state = if is_online { "online" } else { "offline" };
@@ -41,15 +43,15 @@ pub fn user(user: &Value) -> String {
     });
     let is_partial = !page["next"].is_null() || !page["unavailable"].is_null();
     let title = if is_partial {
-        "Conversations (not all)"
+        "Conversations (partial list)"
     } else {
         "Conversations"
     };
     let conversations = match page {
-        Value::Null => "Conversations: no answer in time\n".to_owned(),
+        Value::Null => "Conversations: timed out\n".to_owned(),
         _ => section(
             title,
-            ["room", "rights", "unread", "last message"],
+            ["room", "permissions", "unread", "last message"],
             conversations,
         ),
     };
@@ -67,13 +69,13 @@ pub fn user(user: &Value) -> String {
         format!("user   {name}, {state}\nowner  {owner}\ninbox  {inbox}\n"),
         section("Sessions", columns, sessions),
         conversations,
-        recent("Last refusals and closes", user),
-        missing(user),
+        recent("Recent rejections and disconnects", user),
+        missing_nodes(user),
     ]
     .join("\n")
 }
 
-/// The answer of `GET /v1/rooms/{room}?details=true`, with a page of its members.
+/// Formats the response from `GET /v1/rooms/{room}?details=true`, along with a page of members.
 pub fn room(room: &Value, members: &Value) -> String {
     let [name, owner, stored, per_minute] =
         ["room", "owner", "stored", "per_minute"].map(|field| cell(&room[field]));
@@ -97,15 +99,15 @@ pub fn room(room: &Value, members: &Value) -> String {
         format!("room      {name}\nowner     {owner}"),
         format!("messages  {stored} stored, {per_minute} in the last minute"),
         format!("last      {last}\njoined    {users}\n"),
-        section(&title, ["user", "rights", "read up to"], rows),
-        recent("Last refusals", room),
-        missing(room),
+        section(&title, ["user", "permissions", "read position"], rows),
+        recent("Recent rejections", room),
+        missing_nodes(room),
     ]
     .join("\n")
 }
 
-/// The answer of `GET /v1/rooms`.
-pub fn rooms(answer: &Value) -> String {
+/// Formats the response from `GET /v1/rooms`.
+pub fn rooms(response: &Value) -> String {
     let fields = [
         "room",
         "per_minute",
@@ -121,7 +123,7 @@ pub fn rooms(answer: &Value) -> String {
             _ => cell(&room[field]),
         })
     };
-    let rows: Vec<_> = list(&answer["rooms"]).map(row).collect();
+    let rows: Vec<_> = list(&response["rooms"]).map(row).collect();
     let columns = [
         "room",
         "last minute",
@@ -131,75 +133,66 @@ pub fn rooms(answer: &Value) -> String {
         "last message",
         "owner",
     ];
-    let count = format!("{} of {} rooms", rows.len(), cell(&answer["total"]));
-    [table(columns, &rows), count, missing(answer)].join("\n")
+    let count = format!("{} of {} rooms", rows.len(), cell(&response["total"]));
+    [table(columns, &rows), count, missing_nodes(response)].join("\n")
 }
 
-/// The answer of `GET /v1/config`.
-pub fn config(answer: &Value) -> String {
-    let own = fields(&answer["settings"]).map(|(key, value)| [key.clone(), cell(value)]);
-    let others = fields(&answer["others"]).flat_map(|(node, settings)| {
+/// Formats the response from `GET /v1/config`.
+pub fn config(response: &Value) -> String {
+    let own = fields(&response["settings"]).map(|(key, value)| [key.clone(), cell(value)]);
+    let others = fields(&response["others"]).flat_map(|(node, settings)| {
         fields(settings).map(|(key, value)| [key.clone(), node.clone(), cell(value)])
     });
     let mut others: Vec<_> = others.collect();
     others.sort();
-    let title = format!("Settings of {}", cell(&answer["node"]));
+    let title = format!("Settings on {}", cell(&response["node"]));
     [
         section(&title, ["setting", "value"], own),
         section(
-            "Where other nodes differ",
+            "Differences on other nodes",
             ["setting", "node", "value"],
             others,
         ),
-        missing(answer),
+        missing_nodes(response),
     ]
     .join("\n")
 }
 
-/// An event of `GET /v1/tail`.
+/// Formats one event from `GET /v1/tail`.
 pub fn tail_line(event: &Value) -> String {
-    let [time, node, kind, what] = event_row(event);
-    format!("{time}  {node}  {kind:12}  {what}")
+    let [time, node, kind, details] = event_row(event);
+    format!("{time}  {node}  {kind:12}  {details}")
 }
 
 fn event_row(event: &Value) -> [String; 4] {
-    // In an event of the sender's own session, `user` would only repeat `from`.
+    // For an event on the sender's own session, `user` would just duplicate `from`.
     let is_sender = event["user"] == event["from"] && event["event"] != "delivered";
+    let (user, session) = if is_sender {
+        (&Value::Null, &Value::Null)
+    } else {
+        (&event["user"], &event["session"])
+    };
     let parts = [
         ("id=", &event["id"]),
         ("from=", &event["from"]),
         ("to=", &event["to"]["user"]),
         ("room=", &event["to"]["room"]),
-        (
-            "user=",
-            if is_sender {
-                &Value::Null
-            } else {
-                &event["user"]
-            },
-        ),
-        (
-            "session=",
-            if is_sender {
-                &Value::Null
-            } else {
-                &event["session"]
-            },
-        ),
+        ("user=", user),
+        ("session=", session),
         ("position=", &event["position"]),
         ("count=", &event["count"]),
         ("code=", &event["code"]),
         ("code=", &event["close_code"]),
     ];
     let texts = [("- ", &event["detail"]), ("body=", &event["body"])];
-    let is_given = |(_, value): &&(&str, &Value)| !value.is_null();
+    let is_present = |(_, value): &&(&str, &Value)| !value.is_null();
     let parts = parts
         .iter()
-        .filter(is_given)
-        .map(|(name, value)| format!("{name}{}", word(value)));
+        .filter(is_present)
+        .map(|(name, value)| format!("{name}{}", quoted(value)));
     let texts = texts
         .iter()
-        .filter(is_given)
+        .filter(is_present)
         .map(|(name, value)| format!("{name}{}", cell(value)));
     let parts: Vec<_> = parts.chain(texts).collect();
     [
@@ -210,20 +203,21 @@ fn event_row(event: &Value) -> [String; 4] {
     ]
 }
 
-fn recent(title: &str, answer: &Value) -> String {
+fn recent(title: &str, response: &Value) -> String {
     section(
         title,
-        ["time", "node", "event", "what"],
-        list(&answer["recent"]).map(event_row),
+        ["time", "node", "event", "details"],
+        list(&response["recent"]).map(event_row),
     )
 }
 
-fn missing(answer: &Value) -> String {
-    if list(&answer["missing"]).len() == 0 {
+/// Returns a notice about the nodes that did not respond, or an empty string if all did.
+fn missing_nodes(response: &Value) -> String {
+    if list(&response["missing"]).len() == 0 {
         return String::new();
     }
-    let nodes = names(&answer["missing"], &Value::Null, usize::MAX);
-    format!("This is incomplete: no answer of {nodes} (down or slow)")
+    let nodes = names(&response["missing"], &Value::Null, usize::MAX);
+    format!("Results are incomplete: no response from {nodes} (down or slow)")
 }
 
 fn section<const N: usize>(
@@ -237,7 +231,7 @@ fn section<const N: usize>(
     }
 }
 
-/// Returns up to `max` names of a list, and says how many of `total` are left out.
+/// Formats up to `max` names, followed by how many of the `total` were omitted.
 fn names(all: &Value, total: &Value, max: usize) -> String {
     let shown: Vec<_> = list(all).take(max).map(cell).collect();
     match total
@@ -260,8 +254,8 @@ fn time(unix_ms: &Value) -> String {
     }
 }
 
-/// Quotes a value that could pass for several fields.
-fn word(value: &Value) -> String {
+/// Formats the value of a `key=value` pair, quoting it if it could be mistaken for several pairs.
+fn quoted(value: &Value) -> String {
     match cell(value) {
         text if text.contains(|c: char| c.is_whitespace() || "=\"".contains(c)) => {
             format!("{text:?}")
@@ -295,12 +289,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_one_line_that_a_terminal_does_not_obey() {
+    fn tail_lines_neutralize_terminal_control_characters() {
         let event = json!({"at": 1500, "node": "n1", "event": "refused", "user": "eve", "from": "eve",
-            "to": {"room": "lobby"}, "id": "\u{1b}[2J\u{202e} to=bob", "code": "not_allowed", "detail": "no right"});
+            "to": {"room": "lobby"}, "id": "\u{1b}[2J\u{202e} to=bob", "code": "not_allowed", "detail": "denied"});
         assert_eq!(
             tail_line(&event),
-            "1970-01-01T00:00:01.500Z  n1  refused       id=\"\u{fffd}[2J\u{fffd} to=bob\" from=eve room=lobby code=not_allowed - no right"
+            "1970-01-01T00:00:01.500Z  n1  refused       id=\"\u{fffd}[2J\u{fffd} to=bob\" from=eve room=lobby code=not_allowed - denied"
         );
     }
 }

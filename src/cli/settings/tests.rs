@@ -7,11 +7,11 @@ use ringpost::{Config, Node};
 
 use super::*;
 
-/// Prefix of the names of all temporary files.
+/// Name prefix of the temporary configuration files.
 const FILE: &str = "ringpost-settings-";
 
-/// Reads flags and a file like `ringpost serve`.
-fn checked(line: &str, toml: &str) -> Result<(Config, Settings), Failure> {
+/// Parses and validates flags and a configuration file, as `ringpost serve` does.
+fn load(line: &str, toml: &str) -> Result<(Config, Settings), Failure> {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
     let name = format!("{FILE}{}-{count}.toml", std::process::id());
@@ -24,20 +24,20 @@ fn checked(line: &str, toml: &str) -> Result<(Config, Settings), Failure> {
     let (Cli::Serve(args), settings) = read? else {
         panic!("the subcommand is not serve");
     };
-    let checked = Node::check(&args.node);
-    checked.map_err(|error| settings.rejection(error.key, &error.value, &error.reason))?;
+    let load = Node::check(&args.node);
+    load.map_err(|error| settings.rejection(error.key, &error.value, &error.reason))?;
     Ok((args.node, settings))
 }
 
-const USABLE: &str = "--id n1 --insecure-users";
+const VALID: &str = "--id n1 --insecure-users";
 
 #[test]
-fn defaults_follow_the_memory_limit_and_given_settings_do_not() {
+fn the_memory_limit_only_changes_defaults() {
     let within_2_gib = |flags: &str| {
-        let line = format!("ringpost serve {USABLE} {flags}");
+        let line = format!("ringpost serve {VALID} {flags}");
         let words = line.split_whitespace().map(OsString::from);
         let Ok((Cli::Serve(args), settings)) = Settings::read(words, Some(2 << 30)) else {
-            panic!("{line} is refused");
+            panic!("{line} was rejected");
         };
         let (inbox, limits) = (args.node.inbox, &args.node.limits);
         let line = "max_connections = 32768  # the memory limit";
@@ -56,8 +56,8 @@ fn defaults_follow_the_memory_limit_and_given_settings_do_not() {
 
 #[test]
 fn flags_override_the_file_and_the_file_overrides_defaults() {
-    let (config, settings) = checked(
-        &format!("{USABLE} --weight 3"),
+    let (config, settings) = load(
+        &format!("{VALID} --weight 3"),
         "weight = 2\ndrain_timeout = 5\nseeds = ['a:1', 'b:2']\nallowed_origins = 'http://a'",
     )
     .unwrap();
@@ -72,9 +72,9 @@ fn flags_override_the_file_and_the_file_overrides_defaults() {
 }
 
 #[test]
-fn settings_of_inboxes_come_from_flags_and_the_file() {
-    let (config, settings) = checked(
-        &format!("{USABLE} --replicas 3 --inbox-age 30d --max-inbox-messages 7"),
+fn inbox_settings_come_from_flags_and_the_file() {
+    let (config, settings) = load(
+        &format!("{VALID} --replicas 3 --inbox-age 30d --max-inbox-messages 7"),
         "replicas = 2\nmin_copies = 2\nmax_inbox_bytes = 70000\ndedupe_window = '30m'\n\
          max_dedupe_ids = 9\nmax_node_inbox_bytes = 80000\nmax_pending_sends = 5\n\
          max_user_node_share = 1\nmax_user_inbox_share = 2",
@@ -102,10 +102,10 @@ fn settings_of_inboxes_come_from_flags_and_the_file() {
 }
 
 #[test]
-fn a_flag_can_turn_off_a_switch_of_the_file() {
-    let error = checked("--id n1 --insecure-users=false", "insecure_users = true")
+fn a_flag_can_disable_a_boolean_set_in_the_file() {
+    let error = load("--id n1 --insecure-users=false", "insecure_users = true")
         .unwrap_err()
-        .sentence;
+        .message;
     assert!(error.starts_with("--insecure-users = false:"), "{error}");
 }
 
@@ -124,47 +124,47 @@ fn an_error_is_one_line_with_the_key_the_value_and_a_hint() {
             "--insecure-users = false|--jwt-keys|--jwt-secret-file",
         ),
         (
-            USABLE,
+            VALID,
             "weight = 0",
             "--weight = 0 (|ringpost-settings-|1 to 64",
         ),
-        (USABLE, "weight = 70000", "--weight = 70000|2^16"),
-        (USABLE, "weight = -1", "--weight = -1|whole number"),
-        (USABLE, "weight = [1]", "--weight = [1]|a number"),
-        (USABLE, "seed = []", "seed = []|no such key|mean seeds?"),
+        (VALID, "weight = 70000", "--weight = 70000|2^16"),
+        (VALID, "weight = -1", "--weight = -1|whole number"),
+        (VALID, "weight = [1]", "--weight = [1]|a number"),
+        (VALID, "seed = []", "seed = []|no such key|mean seeds?"),
         (
-            USABLE,
+            VALID,
             "peer-listen = 'x'",
             "peer-listen = |mean peer_listen?",
         ),
         (
-            USABLE,
+            VALID,
             "colour = 'red'",
             "colour = \"red\"|no such key|ringpost serve --help-all",
         ),
         (
-            USABLE,
+            VALID,
             "listen = 'localhost'",
             "--listen = localhost|127.0.0.1:7001",
         ),
-        (USABLE, "seeds = [1]", "--seeds = [1]|string"),
+        (VALID, "seeds = [1]", "--seeds = [1]|string"),
         (
-            USABLE,
+            VALID,
             "drain_timeout = 'soon'",
             "--drain-timeout = soon|30s",
         ),
         (
-            USABLE,
+            VALID,
             "redirect = 'always'",
             "--redirect = always|auto or never",
         ),
         (
-            USABLE,
+            VALID,
             "redirect_location = '//'",
             "--redirect-location = //|absolute",
         ),
         (
-            USABLE,
+            VALID,
             "log_format = 'xml'",
             "--log-format = xml|text or json",
         ),
@@ -174,13 +174,13 @@ fn an_error_is_one_line_with_the_key_the_value_and_a_hint() {
             "= 400ms|two probe periods, 500ms",
         ),
         (
-            USABLE,
+            VALID,
             "replicas = 3\nmin_copies = 4",
             "--min-copies = 4 (|ringpost-settings-|--replicas, 3",
         ),
-        (USABLE, "replicas = 300", "--replicas = 300|2^8"),
+        (VALID, "replicas = 300", "--replicas = 300|2^8"),
         (
-            USABLE,
+            VALID,
             "request_timeout = '6m'",
             "--dedupe-window = 10m|two request timeouts, 12m",
         ),
@@ -195,12 +195,12 @@ fn an_error_is_one_line_with_the_key_the_value_and_a_hint() {
             "= http://a|ws or wss",
         ),
         (
-            USABLE,
+            VALID,
             "webhook_events = ['connected', 'gone']",
             "--webhook-events = connected,gone|inbox_full",
         ),
     ] {
-        let error = checked(line, toml).unwrap_err().sentence;
+        let error = load(line, toml).unwrap_err().message;
         for word in words.split('|') {
             assert!(
                 error.contains(word),
@@ -212,14 +212,14 @@ fn an_error_is_one_line_with_the_key_the_value_and_a_hint() {
 }
 
 #[test]
-fn a_printed_configuration_can_be_read_again() {
+fn the_printed_configuration_round_trips() {
     let line = format!(
-        "{USABLE} --seeds a:1,b:2 --advertise-url wss://n1 --probe-timeout 0.2 --log-format json \
+        "{VALID} --seeds a:1,b:2 --advertise-url wss://n1 --probe-timeout 0.2 --log-format json \
          --redirect-location absolute --drain-timeout 0 --inbox-age 36h"
     );
     let values = |settings: Settings| -> toml::Table { settings.to_toml().parse().unwrap() };
-    let first = values(checked(&line, "").unwrap().1);
-    let second = values(checked("", &first.to_string()).unwrap().1);
+    let first = values(load(&line, "").unwrap().1);
+    let second = values(load("", &first.to_string()).unwrap().1);
     assert_eq!(first, second);
 }
 
@@ -239,7 +239,7 @@ fn the_help_states_the_actual_default() {
         let value = argument.get_default_values().first();
         let value = value.and_then(|value| value.to_str()).unwrap_or_default();
         let help = argument.get_help().unwrap().to_string();
-        // The help describes defaults without a value in words.
+        // Empty defaults and the default webhook events are described in words instead.
         let is_described = value.is_empty() || argument.get_id() == "webhook_events";
         assert!(
             is_described || help.ends_with(&format!("Default: {value}")),
@@ -249,23 +249,23 @@ fn the_help_states_the_actual_default() {
 }
 
 #[test]
-fn a_misspelt_variable_causes_a_warning_with_a_suggestion() {
-    for (name, meant) in [
+fn warns_about_misspelled_variables_with_a_suggestion() {
+    for (name, suggestion) in [
         ("RINGPOST_SEED", "RINGPOST_SEEDS?"),
         ("RINGPOST_JWT_SECRET", "RINGPOST_JWT_SECRET_FILE?"),
         ("RINGPOST_API_KEYS", "RINGPOST_API_KEYS_FILE?"),
     ] {
-        let warnings = misspelt([name.into()]);
+        let warnings = unknown_variables([name.into()]);
         assert_eq!(warnings.len(), 1, "{name}: {warnings:?}");
         assert!(
-            warnings[0].contains(name) && warnings[0].contains(meant),
+            warnings[0].contains(name) && warnings[0].contains(suggestion),
             "{warnings:?}"
         );
     }
 }
 
 #[test]
-fn settings_and_variables_of_kubernetes_cause_no_warning() {
+fn does_not_warn_about_known_or_kubernetes_variables() {
     let fine = [
         "RINGPOST_SEEDS",
         "RINGPOST_CONFIG",
@@ -279,10 +279,13 @@ fn settings_and_variables_of_kubernetes_cause_no_warning() {
         "RINGPOST_ADMIN_SERVICE_HOST",
         "PATH",
     ];
-    assert_eq!(misspelt(fine.map(OsString::from)), Vec::<String>::new());
+    assert_eq!(
+        unknown_variables(fine.map(OsString::from)),
+        Vec::<String>::new()
+    );
 }
 
-/// Random values for any key. Many are almost valid.
+/// Generates arbitrary TOML values, many of which are nearly valid settings.
 fn any_value() -> impl Strategy<Value = toml::Value> {
     let text = prop_oneof![
         any::<String>(),
@@ -312,21 +315,21 @@ proptest! {
 
     #[test]
     fn any_file_is_accepted_or_rejected_with_an_error_that_names_a_key(
-        said in proptest::collection::vec((any::<prop::sample::Index>(), any_value()), 1..4),
+        entries in proptest::collection::vec((any::<prop::sample::Index>(), any_value()), 1..4),
     ) {
         let keys: Vec<_> = settings().iter().map(|arg| arg.get_id().to_string()).collect();
-        let table: toml::Table = said
+        let table: toml::Table = entries
             .into_iter()
             .map(|(key, value)| (keys[key.index(keys.len())].clone(), value))
             .collect();
-        let usable = toml::Table::from_iter([
+        let required = toml::Table::from_iter([
             ("id".to_owned(), "n1".into()),
             ("insecure_users".to_owned(), true.into()),
         ]);
-        let table: toml::Table = usable.into_iter().chain(table).collect();
-        if let Err(sentence) = checked("", &table.to_string()) {
-            let named = |key: &String| sentence.sentence.starts_with(&format!("--{}", key.replace('_', "-")));
-            prop_assert!(keys.iter().any(named), "{}", sentence);
+        let table: toml::Table = required.into_iter().chain(table).collect();
+        if let Err(failure) = load("", &table.to_string()) {
+            let named = |key: &String| failure.message.starts_with(&format!("--{}", key.replace('_', "-")));
+            prop_assert!(keys.iter().any(named), "{}", failure);
         }
     }
 }

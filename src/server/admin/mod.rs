@@ -48,6 +48,7 @@ use self::browsers::{reject_browsers, reject_foreign_hosts};
 pub(crate) use self::centrifugo::CallSlots;
 pub(crate) use self::http::MapWriter;
 pub use self::http::openapi_json;
+pub use self::page::{BASE_CSS, DOM_JS, FAVICON_SVG};
 use ringpost_base::error::ErrorCode;
 use ringpost_base::metrics::gauges::Gauges;
 use ringpost_base::tls::Socket;

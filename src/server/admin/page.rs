@@ -23,18 +23,25 @@ const HEADERS: [(&str, &str); 6] = [
     ("cross-origin-resource-policy", "same-origin"),
 ];
 
+/// The base stylesheet, shared with `ringpost demo`.
+pub const BASE_CSS: &str = include_str!("page/base.css");
+/// The DOM helper module, shared with `ringpost demo`.
+pub const DOM_JS: &str = include_str!("page/dom.js");
+/// The favicon, shared with `ringpost demo`.
+pub const FAVICON_SVG: &str = include_str!("page/favicon.svg");
+
 /// The embedded files, by URL path. A browser may request them all at once, so their number must
 /// stay below `REQUESTS_MAX` in [`super::keyless`].
 const FILES: [(&str, &str); 15] = [
     ("/", include_str!("page/index.html")),
-    ("/dashboard/base.css", include_str!("page/base.css")),
+    ("/dashboard/base.css", BASE_CSS),
     ("/dashboard/style.css", include_str!("page/style.css")),
-    ("/dashboard/favicon.svg", include_str!("page/favicon.svg")),
+    ("/dashboard/favicon.svg", FAVICON_SVG),
     ("/dashboard/api.js", include_str!("page/api.js")),
     ("/dashboard/attention.js", include_str!("page/attention.js")),
     ("/dashboard/chart.js", include_str!("page/chart.js")),
     ("/dashboard/dashboard.js", include_str!("page/dashboard.js")),
-    ("/dashboard/dom.js", include_str!("page/dom.js")),
+    ("/dashboard/dom.js", DOM_JS),
     ("/dashboard/inspect.js", include_str!("page/inspect.js")),
     ("/dashboard/overview.js", include_str!("page/overview.js")),
     ("/dashboard/send.js", include_str!("page/send.js")),

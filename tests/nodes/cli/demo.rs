@@ -1,6 +1,6 @@
-//! The `demo` command: its page, the control of the nodes, and its end.
+//! Tests for `ringpost demo`: its web server, node controls and shutdown.
 #![cfg(unix)]
-// `write!` to a string never fails.
+// Using `write!` would only add `unwrap` calls, as writing to a `String` cannot fail.
 #![allow(clippy::format_push_string)]
 
 use std::io::Read;
@@ -13,8 +13,8 @@ use ringpost_testkit::process::lines;
 use ringpost_testkit::{Killed, PATIENCE, Response, Turn, promised, turn, wait_until};
 use serde_json::{Value, json};
 
-/// Maximum time until all nodes notice a killed or stopped node.
-const NOTICED: Duration = Duration::from_secs(20);
+/// Time allowed for the cluster to detect a killed or stopped node.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn command(line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ringpost"));
@@ -25,11 +25,11 @@ fn command(line: &str) -> Command {
     command
 }
 
-/// A running demonstration, killed when dropped.
+/// A running `ringpost demo` process. Killed on drop.
 struct Demo {
     process: Killed,
     page: SocketAddr,
-    said: String,
+    banner: String,
     _turn: Turn,
 }
 
@@ -41,10 +41,10 @@ impl Demo {
             .spawn();
         let mut process = Killed(child.expect("the command starts"));
         let mut lines = lines(process.0.stdout.take().expect("a pipe"));
-        let mut said = String::new();
+        let mut banner = String::new();
         let page = loop {
             let line = lines.next().expect("the URL of the page");
-            said += &format!("{line}\n");
+            banner += &format!("{line}\n");
             let url = line.split_once("http://").map(|(_, rest)| rest);
             let Some(rest) = url.filter(|_| line.starts_with("Open ")) else {
                 continue;
@@ -55,18 +55,18 @@ impl Demo {
         Self {
             process,
             page,
-            said,
+            banner,
             _turn: turn,
         }
     }
 
     fn nodes(&self) -> Vec<Value> {
-        let state = get(self.page, "/api/state").expect("an answer").json();
+        let state = get(self.page, "/api/state").expect("a response").json();
         state["nodes"].as_array().expect("a list").clone()
     }
 
-    /// Returns the state of a node, whether it is draining, and its share of the ring, as the cluster reports them.
-    fn seen(&self, id: &str) -> Option<(String, bool, f64)> {
+    /// Returns the cluster's view of a node: its state, whether it is draining, and its ring share.
+    fn member_view(&self, id: &str) -> Option<(String, bool, f64)> {
         let state = get(self.page, "/api/state").ok()?.json();
         let members = state["cluster"]["members"].as_array()?;
         let member = members.iter().find(|member| member["id"] == id)?;
@@ -79,7 +79,7 @@ impl Demo {
     }
 
     fn is_on_the_ring(&self, id: &str) -> bool {
-        self.seen(id)
+        self.member_view(id)
             .is_some_and(|(state, draining, share)| state == "alive" && !draining && share > 0.0)
     }
 
@@ -95,20 +95,20 @@ impl Demo {
         for (name, value) in headers {
             request += &format!("{name}: {value}\r\n");
         }
-        exchange(self.page, format!("{request}\r\n{{}}").as_bytes()).expect("an answer")
+        exchange(self.page, format!("{request}\r\n{{}}").as_bytes()).expect("a response")
     }
 
-    /// Controls a node with the same request as the page.
-    fn order(&self, id: &str, order: &str) -> Response {
-        self.ask_for(&format!("/api/nodes/{id}/{order}"))
+    /// Starts, stops or kills a node, using the same request as the UI.
+    fn control(&self, id: &str, action: &str) -> Response {
+        self.post_from_ui(&format!("/api/nodes/{id}/{action}"))
     }
 
-    /// Adds a node with the same request as the page.
+    /// Adds a node, using the same request as the UI.
     fn add(&self) -> Response {
-        self.ask_for("/api/nodes")
+        self.post_from_ui("/api/nodes")
     }
 
-    fn ask_for(&self, path: &str) -> Response {
+    fn post_from_ui(&self, path: &str) -> Response {
         let host = self.page.to_string();
         let origin = format!("http://{host}");
         let headers = [("Host", host.as_str()), ("Origin", origin.as_str())];
@@ -126,13 +126,13 @@ impl Demo {
 }
 
 #[test]
-fn the_demo_serves_its_page_which_may_connect_only_to_the_nodes() {
+fn serves_a_ui_that_can_only_connect_to_the_nodes() {
     let demo = Demo::start(2);
     let nodes = demo.nodes();
     assert_eq!(nodes.len(), 2);
     for node in &nodes {
         let url = node["url"].as_str().unwrap();
-        assert!(demo.said.contains(url), "{}", demo.said);
+        assert!(demo.banner.contains(url), "{}", demo.banner);
     }
     let state = get(demo.page, "/api/state").unwrap().json();
     let addresses = state["addresses"].as_array().unwrap();
@@ -148,19 +148,19 @@ fn the_demo_serves_its_page_which_may_connect_only_to_the_nodes() {
         ("/api/state", "application/json"),
         ("/nothing", "text/plain"),
     ] {
-        let answer = get(demo.page, path).unwrap();
+        let response = get(demo.page, path).unwrap();
         assert_eq!(
-            answer.status,
+            response.status,
             if path == "/nothing" { 404 } else { 200 },
             "{path}"
         );
         assert!(
-            answer.header("content-type").unwrap().starts_with(kind),
-            "{answer:?}"
+            response.header("content-type").unwrap().starts_with(kind),
+            "{response:?}"
         );
-        assert_eq!(answer.header("x-content-type-options"), Some("nosniff"));
-        assert_eq!(answer.header("cache-control"), Some("no-store"));
-        let policy = answer.header("content-security-policy").unwrap();
+        assert_eq!(response.header("x-content-type-options"), Some("nosniff"));
+        assert_eq!(response.header("cache-control"), Some("no-store"));
+        let policy = response.header("content-security-policy").unwrap();
         assert!(policy.contains("default-src 'self'"), "{policy}");
         let connect = policy.split("connect-src ").nth(1).unwrap();
         for url in addresses.iter().map(|url| url.as_str().unwrap()) {
@@ -179,38 +179,39 @@ fn the_demo_serves_its_page_which_may_connect_only_to_the_nodes() {
 }
 
 #[test]
-fn the_cluster_notices_nodes_that_are_stopped_killed_and_started() {
+fn the_cluster_detects_stopped_killed_and_restarted_nodes() {
     let demo = Demo::start(3);
     demo.wait_for_all(3);
-    let answer = demo.order("n1", "start");
-    assert_eq!(answer.status, 409, "n1 runs already: {answer:?}");
+    let response = demo.control("n1", "start");
+    assert_eq!(response.status, 409, "n1 is already running: {response:?}");
 
-    let answer = demo.order("n2", "stop");
-    assert_eq!(answer.status, 200, "{answer:?}");
-    wait_until(NOTICED, "the ring is without n2", || {
+    let response = demo.control("n2", "stop");
+    assert_eq!(response.status, 200, "{response:?}");
+    wait_until(DETECTION_TIMEOUT, "n2 has left the ring", || {
         !demo.is_on_the_ring("n2")
     });
     wait_until(PATIENCE, "n2 has stopped", || demo.state("n2") == "stopped");
-    assert_eq!(demo.order("n2", "stop").status, 409);
+    assert_eq!(demo.control("n2", "stop").status, 409);
 
-    // Without n1, the page has to get the state of the cluster from another node.
-    assert_eq!(demo.order("n1", "kill").status, 200);
+    // With n1 gone, the demo has to fetch the cluster state from another node.
+    assert_eq!(demo.control("n1", "kill").status, 200);
     assert_eq!(demo.state("n1"), "stopped");
-    wait_until(NOTICED, "the ring is without n1", || {
-        demo.seen("n1").is_some_and(|(state, _, _)| state == "down")
+    wait_until(DETECTION_TIMEOUT, "n1 has left the ring", || {
+        demo.member_view("n1")
+            .is_some_and(|(state, _, _)| state == "down")
     });
 
     for id in ["n1", "n2"] {
-        let answer = demo.order(id, "start");
-        assert_eq!(answer.status, 200, "{answer:?}");
+        let response = demo.control(id, "start");
+        assert_eq!(response.status, 200, "{response:?}");
     }
     demo.wait_for_all(3);
 }
 
 #[test]
-fn the_demo_serves_all_partitions_soon_after_most_nodes_run_again() {
+fn recovers_quickly_once_most_nodes_are_running_again() {
     let demo = Demo::start(3);
-    // Less than the 15 s for which a cluster without an operator waits for leases.
+    // Shorter than the 15 s that a cluster would wait for leases to expire without the demo's help.
     let wait_until_served = |absent: &[&str]| {
         wait_until(
             promised(Duration::from_secs(10)),
@@ -218,78 +219,83 @@ fn the_demo_serves_all_partitions_soon_after_most_nodes_run_again() {
             || {
                 let state = get(demo.page, "/api/state").unwrap().json();
                 let (cluster, partitions) = (&state["cluster"], &state["cluster"]["partitions"]);
-                let is_whole = partitions["unavailable"] == 0 && partitions["copying"] == json!({});
-                is_whole && cluster["majority"] == true && cluster["absent"] == json!(absent)
+                let is_replicated =
+                    partitions["unavailable"] == 0 && partitions["copying"] == json!({});
+                is_replicated && cluster["majority"] == true && cluster["absent"] == json!(absent)
             },
         );
     };
-    let order = |order: &str, ids: &[&str]| {
+    let control = |action: &str, ids: &[&str]| {
         for id in ids {
-            assert_eq!(demo.order(id, order).status, 200, "{order} {id}");
+            assert_eq!(demo.control(id, action).status, 200, "{action} {id}");
         }
     };
     demo.wait_for_all(3);
-    wait_until(PATIENCE, "all nodes vote", || {
+    wait_until(PATIENCE, "all nodes are voters", || {
         let state = get(demo.page, "/api/state").unwrap().json();
         state["cluster"]["voters"] == json!(["n1", "n2", "n3"])
     });
     wait_until_served(&[]);
-    // An ordinary failover: the node stays a member.
-    order("kill", &["n1"]);
+    // An ordinary failover, in which the node remains a member.
+    control("kill", &["n1"]);
     wait_until_served(&["n1"]);
-    order("kill", &["n2"]);
-    order("start", &["n1"]);
+    control("kill", &["n2"]);
+    control("start", &["n1"]);
     wait_until_served(&[]);
-    order("kill", &["n1", "n3"]);
-    order("start", &["n2", "n3"]);
+    control("kill", &["n1", "n3"]);
+    control("start", &["n2", "n3"]);
     wait_until_served(&[]);
 }
 
 #[test]
-fn an_added_node_joins_and_is_a_seed_of_nodes_that_start_later() {
+fn an_added_node_joins_and_seeds_later_nodes() {
     let demo = Demo::start(1);
     demo.wait_for_all(1);
-    let answer = demo.add();
-    assert_eq!(answer.status, 200, "{answer:?}");
+    let response = demo.add();
+    assert_eq!(response.status, 200, "{response:?}");
     assert_eq!(demo.nodes()[1]["id"], "n2");
     demo.wait_for_all(2);
-    // Only n2 knows n3, so n1 has to learn of n3 from n2.
-    assert_eq!(demo.order("n1", "kill").status, 200);
+    // Only n2 knows about n3, so n1 has to discover it through n2.
+    assert_eq!(demo.control("n1", "kill").status, 200);
     assert_eq!(demo.add().status, 200);
-    assert_eq!(demo.order("n1", "start").status, 200);
+    assert_eq!(demo.control("n1", "start").status, 200);
     demo.wait_for_all(3);
 }
 
 #[test]
-fn the_conversations_are_created_again_when_all_nodes_have_lost_them() {
+fn conversations_are_recreated_after_all_data_is_lost() {
     let demo = Demo::start(1);
     let admin = demo.nodes()[0]["admin"].as_str().unwrap().to_owned();
     let admin: SocketAddr = admin.strip_prefix("http://").unwrap().parse().unwrap();
     let wait_for_the_desk = || {
-        wait_until(PATIENCE, "bob has a total of three", || {
-            let list = get(admin, "/v1/users/bob/rooms").map(|answer| answer.json());
+        wait_until(PATIENCE, "bob's unread total is three", || {
+            let list = get(admin, "/v1/users/bob/rooms").map(|response| response.json());
             list.is_ok_and(|list| list["unread"] == 3 && list["rooms"][4]["last"].is_object())
         });
     };
     wait_for_the_desk();
-    // Another demo would take the range of ports while all of it is free. This is the port of a second node.
+    // Hold the second node's port. Otherwise, the whole range would be free while n1 is down, and a
+    // concurrent demo could take it.
     let _taken = std::net::TcpListener::bind((admin.ip(), admin.port() + 1)).unwrap();
-    assert_eq!(demo.order("n1", "kill").status, 200);
-    assert_eq!(demo.order("n1", "start").status, 200);
+    assert_eq!(demo.control("n1", "kill").status, 200);
+    assert_eq!(demo.control("n1", "start").status, 200);
     wait_for_the_desk();
 }
 
 #[test]
 fn a_ninth_node_is_rejected() {
     let demo = Demo::start(8);
-    let answer = demo.add();
-    assert_eq!(answer.status, 409, "{answer:?}");
-    assert!(answer.text().contains("8 nodes already"), "{answer:?}");
+    let response = demo.add();
+    assert_eq!(response.status, 409, "{response:?}");
+    assert!(
+        response.text().contains("limited to 8 nodes"),
+        "{response:?}"
+    );
     assert_eq!(demo.nodes().len(), 8);
 }
 
 #[test]
-fn the_drawn_ring_matches_the_ring_of_the_nodes() {
+fn the_drawn_ring_matches_the_real_ring() {
     let demo = Demo::start(3);
     demo.wait_for_all(3);
     let state = get(demo.page, "/api/state?key=alice&key=bob");
@@ -310,10 +316,10 @@ fn the_drawn_ring_matches_the_ring_of_the_nodes() {
     let first: SocketAddr = first.strip_prefix("ws://").unwrap().parse().unwrap();
     for user in ["alice", "bob"] {
         let target = format!("/locate?user={user}");
-        // The first node may learn of the other nodes later than they learn of it.
+        // The first node may discover the others later than they discover it.
         wait_until(promised(PATIENCE), "n1 knows the owner", || {
-            get(first, &target).is_ok_and(|answer| {
-                answer.status == 200 && answer.json()["node"] == ring["places"][user]["owner"]
+            get(first, &target).is_ok_and(|response| {
+                response.status == 200 && response.json()["node"] == ring["places"][user]["owner"]
             })
         });
     }
@@ -325,7 +331,7 @@ fn part_index(part: &Value) -> usize {
 }
 
 #[test]
-fn the_nodes_accept_the_page_under_both_of_its_host_names() {
+fn nodes_accept_both_ui_origins() {
     let demo = Demo::start(1);
     let node = demo.nodes()[0]["url"].as_str().unwrap().to_owned();
     let at: SocketAddr = node.strip_prefix("ws://").unwrap().parse().unwrap();
@@ -354,34 +360,34 @@ fn other_sites_cannot_control_the_nodes() {
         &[("Host", &host), ("Origin", "http://evil.example")],
         &[("Host", &host), ("Origin", "null")],
         &[("Host", &host)],
-        // DNS rebinding: a foreign name that resolves to this address.
+        // DNS rebinding: an attacker's host name that resolves to this address.
         &[("Host", "evil.example"), ("Origin", "http://evil.example")],
         &[("Host", "evil.example"), ("Origin", &own)],
     ];
     for headers in rejected {
         for path in ["/api/nodes/n1/kill", "/api/nodes"] {
-            let answer = demo.post(path, headers);
-            assert_eq!(answer.status, 403, "{path} {headers:?}: {answer:?}");
+            let response = demo.post(path, headers);
+            assert_eq!(response.status, 403, "{path} {headers:?}: {response:?}");
         }
     }
     assert_eq!(demo.nodes().len(), 1);
     let request = "GET /api/nodes HTTP/1.1\r\nHost: evil.example\r\nConnection: close\r\n\r\n";
     assert_eq!(exchange(demo.page, request.as_bytes()).unwrap().status, 403);
     assert_eq!(get(demo.page, "/api/nodes/n1/kill").unwrap().status, 404);
-    assert_eq!(demo.order("n9", "kill").status, 404);
-    assert_eq!(demo.order("n1", "burn").status, 404);
+    assert_eq!(demo.control("n9", "kill").status, 404);
+    assert_eq!(demo.control("n1", "burn").status, 404);
     assert_eq!(demo.state("n1"), "running");
 }
 
 #[test]
-fn a_signal_ends_the_demo_with_exit_code_0() {
+fn exits_with_code_0_on_a_signal() {
     for signal in ["-TERM", "-INT"] {
         let mut demo = Demo::start(3);
         let id = demo.process.0.id().to_string();
         let sent = Command::new("kill").args([signal, &id]).status().unwrap();
         assert!(sent.success());
         let mut code = None;
-        wait_until(3 * PATIENCE, "the demo has ended", || {
+        wait_until(3 * PATIENCE, "the demo has exited", || {
             code = demo
                 .process
                 .0
@@ -399,7 +405,7 @@ fn an_unusable_address_is_reported() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = taken.local_addr().map(|at| (taken, at)).unwrap();
     for (listen, words) in [
-        (taken.1.to_string(), "takes a free port"),
+        (taken.1.to_string(), "pick a free port"),
         ("0.0.0.0:0".to_owned(), "loopback"),
     ] {
         let mut child = command(&format!("demo --listen {listen}"))

@@ -1,4 +1,4 @@
-//! A node stops when its terminal is closed, unless it was detached from it.
+//! Tests that a node exits when its terminal is closed, unless it was detached.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)]
 
@@ -8,10 +8,10 @@ use std::time::Duration;
 use ringpost_testkit::process::{Killed, lines};
 use ringpost_testkit::{Client, Cluster, Node, PATIENCE, holds_for, http, wait_until};
 
-/// Longer than a node watches its terminal after SIGHUP.
-const A_WHILE: Duration = Duration::from_secs(4);
+/// Longer than the 3 s for which a node polls its terminal after SIGHUP.
+const OBSERVATION_PERIOD: Duration = Duration::from_secs(4);
 
-/// A node that runs in a terminal.
+/// A node running in a pseudoterminal.
 struct Session {
     terminal: Killed,
     output: Box<dyn Iterator<Item = String>>,
@@ -20,7 +20,8 @@ struct Session {
 }
 
 impl Session {
-    /// Runs a shell script in a new terminal. In the script, `"$@"` is the node's command line.
+    /// Runs a shell script in a new terminal. `"$@"` in the script expands to the node's command
+    /// line.
     fn start(script: &str) -> Self {
         let mut cluster = Cluster::reserve(1);
         let pid_file = cluster.directory.join("pid");
@@ -53,19 +54,19 @@ impl Session {
     }
 
     fn close_terminal(&mut self) {
-        // `wait` closes stdin first.
+        // `wait` closes stdin first, which makes the helper script close the terminal.
         assert!(self.terminal.0.wait().unwrap().success());
     }
 
     fn is_running(&self) -> bool {
-        // A zombie has no executable.
+        // A zombie process has no `exe` link.
         std::fs::read_link(format!("/proc/{}/exe", self.pid)).is_ok()
     }
 
     #[track_caller]
     fn assert_keeps_running(&self) {
         let node = &self.cluster.nodes[0];
-        holds_for(A_WHILE, "the node is ready", || is_ready(node));
+        holds_for(OBSERVATION_PERIOD, "the node is ready", || is_ready(node));
     }
 
     #[track_caller]
@@ -105,7 +106,7 @@ fn a_node_with_redirected_output_stops_with_its_terminal() {
 
 #[test]
 fn a_node_stops_if_sighup_arrives_before_the_terminal_is_closed() {
-    // This shell survives the hangup, so the kernel sends the node no second signal.
+    // This shell survives the hangup, so the kernel does not send the node a second SIGHUP.
     let mut session = Session::start(r#"trap : HUP; "$@"; true"#);
     session.reload();
     session.close_terminal();

@@ -1,4 +1,4 @@
-//! The `access` command and the rules file of `--access`.
+//! Tests for `ringpost access`, and for validation of the `--access` rules file.
 
 use super::configuration::TomlFile;
 use super::{output, ringpost};
@@ -25,7 +25,7 @@ send = "anyone"
 "#;
 
 #[test]
-fn the_access_command_prints_the_decision_and_its_reason() {
+fn prints_the_decision_and_its_reason() {
     let rules = TomlFile::new("access", RULES);
     let claims = r#"{"sub":"alice","rooms":{"ticket:*":"r"}}"#;
     for (line, code, words) in [
@@ -53,11 +53,11 @@ fn the_access_command_prints_the_decision_and_its_reason() {
 }
 
 #[test]
-fn the_access_command_decides_for_an_anonymous_client() {
+fn checks_anonymous_clients() {
     let rules = TomlFile::new("access-anonymous", RULES);
     for (room, code, words) in [
         ("scores", 0, r#"join = "public""#),
-        ("lobby", 1, "an anonymous client may do only"),
+        ("lobby", 1, "an anonymous client may only do"),
         ("$scores", 1, "needs a subscription token"),
     ] {
         let mut command = ringpost("access --anonymous --rules");
@@ -68,7 +68,7 @@ fn the_access_command_decides_for_an_anonymous_client() {
 }
 
 #[test]
-fn the_access_command_rejects_invalid_arguments() {
+fn rejects_invalid_arguments() {
     let broken = TomlFile::new("access-broken", "[[room]]\nnam = \"a\"");
     let broken = broken.0.to_str().unwrap();
     for (words, reason) in [
@@ -99,8 +99,8 @@ fn a_node_checks_its_rules_at_startup() {
     let (code, text, _) = check("[[room]]\nname = \"a\"");
     assert_eq!(code, 0);
     assert!(text.contains("access = "), "{text}");
-    let hidden = "[[room]]\nname = \"{user}/*\"\n[[room]]\nname = \"a/*\"\nbytes = 9";
-    let (code, _, warnings) = check(hidden);
+    let shadowed = "[[room]]\nname = \"{user}/*\"\n[[room]]\nname = \"a/*\"\nbytes = 9";
+    let (code, _, warnings) = check(shadowed);
     assert_eq!(code, 0);
     assert!(
         warnings.contains("the options of the rule \"a/*\""),

@@ -1,4 +1,4 @@
-//! The `bench` command against a real cluster, and against test nodes with faults.
+//! Tests for `ringpost bench`, against a real cluster and against fake nodes that inject faults.
 
 use std::collections::HashSet;
 use std::process::{Command, Stdio};
@@ -9,16 +9,16 @@ use ringpost_testkit::process::{Killed, lines};
 use ringpost_testkit::{Cluster, PATIENCE, promised, turn, wait_until};
 use serde_json::{Value, json};
 
-use super::bench_node::{Act, Node, message, node};
+use super::bench_node::{Action, Node, message, node};
 use super::{output, ringpost};
 
-/// Runs `bench` against a cluster of three nodes. Returns the report.
+/// Runs `bench` against a three-node cluster and returns the JSON report.
 fn report(flags: &str) -> Value {
-    report_of(&[], flags)
+    report_with_node_flags(&[], flags)
 }
 
-/// Like [`report`], with flags for the nodes.
-fn report_of(node_flags: &[&str], flags: &str) -> Value {
+/// Like [`report`], but passes extra flags to the nodes.
+fn report_with_node_flags(node_flags: &[&str], flags: &str) -> Value {
     let cluster = Cluster::of(3, node_flags);
     let nodes: Vec<_> = cluster
         .nodes
@@ -31,7 +31,8 @@ fn report_of(node_flags: &[&str], flags: &str) -> Value {
     serde_json::from_str(&out).unwrap()
 }
 
-/// Runs `bench` against a test node, with one sender and one receiver. Returns the exit code, the report and the error.
+/// Runs `bench` against a fake node with one sender and one receiver. Returns the exit code, the
+/// JSON report and stderr.
 fn run_against(node: &Node, duration: &str) -> (i32, Value, String) {
     let Node { address, .. } = node;
     let line = format!(
@@ -43,7 +44,7 @@ fn run_against(node: &Node, duration: &str) -> (i32, Value, String) {
 }
 
 /// Returns the sequence number of a message.
-fn number_of(send: &Value) -> &Value {
+fn sequence_number(send: &Value) -> &Value {
     &send["body"][2]
 }
 
@@ -54,33 +55,33 @@ fn number(report: &Value, pointer: &str) -> u64 {
         .unwrap_or_else(|| panic!("no number at {pointer}: {report}"))
 }
 
-/// Checks the report of a run without losses.
-fn assert_whole(report: &Value) {
-    assert_whole_times(report, 1);
+/// Asserts that a report shows no errors and that its numbers are consistent.
+fn assert_clean(report: &Value) {
+    assert_clean_fan_out(report, 1);
 }
 
-/// Like [`assert_whole`], if each message goes to this number of receivers.
-fn assert_whole_times(report: &Value, receivers: u64) {
+/// Like [`assert_clean`], for a run in which each message has `receivers` receivers.
+fn assert_clean_fan_out(report: &Value, receivers: u64) {
     let total = |name: &str| number(report, &format!("/total/{name}"));
     let measured = |name: &str| number(report, &format!("/measured/{name}"));
     assert_eq!(total("failed"), 0, "{report}");
     assert_eq!(total("unanswered"), 0, "{report}");
     assert_eq!(total("sent"), total("accepted"), "{report}");
     assert_eq!(total("sent") * receivers, total("delivered"), "{report}");
-    for never in ["lost", "repeated", "redelivered", "out_of_order", "foreign"] {
-        assert_eq!(total(never), 0, "{never}: {report}");
+    for counter in ["lost", "repeated", "redelivered", "out_of_order", "foreign"] {
+        assert_eq!(total(counter), 0, "{counter}: {report}");
     }
-    for some in ["sent", "accepted", "delivered"] {
+    for stage in ["sent", "accepted", "delivered"] {
         assert!(
-            measured(some) > 0 && measured(some) < total(some),
+            measured(stage) > 0 && measured(stage) < total(stage),
             "{report}"
         );
-        let rate = report["measured"][format!("{some}_per_s")]
+        let rate = report["measured"][format!("{stage}_per_s")]
             .as_f64()
             .unwrap();
         let seconds = report["measured"]["seconds"].as_f64().unwrap();
         let product = (rate * seconds).round().to_string();
-        assert_eq!(product, measured(some).to_string());
+        assert_eq!(product, measured(stage).to_string());
     }
     for latency in ["receipt", "delivery"] {
         let at = |name: &str| number(report, &format!("/latency_us/{latency}/{name}"));
@@ -94,7 +95,7 @@ fn assert_whole_times(report: &Value, receivers: u64) {
 fn a_closed_loop_loses_nothing_and_its_numbers_add_up() {
     let report =
         report("--qos 0 --senders 5 --receivers 20 --window 4 --warmup 1s --duration 1s --seed 7");
-    assert_whole(&report);
+    assert_clean(&report);
     assert_eq!(report["mode"], "closed");
     assert_eq!(number(&report, "/seed"), 7);
     assert_eq!(number(&report, "/connections/opened"), 25);
@@ -108,9 +109,9 @@ fn an_open_loop_holds_its_rate() {
     let report = report(
         "--mode open --rate 500 --qos 0 --senders 5 --receivers 5 --warmup 1s --duration 1s",
     );
-    assert_whole(&report);
+    assert_clean(&report);
     assert_eq!(number(&report, "/rate"), 500);
-    // The run takes 2 s. The last messages may be due too late to be sent before its end.
+    // The run lasts 2 s. The last few messages may be scheduled too late to be sent.
     let (sent, not_sent) = (
         number(&report, "/total/sent"),
         number(&report, "/total/not_sent"),
@@ -122,11 +123,11 @@ fn an_open_loop_holds_its_rate() {
 }
 
 #[test]
-fn all_members_of_a_room_get_its_messages_on_any_node() {
+fn room_messages_reach_all_receivers_on_any_node() {
     let report = report(
         "--rooms 3 --receivers 24 --senders 4 --window 2 --warmup 1s --duration 1s --seed 7",
     );
-    assert_whole_times(&report, 8);
+    assert_clean_fan_out(&report, 8);
     assert_eq!(number(&report, "/rooms"), 3);
     assert_eq!(number(&report, "/connections/opened"), 28);
 }
@@ -137,7 +138,7 @@ fn an_open_loop_with_qos_0_loads_a_room_at_its_rate() {
         "--rooms 1 --receivers 10 --senders 2 --mode open --rate 100 --qos 0 --warmup 1s \
          --duration 1s",
     );
-    assert_whole_times(&report, 10);
+    assert_clean_fan_out(&report, 10);
     let (sent, not_sent) = (
         number(&report, "/total/sent"),
         number(&report, "/total/not_sent"),
@@ -146,12 +147,12 @@ fn an_open_loop_with_qos_0_loads_a_room_at_its_rate() {
 }
 
 #[test]
-fn all_receivers_get_messages_to_everyone() {
-    let report = report_of(
+fn broadcasts_reach_all_receivers() {
+    let report = report_with_node_flags(
         &["--clients-may-broadcast"],
         "--everyone --qos 0 --receivers 10 --senders 2 --window 1 --warmup 1s --duration 1s",
     );
-    assert_whole_times(&report, 10);
+    assert_clean_fan_out(&report, 10);
     assert_eq!(report["everyone"], true);
 }
 
@@ -159,8 +160,8 @@ fn all_receivers_get_messages_to_everyone() {
 fn room_messages_that_miss_some_members_count_as_lost() {
     let _turn = turn();
     let node = node(|request| match request["type"].as_str() {
-        Some("join") => Act::Join,
-        _ => Act::Deliver(vec![message(request)]),
+        Some("join") => Action::Join,
+        _ => Action::Deliver(vec![message(request)]),
     });
     let Node { address, .. } = &node;
     let line = format!(
@@ -221,13 +222,13 @@ fn a_remote_target_is_rejected_without_the_yes_flag() {
 
 #[test]
 fn an_unreachable_target_is_reported_with_exit_code_1() {
-    // No server listens on port 1, because it is below the ports that the system assigns.
-    let free = "127.0.0.1:1";
+    // Port 1 is below the ephemeral range, so no other test can be listening on it.
+    let closed = "127.0.0.1:1";
     for flags in ["", "--mode storm --connections 3 --json"] {
-        let (code, out, error) = output(&mut ringpost(&format!("bench --node {free} {flags}")));
+        let (code, out, error) = output(&mut ringpost(&format!("bench --node {closed} {flags}")));
         assert_eq!(code, 1, "{out}");
         assert!(
-            error.contains(&format!("cannot connect to {free}")),
+            error.contains(&format!("cannot connect to {closed}")),
             "{error}"
         );
         if flags.contains("storm") {
@@ -238,26 +239,26 @@ fn an_unreachable_target_is_reported_with_exit_code_1() {
 }
 
 #[test]
-fn failures_are_counted_by_their_codes() {
+fn failures_are_counted_by_code() {
     let _turn = turn();
-    let (code, report, error) = run_against(&node(|_| Act::Fail("inbox_full")), "1s");
+    let (code, report, error) = run_against(&node(|_| Action::Fail("inbox_full")), "1s");
     assert!(code == 1 && error.contains("inbox_full"), "{error}");
     let failed = number(&report, "/total/failed");
     assert_eq!(failed, number(&report, "/failures/inbox_full"));
-    // A sender pauses after a failure.
+    // The sender pauses for 10 ms after each failure.
     assert!((1..=101).contains(&failed), "{report}");
 }
 
 #[test]
-fn without_json_the_report_is_a_table_with_the_command_and_the_seed() {
+fn the_text_report_includes_the_command_and_the_seed() {
     let _turn = turn();
-    let Node { address, .. } = node(|send| Act::Deliver(vec![message(send)]));
+    let Node { address, .. } = node(|send| Action::Deliver(vec![message(send)]));
     for (flags, names) in [
         (
             "--senders 1 --receivers 1 --warmup 0",
             "delivered|lost|send to receipt",
         ),
-        ("--mode storm --connections 1", "held to the end|to welcome"),
+        ("--mode storm --connections 1", "held open|handshake"),
     ] {
         let line = format!("bench --node {address} --duration 1s --seed 7 {flags}");
         let (code, out, error) = output(&mut ringpost(&line));
@@ -271,11 +272,11 @@ fn without_json_the_report_is_a_table_with_the_command_and_the_seed() {
 #[test]
 fn accepted_messages_that_never_arrive_count_as_lost() {
     let _turn = turn();
-    let every_second = |send: &Value| {
-        let odd = number_of(send).as_u64().unwrap() % 2 == 1;
-        Act::Deliver(if odd { vec![] } else { vec![message(send)] })
+    let drop_every_other = |send: &Value| {
+        let odd = sequence_number(send).as_u64().unwrap() % 2 == 1;
+        Action::Deliver(if odd { vec![] } else { vec![message(send)] })
     };
-    let (code, report, error) = run_against(&node(every_second), "2s");
+    let (code, report, error) = run_against(&node(drop_every_other), "2s");
     assert!(code == 1 && error.contains("were lost"), "{error}");
     let total = |name: &str| number(&report, &format!("/total/{name}"));
     assert!(total("lost") > 0, "{report}");
@@ -283,22 +284,22 @@ fn accepted_messages_that_never_arrive_count_as_lost() {
 }
 
 #[test]
-fn repeated_and_reordered_messages_are_counted() {
+fn duplicated_and_reordered_messages_are_counted() {
     let _turn = turn();
-    let twice = |send: &Value| Act::Deliver(vec![message(send), message(send)]);
+    let twice = |send: &Value| Action::Deliver(vec![message(send), message(send)]);
     let (code, report, _) = run_against(&node(twice), "2s");
     let repeated = number(&report, "/total/repeated");
     assert!(code == 1 && repeated > 0, "{report}");
     assert_eq!(repeated, number(&report, "/total/delivered"));
     assert_eq!(number(&report, "/total/lost"), 0);
 
-    let mut kept = None;
+    let mut held = None;
     let swapped = move |send: &Value| {
-        let before = kept.take();
-        if before.is_none() {
-            kept = Some(message(send));
+        let previous = held.take();
+        if previous.is_none() {
+            held = Some(message(send));
         }
-        Act::Deliver(before.map_or(vec![], |before| vec![message(send), before]))
+        Action::Deliver(previous.map_or(vec![], |previous| vec![message(send), previous]))
     };
     let (code, report, _) = run_against(&node(swapped), "2s");
     assert!(
@@ -309,27 +310,27 @@ fn repeated_and_reordered_messages_are_counted() {
 }
 
 #[test]
-fn messages_without_a_receipt_are_repeated_with_their_ids_after_a_reconnect() {
+fn in_flight_messages_are_resent_with_the_same_ids_after_a_reconnect() {
     let _turn = turn();
     let sends = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&sends);
-    let broken_once = move |send: &Value| {
+    let disconnect_once = move |send: &Value| {
         let mut seen = seen.lock().unwrap();
         seen.push(send.clone());
         if seen.len() == 3 {
-            Act::Break
+            Action::Disconnect
         } else {
-            Act::Deliver(vec![message(send)])
+            Action::Deliver(vec![message(send)])
         }
     };
-    let (code, report, error) = run_against(&node(broken_once), "4s");
+    let (code, report, error) = run_against(&node(disconnect_once), "4s");
     assert_eq!(code, 0, "{error}");
     assert_eq!(number(&report, "/connections/reconnects"), 1);
     assert_eq!(number(&report, "/total/lost"), 0);
     let sends = sends.lock().unwrap();
     assert!(sends.len() > 4, "{sends:?}");
     assert_eq!(sends[2], sends[3]);
-    let mut numbers: Vec<_> = sends.iter().map(number_of).collect();
+    let mut numbers: Vec<_> = sends.iter().map(sequence_number).collect();
     numbers.remove(2);
     assert!((0..numbers.len()).all(|n| *numbers[n] == n), "{numbers:?}");
 }
@@ -338,18 +339,18 @@ fn messages_without_a_receipt_are_repeated_with_their_ids_after_a_reconnect() {
 fn a_redirected_sender_reconnects_and_loses_nothing() {
     let _turn = turn();
     let mut ids = HashSet::new();
-    let moving = move |send: &Value| {
-        // A move may repeat a message. Nodes recognise that.
+    let redirect_once = move |send: &Value| {
+        // A sender may resend a message after a redirect. Deduplicate it, as a real node would.
         if !ids.insert(send["id"].to_string()) {
-            return Act::Deliver(vec![]);
+            return Action::Deliver(vec![]);
         }
         if ids.len() == 3 {
-            Act::MoveSender
+            Action::RedirectSender
         } else {
-            Act::Deliver(vec![message(send)])
+            Action::Deliver(vec![message(send)])
         }
     };
-    let node = node(moving);
+    let node = node(redirect_once);
     let (code, report, error) = run_against(&node, "4s");
     assert_eq!(code, 0, "{error}");
     for name in ["moves", "reconnects"] {
@@ -370,17 +371,17 @@ fn a_receiver_sends_acks_and_resumes_from_its_position() {
     let positioned = move |request: &Value| {
         if request["type"] == "ack" {
             seen.lock().unwrap().push(request.clone());
-            return Act::Ignore;
+            return Action::Ignore;
         }
         if offset == 70 && !moved {
             moved = true;
-            return Act::MoveReceiver;
+            return Action::RedirectReceiver;
         }
         offset += 1;
         let mut message = message(request);
         message["epoch"] = json!("e-1");
         message["offset"] = json!(offset);
-        Act::Deliver(vec![message])
+        Action::Deliver(vec![message])
     };
     let node = node(positioned);
     let (code, report, error) = run_against(&node, "5s");
@@ -391,11 +392,12 @@ fn a_receiver_sends_acks_and_resumes_from_its_position() {
         let offset = ack["offset"].as_u64().expect("an offset");
         let expected = json!({"type": "ack", "stream": "inbox", "epoch": "e-1", "offset": offset});
         assert_eq!(ack, &expected);
-        steps.push(offset.checked_sub(acked).expect("acks never go back"));
+        steps.push(offset.checked_sub(acked).expect("acks are monotonic"));
         acked = offset;
     }
     assert!(acked > 70, "{report}");
-    // An ack is due after 64 messages or 100 ms. A timer sends it, and on a busy machine a single one may be late.
+    // An ack is due after 64 messages or 100 ms. Check the median, because a timer sends the acks
+    // and may fire late on a busy machine.
     steps.sort_unstable();
     assert!(steps[steps.len() / 2] <= 2 * 64, "{steps:?}");
     let handshakes = node.handshakes.lock().unwrap();
@@ -409,7 +411,7 @@ fn a_receiver_sends_acks_and_resumes_from_its_position() {
 #[test]
 fn an_interrupted_benchmark_prints_its_report() {
     let _turn = turn();
-    let Node { address, .. } = node(|send| Act::Deliver(vec![message(send)]));
+    let Node { address, .. } = node(|send| Action::Deliver(vec![message(send)]));
     let line = format!(
         "bench --node {address} --senders 1 --receivers 1 --warmup 0 --duration 1h --progress \
          --json"
@@ -417,10 +419,12 @@ fn an_interrupted_benchmark_prints_its_report() {
     let mut command = ringpost(&line);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut bench = Killed(command.spawn().unwrap());
-    let mut said = lines(bench.0.stderr.take().unwrap());
+    let mut stderr = lines(bench.0.stderr.take().unwrap());
     let report = lines(bench.0.stdout.take().unwrap());
-    // On a busy machine the first second may have no delivery.
-    let progress = said.find(|line| !line.contains(" 0 delivered/s")).unwrap();
+    // On a busy machine, nothing may be delivered in the first second.
+    let progress = stderr
+        .find(|line| !line.contains(" 0 delivered/s"))
+        .unwrap();
     assert!(progress.contains("delivered/s"), "{progress}");
     let id = bench.0.id().to_string();
     assert!(
@@ -431,7 +435,7 @@ fn an_interrupted_benchmark_prints_its_report() {
             .success()
     );
     let mut status = None;
-    wait_until(3 * PATIENCE, "the benchmark has ended", || {
+    wait_until(3 * PATIENCE, "the benchmark has exited", || {
         status = bench.0.try_wait().unwrap();
         status.is_some()
     });

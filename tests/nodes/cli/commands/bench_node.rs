@@ -1,4 +1,4 @@
-//! A test node with scripted answers, for one sender and one receiver.
+//! A fake node with scripted responses, which serves one sender and one receiver.
 
 use std::io::Write;
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -7,47 +7,48 @@ use std::thread;
 
 use serde_json::{Value, json};
 
-use super::clients::{head_of, masked_text, switching};
+use super::clients::{read_head, read_text_frame, upgrade_response};
 
-/// The node's answer to a request.
-pub enum Act {
-    /// Sends these messages to the receiver, and then a receipt to the sender.
+/// How the fake node responds to a request.
+pub enum Action {
+    /// Sends these messages to the receiver, followed by a receipt to the sender.
     Deliver(Vec<Value>),
-    /// Sends the sender a receipt with this error code.
+    /// Sends a failed receipt with this error code.
     Fail(&'static str),
     /// Closes the sender's connection.
-    Break,
+    Disconnect,
     /// Redirects the sender to this node, and then delivers the message.
-    MoveSender,
+    RedirectSender,
     /// Redirects the receiver to this node, and delivers the message to its new connection.
-    MoveReceiver,
+    RedirectReceiver,
     /// Confirms a join.
     Join,
     /// Sends nothing.
     Ignore,
 }
 
-/// Decides the answer to each request, in the order of the requests.
-type Behave = Box<dyn FnMut(&Value) -> Act + Send>;
+/// Chooses the response to each request. Called in request order.
+type Script = Box<dyn FnMut(&Value) -> Action + Send>;
 
-/// A test node, which runs until the test process ends.
+/// A fake node. It runs until the test process exits.
 #[derive(Clone)]
 pub struct Node {
     pub address: String,
-    /// Request lines of all handshakes.
+    /// The request line of every handshake so far.
     pub handshakes: Arc<Mutex<Vec<String>>>,
-    behave: Arc<Mutex<Behave>>,
-    /// The receiver's connection, and a signal that it has connected.
+    script: Arc<Mutex<Script>>,
+    /// The receiver's current connection, and a condition variable that is notified when it
+    /// connects.
     receiver: Arc<(Mutex<Option<TcpStream>>, Condvar)>,
 }
 
-/// Starts a test node. `behave` decides its answers.
-pub fn node(behave: impl FnMut(&Value) -> Act + Send + 'static) -> Node {
+/// Starts a fake node that responds as `script` specifies.
+pub fn node(script: impl FnMut(&Value) -> Action + Send + 'static) -> Node {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let started = Node {
         address: listener.local_addr().unwrap().to_string(),
         handshakes: Arc::default(),
-        behave: Arc::new(Mutex::new(Box::new(behave))),
+        script: Arc::new(Mutex::new(Box::new(script))),
         receiver: Arc::default(),
     };
     let node = started.clone();
@@ -60,7 +61,7 @@ pub fn node(behave: impl FnMut(&Value) -> Act + Send + 'static) -> Node {
     started
 }
 
-/// Returns the message that a send request delivers.
+/// Builds the `message` event that a send request would deliver.
 pub fn message(send: &Value) -> Value {
     let stream = match send["to"]["room"].as_str() {
         Some(room) => format!("room:{room}"),
@@ -72,67 +73,69 @@ pub fn message(send: &Value) -> Value {
 
 impl Node {
     fn serve(&self, mut stream: TcpStream) {
-        let head = head_of(&mut stream);
+        let head = read_head(&mut stream);
         let handshake = head.lines().next().unwrap().to_owned();
         let is_receiver = handshake.contains("-r0");
         self.handshakes.lock().unwrap().push(handshake);
-        stream.write_all(switching(&head).as_bytes()).unwrap();
-        say(
+        stream
+            .write_all(upgrade_response(&head).as_bytes())
+            .unwrap();
+        write_frame(
             &mut stream,
             &json!({"node": "n", "user": "u", "type": "welcome"}),
         );
         if is_receiver {
-            let (stream_now, came) = &*self.receiver;
-            *stream_now.lock().unwrap() = Some(stream.try_clone().unwrap());
-            came.notify_all();
+            let (current, connected) = &*self.receiver;
+            *current.lock().unwrap() = Some(stream.try_clone().unwrap());
+            connected.notify_all();
         }
-        while let Some(request) = masked_text(&mut stream) {
+        while let Some(request) = read_text_frame(&mut stream) {
             let id = &request["id"];
             let accepted = json!({"type": "receipt", "id": id, "status": "accepted", "copies": 2});
-            let act = self.behave.lock().unwrap()(&request);
-            match act {
-                Act::Deliver(messages) => {
+            let action = self.script.lock().unwrap()(&request);
+            match action {
+                Action::Deliver(messages) => {
                     self.deliver(&messages);
-                    say(&mut stream, &accepted);
+                    write_frame(&mut stream, &accepted);
                 }
-                Act::Fail(code) => {
+                Action::Fail(code) => {
                     let error = json!({"code": code, "message": "no", "retry": false});
                     let receipt =
                         json!({"type": "receipt", "id": id, "status": "failed", "error": error});
-                    say(&mut stream, &receipt);
+                    write_frame(&mut stream, &receipt);
                 }
-                Act::Break => break,
-                Act::MoveSender => {
-                    say(&mut stream, &self.redirect("u-s0"));
+                Action::Disconnect => break,
+                Action::RedirectSender => {
+                    write_frame(&mut stream, &self.redirect("u-s0"));
                     self.deliver(&[message(&request)]);
-                    say(&mut stream, &accepted);
+                    write_frame(&mut stream, &accepted);
                 }
-                Act::MoveReceiver => {
+                Action::RedirectReceiver => {
                     let moved = self.receiver.0.lock().unwrap().take();
-                    say(&mut moved.unwrap(), &self.redirect("u-r0"));
+                    write_frame(&mut moved.unwrap(), &self.redirect("u-r0"));
                     self.deliver(&[message(&request)]);
-                    say(&mut stream, &accepted);
+                    write_frame(&mut stream, &accepted);
                 }
-                Act::Join => {
+                Action::Join => {
                     let joined = json!({"type": "receipt", "id": id, "status": "joined",
                         "epoch": "e", "offset": 0});
-                    say(&mut stream, &joined);
+                    write_frame(&mut stream, &joined);
                 }
-                Act::Ignore => {}
+                Action::Ignore => {}
             }
         }
         // The client may have closed the connection already.
         let _ = stream.shutdown(Shutdown::Both);
     }
 
-    /// Sends messages to the receiver. Waits until it is connected.
+    /// Waits until the receiver is connected, and sends it the messages.
     fn deliver(&self, messages: &[Value]) {
-        let (receiver, came) = &*self.receiver;
+        let (receiver, connected) = &*self.receiver;
         let receiver = receiver.lock().unwrap();
-        let mut receiver = came
+        let mut receiver = connected
             .wait_while(receiver, |stream| stream.is_none())
             .unwrap();
-        // One write, so that the receiver reads all messages together.
+        // Use a single write, so that the receiver reads the messages together.
         let frames: Vec<u8> = messages.iter().flat_map(frame).collect();
         let _ = receiver.as_mut().unwrap().write_all(&frames);
     }
@@ -144,7 +147,7 @@ impl Node {
 }
 
 /// Writes a text frame. Ignores errors, because the client may have closed the connection.
-fn say(stream: &mut TcpStream, message: &Value) {
+fn write_frame(stream: &mut TcpStream, message: &Value) {
     let _ = stream.write_all(&frame(message));
 }
 

@@ -1,10 +1,10 @@
-//! `serve --check` reads the configured files and warns of unsafe settings.
+//! Tests that `serve --check` validates the configured files and warns about unsafe settings.
 
 use std::path::PathBuf;
 
 use super::{output, ringpost};
 
-/// A file that only its owner may read, deleted when dropped.
+/// A temporary file that only its owner can read. Deleted on drop.
 pub struct Secret(pub PathBuf);
 
 impl Secret {
@@ -35,7 +35,7 @@ impl Drop for Secret {
 const CHECK: &str = "serve --check --id n1 --insecure-users";
 
 #[test]
-fn an_invalid_file_is_rejected_with_the_name_of_its_flag() {
+fn an_invalid_file_is_reported_with_its_flag() {
     let short = Secret::new("short", "short\n");
     let long = Secret::new("long", "0123456789abcdef0123456789abcdef");
     for (flag, words) in [
@@ -66,11 +66,11 @@ fn an_invalid_file_is_rejected_with_the_name_of_its_flag() {
     let mut command = ringpost("serve --id n1 --insecure-users --peer-listen 127.0.0.1:0");
     command.arg("--cluster-secret-file").arg(&short.0);
     let (code, _, error) = output(&mut command);
-    assert_eq!(code, 2, "a node does not start either: {error}");
+    assert_eq!(code, 2, "the node should also fail to start: {error}");
 }
 
 #[test]
-fn unsafe_settings_give_warnings_and_no_error() {
+fn unsafe_settings_warn_but_do_not_fail() {
     let lines = |error: &str| -> Vec<String> {
         assert!(
             error.lines().all(|line| line.starts_with("# warning: ")),
@@ -82,8 +82,8 @@ fn unsafe_settings_give_warnings_and_no_error() {
     let (code, out, error) = output(&mut ringpost(&line));
     assert_eq!(code, 0, "{error}");
     assert!(out.starts_with("# ok"), "{out}");
-    let warned = lines(&error);
-    assert_eq!(warned.len(), 4, "{warned:?}");
+    let warnings = lines(&error);
+    assert_eq!(warnings.len(), 4, "{warnings:?}");
     for words in [
         "--insecure-users",
         "--cluster-secret-file",
@@ -91,8 +91,8 @@ fn unsafe_settings_give_warnings_and_no_error() {
         "ws://",
     ] {
         assert!(
-            warned.iter().any(|line| line.contains(words)),
-            "{words}: {warned:?}"
+            warnings.iter().any(|line| line.contains(words)),
+            "{words}: {warnings:?}"
         );
     }
     let secret = Secret::new("secret", "0123456789abcdef0123456789abcdef");
@@ -103,19 +103,23 @@ fn unsafe_settings_give_warnings_and_no_error() {
         command.arg("--api-keys-file").arg(&keys.0);
         output(&mut command)
     };
-    let warned = lines(&safer().2);
-    assert_eq!(warned.len(), 1, "only --insecure-users is left: {warned:?}");
+    let warnings = lines(&safer().2);
+    assert_eq!(
+        warnings.len(),
+        1,
+        "only --insecure-users is left: {warnings:?}"
+    );
     #[cfg(unix)]
     {
         keys.chmod(0o644);
-        let warned = lines(&safer().2);
-        assert_eq!(warned.len(), 2, "{warned:?}");
-        assert!(warned[1].contains("--api-keys-file") && warned[1].contains("chmod"));
+        let warnings = lines(&safer().2);
+        assert_eq!(warnings.len(), 2, "{warnings:?}");
+        assert!(warnings[1].contains("--api-keys-file") && warnings[1].contains("chmod"));
     }
 }
 
 #[test]
-fn a_certificate_that_nobody_would_accept_is_rejected() {
+fn rejects_expired_future_and_untrusted_certificates() {
     let key = rcgen::KeyPair::generate().unwrap();
     let key_file = Secret::new("certificate-key", &key.serialize_pem());
     let certificate = |name: &str, years: [i32; 2]| {
@@ -135,7 +139,7 @@ fn a_certificate_that_nobody_would_accept_is_rejected() {
         ("peer", &valid, None),
         ("tls", &expired, Some("has expired")),
         ("admin-tls", &future, Some("not valid yet")),
-        ("peer", &other, Some("--peer-ca would refuse")),
+        ("peer", &other, Some("--peer-ca would reject")),
     ] {
         let mut command = ringpost(CHECK);
         command.arg(format!("--{kind}-cert")).arg(&file.0);
@@ -150,12 +154,12 @@ fn a_certificate_that_nobody_would_accept_is_rejected() {
 }
 
 #[test]
-fn the_check_finds_what_else_would_prevent_a_start() {
+fn reports_other_problems_that_would_prevent_startup() {
     let (code, _, error) = output(ringpost(CHECK).env("RUST_LOG", "ringpost=loud"));
     assert!(code == 2 && error.contains("RUST_LOG"), "{error}");
     let (code, _, error) = output(ringpost(CHECK).args(["--api-keys-file", "/dev/zero"]));
     assert!(code == 2 && error.contains("--api-keys-file"), "{error}");
-    // An address for documentation (RFC 5737).
+    // This address is reserved for documentation (RFC 5737), so no machine has it.
     let (code, _, error) = output(ringpost(CHECK).args(["--listen", "203.0.113.9:7001"]));
     assert!(
         code == 0 && error.contains("does not have this address"),

@@ -1,4 +1,4 @@
-//! The `locate`, `status` and `send` commands against scripted servers.
+//! Tests for `locate`, `status` and `send`, mostly against scripted servers.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -12,23 +12,24 @@ use super::checking::Secret;
 use super::serving::Serving;
 use super::{output, ringpost};
 
-/// Starts a server that gives each connection the next answer. Its thread returns the request heads.
-fn server(answers: Vec<String>) -> (String, thread::JoinHandle<Vec<String>>) {
+/// Starts an HTTP server that replies to each connection with the next response. Returns its
+/// address and a thread that yields the request heads.
+fn server(responses: Vec<String>) -> (String, thread::JoinHandle<Vec<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let heads = thread::spawn(move || {
-        let answer = |answer: String| {
+        let respond = |response: String| {
             let (mut stream, _) = listener.accept().unwrap();
-            let head = head_of(&mut stream);
-            stream.write_all(answer.as_bytes()).unwrap();
+            let head = read_head(&mut stream);
+            stream.write_all(response.as_bytes()).unwrap();
             head
         };
-        answers.into_iter().map(answer).collect()
+        responses.into_iter().map(respond).collect()
     });
     (address, heads)
 }
 
-pub fn head_of(stream: &mut TcpStream) -> String {
+pub fn read_head(stream: &mut TcpStream) -> String {
     stream
         .set_read_timeout(Some(Duration::from_secs(10)))
         .unwrap();
@@ -86,7 +87,7 @@ fn locate_prints_a_row_for_each_user_and_reports_failures() {
 }
 
 #[test]
-fn status_and_locate_name_the_right_address_after_a_404() {
+fn status_and_locate_suggest_the_right_port_after_a_404() {
     let (node, _) = server(vec![http("404 Not Found", ""), http("404 Not Found", "")]);
     let (code, _, error) = output(ringpost("status --node").arg(&node));
     assert!(code == 1 && error.contains("--admin-listen"), "{error}");
@@ -95,7 +96,7 @@ fn status_and_locate_name_the_right_address_after_a_404() {
 }
 
 #[test]
-fn the_error_for_a_wrong_port_or_scheme_names_the_right_one() {
+fn errors_for_a_wrong_port_or_scheme_include_a_hint() {
     let keys = Secret::new("wrong-port", "0123456789abcdef");
     let nodes = [
         String::new(),
@@ -133,24 +134,24 @@ fn the_error_for_a_wrong_port_or_scheme_names_the_right_one() {
 
 #[test]
 fn an_unreachable_node_is_reported_with_exit_code_1() {
-    // No server listens on port 1, because it is below the ports that the system assigns.
-    let free = "127.0.0.1:1";
+    // Port 1 is below the ephemeral range, so no other test can be listening on it.
+    let closed = "127.0.0.1:1";
     for line in [
-        format!("status --node http://{free}"),
-        format!("locate --node {free} alice"),
-        format!("send --node ws://{free} --from a --to b hi"),
+        format!("status --node http://{closed}"),
+        format!("locate --node {closed} alice"),
+        format!("send --node ws://{closed} --from a --to b hi"),
     ] {
         let (code, out, error) = output(&mut ringpost(&line));
         assert_eq!((code, out.as_str()), (1, ""), "{line}");
         assert!(
-            error.contains(&format!("cannot connect to {free}")),
+            error.contains(&format!("cannot connect to {closed}")),
             "{error}"
         );
     }
 }
 
 #[test]
-fn send_times_out_if_the_server_never_answers() {
+fn send_times_out_if_the_server_never_responds() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let line = format!("send --node {address} --from a --to b --timeout 200ms hi");
@@ -196,34 +197,37 @@ fn send_follows_a_redirect_by_its_body_or_its_location_header() {
     }
 }
 
-/// Returns the answer to a message.
-type Answer = fn(&serde_json::Value) -> String;
+/// Builds the reply to a request.
+type Reply = fn(&serde_json::Value) -> String;
 
-/// Starts a server for one WebSocket connection. Sends `said`, then answers the first message and returns it.
+/// Starts a server that accepts one WebSocket connection, sends `greetings`, and replies to the
+/// first request. Returns its address and a thread that yields that request.
 fn websocket(
-    said: Vec<String>,
-    answer: impl Fn(&serde_json::Value) -> String + Send + 'static,
+    greetings: Vec<String>,
+    reply: impl Fn(&serde_json::Value) -> String + Send + 'static,
 ) -> (String, thread::JoinHandle<Option<serde_json::Value>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let got = thread::spawn(move || {
+    let request = thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
-        let head = head_of(&mut stream);
-        stream.write_all(switching(&head).as_bytes()).unwrap();
-        for text in said {
+        let head = read_head(&mut stream);
+        stream
+            .write_all(upgrade_response(&head).as_bytes())
+            .unwrap();
+        for text in greetings {
             stream.write_all(&short_text_frame(&text)).unwrap();
         }
-        let message = masked_text(&mut stream)?;
+        let message = read_text_frame(&mut stream)?;
         stream
-            .write_all(&short_text_frame(&answer(&message)))
+            .write_all(&short_text_frame(&reply(&message)))
             .unwrap();
         Some(message)
     });
-    (address, got)
+    (address, request)
 }
 
-/// Returns the response head that accepts a handshake.
-pub fn switching(request: &str) -> String {
+/// Builds the `101 Switching Protocols` response to a handshake request.
+pub fn upgrade_response(request: &str) -> String {
     let field = |name: &str| {
         let mut lines = request.lines().filter_map(|line| line.split_once(": "));
         lines
@@ -247,8 +251,8 @@ fn short_text_frame(text: &str) -> Vec<u8> {
     [&[0x81, u8::try_from(text.len()).unwrap()], text.as_bytes()].concat()
 }
 
-/// Reads a text frame of a client, up to 64 KiB. Returns `None` at the end of the connection or for another frame.
-pub fn masked_text(stream: &mut TcpStream) -> Option<serde_json::Value> {
+/// Reads a masked text frame of up to 64 KiB. Returns `None` on EOF or for any other kind of frame.
+pub fn read_text_frame(stream: &mut TcpStream) -> Option<serde_json::Value> {
     let mut head = [0; 2];
     stream.read_exact(&mut head).ok()?;
     if head[0] != 0x81 {
@@ -273,63 +277,69 @@ pub fn masked_text(stream: &mut TcpStream) -> Option<serde_json::Value> {
 
 const WELCOME: &str = r#"{"type":"welcome","user":"a","session":"1","node":"n1"}"#;
 
-fn sent(got: &serde_json::Value) -> String {
-    format!(r#"{{"type":"receipt","id":{},"status":"sent"}}"#, got["id"])
-}
-
-fn accepted(got: &serde_json::Value) -> String {
+fn sent(request: &serde_json::Value) -> String {
     format!(
-        r#"{{"type":"receipt","id":{},"status":"accepted","copies":2}}"#,
-        got["id"]
+        r#"{{"type":"receipt","id":{},"status":"sent"}}"#,
+        request["id"]
     )
 }
 
-fn failed(got: &serde_json::Value) -> String {
+fn accepted(request: &serde_json::Value) -> String {
+    format!(
+        r#"{{"type":"receipt","id":{},"status":"accepted","copies":2}}"#,
+        request["id"]
+    )
+}
+
+fn failed(request: &serde_json::Value) -> String {
     format!(
         r#"{{"type":"receipt","id":{},"status":"failed"}}"#,
-        got["id"]
+        request["id"]
     )
 }
 
 #[test]
 fn send_prints_its_receipt_and_sets_the_exit_code() {
-    let answers: [(&str, i32, Answer, i32); 4] = [
+    let cases: [(&str, i32, Reply, i32); 4] = [
         ("", 1, accepted, 0),
         ("--qos 1", 1, failed, 1),
         ("--qos 0", 0, sent, 0),
         ("--qos 0", 0, failed, 1),
     ];
-    for (flag, qos, answer, expected) in answers {
+    for (flag, qos, reply, expected) in cases {
         let other = r#"{"type":"receipt","id":"other","status":"failed"}"#;
-        let (node, got) = websocket(vec![WELCOME.into(), other.into()], answer);
+        let (node, request) = websocket(vec![WELCOME.into(), other.into()], reply);
         let line = format!("send --node {node} --from a --to b {flag} --json-body");
         let mut command = ringpost(&line);
         let (code, out, error) = output(command.arg(r#"{"n":1}"#));
         assert_eq!(code, expected, "{error}");
-        let got = got.join().unwrap().unwrap();
-        assert_eq!(out.trim(), answer(&got));
-        assert_eq!((&got["type"], &got["qos"]), (&"send".into(), &qos.into()));
-        assert_eq!(got["to"], serde_json::json!({"user": "b"}));
-        assert_eq!(got["body"], serde_json::json!({"n": 1}));
+        let request = request.join().unwrap().unwrap();
+        assert_eq!(out.trim(), reply(&request));
+        assert_eq!(
+            (&request["type"], &request["qos"]),
+            (&"send".into(), &qos.into())
+        );
+        assert_eq!(request["to"], serde_json::json!({"user": "b"}));
+        assert_eq!(request["body"], serde_json::json!({"n": 1}));
     }
 }
 
 #[test]
-fn send_sends_to_a_room_or_to_everyone_and_prints_the_receipt() {
+fn send_supports_rooms_and_broadcasts() {
     let room = serde_json::json!({"room": "lobby"});
-    let answers: [(&str, serde_json::Value, i32, Answer); 3] = [
+    let cases: [(&str, serde_json::Value, i32, Reply); 3] = [
         ("--to-room lobby", room.clone(), 1, accepted),
         ("--to-room lobby --qos 0", room, 0, sent),
         ("--everyone", "everyone".into(), 0, sent),
     ];
-    for (flags, to, qos, answer) in answers {
-        let (node, got) = websocket(vec![WELCOME.into()], answer);
+    for (flags, to, qos, reply) in cases {
+        let (node, request) = websocket(vec![WELCOME.into()], reply);
         let line = format!("send --node {node} --from a {flags} hi");
         let (code, out, error) = output(&mut ringpost(&line));
         assert_eq!(code, 0, "{error}");
-        let got = got.join().unwrap().unwrap();
-        assert_eq!(out.trim(), answer(&got));
-        assert_eq!((&got["to"], &got["qos"]), (&to, &qos.into()));
+        let request = request.join().unwrap().unwrap();
+        assert_eq!(out.trim(), reply(&request));
+        assert_eq!((&request["to"], &request["qos"]), (&to, &qos.into()));
     }
 }
 
@@ -350,24 +360,24 @@ fn send_needs_exactly_one_recipient() {
 
 #[test]
 fn send_follows_a_redirect_message() {
-    let (owner, owner_got) = websocket(vec![WELCOME.into()], sent);
+    let (owner, owner_request) = websocket(vec![WELCOME.into()], sent);
     let redirect = format!(r#"{{"type":"redirect","url":"ws://{owner}/ws?user=a&hop=1"}}"#);
-    let (node, got) = websocket(vec![redirect], failed);
+    let (node, request) = websocket(vec![redirect], failed);
     let line = format!("send --node ws://{node} --from a --to b hi");
     let (code, _, error) = output(&mut ringpost(&line));
     assert_eq!(code, 0, "{error}");
-    assert_eq!(got.join().unwrap(), None);
-    assert_eq!(owner_got.join().unwrap().unwrap()["body"], "hi");
+    assert_eq!(request.join().unwrap(), None);
+    assert_eq!(owner_request.join().unwrap().unwrap()["body"], "hi");
 }
 
 #[test]
-fn send_says_that_a_message_may_have_been_delivered_if_its_repeat_fails() {
-    let rejected = |got: &serde_json::Value| {
-        let id = &got["id"];
+fn send_warns_of_a_possible_delivery_if_a_retry_fails() {
+    let rejected = |request: &serde_json::Value| {
+        let id = &request["id"];
         let error = r#"{"code":"offline","message":"x"}"#;
         format!(r#"{{"type":"receipt","id":{id},"status":"failed","error":{error}}}"#)
     };
-    let said = |node: &str| {
+    let stderr_of = |node: &str| {
         let line = format!("send --node {node} --from a --to b hi");
         let (code, out, error) = output(&mut ringpost(&line));
         assert_eq!(code, 1, "{error}");
@@ -375,13 +385,13 @@ fn send_says_that_a_message_may_have_been_delivered_if_its_repeat_fails() {
         error
     };
     let (node, _) = websocket(vec![WELCOME.into()], rejected);
-    assert_eq!(said(&node), "");
+    assert_eq!(stderr_of(&node), "");
 
     let (owner, _) = websocket(vec![WELCOME.into()], rejected);
     let moved = format!(r#"{{"type":"redirect","url":"ws://{owner}/ws?hop=1","reason":"moved"}}"#);
-    let (node, got) = websocket(vec![WELCOME.into()], move |_| moved.clone());
-    let error = said(&node);
-    assert!(got.join().unwrap().is_some());
+    let (node, request) = websocket(vec![WELCOME.into()], move |_| moved.clone());
+    let error = stderr_of(&node);
+    assert!(request.join().unwrap().is_some());
     assert!(error.contains("may have been delivered"), "{error}");
 }
 

@@ -1,10 +1,10 @@
-//! Help, precedence of settings, and errors.
+//! Tests for the help text, the precedence of configuration sources, and configuration errors.
 
 use std::path::PathBuf;
 
 use super::{output, ringpost};
 
-/// A TOML file, deleted when dropped.
+/// A temporary TOML file. Deleted on drop.
 pub struct TomlFile(pub PathBuf);
 
 impl TomlFile {
@@ -54,11 +54,11 @@ fn help_has_an_example_for_each_command_and_a_default_for_each_flag() {
 }
 
 #[test]
-fn the_help_of_serve_shows_a_dozen_settings_and_says_where_the_rest_is() {
+fn serve_help_lists_common_settings_and_points_to_the_rest() {
     for line in ["serve --help", "serve -h", "help serve"] {
         let (code, text, _) = output(&mut ringpost(line));
         assert_eq!(code, 0, "{line}");
-        // The thirteenth is that of --config.
+        // Twelve settings, plus `--config`.
         assert_eq!(text.matches("[env: ").count(), 13, "{text}");
         for words in ["--seeds <", "--data-dir <", "--help-all shows the rest"] {
             assert!(text.contains(words), "{words}: {text}");
@@ -68,14 +68,14 @@ fn the_help_of_serve_shows_a_dozen_settings_and_says_where_the_rest_is() {
 }
 
 #[test]
-fn a_flag_that_only_the_full_help_shows_is_suggested_for_a_misspelt_one() {
+fn hidden_flags_are_suggested_for_typos() {
     let (code, _, error) = output(&mut ringpost(&format!("{CHECK} --probe-perod 1s")));
     assert_eq!(code, 2, "{error}");
     assert!(error.contains("--probe-period"), "{error}");
 }
 
 #[test]
-fn the_version_is_that_of_the_package() {
+fn prints_the_package_version() {
     let (code, text, _) = output(&mut ringpost("--version"));
     assert_eq!(
         (code, text.trim()),
@@ -84,7 +84,7 @@ fn the_version_is_that_of_the_package() {
 }
 
 #[test]
-fn unknown_variables_give_a_warning_except_those_of_kubernetes() {
+fn warns_about_unknown_variables_unless_set_by_kubernetes() {
     let mut command = ringpost("serve --check --id n1 --insecure-users");
     command
         .env("RINGPOST_SEED", "a:1")
@@ -132,7 +132,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
 }
 
 #[test]
-fn the_printed_configuration_is_a_configuration_file() {
+fn the_printed_configuration_can_be_loaded() {
     let (_, first, _) = output(&mut ringpost(&format!("{CHECK} --probe-timeout 0.2")));
     let file = TomlFile::new("again", &first);
     let (code, second, error) = output(ringpost("serve --check").env("RINGPOST_CONFIG", &file.0));
@@ -164,7 +164,7 @@ fn the_webhook_secret_is_not_printed() {
     assert_eq!((code, without_warnings(&error)), (0, String::new()));
 }
 
-/// Removes the warnings from the standard error output.
+/// Returns stderr without its warning lines.
 fn without_warnings(error: &str) -> String {
     let lines = error.lines();
     let others = lines.filter(|line| !line.starts_with("# warning: "));
@@ -172,7 +172,7 @@ fn without_warnings(error: &str) -> String {
 }
 
 #[test]
-fn invalid_settings_give_a_one_line_error_and_exit_code_2() {
+fn invalid_settings_exit_with_code_2_and_a_one_line_error() {
     for (line, words) in [
         ("serve", "--id|required"),
         (
@@ -239,7 +239,7 @@ fn invalid_settings_give_a_one_line_error_and_exit_code_2() {
         ),
         (
             "--dedupe-window 10s",
-            "--dedupe-window = 10s|two request time-outs, 30s",
+            "--dedupe-window = 10s|two request timeouts, 30s",
         ),
         ("--inbox-age 721h", "--inbox-age|1ms to 30d"),
         ("--max-header-bytes 4096", "--max-header-bytes = 4096|8192"),
@@ -276,11 +276,11 @@ fn invalid_webhook_and_certificate_settings_are_rejected() {
         ),
         (
             "--webhook-url http://user:secret@hooks.example/",
-            "--webhook-url = hooks.example/|may not have a user or a password",
+            "--webhook-url = hooks.example/|must not have a user or a password",
         ),
         (
             "--https-ca no-such-file",
-            "--https-ca = no-such-file|no use unless --webhook-url",
+            "--https-ca = no-such-file|no effect unless --webhook-url",
         ),
         (
             "--webhook-url https://hooks.example/ --webhook-secret-file tests/data/webhook-secret.txt --https-ca no-such-file",
@@ -288,7 +288,7 @@ fn invalid_webhook_and_certificate_settings_are_rejected() {
         ),
         (
             "--admin-tls-cert no-such-file",
-            "--admin-tls-cert = no-such-file|no use without --admin-tls-key",
+            "--admin-tls-cert = no-such-file|no effect without --admin-tls-key",
         ),
         (
             "--admin-tls-cert no-such-file --admin-tls-key no-such-file",
@@ -300,7 +300,7 @@ fn invalid_webhook_and_certificate_settings_are_rejected() {
         ),
         (
             "--webhook-secret-file no-such-file",
-            "--webhook-secret-file = no-such-file|no use without --webhook-url",
+            "--webhook-secret-file = no-such-file|no effect without --webhook-url",
         ),
         (
             "--webhook-url http://hooks.example/ --webhook-secret-file no-such-file",
@@ -315,7 +315,8 @@ fn invalid_webhook_and_certificate_settings_are_rejected() {
     }
 }
 
-/// Asserts exit code 2 and a one-line error that has all `words`, which are separated by `|`.
+/// Asserts that the command exits with code 2 and a one-line error containing each of the
+/// `|`-separated `words`.
 #[track_caller]
 fn assert_rejected(line: &str, words: &str) {
     let line = if line.starts_with("serve") {
@@ -332,7 +333,7 @@ fn assert_rejected(line: &str, words: &str) {
 }
 
 #[test]
-fn an_error_names_the_file_or_variable_of_the_value() {
+fn errors_include_the_source_of_the_value() {
     let file = TomlFile::new("places", "weight = 0\n");
     let (code, _, error) = output(ringpost(&format!("{CHECK} --config")).arg(&file.0));
     assert_eq!(code, 2);
@@ -367,7 +368,7 @@ fn a_file_with_an_unknown_key_or_invalid_toml_is_rejected() {
 }
 
 #[test]
-fn invalid_arguments_give_exit_code_2() {
+fn invalid_arguments_exit_with_code_2() {
     assert_eq!(output(&mut ringpost("serve --colour red")).0, 2);
     assert_eq!(output(&mut ringpost("frobnicate")).0, 2);
     assert_eq!(output(&mut ringpost("locate --node ftp://a alice")).0, 2);

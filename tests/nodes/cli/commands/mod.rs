@@ -1,4 +1,4 @@
-//! The `ringpost` command: help, configuration, errors and exit codes.
+//! End-to-end tests of the `ringpost` binary: help, configuration, errors and exit codes.
 #![allow(clippy::unwrap_used)]
 
 mod access;
@@ -13,7 +13,8 @@ mod serving;
 
 use std::process::{Command, Output, Stdio};
 
-/// Returns the command without the `RINGPOST_` variables of the environment.
+/// Builds a `ringpost` command from whitespace-separated arguments, without inheriting `RUST_LOG`
+/// or any `RINGPOST_` variable.
 fn ringpost(line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ringpost"));
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("RINGPOST_")) {
@@ -26,6 +27,7 @@ fn ringpost(line: &str) -> Command {
     command
 }
 
+/// Runs a command to completion. Returns its exit code, stdout and stderr.
 fn output(command: &mut Command) -> (i32, String, String) {
     let Output {
         status,

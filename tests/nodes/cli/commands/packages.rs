@@ -1,4 +1,4 @@
-//! Shell completions, manual pages and the `health` command.
+//! Tests for the commands that packages rely on: `completions`, `man` and `health`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,14 +15,14 @@ use super::{output, ringpost};
 
 const SHELLS: [&str; 5] = ["bash", "zsh", "fish", "powershell", "elvish"];
 
-/// Returns the commands that the help lists.
+/// Returns the subcommands listed in `--help`.
 fn commands() -> Vec<String> {
     let (code, help, _) = output(&mut ringpost("--help"));
     assert_eq!(code, 0);
     let (_, list) = help.split_once("Commands:\n").unwrap();
     let (list, _) = list.split_once("\n\n").unwrap();
     let names = list.lines().filter_map(|line| {
-        // Further lines of a description have a deeper indentation.
+        // Continuation lines of a description are indented further.
         let line = line.strip_prefix("  ").filter(|l| !l.starts_with(' '))?;
         line.split_whitespace().next()
     });
@@ -34,7 +34,7 @@ fn commands() -> Vec<String> {
     names
 }
 
-/// Returns the long flags that the help of a command lists.
+/// Returns the long flags listed in a subcommand's help.
 fn flags(command: &str) -> BTreeSet<String> {
     let all = if command == "serve" { "-all" } else { "" };
     let (code, help, _) = output(&mut ringpost(&format!("{command} --help{all}")));
@@ -59,12 +59,12 @@ fn completions_include_all_commands_and_flags_in_every_shell() {
         for command in commands() {
             assert!(script.contains(&command), "{shell}: {command}");
             for flag in flags(&command) {
-                let written = match shell {
+                let expected = match shell {
                     "fish" => format!("-l {flag} "),
                     _ => format!("--{flag}"),
                 };
-                let there = script.contains(&written);
-                assert!(there, "{shell}: {command} {written}");
+                let is_present = script.contains(&expected);
+                assert!(is_present, "{shell}: {command} {expected}");
             }
         }
     }
@@ -90,11 +90,11 @@ fn the_bash_completions_work_in_bash() {
         .unwrap();
     let mut stdin = child.stdin.take().unwrap();
     let writer = std::thread::spawn(move || stdin.write_all(test.as_bytes()));
-    let done = child.wait_with_output().unwrap();
+    let result = child.wait_with_output().unwrap();
     writer.join().unwrap().unwrap();
-    let error = String::from_utf8_lossy(&done.stderr);
-    assert!(done.status.success() && error.is_empty(), "{error}");
-    assert_eq!(String::from_utf8_lossy(&done.stdout), "--peer-listen\n");
+    let error = String::from_utf8_lossy(&result.stderr);
+    assert!(result.status.success() && error.is_empty(), "{error}");
+    assert_eq!(String::from_utf8_lossy(&result.stdout), "--peer-listen\n");
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn manual_pages_describe_all_flags_and_variables() {
     let name = format!("man-{}", std::process::id());
     let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name);
     let mut command = ringpost("man --out");
-    // The pages must not include the settings of this machine.
+    // The man pages must not pick up values from the environment.
     command
         .arg(&directory)
         .env("RINGPOST_ID", "of-this-machine");
@@ -115,10 +115,10 @@ fn manual_pages_describe_all_flags_and_variables() {
         assert!(!text.contains("of-this-machine"), "{text}");
         text.replace("\\-", "-")
     };
-    let whole = page("ringpost");
+    let main_page = page("ringpost");
     for command in commands() {
         assert!(
-            whole.contains(&format!("ringpost-{command}(1)")),
+            main_page.contains(&format!("ringpost-{command}(1)")),
             "{command}"
         );
         let text = page(&format!("ringpost-{command}"));
@@ -146,7 +146,7 @@ fn man_reports_a_directory_that_it_cannot_create() {
 
 #[cfg(unix)]
 #[test]
-fn the_exit_code_of_health_reports_liveness_and_readiness() {
+fn health_reports_liveness_and_readiness() {
     let node = Serving::start("--drain-timeout 1s");
     let health = |more: &str| {
         let admin = node.ready["admin"].as_str().unwrap();
@@ -156,37 +156,37 @@ fn the_exit_code_of_health_reports_liveness_and_readiness() {
     assert_eq!(health(""), (0, "ok\n".to_owned(), String::new()));
     wait_until(PATIENCE, "the node is ready", || health("--ready").0 == 0);
 
-    // The client address also answers health checks.
+    // The client port serves health checks too.
     let url = node.ready["url"].as_str().unwrap();
     let (code, out, _) = output(&mut ringpost(&format!("health --ready --node {url}")));
     assert_eq!((code, out.as_str()), (0, "ready\n"));
 }
 
 #[test]
-fn health_fails_without_an_answer_or_if_a_node_is_not_ready() {
-    // The kernel accepts the connection, but no program reads from it.
+fn health_fails_if_the_node_is_unresponsive_or_not_ready() {
+    // The kernel accepts the connection, but nothing reads from it.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap();
     let (code, _, error) = output(&mut ringpost(&format!(
         "health --timeout 200ms --node {address}"
     )));
     assert_eq!(code, 1);
-    assert!(error.contains("no answer of"), "{error}");
+    assert!(error.contains("no response from"), "{error}");
     drop(silent);
     let (code, _, error) = output(&mut ringpost(&format!("health --node {address}")));
     assert_eq!(code, 1, "{error}");
 
-    // The seed never answers, so the node has no cluster for some seconds.
+    // The seed never responds, so the node spends a few seconds without a cluster.
     let seed = TcpListener::bind("127.0.0.1:0").unwrap();
     let seed = seed.local_addr().unwrap();
     for attempt in 1..=3 {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let node = Serving::start(&format!("--drain-timeout 1s --seeds {seed}"));
         let admin = node.ready["admin"].as_str().unwrap();
         let health = format!("health --timeout 10s --node {admin}");
         let (code, _, error) = output(&mut ringpost(&format!("{health} --ready")));
-        // On a busy machine the node may have formed a cluster before the call. Then try again.
-        if begun.elapsed() < Duration::from_secs(5) || attempt == 3 {
+        // On a busy machine, the node may form a cluster before the check runs. If so, try again.
+        if started_at.elapsed() < Duration::from_secs(5) || attempt == 3 {
             assert_eq!(code, 1);
             assert!(error.contains("no other node has responded yet"), "{error}");
             let (code, _, _) = output(&mut ringpost(&health));

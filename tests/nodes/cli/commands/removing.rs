@@ -1,4 +1,4 @@
-//! `ringpost remove`, and what `ringpost status` says about absent members.
+//! Tests for `ringpost remove`, and for how `ringpost status` reports absent members.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
@@ -11,16 +11,16 @@ use serde_json::json;
 
 use super::{output, ringpost};
 
-/// Runs a command at the first node. Returns its exit code, its output and its errors.
-fn at_first(cluster: &Cluster, line: &str) -> (i32, String, String) {
+/// Runs a command against the first node. Returns its exit code, stdout and stderr.
+fn run_on_first(cluster: &Cluster, line: &str) -> (i32, String, String) {
     let admin = cluster.nodes[0].admin;
     output(&mut ringpost(&format!("{line} --node http://{admin}")))
 }
 
-fn settled(count: usize, args: &[&str]) -> Cluster {
+fn settled_cluster(count: usize, args: &[&str]) -> Cluster {
     let cluster = Cluster::of(count, args);
     cluster.wait_settled(promised(PATIENCE));
-    wait_until(promised(PATIENCE), "all nodes vote", || {
+    wait_until(promised(PATIENCE), "all nodes are voters", || {
         let view = cluster.nodes[0].view().unwrap().0;
         view["voters"].as_array().unwrap().len() == count
     });
@@ -37,15 +37,15 @@ fn kill(cluster: &mut Cluster, indexes: &[usize]) {
 }
 
 #[test]
-fn a_live_member_gives_its_copies_away_and_stops() {
-    let mut cluster = settled(3, &[]);
+fn a_live_member_hands_off_its_replicas_and_exits() {
+    let mut cluster = settled_cluster(3, &[]);
     let user = cluster.user_of(2, "bob");
     cluster.nodes[0].post_numbered(&json!({"user": user}), 0..3);
-    let (code, said, error) = at_first(&cluster, "remove n3");
-    assert_eq!(code, 0, "{said}{error}");
+    let (code, out, error) = run_on_first(&cluster, "remove n3");
+    assert_eq!(code, 0, "{out}{error}");
     assert!(
-        said.starts_with("n3 lives") && said.ends_with("n3 is removed\n"),
-        "{said}"
+        out.starts_with("n3 is live") && out.ends_with("n3 has been removed\n"),
+        "{out}"
     );
     assert!(cluster.nodes[2].wait_exit(promised(PATIENCE)).success());
 
@@ -53,16 +53,16 @@ fn a_live_member_gives_its_copies_away_and_stops() {
     let page = first.call_admin("GET", &format!("/v1/users/{user}/messages?limit=5"), "");
     assert_eq!(page["messages"].as_array().map(Vec::len), Some(3), "{page}");
     assert_eq!(first.metric("ringpost_partition_losses_total"), 0);
-    let (_, status, _) = at_first(&cluster, "status");
+    let (_, status, _) = run_on_first(&cluster, "status");
     assert!(
-        status.contains("a cluster of two") && !status.contains("absent"),
+        status.contains("a two-node cluster") && !status.contains("absent"),
         "{status}"
     );
     first.log_with("a cluster of two");
 }
 
 #[test]
-fn and_higher_removes_the_nodes_that_a_scale_down_has_stopped() {
+fn and_higher_removes_nodes_stopped_by_a_scale_down() {
     let mut cluster = Cluster::reserve(5).with_disks("100ms").started();
     let user = cluster.user_of(3, "bob");
     cluster.nodes[0].post_numbered(&json!({"user": user}), 0..3);
@@ -70,31 +70,31 @@ fn and_higher_removes_the_nodes_that_a_scale_down_has_stopped() {
         node.signal(Signal::Terminate);
         assert!(node.wait_exit(promised(3 * PATIENCE)).success());
     }
-    let (code, said, error) = at_first(&cluster, "remove --and-higher n4");
-    assert_eq!(code, 0, "{said}{error}");
+    let (code, out, error) = run_on_first(&cluster, "remove --and-higher n4");
+    assert_eq!(code, 0, "{out}{error}");
     assert!(
-        said.contains("n5 is removed\n") && said.ends_with("n4 is removed\n"),
-        "{said}"
+        out.contains("n5 has been removed\n") && out.ends_with("n4 has been removed\n"),
+        "{out}"
     );
     let first = &cluster.nodes[0];
     assert_eq!(first.view().unwrap().0["absent"], json!([]));
     let page = first.call_admin("GET", &format!("/v1/users/{user}/messages?limit=5"), "");
     assert_eq!(page["messages"].as_array().map(Vec::len), Some(3), "{page}");
 
-    let (code, said, error) = at_first(&cluster, "remove --and-higher n6");
-    assert!(code == 0 && said.starts_with("no member"), "{said}{error}");
+    let (code, out, error) = run_on_first(&cluster, "remove --and-higher n6");
+    assert!(code == 0 && out.starts_with("no member"), "{out}{error}");
 }
 
 #[test]
-fn and_higher_does_not_take_the_end_of_the_node_that_it_asks_for_a_removal() {
+fn and_higher_keeps_waiting_if_the_queried_node_exits() {
     let mut cluster = Cluster::reserve(3).with_disks("100ms").started();
     let line = format!(
         "remove --and-higher n3 --node http://{}",
         cluster.nodes[2].admin
     );
     let mut command = Killed(ringpost(&line).stdout(Stdio::piped()).spawn().unwrap());
-    let mut said = BufReader::new(command.0.stdout.take().unwrap()).lines();
-    assert!(said.next().unwrap().unwrap().starts_with("n3 lives"));
+    let mut out = BufReader::new(command.0.stdout.take().unwrap()).lines();
+    assert!(out.next().unwrap().unwrap().starts_with("n3 is live"));
     cluster.nodes[2].signal(Signal::Terminate);
     assert!(cluster.nodes[2].wait_exit(promised(3 * PATIENCE)).success());
     holds_for(
@@ -105,75 +105,75 @@ fn and_higher_does_not_take_the_end_of_the_node_that_it_asks_for_a_removal() {
 }
 
 #[test]
-fn the_first_signal_does_not_cut_the_drain_of_a_removed_member_short() {
-    let mut cluster = settled(3, &[]);
+fn one_signal_does_not_interrupt_a_removed_members_drain() {
+    let mut cluster = settled_cluster(3, &[]);
     let user = cluster.user_of(2, "bob");
-    // A client that does not move keeps the drain going for seconds.
-    let _stays = Client::welcomed(&cluster.nodes[2].url(&user));
+    // A client that ignores its redirect keeps the drain going for several seconds.
+    let _lingering = Client::welcomed(&cluster.nodes[2].url(&user));
     let target = ("DELETE", "/v1/cluster/members/n3");
-    let answer = http::call(cluster.nodes[0].admin, target, &[], b"").unwrap();
-    assert_eq!(answer.status, 202, "{}", answer.text());
+    let response = http::call(cluster.nodes[0].admin, target, &[], b"").unwrap();
+    assert_eq!(response.status, 202, "{}", response.text());
     cluster.nodes[2].signal(Signal::Terminate);
     assert!(cluster.nodes[2].wait_exit(promised(2 * PATIENCE)).success());
 }
 
 #[test]
-fn an_absent_member_with_the_only_copies_is_removed_only_if_the_loss_is_accepted() {
-    let mut cluster = settled(3, &["--replicas", "1"]);
+fn removing_the_only_replicas_requires_accept_loss() {
+    let mut cluster = settled_cluster(3, &["--replicas", "1"]);
     kill(&mut cluster, &[2]);
     assert!(cluster.nodes[0].metric("ringpost_partitions_unavailable") > 0);
-    let (_, status, _) = at_first(&cluster, "status");
+    let (_, status, _) = run_on_first(&cluster, "status");
     assert!(
         status.contains("ringpost remove --accept-loss n3"),
         "{status}"
     );
 
-    let (code, said, error) = at_first(&cluster, "remove n3");
-    assert_eq!(code, 1, "{said}{error}");
+    let (code, out, error) = run_on_first(&cluster, "remove n3");
+    assert_eq!(code, 1, "{out}{error}");
     assert!(
-        said.contains("the only in-sync copies") && error.contains("--accept-loss"),
-        "{said}{error}"
+        out.contains("the only in-sync replicas") && error.contains("--accept-loss"),
+        "{out}{error}"
     );
     assert_eq!(cluster.nodes[0].view().unwrap().0["absent"], json!(["n3"]));
 
-    let (code, said, error) = at_first(&cluster, "remove --accept-loss n3");
-    assert_eq!(code, 0, "{said}{error}");
-    // The partitions begin again when the lease of n3 has certainly ended.
+    let (code, out, error) = run_on_first(&cluster, "remove --accept-loss n3");
+    assert_eq!(code, 0, "{out}{error}");
+    // The partitions resume once n3's lease is certain to have expired.
     wait_until(
         ringpost_cluster::map::LEASES_OVER + promised(PATIENCE),
-        "no partition waits",
+        "all partitions are available",
         || cluster.nodes[0].metric("ringpost_partitions_unavailable") == 0,
     );
     assert!(cluster.nodes[0].metric("ringpost_partition_losses_total") > 0);
 }
 
 #[test]
-fn without_a_majority_status_names_the_forced_removal_which_restores_it() {
-    let mut cluster = settled(3, &[]);
+fn status_suggests_a_forced_removal_that_restores_the_quorum() {
+    let mut cluster = settled_cluster(3, &[]);
     kill(&mut cluster, &[1, 2]);
-    let (code, _, error) = at_first(&cluster, "remove n2");
+    let (code, _, error) = run_on_first(&cluster, "remove n2");
     assert!(code == 1 && error.contains("--force"), "{error}");
-    let (_, status, _) = at_first(&cluster, "status");
+    let (_, status, _) = run_on_first(&cluster, "status");
     assert!(status.contains("ringpost remove --force n2 n3"), "{status}");
 
-    let (code, said, error) = at_first(&cluster, "remove --force n2 n3");
-    assert_eq!(code, 0, "{said}{error}");
-    wait_until(promised(PATIENCE), "n1 is a majority", || {
+    let (code, out, error) = run_on_first(&cluster, "remove --force n2 n3");
+    assert_eq!(code, 0, "{out}{error}");
+    wait_until(promised(PATIENCE), "n1 has a quorum on its own", || {
         let view = cluster.nodes[0].view().unwrap().0;
         view["majority"] == true && view["voters"] == json!(["n1"]) && view["absent"] == json!([])
     });
 }
 
 #[test]
-fn neither_a_stranger_nor_the_last_member_is_removed() {
-    let cluster = settled(1, &[]);
+fn rejects_removing_an_unknown_node_or_the_last_member() {
+    let cluster = settled_cluster(1, &[]);
     for (line, expected, words) in [
-        ("remove n9", 1, "no member"),
+        ("remove n9", 1, "not a member"),
         ("remove n1", 1, "no other member would remain"),
         ("remove --accept-loss n1", 1, "n1 is running"),
         ("remove n1 n9", 2, "only --force"),
     ] {
-        let (code, _, error) = at_first(&cluster, line);
+        let (code, _, error) = run_on_first(&cluster, line);
         assert!(code == expected && error.contains(words), "{line}: {error}");
     }
 }

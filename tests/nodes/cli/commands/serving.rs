@@ -1,4 +1,4 @@
-//! `serve`: the ready line, signals, exit codes.
+//! Tests for `ringpost serve`: the ready line, signals, exit codes and systemd notifications.
 
 use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
@@ -8,21 +8,21 @@ use ringpost_testkit::{Cluster, PATIENCE, wait_until};
 
 use super::{output, ringpost};
 
-/// A running node, killed when dropped.
+/// A running `ringpost serve` process. Killed on drop.
 pub struct Serving {
     process: Killed,
     pub ready: serde_json::Value,
 }
 
 impl Serving {
-    pub fn start(more: &str) -> Self {
-        Self::run(&mut Self::command(more))
+    pub fn start(extra_flags: &str) -> Self {
+        Self::run(&mut Self::command(extra_flags))
     }
 
-    fn command(more: &str) -> Command {
+    fn command(extra_flags: &str) -> Command {
         let line = format!(
             "serve --id n1 --insecure-users --listen 127.0.0.1:0 --peer-listen 127.0.0.1:0 \
-             --admin-listen 127.0.0.1:0 {more}"
+             --admin-listen 127.0.0.1:0 {extra_flags}"
         );
         ringpost(&line)
     }
@@ -39,7 +39,7 @@ impl Serving {
 
     fn exit_code(&mut self) -> Option<i32> {
         let mut status = None;
-        wait_until(2 * PATIENCE, "the node has ended", || {
+        wait_until(2 * PATIENCE, "the node has exited", || {
             status = self.process.0.try_wait().unwrap();
             status.is_some()
         });
@@ -62,7 +62,7 @@ impl Serving {
 #[test]
 fn a_node_prints_its_addresses_and_drains_on_a_signal() {
     for signal in ["-TERM", "-INT"] {
-        // `start` closes the node's standard output after the ready line.
+        // `start` closes the node's stdout after reading the ready line.
         let mut node = Serving::start("--drain-timeout 1s");
         let field = |key: &str| node.ready[key].as_str().unwrap_or_default().to_owned();
         assert_eq!(node.ready["ready"], true);
@@ -82,8 +82,8 @@ fn a_node_prints_its_addresses_and_drains_on_a_signal() {
 
 #[cfg(unix)]
 #[test]
-fn a_closed_standard_output_and_error_do_not_end_a_node() {
-    // The cluster reserves a port that no other test uses.
+fn a_node_survives_closed_stdout_and_stderr() {
+    // The cluster is only used to reserve a port.
     let cluster = Cluster::reserve(1);
     let port = cluster.nodes[0].listen;
     let mut command = ringpost(&format!(
@@ -100,8 +100,11 @@ fn a_closed_standard_output_and_error_do_not_end_a_node() {
         process: Killed(child),
         ready: serde_json::Value::Null,
     };
-    wait_until(2 * PATIENCE, "the node listens", || {
-        assert!(node.process.0.try_wait().unwrap().is_none(), "node ended");
+    wait_until(2 * PATIENCE, "the node is listening", || {
+        assert!(
+            node.process.0.try_wait().unwrap().is_none(),
+            "the node exited"
+        );
         TcpStream::connect(port).is_ok()
     });
     node.signal("-TERM");
@@ -123,9 +126,9 @@ fn a_port_in_use_is_reported_with_exit_code_1() {
     drop(listener);
 }
 
-/// Receives the next notification of a node, as systemd does with `Type=notify`.
+/// Receives the next notification from a node, as systemd would for `Type=notify`.
 #[cfg(target_os = "linux")]
-fn heard(socket: &std::os::unix::net::UnixDatagram) -> String {
+fn next_notification(socket: &std::os::unix::net::UnixDatagram) -> String {
     let mut buffer = [0; 4096];
     let length = socket.recv(&mut buffer).unwrap();
     String::from_utf8(buffer[..length].to_vec()).unwrap()
@@ -133,32 +136,35 @@ fn heard(socket: &std::os::unix::net::UnixDatagram) -> String {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn systemd_is_notified_that_a_node_waits_is_ready_and_drains() {
+fn notifies_systemd_when_waiting_ready_and_draining() {
     use std::os::unix::net::UnixDatagram;
 
-    // The path of the build directory may be too long for a socket.
+    // A path in the build directory may exceed the length limit for Unix sockets.
     let name = format!("ringpost-notify-{}", std::process::id());
     let path = std::env::temp_dir().join(name);
     let socket = UnixDatagram::bind(&path).unwrap();
     socket.set_read_timeout(Some(2 * PATIENCE)).unwrap();
-    // This seed accepts connections and does not answer, until a node takes its place.
+    // This seed accepts connections but never responds. A real node replaces it below.
     let seed = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = seed.local_addr().unwrap();
-    let more = format!("--drain-timeout 1s --seeds {address}");
-    let mut node = Serving::run(Serving::command(&more).env("NOTIFY_SOCKET", &path));
+    let extra_flags = format!("--drain-timeout 1s --seeds {address}");
+    let mut node = Serving::run(Serving::command(&extra_flags).env("NOTIFY_SOCKET", &path));
 
-    assert_eq!(heard(&socket), "STATUS=no other node has responded yet\n");
+    assert_eq!(
+        next_notification(&socket),
+        "STATUS=no other node has responded yet\n"
+    );
     drop(seed);
     let _seed = Serving::run(&mut ringpost(&format!(
         "serve --id n2 --insecure-users --listen 127.0.0.1:0 --peer-listen {address} --admin-listen 127.0.0.1:0"
     )));
-    let mut last = heard(&socket);
+    let mut last = next_notification(&socket);
     while last.starts_with("STATUS=") {
-        last = heard(&socket);
+        last = next_notification(&socket);
     }
     assert_eq!(last, "READY=1\nSTATUS=ready\n");
     node.signal("-TERM");
-    assert_eq!(heard(&socket), "STOPPING=1\nSTATUS=draining\n");
+    assert_eq!(next_notification(&socket), "STOPPING=1\nSTATUS=draining\n");
     std::fs::remove_file(&path).unwrap();
     assert_eq!(node.exit_code(), Some(0));
 }

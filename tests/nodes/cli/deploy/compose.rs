@@ -1,13 +1,13 @@
-//! The Compose file, with three nodes on one machine.
+//! Tests for the Docker Compose file, which runs three nodes on one machine.
 
 use std::collections::BTreeSet;
 
 use serde_yaml_ng::Value;
 
 use super::{
-    Directory, POSTGRES_URL, PUBLIC_KEY, SECRET, Variables, assert_bootstrap_waits_for,
-    assert_jobs_copy_a_message, assert_outlasts_a_drain, assert_safe, checked, image, ports, read,
-    seconds,
+    Directory, POSTGRES_URL, PUBLIC_KEY, SECRET, Variables, assert_auth_required,
+    assert_backup_round_trips, assert_bootstrap_waits_for, assert_grace_covers_drain, check_config,
+    image, ports, read, seconds,
 };
 
 fn compose() -> Value {
@@ -16,7 +16,7 @@ fn compose() -> Value {
     compose
 }
 
-/// Returns the strings of a list.
+/// Converts a YAML sequence of strings to a vector.
 fn list(value: &Value) -> Vec<String> {
     let items = value.as_sequence().unwrap().iter();
     items
@@ -24,7 +24,8 @@ fn list(value: &Value) -> Vec<String> {
         .collect()
 }
 
-/// Returns the settings with which a node starts. `env_file` gives values to the variables that have none.
+/// Returns a node's effective settings. `env_file` supplies the variables that the Compose file
+/// declares without a value.
 fn settings_of(node: &str, env_file: &str) -> toml::Table {
     let (compose, directory) = (compose(), Directory::new());
     let service = &compose["services"][node];
@@ -37,8 +38,8 @@ fn settings_of(node: &str, env_file: &str) -> toml::Table {
         directory.write(&name, text);
     }
     let mut variables = image::variables();
-    let said = service["environment"].as_mapping().unwrap();
-    variables.extend(said.iter().filter_map(|(key, value)| {
+    let environment = service["environment"].as_mapping().unwrap();
+    variables.extend(environment.iter().filter_map(|(key, value)| {
         let key = key.as_str().unwrap();
         let given = env_file
             .lines()
@@ -49,12 +50,12 @@ fn settings_of(node: &str, env_file: &str) -> toml::Table {
             value.replace("/run/secrets", directory.path()),
         ))
     }));
-    checked(&["serve"], &variables)
+    check_config(&["serve"], &variables)
 }
 
 #[test]
 #[cfg(feature = "postgres")]
-fn the_profile_with_a_database_gives_the_nodes_an_archive_and_an_outbox() {
+fn the_postgres_profile_enables_the_archive_and_outbox() {
     let file = read("deploy/postgres.env");
     assert!(file.contains("\nCOMPOSE_PROFILES=postgres\n"));
     assert_eq!(
@@ -67,7 +68,7 @@ fn the_profile_with_a_database_gives_the_nodes_an_archive_and_an_outbox() {
 }
 
 #[test]
-fn each_node_can_start_has_the_advertised_addresses_and_can_drain() {
+fn each_node_has_a_valid_configuration_and_time_to_drain() {
     let compose = compose();
     let secrets = compose["secrets"].as_mapping().unwrap();
     let services = compose["services"].as_mapping().unwrap();
@@ -83,11 +84,11 @@ fn each_node_can_start_has_the_advertised_addresses_and_can_drain() {
             assert!(secrets.contains_key(secret.as_str()), "{secret}");
         }
         let settings = settings_of(name, "");
-        assert_safe(&settings);
+        assert_auth_required(&settings);
         assert_eq!(settings["id"].as_str(), Some(name));
         zones.insert(settings["zone"].as_str().unwrap().to_owned());
         let grace = service["stop_grace_period"].as_str().unwrap();
-        assert_outlasts_a_drain(seconds(grace), &settings);
+        assert_grace_covers_drain(seconds(grace), &settings);
         assert_eq!(service["read_only"].as_bool(), Some(true));
         assert!(service["mem_limit"].is_string());
         assert_eq!(
@@ -98,7 +99,7 @@ fn each_node_can_start_has_the_advertised_addresses_and_can_drain() {
         let disk = settings["data_dir"].as_str().unwrap();
         assert_eq!(list(&service["volumes"]), [format!("{name}:{disk}")]);
 
-        // The advertised URL has the published port.
+        // The advertised URL must use the published port.
         let [clients, peer, admin] = ports(&settings);
         let url = settings["advertise_url"].as_str().unwrap();
         let port = url.strip_prefix("ws://localhost:").unwrap();
@@ -111,8 +112,8 @@ fn each_node_can_start_has_the_advertised_addresses_and_can_drain() {
         let advertised = settings["advertise_peer"].as_str().unwrap().to_owned();
         assert_eq!(advertised, format!("{name}:{peer}"));
         peers.push(advertised);
-        let said = settings["seeds"].as_array().unwrap();
-        seeds = said
+        let configured = settings["seeds"].as_array().unwrap();
+        seeds = configured
             .iter()
             .map(|s| s.as_str().unwrap().to_owned())
             .collect();
@@ -125,7 +126,7 @@ fn each_node_can_start_has_the_advertised_addresses_and_can_drain() {
 }
 
 #[test]
-fn the_jobs_run_only_on_demand_and_restore_what_they_have_saved() {
+fn backup_and_restore_jobs_run_on_demand_and_round_trip() {
     let compose = compose();
     let jobs = ["backup", "restore"].map(|name| {
         let job = &compose["services"][name];
@@ -137,26 +138,26 @@ fn the_jobs_run_only_on_demand_and_restore_what_they_have_saved() {
     });
     assert!(compose["volumes"].get("backups").is_some());
     let (node, keys) = ("http://n1:7201", "/run/secrets/api_keys");
-    assert_jobs_copy_a_message(&jobs, node, keys, "/var/lib/ringpost");
+    assert_backup_round_trips(&jobs, node, keys, "/var/lib/ringpost");
 }
 
 #[test]
-fn the_job_that_removes_a_node_lacks_only_its_name() {
+fn the_remove_job_only_needs_a_node_name() {
     let job = &compose()["services"]["remove"];
     assert_eq!(list(&job["profiles"]), ["jobs"]);
     let directory = Directory::new();
     directory.write("api_keys", SECRET);
     let cluster = ringpost_testkit::Cluster::of(1, &[]);
     let admin = cluster.nodes[0].admin.to_string();
-    let here = |arg: &String| {
+    let localize = |arg: &String| {
         arg.replace("n1:7201", &admin)
             .replace("/run/secrets", directory.path())
     };
     let mut command = std::process::Command::new(ringpost_testkit::node::built_binary());
-    command.args(list(&job["entrypoint"])[1..].iter().map(here));
+    command.args(list(&job["entrypoint"])[1..].iter().map(localize));
     let output = command.env_clear().arg("n3").output().unwrap();
     let error = String::from_utf8_lossy(&output.stderr);
-    assert!(error.contains("n3 is no member"), "{error}");
+    assert!(error.contains("n3 is not a member"), "{error}");
 }
 
 #[test]

@@ -1,11 +1,11 @@
-//! The Dockerfile, and the files in the image and in the published package.
+//! Tests for the Dockerfile, and for the contents of the build context and the published crate.
 
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
-use super::{Variables, checked, ports, read};
+use super::{Variables, check_config, ports, read};
 
-/// Returns the names and arguments of the instructions in the Dockerfile.
+/// Parses the Dockerfile into `(instruction, arguments)` pairs.
 pub fn instructions() -> Vec<(String, String)> {
     let text = read("Dockerfile");
     let text: Vec<_> = text.lines().filter(|line| !line.starts_with('#')).collect();
@@ -39,7 +39,7 @@ pub fn variables() -> Variables {
 }
 
 #[test]
-fn the_image_exposes_the_ports_of_the_node_and_has_a_health_check() {
+fn the_image_exposes_the_node_ports_and_has_a_health_check() {
     let mut variables = variables();
     for (name, value) in [
         ("RINGPOST_ID", "n1"),
@@ -52,7 +52,7 @@ fn the_image_exposes_the_ports_of_the_node_and_has_a_health_check() {
     }
     let command: Vec<String> = serde_json::from_str(&instruction("CMD")).unwrap();
     let command: Vec<_> = command.iter().map(String::as_str).collect();
-    let ports = ports(&checked(&command, &variables));
+    let ports = ports(&check_config(&command, &variables));
     let exposed: Vec<u16> = instruction("EXPOSE")
         .split(' ')
         .map(|port| port.parse().unwrap())
@@ -87,18 +87,18 @@ fn the_image_has_this_version_stops_on_sigterm_and_is_not_root() {
     }
 }
 
-/// Macros that compile a file into the program.
-const COMPILED: [&str; 3] = [
+/// Macros that embed a file in the binary.
+const EMBED_MACROS: [&str; 3] = [
     "include_str!(\"",
     "include_bytes!(\"",
-    // Here, a macro completes the file name, so only the folder is known.
+    // The file name is built by a macro, so only the directory is known.
     "include_str!(concat!(\"",
 ];
 
-/// The macro for documents. Only `cargo test --doc` compiles their code.
-const DOCUMENTS: &str = "#[doc = include_str!(\"";
+/// Embeds a documentation page, whose code is only compiled by `cargo test --doc`.
+const DOC_MACRO: &str = "#[doc = include_str!(\"";
 
-/// Returns the files outside `src` that these macros in `src` include.
+/// Returns the files outside `src` that code in `src` embeds with one of these macros.
 fn included(macros: &[&str]) -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut found = Vec::new();
@@ -117,7 +117,7 @@ fn included(macros: &[&str]) -> Vec<PathBuf> {
             for macro_name in macros {
                 for rest in text.split(macro_name).skip(1) {
                     let file = directory.join(rest.split('"').next().unwrap());
-                    found.push(normal(&file));
+                    found.push(normalize(&file));
                 }
             }
         }
@@ -127,22 +127,22 @@ fn included(macros: &[&str]) -> Vec<PathBuf> {
     outside.filter(|path| !path.starts_with("src")).collect()
 }
 
-/// Resolves each `..` in a path.
-fn normal(path: &Path) -> PathBuf {
-    let mut normal = PathBuf::new();
+/// Resolves `..` components without touching the file system.
+fn normalize(path: &Path) -> PathBuf {
+    let mut normalized = PathBuf::new();
     for component in path.components() {
         match component {
             Component::ParentDir => {
-                normal.pop();
+                normalized.pop();
             }
-            other => normal.push(other),
+            other => normalized.push(other),
         }
     }
-    normal
+    normalized
 }
 
 #[test]
-fn the_image_and_the_package_have_all_files_that_the_build_needs() {
+fn the_image_and_package_include_all_build_inputs() {
     let ignored = read(".dockerignore");
     let copied: Vec<_> = ignored
         .lines()
@@ -154,8 +154,8 @@ fn the_image_and_the_package_have_all_files_that_the_build_needs() {
         .iter()
         .map(|path| path.as_str().unwrap().trim_start_matches('/'))
         .collect();
-    // Cargo needs the files of all targets in the manifest, even to build only one target. `cargo package` removes
-    // targets without files from the manifest, so only the image needs this check.
+    // Cargo requires every target in the manifest to exist, even when building only one of them.
+    // `cargo package` strips missing targets, so only the image needs this check.
     for kind in ["test", "bench", "example"] {
         let targets = manifest.get(kind).and_then(|targets| targets.as_array());
         for target in targets.into_iter().flatten() {
@@ -166,24 +166,28 @@ fn the_image_and_the_package_have_all_files_that_the_build_needs() {
                 format!("{kind}s")
             };
             let path = format!("{folder}/{name}.rs");
-            let there = copied
+            let is_listed = copied
                 .iter()
                 .any(|prefix| Path::new(&path).starts_with(prefix));
-            assert!(there, "{path} is not among {copied:?}");
+            assert!(is_listed, "{path} is not among {copied:?}");
         }
     }
-    let needed = ["src", "proto", "build.rs", "README.md"].map(PathBuf::from);
-    let documents = included(&[DOCUMENTS]);
-    for path in needed.into_iter().chain(included(&COMPILED)) {
-        // The image build does not test documents.
+    // These are published with `ringpost-protocol`, so only the image needs them.
+    for path in ["proto", "build.rs"] {
+        assert!(copied.contains(&path), "{path} is not among {copied:?}");
+    }
+    let needed = ["src", "README.md"].map(PathBuf::from);
+    let documents = included(&[DOC_MACRO]);
+    for path in needed.into_iter().chain(included(&EMBED_MACROS)) {
+        // The image build does not run doctests.
         let lists = if documents.contains(&path) {
             vec![&packed]
         } else {
             vec![&copied, &packed]
         };
         for list in lists {
-            let there = list.iter().any(|prefix| path.starts_with(prefix));
-            assert!(there, "{} is not among {list:?}", path.display());
+            let is_listed = list.iter().any(|prefix| path.starts_with(prefix));
+            assert!(is_listed, "{} is not among {list:?}", path.display());
         }
     }
     for path in copied.iter().chain(&packed) {

@@ -1,4 +1,8 @@
-//! The Kubernetes objects in `kubernetes.yaml`, and those that the chart generates from other values.
+//! Tests for the Kubernetes manifests: both `kubernetes.yaml` and the chart's output for other
+//! values.
+//!
+//! No cluster is needed. The tests emulate the kubelet by materializing each pod's volumes and
+//! environment, and then validate the result with `ringpost serve --check`.
 
 use std::fs;
 use std::path::Path;
@@ -14,30 +18,31 @@ use serde::Deserialize as _;
 use serde_yaml_ng::{Deserializer, Value};
 
 use super::{
-    Directory, PUBLIC_KEY, SECRET, Variables, assert_bootstrap_waits_for,
-    assert_job_ends_a_scale_down, assert_jobs_copy_a_message, assert_outlasts_a_drain, assert_safe,
-    checked, helm, image, ports, read, seconds,
+    Directory, PUBLIC_KEY, SECRET, Variables, assert_auth_required, assert_backup_round_trips,
+    assert_bootstrap_waits_for, assert_grace_covers_drain, assert_job_completes_scale_down,
+    check_config, helm, image, ports, read, seconds,
 };
 
 pub const PLAIN: &str = "deploy/kubernetes.yaml";
 
-/// Directory of the node's files in its container.
-const FILES: &str = "/etc/ringpost";
+/// The configuration directory inside the container.
+const CONFIG_DIR: &str = "/etc/ringpost";
 
-/// The zone of every pod's machine.
+/// The zone that every pod is scheduled in.
 const ZONE: &str = "eu-west-1a";
-/// Replaces curl in a script. It answers like the API of Kubernetes, if it gets the pod's token and the right URL.
-const API: &str = r#"curl() {
+/// A shell function that stubs out curl. It responds like the Kubernetes API, but only if it is
+/// called with the pod's token and the expected URL.
+const CURL_STUB: &str = r#"curl() {
     case "$*" in *"Bearer the-token https://kubernetes.default.svc/api/v1/nodes/machine-1") ;; *) return 22;; esac
     echo '{"metadata":{"managedFields":[{"f:topology.kubernetes.io/zone":{}}],
         "labels":{"a":"b","topology.kubernetes.io/zone": "eu-west-1a","z":"y"}}}'
 }
 "#;
 
-/// All objects of one installation, named `ringpost`, in the namespace `chat`.
+/// The objects of one release, named `ringpost`, in the namespace `chat`.
 pub struct Objects(pub Vec<Value>);
 
-/// Returns the objects of `kubernetes.yaml`, and those of the chart with different values if helm is installed.
+/// Returns `kubernetes.yaml`, followed by the rendered chart variants if helm is installed.
 fn installations() -> &'static [Objects] {
     static ALL: LazyLock<Vec<Objects>> = LazyLock::new(|| {
         let mut all = vec![Objects::parse(&read(PLAIN))];
@@ -135,7 +140,7 @@ impl Objects {
                 .to_vec()
             }
             None if name == "database" => vec![("uri".to_owned(), super::POSTGRES_URL.to_owned())],
-            // The user creates this Secret with the keys that the guide lists.
+            // A user-supplied Secret, with the keys listed in the deployment guide.
             None => [
                 ("cluster", SECRET),
                 ("api-keys", SECRET),
@@ -146,10 +151,11 @@ impl Objects {
         }
     }
 
-    /// Returns the settings of the node in this pod, with the files and variables that the kubelet provides.
+    /// Returns a pod's effective settings, given the files and variables that the kubelet would
+    /// provide.
     fn settings(&self, pod: &str) -> toml::Table {
         let directory = Directory::new();
-        let here = |text: &str| text.replace(FILES, directory.path());
+        let localize = |text: &str| text.replace(CONFIG_DIR, directory.path());
         let container = self.container();
         let first = self.pod()["spec"]["initContainers"].get(0);
         let containers = first.into_iter().chain([container]);
@@ -159,10 +165,10 @@ impl Objects {
                 assert_eq!(claims[0]["metadata"]["name"], "data");
                 continue;
             }
-            let folder = here(text(&mount["mountPath"]));
+            let folder = localize(text(&mount["mountPath"]));
             fs::create_dir_all(&folder).unwrap();
             for (name, content) in self.volume(text(&mount["name"])) {
-                fs::write(Path::new(&folder).join(name), here(&content)).unwrap();
+                fs::write(Path::new(&folder).join(name), localize(&content)).unwrap();
             }
         }
         if let Some(first) = first {
@@ -173,7 +179,7 @@ impl Objects {
             );
             let output = Command::new(text(&first["command"][0]))
                 .arg(text(&first["command"][1]))
-                .arg(API.to_owned() + &here(text(&first["args"][0])))
+                .arg(CURL_STUB.to_owned() + &localize(text(&first["args"][0])))
                 .env(text(&variable["name"]), "machine-1")
                 .output()
                 .unwrap();
@@ -207,15 +213,16 @@ impl Objects {
         }
         let args: Vec<_> = items(&container["args"])
             .iter()
-            .map(|arg| here(text(arg)))
+            .map(|arg| localize(text(arg)))
             .collect();
-        checked(
+        check_config(
             &args.iter().map(String::as_str).collect::<Vec<_>>(),
             &variables,
         )
     }
 
-    /// Returns the Service behind a client URL. Asserts that all paths of clients lead to it.
+    /// Returns the Service that a client URL routes to. Asserts that all client paths route to the
+    /// same one.
     fn service_at(&self, url: &str) -> &Value {
         let mut services = client_paths()
             .into_iter()
@@ -225,7 +232,7 @@ impl Objects {
         first
     }
 
-    /// Returns the Service behind a path below a client URL.
+    /// Returns the Service that one path under a client URL routes to.
     fn service_of_path(&self, url: &str, client_path: &str) -> &Value {
         let (scheme, rest) = url.split_once("://").unwrap();
         let Some(ingress) = self.find("Ingress", "ringpost") else {
@@ -258,12 +265,12 @@ impl Objects {
 }
 
 #[test]
-fn every_pod_can_start_and_its_advertised_url_leads_to_it() {
+fn every_pod_can_start_and_is_reachable_at_its_advertised_url() {
     for objects in installations() {
         let headless = text(&objects.set()["serviceName"]);
         for pod in objects.pods() {
             let settings = objects.settings(&pod);
-            assert_safe(&settings);
+            assert_auth_required(&settings);
             assert_eq!(settings["id"].as_str(), Some(&*pod));
             assert_eq!(settings["zone"].as_str(), Some(ZONE));
             let [_, peers, _] = ports(&settings);
@@ -275,12 +282,14 @@ fn every_pod_can_start_and_its_advertised_url_leads_to_it() {
             let service = objects.service_at(url);
             let name = text(&service["metadata"]["name"]);
             let selected = &service["spec"]["selector"]["statefulset.kubernetes.io/pod-name"];
-            let never = settings.get("redirect").and_then(|value| value.as_str()) == Some("never");
-            // Without redirects, the URL leads to all pods. With redirects, it must lead to this pod only.
-            assert_eq!(name == "ringpost", never, "{url}");
-            let alone = selected == pod.as_str()
+            let redirects_disabled =
+                settings.get("redirect").and_then(|value| value.as_str()) == Some("never");
+            // With redirects disabled, the URL routes to all pods. Otherwise, it must route only to
+            // this one.
+            assert_eq!(name == "ringpost", redirects_disabled, "{url}");
+            let routes_to_pod = selected == pod.as_str()
                 || name == headless && url.starts_with(&format!("ws://{pod}."));
-            assert_ne!(alone, never, "{url}");
+            assert_ne!(routes_to_pod, redirects_disabled, "{url}");
         }
     }
 }
@@ -305,7 +314,7 @@ fn pods_have_time_to_drain_and_are_evicted_one_at_a_time() {
     for objects in installations() {
         let grace = objects.pod()["spec"]["terminationGracePeriodSeconds"].as_u64();
         let grace = seconds(&grace.unwrap().to_string());
-        assert_outlasts_a_drain(grace, &objects.settings("ringpost-0"));
+        assert_grace_covers_drain(grace, &objects.settings("ringpost-0"));
         let budget = objects.object("PodDisruptionBudget", "ringpost");
         assert_eq!(budget["spec"]["maxUnavailable"], 1);
     }
@@ -355,8 +364,9 @@ fn ports_and_labels_agree_in_all_objects() {
             .filter(|object| object["kind"] == "Service")
         {
             let spec = &service["spec"];
-            let of_a_pod = spec["selector"]["statefulset.kubernetes.io/pod-name"].is_string();
-            assert!(of_a_pod || selects(&spec["selector"]), "{service:?}");
+            let selects_one_pod =
+                spec["selector"]["statefulset.kubernetes.io/pod-name"].is_string();
+            assert!(selects_one_pod || selects(&spec["selector"]), "{service:?}");
             for port in items(&spec["ports"]) {
                 let number = (text(&port["name"]), port["port"].as_u64().unwrap());
                 assert!(named.contains(&number), "{port:?}");
@@ -381,7 +391,7 @@ fn pods_do_not_run_as_root_and_have_no_unneeded_privileges() {
             security["runAsGroup"].as_u64().unwrap()
         );
         assert_eq!(image::instruction("USER"), user);
-        // Without this group, the node could not read its secrets.
+        // Without this group, the node cannot read its secrets.
         assert_eq!(security["fsGroup"], security["runAsGroup"]);
         let security = &objects.container()["securityContext"];
         assert_eq!(security["readOnlyRootFilesystem"], true);
@@ -401,7 +411,7 @@ fn pods_have_a_memory_limit_and_the_first_bootstrap_waits_for_all_of_them() {
 }
 
 #[test]
-fn the_image_overrides_no_setting_of_the_configuration_file() {
+fn image_variables_do_not_override_the_configuration_file() {
     for objects in installations() {
         let config = objects.object("ConfigMap", "ringpost");
         let file: toml::Table = toml::from_str(text(&config["data"]["ringpost.toml"])).unwrap();
@@ -413,7 +423,7 @@ fn the_image_overrides_no_setting_of_the_configuration_file() {
 }
 
 #[test]
-fn backup_jobs_may_reach_the_nodes_and_are_not_taken_for_nodes() {
+fn backup_jobs_can_reach_the_nodes_and_do_not_match_their_labels() {
     for objects in installations() {
         for job in objects
             .0
@@ -436,7 +446,7 @@ fn backup_jobs_may_reach_the_nodes_and_are_not_taken_for_nodes() {
                 objects.pod()["spec"]["securityContext"]
             );
             assert_eq!(job["spec"]["suspend"], container["args"][0] == "restore");
-            // Each file that the command names is in a volume.
+            // Every path on the command line must be inside a mounted volume.
             let args = items(&container["args"]).iter();
             for (_, path) in args.filter_map(|arg| text(arg).split_once("=/")) {
                 let (folder, file) = path.rsplit_once('/').unwrap();
@@ -457,7 +467,7 @@ fn backup_jobs_may_reach_the_nodes_and_are_not_taken_for_nodes() {
 }
 
 #[test]
-fn a_pod_mounts_each_claim_at_once_so_that_an_installation_can_wait_for_it() {
+fn each_claim_is_mounted_on_install_so_that_helm_can_wait_for_it() {
     for objects in installations() {
         let of_kind = |kind: &'static str| {
             objects
@@ -466,7 +476,7 @@ fn a_pod_mounts_each_claim_at_once_so_that_an_installation_can_wait_for_it() {
                 .filter(move |object| object["kind"] == kind)
         };
         for claim in of_kind("PersistentVolumeClaim") {
-            let job = of_kind("Job").next().expect("a job that runs at once");
+            let job = of_kind("Job").next().expect("a job that runs on install");
             assert!(job["metadata"]["annotations"]["helm.sh/hook"].is_null());
             let pod = &job["spec"]["template"]["spec"];
             let (volume, container) = (&pod["volumes"][0], &pod["containers"][0]);
@@ -483,9 +493,8 @@ fn a_pod_mounts_each_claim_at_once_so_that_an_installation_can_wait_for_it() {
 }
 
 #[test]
-fn after_a_rolling_update_and_a_scale_down_the_hook_removes_the_surplus_nodes_and_nothing_is_lost()
-{
-    // Without helm there is only `kubernetes.yaml`, which has no hooks.
+fn the_scale_down_hook_removes_surplus_nodes_without_data_loss() {
+    // Without helm, only `kubernetes.yaml` is available, and it has no hooks.
     let Some(objects) = installations().get(2) else {
         return;
     };
@@ -515,12 +524,12 @@ fn after_a_rolling_update_and_a_scale_down_the_hook_removes_the_surplus_nodes_an
     ];
     let node = "http://ringpost-admin.chat.svc:7201";
     let keys = "/etc/ringpost/secrets/api-keys";
-    assert_job_ends_a_scale_down(&ids, objects.pods().count(), &args, node, keys);
+    assert_job_completes_scale_down(&ids, objects.pods().count(), &args, node, keys);
 }
 
 #[test]
-fn the_restore_job_restores_what_the_backup_job_has_saved() {
-    // Without helm there is only `kubernetes.yaml`, which has no backups.
+fn backup_and_restore_jobs_round_trip() {
+    // Without helm, only `kubernetes.yaml` is available, and it has no backup jobs.
     let Some(objects) = installations().get(1) else {
         return;
     };
@@ -531,5 +540,5 @@ fn the_restore_job_restores_what_the_backup_job_has_saved() {
     });
     let node = "http://ringpost-admin.chat.svc:7201";
     let keys = "/etc/ringpost/secrets/api-keys";
-    assert_jobs_copy_a_message(&jobs, node, keys, "/var/lib/ringpost");
+    assert_backup_round_trips(&jobs, node, keys, "/var/lib/ringpost");
 }

@@ -1,5 +1,6 @@
-//! The Dockerfile and the files in `deploy/` fit the program: `serve --check` accepts the settings, the ports agree,
-//! and supervisors wait for the end of a drain before they kill a node.
+//! Checks that the Dockerfile and the files in `deploy/` are consistent with the binary:
+//! `serve --check` accepts their settings, their ports match, and each supervisor allows enough
+//! time for a drain before it kills a node.
 #![allow(clippy::unwrap_used)]
 
 mod compose;
@@ -17,7 +18,7 @@ use std::time::Duration;
 
 use ringpost_testkit::{Client, Cluster, Node, PATIENCE, Signal, promised, wait_until};
 
-/// Long enough for a cluster secret and for an API key.
+/// Long enough to serve as either a cluster secret or an API key.
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 const POSTGRES_URL: &str = "postgres://ringpost:password@postgres/ringpost?sslmode=disable";
 /// An Ed25519 public key, from the first test vector of RFC 8032.
@@ -25,13 +26,13 @@ const PUBLIC_KEY: &str = "-----BEGIN PUBLIC KEY-----\n\
                           MCowBQYDK2VwAyEA11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=\n\
                           -----END PUBLIC KEY-----\n";
 
-/// Reads a file of the repository.
+/// Reads a file, given its path relative to the repository root.
 fn read(path: &str) -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     fs::read_to_string(root.join(path)).unwrap_or_else(|e| panic!("{path}: {e}"))
 }
 
-/// A temporary directory, deleted when dropped.
+/// A temporary directory. Deleted on drop.
 struct Directory(PathBuf);
 
 impl Directory {
@@ -62,9 +63,10 @@ impl Drop for Directory {
 /// Environment variables, by name.
 type Variables = BTreeMap<String, String>;
 
-/// Runs `serve --check` with only these environment variables. Returns the settings.
+/// Runs `serve --check` with exactly these environment variables, and returns the effective
+/// settings.
 #[track_caller]
-fn checked(args: &[&str], variables: &Variables) -> toml::Table {
+fn check_config(args: &[&str], variables: &Variables) -> toml::Table {
     let mut command = Command::new(ringpost_testkit::node::built_binary());
     command
         .env_clear()
@@ -72,7 +74,8 @@ fn checked(args: &[&str], variables: &Variables) -> toml::Table {
         .args(args)
         .arg("--check");
     let mut output = command.output().unwrap();
-    // The data directory is a volume of the deployment, which this machine's user may be unable to create.
+    // The data directory is a volume mount, which the current user may not be able to create. If it
+    // is rejected, retry with a temporary directory.
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
     let rejected = error.strip_prefix("ringpost: --data-dir = ");
     let volume = rejected.and_then(|rest| rest.split([' ', ':']).next());
@@ -91,17 +94,19 @@ fn checked(args: &[&str], variables: &Variables) -> toml::Table {
     settings
 }
 
-/// Runs the command lines of a backup job and a restore job against two real nodes. Asserts that a message gets from the
-/// first node to the second. `node` is the URL in the command lines, and `keys` the path of their API key. Both write or
-/// read a file in `volume`.
+/// Runs a backup job against one real node and a restore job against another, and asserts that a
+/// message survives the round trip.
+///
+/// `node`, `keys` and `volume` are the admin URL, API key path and backup directory that appear in
+/// the jobs' arguments. They are replaced with local equivalents.
 #[track_caller]
-fn assert_jobs_copy_a_message(jobs: &[Vec<String>; 2], node: &str, keys: &str, volume: &str) {
+fn assert_backup_round_trips(jobs: &[Vec<String>; 2], node: &str, keys: &str, volume: &str) {
     let directory = Directory::new();
     directory.write("keys", SECRET);
     let key_file = format!("{}/keys", directory.path());
     let mut cluster = Cluster::reserve(2).with(&["--api-keys-file", &key_file]);
     let run = |job: &[String], at: &mut Node, before: &dyn Fn(&Node)| {
-        // Each node is a cluster of its own.
+        // Each node forms its own cluster.
         at.seeds = at.peer.to_string();
         at.start();
         wait_until(PATIENCE, "the node is ready", || {
@@ -109,12 +114,12 @@ fn assert_jobs_copy_a_message(jobs: &[Vec<String>; 2], node: &str, keys: &str, v
         });
         before(at);
         let admin = format!("http://{}", at.admin);
-        let here = |arg: &String| {
+        let localize = |arg: &String| {
             let arg = arg.replace(node, &admin).replace(volume, directory.path());
             arg.replace(keys, &key_file)
         };
         let mut command = Command::new(ringpost_testkit::node::built_binary());
-        let output = command.env_clear().args(job.iter().map(here)).output();
+        let output = command.env_clear().args(job.iter().map(localize)).output();
         let output = output.unwrap();
         assert!(output.status.success(), "{job:?}: {output:?}");
     };
@@ -127,11 +132,14 @@ fn assert_jobs_copy_a_message(jobs: &[Vec<String>; 2], node: &str, keys: &str, v
     bob.expect_messages(&["saved"]);
 }
 
-/// Starts nodes with data directories and these ids, and restarts each as soon as the one before is ready. Then stops all but the
-/// first `staying` at once, and runs `job` twice, with the URL `node` and the path `keys` of its API key replaced. Asserts that the
-/// stopped nodes are no members any more, and that no message is lost.
+/// Simulates a scale-down, and asserts that `job` removes the stopped nodes without losing
+/// messages.
+///
+/// Starts nodes with these `ids` and performs a rolling restart. It then stops all but the first
+/// `staying` nodes simultaneously, and runs `job` twice. `node` and `keys` are the admin URL and
+/// API key path that appear in the job's arguments, and are replaced with local equivalents.
 #[track_caller]
-fn assert_job_ends_a_scale_down(
+fn assert_job_completes_scale_down(
     ids: &[&str],
     staying: usize,
     job: &[String],
@@ -145,7 +153,7 @@ fn assert_job_ends_a_scale_down(
     for (node, id) in cluster.nodes.iter_mut().zip(ids) {
         (*id).clone_into(&mut node.id);
     }
-    // Longer than the test, so that only a removal brings new copies.
+    // Longer than the test, so that only a removal can trigger re-replication.
     let cluster = cluster.with_disks("100ms").with(&["--repair-after", "1h"]);
     let mut cluster = cluster.started();
     let mut sent = 0;
@@ -176,17 +184,18 @@ fn assert_job_ends_a_scale_down(
         format!("http://{}", cluster.nodes[0].admin),
         format!("{}/keys", directory.path()),
     );
-    // Like the pod of a job, it begins after the signals have arrived. The second run is that of an upgrade with as many nodes.
-    wait_until(promised(PATIENCE), "the surplus nodes drain", || {
+    // Like a real job's pod, start only after the signals have arrived. The second run simulates a
+    // later upgrade that keeps the same node count.
+    wait_until(promised(PATIENCE), "the surplus nodes are draining", || {
         let view = cluster.nodes[0].view().unwrap();
         !ids[staying..].iter().any(|id| view.on_ring(id))
     });
-    let here = |arg: &String| arg.replace(node, &admin).replace(keys, &key_file);
+    let localize = |arg: &String| arg.replace(node, &admin).replace(keys, &key_file);
     for _ in 0..2 {
         let mut command = Command::new(ringpost_testkit::node::built_binary());
         let output = command
             .env_clear()
-            .args(job.iter().map(here))
+            .args(job.iter().map(localize))
             .output()
             .unwrap();
         assert!(output.status.success(), "{job:?}: {output:?}");
@@ -218,9 +227,10 @@ fn drain_timeout(settings: &toml::Table) -> Duration {
     seconds(settings["drain_timeout"].as_str().unwrap())
 }
 
-/// Asserts that the time before a kill exceeds the drain timeout by at least 15 s. The last write to disk may take 10 s.
+/// Asserts that the grace period exceeds the drain timeout by at least 15 s. The final write to
+/// disk can take 10 s.
 #[track_caller]
-fn assert_outlasts_a_drain(grace: Duration, settings: &toml::Table) {
+fn assert_grace_covers_drain(grace: Duration, settings: &toml::Table) {
     let drain = drain_timeout(settings);
     assert!(
         grace >= drain + Duration::from_secs(15),
@@ -228,7 +238,7 @@ fn assert_outlasts_a_drain(grace: Duration, settings: &toml::Table) {
     );
 }
 
-/// Returns the ports for clients, peers and operators. Asserts that the node listens on all interfaces.
+/// Returns the client, peer and admin ports. Asserts that each listens on all interfaces.
 fn ports(settings: &toml::Table) -> [u16; 3] {
     ["listen", "peer_listen", "admin_listen"].map(|key| {
         let address = settings[key].as_str().unwrap();
@@ -244,9 +254,9 @@ fn assert_bootstrap_waits_for(nodes: i64, settings: &toml::Table) {
     assert_eq!(settings["min_members"].as_integer(), Some(nodes));
 }
 
-/// Asserts that users, peers and backends have to authenticate.
+/// Asserts that users, peers and backends must all authenticate.
 #[track_caller]
-fn assert_safe(settings: &toml::Table) {
+fn assert_auth_required(settings: &toml::Table) {
     assert_eq!(settings["insecure_users"].as_bool(), Some(false));
     assert_eq!(settings["insecure_peers"].as_bool(), Some(false));
     for key in ["cluster_secret_file", "api_keys_file"] {
@@ -276,13 +286,14 @@ fn files() -> Vec<PathBuf> {
     found
 }
 
-/// Returns the words of a text. A word consists of characters that `of` accepts.
-fn words(text: &str, of: fn(char) -> bool) -> impl Iterator<Item = &str> {
-    text.split(move |c| !of(c)).filter(|word| !word.is_empty())
+/// Splits a text into maximal runs of characters that match `is_word_char`.
+fn words(text: &str, is_word_char: fn(char) -> bool) -> impl Iterator<Item = &str> {
+    text.split(move |c| !is_word_char(c))
+        .filter(|word| !word.is_empty())
 }
 
 #[test]
-fn all_variables_in_the_files_exist() {
+fn deployment_files_only_use_known_variables() {
     let help = Command::new(ringpost_testkit::node::built_binary())
         .args(["serve", "--help-all"])
         .env_clear()
@@ -303,7 +314,7 @@ fn all_variables_in_the_files_exist() {
 }
 
 #[test]
-fn no_file_sets_what_follows_the_memory_limit() {
+fn deployment_files_do_not_override_memory_derived_defaults() {
     for path in files().iter().filter(|path| !path.ends_with("README.md")) {
         let text = fs::read_to_string(path).unwrap().to_lowercase();
         for key in ["max_node_inbox_bytes", "max_connections"] {
@@ -313,7 +324,7 @@ fn no_file_sets_what_follows_the_memory_limit() {
 }
 
 #[test]
-fn all_commands_in_the_files_are_valid() {
+fn deployment_files_only_use_valid_commands() {
     for path in files() {
         let text = fs::read_to_string(&path).unwrap();
         // A backslash continues a command on the next line.

@@ -1,8 +1,8 @@
-//! The systemd unit, its configuration file and its environment.
+//! Tests for the systemd unit, along with its configuration and environment files.
 
 use super::{
-    Directory, PUBLIC_KEY, SECRET, Variables, assert_bootstrap_waits_for, assert_outlasts_a_drain,
-    assert_safe, checked, ports, read, seconds,
+    Directory, PUBLIC_KEY, SECRET, Variables, assert_auth_required, assert_bootstrap_waits_for,
+    assert_grace_covers_drain, check_config, ports, read, seconds,
 };
 
 const UNIT: &str = "deploy/systemd/ringpost@.service";
@@ -15,7 +15,7 @@ fn values(key: &str) -> Vec<String> {
     values.map(str::to_owned).collect()
 }
 
-/// Returns the value of a key that the unit has once.
+/// Returns the value of a key that must appear exactly once in the unit.
 #[track_caller]
 fn value(key: &str) -> String {
     let mut all = values(key);
@@ -24,13 +24,13 @@ fn value(key: &str) -> String {
 }
 
 #[test]
-fn the_readme_has_the_time_after_which_a_node_that_is_not_ready_is_restarted() {
+fn the_readme_matches_the_start_timeout() {
     let time = value("TimeoutStartSec").replace("min", " minutes");
     assert!(read("deploy/README.md").contains(&format!("not ready after {time} is restarted")));
 }
 
 #[test]
-fn the_unit_starts_a_node_that_can_drain_and_has_enough_files() {
+fn the_unit_has_a_valid_configuration_and_sufficient_limits() {
     let directory = Directory::new();
     let mut loaded = Vec::new();
     for credential in values("LoadCredential") {
@@ -45,12 +45,12 @@ fn the_unit_starts_a_node_that_can_drain_and_has_enough_files() {
     }
     let mut variables = Variables::new();
     let common = values("Environment").into_iter();
-    let own = read("deploy/systemd/node.env");
-    let own = own
+    let per_node = read("deploy/systemd/node.env");
+    let per_node = per_node
         .lines()
         .filter(|line| !line.starts_with('#'))
         .map(str::to_owned);
-    for pair in common.chain(own) {
+    for pair in common.chain(per_node) {
         let (name, value) = pair.split_once('=').unwrap();
         if let Some(name) = value.strip_prefix("%d/") {
             assert!(
@@ -66,15 +66,15 @@ fn the_unit_starts_a_node_that_can_drain_and_has_enough_files() {
     let start = start.strip_prefix("/usr/bin/ringpost ").unwrap();
     let start = start.replace("/etc/ringpost", directory.path());
     let args: Vec<_> = start.split(' ').collect();
-    let settings = checked(&args, &variables);
-    assert_safe(&settings);
+    let settings = check_config(&args, &variables);
+    assert_auth_required(&settings);
     assert_eq!(settings["id"].as_str(), Some("n1"));
     assert_eq!(ports(&settings), [7001, 7101, 7201]);
-    assert_outlasts_a_drain(seconds(&value("TimeoutStopSec")), &settings);
+    assert_grace_covers_drain(seconds(&value("TimeoutStopSec")), &settings);
 
-    // Exit code 2 means an invalid configuration, so a restart would not help.
-    assert_eq!(value("Type"), "notify");
+    // Exit code 2 means that the configuration is invalid, so restarting would not help.
     assert_eq!(value("RestartPreventExitStatus"), "2");
+    assert_eq!(value("Type"), "notify");
     assert!(value("ExecReload").ends_with("kill -HUP $MAINPID"));
     let files: i64 = value("LimitNOFILE").parse().unwrap();
     let connections = settings["max_connections"].as_integer().unwrap();
