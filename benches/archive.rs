@@ -1,7 +1,12 @@
-//! The archive in PostgreSQL on three nodes: its lag and cost under load, beside nodes without it, and the time for a page.
+//! Benchmarks the PostgreSQL archive on three nodes: its lag and CPU cost under load, compared with
+//! a cluster that has no archive, and the latency of reading a page of history.
 //!
-//! `cargo bench --profile checked --bench archive` needs PostgreSQL's programs and 6 GB of disk, and starts a server of its
-//! own. With `--test` all sizes are small.
+//! ```text
+//! cargo bench --profile checked --bench archive
+//! ```
+//!
+//! The benchmark starts its own database, so it needs the PostgreSQL binaries and 6 GB of disk
+//! space. Pass `--test` for a quick smoke test.
 
 use std::time::{Duration, Instant};
 
@@ -10,56 +15,71 @@ use ringpost_testkit::{Client, Cluster, Node};
 use serde_json::{Value, json};
 
 const ROOMS: u32 = 1000;
-/// Messages a second.
+/// Messages per second.
 const RATE: u32 = 5000;
-/// Messages in one call.
-const LIST: u32 = 50;
+/// Messages per request.
+const BATCH_SIZE: u32 = 50;
 
 fn quantiles(mut times: Vec<Duration>) -> String {
     times.sort_unstable();
-    let [median, high] = [50, 99].map(|percent| times[times.len() * percent / 100]);
+    let [median, p99] = [50, 99].map(|percent| times[times.len() * percent / 100]);
     format!(
-        "median {median:.1?}, 99 % {high:.1?}, most {:.1?}",
+        "median {median:.1?}, p99 {p99:.1?}, max {:.1?}",
         times[times.len() - 1]
     )
 }
 
-/// Sends messages at [`RATE`] to all rooms in turn. Prints the rate, the nodes' time for each, and the lag.
+/// Sends messages round-robin to all rooms at [`RATE`]. Prints the achieved rate, the CPU time per
+/// message and the archive lag.
 fn measure_load(name: &str, cluster: &Cluster, count: u32) {
     let cpu = || cluster.nodes.iter().map(Node::cpu_time).sum::<Duration>();
-    let (began, cpu_before, mut lags) = (Instant::now(), cpu(), Vec::new());
-    for (list, node) in (0..count / LIST).zip(cluster.nodes.iter().cycle()) {
-        let first = list * LIST;
+    let start = Instant::now();
+    let cpu_before = cpu();
+    let mut lags = Vec::new();
+    for (batch, node) in (0..count / BATCH_SIZE).zip(cluster.nodes.iter().cycle()) {
+        let first = batch * BATCH_SIZE;
         std::thread::sleep(
-            (Duration::from_secs(first.into()) / RATE).saturating_sub(began.elapsed()),
+            (Duration::from_secs(first.into()) / RATE).saturating_sub(start.elapsed()),
         );
-        let message = |n: u32| json!({"from": format!("u{}", n % 977), "to": {"room": format!("live{}", n % ROOMS)}, "id": n.to_string(), "body": "x".repeat(100)});
+        let message = |n: u32| {
+            json!({
+                "from": format!("u{}", n % 977),
+                "to": {"room": format!("live{}", n % ROOMS)},
+                "id": n.to_string(),
+                "body": "x".repeat(100),
+            })
+        };
         node.call_admin(
             "POST",
             "/v1/send",
-            &(first..first + LIST)
+            &(first..first + BATCH_SIZE)
                 .map(message)
                 .collect::<Value>()
                 .to_string(),
         );
-        if list % 19 == 0 {
+        if batch % 19 == 0 {
             lags.push(Duration::from_secs_f64(
                 node.reading("ringpost_archive_lag_seconds"),
             ));
         }
     }
-    let rate = f64::from(count) / began.elapsed().as_secs_f64();
-    let each = cpu().saturating_sub(cpu_before) / count;
+    let rate = f64::from(count) / start.elapsed().as_secs_f64();
+    let cpu_per_message = cpu().saturating_sub(cpu_before) / count;
     println!(
-        "{name}: {rate:.0} messages a second, {each:.1?} of the nodes for each; lag: {}",
+        "{name}: {rate:.0} messages/s, {cpu_per_message:.1?} of CPU per message; lag: {}",
         quantiles(lags)
     );
 }
 
-/// Inserts rows as an earlier cluster would have: one for each room in turn, so that no two of a page are in one block.
+/// Fills the table with rows from a previous cluster. The rooms are interleaved, so that every row
+/// in a page of history is in a different disk block.
 fn fill(sql: &mut Psql, count: u32) {
     sql.run("SET statement_timeout = 0; SET maintenance_work_mem = '1GB'");
-    let indexes = sql.run("SELECT indexname, indexdef FROM pg_indexes WHERE tablename = 'ringpost_messages' AND indexname NOT LIKE '%pkey'");
+    // Drop the indexes for the bulk insert, and rebuild them afterward.
+    let indexes = sql.run(
+        "SELECT indexname, indexdef FROM pg_indexes \
+         WHERE tablename = 'ringpost_messages' AND indexname NOT LIKE '%pkey'",
+    );
     let (names, definitions): (Vec<_>, Vec<_>) = indexes
         .iter()
         .filter_map(|line| line.split_once('|'))
@@ -75,22 +95,22 @@ fn fill(sql: &mut Psql, count: u32) {
     ));
 }
 
-/// Prints the time for pages of 50 messages.
+/// Measures and prints the latency of fetching pages of 50 messages.
 fn measure_pages(name: &str, cluster: &Cluster, count: u32, request: impl Fn(u32) -> Value) {
     let mut times = Vec::new();
     for number in 0..count {
-        // One user may ask only for so many pages a second.
+        // History requests are rate limited per user, so use a new user each time.
         let mut client = Client::welcomed(&cluster.nodes[0].url(&format!("reader{number}"))).0;
-        let began = Instant::now();
+        let start = Instant::now();
         let page = client.request(&request(number));
-        times.push(began.elapsed());
+        times.push(start.elapsed());
         assert_eq!(
             page["messages"].as_array().map(Vec::len),
             Some(50),
             "{page}"
         );
     }
-    println!("a page from {name}: {}", quantiles(times));
+    println!("history page from {name}: {}", quantiles(times));
 }
 
 fn main() {
@@ -120,6 +140,7 @@ fn main() {
     );
     measure_pages("the archive", &cluster, pages, |number| {
         let before = json!({"epoch": "1-1-1", "offset": 51 + number * 7919 % (rows / ROOMS - 50)});
-        json!({"type": "history", "id": "h", "stream": format!("room:old{}", number % ROOMS), "before": before})
+        let stream = format!("room:old{}", number % ROOMS);
+        json!({"type": "history", "id": "h", "stream": stream, "before": before})
     });
 }

@@ -1,12 +1,12 @@
-//! Measures the resident memory of a node for each idle client, with 10,000 clients: after they connect, after each
-//! has received a message, and after all have left. Then measures again over TLS.
+//! Measures a node's resident memory per idle client, with 10,000 clients: after they connect,
+//! after each has received a message, and after all have disconnected. Runs with and without TLS.
 //!
 //! ```text
 //! cargo bench --bench idle_memory
 //! ```
 //!
-//! Fails above 6 KiB for each client, or 20 KiB with TLS. With `--test` a few hundred clients connect, and no limit
-//! is checked.
+//! Fails above 6 KiB per client, or 20 KiB with TLS. Pass `--test` for a quick smoke test with a
+//! few hundred clients and no limits.
 
 use std::error::Error;
 use std::io::{BufRead as _, BufReader};
@@ -27,9 +27,9 @@ const CLIENTS: usize = 10_000;
 const CLIENTS_IN_TEST: usize = 300;
 const KIB_PER_CLIENT_MAX: f64 = 6.0;
 const KIB_PER_TLS_CLIENT_MAX: f64 = 20.0;
-/// Connections opened at the same time.
-const AT_ONCE: usize = 64;
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Number of connections opened concurrently.
+const CONCURRENCY: usize = 64;
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -37,7 +37,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 type Client = Box<dyn Stream>;
 
-/// A certificate in files, and the configuration of a client that trusts it.
+/// A self-signed certificate on disk, and a client configuration that trusts it.
 struct Certificate {
     directory: PathBuf,
     client: Arc<ClientConfig>,
@@ -45,12 +45,12 @@ struct Certificate {
 
 impl Certificate {
     fn new() -> Result<Self, Box<dyn Error>> {
-        let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?;
+        let generated = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?;
         let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("idle_memory");
         std::fs::create_dir_all(&directory)?;
-        let der = made.cert.der().clone();
+        let der = generated.cert.der().clone();
         std::fs::write(directory.join("cert.pem"), pem("CERTIFICATE", &der))?;
-        let key = made.signing_key.serialize_der();
+        let key = generated.signing_key.serialize_der();
         std::fs::write(directory.join("key.pem"), pem("PRIVATE KEY", &key))?;
         Ok(Self {
             directory,
@@ -89,12 +89,19 @@ impl Drop for Node {
 
 impl Node {
     fn start(certificate: Option<&Certificate>) -> Result<Self, Box<dyn Error>> {
-        let free = "127.0.0.1:0";
+        let any_port = "127.0.0.1:0";
         let mut command = Command::new(ringpost_testkit::node::program());
         command
-            .args(["serve", "--id", "n1", "--insecure-users", "--listen", free])
-            .args(["--peer-listen", free, "--admin-listen", free])
-            // One client sends to all others, far above the normal rate.
+            .args([
+                "serve",
+                "--id",
+                "n1",
+                "--insecure-users",
+                "--listen",
+                any_port,
+            ])
+            .args(["--peer-listen", any_port, "--admin-listen", any_port])
+            // One client sends to all the others, far above the default rate limit.
             .args(["--message-rate", "1000000", "--message-burst", "1000000"]);
         if let Some(certificate) = certificate {
             let file = |name| certificate.directory.join(name);
@@ -151,9 +158,9 @@ async fn connect(
     Ok(socket)
 }
 
-async fn read_until(socket: &mut Client, wanted: &[u8]) -> std::io::Result<()> {
+async fn read_until(socket: &mut Client, needle: &[u8]) -> std::io::Result<()> {
     let mut seen = Vec::new();
-    while !seen.windows(wanted.len()).any(|window| window == wanted) {
+    while !seen.windows(needle.len()).any(|window| window == needle) {
         if socket.read_buf(&mut seen).await? == 0 {
             return Err(std::io::ErrorKind::UnexpectedEof.into());
         }
@@ -161,7 +168,7 @@ async fn read_until(socket: &mut Client, wanted: &[u8]) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Returns a masked text frame with an all-zero mask. The text may have at most 125 bytes.
+/// Builds a text frame with an all-zero mask. `text` must be at most 125 bytes.
 fn text_frame(text: &str) -> Vec<u8> {
     let len = u8::try_from(text.len()).unwrap_or(u8::MAX);
     assert!(len <= 125, "the text is too long");
@@ -172,7 +179,7 @@ async fn connect_all(node: &Node, count: usize) -> Result<Vec<Client>, Box<dyn E
     let mut clients = Vec::with_capacity(count);
     let mut next = 0;
     while next < count {
-        let until = count.min(next + AT_ONCE);
+        let until = count.min(next + CONCURRENCY);
         let mut connecting = tokio::task::JoinSet::new();
         for number in next..until {
             let (address, tls) = (node.address.clone(), node.tls.clone());
@@ -204,11 +211,11 @@ async fn send_to_all(node: &Node, clients: &mut [Client]) -> Result<(), Box<dyn 
     Ok(())
 }
 
-/// Waits until the memory no longer falls, for at most [`PATIENCE`], and returns it in KiB.
-async fn settled(node: &Node) -> Result<f64, Box<dyn Error>> {
+/// Waits up to [`SETTLE_TIMEOUT`] for resident memory to stop falling, and returns it in KiB.
+async fn settled_kib(node: &Node) -> Result<f64, Box<dyn Error>> {
     let start = Instant::now();
     let mut last = node.resident_kib()?;
-    while start.elapsed() < PATIENCE {
+    while start.elapsed() < SETTLE_TIMEOUT {
         tokio::time::sleep(Duration::from_millis(500)).await;
         let now = node.resident_kib()?;
         if now >= last {
@@ -219,43 +226,48 @@ async fn settled(node: &Node) -> Result<f64, Box<dyn Error>> {
     Ok(last)
 }
 
-/// Measures one node. Fails if a client takes more than `kib_max`, if that is given.
+/// Measures one node. If `kib_max` is set, fails if memory per client exceeds it or appears to
+/// leak.
 async fn measure(node: &Node, count: usize, kib_max: Option<f64>) -> Result<(), Box<dyn Error>> {
-    // The first connections allocate memory that all connections share.
-    drop(connect_all(node, AT_ONCE).await?);
-    let empty = settled(node).await?;
+    // Warm up: the first connections allocate memory that all later ones share.
+    drop(connect_all(node, CONCURRENCY).await?);
+    let empty = settled_kib(node).await?;
     let clients_f64 = f64::from(u32::try_from(count)?);
     let per_client = |kib: f64| (kib - empty) / clients_f64;
 
     let mut clients = connect_all(node, count).await?;
-    let connected = per_client(settled(node).await?);
+    let connected = per_client(settled_kib(node).await?);
     send_to_all(node, &mut clients).await?;
-    let received = per_client(settled(node).await?);
+    let received = per_client(settled_kib(node).await?);
     drop(clients);
-    let left = settled(node).await? - empty;
-    // The allocator reuses memory that it has kept. That levels off in the second round, so only a leak grows in the third.
+    let retained = settled_kib(node).await? - empty;
+    // The allocator retains freed memory for reuse. That levels off by the second round, so any
+    // growth in the third is a leak.
     drop(connect_all(node, count).await?);
-    let left = left.max(settled(node).await? - empty);
+    let retained = retained.max(settled_kib(node).await? - empty);
     drop(connect_all(node, count).await?);
-    let left_again = settled(node).await? - empty;
+    let retained_later = settled_kib(node).await? - empty;
 
-    let how = if node.tls.is_some() { " over TLS" } else { "" };
-    println!("{count} clients{how}, KiB of resident memory each");
+    let transport = if node.tls.is_some() { " over TLS" } else { "" };
+    println!("{count} clients{transport}, resident KiB per client");
     println!("  connected and idle            {connected:5.2}");
     println!("  after one message to each     {received:5.2}");
-    println!("  most kept after two rounds    {:5.2}", left / clients_f64);
     println!(
-        "  kept after a third round      {:5.2}",
-        left_again / clients_f64
+        "  retained after two rounds     {:5.2}",
+        retained / clients_f64
+    );
+    println!(
+        "  retained after three rounds   {:5.2}",
+        retained_later / clients_f64
     );
     let Some(kib_max) = kib_max else {
         return Ok(());
     };
     if connected.max(received) > kib_max {
-        return Err(format!("more than {kib_max} KiB a client").into());
+        return Err(format!("more than {kib_max} KiB per client").into());
     }
-    if left_again > left * 1.1 {
-        return Err("a third round of clients left more behind than the first two".into());
+    if retained_later > retained * 1.1 {
+        return Err("possible leak: retained memory grew in the third round".into());
     }
     Ok(())
 }
@@ -268,10 +280,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
     let test = std::env::args().any(|argument| argument == "--test");
     let count = if test { CLIENTS_IN_TEST } else { CLIENTS };
-    let judged = |kib_max| (!test).then_some(kib_max);
+    let limit = |kib_max| (!test).then_some(kib_max);
     let node = Node::start(None)?;
-    measure(&node, count, judged(KIB_PER_CLIENT_MAX)).await?;
+    measure(&node, count, limit(KIB_PER_CLIENT_MAX)).await?;
     drop(node);
     let node = Node::start(Some(&Certificate::new()?))?;
-    measure(&node, count, judged(KIB_PER_TLS_CLIENT_MAX)).await
+    measure(&node, count, limit(KIB_PER_TLS_CLIENT_MAX)).await
 }

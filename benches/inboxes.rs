@@ -1,14 +1,19 @@
-//! A million inboxes on three nodes: measures their memory, their backup, and the time until they are available again
-//! after a `kill -9` of one node, and of all nodes when they have data directories.
+//! Benchmarks one million inboxes on three nodes: memory use, backup time, and recovery time after
+//! killing one node, or all nodes when they have data directories.
 //!
 //! ```text
 //! cargo bench --bench inboxes
 //! ```
 //!
-//! Each user is offline and has one message of 74 bytes. Fails if an inbox takes more than 500 bytes on a node, if
-//! the backup takes more than a minute or delays a message by more than a second, if the users of the killed node wait for
-//! more than 6 s, if new copies take more than a minute, or if the nodes take
-//! more than 30 s to come back from their disks. With `--test` there are 5,000 inboxes, and no limit is checked.
+//! Every user is offline and has one 74-byte message. The benchmark fails if:
+//!
+//! - An inbox uses more than 500 bytes per replica.
+//! - The backup takes more than a minute, or delays a message by more than a second.
+//! - A killed node's users are unavailable for more than 6 s.
+//! - Re-replication takes more than a minute.
+//! - Restarting all nodes from disk takes more than 30 s.
+//!
+//! Pass `--test` for a quick smoke test with 5,000 inboxes and no limits.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -17,23 +22,23 @@ use ringpost_testkit::{Cluster, Node, Signal, http, within};
 use serde_json::{Value, json};
 
 const INBOXES: usize = 1_000_000;
-const IN_TEST: usize = 5_000;
+const INBOXES_IN_TEST: usize = 5_000;
 const BODY_BYTES: usize = 72;
-/// Most messages in one API request.
-const LIST: usize = 1000;
+/// Maximum number of messages per API request.
+const BATCH_SIZE: usize = 1000;
 const SENDERS: usize = 4;
-/// Number of the killed node's users that are tested.
+/// Number of the killed node's users to check.
 const SAMPLE: usize = 200;
 const BYTES_MAX: usize = 500;
-const SERVED_MAX: Duration = Duration::from_secs(6);
+const FAILOVER_MAX: Duration = Duration::from_secs(6);
 const BACKUP_MAX: Duration = Duration::from_secs(60);
 const RECEIPT_MAX: Duration = Duration::from_secs(1);
-const COPIED_MAX: Duration = Duration::from_secs(60);
-const RESTARTED_MAX: Duration = Duration::from_secs(30);
+const REPAIR_MAX: Duration = Duration::from_secs(60);
+const RESTART_MAX: Duration = Duration::from_secs(30);
 
 fn main() {
     let is_test = std::env::args().any(|argument| argument == "--test");
-    let count = if is_test { IN_TEST } else { INBOXES };
+    let count = if is_test { INBOXES_IN_TEST } else { INBOXES };
     kill_one(count, is_test);
     kill_all(count, is_test);
 }
@@ -48,11 +53,12 @@ fn fill(cluster: &Cluster, count: usize) {
     thread::scope(|scope| {
         for first in 0..SENDERS {
             let node = &cluster.nodes[first % cluster.nodes.len()];
-            let lists = (0..count).step_by(LIST).skip(first).step_by(SENDERS);
+            let batches = (0..count).step_by(BATCH_SIZE).skip(first).step_by(SENDERS);
             scope.spawn(move || {
-                for start in lists {
-                    let users = (start..count.min(start + LIST)).map(|number| format!("u{number}"));
-                    assert!(send(node, "filling", users), "a message was refused");
+                for start in batches {
+                    let users =
+                        (start..count.min(start + BATCH_SIZE)).map(|number| format!("u{number}"));
+                    assert!(send(node, "filling", users), "a message was rejected");
                 }
             });
         }
@@ -60,7 +66,7 @@ fn fill(cluster: &Cluster, count: usize) {
     println!("{count} inboxes filled in {:.1?}", start.elapsed());
 }
 
-/// Makes a backup, and sends one message after the other meanwhile.
+/// Takes a backup while sending a steady stream of messages, and measures both.
 fn back_up(cluster: &Cluster, is_test: bool) {
     let (node, file) = (&cluster.nodes[0], cluster.directory.join("backup"));
     let (url, path) = (format!("http://{}", node.admin), file.to_string_lossy());
@@ -72,38 +78,38 @@ fn back_up(cluster: &Cluster, is_test: bool) {
             let (sent, user) = (Instant::now(), format!("u{}", receipts.len()));
             assert!(
                 send(node, "meanwhile", [user].into_iter()),
-                "a message was refused"
+                "a message was rejected"
             );
             receipts.push(sent.elapsed());
         }
-        assert!(backup.join().expect("no panic").1, "the backup has failed");
+        assert!(backup.join().expect("no panic").1, "the backup failed");
     });
     let (time, bytes) = (start.elapsed(), file.metadata().expect("a file").len());
     receipts.sort_unstable();
     let (median, longest) = (receipts[receipts.len() / 2], receipts[receipts.len() - 1]);
-    println!("a backup of {} MB takes {time:.1?}", bytes / 1_000_000);
-    println!("a receipt takes {median:.1?} meanwhile, and at most {longest:.1?}");
+    println!("backed up {} MB in {time:.1?}", bytes / 1_000_000);
+    println!("receipt latency during the backup: median {median:.1?}, max {longest:.1?}");
     assert!(
         is_test || time <= BACKUP_MAX && longest <= RECEIPT_MAX,
         "more than {BACKUP_MAX:?} or {RECEIPT_MAX:?}"
     );
 }
 
-/// Kills one node.
+/// Measures memory use and a backup, and then the recovery from killing one node.
 fn kill_one(count: usize, is_test: bool) {
     let mut cluster = three_nodes().started();
     let resident = |cluster: &Cluster| cluster.running().map(Node::resident_kib).sum::<usize>();
     let before = resident(&cluster);
     fill(&cluster, count);
     let bytes = (resident(&cluster) - before) * 1024 / (2 * count);
-    println!("memory of an inbox, on each node that has it: {bytes} bytes");
+    println!("memory per inbox and replica: {bytes} bytes");
     back_up(&cluster, is_test);
 
     let users = cluster.users_of(2, "u", SAMPLE);
     cluster.nodes[2].signal(Signal::Kill);
     let start = Instant::now();
     let mut attempt = 0;
-    let served = within(COPIED_MAX, || {
+    let failover = within(REPAIR_MAX, || {
         attempt += 1;
         send(
             &cluster.nodes[0],
@@ -111,18 +117,18 @@ fn kill_one(count: usize, is_test: bool) {
             users.iter().cloned(),
         )
     });
-    let served = served.expect("the users of the killed node are served again");
-    println!("{SAMPLE} users of the killed node are served again after {served:.1?}");
-    cluster.wait_settled(COPIED_MAX);
-    let copied = start.elapsed();
-    println!("every inbox has its copies again after {copied:.1?}");
+    let failover = failover.expect("the killed node's users become available");
+    println!("{SAMPLE} of the killed node's users are available after {failover:.1?}");
+    cluster.wait_settled(REPAIR_MAX);
+    let repair = start.elapsed();
+    println!("fully replicated again after {repair:.1?}");
     assert!(
-        is_test || bytes <= BYTES_MAX && served <= SERVED_MAX && copied <= COPIED_MAX,
-        "more than {BYTES_MAX} bytes, {SERVED_MAX:?} or {COPIED_MAX:?}"
+        is_test || bytes <= BYTES_MAX && failover <= FAILOVER_MAX && repair <= REPAIR_MAX,
+        "more than {BYTES_MAX} bytes, {FAILOVER_MAX:?} or {REPAIR_MAX:?}"
     );
 }
 
-/// Kills all nodes at the same moment, and starts them again with their data directories.
+/// Kills all nodes simultaneously, and measures the restart from their data directories.
 fn kill_all(count: usize, is_test: bool) {
     let mut cluster = three_nodes().with_disks("100ms").started();
     fill(&cluster, count);
@@ -131,40 +137,31 @@ fn kill_all(count: usize, is_test: bool) {
     }
     let start = Instant::now();
     cluster.start_in_order(&[0, 1, 2]);
-    println!(
-        "all nodes print that they are started after {:.1?}",
-        start.elapsed()
-    );
+    println!("all nodes are listening after {:.1?}", start.elapsed());
     let is_ready = |node: &Node| node.get_admin("/readyz").status == 200;
-    let ready = within(COPIED_MAX, || cluster.running().all(is_ready));
+    let ready = within(REPAIR_MAX, || cluster.running().all(is_ready));
     ready.expect("the nodes become ready");
     let ready = start.elapsed();
     println!("all nodes are ready after {ready:.1?}");
-    cluster.wait_settled(COPIED_MAX);
-    println!(
-        "every inbox has its copies again after {:.1?}",
-        start.elapsed()
-    );
-    assert!(
-        is_test || ready <= RESTARTED_MAX,
-        "more than {RESTARTED_MAX:?}"
-    );
+    cluster.wait_settled(REPAIR_MAX);
+    println!("fully replicated again after {:.1?}", start.elapsed());
+    assert!(is_test || ready <= RESTART_MAX, "more than {RESTART_MAX:?}");
 }
 
-/// Sends one message to each user. Returns true if all were accepted.
+/// Sends one message to each user. Returns whether all were accepted.
 fn send(node: &Node, id: &str, users: impl Iterator<Item = String>) -> bool {
     let body = "x".repeat(BODY_BYTES);
-    let message = |(place, user): (usize, String)| {
-        // Many senders, because a single one may not fill the memory of a node.
-        let from = format!("sender{}", place % 100);
+    let message = |(index, user): (usize, String)| {
+        // Use many senders, because a single sender's quota is only part of a node's memory.
+        let from = format!("sender{}", index % 100);
         json!({"to": {"user": user}, "from": from, "id": format!("{id}-{user}"), "body": body})
     };
     let messages: Value = users.enumerate().map(message).collect();
     let headers = [("Content-Type", "application/json")];
     let text = messages.to_string();
-    let answer = http::call(node.admin, ("POST", "/v1/send"), &headers, text.as_bytes());
-    answer.is_ok_and(|answer| {
-        let receipts = answer.json();
+    let response = http::call(node.admin, ("POST", "/v1/send"), &headers, text.as_bytes());
+    response.is_ok_and(|response| {
+        let receipts = response.json();
         let receipts = receipts.as_array().expect("a list of receipts");
         receipts
             .iter()

@@ -1,7 +1,12 @@
-//! The outbox in PostgreSQL on three nodes, beside `POST /v1/send`: the time until a client has a message, and the rate.
+//! Compares the PostgreSQL outbox with `POST /v1/send` on three nodes, measuring delivery latency
+//! and throughput.
 //!
-//! `cargo bench --profile checked --bench outbox` needs PostgreSQL's programs, and starts a server of its own. With `--test`
-//! all sizes are small.
+//! ```text
+//! cargo bench --profile checked --bench outbox
+//! ```
+//!
+//! The benchmark starts its own database, so it needs the PostgreSQL binaries. Pass `--test` for a
+//! quick smoke test.
 
 use std::time::Instant;
 
@@ -13,19 +18,19 @@ fn message(to: &Value, id: &str) -> Value {
     json!({"from": "shop", "to": to, "id": id, "body": "x".repeat(100)})
 }
 
-/// Prints the time from the start of `send` until the client has the message.
-fn measure_latency(way: &str, count: usize, bob: &mut Client, mut send: impl FnMut(&Value)) {
+/// Measures and prints the time from calling `send` until the client receives the message.
+fn measure_latency(method: &str, count: usize, bob: &mut Client, mut send: impl FnMut(&Value)) {
     let mut times = Vec::new();
     for number in 0..count {
-        let (id, began) = (format!("{way}-{number}"), Instant::now());
+        let (id, start) = (format!("{method}-{number}"), Instant::now());
         send(&message(&json!({"user": "bob"}), &id));
         let received = bob.expect_messages(&[&id]);
-        times.push(began.elapsed());
+        times.push(start.elapsed());
         bob.ack(&received[0]);
     }
     times.sort_unstable();
-    let (median, high) = (times[count / 2], times[count * 99 / 100]);
-    println!("{way}, until the client has it: median {median:.1?}, 99 % {high:.1?}");
+    let (median, p99) = (times[count / 2], times[count * 99 / 100]);
+    println!("{method} to delivery: median {median:.1?}, p99 {p99:.1?}");
 }
 
 fn main() {
@@ -43,28 +48,28 @@ fn main() {
     });
 
     for rooms in [1000, 1] {
-        let messages = |way: &str| -> Vec<Value> {
+        let messages = |method: &str| -> Vec<Value> {
             let one = |n| {
                 message(
-                    &json!({"room": format!("{way}-{rooms}-{}", n % rooms)}),
+                    &json!({"room": format!("{method}-{rooms}-{}", n % rooms)}),
                     &format!("{n}"),
                 )
             };
             (0..backlog).map(one).collect()
         };
-        let rate = |began: Instant| f64::from(backlog) / began.elapsed().as_secs_f64();
-        let (posted, began) = (messages("post"), Instant::now());
-        posted.chunks(1000).for_each(|list| post(&list.into()));
-        let by_post = rate(began);
+        let rate = |start: Instant| f64::from(backlog) / start.elapsed().as_secs_f64();
+        let (posted, start) = (messages("post"), Instant::now());
+        posted.chunks(1000).for_each(|batch| post(&batch.into()));
+        let by_post = rate(start);
         let rows = Value::from(messages("row"));
         sql.run(&format!(
             "INSERT INTO ringpost_outbox (message) SELECT json_array_elements('{rows}')"
         ));
-        let began = Instant::now();
+        let start = Instant::now();
         sql.wait_sent();
         println!(
-            "{backlog} messages to {rooms} rooms, a second: {by_post:.0} in lists by POST, {:.0} as rows",
-            rate(began)
+            "{backlog} messages to {rooms} rooms: {by_post:.0}/s by batched POST, {:.0}/s by outbox",
+            rate(start)
         );
     }
     assert_eq!(

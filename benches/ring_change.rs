@@ -1,12 +1,13 @@
-//! Processor time of one node for a ring change: 100 nodes serve 10,000,000 users with a session and a stored message
-//! each, and one node dies.
+//! Measures the CPU time that one node spends on a ring change, when one of 100 nodes dies. The
+//! cluster has 10,000,000 users, each with a session and a stored message.
 //!
 //! ```text
 //! cargo bench --bench ring_change
 //! ```
 //!
-//! Runs the router of one node without sockets. The other nodes never answer, so the time for their answers is not
-//! included. Fails above 200 ms. With `--test` there are 10,000 users, and no limit is checked.
+//! The benchmark runs a single node's router without sockets. The other nodes never respond, so the
+//! cost of handling their responses is not included. Fails above 200 ms. Pass `--test` for a quick
+//! smoke test with 10,000 users and no limit.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -27,14 +28,14 @@ use ringpost_server::runtime::clock::Clock;
 
 const NODES: usize = 100;
 const USERS: usize = 10_000_000;
-const IN_TEST: usize = 10_000;
+const USERS_IN_TEST: usize = 10_000;
 const CHANGE_MAX: Duration = Duration::from_millis(200);
 
-/// A clock that the benchmark moves forward.
+/// A clock that only advances when the benchmark moves it.
 #[derive(Debug)]
-struct Hand(Instant, Mutex<Duration>);
+struct ManualClock(Instant, Mutex<Duration>);
 
-impl Clock for Hand {
+impl Clock for ManualClock {
     fn now(&self) -> Instant {
         self.0 + *self.1.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -44,10 +45,10 @@ impl Clock for Hand {
     }
 }
 
-/// The view of the first node. The last one may be down.
+/// Returns the first node's view of the cluster, in which the last node has the given state.
 fn view(last: MemberState) -> Arc<View> {
     let members = (0..NODES).map(|number| Member {
-        id: NodeId::new(&format!("node-{number}")).expect("a valid id"),
+        id: NodeId::new(&format!("node-{number}")).expect("a valid ID"),
         generation: Generation(1),
         revision: 0,
         peer: Arc::from("127.0.0.1:7101"),
@@ -66,22 +67,22 @@ fn view(last: MemberState) -> Arc<View> {
             MemberState::Alive
         },
     });
-    let me = NodeId::new("node-0").expect("a valid id");
+    let me = NodeId::new("node-0").expect("a valid ID");
     let seed = Seed::of_cluster("bench");
     let mut view = View::new(me, seed, Partitions::DEFAULT, members.collect());
     view.accepted = true;
     Arc::new(view)
 }
 
-/// Applies the elections that the coordinator makes in a view.
+/// Applies the owner elections that a coordinator would make for this view.
 fn elect(map: &mut PartitionMap, view: &View) {
     for record in Coordinator::new(None).decide(Duration::ZERO, 1, map, view, |_| true) {
         map.apply(&record);
     }
 }
 
-/// Returns the map of a settled cluster. Only the partitions of the last node have a second copy, because the first node cannot
-/// commit with a replica that never answers.
+/// Builds the partition map of a settled cluster. Only the last node's partitions have a second
+/// replica, because the first node could not commit with a follower that never responds.
 fn settled_map(view: &View) -> PartitionMap {
     let mut map = PartitionMap::founded(1);
     for (member, token) in view.members.iter().zip(1..) {
@@ -99,7 +100,7 @@ fn settled_map(view: &View) -> PartitionMap {
             is_leaving: false,
             has_drained: false,
         };
-        map.apply(&applicant.next_record(&map).expect("it has to join"));
+        map.apply(&applicant.next_record(&map).expect("a new node must join"));
     }
     elect(&mut map, view);
     let rebuilt = EntryChangeKind::Rebuilt { is_loss: false };
@@ -109,24 +110,24 @@ fn settled_map(view: &View) -> PartitionMap {
         .map(|id| map.entries.of(id).change(id, rebuilt.clone()))
         .collect();
     map.apply(&Record::Entries(EntryChanges { unix_us: 1, all }));
-    let with_second_copy = |id| {
-        let copies = view.home(id).take(2).map(|place| ProposedCopy {
-            incarnation: map.members[&view.members[place].id].incarnation,
+    let with_follower = |id| {
+        let copies = view.home(id).take(2).map(|index| ProposedCopy {
+            incarnation: map.members[&view.members[index].id].incarnation,
             first: 0,
         });
-        let is_of_last = view.home(id).next() == Some(NODES - 1);
-        is_of_last.then(|| {
+        let is_owned_by_last = view.home(id).next() == Some(NODES - 1);
+        is_owned_by_last.then(|| {
             map.entries
                 .of(id)
                 .change(id, EntryChangeKind::Name(copies.collect()))
         })
     };
-    let all = view.partitions.all().filter_map(with_second_copy).collect();
+    let all = view.partitions.all().filter_map(with_follower).collect();
     map.apply(&Record::Entries(EntryChanges { unix_us: 1, all }));
     map
 }
 
-/// Returns the standing of the first node, which is the only voter.
+/// Returns the first node's map state, with itself as the only voter.
 fn standing(router: &Router, map: &PartitionMap) -> Standing {
     Standing {
         map: Arc::new(map.clone()),
@@ -140,31 +141,31 @@ fn standing(router: &Router, map: &PartitionMap) -> Standing {
 
 fn main() {
     let is_test = std::env::args().any(|argument| argument == "--test");
-    let users = if is_test { IN_TEST } else { USERS };
-    let clock = Arc::new(Hand(Instant::now(), Mutex::default()));
-    let later = |router: &Router, by: Duration| {
+    let users = if is_test { USERS_IN_TEST } else { USERS };
+    let clock = Arc::new(ManualClock(Instant::now(), Mutex::default()));
+    let advance = |router: &Router, by: Duration| {
         for _ in 0..by.as_millis() / TICK.as_millis() {
             *clock.1.lock().unwrap_or_else(PoisonError::into_inner) += TICK;
             router.tick();
         }
     };
-    let mut config = Config::new(NodeId::new("node-0").expect("a valid id"));
+    let mut config = Config::new(NodeId::new("node-0").expect("a valid ID"));
     config.replicas = 1;
     let config = RouterConfig::new(&config, Arc::default());
     let router = Router::new(
         view(MemberState::Alive),
         config,
         1,
-        Arc::<Hand>::clone(&clock),
+        Arc::<ManualClock>::clone(&clock),
     );
     router.apply_view(view(MemberState::Alive));
     let mut map = settled_map(&view(MemberState::Alive));
     router.apply_standing(standing(&router, &map));
-    // The other nodes never answer. After this time, the node no longer waits for them.
-    later(&router, Duration::from_secs(20));
+    // Advance far enough that the node stops waiting for its peers, which never respond.
+    advance(&router, Duration::from_secs(20));
 
     let names =
-        (0..users).map(|number| UserId::new(&format!("user-{number:08}")).expect("a valid id"));
+        (0..users).map(|number| UserId::new(&format!("user-{number:08}")).expect("a valid ID"));
     let mine = names.filter(|user| router.topology().is_mine(user.as_str()));
     let sessions: Vec<_> = mine
         .map(|user| {
@@ -193,22 +194,22 @@ fn main() {
         })
         .collect();
     assert!(sessions.iter().all(|session| !session.outbox().is_held()));
-    later(&router, Duration::from_secs(2));
+    advance(&router, Duration::from_secs(2));
 
-    let quiet = Instant::now();
-    later(&router, Duration::from_secs(1));
-    let quiet = quiet.elapsed();
+    let idle = Instant::now();
+    advance(&router, Duration::from_secs(1));
+    let idle = idle.elapsed();
     elect(&mut map, &view(MemberState::Down));
     let after_failover = standing(&router, &map);
     let change = Instant::now();
     router.apply_view(view(MemberState::Down));
     router.apply_standing(after_failover);
     let published = change.elapsed();
-    later(&router, Duration::from_secs(1));
-    let change = change.elapsed().saturating_sub(quiet);
+    advance(&router, Duration::from_secs(1));
+    let change = change.elapsed().saturating_sub(idle);
     println!(
-        "{} sessions and inboxes on this node: {change:.1?} for the loss of a node, {published:.1?} of it at once; \
-         a quiet second takes {quiet:.1?}",
+        "{} local sessions and inboxes: a node failure costs {change:.1?} ({published:.1?} up \
+         front); an idle second costs {idle:.1?}",
         sessions.len()
     );
     assert!(is_test || change <= CHANGE_MAX, "more than {CHANGE_MAX:?}");

@@ -1,8 +1,8 @@
-//! The cost of finding a user's node, compared with the obvious alternatives, and the cost of building a new ring.
+//! Benchmarks finding a user's owner and rebuilding the ring, against the common alternatives.
 //!
-//! Every lookup hashes a user id of 16 bytes. No id repeats, so branches cannot be predicted, and only a table that
-//! fits into the CPU's caches is read from them. Lookups are independent of each other, as on a node that routes many
-//! messages. The floor is the hash alone.
+//! Every lookup hashes a 16-byte user ID. IDs are never reused, so branches are unpredictable and a
+//! table only benefits from the CPU caches if it fits in them. Lookups are independent of each
+//! other, as they are on a node that routes many messages. Hashing alone gives the lower bound.
 
 use std::hash::Hash;
 use std::hint::black_box;
@@ -18,7 +18,7 @@ const SEED: u64 = 7;
 
 type Key = [u8; 16];
 
-/// User ids that never repeat: 8 fixed bytes and a counter.
+/// Generates unique user IDs from an 8-byte prefix and a counter.
 #[derive(Default)]
 struct Keys(u64);
 
@@ -51,11 +51,11 @@ struct Point {
 
 fn points(count: u16) -> Vec<Point> {
     let per_node = u32::try_from(POINTS_PER_WEIGHT).expect("1,024");
-    let of = |node| (0..per_node).map(move |replica| Point { node, replica });
-    (0..count).flat_map(of).collect()
+    let points_of = |node| (0..per_node).map(move |replica| Point { node, replica });
+    (0..count).flat_map(points_of).collect()
 }
 
-/// Builds a `hashring` with its default hasher, in the fastest way that it offers.
+/// Builds a `hashring` ring with its default hasher, using its fastest insertion method.
 fn raw_hashring(count: u16) -> HashRing<Point> {
     let mut ring = HashRing::new();
     ring.batch_add(points(count));
@@ -80,7 +80,8 @@ fn in_sorted_array(array: &[(u64, u16)], key: &Key) -> u16 {
     array.get(at).unwrap_or(&array[0]).1
 }
 
-/// Lamping and Veach, "A Fast, Minimal Memory, Consistent Hash Algorithm", 2014. Only the last node can be removed.
+/// Jump hash, from Lamping and Veach, "A Fast, Minimal Memory, Consistent Hash Algorithm" (2014).
+/// It only supports removing the last node.
 #[expect(
     clippy::cast_precision_loss,
     clippy::cast_possible_truncation,
@@ -97,7 +98,8 @@ fn jump(key: &Key, nodes: u16) -> u16 {
     bucket as u16
 }
 
-/// Highest random weight: mixes the key's hash with each node's, and takes the largest result.
+/// Rendezvous (highest random weight) hashing: mixes the key's hash with each node's and picks the
+/// largest result.
 fn rendezvous(key: &Key, nodes: &[u64]) -> Option<usize> {
     let hash = xxh3_64_with_seed(key, SEED);
     let mixed = |&node: &u64| {

@@ -1,5 +1,5 @@
-//! The work of a node for one message, without sockets: finding the owner, parsing the request, encoding the frame
-//! for the recipient, and the messages between nodes.
+//! Microbenchmarks for a node's per-message work, without sockets: finding the owner, parsing the
+//! request, encoding the recipient's frame, and encoding and decoding messages between nodes.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ const REQUEST: &str = r#"{"type":"send","id":"0d7f9a62-5b0e-4f0a-9d50-8f1f6a2f5d
 fn view() -> View {
     let members = (0..NODES).map(|n| Member {
         revision: 0,
-        id: NodeId::new(&format!("node-{n}")).expect("a valid id"),
+        id: NodeId::new(&format!("node-{n}")).expect("a valid ID"),
         generation: Generation(1),
         peer: Arc::from("127.0.0.1:7101"),
         url: Arc::from("ws://127.0.0.1:7001"),
@@ -38,7 +38,7 @@ fn view() -> View {
         disk: None,
         state: MemberState::Alive,
     });
-    let me = NodeId::new("node-0").expect("a valid id");
+    let me = NodeId::new("node-0").expect("a valid ID");
     View::new(
         me,
         Seed::of_cluster("bench"),
@@ -49,7 +49,7 @@ fn view() -> View {
 
 fn message() -> Shared<TransientMessages> {
     let [from, to] =
-        ["user-654321", "user-123456"].map(|name| UserId::new(name).expect("a valid id"));
+        ["user-654321", "user-123456"].map(|name| UserId::new(name).expect("a valid ID"));
     let mut message = TransientMessages::new(from, (&to).into(), 1_732_350_000_123);
     let body = r#"{"text":"hello there, this is a message of usual size"}"#;
     message.push("0d7f9a62-5b0e-4f0a-9d50-8f1f6a2f5d11", body);
@@ -57,11 +57,11 @@ fn message() -> Shared<TransientMessages> {
 }
 
 fn envelope() -> Envelope {
-    let to = StreamKey::Inbox(UserId::new("user-123456").expect("a valid id"));
+    let to = StreamKey::Inbox(UserId::new("user-123456").expect("a valid ID"));
     Envelope::new(to, Contents::Messages(message()))
 }
 
-fn decide(c: &mut Criterion) {
+fn owner_lookup(c: &mut Criterion) {
     let view = view();
     let users: Vec<String> = (0..1024).map(|n| format!("user-{n:011}")).collect();
     let mut next = users.iter().cycle();
@@ -89,7 +89,7 @@ fn client_side(c: &mut Criterion) {
         });
     });
     c.bench_function("encode the frame for the recipient", |b| {
-        // Nothing else has the message, so its encoding is not remembered.
+        // The message is not shared, so its encoding is not cached between iterations.
         let outgoing = Outgoing::Transient(message());
         b.iter(|| json::encode(black_box(&outgoing)));
     });
@@ -109,5 +109,5 @@ fn between_nodes(c: &mut Criterion) {
     });
 }
 
-criterion_group!(benches, decide, client_side, between_nodes);
+criterion_group!(benches, owner_lookup, client_side, between_nodes);
 criterion_main!(benches);

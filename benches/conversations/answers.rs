@@ -1,6 +1,7 @@
-//! 200 answers that each grow by 50 appends a second for a minute, against as many stored messages with the same words.
+//! Compares the cost of streaming a response as appends with sending each word as a stored message.
 //!
-//! Each room has two members that read. A few workers of a backend each send one list of words every 20 ms.
+//! 200 responses each grow by 50 words per second for one minute. Every room has two members
+//! reading it, and each of a few backend workers sends one batch of words every 20 ms.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -10,39 +11,39 @@ use serde_json::{Value, json};
 
 use crate::{Scale, backend, cpu_time_of, sleep_until};
 
-const WORDS_A_SECOND: u32 = 50;
+const WORDS_PER_SECOND: u32 = 50;
 const WORKERS: usize = 4;
 const READERS: usize = 2;
-/// Length of each word.
+/// The length of every word, including its leading space.
 const WORD_BYTES: usize = 6;
 
 /// How the words are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Words {
+enum Mode {
     Appends,
     Messages,
 }
 
-/// One of the two loads.
+/// The parameters of one run.
 #[derive(Clone, Copy)]
 struct Load {
-    form: Words,
+    mode: Mode,
     rooms: usize,
     seconds: u32,
 }
 
 pub fn measure(scale: Scale) -> bool {
     let (rooms, seconds) = scale.pick((200, 60), (20, 1));
-    let [append, message] = [Words::Appends, Words::Messages].map(|form| {
+    let [append, message] = [Mode::Appends, Mode::Messages].map(|mode| {
         let load = Load {
-            form,
+            mode,
             rooms,
             seconds,
         };
         load.run()
     });
     let ratio = append.div_duration_f64(message);
-    println!("an append costs {ratio:.2} times a stored message (at most 1)");
+    println!("cost of an append relative to a stored message: {ratio:.2} (target: at most 1)");
     ratio <= 1.0
 }
 
@@ -51,10 +52,11 @@ fn word(number: u32) -> String {
 }
 
 impl Load {
-    /// Runs the load on a new cluster. Returns the CPU time of the nodes for each word.
+    /// Runs the load on a new cluster, and returns the nodes' CPU time per word.
     ///
     /// # Panics
-    /// If a word is refused, or a reader gets another text than was sent.
+    ///
+    /// Panics if a word is rejected, or if a reader's text differs from what was sent.
     fn run(self) -> Duration {
         let cluster = Cluster::of(3, &[]);
         let rooms: Vec<_> = (0..self.rooms)
@@ -72,58 +74,59 @@ impl Load {
                     .map(|user| Reader::connect(&cluster.nodes[0], user)),
             );
             let mut first = backend::message("assistant", room, "answer", "");
-            first["open"] = json!(self.form == Words::Appends);
+            first["open"] = json!(self.mode == Mode::Appends);
             backend::send(&cluster.nodes[0], &[first]);
         }
         let start = Instant::now();
         let cpu_time = cpu_time_of(&cluster, || {
             thread::scope(|scope| {
-                let shares = rooms.chunks(self.rooms / WORKERS);
-                for (rooms, node) in shares.zip(cluster.nodes.iter().cycle()) {
+                let chunks = rooms.chunks(self.rooms / WORKERS);
+                for (rooms, node) in chunks.zip(cluster.nodes.iter().cycle()) {
                     scope.spawn(move || self.send(node, rooms, start));
                 }
                 self.read(&mut readers, start);
             });
         });
-        let words = self.seconds * WORDS_A_SECOND * u32::try_from(self.rooms).expect("few rooms");
-        let (each, form) = (cpu_time / words, self.form);
+        let words =
+            self.seconds * WORDS_PER_SECOND * u32::try_from(self.rooms).expect("fits in u32");
+        let (per_word, mode) = (cpu_time / words, self.mode);
         println!(
-            "{form:?}: {words} accepted and read in {:.1?}, CPU time of each: {each:.1?}",
+            "{mode:?}: {words} accepted and read in {:.1?}, {per_word:.1?} of CPU per word",
             start.elapsed()
         );
-        each
+        per_word
     }
 
     fn send(self, node: &Node, rooms: &[String], start: Instant) {
-        let words = self.seconds * WORDS_A_SECOND;
+        let words = self.seconds * WORDS_PER_SECOND;
         for number in 0..words {
-            sleep_until(start + Duration::from_secs(1) * number / WORDS_A_SECOND);
+            sleep_until(start + Duration::from_secs(1) * number / WORDS_PER_SECOND);
             let (id, word) = (format!("w{number}"), word(number));
-            let request = |room: &String| match self.form {
-                Words::Appends => json!({
+            let request = |room: &String| match self.mode {
+                Mode::Appends => json!({
                     "type": "append", "from": "assistant", "to": {"room": room}, "id": id,
                     "target": "answer", "text": word, "done": number + 1 == words,
                 }),
-                Words::Messages => backend::message("assistant", room, &id, &word),
+                Mode::Messages => backend::message("assistant", room, &id, &word),
             };
             backend::send(node, &rooms.iter().map(request).collect::<Vec<_>>());
         }
     }
 
-    /// Reads each socket once a second, so that the readers leave the processors to the nodes.
+    /// Reads each socket only once per second, to leave the CPU to the nodes.
     fn read(self, readers: &mut [Reader], start: Instant) {
         for second in 1..=self.seconds {
             sleep_until(start + Duration::from_secs(second.into()));
             for reader in &mut *readers {
-                reader.read_words(second * WORDS_A_SECOND);
+                reader.read_words(second * WORDS_PER_SECOND);
             }
         }
-        let sent: String = (0..self.seconds * WORDS_A_SECOND).map(word).collect();
+        let sent: String = (0..self.seconds * WORDS_PER_SECOND).map(word).collect();
         assert!(readers.iter().all(|reader| reader.text == sent));
     }
 }
 
-/// A member's session, and all words that it has got.
+/// A member's session, and the text that it has received so far.
 struct Reader {
     client: Client,
     text: String,
@@ -137,7 +140,7 @@ impl Reader {
         }
     }
 
-    /// Reads until it has at least this many words.
+    /// Reads until at least `words` words have arrived.
     fn read_words(&mut self, words: u32) {
         let text = |value: &Value| value.as_str().expect("a text").to_owned();
         while self.text.len() < words as usize * WORD_BYTES {

@@ -1,6 +1,8 @@
-//! A message to a room of 100,000 members, 1,000 of them online, against one to a room of 1,000 subscribers.
+//! Compares the cost of a message to a conversation with 100,000 members, 1,000 of them online,
+//! with that of a message to a room with 1,000 subscribers.
 //!
-//! The same sessions read both rooms, in turns, so that the speed of the machine affects both alike.
+//! The same sessions read both rooms. Rounds alternate between the two, so that variations in
+//! machine speed affect them equally.
 
 use ringpost_testkit::{Client, Cluster, PATIENCE};
 use serde_json::json;
@@ -34,7 +36,11 @@ pub fn measure(scale: Scale) -> bool {
                 let id = format!("m-{round}-{number}");
                 backend::send(node, &[backend::message(&users[0], room, &id, &body)]);
                 for client in &mut clients {
-                    let next = || client.text(PATIENCE).expect("each session gets it");
+                    let next = || {
+                        client
+                            .text(PATIENCE)
+                            .expect("every session receives the message")
+                    };
                     std::iter::repeat_with(next).find(|text| text.contains(&id));
                 }
             }
@@ -49,10 +55,13 @@ pub fn measure(scale: Scale) -> bool {
     let ratio = median(ratios.collect());
     let (to_members, to_subscribers) = costs.into_iter().unzip();
     println!(
-        "CPU time of a message to {members} members, {online} of them online: {:.2?}",
+        "CPU per message to {members} members ({online} online): {:.2?}",
         median(to_members)
     );
-    println!("to {online} subscribers: {:.2?}", median(to_subscribers));
-    println!("median ratio of {rounds} rounds: {ratio:.2} (at most {RATIO_MAX})");
+    println!(
+        "CPU per message to {online} subscribers: {:.2?}",
+        median(to_subscribers)
+    );
+    println!("median ratio of {rounds} rounds: {ratio:.2} (target: at most {RATIO_MAX})");
     ratio <= RATIO_MAX
 }

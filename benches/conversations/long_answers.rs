@@ -1,6 +1,8 @@
-//! 200 answers with parts grow to 400 KiB, by 25 appends a second each. The cost of the last appends, against the first.
+//! Checks that an append does not get more expensive as its message grows.
 //!
-//! Each answer has one reader. A few workers of a backend each send one list of appends every 40 ms.
+//! 200 multipart responses each grow to 400 KiB at 25 appends per second, and the cost of the last
+//! appends is compared with that of the first. Every response has one reader, and each of a few
+//! backend workers sends one batch of appends every 40 ms.
 
 use std::ops::Range;
 use std::thread;
@@ -11,18 +13,19 @@ use serde_json::{Value, json};
 
 use crate::{RARE_PINGS, SAME_COST_MAX, Scale, backend, cpu_time_of, median, sleep_until};
 
-const APPENDS_A_SECOND: u32 = 25;
-/// Length of the text of each append. 1,600 of them make 400 KiB.
+const APPENDS_PER_SECOND: u32 = 25;
+/// Text length per append. 1,600 appends add up to 400 KiB.
 const TEXT_BYTES: usize = 256;
-/// The cost is measured for each run of this many appends. The first append of a run adds a tool call and a new text.
-const APPENDS_OF_A_RUN: u32 = 50;
+/// Cost is sampled once per run of this many appends. The first append in a run starts a new tool
+/// call part and a new text part.
+const APPENDS_PER_RUN: u32 = 50;
 const WORKERS: usize = 4;
 
 pub fn measure(scale: Scale) -> bool {
-    let (answers, runs) = scale.pick((200, 32), (8, 2));
+    let (responses, runs) = scale.pick((200, 32), (8, 2));
     let cluster = Cluster::of(3, &RARE_PINGS);
     let node = &cluster.nodes[0];
-    let rooms: Vec<_> = (0..answers)
+    let rooms: Vec<_> = (0..responses)
         .map(|number| format!("room-{number}"))
         .collect();
     let open = |room: &String| {
@@ -37,40 +40,42 @@ pub fn measure(scale: Scale) -> bool {
     };
     let mut readers: Vec<_> = rooms.iter().map(open).collect();
 
-    let (start, mut costs, mut wholes) = (Instant::now(), Vec::new(), 0);
+    let start = Instant::now();
+    let mut costs = Vec::new();
+    let mut full_bodies = 0;
     for run in 0..runs {
-        let numbers = run * APPENDS_OF_A_RUN..(run + 1) * APPENDS_OF_A_RUN;
+        let numbers = run * APPENDS_PER_RUN..(run + 1) * APPENDS_PER_RUN;
         let cpu_time = cpu_time_of(&cluster, || {
             thread::scope(|scope| {
-                let shares = rooms.chunks(answers / WORKERS);
-                for (rooms, node) in shares.zip(cluster.nodes.iter().cycle()) {
+                let chunks = rooms.chunks(responses / WORKERS);
+                for (rooms, node) in chunks.zip(cluster.nodes.iter().cycle()) {
                     let numbers = numbers.clone();
                     scope.spawn(move || send(node, rooms, numbers, start));
                 }
             });
         });
-        costs.push(cpu_time / APPENDS_OF_A_RUN / u32::try_from(answers).expect("few answers"));
+        costs.push(cpu_time / APPENDS_PER_RUN / u32::try_from(responses).expect("fits in u32"));
         for reader in &mut readers {
-            wholes += read_through(reader, numbers.end - 1);
+            full_bodies += read_through(reader, numbers.end - 1);
         }
     }
-    let (appends, took) = (runs * APPENDS_OF_A_RUN, start.elapsed());
+    let (appends, elapsed) = (runs * APPENDS_PER_RUN, start.elapsed());
     let closing = cpu_time_of(&cluster, || finish(node, &rooms, &mut readers, appends));
 
-    // The speed of a machine varies, so each end counts as the median of several runs.
-    let ends = costs.len().div_ceil(8);
-    let first = median(costs[..ends].to_vec());
-    let last = median(costs[costs.len() - ends..].to_vec());
+    // Machine speed varies, so compare the medians of the first and last few runs.
+    let sample_size = costs.len().div_ceil(8);
+    let first = median(costs[..sample_size].to_vec());
+    let last = median(costs[costs.len() - sample_size..].to_vec());
     let ratio = last.div_duration_f64(first);
     println!(
-        "{answers} answers have grown to {} KiB in {took:.1?} ({} s were planned); nothing was refused",
+        "{responses} responses grew to {} KiB in {elapsed:.1?} (planned: {} s), with no rejections",
         appends as usize * TEXT_BYTES / 1024,
-        appends / APPENDS_A_SECOND
+        appends / APPENDS_PER_SECOND
     );
-    println!("readers got the whole body in place of an append {wholes} times");
-    println!("CPU time of an append: {first:.1?} at first, {last:.1?} at last");
-    println!("ratio: {ratio:.2} (at most 1, or {SAME_COST_MAX} with noise)");
-    println!("of the closing ones together: {closing:.1?}");
+    println!("full bodies sent instead of an append: {full_bodies}");
+    println!("CPU per append: {first:.1?} at the start, {last:.1?} at the end");
+    println!("ratio: {ratio:.2} (target: at most 1, or {SAME_COST_MAX} with noise)");
+    println!("total CPU for the closing appends: {closing:.1?}");
     ratio <= SAME_COST_MAX
 }
 
@@ -86,20 +91,24 @@ fn new_parts() -> [Value; 2] {
 }
 
 fn append(room: &str, id: &str, text: &str) -> Value {
-    json!({"type": "append", "from": "assistant", "to": {"room": room}, "id": id, "target": "answer", "text": text})
+    json!({
+        "type": "append", "from": "assistant", "to": {"room": room}, "id": id,
+        "target": "answer", "text": text,
+    })
 }
 
-/// Sends the appends with these numbers to each room, each at its time.
+/// Sends the given range of appends to each room, on schedule.
 ///
 /// # Panics
-/// If one is refused.
+///
+/// Panics if an append is rejected.
 fn send(node: &Node, rooms: &[String], numbers: Range<u32>, start: Instant) {
     for number in numbers {
-        sleep_until(start + Duration::from_secs(1) * number / APPENDS_A_SECOND);
+        sleep_until(start + Duration::from_secs(1) * number / APPENDS_PER_SECOND);
         let (id, text) = (format!("a{number}"), text(number));
         let request = |room: &String| {
             let mut request = append(room, &id, &text);
-            if number % APPENDS_OF_A_RUN == 0 {
+            if number % APPENDS_PER_RUN == 0 {
                 request["parts"] = json!(new_parts());
             }
             request
@@ -108,32 +117,34 @@ fn send(node: &Node, rooms: &[String], numbers: Range<u32>, start: Instant) {
     }
 }
 
-/// Reads up to the append with this number. Returns the number of frames that had the whole body.
+/// Reads up to and including append `number`. Returns how many frames carried the full body.
 fn read_through(reader: &mut Client, number: u32) -> usize {
-    let (end, mut wholes) = (format!("x{number}\""), 0);
+    let (end, mut full_bodies) = (format!("x{number}\""), 0);
     loop {
         let frame = reader.text(PATIENCE).expect("an append");
-        wholes += usize::from(!frame.contains(r#""type":"appended""#));
+        if !frame.contains(r#""type":"appended""#) {
+            full_bodies += 1;
+        }
         if frame.contains(&end) {
-            return wholes;
+            return full_bodies;
         }
     }
 }
 
-/// Completes the answers, and checks that each reader gets all that was appended.
+/// Closes the responses, and checks that every reader receives the complete body.
 fn finish(node: &Node, rooms: &[String], readers: &mut [Client], appends: u32) {
     let parts_of_run = |first: u32| {
         let mut parts = new_parts();
-        let texts = (first..first + APPENDS_OF_A_RUN).map(text);
+        let texts = (first..first + APPENDS_PER_RUN).map(text);
         parts[1]["text"] = texts.collect::<String>().into();
         parts
     };
-    let firsts = (0..appends).step_by(APPENDS_OF_A_RUN as usize);
-    let whole: Value = firsts.flat_map(parts_of_run).collect();
+    let run_starts = (0..appends).step_by(APPENDS_PER_RUN as usize);
+    let expected: Value = run_starts.flat_map(parts_of_run).collect();
     for (room, reader) in rooms.iter().zip(readers) {
         let mut last = append(room, "last", "");
         last["done"] = json!(true);
         backend::send(node, &[last]);
-        assert!(reader.expect("changed")["message"]["body"] == whole);
+        assert!(reader.expect("changed")["message"]["body"] == expected);
     }
 }

@@ -1,12 +1,13 @@
-//! The costs of conversations on three nodes, each beside the nearest thing without members or changes.
+//! Benchmarks conversations on three nodes. Where possible, each feature is compared with its
+//! closest equivalent that has no members or message changes.
 //!
 //! ```text
 //! cargo bench --bench conversations              # all parts, about eight minutes
-//! cargo bench --bench conversations -- answers   # the parts with this word in their name
+//! cargo bench --bench conversations -- answers   # only parts whose name contains "answers"
 //! ```
 //!
-//! Each part checks what it gets, and prints its figure with the target. The run fails at its end if a target was missed.
-//! With `--test` all sizes are small, and no target counts.
+//! Each part verifies what it receives, and prints its result next to its target. The run fails at
+//! the end if any target was missed. Pass `--test` for a quick smoke test that ignores the targets.
 
 mod answers;
 mod large_room;
@@ -22,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use ringpost_testkit::{Cluster, Node, backend};
 
-/// Measures something and prints it. Returns true if the target is met.
+/// Runs one measurement and prints the results. Returns whether its target was met.
 type Part = fn(Scale) -> bool;
 
 const PARTS: [(&str, Part); 8] = [
@@ -36,17 +37,19 @@ const PARTS: [(&str, Part); 8] = [
     ("plain", plain_messages::measure),
 ];
 
-/// The ratio of two CPU times up to which they count as equal. Two runs of the same load differ by about as much.
+/// The largest ratio at which two CPU times count as equal. Two runs of the same load differ by
+/// about this much.
 const SAME_COST_MAX: f64 = 1.05;
 
-/// Flags for parts that read their clients one after the other. A client answers no ping while it waits for its turn.
+/// Node flags for parts that read their clients sequentially, because a client cannot respond to
+/// pings while it waits for its turn.
 const RARE_PINGS: [&str; 2] = ["--heartbeat-interval", "10m"];
 
 /// The size of a run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scale {
     Full,
-    /// Only shows that the benchmark works.
+    /// Just large enough to check that the benchmark works.
     Test,
 }
 
@@ -60,14 +63,14 @@ impl Scale {
 }
 
 fn main() -> ExitCode {
-    let (flags, words): (Vec<_>, Vec<_>) = std::env::args()
+    let (flags, filters): (Vec<_>, Vec<_>) = std::env::args()
         .skip(1)
         .partition(|argument| argument.starts_with("--"));
     let is_test = flags.iter().any(|flag| flag == "--test");
     let scale = if is_test { Scale::Test } else { Scale::Full };
     let mut missed = Vec::new();
     for (name, measure) in PARTS {
-        if words.is_empty() || words.iter().any(|word| name.contains(word)) {
+        if filters.is_empty() || filters.iter().any(|filter| name.contains(filter)) {
             println!("\n== {name}");
             if !measure(scale) && !is_test {
                 missed.push(name);
@@ -81,7 +84,7 @@ fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Runs the work, and returns the CPU time that all nodes have used meanwhile.
+/// Runs `work`, and returns the total CPU time that the nodes used during it.
 fn cpu_time_of(cluster: &Cluster, work: impl FnOnce()) -> Duration {
     let total = || cluster.running().map(Node::cpu_time).sum::<Duration>();
     let before = total();

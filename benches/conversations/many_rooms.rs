@@ -1,4 +1,4 @@
-//! A user with many conversations: the time of its list, and of its connect.
+//! Measures room list latency and connect time for a user with many conversations.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use crate::{Scale, backend, median};
 const LIST_MAX: Duration = Duration::from_millis(10);
 const CONNECT_MAX: Duration = Duration::from_millis(100);
 
-/// Returns a message with this id to each of the agent's rooms.
+/// Builds one message with this ID for each of the agent's rooms.
 fn to_each_room(rooms: usize, id: &str) -> Vec<Value> {
     let body = "x".repeat(128);
     let message = |number| {
@@ -25,9 +25,10 @@ fn to_each_room(rooms: usize, id: &str) -> Vec<Value> {
     (0..rooms).map(message).collect()
 }
 
-/// Starts a cluster in which `agent` shares each room with another user, and has one unread message there.
+/// Starts a cluster in which `agent` shares each room with one other user, and has one unread
+/// message in each.
 fn support_desk(rooms: usize) -> Cluster {
-    // The agent asks for its list without a pause, which a client may not.
+    // The agent requests its room list back to back, which exceeds the default rate limit.
     let unlimited = ["--message-rate", "1000000", "--message-burst", "1000000"];
     let cluster = Cluster::of(3, &unlimited);
     for number in 0..rooms {
@@ -38,8 +39,8 @@ fn support_desk(rooms: usize) -> Cluster {
     cluster
 }
 
-/// Gives each room the data of a usual chat, and the agent settings for it.
-fn add_data_and_settings(node: &Node, rooms: usize) {
+/// Adds typical room data to every room, and sets the agent's preferences for it.
+fn add_data_and_prefs(node: &Node, rooms: usize) {
     for number in 0..rooms {
         let room = format!("/v1/rooms/room-{number}");
         let data = json!({
@@ -57,13 +58,14 @@ fn add_data_and_settings(node: &Node, rooms: usize) {
     }
 }
 
-/// The whole list with all last messages, data and settings, against a `ping`.
+/// Measures the latency of the full room list, including last messages, data and preferences. A
+/// `ping` serves as the baseline.
 pub fn measure_list(scale: Scale) -> bool {
     let (rooms, rounds) = scale.pick((200, 500), (60, 3));
     let cluster = support_desk(rooms);
-    add_data_and_settings(&cluster.nodes[0], rooms);
+    add_data_and_prefs(&cluster.nodes[0], rooms);
     let (mut agent, _) = Client::welcomed(&cluster.nodes[0].url("agent"));
-    let mut ask = |request: Value| {
+    let mut round_trip = |request: Value| {
         let start = Instant::now();
         agent.send_json(&request);
         let reply = agent.text(PATIENCE).expect("a reply");
@@ -71,7 +73,7 @@ pub fn measure_list(scale: Scale) -> bool {
     };
     let (mut lists, mut pings) = (Vec::new(), Vec::new());
     for _ in 0..rounds {
-        let (time, reply) = ask(json!({"type": "rooms", "id": "l", "limit": rooms}));
+        let (time, reply) = round_trip(json!({"type": "rooms", "id": "l", "limit": rooms}));
         let list: Value = serde_json::from_str(&reply).expect("JSON");
         assert_eq!(list["unread"], rooms, "{list}");
         let entry = &list["rooms"][rooms - 1];
@@ -79,29 +81,28 @@ pub fn measure_list(scale: Scale) -> bool {
         assert!(entry["data"]["title"].is_string(), "{entry}");
         assert_eq!(entry["prefs"]["data"]["folder"], "orders", "{entry}");
         lists.push(time);
-        pings.push(ask(json!({"type": "ping", "id": "p"})).0);
+        pings.push(round_trip(json!({"type": "ping", "id": "p"})).0);
     }
     let (list, ping) = (median(lists), median(pings));
-    println!(
-        "median time of a list of {rooms} conversations with data and settings: {list:.2?} (at most {LIST_MAX:?})"
-    );
-    println!("of a ping: {ping:.2?}");
+    println!("median latency of a {rooms}-room list: {list:.2?} (target: at most {LIST_MAX:?})");
+    println!("median latency of a ping: {ping:.2?}");
     list <= LIST_MAX
 }
 
-/// From the first TCP connect to the `welcome`, against a user without rooms. A message that is sent to each room right
-/// after the `welcome` shows that all of them are live by then.
+/// Measures the time from the first TCP connect to `welcome`, with a user who has no rooms as the
+/// baseline. A message sent to each room right after `welcome` proves that all rooms are already
+/// live.
 pub fn measure_connect(scale: Scale) -> bool {
     let (rooms, rounds) = scale.pick((1000, 21), (60, 1));
     let cluster = support_desk(rooms);
     let node = &cluster.nodes[cluster.owner("agent")];
-    let stranger = cluster.user_of(cluster.owner("agent"), "stranger");
+    let roomless = cluster.user_of(cluster.owner("agent"), "stranger");
     let connect = |user: &str| {
         let start = Instant::now();
         let (client, _) = Client::welcomed(&node.url(user));
         (client, start.elapsed())
     };
-    let (mut welcomes, mut deliveries, mut floors) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut welcomes, mut deliveries, mut baselines) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..rounds {
         let messages = to_each_room(rooms, &format!("m{round}"));
         let start = Instant::now();
@@ -112,16 +113,18 @@ pub fn measure_connect(scale: Scale) -> bool {
         deliveries.push(start.elapsed());
         welcomes.push(welcome);
         agent.close();
-        let (stranger, floor) = connect(&stranger);
-        floors.push(floor);
-        stranger.close();
+        let (roomless, baseline) = connect(&roomless);
+        baselines.push(baseline);
+        roomless.close();
     }
     let welcome = median(welcomes);
-    println!("median time until {rooms} rooms are live: {welcome:.2?} (at most {CONNECT_MAX:?})");
     println!(
-        "until a new message from each has come: {:.2?}",
+        "median time until {rooms} rooms are live: {welcome:.2?} (target: at most {CONNECT_MAX:?})"
+    );
+    println!(
+        "median time until a message from each room arrives: {:.2?}",
         median(deliveries)
     );
-    println!("welcome of a user without rooms: {:.2?}", median(floors));
+    println!("baseline (user with no rooms): {:.2?}", median(baselines));
     welcome <= CONNECT_MAX
 }

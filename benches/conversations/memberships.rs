@@ -1,5 +1,5 @@
-//! A million memberships of 100,000 users in 10,000 rooms: their memory, and the time until they are served again after a
-//! `kill -9` of one node.
+//! Measures the memory used by one million memberships (100,000 users in 10,000 rooms), and how
+//! long they are unavailable after one node is killed.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -8,46 +8,46 @@ use ringpost_testkit::{Cluster, Node, Signal, wait_until};
 
 use crate::{Scale, backend};
 
-const MEMBERS_OF_A_ROOM: usize = 100;
-const ROOMS_OF_A_USER: usize = 10;
-/// Calls that are under way at once.
+const MEMBERS_PER_ROOM: usize = 100;
+const ROOMS_PER_USER: usize = 10;
+/// Number of concurrent requests.
 const CALLERS: usize = 6;
-/// Number of users, and of rooms, that are tried after the kill.
+/// Number of users, and of rooms, to check after the kill.
 const SAMPLE: usize = 100;
 const BYTES_MAX: usize = 250;
-const SERVED_MAX: Duration = Duration::from_secs(6);
-const PATIENCE: Duration = Duration::from_secs(120);
+const RECOVERY_MAX: Duration = Duration::from_secs(6);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub fn measure(scale: Scale) -> bool {
     let rooms = scale.pick(10_000, SAMPLE);
-    let memberships = rooms * MEMBERS_OF_A_ROOM;
-    let users = memberships / ROOMS_OF_A_USER;
+    let memberships = rooms * MEMBERS_PER_ROOM;
+    let users = memberships / ROOMS_PER_USER;
     let mut cluster = Cluster::of(3, &[]);
     let resident = |cluster: &Cluster| cluster.running().map(Node::resident_kib).sum::<usize>();
     let (before, start) = (resident(&cluster), Instant::now());
     fill(&cluster, rooms, users);
     println!("{memberships} memberships added in {:.1?}", start.elapsed());
     let bytes = resident(&cluster).saturating_sub(before) * 1024 / (2 * memberships);
-    println!(
-        "resident memory of each, for each of two copies: {bytes} bytes (at most {BYTES_MAX})"
-    );
+    println!("memory per membership and replica: {bytes} bytes (target: at most {BYTES_MAX})");
 
     cluster.nodes[2].signal(Signal::Kill);
     let (start, node) = (Instant::now(), &cluster.nodes[0]);
     for sample in 0..SAMPLE {
         let (user, room) = (sample * users / SAMPLE, sample * rooms / SAMPLE);
-        wait_until(PATIENCE, "the list is whole", || has_all_rooms(node, user));
-        wait_until(PATIENCE, "the room is whole", || {
+        wait_until(TIMEOUT, "the room list is complete", || {
+            has_all_rooms(node, user)
+        });
+        wait_until(TIMEOUT, "the member list is complete", || {
             has_all_members(node, room)
         });
     }
-    let served = start.elapsed();
+    let recovery = start.elapsed();
     println!(
-        "after a kill -9, {SAMPLE} lists and {SAMPLE} rooms are whole after {served:.1?} (at most {SERVED_MAX:?})"
+        "{SAMPLE} users and rooms recovered in {recovery:.1?} (target: at most {RECOVERY_MAX:?})"
     );
-    cluster.wait_settled(PATIENCE);
-    println!("all have two copies again after {:.1?}", start.elapsed());
-    bytes <= BYTES_MAX && served <= SERVED_MAX
+    cluster.wait_settled(TIMEOUT);
+    println!("fully replicated again after {:.1?}", start.elapsed());
+    bytes <= BYTES_MAX && recovery <= RECOVERY_MAX
 }
 
 fn fill(cluster: &Cluster, rooms: usize, users: usize) {
@@ -56,8 +56,8 @@ fn fill(cluster: &Cluster, rooms: usize, users: usize) {
             let node = &cluster.nodes[caller % cluster.nodes.len()];
             scope.spawn(move || {
                 for room in (caller..rooms).step_by(CALLERS) {
-                    let first = room * MEMBERS_OF_A_ROOM;
-                    let members: Vec<_> = (first..first + MEMBERS_OF_A_ROOM)
+                    let first = room * MEMBERS_PER_ROOM;
+                    let members: Vec<_> = (first..first + MEMBERS_PER_ROOM)
                         .map(|number| format!("user-{}", number % users))
                         .collect();
                     backend::add_members(node, &format!("room-{room}"), &members);
@@ -68,11 +68,11 @@ fn fill(cluster: &Cluster, rooms: usize, users: usize) {
 }
 
 fn has_all_rooms(node: &Node, user: usize) -> bool {
-    let answer = node.get_admin(&format!("/v1/users/user-{user}/rooms"));
-    answer.json()["rooms"].as_array().map(Vec::len) == Some(ROOMS_OF_A_USER)
+    let response = node.get_admin(&format!("/v1/users/user-{user}/rooms"));
+    response.json()["rooms"].as_array().map(Vec::len) == Some(ROOMS_PER_USER)
 }
 
 fn has_all_members(node: &Node, room: usize) -> bool {
-    let answer = node.get_admin(&format!("/v1/rooms/room-{room}/members"));
-    answer.json()["members"].as_array().map(Vec::len) == Some(MEMBERS_OF_A_ROOM)
+    let response = node.get_admin(&format!("/v1/rooms/room-{room}/members"));
+    response.json()["members"].as_array().map(Vec::len) == Some(MEMBERS_PER_ROOM)
 }

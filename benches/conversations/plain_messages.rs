@@ -1,7 +1,9 @@
-//! The CPU time and the memory of a message without mentions, reactions or parts, against another build of the program.
+//! Compares the CPU and memory cost of a plain message (no mentions, reactions or parts) between
+//! two builds.
 //!
-//! `RINGPOST_BASELINE` names that build, which must have the same profile. Without it this build is compared with itself,
-//! which shows the noise. The two take turns, so that the speed of the machine affects both alike.
+//! `RINGPOST_BASELINE` is the path of the other binary, which must be built with the same profile.
+//! If it is unset, this build is compared with itself, which shows the noise level. Rounds
+//! alternate between the builds, so that variations in machine speed affect them equally.
 
 use std::time::Duration;
 
@@ -10,18 +12,18 @@ use ringpost_testkit::{Client, Cluster, Node, PATIENCE};
 
 use crate::{SAME_COST_MAX, Scale, backend, cpu_time_of, median};
 
-const MORE_BYTES_MAX: usize = 16;
-/// Number of conversations. Each has one member, who is online.
+const EXTRA_BYTES_MAX: usize = 16;
+/// Number of conversations, each with a single member who is online.
 const ROOMS: usize = 100;
-/// Messages to each room in one call.
-const MESSAGES_OF_A_CALL: usize = 10;
+/// Messages per room in each request.
+const MESSAGES_PER_CALL: usize = 10;
 
-/// What one message costs.
+/// The cost of one message.
 #[derive(Clone, Copy)]
 struct Cost {
-    /// Of all nodes.
+    /// Summed over all nodes.
     cpu_time: Duration,
-    /// Resident memory of each of the two copies.
+    /// Resident memory per replica.
     bytes: usize,
 }
 
@@ -34,26 +36,25 @@ pub fn measure(scale: Scale) -> bool {
     let [bytes, baseline_bytes] = [(0, "this build"), (1, &baseline)].map(|(index, name)| {
         let cpu_time = median(costs.iter().map(|pair| pair[index].cpu_time).collect());
         let bytes = median(costs.iter().map(|pair| pair[index].bytes).collect());
-        println!(
-            "{name}: {cpu_time:.2?} of CPU time for a message, and {bytes} bytes for each copy"
-        );
+        println!("{name}: {cpu_time:.2?} of CPU per message, {bytes} bytes per replica");
         bytes
     });
     let ratios = costs
         .iter()
         .map(|[own, other]| own.cpu_time.div_duration_f64(other.cpu_time));
-    let (ratio, more) = (
+    let (ratio, extra) = (
         median(ratios.collect()),
         bytes.saturating_sub(baseline_bytes),
     );
     println!(
-        "median ratio of {rounds} rounds: {ratio:.2} (at most 1, or {SAME_COST_MAX} with noise)"
+        "median ratio of {rounds} rounds: {ratio:.2} (target: at most 1, or {SAME_COST_MAX} with noise)"
     );
-    println!("{more} bytes more (at most {MORE_BYTES_MAX})");
-    ratio <= SAME_COST_MAX && more <= MORE_BYTES_MAX
+    println!("extra memory: {extra} bytes (target: at most {EXTRA_BYTES_MAX})");
+    ratio <= SAME_COST_MAX && extra <= EXTRA_BYTES_MAX
 }
 
-/// Starts three nodes of a program, and sends them messages of 128 bytes, all of which stay in memory.
+/// Starts three nodes from the given binary and sends them 128-byte messages, all of which stay in
+/// memory.
 fn cost_with(program: &str, calls: usize) -> Cost {
     let mut cluster = Cluster::reserve(3);
     for node in &mut cluster.nodes {
@@ -61,7 +62,7 @@ fn cost_with(program: &str, calls: usize) -> Cost {
     }
     let cluster = cluster.started();
     let (node, body) = (&cluster.nodes[0], "x".repeat(128));
-    // A room has the name of its member.
+    // Each room is named after its only member.
     let names: Vec<_> = (0..ROOMS).map(|number| format!("user-{number}")).collect();
     let connect = |name: &String| {
         backend::add_members(node, name, std::slice::from_ref(name));
@@ -73,21 +74,21 @@ fn cost_with(program: &str, calls: usize) -> Cost {
             let id = format!("{call:04}-{number:04}");
             backend::message("shop", &names[number % ROOMS], &id, &body)
         };
-        let messages: Vec<_> = (0..ROOMS * MESSAGES_OF_A_CALL).map(message).collect();
+        let messages: Vec<_> = (0..ROOMS * MESSAGES_PER_CALL).map(message).collect();
         backend::send(node, &messages);
         for reader in &mut readers {
-            for _ in 0..MESSAGES_OF_A_CALL {
+            for _ in 0..MESSAGES_PER_CALL {
                 assert!(reader.text(PATIENCE).expect("a message").contains(&body));
             }
         }
     };
-    // The first call allocates buffers that the others use again.
+    // Warm up: the first request allocates buffers that later ones reuse.
     deliver(0);
     let resident = || cluster.running().map(Node::resident_kib).sum::<usize>();
-    let (before, messages) = (resident(), calls * ROOMS * MESSAGES_OF_A_CALL);
+    let (before, messages) = (resident(), calls * ROOMS * MESSAGES_PER_CALL);
     let cpu_time = cpu_time_of(&cluster, || (1..=calls).for_each(&mut deliver));
     Cost {
-        cpu_time: cpu_time / u32::try_from(messages).expect("few messages"),
+        cpu_time: cpu_time / u32::try_from(messages).expect("fits in u32"),
         bytes: resident().saturating_sub(before) * 1024 / (2 * messages),
     }
 }

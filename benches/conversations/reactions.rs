@@ -1,4 +1,5 @@
-//! 1,000 members react to one message within a second. All of them are online, so each gets 1,000 events.
+//! Measures a burst of 1,000 members reacting to one message within a second. All of them are
+//! online, so each receives 1,000 events.
 
 use std::time::{Duration, Instant};
 
@@ -8,10 +9,11 @@ use serde_json::{Value, json};
 use crate::{RARE_PINGS, Scale, backend, cpu_time_of, sleep_until};
 
 const NAMES: [&str; 4] = ["👍", "🎉", "❤️", "😀"];
-/// The message consists of this sentence, so a search for it finds each frame with the text.
+/// The message text repeats this sentence, which makes it easy to spot frames that include the
+/// text.
 const SENTENCE: &str = "The new version is out. ";
 
-/// What the members have got.
+/// Totals over the frames that the members have received.
 #[derive(Default)]
 struct Received {
     rejections: usize,
@@ -47,9 +49,11 @@ pub fn measure(scale: Scale) -> bool {
         sent = start.elapsed();
         for client in &mut clients {
             let receipt = received.read_until(client, r#""type":"receipt""#);
-            received.rejections += usize::from(!receipt.contains(r#""status":"accepted""#));
+            if !receipt.contains(r#""status":"accepted""#) {
+                received.rejections += 1;
+            }
         }
-        // This message follows all reactions, however many of them were accepted.
+        // A marker that is delivered after all accepted reactions.
         backend::send(node, &[backend::message("ann", "all", "the-end", "")]);
         for client in &mut clients {
             received.read_until(client, "the-end");
@@ -66,14 +70,10 @@ pub fn measure(scale: Scale) -> bool {
         bytes,
     } = received;
     assert_eq!(stored + rejections as u64, u64::from(members));
+    println!("{members} members reacted in {sent:.2?}, and received all events after {read:.2?}");
+    println!("rejected: {rejections}, frames with the message text: {texts} (target: 0 for both)");
     println!(
-        "{members} members have reacted in {sent:.2?}, and have read all events after {read:.2?}"
-    );
-    println!(
-        "refused: {rejections} (none may be); frames with the message's text: {texts} (none may have it)"
-    );
-    println!(
-        "for each reaction and reader: {} bytes (the text has {}), and {:.2?} of CPU time",
+        "per reaction and reader: {} bytes (the text is {} bytes), {:.2?} of CPU",
         bytes / users.len().pow(2),
         text.len(),
         cpu_time / members.pow(2)
@@ -82,13 +82,15 @@ pub fn measure(scale: Scale) -> bool {
 }
 
 impl Received {
-    /// Reads up to the first frame that contains `part`, and returns it. Parsing a million frames would take the
-    /// processors from the nodes.
+    /// Reads up to the first frame that contains `part`, and returns it. Frames are searched rather
+    /// than parsed, because parsing a million of them would take CPU time away from the nodes.
     fn read_until(&mut self, client: &mut Client, part: &str) -> String {
         loop {
             let frame = client.text(3 * PATIENCE).expect("a frame");
             self.bytes += frame.len();
-            self.texts += usize::from(frame.contains(SENTENCE));
+            if frame.contains(SENTENCE) {
+                self.texts += 1;
+            }
             if frame.contains(part) {
                 return frame;
             }

@@ -1,4 +1,4 @@
-//! Attacks against a node. Each one runs until its process is killed.
+//! The attacks. Each one runs until its process is killed.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -7,100 +7,100 @@ use std::time::Duration;
 
 use super::socket::{TEXT, connect, frame, handshake, open};
 
-/// Source address of the attackers. The normal clients use another one.
-const FROM: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2));
+/// The attackers' source address, which differs from that of the legitimate clients.
+const ATTACKER_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2));
 
-/// An attack.
+/// One type of attack, and the impact that it is allowed to have.
 pub struct Attack {
     pub name: &'static str,
-    /// Allowed growth of the node, in MiB: the memory that its limits grant the attackers, and some for the
-    /// allocator.
+    /// Allowed growth in the node's memory, in MiB: what its limits grant the attackers, plus
+    /// allocator overhead.
     pub memory_mib: f64,
-    /// Counter that shows the node's defence; empty if there is none.
+    /// The counter that shows the node's defenses at work, or empty if there is none.
     pub counter: &'static str,
-    /// Attack the peer address instead of the client address.
-    pub at_peers: bool,
+    /// Whether to target the peer port instead of the client port.
+    pub targets_peer_port: bool,
     threads: usize,
     run: fn(SocketAddr, usize) -> io::Result<()>,
 }
 
 pub const ATTACKS: [Attack; 9] = [
     Attack {
-        name: "messages without pause",
+        name: "message flood",
         memory_mib: 32.0,
         counter: "sessions_over_rate",
-        at_peers: false,
+        targets_peer_port: false,
         threads: 8,
         run: messages,
     },
     Attack {
-        name: "inboxes filled",
+        name: "inbox flood",
         memory_mib: 96.0,
         counter: "messages_inbox_full",
-        at_peers: false,
+        targets_peer_port: false,
         threads: 8,
         run: inboxes,
     },
     Attack {
-        name: "fragments without an end",
+        name: "unfinished fragments",
         memory_mib: 64.0,
         counter: "",
-        at_peers: false,
+        targets_peer_port: false,
         threads: 4,
         run: fragments,
     },
     Attack {
-        name: "clients that do not read",
+        name: "clients that never read",
         memory_mib: 96.0,
         counter: "messages_inbox_full",
-        at_peers: false,
+        targets_peer_port: false,
         threads: 8,
-        run: deaf,
+        run: stalled_readers,
     },
     Attack {
-        name: "handshakes without pause",
+        name: "handshake flood",
         memory_mib: 32.0,
         counter: "handshakes_over_rate",
-        at_peers: false,
+        targets_peer_port: false,
         threads: 4,
         run: handshakes,
     },
     Attack {
-        name: "handshakes that do not end",
+        name: "slow handshakes",
         memory_mib: 96.0,
         counter: "",
-        at_peers: false,
+        targets_peer_port: false,
         threads: 4,
         run: slow_handshakes,
     },
     Attack {
-        name: "lookups without pause",
+        name: "lookup flood",
         memory_mib: 32.0,
         counter: "handshakes_over_rate",
-        at_peers: false,
+        targets_peer_port: false,
         threads: 4,
         run: lookups,
     },
     Attack {
-        name: "garbage on the peer address",
+        name: "garbage on the peer port",
         memory_mib: 32.0,
         counter: "peers_refused",
-        at_peers: true,
+        targets_peer_port: true,
         threads: 4,
         run: garbage,
     },
     Attack {
-        name: "resets of HTTP/2 streams",
+        name: "HTTP/2 rapid reset",
         memory_mib: 32.0,
         counter: "",
-        at_peers: true,
+        targets_peer_port: true,
         threads: 4,
         run: resets,
     },
 ];
 
 impl Attack {
-    /// Attacks without end, and starts again whenever the node ends the attack.
+    /// Runs the attack forever, reconnecting whenever the node cuts it off.
     pub fn run(&self, to: SocketAddr) {
         thread::scope(|scope| {
             for number in 0..self.threads {
@@ -123,7 +123,7 @@ fn send(to: &str, id: usize, bytes: usize) -> Vec<u8> {
     frame(true, TEXT, text.as_bytes())
 }
 
-/// Reads and discards answers in a thread, so that the node never waits for the client to read.
+/// Discards responses on a background thread, so that the node never blocks on this client.
 fn drain(stream: &TcpStream) -> io::Result<()> {
     let mut stream = stream.try_clone()?;
     thread::spawn(move || {
@@ -134,7 +134,7 @@ fn drain(stream: &TcpStream) -> io::Result<()> {
 }
 
 fn messages(to: SocketAddr, number: usize) -> io::Result<()> {
-    let mut stream = open(FROM, to, &format!("talker{number}"))?;
+    let mut stream = open(ATTACKER_IP, to, &format!("talker{number}"))?;
     drain(&stream)?;
     for id in 0.. {
         stream.write_all(&send("nobody", id, 100))?;
@@ -142,9 +142,9 @@ fn messages(to: SocketAddr, number: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// Stays below the allowed message rate.
+/// Fills offline users' inboxes with large messages, while staying under the rate limit.
 fn inboxes(to: SocketAddr, number: usize) -> io::Result<()> {
-    let mut stream = open(FROM, to, &format!("filler{number}"))?;
+    let mut stream = open(ATTACKER_IP, to, &format!("filler{number}"))?;
     drain(&stream)?;
     for id in 0.. {
         stream.write_all(&send(&format!("absent{}", id % 4), id, 60_000))?;
@@ -154,30 +154,32 @@ fn inboxes(to: SocketAddr, number: usize) -> io::Result<()> {
 }
 
 fn fragments(to: SocketAddr, number: usize) -> io::Result<()> {
-    let mut all = Vec::new();
+    let mut streams = Vec::new();
     for count in 0..200 {
-        let mut stream = open(FROM, to, &format!("fragment{number}x{count}"))?;
+        let mut stream = open(ATTACKER_IP, to, &format!("fragment{number}x{count}"))?;
         stream.write_all(&frame(false, TEXT, &vec![b' '; 60_000]))?;
-        all.push(stream);
+        streams.push(stream);
     }
-    // The node closes the sessions, because nothing more is sent.
-    for stream in &mut all {
+    // Never finish the messages, and wait for the node to close the sessions.
+    for stream in &mut streams {
         while stream.read(&mut [0; 1024])? > 0 {}
     }
     Ok(())
 }
 
-/// Ten clients that do not read, and one that sends to them.
-fn deaf(to: SocketAddr, number: usize) -> io::Result<()> {
-    let deaf: Vec<String> = (0..10)
+/// Opens ten sessions that never read, and sends to them from another.
+fn stalled_readers(to: SocketAddr, number: usize) -> io::Result<()> {
+    let readers: Vec<String> = (0..10)
         .map(|index| format!("deaf{number}x{index}"))
         .collect();
-    let sessions: Result<Vec<_>, _> = deaf.iter().map(|user| open(FROM, to, user)).collect();
-    let sessions = sessions?;
-    let mut stream = open(FROM, to, &format!("writer{number}"))?;
+    let sessions = readers
+        .iter()
+        .map(|user| open(ATTACKER_IP, to, user))
+        .collect::<io::Result<Vec<_>>>()?;
+    let mut stream = open(ATTACKER_IP, to, &format!("writer{number}"))?;
     drain(&stream)?;
     for id in 0..2000 {
-        stream.write_all(&send(&deaf[id % deaf.len()], id, 30_000))?;
+        stream.write_all(&send(&readers[id % readers.len()], id, 30_000))?;
         thread::sleep(Duration::from_millis(6));
     }
     drop(sessions);
@@ -185,29 +187,29 @@ fn deaf(to: SocketAddr, number: usize) -> io::Result<()> {
 }
 
 fn handshakes(to: SocketAddr, number: usize) -> io::Result<()> {
-    let mut stream = connect(FROM, to)?;
+    let mut stream = connect(ATTACKER_IP, to)?;
     stream.write_all(handshake(to, &format!("user=knocker{number}")).as_bytes())?;
     stream.read_exact(&mut [0; 12])
 }
 
 fn slow_handshakes(to: SocketAddr, _: usize) -> io::Result<()> {
-    let mut all = Vec::new();
+    let mut streams = Vec::new();
     for _ in 0..1500 {
-        let mut stream = connect(FROM, to)?;
+        let mut stream = connect(ATTACKER_IP, to)?;
         stream.write_all(b"GET /ws")?;
-        all.push(stream);
+        streams.push(stream);
     }
     loop {
         thread::sleep(Duration::from_secs(1));
-        all.retain_mut(|stream| stream.write_all(b"?").is_ok());
-        if all.is_empty() {
+        streams.retain_mut(|stream| stream.write_all(b"?").is_ok());
+        if streams.is_empty() {
             return Ok(());
         }
     }
 }
 
 fn lookups(to: SocketAddr, number: usize) -> io::Result<()> {
-    let mut stream = connect(FROM, to)?;
+    let mut stream = connect(ATTACKER_IP, to)?;
     drain(&stream)?;
     let request = format!("GET /locate?user=asker{number} HTTP/1.1\r\nHost: {to}\r\n\r\n");
     loop {
@@ -216,7 +218,7 @@ fn lookups(to: SocketAddr, number: usize) -> io::Result<()> {
 }
 
 fn garbage(to: SocketAddr, _: usize) -> io::Result<()> {
-    let mut stream = connect(FROM, to)?;
+    let mut stream = connect(ATTACKER_IP, to)?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
     while stream.read(&mut [0; 1024])? > 0 {}
     Ok(())
@@ -231,12 +233,12 @@ fn resets(to: SocketAddr, _: usize) -> io::Result<()> {
         frame.extend(payload);
         frame
     };
-    let mut stream = connect(FROM, to)?;
+    let mut stream = connect(ATTACKER_IP, to)?;
     let mut chunk = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     chunk.extend(http2(4, 0, 0, &[]));
     for number in 0..10_000 {
         let id = 2 * number + 1;
-        // A header block for `POST http://a/`, and its reset.
+        // A HEADERS frame for `POST http://a/`, followed immediately by RST_STREAM.
         chunk.extend(http2(1, 5, id, &[0x83, 0x86, 0x84, 0x41, 0x01, b'a']));
         chunk.extend(http2(3, 0, id, &8_u32.to_be_bytes()));
         stream.write_all(&chunk)?;

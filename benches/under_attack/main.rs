@@ -1,15 +1,17 @@
-//! Measures how attacks affect other clients: the latency of their messages and the memory of the node, before and
-//! during each attack.
+//! Measures how denial-of-service attacks affect legitimate clients, by comparing message latency
+//! and node memory before and during each attack.
 //!
 //! ```text
 //! cargo bench --bench under_attack
 //! ```
 //!
-//! Twenty users send twenty messages a second each, on a node with default settings. Latency counts from the time
-//! when a message was due. The attackers use another address and run in their own process with the lowest priority,
-//! so that on a small machine they do not simply take the node's CPU time. Fails if the 99th percentile grows by more
-//! than 20 ms, if a message is lost, or if the node grows by more than the attack's allowance. With `--test` the
-//! times are short and no limit is checked.
+//! Twenty users each send twenty messages per second through a node with default settings. Latency
+//! is measured from the scheduled send time. The attackers use a different IP address and run in a
+//! separate, lowest-priority process, so that they do not simply starve the node of CPU on a small
+//! machine.
+//!
+//! The benchmark fails if p99 latency rises by more than 20 ms, if a message is lost, or if memory
+//! grows by more than the attack's allowance. Pass `--test` for a quick smoke test with no limits.
 
 mod attacks;
 mod socket;
@@ -28,24 +30,24 @@ use serde_json::{Value, json};
 use socket::{TEXT, frame, open, read};
 
 const USERS: u32 = 20;
-/// Time between two messages of one user.
-const PACE: Duration = Duration::from_millis(50);
-const QUIET: Duration = Duration::from_secs(5);
-const ATTACKED: Duration = Duration::from_secs(10);
-const IN_TEST: Duration = Duration::from_millis(500);
-/// Allowed growth of the 99th percentile, in milliseconds.
-const NOTICED_MS: f64 = 20.0;
-const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-/// First argument of the process that attacks.
-const AS_ATTACKER: &str = "attack";
+/// Interval between each user's messages.
+const SEND_INTERVAL: Duration = Duration::from_millis(50);
+const BASELINE_DURATION: Duration = Duration::from_secs(5);
+const ATTACK_DURATION: Duration = Duration::from_secs(10);
+const DURATION_IN_TEST: Duration = Duration::from_millis(500);
+/// Allowed increase in p99 latency, in milliseconds.
+const P99_INCREASE_MAX_MS: f64 = 20.0;
+const CLIENT_IP: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+/// The argument that makes this binary run as the attacker process.
+const ATTACKER_ARG: &str = "attack";
 
-type Failed = Box<dyn Error>;
+type BoxError = Box<dyn Error>;
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A process that is killed on drop.
+/// A child process that is killed on drop.
 struct Process(Child);
 
 impl Drop for Process {
@@ -63,12 +65,19 @@ struct Node {
 }
 
 impl Node {
-    fn start() -> Result<Self, Failed> {
-        let free = "127.0.0.1:0";
+    fn start() -> Result<Self, BoxError> {
+        let any_port = "127.0.0.1:0";
         let mut process = Command::new(ringpost_testkit::node::program())
-            .args(["serve", "--id", "n1", "--insecure-users", "--listen", free])
-            .args(["--peer-listen", free, "--admin-listen", free])
-            // Only the measured clients are exempt from the limits for each address.
+            .args([
+                "serve",
+                "--id",
+                "n1",
+                "--insecure-users",
+                "--listen",
+                any_port,
+            ])
+            .args(["--peer-listen", any_port, "--admin-listen", any_port])
+            // Exempt only the legitimate clients from the per-address limits.
             .args(["--exempt-networks", "127.0.0.1/32"])
             .env_remove("RUST_LOG")
             .stderr(Stdio::null())
@@ -79,7 +88,7 @@ impl Node {
         let mut line = String::new();
         BufReader::new(output).read_line(&mut line)?;
         let ready: Value = serde_json::from_str(&line)?;
-        let address = |name: &str| -> Result<SocketAddr, Failed> {
+        let address = |name: &str| -> Result<SocketAddr, BoxError> {
             let text = ready[name].as_str().ok_or("no address")?;
             Ok(text.trim_start_matches("ws://").parse()?)
         };
@@ -91,14 +100,14 @@ impl Node {
         })
     }
 
-    fn resident_mib(&self) -> Result<f64, Failed> {
+    fn resident_mib(&self) -> Result<f64, BoxError> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.0.id()))?;
         let line = status.lines().find(|line| line.starts_with("VmRSS:"));
         let kib = line.and_then(|line| line.split_whitespace().nth(1));
         Ok(kib.ok_or("no VmRSS")?.parse::<f64>()? / 1024.0)
     }
 
-    fn counter(&self, name: &str) -> Result<u64, Failed> {
+    fn counter(&self, name: &str) -> Result<u64, BoxError> {
         let mut stream = TcpStream::connect(self.admin)?;
         stream
             .write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
@@ -110,22 +119,22 @@ impl Node {
     }
 }
 
-/// The messages that arrived, and their latencies in microseconds.
+/// Message counts, and latencies in microseconds, for the legitimate users.
 #[derive(Default)]
-struct Seen {
+struct Stats {
     latencies: Mutex<Vec<u64>>,
     sent: AtomicU64,
     received: AtomicU64,
 }
 
-impl Seen {
-    /// Collects latencies for `time`, and returns their median and 99th percentile in milliseconds.
-    fn within(&self, time: Duration, mut meanwhile: impl FnMut()) -> (f64, f64) {
+impl Stats {
+    /// Collects latencies for `time`, and returns their p50 and p99 in milliseconds.
+    fn sample_latency(&self, time: Duration, mut on_tick: impl FnMut()) -> (f64, f64) {
         locked(&self.latencies).clear();
-        let began = Instant::now();
-        while began.elapsed() < time {
+        let start = Instant::now();
+        while start.elapsed() < time {
             thread::sleep(Duration::from_millis(20));
-            meanwhile();
+            on_tick();
         }
         let mut all = std::mem::take(&mut *locked(&self.latencies));
         all.sort_unstable();
@@ -143,9 +152,9 @@ impl Seen {
             let received = self.received.load(Ordering::SeqCst);
             self.sent.load(Ordering::SeqCst).saturating_sub(received)
         };
-        // Some messages may still be on their way.
-        let began = Instant::now();
-        while lost() > u64::from(USERS) / 2 && began.elapsed() < Duration::from_secs(5) {
+        // Allow for messages that are still in flight.
+        let start = Instant::now();
+        while lost() > u64::from(USERS) / 2 && start.elapsed() < Duration::from_secs(5) {
             thread::sleep(Duration::from_millis(10));
         }
         lost().saturating_sub(USERS.into())
@@ -156,18 +165,23 @@ fn micros_since(start: Instant) -> u64 {
     u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Runs a user who sends messages to another user and acknowledges received ones.
-fn be_user(number: u32, to: SocketAddr, seen: &Arc<Seen>, start: Instant) -> Result<(), Failed> {
-    let mut stream = open(HERE, to, &format!("user{number}"))?;
+/// Starts a legitimate user, who sends messages to a partner and acknowledges those it receives.
+fn spawn_user(
+    number: u32,
+    to: SocketAddr,
+    stats: &Arc<Stats>,
+    start: Instant,
+) -> Result<(), BoxError> {
+    let mut stream = open(CLIENT_IP, to, &format!("user{number}"))?;
     stream.set_read_timeout(None)?;
     let mut writer = stream.try_clone()?;
     let other = format!("user{}", number ^ 1);
-    let sending = Arc::clone(seen);
+    let sending = Arc::clone(stats);
     thread::spawn(move || {
-        // Spreads the users over the interval.
-        let begin = start.elapsed() + PACE * number / USERS;
+        // Stagger the users evenly across the send interval.
+        let begin = start.elapsed() + SEND_INTERVAL * number / USERS;
         for count in 0_u32.. {
-            let due = begin + PACE * count;
+            let due = begin + SEND_INTERVAL * count;
             thread::sleep(due.saturating_sub(start.elapsed()));
             let text = json!({"type": "send", "id": format!("{number}-{count}"),
                 "to": {"user": other}, "body": u64::try_from(due.as_micros()).unwrap_or(0)});
@@ -180,7 +194,7 @@ fn be_user(number: u32, to: SocketAddr, seen: &Arc<Seen>, start: Instant) -> Res
             }
         }
     });
-    let seen = Arc::clone(seen);
+    let stats = Arc::clone(stats);
     thread::spawn(move || {
         while let Ok(text) = read(&mut stream) {
             let now = micros_since(start);
@@ -191,8 +205,8 @@ fn be_user(number: u32, to: SocketAddr, seen: &Arc<Seen>, start: Instant) -> Res
                 continue;
             }
             let due = message["body"].as_u64().unwrap_or_default();
-            locked(&seen.latencies).push(now.saturating_sub(due));
-            seen.received.fetch_add(1, Ordering::SeqCst);
+            locked(&stats.latencies).push(now.saturating_sub(due));
+            stats.received.fetch_add(1, Ordering::SeqCst);
             if message["offset"]
                 .as_u64()
                 .is_some_and(|offset| offset.is_multiple_of(50))
@@ -209,17 +223,17 @@ fn be_user(number: u32, to: SocketAddr, seen: &Arc<Seen>, start: Instant) -> Res
     Ok(())
 }
 
-/// Runs one attack and prints the results. Returns true if they are within the limits.
-fn measure(number: usize, attack: &Attack, times: (Duration, Duration)) -> Result<bool, Failed> {
+/// Runs one attack and prints the results. Returns whether they are within the limits.
+fn measure(number: usize, attack: &Attack, times: (Duration, Duration)) -> Result<bool, BoxError> {
     let node = Node::start()?;
-    let seen = Arc::new(Seen::default());
+    let stats = Arc::new(Stats::default());
     let start = Instant::now();
     for user in 0..USERS {
-        be_user(user, node.clients, &seen, start)?;
+        spawn_user(user, node.clients, &stats, start)?;
     }
-    let quiet = seen.within(times.0, || {});
+    let baseline = stats.sample_latency(times.0, || {});
     let before = node.resident_mib()?;
-    let target = if attack.at_peers {
+    let target = if attack.targets_peer_port {
         node.peers
     } else {
         node.clients
@@ -227,32 +241,39 @@ fn measure(number: usize, attack: &Attack, times: (Duration, Duration)) -> Resul
     let process = Command::new("nice")
         .args(["-n", "19"])
         .arg(std::env::current_exe()?)
-        .args([AS_ATTACKER, &number.to_string(), &target.to_string()])
+        .args([ATTACKER_ARG, &number.to_string(), &target.to_string()])
         .spawn()
         .map(Process)?;
-    let mut most = before;
-    let attacked = seen.within(times.1, || {
-        most = most.max(node.resident_mib().unwrap_or(f64::INFINITY));
+    let mut peak = before;
+    let attacked = stats.sample_latency(times.1, || {
+        peak = peak.max(node.resident_mib().unwrap_or(f64::INFINITY));
     });
     drop(process);
-    let lost = seen.lost();
-    let grown = most - before;
-    let met = if attack.counter.is_empty() {
+    let lost = stats.lost();
+    let growth = peak - before;
+    let counter = if attack.counter.is_empty() {
         String::new()
     } else {
         format!("{} {}", attack.counter, node.counter(attack.counter)?)
     };
     println!(
-        "{:<28} {:>7.2} {:>7.2} {:>9.2} {:>7.2} {:>9.1} {:>6.0} {:>5}  {met}",
-        attack.name, quiet.0, quiet.1, attacked.0, attacked.1, grown, attack.memory_mib, lost
+        "{:<28} {:>7.2} {:>7.2} {:>9.2} {:>7.2} {:>9.1} {:>6.0} {:>5}  {counter}",
+        attack.name,
+        baseline.0,
+        baseline.1,
+        attacked.0,
+        attacked.1,
+        growth,
+        attack.memory_mib,
+        lost
     );
-    Ok(attacked.1 - quiet.1 <= NOTICED_MS && grown <= attack.memory_mib && lost == 0)
+    Ok(attacked.1 - baseline.1 <= P99_INCREASE_MAX_MS && growth <= attack.memory_mib && lost == 0)
 }
 
-fn main() -> Result<(), Failed> {
+fn main() -> Result<(), BoxError> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    if let [what, number, to] = &arguments[..]
-        && what == AS_ATTACKER
+    if let [command, number, to] = &arguments[..]
+        && command == ATTACKER_ARG
     {
         let attack = ATTACKS.get(number.parse::<usize>()?);
         attack.ok_or("no such attack")?.run(to.parse()?);
@@ -260,23 +281,26 @@ fn main() -> Result<(), Failed> {
     }
     let test = arguments.iter().any(|argument| argument == "--test");
     let times = if test {
-        (IN_TEST, IN_TEST)
+        (DURATION_IN_TEST, DURATION_IN_TEST)
     } else {
-        (QUIET, ATTACKED)
+        (BASELINE_DURATION, ATTACK_DURATION)
     };
-    println!("{:28} before: ms       attacked: ms         MiB more", "");
+    println!(
+        "{:28} before (ms)      attacked (ms)        memory (MiB)",
+        ""
+    );
     println!(
         "{:<28} {:>7} {:>7} {:>9} {:>7} {:>9} {:>6} {:>5}",
         "attack", "p50", "p99", "p50", "p99", "growth", "limit", "lost"
     );
-    let mut noticed = Vec::new();
+    let mut failed = Vec::new();
     for (number, attack) in ATTACKS.iter().enumerate() {
         if !measure(number, attack, times)? {
-            noticed.push(attack.name);
+            failed.push(attack.name);
         }
     }
-    if test || noticed.is_empty() {
+    if test || failed.is_empty() {
         return Ok(());
     }
-    Err(format!("limits exceeded under attack: {noticed:?}").into())
+    Err(format!("limits exceeded under attack: {failed:?}").into())
 }

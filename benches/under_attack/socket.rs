@@ -6,24 +6,24 @@ use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
 
-/// Timeout of every operation, longer than any should take.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for every socket operation. Far longer than any of them should take.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub const TEXT: u8 = 0x1;
 
-/// Connects from a local address.
+/// Opens a TCP connection from the given source IP.
 pub fn connect(from: IpAddr, to: SocketAddr) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(to), Type::STREAM, None)?;
     socket.bind(&SocketAddr::new(from, 0).into())?;
-    socket.connect_timeout(&to.into(), PATIENCE)?;
+    socket.connect_timeout(&to.into(), TIMEOUT)?;
     let stream = TcpStream::from(socket);
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
     Ok(stream)
 }
 
-/// Returns the request of a WebSocket handshake.
+/// Builds a WebSocket handshake request.
 pub fn handshake(to: SocketAddr, query: &str) -> String {
     format!(
         "GET /ws?{query} HTTP/1.1\r\nHost: {to}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
@@ -42,7 +42,7 @@ pub fn open(from: IpAddr, to: SocketAddr, user: &str) -> io::Result<TcpStream> {
         head.push(byte[0]);
     }
     if !head.starts_with(b"HTTP/1.1 101") {
-        return Err(io::Error::other("refused"));
+        return Err(io::Error::other("handshake rejected"));
     }
     let welcome = read(&mut stream)?;
     if !welcome.starts_with(b"{\"type\":\"welcome\"") {
@@ -51,7 +51,7 @@ pub fn open(from: IpAddr, to: SocketAddr, user: &str) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Reads the payload of the next frame of any kind.
+/// Reads the next frame and returns its payload, regardless of opcode.
 pub fn read(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let mut head = [0; 2];
     stream.read_exact(&mut head)?;
@@ -73,7 +73,7 @@ pub fn read(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     Ok(payload)
 }
 
-/// Returns a client frame with an all-zero mask.
+/// Builds a client frame with an all-zero mask.
 pub fn frame(fin: bool, opcode: u8, payload: &[u8]) -> Vec<u8> {
     let mut frame = vec![u8::from(fin) << 7 | opcode];
     match u16::try_from(payload.len()) {

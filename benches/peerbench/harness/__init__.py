@@ -1,4 +1,4 @@
-"""Starts clusters, runs the load generator against them, and reports what the servers have used."""
+"""Starts clusters, runs the load generator against them, and reports server resource usage."""
 
 import sys
 from pathlib import Path
@@ -7,9 +7,9 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 class BenchError(Exception):
-    """A measurement cannot be made, or its result is wrong."""
+    """A measurement failed or produced an invalid result."""
 
 
 def log(text):
-    """Reports progress. Standard output has only the tables."""
+    """Prints progress to stderr, leaving stdout for the result tables."""
     print(text, file=sys.stderr, flush=True)

@@ -1,4 +1,4 @@
-"""As many connections as the machine allows."""
+"""Opens as many connections as the machine can hold."""
 
 import resource
 import time
@@ -8,13 +8,14 @@ from typing import NamedTuple
 from . import log, machine
 from .measure import cpu_percent
 
-# An estimate with a margin, for the node, the generator and two sockets in the kernel.
+# A conservative estimate that covers the node, the generator and both kernel sockets.
 BYTES_PER_CONNECTION = 24 * 1024
-# The share of the free memory and of the machine's open files that a run may take.
+# The fraction of available memory and system-wide file descriptors that a run may use.
 SHARE = 0.5
-# The share of its open files that a process fills on average. The ring gives some nodes more users than others.
+# The average fraction of a process's file descriptor limit to use. The rest is headroom, because
+# the ring assigns more users to some nodes than to others.
 FILL = 0.85
-# Connections of one generator. The limits are checked after each.
+# Maximum connections per generator. The limits are rechecked after each generator connects.
 MAX_STEP = 10_000
 
 
@@ -40,7 +41,7 @@ def plan(options):
 
 
 def measurement(plan):
-    """Returns the measurement that opens the connections, holds them, and sends a message to each."""
+    """Returns a measurement that opens the connections, holds them, and sends a message to each."""
 
     def many_connections(cluster, options):
         start = time.monotonic()
@@ -65,7 +66,7 @@ def measurement(plan):
 
 
 def _ramp_up(cluster, plan, deadline):
-    """Returns the number of open connections, and why there are not more."""
+    """Returns the number of open connections, and the limit that stopped the ramp-up."""
     reserve = machine.available_bytes() * (1 - SHARE)
     connections = 0
     while True:

@@ -1,4 +1,4 @@
-"""Draws the bar charts of the README."""
+"""Draws the bar charts for the README."""
 
 from typing import NamedTuple
 
@@ -7,14 +7,14 @@ from matplotlib.figure import Figure
 
 from .report import number
 
-# The image has a background of its own: it cannot know the theme of the page, and no colour of text suits both.
+# The image needs its own background, because no text color works on both light and dark pages.
 BACKGROUND, BORDER, TEXT, OURS, PEERS = "#f6f8fa", "#d0d7de", "#1f2328", "#2f7de1", "#a8b1bb"
-# With a fixed salt, the same figures give the same file.
+# A fixed salt makes the SVG output reproducible.
 STYLE = {"font.size": 10, "text.color": TEXT, "ytick.color": TEXT, "svg.hashsalt": "peerbench"}
 
 
 class Panel(NamedTuple):
-    """One chart. `bars` has a `Spread` for each system, or None if all its runs have failed."""
+    """One chart. `bars` maps each system to its `Spread`, or to None if every run failed."""
 
     title: str
     unit: str
@@ -47,5 +47,5 @@ def _draw_panel(axes, panel, slots):
     axes.set_title(panel.title, loc="left", fontsize=10, fontweight="bold")
     axes.set_yticks(range(len(panel.bars)), [system.label for system in panel.bars])
     axes.tick_params(length=0, pad=6)
-    # The scale is linear from zero, with space for the label of the longest bar.
+    # Use a linear scale from zero, and leave room for the longest bar's label.
     axes.set(xticks=[], xlim=(0, axes.get_xlim()[1] * 1.3), ylim=(slots - 0.5, -0.5))

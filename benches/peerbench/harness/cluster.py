@@ -1,4 +1,4 @@
-"""The processes of one measurement: servers and load generators."""
+"""Manages the server and load generator processes for one measurement."""
 
 import json
 import os
@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from . import BenchError, machine
 
-# For a cluster to form, and for a generator to reach its next stage.
+# How long to wait for a cluster to form, or for a generator to reach its next stage.
 TIMEOUT_SECONDS = 60
 
 
@@ -30,14 +30,14 @@ class Address(NamedTuple):
 
 
 class Generator:
-    """A running load generator. src/stage.rs is the other side of the dialogue."""
+    """A running load generator. See src/stage.rs for the other side of the protocol."""
 
     def __init__(self, command):
-        # Without a buffer, `select` sees every line that is unread.
+        # Disable buffering, or `select` would miss lines that are already in the buffer.
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
 
     def reach(self, stage, after_seconds=0):
-        """Waits for the next stage, and returns its figures."""
+        """Waits for the generator to reach `stage`, and returns the results that it reports."""
         readable, _, _ = select.select([self.process.stdout], [], [], after_seconds + TIMEOUT_SECONDS)
         line = readable and self.process.stdout.readline()
         if not line or (report := json.loads(line))["stage"] != stage:
@@ -49,7 +49,7 @@ class Generator:
 
 
 class Cluster:
-    """The servers of one system, a broker included. Clients connect to `nodes`."""
+    """One system's servers, including any broker. Clients connect to `nodes`."""
 
     def __init__(self, protocol, size, folder):
         self.folder = folder
@@ -60,7 +60,7 @@ class Cluster:
         self.nodes = [self.new_address() for _ in range(size)]
 
     def new_address(self):
-        """A free port on a host of its own, so that no other socket of this run can take it."""
+        """Returns a free port on a new loopback IP, so that no other socket in this run can take it."""
         with socket.create_server((str(next(self._hosts)), 0)) as listener:
             return Address(*listener.getsockname())
 
@@ -69,7 +69,7 @@ class Cluster:
         return self.folder / name
 
     def start_server(self, *command, **environment):
-        # Settings in the caller's environment would change what is measured.
+        # Do not inherit server settings, which would skew the measurement.
         inherited = {
             name: value for name, value in os.environ.items() if not name.startswith(("RINGPOST_", "CENTRIFUGO_"))
         }
@@ -92,14 +92,14 @@ class Cluster:
                 if condition():
                     return
             time.sleep(0.05)
-        raise BenchError(f"waited {TIMEOUT_SECONDS} s until {what}")
+        raise BenchError(f"timed out after {TIMEOUT_SECONDS} s waiting until {what}")
 
     def wait_for_listener(self, address):
         def listens():
             with address.connect():
                 return True
 
-        self.wait_until(f"{address} listens", listens)
+        self.wait_until(f"{address} is listening", listens)
 
     def cpu_seconds(self):
         self._check_servers()
@@ -113,12 +113,12 @@ class Cluster:
         for index, server in enumerate(self.servers):
             if server.poll() is not None:
                 log = (self.folder / f"{index}.log").read_text()
-                raise BenchError(f"{Path(server.args[0]).name} has ended with {server.returncode}:\n{log[-1000:]}")
+                raise BenchError(f"{Path(server.args[0]).name} exited with {server.returncode}:\n{log[-1000:]}")
 
 
 @contextmanager
 def running(system, size):
-    """A new cluster that is ready for clients. Afterwards its processes and files are gone."""
+    """Yields a new cluster that is ready for clients, and cleans up its processes and files on exit."""
     with TemporaryDirectory(prefix="peerbench-") as folder:
         cluster = Cluster(system.protocol, size, Path(folder))
         try:

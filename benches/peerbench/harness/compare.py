@@ -1,4 +1,4 @@
-"""Ringpost and the peers that are installed, with three nodes each."""
+"""Compares Ringpost with the other installed systems, on three nodes each."""
 
 import importlib.util
 
@@ -10,7 +10,7 @@ from .systems import CENTRIFUGO, SYSTEMS
 NODES = 3
 CHART = "images/peers.svg"
 
-# The rows of the tables: title, measurement, figure.
+# Table rows, as (title, measurement, result key).
 STORED_ROWS = [
     ("Full load: CPU per message, µs", full_load, "cpu_us"),
     ("Full load: messages/s", full_load, "per_second"),
@@ -26,22 +26,22 @@ TRANSIENT_ROWS = STORED_ROWS + [
 
 
 def add_options(parser):
-    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, help="measure only these")
-    parser.add_argument("--receivers", type=int, default=1000, help="receivers of a broadcast")
-    parser.add_argument("--connections", type=int, default=10_000, help="idle connections")
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, help="systems to measure")
+    parser.add_argument("--receivers", type=int, default=1000, help="number of receivers per broadcast")
+    parser.add_argument("--connections", type=int, default=10_000, help="number of idle connections")
     parser.add_argument("--no-chart", action="store_true", help="write only the tables")
 
 
 def main(options):
     if not options.no_chart and not importlib.util.find_spec("matplotlib"):
-        raise BenchError("the chart needs matplotlib: `apt install python3-matplotlib`, use pip, or give --no-chart")
+        raise BenchError("the chart needs matplotlib: install it with apt or pip, or pass --no-chart")
     systems, skipped = _choose(options.systems)
     transient = [system for system in systems if not system.stores]
     stored = [system for system in systems if system.stores]
     cases = [Case(system, NODES, load) for load in (full_load, steady_load) for system in systems]
     cases += [Case(system, NODES, load) for load in (broadcast, idle_connections) for system in transient]
     results = Results()
-    results.run_in_turn(cases, options)
+    results.run_rounds(cases, options)
 
     paragraphs = [] if options.no_chart else [f"![Bar charts of selected results from the tables below]({CHART})"]
     if transient:
@@ -57,12 +57,12 @@ def main(options):
 
 
 def _choose(names):
-    """Returns the systems to measure, and a line about each that is skipped. One that was asked for must be there."""
+    """Returns the systems to measure, and a note for each skipped one. Explicit choices must be installed."""
     systems, skipped = [], []
     for name in names or SYSTEMS:
         system = SYSTEMS[name]
         if missing := [
-            f"{program.name} ({program.how_to_get})" for program in system.programs if not program.version()
+            f"{program.name} ({program.install_hint})" for program in system.programs if not program.version()
         ]:
             reason = f"{system.label}. Not installed: {'; '.join(missing)}."
             if names or system.is_ours:
@@ -72,7 +72,7 @@ def _choose(names):
         else:
             systems.append(system)
     if not names and not CENTRIFUGO.version():
-        # There is nothing to compare it with.
+        # This configuration only exists for comparison with Centrifugo.
         systems.remove(SYSTEMS["ringpost-centrifuge"])
     return systems, skipped
 
@@ -86,7 +86,7 @@ def _table(results, title, systems, rows):
 
 
 def _draw(results, transient, stored, options):
-    from . import chart  # Only this needs matplotlib.
+    from . import chart  # Imported lazily, because it requires matplotlib.
 
     def panel(title, unit, systems, measurement, figure):
         bars = {system: results.spread(Case(system, NODES, measurement), figure) for system in systems}

@@ -1,4 +1,4 @@
-"""What Linux says about the machine and its processes."""
+"""Reads machine and process statistics from Linux."""
 
 import os
 import platform
@@ -12,13 +12,13 @@ def _bytes(path, field):
 
 
 def cpu_seconds(pid):
-    """User and system time of all threads. /proc has it only in steps of 10 ms, too coarse for an idle node."""
-    clock = (~pid << 3) | 2  # The result of clock_getcpuclockid(3), which Python lacks.
+    """Returns a process's user and system time. The 10 ms resolution of /proc is too coarse for an idle node."""
+    clock = (~pid << 3) | 2  # Equivalent to clock_getcpuclockid(3), which Python does not expose.
     return time.clock_gettime(clock)
 
 
 def busy_seconds():
-    """CPU time of the whole machine, with the time that a hypervisor has taken from it."""
+    """Returns the machine's total CPU time, including steal time."""
     user, nice, system, _idle, _iowait, irq, softirq, steal = map(int, Path("/proc/stat").read_text().split()[1:9])
     return (user + nice + system + irq + softirq + steal) / os.sysconf("SC_CLK_TCK")
 
@@ -28,19 +28,19 @@ def resident_bytes(pid):
 
 
 def available_bytes():
-    """Memory that new processes can have, also in a container with a limit (cgroup v2)."""
+    """Returns the memory available to new processes, respecting any cgroup v2 limit."""
     available = _bytes("/proc/meminfo", "MemAvailable")
     try:
         limit, used = (int(Path(f"/sys/fs/cgroup/memory.{name}").read_text()) for name in ("max", "current"))
         stat = dict(map(str.split, Path("/sys/fs/cgroup/memory.stat").read_text().splitlines()))
     except (FileNotFoundError, ValueError):
         return available
-    # The kernel gives up cached files when processes need the memory.
+    # The page cache is reclaimable, so it counts as available.
     return min(available, limit - used + int(stat["active_file"]) + int(stat["inactive_file"]))
 
 
 def available_files():
-    """Files that all processes together can still open."""
+    """Returns the number of file descriptors left under the system-wide limit."""
     used, _, limit = map(int, Path("/proc/sys/fs/file-nr").read_text().split())
     return limit - used
 

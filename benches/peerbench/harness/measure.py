@@ -1,10 +1,10 @@
-"""Single measurements. Each takes a new cluster and the options, and returns figures by name, with `faults`."""
+"""Individual measurements. Each takes a fresh cluster and the options, and returns a dict that includes `faults`."""
 
 import time
 
 from . import BenchError, machine
 
-# A multiple of 3, 6 and 12 nodes.
+# Divides evenly among 3, 6 and 12 nodes.
 SENDERS = 96
 BROADCAST_WINDOW = 8
 FAILOVER_USERS = 1200
@@ -38,7 +38,7 @@ def _traffic(cluster, options, workload, **load):
     start, end = counters_at("warm", options.warmup), counters_at("measured", options.seconds)
     used = {name: end[name] - start[name] for name in start}
     if not used["delivered"]:
-        raise BenchError("no message arrived in the measured time")
+        raise BenchError("no message arrived during the measurement")
     return generator.reach("finished") | {
         "cpu_us": used["servers"] / used["delivered"] * 1e6,
         "per_second": used["delivered"] / used["seconds"],
@@ -52,7 +52,8 @@ def idle_connections(cluster, options):
     generator.reach("connected")
     cpu_seconds = cluster.cpu_seconds() - cpu_before
     time.sleep(options.seconds)
-    # The total, not the growth: connections reuse memory that the start of a server has left over.
+    # Report the total rather than the growth, because connections reuse memory left over from
+    # startup.
     memory = cluster.resident_bytes()
     generator.proceed()
     return generator.reach("finished") | {
@@ -62,14 +63,14 @@ def idle_connections(cluster, options):
 
 
 def cpu_percent(cluster, seconds):
-    """How much of one processor all servers use in the next seconds."""
+    """Samples the servers' combined CPU usage for `seconds`, as a percentage of one core."""
     start, before = time.monotonic(), cluster.cpu_seconds()
     time.sleep(seconds)
     return (cluster.cpu_seconds() - before) / (time.monotonic() - start) * 100
 
 
 def failover(cluster, options):
-    """Also measures the start and the idle cluster, before the clients come."""
+    """Measures failover time, and also the startup and idle costs before any clients connect."""
     figures = {"start_seconds": cluster.cpu_seconds() / len(cluster.nodes)}
     time.sleep(options.warmup)
     figures["idle_percent"] = cpu_percent(cluster, options.seconds) / len(cluster.nodes)

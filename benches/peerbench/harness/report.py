@@ -7,7 +7,7 @@ from . import BenchError, machine
 
 
 def number(value):
-    """Three significant digits, without an exponent."""
+    """Formats a number to three significant digits, without an exponent."""
     return f"{float(f'{value:.3g}'):,.10g}"
 
 
@@ -24,7 +24,7 @@ def table(head, rows):
 
 
 def conditions(results, programs, options):
-    """All that a reader needs to judge and repeat the figures."""
+    """Lists the conditions that a reader needs to interpret and reproduce the results."""
     versions = ", ".join(f"{program.name} {program.version()}" for program in dict.fromkeys(programs))
     shown = ("warmup", "seconds", "rate", "window", "receivers", "connections", "ramp", "hold")
     settings = ", ".join(f"`{name}` {vars(options)[name]:.10g}" for name in shown if name in options)
@@ -44,7 +44,7 @@ def replace_section(document, name, text):
     before, _, rest = document.partition(begin)
     _, found, after = rest.partition(end)
     if not found:
-        raise BenchError(f"the document lacks {begin} or {end}")
+        raise BenchError(f"the document is missing {begin} or {end}")
     return f"{before}{begin}\n\n{text}\n\n{end}{after}"
 
 

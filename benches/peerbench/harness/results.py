@@ -1,4 +1,4 @@
-"""Runs measurements in turn, and keeps the figures of every run."""
+"""Runs measurements in interleaved rounds, and records the results of every run."""
 
 import statistics
 import time
@@ -23,7 +23,7 @@ class Case(NamedTuple):
 
 
 class Spread(NamedTuple):
-    """One figure over all runs."""
+    """The median and range of one result across all runs."""
 
     median: float
     low: float
@@ -31,15 +31,15 @@ class Spread(NamedTuple):
 
 
 class Results:
-    """No run is repeated or left out: what went wrong in it is in `problems`."""
+    """All results so far. Runs are never retried or discarded, and any failures are recorded in `problems`."""
 
     def __init__(self):
         self.rounds = 0
         self.runs = defaultdict(list)
         self.problems = defaultdict(list)
 
-    def run_in_turn(self, cases, options):
-        """Each round runs every case once, so that a slow minute of the machine does not hit only one system."""
+    def run_rounds(self, cases, options):
+        """Runs every case once per round, so that a temporary slowdown does not penalize a single system."""
         start = time.monotonic()
         while self.rounds < options.runs:
             self.rounds += 1
@@ -66,11 +66,11 @@ class Results:
             self.problems[case].append(", ".join(faults))
 
     def spread(self, case, figure):
-        """Returns None if no run of the case has ended."""
+        """Returns None if the case has no completed runs."""
         values = [run[figure] for run in self.runs[case]]
         return Spread(statistics.median(values), min(values), max(values)) if values else None
 
     def check(self):
-        """Fails for a problem of Ringpost. One of a peer is only reported."""
+        """Raises if Ringpost had any problem. Problems in other systems are only reported."""
         if failed := [str(case) for case in self.problems if case.system.is_ours]:
             raise BenchError(f"problems in: {'; '.join(failed)}")

@@ -1,4 +1,4 @@
-"""How the cost of Ringpost grows with nodes and connections."""
+"""Measures how Ringpost's resource usage scales with nodes and connections."""
 
 from . import capacity, report
 from .measure import failover, full_load, steady_load
@@ -8,7 +8,7 @@ from .systems import RINGPOST, System, start_ringpost
 TRANSIENT = System("transient", "ringpost", start_ringpost, (RINGPOST,))
 STORED = System("stored", "ringpost-stored", start_ringpost, (RINGPOST,), stores=True)
 
-# The rows of the table: title, system, measurement, figure.
+# Table rows, as (title, system, measurement, result key).
 ROWS = [
     ("Full load: CPU per transient message, µs", TRANSIENT, full_load, "cpu_us"),
     ("Full load: CPU per stored message, µs", STORED, full_load, "cpu_us"),
@@ -22,16 +22,16 @@ ROWS = [
 
 
 def add_options(parser):
-    parser.add_argument("--nodes", type=int, nargs="+", default=[3, 6, 12], help="sizes of the cluster, 3 or more")
-    parser.add_argument("--connections", type=int, default=1_000_000, help="the most connections to open")
-    parser.add_argument("--ramp", type=float, default=120, help="seconds after which no more connections are opened")
+    parser.add_argument("--nodes", type=int, nargs="+", default=[3, 6, 12], help="cluster sizes, at least 3")
+    parser.add_argument("--connections", type=int, default=1_000_000, help="maximum number of connections")
+    parser.add_argument("--ramp", type=float, default=120, help="time limit for opening connections, in seconds")
     parser.add_argument("--hold", type=float, default=40, help="seconds to hold all connections")
 
 
 def main(options):
     results = Results()
     cases = [Case(system, nodes, measurement) for _, system, measurement, _ in ROWS for nodes in options.nodes]
-    results.run_in_turn(list(dict.fromkeys(cases)), options)
+    results.run_rounds(list(dict.fromkeys(cases)), options)
     plan = capacity.plan(options)
     many_connections = Case(TRANSIENT, plan.nodes, capacity.measurement(plan))
     results.run(many_connections, options)

@@ -1,4 +1,4 @@
-"""How each system is found, configured and started. A new one needs an entry here and an adapter in src/protocol."""
+"""Detects, configures and starts each system. A new system needs an entry here and an adapter in src/protocol."""
 
 import json
 import os
@@ -12,19 +12,20 @@ from functools import partial
 from . import ROOT
 
 SOCKETIO_APP = ROOT / "benches/peerbench/socketio"
-# Messages of each channel that Centrifugo keeps, and Ringpost in its place.
+# History size per channel, for both Centrifugo and Ringpost's Centrifugo-compatible mode.
 HISTORY = 100
-# JetStream needs three replicas to outlive a node. Ringpost needs two, and gets three to do the same work.
-COPIES = 3
+# JetStream needs three replicas to survive a node failure. Ringpost needs only two, but uses three
+# here so that both do the same work.
+REPLICAS = 3
 
 
 @dataclass(frozen=True)
 class Program:
-    """Something that must be installed."""
+    """An external dependency of a system."""
 
     name: str
     version_command: tuple[str, ...]
-    how_to_get: str
+    install_hint: str
 
     def version(self):
         """Returns None if the program is not installed."""
@@ -34,7 +35,7 @@ class Program:
         except (OSError, subprocess.CalledProcessError):
             return None
         number = re.search(r"\d+\.\d+\.\d+", output)
-        return number[0] if number else "of an unknown version"
+        return number[0] if number else "(unknown version)"
 
 
 @dataclass(frozen=True)
@@ -107,7 +108,8 @@ def start_nats(cluster, jetstream=False):
         if jetstream:
             config["jetstream"] = {"store_dir": str(cluster.folder / f"jetstream{index}")}
         cluster.start_server("nats-server", "-c", cluster.write(f"nats{index}.conf", json.dumps(config, indent=2)))
-        # A node that finds no other one tries again only after a second.
+        # Start nodes one at a time, because a failed route connection is only retried after a
+        # second.
         cluster.wait_for_listener(routes[index])
 
     def sees_all(monitor):
@@ -126,7 +128,7 @@ def _create_stream(address):
         "subjects": ["store.>"],
         "republish": {"src": "store.>", "dest": "u.>"},
         "storage": "memory",
-        "num_replicas": COPIES,
+        "num_replicas": REPLICAS,
         "max_bytes": 2**29,
     }
     request = json.dumps(stream)
@@ -187,14 +189,14 @@ SYSTEMS = {
     "nats": System("NATS", "nats", start_nats, (NATS,)),
     "socketio": System("Socket.IO with Redis", "socketio", start_socketio, (SOCKETIO, NODE, REDIS)),
     "ringpost-stored": System(
-        f"Ringpost, {COPIES} copies",
+        f"Ringpost, {REPLICAS} copies",
         "ringpost-stored",
-        partial(start_ringpost, flags=[f"--replicas={COPIES}"]),
+        partial(start_ringpost, flags=[f"--replicas={REPLICAS}"]),
         (RINGPOST,),
         stores=True,
     ),
     "jetstream": System(
-        f"JetStream, {COPIES} copies", "jetstream", partial(start_nats, jetstream=True), (NATS,), stores=True
+        f"JetStream, {REPLICAS} copies", "jetstream", partial(start_nats, jetstream=True), (NATS,), stores=True
     ),
     "ringpost-centrifuge": System(
         "Ringpost as Centrifugo", "centrifuge", start_ringpost_with_channels, (RINGPOST,), stores=True

@@ -1,4 +1,4 @@
-"""Tests of what a run without faults does not show."""
+"""Unit tests for behavior that a successful benchmark run does not exercise."""
 
 import os
 import time
@@ -22,7 +22,7 @@ class Tests(unittest.TestCase):
         self.assertEqual(report.cell(results.spread(OURS, "cpu_us")), "20 (1.23–123,000)")
         self.assertEqual(report.cell(results.spread(PEER, "cpu_us")), "failed")
 
-    def test_every_loss_is_reported_and_one_of_ringpost_fails_the_recipe(self):
+    def test_all_losses_are_reported_but_only_ringposts_fail_the_run(self):
         results = Results()
         results.record(PEER, {"faults": {"lost": 2}})
         self.assertIn("(NATS, 3 nodes, full load): 2 lost", report.conditions(results, [], Namespace())[-1])
@@ -35,11 +35,11 @@ class Tests(unittest.TestCase):
         self.assertEqual(report.replace_section(document, "x", "new"), document.replace("old", "new"))
         self.assertRaises(BenchError, report.replace_section, document, "y", "new")
 
-    def test_the_cpu_clock_is_that_of_the_process(self):
+    def test_cpu_seconds_matches_the_process_clock(self):
         times = [time.process_time(), machine.cpu_seconds(os.getpid()), time.process_time()]
         self.assertEqual(times, sorted(times))
 
-    def test_connections_fit_into_half_of_the_memory_and_the_files_of_each_process(self):
+    def test_the_plan_respects_memory_and_file_limits(self):
         with (
             patch("resource.getrlimit", return_value=(4000, 4000)),
             patch.object(machine, "available_files", return_value=10**9),

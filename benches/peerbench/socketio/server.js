@@ -1,4 +1,6 @@
-// One node of a Socket.IO cluster: `node server.js HOST PORT REDIS_ADDRESS`. Each socket joins the room of its user.
+// One node of a Socket.IO cluster. Each socket joins a room named after its user.
+//
+// Usage: node server.js HOST PORT REDIS_ADDRESS
 const { createServer } = require('node:http');
 const { createShardedAdapter } = require('@socket.io/redis-adapter');
 const { Redis } = require('ioredis');
@@ -12,11 +14,11 @@ const http = createServer();
 const io = new Server(http, {
   transports: ['websocket'],
   serveClient: false,
-  // With a channel for each room, a node gets only the messages of its own users.
+  // One Redis channel per room, so that a node only receives messages for its own users.
   adapter: createShardedAdapter(publisher, subscriber, { subscriptionMode: 'dynamic' }),
 });
 
-// Frees the request of the handshake, to save memory.
+// Discard the handshake request to save memory.
 io.engine.on('connection', (connection) => {
   connection.request = null;
 });

@@ -1,4 +1,4 @@
-//! The users' connections. Each has a task that reads, and books what arrives in the ledger.
+//! Client connections. Each has a reader task that records incoming messages in the ledger.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -21,28 +21,28 @@ use crate::ledger::Ledger;
 use crate::payload::{Payload, User};
 use crate::protocol::{Event, Frames, Protocol, ProtocolName};
 
-/// Handshakes that run at once.
+/// Maximum number of concurrent handshakes.
 const CONCURRENT_CONNECTS: usize = 200;
-/// For all attempts of one user together.
+/// Total time allowed for one user to connect, including retries.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
 type Reader = FragmentCollectorRead<Chain<Cursor<Vec<u8>>, OwnedReadHalf>>;
 
-/// What all connections share.
+/// State shared by all connections.
 pub struct Clients {
     pub nodes: Vec<SocketAddrV4>,
     pub ledger: RefCell<Ledger>,
-    /// The senders of a closed loop. Each delivery returns one permit to its sender.
+    /// Each sender's window in a closed loop. Every delivery returns one permit to its sender.
     pub windows: RefCell<HashMap<User, Arc<Semaphore>>>,
     protocol: ProtocolName,
     started: Instant,
 }
 
-/// A user that is connected. The connection stays open until the program ends.
+/// A user's connection, which stays open until the process exits.
 pub struct Connection {
     pub user: User,
-    /// The node that serves the user, after redirects.
+    /// The node that serves this user, after any redirects.
     pub node: SocketAddrV4,
     protocol: RefCell<Box<dyn Protocol>>,
     writer: Mutex<OwnedWriteHalf>,
@@ -64,7 +64,7 @@ impl Clients {
         u64::try_from((time - self.started).as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Returns the connections of these users, in their order, when all can receive.
+    /// Connects all users and waits until they are ready to receive. The result is sorted by user.
     pub async fn connect_all(
         self: &Rc<Self>,
         users: impl Iterator<Item = User>,
@@ -78,20 +78,20 @@ impl Clients {
         Ok(connections)
     }
 
-    /// Tries the nodes in turn, as a load balancer would.
+    /// Connects one user, trying the nodes round-robin as a load balancer would.
     async fn connect(self: &Rc<Self>, user: User) -> Result<Rc<Connection>, Error> {
         let mut last_error = Error::Timeout("a handshake");
         let attempts = async {
-            let mut turn = user as usize;
+            let mut attempt = user as usize;
             loop {
                 match self
-                    .connect_to(user, self.nodes[turn % self.nodes.len()])
+                    .connect_to(user, self.nodes[attempt % self.nodes.len()])
                     .await
                 {
                     Ok(connection) => return connection,
                     Err(error) => last_error = error,
                 }
-                turn += 1;
+                attempt += 1;
                 sleep(RECONNECT_DELAY).await;
             }
         };
@@ -108,8 +108,8 @@ impl Clients {
         let protocol = self.protocol.for_user(user);
         let upgraded = handshake::open(user, node, protocol.path()).await?;
         let (input, output) = upgraded.stream.into_split();
-        let input = Cursor::new(upgraded.early).chain(input);
-        // `Frames` replaces the library's writer, which makes a system call for each frame.
+        let input = Cursor::new(upgraded.leftover).chain(input);
+        // Use `Frames` instead of the library's writer, which makes one system call per frame.
         let (mut reader, _) = after_handshake_split(input, tokio::io::sink(), Role::Client);
         reader.set_auto_close(false);
         reader.set_auto_pong(false);
@@ -153,14 +153,14 @@ impl Clients {
             OpCode::Text | OpCode::Binary | OpCode::Continuation => {
                 let mut protocol = connection.protocol.borrow_mut();
                 protocol.receive(&frame.payload, &mut replies, &mut |event| {
-                    self.book(connection.user, event);
+                    self.record(connection.user, event);
                 })?;
             }
         }
         connection.write(&replies).await
     }
 
-    fn book(&self, user: User, event: Event) {
+    fn record(&self, user: User, event: Event) {
         let mut ledger = self.ledger.borrow_mut();
         match event {
             Event::Message(body) => {
@@ -170,10 +170,10 @@ impl Clients {
                     window.add_permits(1);
                 }
             }
-            Event::Refusal(reply) => {
+            Event::Rejection(reply) => {
                 count_fault(
-                    &mut ledger.faults.refused,
-                    "refusal",
+                    &mut ledger.faults.rejected,
+                    "rejection",
                     &Error::unexpected(reply),
                 );
             }
@@ -182,7 +182,7 @@ impl Clients {
 }
 
 impl Connection {
-    /// Sends each message in a frame of its own, and all frames in one write.
+    /// Sends each message as a separate frame, batched into a single write.
     pub async fn send(&self, payloads: impl IntoIterator<Item = Payload>) -> Result<(), Error> {
         let mut frames = Frames::default();
         for payload in payloads {
@@ -201,7 +201,7 @@ impl Connection {
     }
 }
 
-/// Logs only the first fault of a kind: there may be millions.
+/// Counts a fault. Only the first of each kind is logged, because there may be millions.
 fn count_fault(count: &mut u64, kind: &str, cause: &Error) {
     if *count == 0 {
         eprintln!("peerbench: first {kind}: {cause}");

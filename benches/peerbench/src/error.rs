@@ -1,9 +1,9 @@
-//! Why a connection or a run fails.
+//! The load generator's error type.
 
 use std::net::SocketAddrV4;
 
-/// An error ends the run, with two exceptions: a user that cannot connect tries again, and the ledger counts a
-/// connection that breaks while it reads.
+/// Any error aborts the run, with two exceptions: failed connection attempts are retried, and read
+/// errors on an established connection are counted as faults.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
@@ -18,14 +18,14 @@ pub enum Error {
     Closed,
     #[error("the server sent {0:?}")]
     Unexpected(String),
-    #[error("a node gets too few of the users")]
+    #[error("too few users were assigned to one of the nodes")]
     Unbalanced,
     #[error("{0} took too long")]
     Timeout(&'static str),
 }
 
 impl Error {
-    /// Reports bytes that the protocol does not allow here.
+    /// Creates an error for data that violates the protocol.
     pub fn unexpected(bytes: &[u8]) -> Self {
         Self::Unexpected(String::from_utf8_lossy(bytes).into_owned())
     }

@@ -1,4 +1,4 @@
-//! Opens a WebSocket, and follows redirects.
+//! The WebSocket opening handshake, with support for redirects.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -11,21 +11,21 @@ use crate::payload::User;
 const MAX_REDIRECTS: usize = 4;
 const MAX_HEAD_BYTES: usize = 16 * 1024;
 
-/// A connection after the status 101.
+/// A connection that has completed the handshake.
 pub struct Upgraded {
     pub stream: TcpStream,
-    /// The node that has accepted the connection.
+    /// The node that accepted the connection.
     pub node: SocketAddrV4,
-    /// Bytes that were read together with the response.
-    pub early: Vec<u8>,
+    /// Bytes that followed the HTTP response in the same read.
+    pub leftover: Vec<u8>,
 }
 
 enum Response {
-    Upgrade { early: Vec<u8> },
+    Upgrade { leftover: Vec<u8> },
     Redirect { node: SocketAddrV4, path: String },
 }
 
-/// Connects to `node`, or to the node that it names.
+/// Opens a WebSocket connection to `node`, following any redirects.
 pub async fn open(user: User, mut node: SocketAddrV4, mut path: String) -> Result<Upgraded, Error> {
     for _ in 0..=MAX_REDIRECTS {
         let mut stream = dial(user, node).await?;
@@ -35,11 +35,11 @@ pub async fn open(user: User, mut node: SocketAddrV4, mut path: String) -> Resul
         );
         stream.write_all(request.as_bytes()).await?;
         (node, path) = match read_response(&mut stream).await? {
-            Response::Upgrade { early } => {
+            Response::Upgrade { leftover } => {
                 return Ok(Upgraded {
                     stream,
                     node,
-                    early,
+                    leftover,
                 });
             }
             Response::Redirect { node, path } => (node, path),
@@ -52,12 +52,12 @@ async fn dial(user: User, node: SocketAddrV4) -> Result<TcpStream, Error> {
     if !node.ip().is_loopback() {
         return Err(Error::NotLoopback(node));
     }
-    // One address has only about 28,000 ephemeral ports, so the users come from all of 127.2.0.0/16.
+    // Each source IP has only about 28,000 ephemeral ports, so spread users across 127.2.0.0/16.
     let [.., high, low] = user.to_be_bytes();
     let socket = TcpSocket::new_v4()?;
     socket.bind((Ipv4Addr::new(127, 2, high, low), 0).into())?;
     socket.set_nodelay(true)?;
-    // Leaves no sockets in TIME_WAIT to the next run.
+    // Avoid leaving sockets in TIME_WAIT for the next run.
     socket.set_zero_linger()?;
     Ok(socket.connect(node.into()).await?)
 }
@@ -73,7 +73,7 @@ async fn read_response(stream: &mut TcpStream) -> Result<Response, Error> {
         let response = match (head.parse(&bytes), head.code) {
             (Ok(httparse::Status::Partial), _) if bytes.len() < MAX_HEAD_BYTES => continue,
             (Ok(httparse::Status::Complete(end)), Some(101)) => Some(Response::Upgrade {
-                early: bytes[end..].to_vec(),
+                leftover: bytes[end..].to_vec(),
             }),
             (Ok(httparse::Status::Complete(_)), Some(307)) => redirect(head.headers),
             _ => None,

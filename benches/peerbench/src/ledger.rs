@@ -1,4 +1,4 @@
-//! Compares what arrives with what was sent. It reads no clock and opens no socket.
+//! Checks received messages against sent ones, and records their latency. Performs no I/O.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
@@ -8,29 +8,29 @@ use serde_json::{Value, json};
 
 use crate::payload::{EVERYONE, Payload, User};
 
-/// The account of one run.
+/// The delivery record for one run.
 pub struct Ledger {
-    /// Messages that have arrived, once for each receiver, without duplicates.
+    /// Number of deliveries, counted once per receiver and excluding duplicates.
     pub delivered: u64,
     pub faults: Faults,
-    /// Latency is recorded for the messages that were due in this time.
+    /// Latency is only recorded for messages that were scheduled within this interval.
     pub measured_us: Range<u64>,
     pub latency_us: Histogram<u64>,
     expected: u64,
     flows: HashMap<Route, Flow>,
 }
 
-/// What went wrong, apart from [missing](Ledger::missing) messages.
+/// Fault counts, other than [missing](Ledger::missing) messages.
 #[derive(Debug, Default, PartialEq)]
 pub struct Faults {
     pub duplicated: u64,
-    /// Messages that arrived after a later one of the same sender.
+    /// Messages that arrived after a later one from the same sender.
     pub reordered: u64,
     pub damaged: u64,
-    /// Messages that arrived at a user to whom nobody had sent them.
+    /// Messages that arrived at a user they were never sent to.
     pub misrouted: u64,
-    /// Sends that the server answered with an error.
-    pub refused: u64,
+    /// Sends that the server rejected.
+    pub rejected: u64,
     pub disconnected: u64,
 }
 
@@ -41,13 +41,13 @@ pub struct Route {
     pub to: User,
 }
 
-/// The messages of one route.
+/// Delivery state for one route.
 #[derive(Default)]
 struct Flow {
-    /// A probe or a message has arrived.
-    works: bool,
+    /// Whether any probe or message has arrived.
+    is_reachable: bool,
     sent: u32,
-    /// One more than the highest sequence number that has arrived.
+    /// One past the highest sequence number received.
     next: u32,
     /// Sequence numbers below `next` that have not arrived.
     gaps: BTreeSet<u32>,
@@ -65,7 +65,8 @@ impl Ledger {
         }
     }
 
-    /// Books the next message, and returns it. A message to several receivers is a broadcast.
+    /// Records the next message and returns its payload. A message with several receivers is a
+    /// broadcast.
     pub fn send(&mut self, from: User, receivers: &[User], due_us: u64) -> Payload {
         let mut sequence = 0;
         for &to in receivers {
@@ -83,14 +84,14 @@ impl Ledger {
         }
     }
 
-    /// Books a body that has arrived at `user`. Returns its sender if it is a new delivery.
+    /// Records a body received by `user`. Returns the sender if this is a first delivery.
     pub fn receive(&mut self, user: User, body: &[u8], now_us: u64) -> Option<User> {
         let Some(payload) = Payload::decode(body) else {
             self.faults.damaged += 1;
             return None;
         };
         let Payload { from, sequence, .. } = payload;
-        // Systems differ in whether the sender of a broadcast gets it.
+        // Some systems echo a broadcast to its sender and others do not, so ignore the echo.
         if payload.to == EVERYONE && from == user {
             return None;
         }
@@ -100,7 +101,7 @@ impl Ledger {
             self.faults.misrouted += 1;
             return None;
         }
-        flow.works = true;
+        flow.is_reachable = true;
         if payload.probe {
             return None;
         }
@@ -121,17 +122,17 @@ impl Ledger {
         Some(from)
     }
 
-    /// Whether anything has arrived on this route.
-    pub fn works(&self, route: Route) -> bool {
-        self.flows.get(&route).is_some_and(|flow| flow.works)
+    /// Returns whether anything has arrived on this route.
+    pub fn is_reachable(&self, route: Route) -> bool {
+        self.flows.get(&route).is_some_and(|flow| flow.is_reachable)
     }
 
-    /// Deliveries that are under way. At the end of a run, they are lost.
+    /// Returns the number of outstanding deliveries. At the end of a run, these count as lost.
     pub fn missing(&self) -> u64 {
         self.expected - self.delivered
     }
 
-    /// The figures at the end of a run.
+    /// Returns the final results of the run.
     pub fn summary(&self) -> Value {
         json!({
             "delivered": self.delivered,
@@ -143,14 +144,14 @@ impl Ledger {
                 "reordered": self.faults.reordered,
                 "damaged": self.faults.damaged,
                 "misrouted": self.faults.misrouted,
-                "refused": self.faults.refused,
+                "rejected": self.faults.rejected,
                 "disconnected": self.faults.disconnected,
             },
         })
     }
 }
 
-/// The recipient that a message to these receivers names.
+/// Returns the recipient to address a message to: its only receiver, or [`EVERYONE`].
 pub fn address(receivers: &[User]) -> User {
     match receivers {
         [only] => *only,
@@ -162,8 +163,8 @@ pub fn address(receivers: &[User]) -> User {
 mod tests {
     use super::*;
 
-    /// User 1 sends four messages to user 2, of which these arrive.
-    fn after(arrivals: &[usize]) -> Ledger {
+    /// Sends four messages from user 1 to user 2, and delivers those listed in `arrivals`.
+    fn ledger_after(arrivals: &[usize]) -> Ledger {
         let mut ledger = Ledger::new();
         let sent = [0; 4].map(|due_us| ledger.send(1, &[2], due_us).encode());
         for &index in arrivals {
@@ -173,34 +174,34 @@ mod tests {
     }
 
     #[test]
-    fn messages_that_arrive_once_and_in_order_are_no_fault() {
-        let ledger = after(&[0, 1, 2, 3]);
+    fn in_order_delivery_has_no_faults() {
+        let ledger = ledger_after(&[0, 1, 2, 3]);
         assert_eq!((ledger.delivered, ledger.missing()), (4, 0));
         assert_eq!(ledger.faults, Faults::default());
     }
 
     #[test]
-    fn a_loss_shows_at_the_start_in_the_middle_and_at_the_end() {
+    fn detects_a_loss_at_any_position() {
         for arrivals in [[1, 2, 3], [0, 1, 3], [0, 1, 2]] {
-            assert_eq!(after(&arrivals).summary()["faults"]["lost"], 1);
+            assert_eq!(ledger_after(&arrivals).summary()["faults"]["lost"], 1);
         }
     }
 
     #[test]
-    fn a_duplicate_does_not_make_up_for_a_loss() {
-        let ledger = after(&[0, 1, 1, 3]);
+    fn a_duplicate_does_not_hide_a_loss() {
+        let ledger = ledger_after(&[0, 1, 1, 3]);
         assert_eq!((ledger.missing(), ledger.faults.duplicated), (1, 1));
     }
 
     #[test]
-    fn a_late_message_is_reordered_the_first_time_and_a_duplicate_the_second() {
-        let ledger = after(&[0, 2, 1, 1, 3]);
+    fn a_late_message_counts_as_reordered_and_then_duplicated() {
+        let ledger = ledger_after(&[0, 2, 1, 1, 3]);
         assert_eq!(ledger.missing(), 0);
         assert_eq!((ledger.faults.reordered, ledger.faults.duplicated), (1, 1));
     }
 
     #[test]
-    fn a_message_for_another_user_or_one_that_was_never_sent_is_misrouted() {
+    fn misaddressed_and_unsent_messages_are_misrouted() {
         let mut ledger = Ledger::new();
         let sent = ledger.send(1, &[2], 0);
         ledger.send(1, &[3], 0);
@@ -219,11 +220,11 @@ mod tests {
     }
 
     #[test]
-    fn neither_a_damaged_message_nor_a_probe_is_a_delivery() {
+    fn damaged_messages_and_probes_are_not_deliveries() {
         let mut ledger = Ledger::new();
         let sent = ledger.send(1, &[2], 0);
         ledger.receive(2, &sent.encode().0[..100], 0);
-        assert!(!ledger.works(Route { from: 1, to: 2 }));
+        assert!(!ledger.is_reachable(Route { from: 1, to: 2 }));
         ledger.receive(
             2,
             &Payload {
@@ -234,7 +235,7 @@ mod tests {
             .0,
             0,
         );
-        assert!(ledger.works(Route { from: 1, to: 2 }));
+        assert!(ledger.is_reachable(Route { from: 1, to: 2 }));
         assert_eq!((ledger.missing(), ledger.faults.damaged), (1, 1));
     }
 
@@ -249,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn latency_counts_for_what_was_due_in_the_measured_time_however_late_it_arrives() {
+    fn latency_is_sampled_by_scheduled_time() {
         let mut ledger = Ledger::new();
         ledger.measured_us = 100..200;
         for due_us in [50, 150, 250] {

@@ -1,7 +1,9 @@
-//! A WebSocket load generator that gives the same work to several systems, and checks every message.
+//! A WebSocket load generator that runs identical workloads against several systems and verifies
+//! every message.
 //!
-//! The scripts in `harness/` start the servers, run this program, and measure the servers at the [stages](stage) that it
-//! reports. All connections share one thread, and go only to 127.0.0.0/8.
+//! The scripts in `harness/` start the servers, run this binary, and sample the servers' resource
+//! usage at each [stage](stage) that it reports. All connections run on a single thread, and are
+//! restricted to 127.0.0.0/8.
 
 mod client;
 mod error;
@@ -23,16 +25,16 @@ use crate::error::Error;
 use crate::protocol::ProtocolName;
 use crate::workload::Workload;
 
-/// The program stops after this time, even if the harness has died.
+/// Maximum run time, so that the process exits even if the harness has died.
 const TIME_LIMIT: Duration = Duration::from_mins(30);
 
 #[derive(Parser)]
 #[command(about)]
 struct Arguments {
-    /// What the servers speak
+    /// Client protocol to use
     #[arg(long)]
     protocol: ProtocolName,
-    /// The WebSocket address of each node, separated by commas
+    /// Comma-separated WebSocket addresses of the nodes
     #[arg(long, value_delimiter = ',', required = true)]
     nodes: Vec<SocketAddrV4>,
     #[command(subcommand)]
@@ -57,7 +59,7 @@ fn run(arguments: Arguments) -> Result<(), Error> {
     let outcome = tokio::task::LocalSet::new().block_on(&runtime, async {
         tokio::time::timeout(TIME_LIMIT, arguments.workload.run(&clients)).await
     });
-    // A thread may still wait for standard input.
+    // A blocking task may still be waiting on standard input.
     runtime.shutdown_background();
     outcome.map_err(|_| Error::Timeout("the workload"))?
 }

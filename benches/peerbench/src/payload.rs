@@ -1,28 +1,30 @@
-//! The body of every message: letters and digits, so that no protocol has to escape it.
+//! The message body format. Bodies are alphanumeric, so no protocol has to escape them.
 
-/// A user's number.
+/// A numeric user ID.
 pub type User = u32;
 
 /// The recipient of a broadcast.
 pub const EVERYONE: User = User::MAX;
 
-/// Bytes of a body.
+/// Body size in bytes.
 const SIZE: usize = 128;
-/// The first bytes of a body are unique among all messages: kind, sender, recipient and sequence number.
+/// Length of the prefix that uniquely identifies a message: kind, sender, recipient and sequence
+/// number.
 const ID_SIZE: usize = 25;
-/// The id and the time.
+/// Length of the ID plus the timestamp.
 const HEADER_SIZE: usize = ID_SIZE + 16;
 
-/// What a body says.
+/// The decoded contents of a body.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Payload {
-    /// A probe only tests a route before the measurement, and may be lost.
+    /// Whether this is a probe, which tests a route before the measurement and is allowed to be
+    /// lost.
     pub probe: bool,
     pub from: User,
     pub to: User,
-    /// Counts from 0 for each `from` and `to`.
+    /// Starts at 0 for each `(from, to)` pair.
     pub sequence: u32,
-    /// When the message was due, on the ledger's clock.
+    /// The scheduled send time, on the ledger's clock.
     pub due_us: u64,
 }
 
@@ -30,14 +32,15 @@ pub struct Payload {
 pub struct Body(pub [u8; SIZE]);
 
 impl Body {
-    /// An id for systems that recognise repeated messages.
+    /// Returns a unique message ID, for systems that deduplicate.
     pub fn id(&self) -> &[u8] {
         &self.0[..ID_SIZE]
     }
 }
 
 impl Payload {
-    /// Fills the rest of the body with a letter that depends on the message, so that a mix of two bodies shows.
+    /// Encodes the payload. The padding letter varies between messages, so that a body spliced from
+    /// two messages is detected.
     pub fn encode(&self) -> Body {
         let mut bytes = [self.filler(); SIZE];
         bytes[0] = if self.probe { b'P' } else { b'M' };
@@ -48,7 +51,7 @@ impl Payload {
         Body(bytes)
     }
 
-    /// Returns `None` for a damaged body.
+    /// Decodes a body, or returns `None` if it is corrupt.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(bytes).ok()?;
         let payload = Self {
@@ -78,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_body_decodes_to_its_payload_only_if_every_byte_is_intact() {
+    fn only_an_intact_body_decodes_to_its_payload() {
         let payload = Payload {
             probe: false,
             from: 3,

@@ -1,4 +1,4 @@
-//! The dialogue with the harness: one line of JSON for each stage of a workload.
+//! Communication with the harness: one line of JSON on standard output for each workload stage.
 
 use std::io;
 
@@ -9,7 +9,7 @@ pub fn report(stage: &str, figures: &Value) {
     println!("{}", json!({ "stage": stage, "figures": figures }));
 }
 
-/// Reports a stage, and waits until the harness writes a line. The connections are served meanwhile.
+/// Reports a stage, and waits for the harness to write a line. Connections keep running meanwhile.
 pub async fn report_and_wait(stage: &str, figures: &Value) -> io::Result<()> {
     report(stage, figures);
     let read = tokio::task::spawn_blocking(|| io::stdin().read_line(&mut String::new()));

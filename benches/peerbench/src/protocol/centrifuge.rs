@@ -1,10 +1,11 @@
-//! Centrifugo's protocol in JSON, which Ringpost speaks, too. User 5 subscribes to the channels `u5` and `all`.
+//! Centrifugo's JSON protocol, which Ringpost also supports. User `N` subscribes to the channels
+//! `uN` and `all`.
 
 use super::{Event, Frames, Protocol, between, has_error};
 use crate::error::Error;
 use crate::payload::{Body, EVERYONE, User};
 
-/// The `connect` and the two subscriptions.
+/// One `connect` and two `subscribe` commands.
 const SETUP_COMMANDS: u64 = 3;
 
 pub struct Centrifuge {
@@ -44,13 +45,13 @@ impl Protocol for Centrifuge {
     ) -> Result<(), Error> {
         for line in data.trim_ascii_end().split(|&byte| byte == b'\n') {
             if line == b"{}" {
-                // A ping.
+                // An empty object is a ping, and the pong is identical.
                 out.text(&[b"{}"]);
             } else if line.starts_with(br#"{"push""#) {
                 let body = between(line, br#""data":""#, b'"');
                 emit(Event::Message(body.ok_or_else(|| Error::unexpected(line))?));
             } else if has_error(line) {
-                emit(Event::Refusal(line));
+                emit(Event::Rejection(line));
             } else {
                 self.replies += 1;
                 if self.replies == 1 {

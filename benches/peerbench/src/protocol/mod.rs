@@ -1,7 +1,8 @@
-//! One adapter for each client protocol. No other module knows which system it measures.
+//! Adapters for each client protocol. The rest of the crate is independent of the system under
+//! test.
 //!
-//! The adapters search for fields and parse no JSON, because the generator shares the processors with the servers. That
-//! is safe, since a body has only letters and digits.
+//! The generator competes with the servers for CPU, so the adapters search for fields instead of
+//! parsing JSON. This is safe because bodies are alphanumeric.
 
 mod centrifuge;
 mod nats;
@@ -13,18 +14,18 @@ use fastwebsockets::{Frame, OpCode};
 use crate::error::Error;
 use crate::payload::{Body, User};
 
-/// The client's side of one connection, without the socket.
+/// The client side of one connection, as a state machine without I/O.
 pub trait Protocol {
-    /// The path and query of the handshake.
+    /// Returns the path and query string for the handshake.
     fn path(&self) -> String;
 
-    /// Writes the first frames, if the client speaks first.
+    /// Writes the opening frames, for protocols in which the client speaks first.
     fn greet(&self, _out: &mut Frames) {}
 
-    /// Whether the server has confirmed that the user can receive.
+    /// Returns whether the server has confirmed that the user can receive messages.
     fn is_ready(&self) -> bool;
 
-    /// Handles one WebSocket message, and writes the replies that the protocol demands.
+    /// Handles one WebSocket message, writing any required replies to `out`.
     fn receive(
         &mut self,
         data: &[u8],
@@ -36,13 +37,13 @@ pub trait Protocol {
     fn send(&mut self, to: User, body: &Body, out: &mut Frames);
 }
 
-/// What a server has sent.
+/// An event received from the server.
 #[derive(Clone, Copy)]
 pub enum Event<'a> {
-    /// The body of a message.
+    /// A delivered message body.
     Message(&'a [u8]),
-    /// The reply to a send that has failed.
-    Refusal(&'a [u8]),
+    /// The server's reply to a failed send.
+    Rejection(&'a [u8]),
 }
 
 /// The values of `--protocol`.
@@ -56,7 +57,7 @@ pub enum ProtocolName {
     Socketio,
 }
 
-/// Whether the server stores a message, and confirms that to the sender.
+/// Whether the server stores messages and acknowledges them to the sender.
 #[derive(Clone, Copy, PartialEq)]
 enum Delivery {
     Transient,
@@ -64,7 +65,7 @@ enum Delivery {
 }
 
 impl ProtocolName {
-    /// Makes the adapter for a new connection.
+    /// Creates the adapter for a new connection.
     pub fn for_user(self, user: User) -> Box<dyn Protocol> {
         match self {
             Self::Ringpost => Box::new(ringpost::Ringpost::new(user, Delivery::Transient)),
@@ -77,7 +78,7 @@ impl ProtocolName {
     }
 }
 
-/// Masked WebSocket frames for one write.
+/// A batch of masked WebSocket frames, to be sent in a single write.
 #[derive(Default)]
 pub struct Frames {
     bytes: Vec<u8>,
@@ -85,7 +86,7 @@ pub struct Frames {
 }
 
 impl Frames {
-    /// Appends one frame that consists of these parts.
+    /// Appends one frame whose payload is the concatenation of `parts`.
     pub fn push(&mut self, opcode: OpCode, parts: &[&[u8]]) {
         let mut frame = Frame::new(true, opcode, None, parts.concat().into());
         frame.mask();
@@ -101,13 +102,13 @@ impl Frames {
     }
 }
 
-/// Returns what stands between the first `start` and the next `end`.
+/// Returns the bytes between the first occurrence of `start` and the following `end`.
 fn between<'a>(data: &'a [u8], start: &[u8], end: u8) -> Option<&'a [u8]> {
     let rest = &data[memchr::memmem::find(data, start)? + start.len()..];
     Some(&rest[..memchr::memchr(end, rest)?])
 }
 
-/// Whether a JSON reply has the field `error`.
+/// Returns whether a JSON reply contains an `error` field.
 fn has_error(reply: &[u8]) -> bool {
     memchr::memmem::find(reply, br#""error":"#).is_some()
 }
@@ -116,14 +117,15 @@ fn has_error(reply: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    /// Returns the bodies and refusals in the frames of a server, which must also make the connection ready.
+    /// Feeds server frames to an adapter and returns the resulting events. Asserts that the frames
+    /// make the connection ready.
     fn events(name: ProtocolName, frames: &[&str]) -> Vec<String> {
         let mut protocol = name.for_user(5);
         assert!(!protocol.is_ready());
         let mut events = Vec::new();
         let mut emit = |event: Event| match event {
             Event::Message(body) => events.push(String::from_utf8_lossy(body).into_owned()),
-            Event::Refusal(_) => events.push("refusal".to_owned()),
+            Event::Rejection(_) => events.push("rejection".to_owned()),
         };
         for frame in frames {
             protocol
@@ -135,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_receipt_of_ringpost_is_a_refusal() {
+    fn a_failed_ringpost_receipt_is_a_rejection() {
         let frames = [
             r#"{"type":"welcome","user":"u5"}"#,
             r#"{"type":"receipt","id":"a","status":"accepted"}"#,
@@ -144,22 +146,22 @@ mod tests {
         ];
         assert_eq!(
             events(ProtocolName::RingpostStored, &frames),
-            ["hi", "refusal"]
+            ["hi", "rejection"]
         );
     }
 
     #[test]
-    fn a_frame_of_nats_may_end_at_any_byte() {
+    fn nats_operations_can_span_frames() {
         let stream = "INFO {}\r\nPONG\r\nMSG u.5 1 3\r\na\r\n\r\nPING\r\nHMSG u.5 1 12 14\r\nNATS/1.0\r\n\r\nhi\r\n\
                       MSG ack.5 3 9\r\n{\"seq\":1}\r\nMSG ack.5 3 12\r\n{\"error\":{}}\r\n";
         for cut in 0..stream.len() {
             let events = events(ProtocolName::Jetstream, &[&stream[..cut], &stream[cut..]]);
-            assert_eq!(events, ["a\r\n", "hi", "refusal"], "cut at {cut}");
+            assert_eq!(events, ["a\r\n", "hi", "rejection"], "cut at {cut}");
         }
     }
 
     #[test]
-    fn a_frame_of_centrifugo_may_have_several_replies() {
+    fn a_centrifugo_frame_can_contain_several_replies() {
         let replies = [
             r#"{"id":1,"connect":{}}"#,
             r#"{"id":2,"subscribe":{}}"#,
@@ -169,12 +171,12 @@ mod tests {
         ];
         assert_eq!(
             events(ProtocolName::Centrifuge, &[&replies.join("\n")]),
-            ["hi", "refusal"]
+            ["hi", "rejection"]
         );
     }
 
     #[test]
-    fn only_an_event_of_socketio_is_a_message() {
+    fn only_socketio_events_are_messages() {
         let frames = ["0{}", r#"40{"sid":"a"}"#, "2", r#"42["message","hi"]"#];
         assert_eq!(events(ProtocolName::Socketio, &frames), ["hi"]);
     }

@@ -1,7 +1,8 @@
-//! The protocol of NATS, over WebSocket. User 5 subscribes to `u.5` and `u.all`.
+//! The NATS protocol over WebSocket. User `N` subscribes to `u.N` and `u.all`.
 //!
-//! A stored message goes to `store.5`. The stream that the harness makes stores it, confirms that on `ack.<sender>`, and
-//! publishes it again on `u.5`. So only what is stored is delivered.
+//! Stored messages are published to `store.N`. A stream created by the harness stores
+//! each one, acknowledges it on `ack.<sender>`, and republishes it to `u.N`. A message is therefore
+//! only delivered once it is stored.
 
 use fastwebsockets::OpCode;
 
@@ -15,7 +16,7 @@ pub struct Nats {
     user: User,
     delivery: Delivery,
     ready: bool,
-    /// The start of an operation that continues in the next frame.
+    /// An incomplete operation that continues in the next frame.
     partial: Vec<u8>,
 }
 
@@ -29,7 +30,8 @@ impl Nats {
         }
     }
 
-    /// Handles the first operation in `data`. Returns what follows it, or `None` if it is incomplete.
+    /// Handles the first operation in `data`. Returns the remaining bytes, or `None` if the
+    /// operation is incomplete.
     fn operation<'a>(
         &mut self,
         data: &'a [u8],
@@ -61,7 +63,7 @@ impl Nats {
                 if !subject.starts_with("ack.") {
                     emit(Event::Message(body));
                 } else if has_error(body) {
-                    emit(Event::Refusal(body));
+                    emit(Event::Rejection(body));
                 }
                 return Ok(Some(rest));
             }
@@ -87,7 +89,7 @@ impl Protocol for Nats {
             Delivery::Transient => String::new(),
             Delivery::Stored => format!("SUB ack.{user} 3\r\n"),
         };
-        // The answer to the ping confirms the subscriptions.
+        // The server's `PONG` confirms that the subscriptions are in place.
         out.push(
             OpCode::Binary,
             &[

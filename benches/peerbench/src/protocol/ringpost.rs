@@ -1,10 +1,10 @@
-//! Ringpost's own protocol; see docs/reference/client-protocol.md.
+//! Ringpost's native protocol, as specified in `docs/reference/client-protocol.md`.
 
 use super::{Delivery, Event, Frames, Protocol, between, has_error};
 use crate::error::Error;
 use crate::payload::{Body, EVERYONE, User};
 
-/// Stored messages for each `ack`.
+/// Number of stored messages per `ack`.
 const ACK_EVERY: u32 = 32;
 
 pub struct Ringpost {
@@ -58,8 +58,8 @@ impl Protocol for Ringpost {
                 }
             }
             b"receipt" if !has_error(data) => {}
-            b"receipt" | b"error" => emit(Event::Refusal(data)),
-            // A request to move. The node serves a client that stays.
+            b"receipt" | b"error" => emit(Event::Rejection(data)),
+            // Redirects are advisory. The node keeps serving a client that ignores them.
             b"redirect" => {}
             _ => return Err(Error::unexpected(data)),
         }
@@ -73,7 +73,7 @@ impl Protocol for Ringpost {
         };
         let head = head.as_bytes();
         match self.delivery {
-            // Without an id there is no receipt, as with NATS and Socket.IO.
+            // Omitting the ID suppresses the receipt, which matches NATS and Socket.IO.
             Delivery::Transient => out.text(&[head, &body.0, br#"","qos":0}"#]),
             Delivery::Stored => out.text(&[head, &body.0, br#"","id":""#, body.id(), br#""}"#]),
         }

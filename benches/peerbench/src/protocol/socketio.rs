@@ -1,4 +1,4 @@
-//! Socket.IO 4 over WebSocket, with the events of `socketio/server.js`.
+//! Socket.IO 4 over WebSocket, using the events defined in `socketio/server.js`.
 
 use super::{Event, Frames, Protocol, between};
 use crate::error::Error;
@@ -30,7 +30,7 @@ impl Protocol for SocketIo {
         out: &mut Frames,
         emit: &mut dyn FnMut(Event),
     ) -> Result<(), Error> {
-        // The types of packets: 0 open, 2 ping, 3 pong, 40 connect, 42 event.
+        // Packet types: 0 open, 2 ping, 3 pong, 40 connect, 42 event.
         match data {
             [b'0', ..] => out.text(&[format!(r#"40{{"user":"u{}"}}"#, self.user).as_bytes()]),
             b"2" => out.text(&[b"3"]),

@@ -1,4 +1,4 @@
-//! Messages from one user to all others.
+//! The broadcast workload, in which one user sends to all the others.
 
 use std::rc::Rc;
 
@@ -8,7 +8,7 @@ use crate::error::Error;
 
 #[derive(clap::Args)]
 pub struct Broadcast {
-    /// Users that get each message
+    /// Number of users that receive each message
     #[arg(long, value_parser = clap::value_parser!(u32).range(2..))]
     receivers: u32,
     #[command(flatten)]

@@ -1,7 +1,8 @@
-//! Messages from users to single users.
+//! The direct message workload.
 //!
-//! Each sender writes to one receiver on each node in turn. So of n messages, n - 1 cross nodes, however slow that is.
-//! With fixed pairs, the fast pairs on one node would send most of the messages.
+//! Each sender cycles through one receiver on every node, so with n nodes, n - 1 of every n
+//! messages cross nodes, however slow that is. With fixed pairs, the fast pairs that share a node
+//! would account for most of the traffic.
 
 use std::num::NonZeroU32;
 use std::rc::Rc;
@@ -10,12 +11,12 @@ use super::traffic::{Sender, Traffic};
 use crate::client::Clients;
 use crate::error::Error;
 
-/// Users that connect for each sender. Two would do if a hash spread them evenly over the nodes.
+/// Users to connect per sender. Two would be enough if hashing spread them perfectly evenly.
 const USERS_PER_SENDER: u32 = 6;
 
 #[derive(clap::Args)]
 pub struct Direct {
-    /// Senders, rounded up to a multiple of the nodes. There are as many receivers
+    /// Number of senders, and of receivers, rounded up to a multiple of the node count
     #[arg(long)]
     senders: NonZeroU32,
     #[command(flatten)]
@@ -40,7 +41,8 @@ impl Direct {
                 .iter()
                 .map(|receiver| receiver.user)
                 .collect();
-            // Each sender begins at another receiver, so that at any time some messages cross nodes and some do not.
+            // Stagger the senders' starting points, so that there is always a mix of local and
+            // cross-node messages.
             receivers.rotate_left(senders.len() / clients.nodes.len() % clients.nodes.len());
             for connection in one_on_each_node()? {
                 receivers.rotate_left(1);

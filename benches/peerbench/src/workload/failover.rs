@@ -1,7 +1,8 @@
-//! The time for which the users of a killed node get no messages.
+//! The failover workload, which measures how long a killed node's users cannot receive messages.
 //!
-//! At the stage `connected` the harness kills the last node. Users of the other nodes at once send a stored message to
-//! each user of that node. The stage `recovered` follows when all of them have reconnected and have their message.
+//! At the `connected` stage, the harness kills the last node. Users on the other nodes immediately
+//! send a stored message to each of its users. The `recovered` stage is reported once all of those
+//! users have reconnected and received their message.
 
 use std::rc::Rc;
 
@@ -15,7 +16,7 @@ use crate::stage;
 
 #[derive(clap::Args)]
 pub struct Failover {
-    /// Users on all nodes together
+    /// Total number of users across all nodes
     #[arg(long)]
     users: u32,
 }
@@ -39,7 +40,7 @@ impl Failover {
         clients.connect_all(victims.iter().copied()).await?;
         drain(clients, 0).await;
         stage::report("recovered", &json!({}));
-        // The kill excuses one broken connection of each victim, and no other.
+        // Each victim is expected to be disconnected exactly once.
         clients.ledger.borrow_mut().faults.disconnected -= victims.len() as u64;
         Ok(())
     }

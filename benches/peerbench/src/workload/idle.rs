@@ -1,4 +1,5 @@
-//! Connections that only answer pings. After the stage `connected`, one message to each proves that it still works.
+//! The idle workload, in which connections only respond to pings. After the `connected` stage, each
+//! connection receives one message to prove that it still works.
 
 use std::rc::Rc;
 
@@ -10,15 +11,16 @@ use crate::error::Error;
 use crate::payload::User;
 use crate::stage;
 
-/// At most two batches of this many messages are under way, because a server may drop a burst of transient messages.
+/// Messages per batch. At most two batches are in flight, because a server may drop a large burst
+/// of transient messages.
 const BATCH: usize = 500;
 
 #[derive(clap::Args)]
 pub struct Idle {
-    /// Users that connect
+    /// Number of users to connect
     #[arg(long)]
     users: u32,
-    /// The number of the first user, if several generators share a cluster
+    /// ID of the first user, for when several generators share a cluster
     #[arg(long, default_value_t = 0)]
     first_user: User,
 }
@@ -29,14 +31,15 @@ impl Idle {
         let connections = clients.connect_all(users.clone()).await?;
         stage::report_and_wait("connected", &json!({})).await?;
 
-        let mut neighbours = users.cycle().skip(1);
+        let mut neighbors = users.cycle().skip(1);
         for batch in connections.chunks(BATCH) {
-            for (sender, neighbour) in batch.iter().zip(&mut neighbours) {
+            for (sender, neighbor) in batch.iter().zip(&mut neighbors) {
                 let payload = clients
                     .ledger
                     .borrow_mut()
-                    .send(sender.user, &[neighbour], 0);
-                // If the connection is broken, the ledger counts that, and the message as lost.
+                    .send(sender.user, &[neighbor], 0);
+                // Ignore errors. The ledger already counts the broken connection and the lost
+                // message.
                 sender.send([payload]).await.ok();
             }
             drain(clients, BATCH as u64).await;

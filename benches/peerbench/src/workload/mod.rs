@@ -1,4 +1,4 @@
-//! What the users do. Every workload ends with the stage `finished`, which has the ledger's summary.
+//! The workloads. Each ends with the `finished` stage, which reports the ledger's summary.
 
 mod broadcast;
 mod direct;
@@ -13,22 +13,22 @@ use crate::client::Clients;
 use crate::error::Error;
 use crate::stage;
 
-/// If nothing arrives for this long, the missing messages are lost.
+/// Outstanding messages count as lost if nothing arrives for this long.
 const LOST_AFTER: Duration = Duration::from_secs(10);
-/// The time after the last delivery in which duplicates still show.
+/// How long to keep watching for duplicates after the last delivery.
 const QUIET_TIME: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The subcommands.
+/// One subcommand per workload.
 #[derive(clap::Subcommand)]
 pub enum Workload {
-    /// Users send messages to single users
+    /// Send messages between individual users
     Direct(direct::Direct),
-    /// One user sends messages to all others
+    /// Send messages from one user to all the others
     Broadcast(broadcast::Broadcast),
-    /// Users connect and wait; then each gets one message
+    /// Hold idle connections, and then send one message to each
     Idle(idle::Idle),
-    /// The users of the last node reconnect after it was killed, and get a stored message
+    /// Reconnect the users of a killed node, and deliver a stored message to each
     Failover(failover::Failover),
 }
 
@@ -43,12 +43,12 @@ impl Workload {
         drain(clients, 0).await;
         tokio::time::sleep(QUIET_TIME).await;
         let summary = clients.ledger.borrow().summary();
-        // The users stay connected, because other generators may still be at work.
+        // Stay connected, because other generators may still be running.
         Ok(stage::report_and_wait("finished", &summary).await?)
     }
 }
 
-/// Waits until at most `limit` deliveries are under way, or until no more arrive.
+/// Waits until at most `limit` deliveries are outstanding, or until they stop arriving.
 async fn drain(clients: &Clients, limit: u64) {
     let missing = || clients.ledger.borrow().missing();
     let mut last_progress = Instant::now();

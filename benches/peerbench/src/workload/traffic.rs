@@ -1,4 +1,4 @@
-//! Keeps senders busy for a time, in a closed or an open loop. The stages are `warm` and `measured`.
+//! Drives senders in a closed or open loop, and reports the `warm` and `measured` stages.
 
 use std::num::NonZeroU32;
 use std::rc::Rc;
@@ -19,32 +19,32 @@ use crate::stage;
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_PROBE_ROUNDS: u32 = 150;
 
-/// How fast and how long the senders send.
+/// The rate and duration of the traffic.
 #[derive(clap::Args)]
 pub struct Traffic {
-    /// Closed loop: messages of each sender that are under way
+    /// Closed loop: messages in flight per sender
     #[arg(long, default_value = "1")]
     window: NonZeroU32,
-    /// Open loop: messages a second of all senders together, whether the servers keep up or not
+    /// Open loop: total messages per second, regardless of whether the servers keep up
     #[arg(long, conflicts_with = "window")]
     rate: Option<NonZeroU32>,
-    /// Time before the measurement
+    /// Duration of the warmup
     #[arg(long)]
     warmup_ms: u64,
-    /// Time of the measurement
+    /// Duration of the measurement
     #[arg(long)]
     measure_ms: u64,
 }
 
-/// A user that sends.
+/// A sending user and its receivers.
 pub struct Sender {
     pub connection: Rc<Connection>,
     pub receivers: Vec<User>,
-    /// Receivers of one message: 1 for each of them in turn, or all.
+    /// Receivers per message: 1 to cycle through them, or all of them for a broadcast.
     pub fanout: u32,
 }
 
-/// When the messages of an open loop are due. The senders take turns.
+/// The send schedule for an open loop. Messages are assigned to senders round-robin.
 #[derive(Clone, Copy)]
 struct Schedule {
     start: Instant,
@@ -71,7 +71,7 @@ impl Traffic {
                     .borrow_mut()
                     .insert(sender.connection.user, Arc::clone(credit));
             }
-            // Latency counts from when a message was due, so a server that stalls its senders gains nothing.
+            // Measure latency from the scheduled send time, to avoid coordinated omission.
             let due =
                 move |number| schedule.map_or_else(Instant::now, |schedule| schedule.due(number));
             let times = (turn..).step_by(count).map(due);
@@ -97,12 +97,12 @@ impl Traffic {
 }
 
 impl Sender {
-    /// The receivers of each message of one round.
+    /// Returns the receivers of each message in one cycle.
     fn audiences(&self) -> impl Iterator<Item = &[User]> + Clone {
         self.receivers.chunks(self.fanout as usize)
     }
 
-    /// Sends until `credit` is closed. A message takes one permit for each receiver.
+    /// Sends until `credit` is closed. Each message consumes one permit per receiver.
     async fn run(
         self,
         clients: Rc<Clients>,
@@ -129,7 +129,8 @@ impl Schedule {
         self.start + Duration::from_secs(number) / self.rate.get()
     }
 
-    /// Gives credit for each message when it is due. This needs a thread, because tokio's timer has steps of 1 ms.
+    /// Releases credit for each message when it is due. This runs on its own thread because Tokio's
+    /// timer has a resolution of 1 ms.
     fn pace(self, credits: &[Arc<Semaphore>], fanout: usize) {
         let turns = credits
             .iter()
@@ -142,15 +143,20 @@ impl Schedule {
     }
 }
 
-/// Sends probes until every route works. In some systems a subscription needs time to reach the other nodes.
+/// Sends probes until every route works. In some systems, subscriptions take time to propagate to
+/// the other nodes.
 async fn probe(clients: &Clients, senders: &[Sender]) -> Result<(), Error> {
     for sequence in 0..MAX_PROBE_ROUNDS {
-        let mut all_work = true;
+        let mut all_reachable = true;
         for sender in senders {
             let from = sender.connection.user;
-            let works = |&to: &User| clients.ledger.borrow().works(Route { from, to });
-            for receivers in sender.audiences().filter(|users| !users.iter().all(works)) {
-                all_work = false;
+            let is_reachable =
+                |&to: &User| clients.ledger.borrow().is_reachable(Route { from, to });
+            for receivers in sender
+                .audiences()
+                .filter(|users| !users.iter().all(is_reachable))
+            {
+                all_reachable = false;
                 let probe = Payload {
                     probe: true,
                     from,
@@ -161,7 +167,7 @@ async fn probe(clients: &Clients, senders: &[Sender]) -> Result<(), Error> {
                 sender.connection.send([probe]).await?;
             }
         }
-        if all_work {
+        if all_reachable {
             return Ok(());
         }
         sleep(PROBE_INTERVAL).await;
