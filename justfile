@@ -1,121 +1,118 @@
-# Recipes for the steps of .ci/run. `just` without a recipe is the quick run.
+# Most recipes wrap steps of .ci/run. Running `just` without arguments does the quick run.
 
-# Runs the lints, `cargo test`, the tests of the JavaScript and Python packages, and the long tests that matter most.
+# Runs the lints, `cargo test`, the JavaScript and Python tests, and the most important long tests.
 quick:
     .ci/run
 
-# Runs the checks that `quick` leaves out.
+# Runs the checks that `quick` skips.
 rest:
     .ci/run rest
 
-# Runs all checks of CI, as each night and before a release.
+# Runs the full CI suite, as is done nightly and before a release.
 all:
     .ci/run all
 
-# Installs the tools of the other steps: ip and nft (as root), Python packages, helm, proxies, a browser.
+# Installs the test tools: ip and nft (as root), Python packages, Helm, proxies and a browser.
 tools:
     .ci/run tools
 
-# Checks the formatting.
+# Checks formatting.
 fmt:
     .ci/run fmt
 
-# Checks the workflows and the versions, and packs the chart and the libraries. Publishes nothing.
+# Checks the workflows and versions, and packages the chart and libraries. Publishes nothing.
 release:
     .ci/run tools release
 
-# Packs the program as an archive, a wheel and npm packages, and runs it from each.
+# Packages the binary as an archive, a wheel and npm packages, and smoke-tests each one.
 packaging:
-    CI_PART=quick .ci/run tools optimised packaging
+    CI_PART=quick .ci/run tools optimized packaging
 
-# Checks that the protobuf schemas and the SQL migrations still have all that was released.
+# Checks that the protobuf schemas and SQL migrations are compatible with all released versions.
 schemas:
     .ci/run schemas
 
-# Runs clippy; warnings are errors.
+# Runs Clippy, treating warnings as errors.
 clippy:
     .ci/run clippy
 
-# Checks that the Rust client and a node each build without the other.
+# Checks that the `client` and `server` features each build without the other.
 features:
     .ci/run features
 
-# Builds the documentation; warnings are errors.
+# Builds the API docs, treating warnings as errors.
 doc:
     .ci/run doc
 
-# Writes api/openapi.json from the handlers in src/server/admin/http/.
-openapi:
-    RINGPOST_WRITE_OPENAPI=1 cargo test --locked --test nodes api::openapi::the_checked_in_description
+# Regenerates api/openapi.json, the client types, the alert rules and the generated reference pages.
+generate:
+    RINGPOST_TEST_WRITE=1 cargo test --locked --lib metrics::alerts::generate
+    RINGPOST_TEST_WRITE=1 cargo test --locked --test nodes -- reference:: protocol::api::openapi::the_checked_in
     clients/js/scripts/generate
     clients/python/check --write
 
-# Builds docs/ as a book in target/book, and checks its links.
+# Builds docs/ as a book in target/book and checks its links.
 book:
     .ci/run book
 
-# Writes the alerts for Prometheus and for the dashboard from their declaration, src/base/metrics/alerts/rules.rs.
-alerts:
-    RINGPOST_TEST_WRITE=1 cargo test --lib metrics::alerts::generate
+# Checks dependency licenses against deny.toml. Works offline.
+licenses:
+    .ci/run licenses
 
-# Checks the licences of all packages against deny.toml, offline.
-licences:
-    .ci/run licences
-
-# Checks the oldest supported Rust.
+# Checks the minimum supported Rust version.
 msrv:
     .ci/run msrv
 
-# Builds the package from its own files only.
+# Checks that the package builds from its own files alone.
 package:
     .ci/run package
 
-# Runs `cargo test`; no test may be skipped.
+# Runs `cargo test`, failing any test that would be skipped.
 test:
     .ci/run tools test
 
-# Runs the long tests with real processes, proxies and clients of others, in an optimised build.
+# Runs the long tests against real processes, proxies and third-party clients.
 long:
     .ci/run tools long
 
 # Tests the JavaScript client.
 js:
-    .ci/run tools optimised js
+    .ci/run tools optimized js
 
-# Checks the Python library.
+# Tests the Python library.
 python:
-    .ci/run tools optimised python
+    .ci/run tools optimized python
 
 # Tests the web pages in a browser.
 pages:
-    .ci/run tools optimised pages
+    .ci/run tools optimized pages
 
-# Builds examples/assistant, and tests it in a browser.
+# Builds examples/assistant and tests it in a browser.
 assistant:
-    .ci/run tools optimised assistant
+    .ci/run tools optimized assistant
 
-# Runs every fuzz target for a short time.
+# Runs every fuzz target for the given number of seconds.
 fuzz seconds="60":
     RINGPOST_FUZZ_SECONDS={{seconds}} .ci/run fuzz
 
-# Runs the simulations with many seeds, in an optimised build.
+# Runs the simulations with many seeds.
 simulation runs="1000":
     RINGPOST_SIM_RUNS={{runs}} .ci/run simulation
 
-# Runs many rounds of crashes, restarts, joins and partitions under load, in an optimised build.
+# Runs many rounds of crashes, restarts, joins and network partitions under load.
 chaos rounds="8":
     RINGPOST_CHAOS_ROUNDS={{rounds}} .ci/run tools chaos
 
-# Runs faults and operator mistakes against durable nodes: all scenarios, and this many seeds.
+# Injects faults and operator mistakes into durable nodes: all scenarios, plus `runs` seeds.
 operator runs="8":
     RINGPOST_OPERATOR_RUNS={{runs}} .ci/run tools operator
 
-# Keeps three nodes under load, with removals and faults, and checks that nothing is lost, returns or grows. Writes a plot.
+# Soak-tests three nodes under faults, checking for lost or resurrected data and for leaks.
 soak minutes="60" rate="2000" fault_seconds="120":
     RINGPOST_SOAK_MINUTES={{minutes}} RINGPOST_SOAK_RATE={{rate}} RINGPOST_SOAK_FAULT_SECONDS={{fault_seconds}} \
         cargo test --locked --profile checked --test soak -- --nocapture
 
-# Checks the rules of docs/concepts/replication.md with a model checker.
+# Model-checks the protocols in docs/concepts/replication.md.
 models:
     .ci/run models
 
@@ -123,30 +120,30 @@ models:
 bench:
     .ci/run bench
 
-# Measures conversations against their targets: lists, members, reactions and answers. Words select parts.
+# Benchmarks room lists, members, reactions and streaming responses. Arguments select parts.
 conversations *parts:
     cargo bench --locked --profile checked --bench conversations -- {{parts}}
 
-# Measures restarts, scaling, overload and crowds on nodes with a quarter of a core each. Writes a table and plots.
+# Benchmarks restarts, scaling, overload and traffic spikes, with a quarter core per node.
 operations *scenarios:
     cargo bench --locked --profile checked --bench operations -- {{scenarios}}
 
-# Tests the load generator of `compare` and `scaling`.
+# Tests the load generator behind `compare` and `scaling`.
 peerbench:
-    .ci/run optimised peerbench
+    .ci/run optimized peerbench
 
-# Measures Ringpost and the installed peers, and writes the tables and the chart of docs/concepts/comparison.md.
+# Benchmarks Ringpost against the installed alternatives, and updates docs/concepts/comparison.md.
 compare *options:
     benches/peerbench/run compare {{options}}
 
-# Measures how cost grows with nodes and connections, and writes the tables into docs/concepts/comparison.md.
+# Measures how cost scales with nodes and connections, and updates docs/concepts/comparison.md.
 scaling *options:
     benches/peerbench/run scaling {{options}}
 
-# Builds the program that we ship, target/dist/ringpost.
+# Builds the binary that we ship, target/dist/ringpost.
 dist:
     cargo build --profile dist --locked
 
-# Starts three nodes in one process, with web pages.
+# Starts a three-node demo cluster with a web UI, in one process.
 demo:
     cargo run --release -- demo

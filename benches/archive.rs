@@ -59,7 +59,7 @@ fn measure_load(name: &str, cluster: &Cluster, count: u32) {
         );
         if batch % 19 == 0 {
             lags.push(Duration::from_secs_f64(
-                node.reading("ringpost_archive_lag_seconds"),
+                node.metric_f64("ringpost_archive_lag_seconds"),
             ));
         }
     }

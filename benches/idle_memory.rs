@@ -90,7 +90,7 @@ impl Drop for Node {
 impl Node {
     fn start(certificate: Option<&Certificate>) -> Result<Self, Box<dyn Error>> {
         let any_port = "127.0.0.1:0";
-        let mut command = Command::new(ringpost_testkit::node::program());
+        let mut command = Command::new(ringpost_testkit::node::binary());
         command
             .args([
                 "serve",

@@ -16,8 +16,8 @@ use ringpost::config::Config;
 use ringpost::id::{Generation, NodeId, UserId};
 use ringpost_chat::Resume;
 use ringpost_cluster::map::{
-    Applicant, Coordinator, EntryChangeKind, EntryChanges, ExclusiveResources, PartitionMap,
-    ProposedCopy, Record, Standing, Token,
+    Coordinator, EntryChangeKind, EntryChanges, ExclusiveResources, MapState, PartitionMap,
+    ProposedReplica, Record, Registration, Token,
 };
 use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_cluster::ring::{Partitions, Seed};
@@ -68,7 +68,7 @@ fn view(last: MemberState) -> Arc<View> {
         },
     });
     let me = NodeId::new("node-0").expect("a valid ID");
-    let seed = Seed::of_cluster("bench");
+    let seed = Seed::for_cluster("bench");
     let mut view = View::new(me, seed, Partitions::DEFAULT, members.collect());
     view.accepted = true;
     Arc::new(view)
@@ -84,9 +84,9 @@ fn elect(map: &mut PartitionMap, view: &View) {
 /// Builds the partition map of a settled cluster. Only the last node's partitions have a second
 /// replica, because the first node could not commit with a follower that never responds.
 fn settled_map(view: &View) -> PartitionMap {
-    let mut map = PartitionMap::founded(1);
+    let mut map = PartitionMap::initial(1);
     for (member, token) in view.members.iter().zip(1..) {
-        let applicant = Applicant {
+        let registration = Registration {
             node: member.id.clone(),
             process: member.generation,
             token: Token(token),
@@ -96,11 +96,15 @@ fn settled_map(view: &View) -> PartitionMap {
                 directory: None,
             },
             has_disk: false,
-            had_copies: false,
+            had_replicas: false,
             is_leaving: false,
             has_drained: false,
         };
-        map.apply(&applicant.next_record(&map).expect("a new node must join"));
+        map.apply(
+            &registration
+                .next_record(&map)
+                .expect("a new node must join"),
+        );
     }
     elect(&mut map, view);
     let rebuilt = EntryChangeKind::Rebuilt { is_loss: false };
@@ -111,15 +115,18 @@ fn settled_map(view: &View) -> PartitionMap {
         .collect();
     map.apply(&Record::Entries(EntryChanges { unix_us: 1, all }));
     let with_follower = |id| {
-        let copies = view.home(id).take(2).map(|index| ProposedCopy {
-            incarnation: map.members[&view.members[index].id].incarnation,
-            first: 0,
-        });
-        let is_owned_by_last = view.home(id).next() == Some(NODES - 1);
+        let copies = view
+            .preference_indexes(id)
+            .take(2)
+            .map(|index| ProposedReplica {
+                incarnation: map.members[&view.members[index].id].incarnation,
+                first: 0,
+            });
+        let is_owned_by_last = view.preference_indexes(id).next() == Some(NODES - 1);
         is_owned_by_last.then(|| {
             map.entries
                 .of(id)
-                .change(id, EntryChangeKind::Name(copies.collect()))
+                .change(id, EntryChangeKind::SetReplicas(copies.collect()))
         })
     };
     let all = view.partitions.all().filter_map(with_follower).collect();
@@ -128,14 +135,14 @@ fn settled_map(view: &View) -> PartitionMap {
 }
 
 /// Returns the first node's map state, with itself as the only voter.
-fn standing(router: &Router, map: &PartitionMap) -> Standing {
-    Standing {
+fn map_state(router: &Router, map: &PartitionMap) -> MapState {
+    MapState {
         map: Arc::new(map.clone()),
         incarnation: Some(map.members[router.me()].incarnation),
         lease_until: Duration::from_secs(3600),
         coordinator: Some(router.me().clone()),
         voters: vec![router.me().clone()],
-        ..Standing::default()
+        ..MapState::default()
     }
 }
 
@@ -160,7 +167,7 @@ fn main() {
     );
     router.apply_view(view(MemberState::Alive));
     let mut map = settled_map(&view(MemberState::Alive));
-    router.apply_standing(standing(&router, &map));
+    router.apply_map_state(map_state(&router, &map));
     // Advance far enough that the node stops waiting for its peers, which never respond.
     advance(&router, Duration::from_secs(20));
 
@@ -200,10 +207,10 @@ fn main() {
     advance(&router, Duration::from_secs(1));
     let idle = idle.elapsed();
     elect(&mut map, &view(MemberState::Down));
-    let after_failover = standing(&router, &map);
+    let after_failover = map_state(&router, &map);
     let change = Instant::now();
     router.apply_view(view(MemberState::Down));
-    router.apply_standing(after_failover);
+    router.apply_map_state(after_failover);
     let published = change.elapsed();
     advance(&router, Duration::from_secs(1));
     let change = change.elapsed().saturating_sub(idle);

@@ -41,7 +41,7 @@ fn view() -> View {
     let me = NodeId::new("node-0").expect("a valid ID");
     View::new(
         me,
-        Seed::of_cluster("bench"),
+        Seed::for_cluster("bench"),
         Partitions::DEFAULT,
         members.collect(),
     )
@@ -84,7 +84,7 @@ fn client_side(c: &mut Criterion) {
     frame.extend_from_slice(REQUEST.as_bytes());
     c.bench_function("decode the frame of a send", |b| {
         b.iter(|| {
-            let events = Decoder::of_client(false).decode(&limits, black_box(&mut frame));
+            let events = Decoder::new(false).decode(&limits, black_box(&mut frame));
             events.len()
         });
     });

@@ -78,7 +78,9 @@ async fn notify(
             return Err((StatusCode::NOT_FOUND, "use POST /notify/USER".to_owned()));
         }
     };
-    let user = percent_decode_str(user).decode_utf8().map_err(bad_request)?;
+    let user = percent_decode_str(user)
+        .decode_utf8()
+        .map_err(bad_request)?;
     let user = UserId::new(&user).map_err(bad_request)?;
     let bytes = Limited::new(request.into_body(), BODY_BYTES_MAX)
         .collect()

@@ -16,9 +16,7 @@ const QUEUED_LINES_MAX: usize = 16;
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let mut args = std::env::args().skip(1);
-    let (Some(node), Some(me), Some(other)) =
-        (args.next(), args.next(), args.next())
-    else {
+    let (Some(node), Some(me), Some(other)) = (args.next(), args.next(), args.next()) else {
         return Err("usage: talk NODE-URL YOUR-NAME THEIR-NAME".into());
     };
     let client = Client::connect(&node, Options::for_user(&me)).await?;

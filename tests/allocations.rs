@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use ringpost::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost::{Config, Node};
 use ringpost_chat::{Budget, EpochId, Grant, Operation, PartitionLog, Process, Version};
-use ringpost_cluster::map::{Entry, Incarnation, NamedCopy, Owner};
+use ringpost_cluster::map::{Entry, Incarnation, ListedReplica, Owner};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_replication::{IncarnationStatus, Members, Partition, Step};
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
@@ -55,7 +55,8 @@ impl Client {
     /// Reads the next text message, skipping pings, and asserts that it contains `part`.
     fn expect(&mut self, part: &str) {
         let mut buffer = [0; 1024];
-        let mut read = |buffer: &mut [u8]| self.0.read_exact(buffer).expect("failed to read a frame");
+        let mut read =
+            |buffer: &mut [u8]| self.0.read_exact(buffer).expect("failed to read a frame");
         read(&mut buffer[..2]);
         let (is_ping, mut length) = (buffer[0] == 0x89, usize::from(buffer[1]));
         if length == 126 {
@@ -152,12 +153,15 @@ fn cross_node_messages_stay_within_their_allocation_budget() {
         let found = users.find_map(|user| Some((Client::connect(node, &user)?, user)));
         found.expect("the node owns none of the users")
     };
-    let ((mut sender, _), (mut receiver, to)) = (connect_owned_user(&first), connect_owned_user(&second));
+    let ((mut sender, _), (mut receiver, to)) =
+        (connect_owned_user(&first), connect_owned_user(&second));
     let bounds = [(0, 1, 24), (0, 32, 3), (1, 1, 77), (1, 32, 13)];
     let within_limit = bounds.map(|(qos, batch_size, limit)| {
         (0..ROUNDS_MAX).any(|round| {
             let count = count(&mut sender, &mut receiver, &to, qos, batch_size, round);
-            println!("qos {qos}, batch of {batch_size}: {count} allocations per message, limit {limit}");
+            println!(
+                "qos {qos}, batch of {batch_size}: {count} allocations per message, limit {limit}"
+            );
             count <= limit
         })
     });
@@ -176,8 +180,11 @@ fn owned_by(member: &IncarnationStatus) -> Arc<Entry> {
     let (node, incarnation, process) = (member.node.clone(), member.incarnation, member.process);
     Arc::new(Entry {
         epoch: EpochId::numbered(1),
-        owner: Some(Owner { incarnation, process }),
-        named: vec![NamedCopy {
+        owner: Some(Owner {
+            incarnation,
+            process,
+        }),
+        listed: vec![ListedReplica {
             node,
             directory: ringpost_cluster::map::DirectoryId(1),
             incarnation,
@@ -203,7 +210,7 @@ fn membership_takes_at_most_250_bytes_and_is_accounted_accurately() {
         is_live: true,
         intent: ringpost_cluster::ring::view::Intent::Stay,
         has_disk: false,
-        had_copies: false,
+        had_replicas: false,
     }];
     let members = Members {
         now: 1000,
@@ -231,7 +238,7 @@ fn membership_takes_at_most_250_bytes_and_is_accounted_accurately() {
     let mut partitions: Vec<_> = (0..PARTITIONS).map(open).collect();
     let mut apply = |name: usize, plan: &mut dyn FnMut(&PartitionLog) -> Vec<Operation>| {
         let partition = &mut partitions[name % PARTITIONS];
-        let operations = plan(partition.copy().expect("the partition is open"));
+        let operations = plan(partition.replica().expect("the partition is open"));
         partition.append_all(&mut Step::new(members), &operations);
     };
     let before = allocated();

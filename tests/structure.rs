@@ -1,191 +1,178 @@
-//! Checks that imports flow down: between the folders of `src/`, and between the files of some folders.
+//! Checks the layering inside each crate. Between crates, Cargo enforces it.
 //!
-//! It reads the source as text that rustfmt has formatted, and ignores comments and code under `#[cfg(test)]`. It sees paths,
-//! so it misses a call of a method that another file defines.
+//! The check reads rustfmt-formatted source as text, skipping comments and `#[cfg(test)]` code. It
+//! only sees paths, so it misses calls to methods that another file defines.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// A folder imports only from the lines below its own. `lib` stands for the names that `lib.rs` re-exports.
-const LAYERS: &[&[&str]] = &[
-    &["cli"],
-    &["lib"],
-    &["client"],
-    &["node"],
-    &["consensus"],
-    &["frontend", "peer", "admin", "backend", "storage"],
-    &["api"],
-    &["handler", "credentials"],
-    &["service"],
-    &["session"],
-    &["router"],
-    &["net"],
-    &["runtime"],
-    // The folders from here on are pure.
-    &["sending", "delivery", "presence", "conversations", "feed"],
-    &["subject"],
-    &["auth"],
-    &["limits"],
-    &["wire"],
-    &["link"],
-    &["inspect"],
-    &["protocol"],
-    &["websocket"],
-    &["partition"],
-    &["map"],
-    &["store"],
-    &["membership"],
-    &["ring"],
-    &["config"],
-    &["metrics"],
-    &["error"],
-    &["id"],
-    &["util"],
+/// The top-level modules of each crate, highest layer first. A module may import only from later
+/// layers. Modules in the same layer, separated by spaces, may not import each other.
+const LAYERS: &[(&str, &[&str])] = &[
+    (
+        "server",
+        &[
+            "node",
+            "consensus",
+            "frontend peer admin backend storage",
+            "handler credentials",
+            "service",
+            "session",
+            "router",
+            "net",
+            "runtime",
+        ],
+    ),
+    (
+        "messaging",
+        &[
+            "sending delivery presence conversations feed",
+            "subsystem",
+            "auth",
+            "limits",
+        ],
+    ),
+    (
+        "protocol",
+        &["wire", "link", "inspect", "api client", "websocket"],
+    ),
+    ("cluster", &["map", "epoch membership", "ring"]),
+    (
+        "base",
+        &["config", "metrics", "error", "id", "tls upgrade", "util"],
+    ),
 ];
 
-/// Folders in which no file imports itself by way of others.
-const WITHOUT_CIRCLES: &[&str] = &[
+/// Modules whose files must not import each other in a cycle.
+const ACYCLIC: &[&str] = &[
+    "base::config",
+    "base::util",
+    "chat",
     "cli",
-    "consensus",
-    "frontend",
-    "protocol",
-    "router",
-    "session",
-    "sending",
-    "delivery",
-    "presence",
-    "conversations",
-    "subject",
-    "limits",
-    "feed",
-    "inspect",
-    "websocket",
-    "partition",
-    "store",
-    "membership",
-    "ring",
-    "config",
-    "util",
+    "cluster::membership",
+    "cluster::ring",
+    "messaging::conversations",
+    "messaging::delivery",
+    "messaging::feed",
+    "messaging::limits",
+    "messaging::presence",
+    "messaging::sending",
+    "messaging::subsystem",
+    "protocol::api",
+    "protocol::client",
+    "protocol::inspect",
+    "protocol::websocket",
+    "replication",
+    "server::consensus",
+    "server::frontend",
+    "server::router",
+    "server::session",
 ];
 
-/// Violations that are still to be removed. One that no longer occurs must leave this list.
-const EXCEPTIONS: &[&str] = &[];
-
-/// The path of a module below the crate's root.
+/// A module path that starts with its folder in `src/`.
 type Module = Vec<String>;
 
-/// The modules of the library and the program, each with the other modules that it names.
+/// Maps each module to the modules of the same crate that it imports.
 type Imports = BTreeMap<Module, BTreeSet<Module>>;
 
 #[test]
 fn imports_flow_down() {
-    let imports = imports();
-    let mut found = upward_imports(&imports);
-    for folder in WITHOUT_CIRCLES {
-        let circle = circles(&imports, folder);
-        if !circle.is_empty() {
-            println!("in circles: {circle:#?}");
-            found.insert(format!("{folder} has a circle"));
+    let mut violations = BTreeSet::new();
+    for (module, targets) in &imports() {
+        let [group, from, ..] = module.as_slice() else {
+            continue;
+        };
+        let Some((_, layers)) = LAYERS.iter().find(|(name, _)| name == group) else {
+            continue;
+        };
+        let layer_of = |name: &str| {
+            let contains = |layer: &&str| layer.split(' ').any(|member| member == name);
+            let layer = layers.iter().position(contains);
+            layer.unwrap_or_else(|| panic!("{group}::{name} is missing from LAYERS"))
+        };
+        for to in targets.iter().filter_map(|target| target.get(1)) {
+            if to != from && layer_of(to) <= layer_of(from) {
+                violations.insert(format!("{} imports {to}", module.join("::")));
+            }
         }
     }
-    let excepted: BTreeSet<String> = EXCEPTIONS.iter().map(ToString::to_string).collect();
-    let new: Vec<_> = found.difference(&excepted).collect();
-    assert!(
-        new.is_empty(),
-        "move the code to where it belongs: {new:#?}"
-    );
-    let gone: Vec<_> = excepted.difference(&found).collect();
-    assert!(gone.is_empty(), "remove from EXCEPTIONS: {gone:#?}");
+    assert!(violations.is_empty(), "{violations:#?}");
 }
 
-/// A second `impl` would let the rules of a subject move back to where they can reach all state.
+#[test]
+fn files_do_not_import_each_other_in_cycles() {
+    let imports = imports();
+    for parent in ACYCLIC {
+        let parent: Module = parent.split("::").map(str::to_owned).collect();
+        assert!(imports.contains_key(&parent), "{parent:?} does not exist");
+        let cycles = cycles(&imports, &parent);
+        assert!(cycles.is_empty(), "{cycles:#?}");
+    }
+}
+
+/// A second `impl` block would let subsystem logic move to where it can reach all router state.
 #[test]
 fn the_router_has_one_impl() {
     let has_impl = |code: &String| code.lines().any(|line| line.trim() == "impl Router {");
     let modules = sources().into_iter().filter(|(_, code)| has_impl(code));
     let modules: Vec<_> = modules.map(|(module, _)| module.join("::")).collect();
-    assert_eq!(modules, ["router::dispatch"]);
+    assert_eq!(modules, ["server::router::dispatch"]);
 }
 
-/// The maps of the source name many files, and nothing else would notice that one has moved.
+/// The maintainer docs name many source files, and nothing else would notice when one moves.
 #[test]
-fn the_files_that_the_maps_name_exist() {
+fn paths_in_the_maintainer_docs_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let exists = |path: &str| root.join(path).exists() || root.join("src").join(path).exists();
     let mut missing = Vec::new();
-    for document in [
-        "ARCHITECTURE.md",
-        "CONTRIBUTING.md",
-        "docs/concepts/design-decisions.md",
-    ] {
+    for document in ["ARCHITECTURE.md", "CONTRIBUTING.md"] {
         let text = std::fs::read_to_string(root.join(document)).unwrap();
-        // Text between two backticks is code. `target/` is made by the build, and `x/` stands for any folder.
-        let spans = text.split('`').skip(1).step_by(2);
-        let paths = spans.filter(|span| {
+        let code_spans = text.split('`').skip(1).step_by(2);
+        for span in code_spans.filter(|span| !span.contains(char::is_whitespace)) {
             let is_path = span.ends_with('/') || span.contains('/') && span.contains('.');
-            let is_elsewhere = ["target/", "x/", "/"]
-                .iter()
-                .any(|start| span.starts_with(start));
-            is_path && !is_elsewhere && !span.contains(' ')
-        });
-        let exists = |path: &&str| root.join(path).exists() || root.join("src").join(path).exists();
-        missing.extend(
-            paths
-                .filter(|path| !exists(path))
-                .map(|path| format!("{document}: {path}")),
-        );
+            // Build output and URL paths are not in the repository.
+            let is_external = span.starts_with("target/") || span.starts_with('/');
+            if is_path && !is_external && !exists(span) {
+                missing.push(format!("{document}: {span}"));
+            }
+        }
     }
     assert!(missing.is_empty(), "{missing:#?}");
 }
 
-fn upward_imports(imports: &Imports) -> BTreeSet<String> {
-    let layer = |folder: &str| LAYERS.iter().position(|layer| layer.contains(&folder));
-    let mut found = BTreeSet::new();
-    for (module, targets) in imports {
-        let Some(from) = module.first() else { continue };
-        if layer(from).is_none() {
-            found.insert(format!("{from} is missing from LAYERS"));
-        }
-        // The Rust client is built without the server.
-        let ceiling = layer(if from == "client" { "router" } else { from });
-        for to in targets
-            .iter()
-            .map(|path| path.first().map_or("lib", String::as_str))
-        {
-            if to != from && layer(to).is_some() && layer(to) <= ceiling {
-                found.insert(format!("{} imports {to}", module.join("::")));
-            }
-        }
-    }
-    found
-}
-
-/// Returns the imports within a folder that are on a circle.
-fn circles(imports: &Imports, folder: &str) -> Vec<String> {
-    let is_inside = |module: &&Module| module.first().is_some_and(|first| first == folder);
+/// Returns the imports under `parent` that are part of a cycle.
+fn cycles(imports: &Imports, parent: &Module) -> Vec<String> {
+    let is_inside = |module: &&Module| module.starts_with(parent);
     let reaches = |start: &Module, goal: &Module| {
-        let (mut seen, mut next) = (BTreeSet::new(), vec![start]);
-        while let Some(module) = next.pop() {
+        let (mut seen, mut stack) = (BTreeSet::new(), vec![start]);
+        while let Some(module) = stack.pop() {
             let targets = imports[module].iter().filter(is_inside);
-            next.extend(targets.filter(|target| seen.insert(*target)));
+            stack.extend(targets.filter(|target| seen.insert(*target)));
         }
         seen.contains(goal)
     };
     let mut found = Vec::new();
     for from in imports.keys().filter(is_inside) {
-        let back = imports[from]
+        let back_edges = imports[from]
             .iter()
             .filter(|to| is_inside(to) && reaches(to, from));
-        found.extend(back.map(|to| format!("{} -> {}", from.join("::"), to.join("::"))));
+        found.extend(back_edges.map(|to| format!("{} -> {}", from.join("::"), to.join("::"))));
     }
     found
 }
 
-/// Returns the code of each module of the library and the program.
+/// Returns the code of every module under `src/`.
 fn sources() -> BTreeMap<Module, String> {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut sources = BTreeMap::new();
-    read(&src, &src.join("main.rs"), Vec::new(), &mut sources);
-    read(&src, &src.join("lib.rs"), Vec::new(), &mut sources);
+    for entry in std::fs::read_dir(&src).unwrap() {
+        let folder = entry.unwrap().path();
+        let name = folder.file_name().unwrap().to_string_lossy().into_owned();
+        let roots = ["lib.rs", "mod.rs"].map(|file| folder.join(file));
+        if let Some(root) = roots.iter().find(|file| file.exists()) {
+            read(&src, root, vec![name], &mut sources);
+        }
+    }
     sources
 }
 
@@ -204,7 +191,7 @@ fn imports() -> Imports {
     imports
 }
 
-/// Reads a module, and the modules that it declares.
+/// Reads a module and its submodules into `sources`.
 fn read(src: &Path, file: &Path, module: Module, sources: &mut BTreeMap<Module, String>) {
     let text =
         std::fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
@@ -229,7 +216,7 @@ fn without_tests_and_comments(text: &str) -> String {
         if line.trim_start().starts_with("#[cfg(test)]") {
             lines.find(|last| indent(last) == indent(line) && last.ends_with([';', '}', ',']));
         } else {
-            // The path in a visibility imports nothing.
+            // A path in `pub(in ...)` is not an import.
             let restricted = line.split_once("pub(in ");
             let rest = restricted.and_then(|(_, rest)| rest.split_once(')'));
             code.push(rest.map_or(line, |(_, rest)| rest));
@@ -238,10 +225,10 @@ fn without_tests_and_comments(text: &str) -> String {
     code.join("\n")
 }
 
-/// Returns the paths in some code. `a::{b, c::d}` is `a::b` and `a::c::d`.
+/// Returns all paths in `code`, expanding `a::{b, c::d}` to `a::b` and `a::c::d`.
 fn paths(code: &str) -> Vec<Vec<&str>> {
     let mut paths = Vec::new();
-    // The path so far, and the prefixes of the open braces of a `use`.
+    // The current path, and the prefix of each open brace in a `use`.
     let (mut path, mut groups) = (Vec::new(), Vec::<Vec<&str>>::new());
     for piece in code.split_inclusive(|c: char| !c.is_alphanumeric() && c != '_') {
         let name = piece.trim_end_matches(|c: char| !c.is_alphanumeric() && c != '_');
@@ -263,13 +250,15 @@ fn paths(code: &str) -> Vec<Vec<&str>> {
     paths
 }
 
-/// Returns the innermost module on a path that is written in `from`, or `None` if the path is not one of this crate.
+/// Resolves a path written in module `from` to the innermost module that it names. Returns `None`
+/// for paths into other crates.
 fn resolve(from: &Module, path: &[&str], sources: &BTreeMap<Module, String>) -> Option<Module> {
     let mut module = from.clone();
     for (index, name) in path.iter().enumerate() {
         let child = [module.as_slice(), &[(*name).to_owned()]].concat();
         match *name {
-            "crate" => module.clear(),
+            // The CLI is a module of the binary, so its paths start one level higher.
+            "crate" => module.truncate(usize::from(from[0] != "cli")),
             "super" => _ = module.pop(),
             "self" => {}
             _ if sources.contains_key(&child) => module = child,
@@ -281,7 +270,7 @@ fn resolve(from: &Module, path: &[&str], sources: &BTreeMap<Module, String>) -> 
 }
 
 #[test]
-fn paths_are_found_in_imports_and_in_expressions() {
+fn finds_paths_in_imports_and_expressions() {
     let text = "\
 use crate::a::{
     self, B,

@@ -1,4 +1,5 @@
-# A push and a pull request get the quick run. All checks run each night, on request, and before a release.
+# Pushes and pull requests get the quick run. The full suite runs nightly, on demand, and before a
+# release.
 name: CI
 
 on:
@@ -11,7 +12,7 @@ on:
   workflow_call:
     inputs:
       all:
-        description: Runs all checks, not only the quick run.
+        description: Run the full suite instead of the quick run.
         type: boolean
         default: false
 
@@ -26,11 +27,11 @@ jobs:
   linux:
     runs-on: ubuntu-24.04
     timeout-minutes: 150
-    # .ci/run installs Debian's packages as root. Rust has a fixed version, because each new one has new lints.
+    # .ci/run installs Debian packages as root. Rust is pinned, because each release adds new lints.
     container:
       image: rust:1.95-bookworm
-      # Tests create network and mount namespaces, and kill processes that an init has to reap. Chromium and PostgreSQL
-      # need more shared memory than Docker's 64 MB.
+      # The tests create network and mount namespaces, and kill processes that an init must reap.
+      # Chromium and PostgreSQL need more shared memory than Docker's default of 64 MB.
       options: --privileged --init --shm-size 2g
       volumes:
         - /usr/local/lib/android:/unused/android
@@ -38,13 +39,13 @@ jobs:
     env:
       RUNS_ALL: ${{ inputs.all || github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' }}
     steps:
-      # The builds and tools take about 15 GB, and a runner promises 14.
+      # Builds and tools take about 15 GB, but a runner only guarantees 14 GB.
       - name: Free disk space
         run: find /unused -mindepth 2 -delete && df -h .
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      # The oldest Node that the AI SDK supports. Debian's is older.
+      # The oldest Node version that the AI SDK supports, which is newer than Debian's.
       - uses: actions/setup-node@v6
         with:
           node-version: 22
@@ -56,8 +57,8 @@ jobs:
       - name: Let root use the runner's checkout
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
-      # Without them, .ci/run skips their checks.
-      - name: Install the oldest Rust and cargo-deny
+      # .ci/run skips the corresponding checks if these are missing.
+      - name: Install the MSRV toolchain and cargo-deny
         if: env.RUNS_ALL == 'true'
         run: |
           rustup toolchain install --profile minimal --no-self-update "$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)"
@@ -66,7 +67,7 @@ jobs:
         if: env.RUNS_ALL != 'true'
       - run: .ci/run all
         if: env.RUNS_ALL == 'true'
-      - name: Keep the screenshots and the plot of the soak
+      - name: Upload screenshots and the soak test plot
         if: failure()
         uses: actions/upload-artifact@v7
         with:
@@ -77,7 +78,7 @@ jobs:
           if-no-files-found: ignore
           retention-days: 7
 
-  # The tests need Linux. This shows before a release that a node builds on macOS, and runs from each package.
+  # The tests require Linux. This job catches macOS build and packaging failures before a release.
   macos:
     runs-on: macos-15
     timeout-minutes: 30

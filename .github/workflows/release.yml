@@ -1,10 +1,11 @@
-# Builds the files of a release. A tag puts them into a draft, which a person publishes; see RELEASING.md.
+# Builds the release artifacts. Pushing a tag attaches them to a draft release, which a maintainer
+# then publishes; see RELEASING.md.
 name: Release
 
 on:
   push:
     tags: ["v*"]
-  # A rehearsal: the files are only artifacts of the run.
+  # A dry run, which uploads workflow artifacts without creating a release.
   workflow_dispatch:
 
 permissions:
@@ -28,7 +29,7 @@ jobs:
     with:
       all: true
 
-  # One build for each platform gives its archive, its wheel and its npm package.
+  # Each platform's archive, wheel and npm package come from a single build.
   program:
     needs: versions
     strategy:
@@ -45,7 +46,7 @@ jobs:
         with:
           node-version: 22
           package-manager-cache: false
-      - name: Install musl, for a static program
+      - name: Install musl for static linking
         if: runner.os == 'Linux'
         run: |
           sudo apt-get update -q
@@ -77,7 +78,7 @@ jobs:
           path: target/artifacts
           if-no-files-found: error
 
-  # The runner has Rust, Helm and Python.
+  # Rust, Helm and Python are preinstalled on the runner.
   packages:
     needs: versions
     runs-on: ubuntu-24.04
@@ -93,7 +94,7 @@ jobs:
       - run: .ci/release chart
       - run: .ci/release npm
       - run: .ci/release python
-      - run: cargo publish --dry-run --locked
+      - run: cargo publish --workspace --dry-run --locked
       - uses: actions/upload-artifact@v7
         with:
           name: part-packages
@@ -121,7 +122,7 @@ jobs:
           path: target/artifacts
           if-no-files-found: error
 
-  # The only job that may write. It runs no code of the repository or of a dependency.
+  # The only job with write access. It runs no code from the repository or its dependencies.
   draft:
     if: github.event_name == 'push'
     needs: [ci, collect]

@@ -6,7 +6,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ringpost_testkit::{Client, Cluster, Node, PATIENCE};
+use ringpost_testkit::{Client, Cluster, Node, TIMEOUT};
 use serde_json::{Value, json};
 
 use crate::{Scale, backend, cpu_time_of, sleep_until};
@@ -144,7 +144,7 @@ impl Reader {
     fn read_words(&mut self, words: u32) {
         let text = |value: &Value| value.as_str().expect("a text").to_owned();
         while self.text.len() < words as usize * WORD_BYTES {
-            let event = self.client.recv_json(PATIENCE);
+            let event = self.client.recv_json(TIMEOUT);
             match event["type"].as_str() {
                 Some("message") => self.text += &text(&event["body"]),
                 Some("appended") => self.text += &text(&event["text"]),

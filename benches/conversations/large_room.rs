@@ -4,7 +4,7 @@
 //! The same sessions read both rooms. Rounds alternate between the two, so that variations in
 //! machine speed affect them equally.
 
-use ringpost_testkit::{Client, Cluster, PATIENCE};
+use ringpost_testkit::{Client, Cluster, TIMEOUT};
 use serde_json::json;
 
 use crate::{Scale, backend, cpu_time_of, median};
@@ -23,7 +23,7 @@ pub fn measure(scale: Scale) -> bool {
     let connect = |user: &String| {
         let (mut client, _) = Client::welcomed(&node.url(user));
         client.send_json(&json!({"type": "join", "id": "j", "room": "subscribers"}));
-        assert_eq!(client.reply_to("j", PATIENCE)["status"], "joined");
+        assert_eq!(client.reply_to("j", TIMEOUT)["status"], "joined");
         client
     };
     let online_users = users.iter().step_by(members / online);
@@ -38,7 +38,7 @@ pub fn measure(scale: Scale) -> bool {
                 for client in &mut clients {
                     let next = || {
                         client
-                            .text(PATIENCE)
+                            .text(TIMEOUT)
                             .expect("every session receives the message")
                     };
                     std::iter::repeat_with(next).find(|text| text.contains(&id));

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ringpost_testkit::{Client, Cluster, Node, PATIENCE};
+use ringpost_testkit::{Client, Cluster, Node, TIMEOUT};
 use serde_json::{Value, json};
 
 use crate::{RARE_PINGS, SAME_COST_MAX, Scale, backend, cpu_time_of, median, sleep_until};
@@ -121,7 +121,7 @@ fn send(node: &Node, rooms: &[String], numbers: Range<u32>, start: Instant) {
 fn read_through(reader: &mut Client, number: u32) -> usize {
     let (end, mut full_bodies) = (format!("x{number}\""), 0);
     loop {
-        let frame = reader.text(PATIENCE).expect("an append");
+        let frame = reader.text(TIMEOUT).expect("an append");
         if !frame.contains(r#""type":"appended""#) {
             full_bodies += 1;
         }

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use ringpost_testkit::{Client, Cluster, Node, PATIENCE};
+use ringpost_testkit::{Client, Cluster, Node, TIMEOUT};
 use serde_json::{Value, json};
 
 use crate::{Scale, backend, median};
@@ -68,7 +68,7 @@ pub fn measure_list(scale: Scale) -> bool {
     let mut round_trip = |request: Value| {
         let start = Instant::now();
         agent.send_json(&request);
-        let reply = agent.text(PATIENCE).expect("a reply");
+        let reply = agent.text(TIMEOUT).expect("a reply");
         (start.elapsed(), reply)
     };
     let (mut lists, mut pings) = (Vec::new(), Vec::new());

@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
-use ringpost_testkit::node::program;
-use ringpost_testkit::{Client, Cluster, Node, PATIENCE};
+use ringpost_testkit::node::binary;
+use ringpost_testkit::{Client, Cluster, Node, TIMEOUT};
 
 use crate::{SAME_COST_MAX, Scale, backend, cpu_time_of, median};
 
@@ -29,8 +29,8 @@ struct Cost {
 
 pub fn measure(scale: Scale) -> bool {
     let (rounds, calls) = scale.pick((5, 300), (1, 3));
-    let baseline = std::env::var("RINGPOST_BASELINE").unwrap_or_else(|_| program());
-    let round = |_| [&program(), &baseline].map(|program| cost_with(program, calls));
+    let baseline = std::env::var("RINGPOST_BASELINE").unwrap_or_else(|_| binary());
+    let round = |_| [&binary(), &baseline].map(|binary| cost_with(binary, calls));
     let costs: Vec<_> = (0..rounds).map(round).collect();
 
     let [bytes, baseline_bytes] = [(0, "this build"), (1, &baseline)].map(|(index, name)| {
@@ -55,10 +55,10 @@ pub fn measure(scale: Scale) -> bool {
 
 /// Starts three nodes from the given binary and sends them 128-byte messages, all of which stay in
 /// memory.
-fn cost_with(program: &str, calls: usize) -> Cost {
+fn cost_with(binary: &str, calls: usize) -> Cost {
     let mut cluster = Cluster::reserve(3);
     for node in &mut cluster.nodes {
-        program.clone_into(&mut node.program);
+        binary.clone_into(&mut node.binary);
     }
     let cluster = cluster.started();
     let (node, body) = (&cluster.nodes[0], "x".repeat(128));
@@ -78,7 +78,7 @@ fn cost_with(program: &str, calls: usize) -> Cost {
         backend::send(node, &messages);
         for reader in &mut readers {
             for _ in 0..MESSAGES_PER_CALL {
-                assert!(reader.text(PATIENCE).expect("a message").contains(&body));
+                assert!(reader.text(TIMEOUT).expect("a message").contains(&body));
             }
         }
     };

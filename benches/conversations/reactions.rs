@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use ringpost_testkit::{Client, Cluster, PATIENCE};
+use ringpost_testkit::{Client, Cluster, TIMEOUT};
 use serde_json::{Value, json};
 
 use crate::{RARE_PINGS, Scale, backend, cpu_time_of, sleep_until};
@@ -86,7 +86,7 @@ impl Received {
     /// than parsed, because parsing a million of them would take CPU time away from the nodes.
     fn read_until(&mut self, client: &mut Client, part: &str) -> String {
         loop {
-            let frame = client.text(3 * PATIENCE).expect("a frame");
+            let frame = client.text(3 * TIMEOUT).expect("a frame");
             self.bytes += frame.len();
             if frame.contains(SENTENCE) {
                 self.texts += 1;

@@ -224,6 +224,6 @@ impl Senders {
 pub fn client_options(user: &str, number: usize, urls: &[String]) -> (String, Options) {
     let mut options = Options::for_user(user);
     options.keep_trying = true;
-    options.also = urls.to_vec();
-    (options.also.remove(number % urls.len()), options)
+    options.fallback_urls = urls.to_vec();
+    (options.fallback_urls.remove(number % urls.len()), options)
 }

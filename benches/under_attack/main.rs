@@ -67,7 +67,7 @@ struct Node {
 impl Node {
     fn start() -> Result<Self, BoxError> {
         let any_port = "127.0.0.1:0";
-        let mut process = Command::new(ringpost_testkit::node::program())
+        let mut process = Command::new(ringpost_testkit::node::binary())
             .args([
                 "serve",
                 "--id",

@@ -1,7 +1,8 @@
-"""An mdBook preprocessor that makes links out of docs/ work in the built book.
+"""An mdBook preprocessor that makes links to files outside docs/ work in the built book.
 
-Links are written for the repository, such as ../examples/chat.rs. Each file or folder that they lead to becomes a page, so the
-book needs no other site, and shows the files of its own version. A link without a target is left for the link checker to report.
+The docs use repository-relative links such as ../examples/chat.rs. Each linked file or directory
+becomes a page, so the book is self-contained and always shows the matching version of a file.
+Broken links are left unchanged for the link checker to report.
 """
 
 import base64
@@ -14,12 +15,12 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
-# Code is matched, too, so that nothing in it is taken for a link. A target with a colon is a URL.
+# Code spans are matched so that links inside them are skipped. Targets with a colon are URLs.
 CODE_OR_LINK = re.compile(r"(`+).*?\1|\]\((?P<path>[^)#:\s]+)(?P<anchor>#[^)\s]*)?\)", re.DOTALL)
 
 
 def chapters(items):
-    """Yields the chapters of a book, at any depth."""
+    """Yields all chapters recursively."""
     for item in items:
         if "Chapter" in item:
             yield item["Chapter"]
@@ -31,25 +32,25 @@ def new_chapter(name, path, content):
 
 
 def page_path(folder, source):
-    """Returns the path in the book for a file outside docs/. Web servers hide names that begin with a dot."""
+    """Returns the book path for a file outside docs/, minus leading dots, which servers hide."""
     parts = [part.lstrip(".") for part in source.relative_to(ROOT).parts]
     return "/".join([folder, *parts]).removesuffix(".md") + ".md"
 
 
 def as_markdown(source):
-    """Returns a document as it is, another file as a block of code, and a folder as a list of names."""
+    """Renders Markdown as is, any other file as a code block, and a directory as a listing."""
     if source.suffix == ".md":
         return source.read_text(encoding="utf-8")
     title = f"# {source.relative_to(ROOT)}\n\n"
     if source.is_dir():
         names = "".join(f"- `{entry.name}`\n" for entry in sorted(source.iterdir()))
-        return f"{title}This folder of the repository has:\n\n{names}"
+        return f"{title}This directory contains:\n\n{names}"
     fence = "`" * 8
     return f"{title}{fence}{source.suffix[1:] or 'text'}\n{source.read_text(encoding='utf-8')}\n{fence}\n"
 
 
 class Pages:
-    """The chapters of the book by their files. It grows while links are followed."""
+    """The book's chapters, keyed by source file. Pages are added as links are followed."""
 
     def __init__(self, book):
         self.listed = {(DOCS / chapter["path"]).resolve(): chapter for chapter in chapters(book["items"])}
@@ -59,7 +60,7 @@ class Pages:
                 chapter["path"] = chapter["source_path"] = page_path("repository", source)
 
     def path_of(self, target):
-        """Returns the path of a file in the book, and adds a page for it if there is none."""
+        """Returns a file's path in the book, adding a page for it if necessary."""
         if target.is_relative_to(DOCS):
             return target.relative_to(DOCS)
         if target in self.listed:
@@ -80,7 +81,7 @@ class Pages:
                 target /= "README.md"
             media_type = mimetypes.guess_type(target)[0] or ""
             if media_type.startswith("image/") and not target.is_relative_to(DOCS):
-                # mdBook copies only the images in docs/.
+                # mdBook only copies images under docs/, so inline the others.
                 return f"](data:{media_type};base64,{base64.b64encode(target.read_bytes()).decode()})"
             path = os.path.relpath(self.path_of(target), Path(chapter["path"]).parent)
             return f"]({path}{match['anchor'] or ''})"
@@ -99,7 +100,7 @@ def main():
     added = [chapter for _, chapter in sorted(pages.added.items())]
     links = "".join(f"- [{chapter['name']}](../{chapter['path']})\n" for chapter in added)
     appendix = new_chapter("Linked files", "files/index.md", f"# Linked files\n\n{links}")
-    # The sidebar takes the depth of a chapter from its number.
+    # The sidebar derives a chapter's nesting depth from its number.
     appendix["number"] = [len(pages.listed)]
     for number, chapter in enumerate(added, 1):
         appendix["sub_items"].append({"Chapter": chapter | {"number": [*appendix["number"], number]}})

@@ -236,7 +236,7 @@ pub enum Outcome {
 impl Outcome {
     /// Returns `true` if a retry would fail the same way, because the change does not apply to its
     /// target or the sender lacks permission.
-    pub fn is_lasting_rejection(self) -> bool {
+    pub fn is_permanent_rejection(self) -> bool {
         matches!(
             self,
             Self::NotFound

@@ -71,7 +71,8 @@ impl RootCertificates {
         for certificate in certificates(pem).map_err(|error| invalid(&error))? {
             roots.add(certificate).map_err(|error| invalid(&error))?;
         }
-        let config = trusting(roots).map_err(|error| InvalidCertificates(error.to_string()))?;
+        let config =
+            client_config(roots).map_err(|error| InvalidCertificates(error.to_string()))?;
         Ok(Self(Some(config)))
     }
 
@@ -120,7 +121,7 @@ static SYSTEM: LazyLock<Result<Arc<ClientConfig>, SystemRootsError>> = LazyLock:
         let cause = cause.unwrap_or_else(|| "there are none".to_owned());
         return Err(SystemRootsError::Missing(cause));
     }
-    Ok(trusting(roots)?)
+    Ok(client_config(roots)?)
 });
 
 /// Explains why a TLS handshake failed, with advice for common mistakes.
@@ -206,7 +207,7 @@ impl fmt::Debug for RootCertificates {
 }
 
 /// Builds an HTTP/1.1 client configuration that trusts `roots`.
-pub fn trusting(roots: RootCertStore) -> Result<Arc<ClientConfig>, rustls::Error> {
+pub fn client_config(roots: RootCertStore) -> Result<Arc<ClientConfig>, rustls::Error> {
     let config = ClientConfig::builder_with_provider(ring::default_provider().into())
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?;
     let mut config = config.with_root_certificates(roots).with_no_client_auth();

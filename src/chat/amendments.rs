@@ -288,7 +288,10 @@ impl Served<'_> {
         });
         all.sort_unstable_by_key(|(offset, _)| *offset);
         let for_reader = |(offset, mut record): (_, MessageRecord)| {
-            if replica.erased_at(key, &record).is_some_and(|at| at <= through) {
+            if replica
+                .erased_at(key, &record)
+                .is_some_and(|at| at <= through)
+            {
                 record.delete();
             }
             let reaction = record.cause.take().filter(|_| is_live);

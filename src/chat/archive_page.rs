@@ -152,8 +152,8 @@ impl ArchivePage {
             self.end = next.map(|entry| replica.record_of(entry, 0));
             // An offset before all that the stream has may be one of an earlier cluster, whatever
             // its epoch says.
-            let is_inside =
-                at.offset > replica.low_watermark(key) && replica.last_message(key, at.offset).is_some();
+            let is_inside = at.offset > replica.low_watermark(key)
+                && replica.last_message(key, at.offset).is_some();
             if is_inside || next.is_some_and(|entry| entry.offset == at.offset) {
                 return;
             }
@@ -179,7 +179,10 @@ impl ArchivePage {
 
     /// Offers the messages that are on their way to the archive.
     pub fn search_feed(&mut self, served: &Served<'_>) {
-        for record in served.replica.unarchived(&self.query.stream, served.committed) {
+        for record in served
+            .replica
+            .unarchived(&self.query.stream, served.committed)
+        {
             self.offer(record.position, record);
         }
     }
@@ -273,12 +276,13 @@ impl ArchivePage {
         };
         // A *recent* message is newer than all messages that the stream has dropped, so a page that
         // begins with one has no hole. A restored message may be older than its offset suggests.
-        let is_recent = |entry: &Entry| entry.offset > stream.complete_after && !entry.is_restored();
+        let is_recent =
+            |entry: &Entry| entry.offset > stream.complete_after && !entry.is_restored();
         // After a loss or a restore, the archive may have messages that the stream never had. A
         // message is *sure* if it came after the last such event, so that none of those follows it.
         let history = served.replica.history();
         let after_loss = history.first_after_loss();
-        let started_at = Version(history.root().unwrap_or_default().began_us);
+        let started_at = Version(history.root().unwrap_or_default().started_us);
         let is_after_last_loss = |entry: &Entry| {
             is_recent(entry) && entry.offset >= after_loss && entry.version >= started_at
         };
@@ -322,7 +326,10 @@ impl ArchivePage {
 
     /// Takes the messages that are on their way to the archive.
     pub fn read_feed(&mut self, served: &Served<'_>, sent: &SenderTombstones) {
-        for record in served.replica.unarchived(&self.query.stream, served.committed) {
+        for record in served
+            .replica
+            .unarchived(&self.query.stream, served.committed)
+        {
             self.add(served, sent, record);
         }
     }
@@ -413,7 +420,9 @@ impl ArchivePage {
         let (key, dedupe_ms) = (&self.query.stream, self.query.dedupe_ms);
         let is_erased = |user: &str, version| sent.covers_from(user, version);
         let record = &MessageRecord {
-            reactions: served.replica.visible_reactions(key, &record.reactions, is_erased),
+            reactions: served
+                .replica
+                .visible_reactions(key, &record.reactions, is_erased),
             ..record.clone()
         };
         let (message, version) = (&record.message, record.version);

@@ -281,7 +281,8 @@ impl Budget {
         let exceeds = |pinned: usize, max: usize| {
             pinned + bytes > max.saturating_add(max / TOMBSTONE_RESERVE)
         };
-        let users_max = percent_of(self.bytes_max, USERS_PERCENT) + self.bytes_max / EXCHANGE_RESERVE;
+        let users_max =
+            percent_of(self.bytes_max, USERS_PERCENT) + self.bytes_max / EXCHANGE_RESERVE;
         if author == Author::BACKEND {
             Ok(())
         } else if exceeds(self.usage_of(author).pinned, self.user_bytes_max)

@@ -37,7 +37,7 @@
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{StreamKey, UserId};
-use ringpost_base::util::json_text::beginning;
+use ringpost_base::util::json_text::truncate_json;
 
 use super::budget::{Budget, Usage};
 use super::history::Offset;
@@ -49,7 +49,9 @@ use super::meta::{ChangeKind, Mentions, MessageChange, MessageState, Meta, NO_ID
 use super::open_body::{Addition, Assembler, Growth};
 use super::operation::Operation;
 use super::preview::{Excerpt, PREFIX_BYTES, PREVIEW_BYTES, preview};
-use super::revision::{ChangeIndex, ChangeStep, Ending, Compacted, ParsedStep, ReactionLog, Revision};
+use super::revision::{
+    ChangeIndex, ChangeStep, Compacted, Ending, ParsedStep, ReactionLog, Revision,
+};
 use super::stream::{Entry, Stream};
 use super::version::Version;
 
@@ -106,7 +108,7 @@ impl Message {
         if self.body_len() <= bytes_max.max(PUSH_BYTES) {
             return self;
         }
-        self.truncated_to(&beginning(self.body(), PUSH_BYTES))
+        self.truncated_to(&truncate_json(self.body(), PUSH_BYTES))
     }
 
     /// Returns the message with a shortened body, marked as truncated.
@@ -146,7 +148,8 @@ impl Entry {
     }
 
     fn compacted_offset(&self) -> Offset {
-        self.revision().map_or(0, |revision| revision.compacted.offset)
+        self.revision()
+            .map_or(0, |revision| revision.compacted.offset)
     }
 
     /// Returns the offset of the last change up to `through`, or that of the message if there is
@@ -909,7 +912,10 @@ impl PartitionLog {
     ) -> Message {
         let name = || Key::Message(MessageName::new(message.from(), message.id()));
         let tombstone = (self.tombstone_count() > 0).then(|| self.keyed(key, &name()));
-        if tombstone.flatten().is_some_and(|tombstone| version <= tombstone.version) {
+        if tombstone
+            .flatten()
+            .is_some_and(|tombstone| version <= tombstone.version)
+        {
             message.deleted()
         } else {
             message

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use ringpost_cluster::ring::PartitionId;
 
 use super::feed::FeedOffsets;
-use super::journal::{ReplicaChange, Journal, JournalRecord, RecordLocation, Recorder};
+use super::journal::{Journal, JournalRecord, RecordLocation, Recorder, ReplicaChange};
 use super::limits::Millis;
 use super::log::{PartitionLog, low_watermarks};
 use super::snapshot::{Chunk, SnapshotMeta};
@@ -42,7 +42,9 @@ impl PartBuilder {
             self.bytes = 0;
         }
         self.bytes += ITEM_BYTES + bytes;
-        self.parts.last_mut().expect("the builder starts with one part")
+        self.parts
+            .last_mut()
+            .expect("the builder starts with one part")
     }
 }
 

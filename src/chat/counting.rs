@@ -170,7 +170,11 @@ impl<F: Fn(Number, Number) -> u64> Counter<'_, F> {
     }
 
     /// Returns the messages of which a member has read the beginning, but not the end.
-    fn partly_read(&self, user: &UserId, member: &MembershipRecord) -> impl Iterator<Item = &Entry> {
+    fn partly_read(
+        &self,
+        user: &UserId,
+        member: &MembershipRecord,
+    ) -> impl Iterator<Item = &Entry> {
         let later = self
             .endings
             .iter()

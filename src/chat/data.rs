@@ -116,7 +116,8 @@ pub struct PrefsPatch {
 impl PrefsPatch {
     /// Returns the body of the change that carries this patch.
     pub fn body(&self) -> String {
-        let alerts = serde_json::to_string(&self.alerts).expect("a unit variant serializes to JSON");
+        let alerts =
+            serde_json::to_string(&self.alerts).expect("a unit variant serializes to JSON");
         format!("[{alerts},{}]", self.data.as_str())
     }
 

@@ -178,7 +178,11 @@ impl Survey {
     fn freed_bytes(&mut self, entry: &Entry, is_last: bool) -> Option<usize> {
         let Account::User(user) = self.shortage.account else {
             // When a stream loses its last message, only its low watermark stays in memory.
-            let stream = if is_last { STREAM_BYTES - LOW_WATERMARK_BYTES } else { 0 };
+            let stream = if is_last {
+                STREAM_BYTES - LOW_WATERMARK_BYTES
+            } else {
+                0
+            };
             return Some(stream + ENTRY_BYTES + entry.size());
         };
         let (author, bytes) = entry.message.charge();

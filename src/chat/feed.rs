@@ -55,7 +55,11 @@ fn replace(
 ) {
     let usage = |event: &FeedEvent| FeedUsage {
         bytes: event.size(),
-        expendable_bytes: if event.is_expendable() { event.size() } else { 0 },
+        expendable_bytes: if event.is_expendable() {
+            event.size()
+        } else {
+            0
+        },
     };
     // Two kinds of events also count in their sender's account: those for readers, which no
     // consumer removes, and those of deletes, which are never dropped. A sender who piles them up

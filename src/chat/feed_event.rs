@@ -278,7 +278,10 @@ impl FeedEvent {
     /// Returns the account of whoever has caused the event. An event about a message counts for the
     /// message's sender, who has chosen its size, unless a reaction has caused it.
     pub fn account(&self) -> FeedAccount {
-        match (self.record().map(MessageRecord::charged_message), &self.kind) {
+        match (
+            self.record().map(MessageRecord::charged_message),
+            &self.kind,
+        ) {
             (Some(message), _) if message.is_from_backend() => {
                 FeedAccount::BackendAs(Author::user(message.from()))
             }

@@ -269,7 +269,7 @@ mod tests {
         EpochId {
             generation: 0x9c0d,
             number,
-            began_us: 0x18f_3a2b,
+            started_us: 0x18f_3a2b,
         }
     }
 

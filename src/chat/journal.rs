@@ -10,12 +10,12 @@ use std::sync::{Arc, Mutex};
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::ring::PartitionId;
 
-use super::history::{ReplicaExtent, Offset};
-use super::retained::RetainedOperation;
+use super::history::{Offset, ReplicaExtent};
 use super::keyed::Value;
 use super::limits::Millis;
 use super::message::Message;
 use super::operation::Operation;
+use super::retained::RetainedOperation;
 use super::snapshot::Chunk;
 
 /// Identifies a replica among all that a node has ever had.
@@ -292,7 +292,8 @@ impl Journal {
 
     /// Returns true if the next chunks of replicas have to wait.
     pub fn delays_transfers(&self) -> bool {
-        let is_within_quota = self.requested.load(Ordering::Relaxed) < TRANSFER_BYTES && !self.is_full();
+        let is_within_quota =
+            self.requested.load(Ordering::Relaxed) < TRANSFER_BYTES && !self.is_full();
         !is_within_quota && self.bytes.load(Ordering::Relaxed) >= TRANSFERS_WAIT_BYTES
     }
 
@@ -349,9 +350,7 @@ impl Journal {
         let left = queue.changes.len();
         // Give back the memory that a burst has taken.
         if left == 0 {
-            queue
-                .changes
-                .shrink_to(URGENT_BYTES / size_of::<Queued>());
+            queue.changes.shrink_to(URGENT_BYTES / size_of::<Queued>());
         }
         let count = queue.through - left as u64;
         drop(queue);

@@ -379,7 +379,10 @@ impl KeyedEntries {
         &self,
         stream: &StreamKey,
     ) -> impl Iterator<Item = (&MessageName, Version, Offset)> + use<'_> {
-        let group = self.groups.get(stream).filter(|group| group.tombstone_count > 0);
+        let group = self
+            .groups
+            .get(stream)
+            .filter(|group| group.tombstone_count > 0);
         // `Key::Message` sorts last, so starting there skips the members.
         let entries = group.map(|group| {
             group
@@ -403,7 +406,10 @@ impl KeyedEntries {
 
     /// Returns the streams that have tombstones.
     pub fn with_tombstones(&self) -> impl Iterator<Item = &StreamKey> {
-        let groups = self.groups.iter().filter(|(_, group)| group.tombstone_count > 0);
+        let groups = self
+            .groups
+            .iter()
+            .filter(|(_, group)| group.tombstone_count > 0);
         groups.map(|(stream, _)| stream)
     }
 
@@ -419,7 +425,8 @@ impl KeyedEntries {
         };
         let (erased, overhead) = (group.erased(stream), group.overhead());
         group.entries.retain(|key, (state, offset)| {
-            let should_remove = state.value.is_tombstone() && should_remove(key, state.version, *offset);
+            let should_remove =
+                state.value.is_tombstone() && should_remove(key, state.version, *offset);
             if should_remove {
                 self.bytes -= size_of_entry(stream, key, &state.value);
                 self.tombstone_count -= 1;
@@ -452,6 +459,7 @@ impl KeyedEntries {
             state.is_some_and(|state| state.value.is_tombstone() && version <= state.version)
         };
         let sender_key = || UserId::new(sender).map(Key::MessagesFrom);
-        self.tombstone_count > 0 && (covers(&Key::Messages) || sender_key().is_ok_and(|key| covers(&key)))
+        self.tombstone_count > 0
+            && (covers(&Key::Messages) || sender_key().is_ok_and(|key| covers(&key)))
     }
 }

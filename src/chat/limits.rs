@@ -191,7 +191,12 @@ impl StreamLimits {
     /// Checks whether a message of `bytes` fits into a stream that has the unread messages
     /// `current` and `ids` recent IDs. The errors are those for a room; the caller converts them
     /// for an inbox.
-    pub(super) fn check_capacity(&self, current: Amount, ids: usize, bytes: usize) -> Result<(), Outcome> {
+    pub(super) fn check_capacity(
+        &self,
+        current: Amount,
+        ids: usize,
+        bytes: usize,
+    ) -> Result<(), Outcome> {
         if ids >= self.ids_max {
             // This limit may last as long as duplicates are recognized, which is too long for a
             // sender to wait.

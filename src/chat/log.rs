@@ -10,15 +10,15 @@ use ringpost_base::id::StreamKey;
 use super::budget::{Budget, Usage};
 use super::feed::{Feed, FeedEntry};
 use super::feed_event::Consumer;
-use super::history::{ReplicaExtent, EpochId, History, Offset};
-use super::journal::{ReplicaChange, Recorder};
-use super::retained::{RetainedOperation, RetainedOperations};
+use super::history::{EpochId, History, Offset, ReplicaExtent};
+use super::journal::{Recorder, ReplicaChange};
 use super::keyed::{ExpiryState, Key, KeyedEntry, MessageName, Value, Versioned, size_of_entry};
 use super::keyed_entries::KeyedEntries;
 use super::limits::{Author, DETAILS_BYTES, ID_BYTES, LOW_WATERMARK_BYTES, Millis, shrink};
 use super::message::{Message, MessageKey, StreamHash, stream_hash};
 use super::operation::{Operation, Reported};
 use super::reactions::Reactions;
+use super::retained::{RetainedOperation, RetainedOperations};
 use super::revision::ChangeStep;
 use super::snapshot::{Chunk, ResumePoint, SnapshotMeta, StreamState};
 use super::stream::{Entry, Stream, Streams};
@@ -381,7 +381,7 @@ impl PartitionLog {
     }
 
     /// Returns true if the replica has past epochs that can eventually expire.
-    pub fn has_past(&self) -> bool {
+    pub fn has_history(&self) -> bool {
         !self.history().past().is_empty()
     }
 
@@ -684,7 +684,10 @@ impl PartitionLog {
         self.clock = self.clock.max(entry.version);
         if self.streams.get(key).is_none() {
             let low_watermark = self.take_low_watermark(key);
-            self.insert(key.clone(), Stream::new(low_watermark, self.default_low_watermark));
+            self.insert(
+                key.clone(),
+                Stream::new(low_watermark, self.default_low_watermark),
+            );
         }
         self.change(key, entry.offset, |stream, budget| {
             charge(budget, [&entry], stream.history_end(key));
@@ -791,7 +794,11 @@ impl PartitionLog {
 
     /// Removes tombstones of a stream, and frees their memory; see
     /// [`KeyedEntries::remove_tombstones`].
-    fn remove_tombstones(&mut self, stream: &StreamKey, should_remove: impl Fn(&Key, Version, Offset) -> bool) {
+    fn remove_tombstones(
+        &mut self,
+        stream: &StreamKey,
+        should_remove: impl Fn(&Key, Version, Offset) -> bool,
+    ) {
         let budget = Arc::clone(&self.budget);
         self.change_keyed(|keyed| {
             keyed.remove_tombstones(stream, |key, version, offset| {
@@ -929,7 +936,8 @@ impl PartitionLog {
     }
 
     fn set_low_watermark(&mut self, hash: StreamHash, low_watermark: Offset) {
-        if low_watermark > self.default_low_watermark && self.low_watermarks.insert(hash, low_watermark).is_none()
+        if low_watermark > self.default_low_watermark
+            && self.low_watermarks.insert(hash, low_watermark).is_none()
         {
             self.budget.replace(Usage::NONE, low_watermarks(1));
         }

@@ -351,7 +351,10 @@ impl PartitionLog {
         };
         Count {
             number: self.last_number(stream) + 1,
-            sender: self.tally(stream).and_then(sender_state).unwrap_or_default(),
+            sender: self
+                .tally(stream)
+                .and_then(sender_state)
+                .unwrap_or_default(),
         }
     }
 

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use ringpost_base::util::json_text::{beginning, prefix, range_within};
+use ringpost_base::util::json_text::{prefix, range_within, truncate_json};
 
 use super::open_body::Addition;
 use super::part::{Part, parts_of};
@@ -32,9 +32,9 @@ const IN_TEXT: &str = r#"{"text":""#;
 pub(super) fn preview(body_prefix: &str, excerpt: Option<&Excerpt>) -> String {
     match excerpt.filter(|excerpt| !excerpt.text.is_empty()) {
         Some(Excerpt { opening, text, .. }) => {
-            beginning(&format!("{opening}{text}\""), PREVIEW_BYTES)
+            truncate_json(&format!("{opening}{text}\""), PREVIEW_BYTES)
         }
-        None => beginning(body_prefix, PREVIEW_BYTES),
+        None => truncate_json(body_prefix, PREVIEW_BYTES),
     }
 }
 

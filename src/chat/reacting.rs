@@ -260,7 +260,10 @@ impl PartitionLog {
             .filter(|entry| !entry.is_deleted_as_of(Offset::MAX))
         {
             let (all, mut after) = (entry.reactions(), entry.last_change());
-            for reaction in all.of(user).filter(|own| own.stamp.version <= tombstone.version) {
+            for reaction in all
+                .of(user)
+                .filter(|own| own.stamp.version <= tombstone.version)
+            {
                 let change = unreaction(entry, reaction, version);
                 let Ok(Some(change)) = change.counted(all, entry.offset, entry.version) else {
                     continue;

@@ -197,7 +197,9 @@ impl Reactions {
         if !self.iter().any(|reaction| should_remove(&reaction)) {
             return self.clone();
         }
-        self.iter().filter(|reaction| !should_remove(reaction)).collect()
+        self.iter()
+            .filter(|reaction| !should_remove(reaction))
+            .collect()
     }
 
     /// Returns the JSON that a reader gets: the first users of each name, and the reader if it is a

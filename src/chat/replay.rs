@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use ringpost_cluster::ring::PartitionId;
 
 use super::budget::Budget;
-use super::journal::{ReplicaChange, ReplicaId, Journal, JournalRecord, RecordLocation, Recorder};
+use super::journal::{Journal, JournalRecord, RecordLocation, Recorder, ReplicaChange, ReplicaId};
 use super::limits::Millis;
 use super::log::PartitionLog;
 
@@ -67,7 +67,9 @@ impl Replay {
     /// changes in their order.
     pub fn apply(&mut self, changes: JournalRecord) {
         for (replica, _) in &changes.all {
-            self.journal.last_replica_id.fetch_max(*replica, Ordering::Relaxed);
+            self.journal
+                .last_replica_id
+                .fetch_max(*replica, Ordering::Relaxed);
         }
         let now = |at: Millis| (at + changes.clock).saturating_sub(self.clock);
         let restored = self.partitions.entry(changes.partition).or_default();
@@ -143,7 +145,11 @@ impl Replay {
 
     /// Returns all replicas that have not ended, the oldest first. Their next changes are recorded.
     pub fn finish(self) -> BTreeMap<PartitionId, Vec<PartitionLog>> {
-        let skipped = if self.needs_checkpoints() { SKIPPED_NUMBERS } else { 0 };
+        let skipped = if self.needs_checkpoints() {
+            SKIPPED_NUMBERS
+        } else {
+            0
+        };
         let numbers = self.partitions.iter();
         let numbers = numbers.map(|(id, restored)| (*id, restored.applied.max(restored.seen)));
         self.journal.continue_after(numbers, skipped);
@@ -191,7 +197,9 @@ fn apply_change(
         }
         // A replica without a history cannot have operations.
         ReplicaChange::Begin | ReplicaChange::Apply { .. } => {}
-        ReplicaChange::Retained(all) => all.into_iter().for_each(|retained| replica.retained.push(retained)),
+        ReplicaChange::Retained(all) => all
+            .into_iter()
+            .for_each(|retained| replica.retained.push(retained)),
         ReplicaChange::Add { now: at, chunk } => replica.add(now(at), chunk),
         ReplicaChange::Part { now: at, chunk } => replica.add_part(now(at), chunk),
         ReplicaChange::End => _ = replicas.remove(&id),

@@ -193,7 +193,12 @@ impl PartitionLog {
     // ---- redaction ------------------------------------------------------------------------------
 
     /// Returns the offset of a tombstone with this key, if that covers a message.
-    fn covering_tombstone_offset(&self, stream: &StreamKey, key: &Key, record: &MessageRecord) -> Option<Offset> {
+    fn covering_tombstone_offset(
+        &self,
+        stream: &StreamKey,
+        key: &Key,
+        record: &MessageRecord,
+    ) -> Option<Offset> {
         let tombstone = self.keyed(stream, key)?;
         (record.version <= tombstone.version).then(|| self.keyed_offset(stream, key))
     }
@@ -217,8 +222,10 @@ impl PartitionLog {
     /// Returns an event without the text and the reactions that a tombstone of this replica has
     /// removed.
     pub(super) fn redacted(&self, event: &Arc<FeedEvent>) -> Arc<FeedEvent> {
-        let (stream, Some(record)) = (&event.stream, event.record().filter(|_| self.tombstone_count() > 0))
-        else {
+        let (stream, Some(record)) = (
+            &event.stream,
+            event.record().filter(|_| self.tombstone_count() > 0),
+        ) else {
             return Arc::clone(event);
         };
         if self.erased_at(stream, record).is_some() {
@@ -303,7 +310,8 @@ impl PartitionLog {
                 let is_new = |at: Position| {
                     at.offset > through && self.history().operation(at.offset) == Some(at)
                 };
-                let is_covered = tombstone.key.applies_to(&record.message) && record.version <= version;
+                let is_covered =
+                    tombstone.key.applies_to(&record.message) && record.version <= version;
                 (is_covered && is_new(record.position)).then(|| FeedEntry {
                     consumer,
                     offset,

@@ -70,7 +70,9 @@ impl PartitionLog {
     /// Returns the last committed offset that a client with this position has read, or `None` if
     /// the position is unknown.
     pub fn read_at(&self, at: Position, committed: Offset) -> Option<Offset> {
-        self.history().contains(at).then(|| at.offset.min(committed))
+        self.history()
+            .contains(at)
+            .then(|| at.offset.min(committed))
     }
 
     /// Returns the offset from which a client reads on. A client with an unknown position gets all

@@ -50,7 +50,9 @@ impl RetainedOperations {
 
     /// Returns the operations after an offset, as far as they are retained.
     pub fn after(&self, offset: Offset) -> impl Iterator<Item = &RetainedOperation> {
-        let first = self.operations.partition_point(|retained| retained.before < offset);
+        let first = self
+            .operations
+            .partition_point(|retained| retained.before < offset);
         self.operations.range(first..)
     }
 

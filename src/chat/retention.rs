@@ -112,8 +112,9 @@ impl Retention {
         );
         let tombstones = old_tombstones(replica, policy).filter(|_| may_purge_tombstones);
         operations.extend(tombstones.map(Operation::ExpireTombstones));
-        operations
-            .extend(replica.expire_tallies_operations(replica.timeline.older_than(policy.tombstones_ms)));
+        operations.extend(
+            replica.expire_tallies_operations(replica.timeline.older_than(policy.tombstones_ms)),
+        );
         operations.extend(old_epochs(replica, policy).map(Operation::ExpireEpochs));
         operations.extend(self.age(now, policy));
         Sweep {

@@ -210,7 +210,11 @@ impl Revision {
     pub(super) fn size(&self) -> usize {
         let reactions = self.reactions.as_deref().map_or(0, |log| {
             // Without steps, both are the same memory.
-            let compacted = if log.steps.is_empty() { 0 } else { log.compacted.size() };
+            let compacted = if log.steps.is_empty() {
+                0
+            } else {
+                log.compacted.size()
+            };
             size_of_val(log) + log.step_bytes + compacted + log.latest.size()
         });
         self.text_size() + reactions

@@ -91,7 +91,10 @@ impl SenderTombstones {
             .is_none_or(|known| known.version < tombstone.version);
         if is_new {
             let (version, until_ms) = (tombstone.version, now + tombstone.remaining_ms);
-            all.insert(tombstone.sender.clone(), IndexedTombstone { version, until_ms });
+            all.insert(
+                tombstone.sender.clone(),
+                IndexedTombstone { version, until_ms },
+            );
             self.newest.fetch_max(version.0, Ordering::Relaxed);
         }
         is_new
@@ -112,7 +115,10 @@ impl SenderTombstones {
         search.stepped_ms = now;
         // A step makes progress only if it succeeded, left no partition out, and was for the newest
         // tombstone.
-        if step.has_failed || step.from > search.reached || tombstone.version < search.tombstone.version {
+        if step.has_failed
+            || step.from > search.reached
+            || tombstone.version < search.tombstone.version
+        {
             return;
         }
         match step.next {
@@ -142,7 +148,12 @@ impl SenderTombstones {
 
     /// Adds the tombstones in the inboxes of a replica, each for `remaining_ms`. Returns those that
     /// are new.
-    pub fn add_from(&self, now: Millis, replica: &PartitionLog, remaining_ms: Millis) -> Vec<SenderTombstone> {
+    pub fn add_from(
+        &self,
+        now: Millis,
+        replica: &PartitionLog,
+        remaining_ms: Millis,
+    ) -> Vec<SenderTombstone> {
         let tombstone = |stream: &StreamKey| match stream {
             StreamKey::Inbox(sender) => Some(SenderTombstone {
                 version: replica.keyed(stream, &Key::Sent)?.version,
@@ -152,7 +163,9 @@ impl SenderTombstones {
             StreamKey::Room(_) => None,
         };
         let tombstones = replica.keyed.streams().filter_map(tombstone);
-        tombstones.filter(|tombstone| self.add(now, tombstone)).collect()
+        tombstones
+            .filter(|tombstone| self.add(now, tombstone))
+            .collect()
     }
 
     /// Returns the highest version of all tombstones. New messages need a higher one, also at a

@@ -346,7 +346,7 @@ impl Stream {
         shares: Shares,
     ) -> Result<Vec<Offset>, Outcome> {
         let (all, ids, bytes) = (self.unread(), self.recent(None), message.size());
-        let user_limits = limits.per_user(shares.user_of_inbox);
+        let user_limits = limits.per_user(shares.inbox_percent);
         let mut displaced = Vec::new();
         if user_limits.check_capacity(all, ids, bytes).is_ok() {
             // The whole stream is below the quota of one user, so nothing has to be added up.
@@ -376,7 +376,8 @@ impl Stream {
             let is_own = |entry: &Entry| entry.message.author == message.author;
             fit(&user_limits, self.recent(Some(message.author)), &is_own)
         };
-        let rejection = |room_outcome, inbox_outcome| if is_room { room_outcome } else { inbox_outcome };
+        let rejection =
+            |room_outcome, inbox_outcome| if is_room { room_outcome } else { inbox_outcome };
         if limits.check_capacity(all, ids, bytes).is_err() {
             let backend_ids = self.recent(Some(Author::BACKEND));
             let ids = if message.is_from_backend() {
@@ -384,7 +385,8 @@ impl Stream {
             } else {
                 ids - backend_ids
             };
-            let is_same_origin = |entry: &Entry| entry.message.is_from_backend() == message.is_from_backend();
+            let is_same_origin =
+                |entry: &Entry| entry.message.is_from_backend() == message.is_from_backend();
             fit(limits, ids, &is_same_origin)
                 .map_err(|room_outcome| rejection(room_outcome, Outcome::InboxFull))?;
         }
@@ -426,8 +428,7 @@ impl Stream {
             ids < limits.ids_max
                 && (!is_new || unread_sizes().count() < limits.unread_max)
                 && (growth == 0
-                    || self.unread().bytes + self.step_bytes() + growth
-                        <= limits.unread_bytes_max
+                    || self.unread().bytes + self.step_bytes() + growth <= limits.unread_bytes_max
                     || unread_sizes().sum::<usize>() + growth <= limits.unread_bytes_max)
         };
         let rejection = |inbox_outcome| {
@@ -451,7 +452,7 @@ impl Stream {
             return Err(rejection(Outcome::InboxFull));
         }
         let (user_limits, ids) = (
-            limits.per_user(shares.user_of_inbox),
+            limits.per_user(shares.inbox_percent),
             self.recent(Some(change.author)),
         );
         if !is_from_backend && !fits(&user_limits, ids, &|author| author == change.author) {
@@ -470,7 +471,8 @@ impl Stream {
         if let Some(recent) = &self.recent {
             return recent.of(author);
         }
-        let is_by_author = |entry: &&Entry| author.is_none_or(|author| entry.message.author == author);
+        let is_by_author =
+            |entry: &&Entry| author.is_none_or(|author| entry.message.author == author);
         self.entries.iter().filter(is_by_author).count()
     }
 
@@ -663,7 +665,11 @@ impl Stream {
     }
 
     /// Removes and returns those of the messages up to an offset for which `should_remove` is true.
-    pub(super) fn remove(&mut self, through: Offset, should_remove: impl Fn(&Entry) -> bool) -> Vec<Entry> {
+    pub(super) fn remove(
+        &mut self,
+        through: Offset,
+        should_remove: impl Fn(&Entry) -> bool,
+    ) -> Vec<Entry> {
         let end = self.index_after(through);
         // The stream outlives this removal, so its stored messages no longer show how many were
         // recent.

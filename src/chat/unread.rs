@@ -250,7 +250,8 @@ impl PartitionLog {
         let (erased, mut readers) = (self.erased(key), Vec::new());
         for (name, state, _) in self.keyed_of(key, Some(&Key::Members)) {
             let Key::Member(user) = name else { break };
-            readers.extend(record(Some(state), erased).map(|member| Reader::for_room(user, member)));
+            readers
+                .extend(record(Some(state), erased).map(|member| Reader::for_room(user, member)));
         }
         readers
     }
@@ -307,7 +308,8 @@ impl PartitionLog {
             .iter()
             .filter(|reader| reader.alerts != Alerts::None);
         let notified_through = listening.map(|reader| reader.read.max(reader.notice)).min();
-        let unnotified = |through| Arrivals::between(stream, notified_through.unwrap_or(Offset::MAX), through);
+        let unnotified =
+            |through| Arrivals::between(stream, notified_through.unwrap_or(Offset::MAX), through);
         let late = unnotified(overdue.through);
         let displacing = unnotified(if overdue.is_displaced { Offset::MAX } else { 0 });
         let is_due = |reader: &Reader<'_>| {

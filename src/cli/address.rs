@@ -29,7 +29,7 @@ impl AdminAddress {
     /// Returns the node's address, configured to trust the `--ca` certificates.
     pub fn node(&self) -> Target {
         let roots = self.ca.clone().unwrap_or_default();
-        self.node.clone().trusting(&roots)
+        self.node.clone().with_root_certificates(&roots)
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::header::HeaderValue;
 use ringpost::client::{
-    Client, Error, Options, Recipient, SendError, SendOptions, Target, Token, encoded, http,
+    Client, Error, Options, Recipient, SendError, SendOptions, Target, Token, http, percent_encode,
 };
 use ringpost_base::util::json::parse_value;
 use serde_json::Value;
@@ -40,14 +40,14 @@ async fn get(
 /// does not prevent the other results from being printed.
 pub async fn locate(args: LocateArgs) -> CommandResult {
     let roots = args.server.ca.unwrap_or_default();
-    let node = args.server.node.trusting(&roots);
+    let node = args.server.node.with_root_certificates(&roots);
     let token = args.server.token.as_ref().map(Token::authorization);
     let token = token.transpose().map_err(|error| error.to_string())?;
     let columns = ["user", "node", "url"];
     let mut rows = Vec::new();
     let mut code = ExitCode::SUCCESS;
     for user in &args.users {
-        let path = format!("/locate?user={}", encoded(user));
+        let path = format!("/locate?user={}", percent_encode(user));
         let response = get(&node, &path, token.clone(), args.timeout).await;
         match response.and_then(|text| Ok((parse_json(&node, &text)?, text))) {
             Ok((_, text)) if args.json => print(&text),
@@ -193,7 +193,7 @@ async fn deliver(args: SendArgs, body: &RawValue) -> CommandResult {
     // them here, so buffer them without limit, or they would block the receipt.
     options.auto_ack = false;
     options.catch_up = false;
-    options.events_ahead = usize::MAX;
+    options.queued_events_max = usize::MAX;
     let connected = Client::connect(&args.server.node.to_string(), options).await;
     let client = connected.map_err(|error| explain(&error, args.server.token.is_some()))?;
     let to = match (args.to, args.to_room) {

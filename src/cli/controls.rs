@@ -5,7 +5,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use ringpost_server::router::ProgramControls;
+use ringpost_server::router::ProcessControls;
 use serde_json::{Map, Value};
 use tracing_subscriber::filter::LevelFilter;
 
@@ -47,7 +47,7 @@ impl Controls {
     }
 }
 
-impl ProgramControls for Controls {
+impl ProcessControls for Controls {
     fn settings(&self) -> Map<String, Value> {
         let mut settings = self.settings.clone();
         settings.insert("log_filter".to_owned(), self.log().levels().into());

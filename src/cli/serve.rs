@@ -76,7 +76,7 @@ pub async fn run(args: ServeArgs, settings: &Settings) -> CommandResult {
     if is_default && is_local {
         file_limit_warning = None;
     }
-    let warnings = config.contradictions().into_iter().chain(env_warnings);
+    let warnings = config.conflict_warnings().into_iter().chain(env_warnings);
     for warning in warnings.chain(file_limit_warning) {
         warn!("{warning}");
     }

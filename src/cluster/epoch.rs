@@ -58,7 +58,7 @@ pub struct EpochId {
     pub number: u32,
     /// The time of the election, in microseconds since the Unix epoch. It prevents a position from
     /// one cluster from being valid in another.
-    pub began_us: u64,
+    pub started_us: u64,
 }
 
 impl EpochId {
@@ -67,12 +67,12 @@ impl EpochId {
     pub const ZERO: Self = Self {
         generation: 0,
         number: 0,
-        began_us: 0,
+        started_us: 0,
     };
 
     /// A wildcard for positions that specify only an offset. See `Position::in_any_epoch`.
     pub const ANY: Self = Self {
-        began_us: 1,
+        started_us: 1,
         ..Self::ZERO
     };
 
@@ -82,7 +82,7 @@ impl EpochId {
         Self {
             generation: 1,
             number,
-            began_us: 0,
+            started_us: 0,
         }
     }
 
@@ -91,13 +91,13 @@ impl EpochId {
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.splitn(3, '-');
         let mut next = || u64::from_str_radix(parts.next().unwrap_or_default(), 16).unwrap_or(0);
-        let (number, began_us, generation) = (next(), next(), next());
+        let (number, started_us, generation) = (next(), next(), next());
         let [number, generation] =
             [number, generation].map(|part| u32::try_from(part).unwrap_or(0));
         let epoch = Self {
             generation,
             number,
-            began_us,
+            started_us,
         };
         // Invalid parts were parsed as 0 above. The round trip rejects them, along with leading
         // zeros and extra parts.
@@ -113,7 +113,7 @@ impl fmt::Display for EpochId {
         write!(
             f,
             "{:x}-{:x}-{:x}",
-            self.number, self.began_us, self.generation
+            self.number, self.started_us, self.generation
         )
     }
 }

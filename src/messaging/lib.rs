@@ -60,7 +60,7 @@ use self::delivery::subscribers::Subscribers;
 // This impl bridges two subsystems. It is defined here because they must not import each other.
 impl<C> presence::Readership for Subscribers<C> {
     fn is_online(&self, inbox: &StreamKey) -> bool {
-        self.is_read(inbox)
+        self.has_subscribers(inbox)
     }
 
     fn other_nodes(&self, room: &StreamKey) -> Vec<NodeId> {

@@ -43,16 +43,19 @@ impl Listings {
         committed: Offset,
         cursor: &Cursor,
     ) -> Result<Part, Outcome> {
-        let (own_ms, unix_ms) = (millis(ctx.now), ctx.unix_ms());
+        let (monotonic_ms, unix_ms) = (millis(ctx.now), ctx.unix_ms());
         let mut listing = self.take(cursor);
-        let now = ClockReading { own_ms, unix_ms };
+        let now = ClockReading {
+            monotonic_ms,
+            unix_ms,
+        };
         let (streams, next) = replica.save(now, committed, cursor.place.clone(), &mut listing);
         let next = next.map(|place| Cursor { place, ..*cursor });
         if let Some(next) = &next {
             if next == cursor {
                 return Err(Outcome::Busy);
             }
-            self.keep(own_ms, next, listing);
+            self.keep(monotonic_ms, next, listing);
         }
         Ok(Part {
             streams,

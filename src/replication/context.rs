@@ -6,7 +6,7 @@ use std::time::Duration;
 use ringpost_base::config::{MinCopies, Shares};
 use ringpost_base::id::StreamKey;
 use ringpost_chat::{
-    FeedFilter, LimitRules, Millis, PartitionLog, Process, RetentionPolicy, SentMarks,
+    FeedFilter, LimitRules, Millis, PartitionLog, Process, RetentionPolicy, SenderTombstones,
     StreamLimits, Version,
 };
 use ringpost_cluster::map::{Entry, PartitionMap};
@@ -83,7 +83,7 @@ pub struct Context<'a> {
     /// different partitions.
     pub unix_us: u64,
     /// The node's index of the tombstones that remove all messages of a sender.
-    pub sent: &'a SentMarks,
+    pub sent: &'a SenderTombstones,
     /// The members and the ring.
     pub view: &'a View,
     pub map: &'a PartitionMap,
@@ -187,7 +187,7 @@ impl<'a> Context<'a> {
                 .min(room_ms)
                 .min(conversation_ms.unwrap_or(Millis::MAX))
                 .min(config.absence_ms),
-            marks_ms: config.absence_ms,
+            tombstones_ms: config.absence_ms,
             longest_ms: config
                 .age_max_ms(self.rules)
                 .max(conversation_ms.unwrap_or(0)),

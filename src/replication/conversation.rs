@@ -76,7 +76,7 @@ impl Conversation<'_> {
     /// Returns the data of the room, if it was set after a version.
     pub fn data_after(&self, version: Version) -> Option<Data> {
         let state = self.state(&Key::Data)?;
-        (state.version > version && !state.value.is_mark()).then(|| self.data())
+        (state.version > version && !state.value.is_tombstone()).then(|| self.data())
     }
 
     /// Returns true if a tombstone says that the user is no member. A missing membership alone does

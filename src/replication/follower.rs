@@ -1,6 +1,6 @@
 //! The owner's record of one follower: its replication progress and whether it is still responding.
 
-use ringpost_chat::{KeptOperation, Millis, Offset, Process};
+use ringpost_chat::{Millis, Offset, Process, RetainedOperation};
 use ringpost_cluster::map::Incarnation;
 
 use super::message::{Attempt, ReplicaMessage};
@@ -119,10 +119,10 @@ impl Follower {
     pub(super) fn send<T>(
         &mut self,
         step: &mut Step<'_, T>,
-        retained: &KeptOperation,
+        retained: &RetainedOperation,
         committed: Offset,
     ) {
-        let KeptOperation { before, operation } = retained;
+        let RetainedOperation { before, operation } = retained;
         self.sent_committed = committed;
         if let Some(Output::Send { message, .. }) = step
             .out

@@ -239,7 +239,7 @@ impl<T> Partition<T> {
     /// Returns true if this node cannot stop yet: it owns the partition, or has a replica that
     /// others still have to take over.
     pub fn is_needed(&self, members: &Members<'_>) -> bool {
-        let is_listed = members.me.is_some_and(|me| self.entry.names(me));
+        let is_listed = members.me.is_some_and(|me| self.entry.lists(me));
         // Too few nodes stay for `--min-copies`, so the map keeps listing this replica.
         let stays_listed = members.are_desired_in_sync(&self.entry)
             && members.desired().len() < members.min_copies.min(2);
@@ -272,7 +272,7 @@ impl<T> Partition<T> {
             .position()
             .map_or(from, |at| Resume::After(replica.with_epoch(at)));
         let is_ahead = |at: Position| {
-            if replica.history().knows(at) {
+            if replica.history().contains(at) {
                 return at.offset > committed;
             }
             // An unknown position with a later epoch is either from another cluster, or from an
@@ -353,7 +353,7 @@ impl<T> Partition<T> {
         let last = outcomes.iter().map(|(offset, _)| *offset).max();
         let is_final = outcomes
             .iter()
-            .any(|(_, outcome)| outcome.is_lasting_rejection());
+            .any(|(_, outcome)| outcome.is_permanent_rejection());
         let mut waiter = Waiter {
             last: last.unwrap_or_default(),
             round: u64::from(is_final),
@@ -549,7 +549,7 @@ impl<T> Partition<T> {
     /// Asks the owner whether this node may drop its replica, if neither the entry nor the ring
     /// wants it.
     fn report_leftover(&mut self, step: &mut Step<'_, T>) {
-        let is_unlisted = step.me.is_some_and(|me| !self.entry.names(me));
+        let is_unlisted = step.me.is_some_and(|me| !self.entry.lists(me));
         let is_leftover =
             is_unlisted && !step.desired().contains(&self.me) && !self.has_desired_role(step);
         let is_due = self

@@ -2,7 +2,7 @@
 
 use ringpost_base::id::StreamKey;
 use ringpost_chat::{
-    Chunk, CopyExtent, EpochId, History, KeptOperation, Offset, Operation, ResumePoint,
+    Chunk, EpochId, History, Offset, Operation, ReplicaExtent, ResumePoint, RetainedOperation,
 };
 
 /// The number of an owner's [`Command`]. All later requests and answers carry it, so that messages
@@ -43,10 +43,10 @@ pub struct Follow {
     pub start: Offset,
     /// The operations after `start` that are of earlier epochs. The others come by
     /// [`ReplicaMessage::Append`].
-    pub earlier: Vec<KeptOperation>,
+    pub earlier: Vec<RetainedOperation>,
     /// A replica without the operations up to here has missed tombstones that the owner has
     /// forgotten.
-    pub forgotten: Offset,
+    pub expired: Offset,
     pub if_behind: IfBehind,
 }
 
@@ -55,13 +55,13 @@ pub struct Follow {
 pub struct Report {
     pub attempt: Attempt,
     /// `None` if the node has no replica.
-    pub current: Option<CopyExtent>,
+    pub current: Option<ReplicaExtent>,
     /// The replica keeps all its operations after this offset.
-    pub kept_from: Offset,
+    pub retained_from: Offset,
     /// The first of those that the owner lacks: about 256 KiB at most.
-    pub operations: Vec<KeptOperation>,
+    pub operations: Vec<RetainedOperation>,
     /// An earlier replica, which the node keeps until `current` is complete.
-    pub former: Option<CopyExtent>,
+    pub former: Option<ReplicaExtent>,
 }
 
 /// Messages between nodes about one partition.
@@ -144,7 +144,7 @@ impl ReplicaMessage {
     pub fn size(&self) -> usize {
         const FIXED: usize = 64;
         let total_size =
-            |all: &[KeptOperation]| all.iter().map(|retained| retained.operation.size()).sum();
+            |all: &[RetainedOperation]| all.iter().map(|retained| retained.operation.size()).sum();
         let content = match self {
             Self::Append { operations, .. } => operations.iter().map(Operation::size).sum(),
             Self::Snapshot(Some(chunk)) => chunk.content.size(),

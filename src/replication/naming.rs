@@ -3,7 +3,7 @@
 //! This is rule 2 of `docs/concepts/replication.md`, implemented as a pure function.
 
 use ringpost_chat::{Offset, Process};
-use ringpost_cluster::map::{Entry, Incarnation, ProposedCopy};
+use ringpost_cluster::map::{Entry, Incarnation, ProposedReplica};
 
 use super::follower::Follower;
 use super::step::Members;
@@ -24,7 +24,7 @@ pub(super) struct ReplicaSetInputs<'a> {
 pub(super) fn next_replica_set(
     members: &Members<'_>,
     inputs: ReplicaSetInputs<'_>,
-) -> Option<Vec<ProposedCopy>> {
+) -> Option<Vec<ProposedReplica>> {
     let ReplicaSetInputs {
         me,
         entry,
@@ -46,7 +46,7 @@ pub(super) fn next_replica_set(
     let is_target = |follower: &&Follower| targets.contains(&follower.process);
     let has_all = |follower: &&Follower| follower.acked() >= Some(committed);
     let is_complete = |follower: &&Follower| has_all(follower) && follower.tail() == Some(0);
-    let replica = |incarnation, first| ProposedCopy { incarnation, first };
+    let replica = |incarnation, first| ProposedReplica { incarnation, first };
 
     // A replica that the ring no longer wants stays until all desired ones are in sync.
     let is_replaced = members.are_desired_in_sync(entry)
@@ -57,13 +57,13 @@ pub(super) fn next_replica_set(
             .all(|follower| has_all(&follower));
     // The owner, the in-sync replicas that stay, and the replicas that have become complete are in
     // sync.
-    let mut named = vec![replica(me, 0)];
+    let mut listed = vec![replica(me, 0)];
     for follower in working.clone() {
         let stays =
             entry.is_in_sync(follower.incarnation) && (is_target(&follower) || !is_replaced);
-        let is_useful = is_target(&follower) || (entry.names(follower.incarnation) && !is_replaced);
+        let is_useful = is_target(&follower) || (entry.lists(follower.incarnation) && !is_replaced);
         if stays || (is_complete(&follower) && is_useful) {
-            named.push(replica(follower.incarnation, 0));
+            listed.push(replica(follower.incarnation, 0));
         }
     }
 
@@ -80,22 +80,22 @@ pub(super) fn next_replica_set(
     let new = working.clone().filter(is_target).filter(has_all);
     let new = new.filter_map(|follower| Some(replica(follower.incarnation, follower.tail()?)));
     for temp_replica in old.chain(new) {
-        if named.len() < desired_count
-            && !named
+        if listed.len() < desired_count
+            && !listed
                 .iter()
                 .any(|replica| replica.incarnation == temp_replica.incarnation)
         {
-            named.push(temp_replica);
+            listed.push(temp_replica);
         }
     }
 
     let is_kept = |incarnation| {
-        named
+        listed
             .iter()
             .any(|replica| replica.incarnation == incarnation)
     };
     let removes = !entry
-        .named
+        .listed
         .iter()
         .all(|replica| is_kept(replica.incarnation));
     let has_more_soon = working
@@ -104,15 +104,15 @@ pub(super) fn next_replica_set(
     // Do not remove a replica if too few would be left: with one listed replica, the death of that
     // node would stop the partition. Also wait if a replacement is about to be ready.
     let is_too_few =
-        named.len() < members.min_copies.min(2) || (named.len() < desired_count && has_more_soon);
-    let is_known = |new: &ProposedCopy| {
-        let mut old = entry.named.iter();
+        listed.len() < members.min_copies.min(2) || (listed.len() < desired_count && has_more_soon);
+    let is_known = |new: &ProposedReplica| {
+        let mut old = entry.listed.iter();
         old.any(|old| (old.incarnation, old.first) == (new.incarnation, new.first))
     };
     let is_change = if removes {
         !is_too_few
     } else {
-        !named.iter().all(is_known)
+        !listed.iter().all(is_known)
     };
-    is_change.then_some(named)
+    is_change.then_some(listed)
 }

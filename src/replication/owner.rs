@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use ringpost_base::id::StreamKey;
 use ringpost_chat::{
-    EpochId, KeptOperation, Millis, Offset, Operation, PartitionLog, Position, Process,
+    EpochId, Millis, Offset, Operation, PartitionLog, Position, Process, RetainedOperation,
 };
 use ringpost_cluster::map::{Entry, EntryChangeKind, Incarnation};
 use ringpost_cluster::ring::view::Intent;
@@ -65,7 +65,7 @@ pub(super) struct Owner<T> {
     pub(super) committed: Option<Offset>,
     followers: Vec<Follower>,
     /// The other replicas that the entry lists.
-    named: Vec<Incarnation>,
+    listed: Vec<Incarnation>,
     /// The listed replicas, and those in the open proposal. No operation is committed without all
     /// of them.
     required: Vec<Incarnation>,
@@ -120,7 +120,7 @@ impl<T> Owner<T> {
             replica,
             committed: None,
             followers: Vec::new(),
-            named: Vec::new(),
+            listed: Vec::new(),
             required: Vec::new(),
             backoff: Vec::new(),
             stalled_since: None,
@@ -152,15 +152,15 @@ impl<T> Owner<T> {
     /// Sets the replicas without which nothing is committed: those of the entry, and those of the
     /// open proposal.
     pub(super) fn set_required(&mut self, entry: &Entry, proposal: Option<&EntryChangeKind>) {
-        let named = entry.named.iter().map(|replica| replica.incarnation);
-        self.named = named
+        let listed = entry.listed.iter().map(|replica| replica.incarnation);
+        self.listed = listed
             .filter(|incarnation| *incarnation != self.me)
             .collect();
-        self.required.clone_from(&self.named);
-        if let Some(EntryChangeKind::Name(proposed)) = proposal {
+        self.required.clone_from(&self.listed);
+        if let Some(EntryChangeKind::SetReplicas(proposed)) = proposal {
             let proposed = proposed.iter().map(|replica| replica.incarnation);
             self.required
-                .extend(proposed.filter(|incarnation| !entry.names(*incarnation)));
+                .extend(proposed.filter(|incarnation| !entry.lists(*incarnation)));
         }
     }
 
@@ -175,7 +175,7 @@ impl<T> Owner<T> {
     fn named_followers(&self) -> impl Iterator<Item = &Follower> {
         self.followers
             .iter()
-            .filter(|follower| self.named.contains(&follower.incarnation))
+            .filter(|follower| self.listed.contains(&follower.incarnation))
     }
 
     /// Returns true if the owner has opened, and can expect its replicas to answer.
@@ -193,7 +193,7 @@ impl<T> Owner<T> {
 
     /// Returns the number of replicas that a new message will have, if the owner takes one now.
     pub(super) fn accepting(&self) -> Option<usize> {
-        (self.is_available() && !self.is_handing_off).then_some(1 + self.named.len())
+        (self.is_available() && !self.is_handing_off).then_some(1 + self.listed.len())
     }
 
     /// Returns true if no follower still has to fetch old data.
@@ -222,7 +222,7 @@ impl<T> Owner<T> {
             && self.backoff.is_empty()
             && members.first() == Some(self.me)
             && members.are_desired_in_sync(entry)
-            && entry.named.len() == desired.len()
+            && entry.listed.len() == desired.len()
             && self.followers.len() + 1 == desired.len()
             && self.followers.iter().all(is_settled)
             && members.has_majority
@@ -245,7 +245,7 @@ impl<T> Owner<T> {
             self.replica
                 .report_unfinished_operations(operation, step.feed, step.clock),
         );
-        preceding.extend(self.replica.keep_mentions_operations(operation));
+        preceding.extend(self.replica.preserve_mentions_operations(operation));
         for preceding in &preceding {
             self.append_one(step, preceding);
         }
@@ -266,7 +266,7 @@ impl<T> Owner<T> {
             .apply(step.now, reported.as_ref().unwrap_or(operation));
         let retained = self
             .replica
-            .kept_after(before)
+            .retained_after(before)
             .next()
             .expect("uncommitted operations are retained");
         for follower in self
@@ -344,7 +344,7 @@ impl<T> Owner<T> {
     fn acknowledged(&mut self, members: &Members<'_>) -> Option<Offset> {
         // While too few replicas are listed, wait a moment for a temporary replica, so that
         // messages get the desired number of replicas.
-        if self.named.len() >= self.desired_followers {
+        if self.listed.len() >= self.desired_followers {
             self.under_replicated_since = None;
         } else if members.now
             < *self.under_replicated_since.get_or_insert(members.now) + TEMP_REPLICA_WAIT_MS
@@ -382,7 +382,7 @@ impl<T> Owner<T> {
         self.member_log.commit(committed);
         let done = self
             .replica
-            .kept_after(0)
+            .retained_after(0)
             .take_while(|retained| retained.before < committed);
         let streams = done.filter_map(|retained| retained.operation.stream().cloned());
         let mut streams: Vec<StreamKey> = streams.collect();
@@ -482,7 +482,7 @@ impl<T> Owner<T> {
         let incarnation = follower.incarnation;
         is_steady
             && is_tail_unchanged
-            && (self.named.contains(&incarnation) || self.named.len() >= self.desired_followers)
+            && (self.listed.contains(&incarnation) || self.listed.len() >= self.desired_followers)
     }
 
     /// Handles [`ReplicaMessage::Confirmed`].
@@ -669,8 +669,8 @@ impl<T> Owner<T> {
             targets: &targets,
             committed: self.committed.unwrap_or(self.replica.end()),
         };
-        let named = next_replica_set(step, inputs).filter(|_| !self.has_unwritten_loss());
-        let named = named.map(EntryChangeKind::Name);
+        let listed = next_replica_set(step, inputs).filter(|_| !self.has_unwritten_loss());
+        let listed = listed.map(EntryChangeKind::SetReplicas);
         let successor = if step.intent_of(self.me) == Intent::Stay {
             let is_ready = unavailable.is_empty() && step.are_desired_in_sync(entry);
             step.first().filter(|first| is_ready && *first != self.me)
@@ -682,9 +682,9 @@ impl<T> Owner<T> {
             candidate.map(|candidate| candidate.incarnation)
         };
         // Only one proposal can be open, and a change of the listed replicas goes first.
-        let successor = successor.filter(|_| named.is_none() && self.is_available());
+        let successor = successor.filter(|_| listed.is_none() && self.is_available());
         let successor = self.prepare_handoff(step.now, successor);
-        named.or(successor.map(EntryChangeKind::HandOver))
+        listed.or(successor.map(EntryChangeKind::HandOver))
     }
 
     /// Returns true while this epoch follows a loss and the owner's disk does not have its replica
@@ -785,9 +785,9 @@ impl<T> Owner<T> {
         } else {
             IfBehind::Backfill
         };
-        let (history, start) = (self.replica.history().clone(), self.replica.kept_from());
+        let (history, start) = (self.replica.history().clone(), self.replica.retained_from());
         let opened = history.0.last().map_or(0, |epoch| epoch.first - 1);
-        let is_earlier = |retained: &&KeptOperation| retained.before < opened;
+        let is_earlier = |retained: &&RetainedOperation| retained.before < opened;
         let command = fencing.issue(step, self.epoch);
         let follow = Follow {
             command,
@@ -795,18 +795,18 @@ impl<T> Owner<T> {
             start,
             earlier: self
                 .replica
-                .kept_after(start)
+                .retained_after(start)
                 .take_while(is_earlier)
                 .cloned()
                 .collect(),
-            forgotten: self.replica.forgotten.offset,
+            expired: self.replica.expired.offset,
             if_behind,
         };
         (follower.attempt, follower.progress) = (command.attempt, Progress::Pending);
         (follower.follow_sent_ms, follower.round_at_follow) = (step.now, self.round);
         (follower.sent_committed, follower.transfer) = (0, None);
         step.send(follower.process, ReplicaMessage::Follow(Box::new(follow)));
-        for retained in self.replica.kept_after(opened) {
+        for retained in self.replica.retained_after(opened) {
             follower.send(step, retained, self.committed.unwrap_or_default());
         }
     }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use ringpost_base::config::MinCopies;
 use ringpost_base::id::ZoneName;
 use ringpost_chat::Process;
-use ringpost_cluster::map::{DirectoryId, Incarnation, Standing};
+use ringpost_cluster::map::{DirectoryId, Incarnation, MapState};
 use ringpost_cluster::ring::view::{Intent, Member, MemberState, View};
 use ringpost_cluster::ring::{PartitionId, Partitions};
 
@@ -70,8 +70,8 @@ pub struct Placement {
     pub(super) missing: Vec<DirectoryId>,
     /// This process. Gossip raises its generation if the clock was set back since the last start.
     pub(super) process: Option<Process>,
-    /// See [`Standing::maps_given_up`].
-    pub(super) maps_given_up: u32,
+    /// See [`MapState::maps_abandoned`].
+    pub(super) maps_abandoned: u32,
     /// The live members that are off the ring but still keep their replicas, because they drain or
     /// cannot be replaced.
     draining: Vec<Process>,
@@ -94,30 +94,30 @@ pub struct Placement {
 
 impl Placement {
     /// Computes the processes of a view and a map.
-    pub fn new(view: &View, standing: &Standing) -> Self {
-        let map = &standing.map;
+    pub fn new(view: &View, map_state: &MapState) -> Self {
+        let map = &map_state.map;
         let live = |node| {
             view.member(node)
                 .filter(|member| member.state != MemberState::Down)
         };
-        let live_voters = standing.voters.iter().filter_map(live).count();
+        let live_voters = map_state.voters.iter().filter_map(live).count();
         let mut all = Self {
             replicas: 1,
             map: map.stamp.map.name,
-            me: standing.incarnation,
+            me: map_state.incarnation,
             missing: map
                 .missing
                 .iter()
                 .map(|(_, member)| member.directory)
                 .collect(),
             process: view.me().map(Process::from),
-            maps_given_up: standing.maps_given_up,
+            maps_abandoned: map_state.maps_abandoned,
             staying: map
                 .members
                 .values()
                 .filter(|member| !member.is_leaving)
                 .count(),
-            sees_majority: 2 * live_voters > standing.voters.len(),
+            sees_majority: 2 * live_voters > map_state.voters.len(),
             awaits_leases: map.awaits_leases.is_some(),
             ..Self::default()
         };
@@ -126,14 +126,14 @@ impl Placement {
         let stable = map.members.iter().filter(|(node, joined)| {
             view.member(node).is_some_and(|member| {
                 let has_joined = joined.has_joined && member.generation == joined.process;
-                has_joined && member.takes_copies() && member.unstable.is_none()
+                has_joined && member.accepts_replicas() && member.unstable.is_none()
             })
         });
         let stable = stable.count();
         let is_replaceable = |member: &Member| stable >= usize::from(member.replicas);
         let intent_of = |member: &Member| {
-            if view.stands_aside(member) && is_replaceable(member) {
-                Intent::StandAside
+            if view.is_excluded(member) && is_replaceable(member) {
+                Intent::Excluded
             } else {
                 member.intent()
             }
@@ -149,7 +149,7 @@ impl Placement {
                 is_live: member.is_some(),
                 intent: member.map_or(Intent::Stay, intent_of),
                 has_disk: joined.has_disk,
-                had_copies: joined.had_copies,
+                had_replicas: joined.had_replicas,
             });
         }
         for (index, member) in view.members.iter().enumerate() {
@@ -169,11 +169,11 @@ impl Placement {
             // The nodes differ in `--replicas` during a rolling change of it. The highest value
             // counts.
             all.replicas = all.replicas.max(member.replicas.into());
-            if member.rejects_copies() {
+            if member.rejects_replicas() {
                 continue;
             }
             all.storing_peers += usize::from(member.id != view.me);
-            let is_still_needed = view.stands_aside(member) && !is_replaceable(member);
+            let is_still_needed = view.is_excluded(member) && !is_replaceable(member);
             if has_joined && (is_still_needed || (member.draining && !member.leaving)) {
                 all.draining.push(process);
             }
@@ -189,14 +189,16 @@ impl Placement {
 
     /// Returns the number of replicas that a message needs under this setting.
     pub fn min_copies(&self, setting: MinCopies) -> usize {
-        setting.in_force(self.staying, self.replicas)
+        setting.effective(self.staying, self.replicas)
     }
 
     /// Returns the ring's order of preference for a partition, among the nodes that have joined the
     /// map. Draining nodes come last, so that they keep a replica while too few other nodes live.
     /// The first `replicas` nodes should hold the partition.
     pub(super) fn preference(&self, view: &View, partition: PartitionId) -> Vec<Process> {
-        let joined = view.home(partition).filter(|index| self.has_joined[*index]);
+        let joined = view
+            .preference_indexes(partition)
+            .filter(|index| self.has_joined[*index]);
         let mut order: Vec<Process> = joined.map(|index| self.processes[index]).collect();
         if !order.is_empty() {
             order.extend(&self.draining);
@@ -232,7 +234,7 @@ impl Placement {
         let owner = owners.table[partition.get()].load(Ordering::Relaxed) & !1;
         match self.sorted.binary_search_by_key(&owner, |(key, _)| *key) {
             Ok(known) => Some(self.sorted[known].1),
-            Err(_) => view.home(partition).next(),
+            Err(_) => view.preference_indexes(partition).next(),
         }
     }
 }

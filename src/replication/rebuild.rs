@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use ringpost_chat::{CopyExtent, Millis, Offset, PartitionLog, Position, Process};
+use ringpost_chat::{Millis, Offset, PartitionLog, Position, Process, ReplicaExtent};
 use ringpost_cluster::map::{Entry, EntryChangeKind, Incarnation};
 
 use super::message::{Attempt, ReplicaMessage, Report};
@@ -49,7 +49,7 @@ impl QueryState {
 #[derive(Debug, Clone, Copy)]
 struct ReportedReplica<'a> {
     member: &'a IncarnationStatus,
-    extent: &'a CopyExtent,
+    extent: &'a ReplicaExtent,
     is_former: bool,
 }
 
@@ -137,13 +137,13 @@ impl Rebuild {
         };
         // Without a loss only a temporary replica's operations may be taken. Those of another
         // replica could contradict them.
-        let is_source = |incarnation| is_loss || entry.names(incarnation);
+        let is_source = |incarnation| is_loss || entry.lists(incarnation);
         if let Some(former) = local.former.as_mut().filter(|_| from_former) {
             // The present replica will be replaced by the former one, so the former one takes its
             // operations first.
             let is_taken = step.me.is_some_and(is_source) && is_continued(former, &own);
             if let Some(replica) = local.current.as_ref().filter(|_| is_taken) {
-                let retained: Vec<_> = replica.kept_after(former.end()).cloned().collect();
+                let retained: Vec<_> = replica.retained_after(former.end()).cloned().collect();
                 former.continue_with(step.now, replica.history(), &retained);
             }
             // After a loss the replicas are swapped only when the map has recorded it. Until then
@@ -281,13 +281,13 @@ impl Rebuild {
 
         // Rule 9: a complete replica and the operations of a temporary replica are the whole
         // partition.
-        let temp_replicas = reports.filter(|(member, _)| entry.names(member.incarnation));
+        let temp_replicas = reports.filter(|(member, _)| entry.lists(member.incarnation));
         let is_sufficient = |found: &ReportedReplica<'_>| {
             // A node that goes on from its former replica gives up its present one. If that is a
             // temporary replica, the former replica must reach up to this very temporary replica,
             // so that none of its operations is lost.
             let is_witness = |member: &IncarnationStatus| {
-                !entry.names(found.member.incarnation)
+                !entry.lists(found.member.incarnation)
                     || member.incarnation == found.member.incarnation
             };
             let mut temp_replicas = temp_replicas
@@ -312,7 +312,7 @@ impl Rebuild {
         let may_return =
             |member: &IncarnationStatus| entry.is_in_sync(member.incarnation) || is_awaited(member);
         let best = found.max_by_key(|found| (found.extent.rank(), is_own(found), !found.is_former));
-        let is_loss = entry.has_past || best.is_some();
+        let is_loss = entry.has_history || best.is_some();
         let awaits_directory = members
             .missing
             .iter()
@@ -330,22 +330,22 @@ impl Rebuild {
 /// Returns false for a member that is known to have no replica of a partition. This lets a new
 /// cluster begin without any queries.
 fn may_have_replica(entry: &Entry, member: &IncarnationStatus) -> bool {
-    entry.has_past || member.had_copies
+    entry.has_history || member.had_replicas
 }
 
 /// Returns true if a replica has all operations of the reported one, or can take them from it.
-fn reaches(extent: &CopyExtent, report: &Report) -> bool {
+fn reaches(extent: &ReplicaExtent, report: &Report) -> bool {
     let Some(other) = &report.current else {
         return false;
     };
     let can_take =
-        extent.history.is_prefix_of(&other.history) && report.kept_from <= extent.history.end();
+        extent.history.is_prefix_of(&other.history) && report.retained_from <= extent.history.end();
     can_take || other.history.is_prefix_of(&extent.history)
 }
 
 /// Returns true if the operations that the reported replica keeps continue this one.
 fn is_continued(replica: &PartitionLog, report: &Report) -> bool {
     let other = report.current.as_ref();
-    report.kept_from <= replica.end()
+    report.retained_from <= replica.end()
         && other.is_some_and(|other| replica.history().is_prefix_of(&other.history))
 }

@@ -5,7 +5,7 @@
 //! older data. Elasticsearch calls this *delayed allocation*.
 
 use ringpost_chat::{Millis, PartitionLog};
-use ringpost_cluster::map::{Entry, NamedCopy};
+use ringpost_cluster::map::{Entry, ListedReplica};
 use ringpost_cluster::ring::view::Intent;
 
 use super::step::{IncarnationStatus, Members};
@@ -55,7 +55,7 @@ impl RepairDelay {
         let expected = expected_back(members, entry);
         let delay = expected.iter().map(|member| delay_of(member)).max();
         *self = if members.now >= since + delay.unwrap_or(0)
-            || replica.kept_bytes() > RETAINED_BYTES_MAX
+            || replica.retained_bytes() > RETAINED_BYTES_MAX
         {
             Self::Elapsed
         } else if expected.iter().all(|member| member.intent.is_restart()) {
@@ -76,9 +76,9 @@ fn expected_back<'a>(members: &Members<'a>, entry: &Entry) -> Vec<&'a Incarnatio
     };
     // Fetch at once if a drain waits for this replica: it replaces the replica of a node that
     // leaves for good, or no node that stays has a complete replica.
-    let leaves = |replica: &NamedCopy| members.intent_of(replica.incarnation) == Intent::Leave;
+    let leaves = |replica: &ListedReplica| members.intent_of(replica.incarnation) == Intent::Leave;
     let is_awaited =
-        entry.named.iter().any(leaves) || members.eligible_owners(entry).next().is_none();
+        entry.listed.iter().any(leaves) || members.eligible_owners(entry).next().is_none();
     // Also fetch at once if this node is itself one that has come back, because it lacks little.
     if is_awaited || entry.has_former(&me.node) {
         return Vec::new();
@@ -87,7 +87,7 @@ fn expected_back<'a>(members: &Members<'a>, entry: &Entry) -> Vec<&'a Incarnatio
     // catches up. That node is expected back, too.
     let is_desired = members.desired().contains(&me.process);
     let is_away = |member: &&IncarnationStatus| {
-        let is_off_ring = member.intent.is_restart() || member.intent == Intent::StandAside;
+        let is_off_ring = member.intent.is_restart() || member.intent == Intent::Excluded;
         !member.is_live || is_off_ring || !is_desired
     };
     let incarnations = members.incarnations.iter();

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use ringpost_chat::{
-    Budget, Journal, KeptOperation, Millis, Offset, Operation, PartitionLog, Process,
+    Budget, Journal, Millis, Offset, Operation, PartitionLog, Process, RetainedOperation,
 };
 use ringpost_cluster::map::Entry;
 use ringpost_cluster::ring::PartitionId;
@@ -154,17 +154,17 @@ impl LocalReplicas {
             };
         };
         let mut bytes = 0;
-        let fits = |retained: &&KeptOperation| {
+        let fits = |retained: &&RetainedOperation| {
             let has_space = bytes <= bytes_max;
             bytes += retained.operation.size();
-            has_space && replica.kept_from() <= after
+            has_space && replica.retained_from() <= after
         };
         Report {
             attempt,
             current: Some(replica.extent.clone()),
-            kept_from: replica.kept_from(),
+            retained_from: replica.retained_from(),
             operations: replica
-                .kept_after(after)
+                .retained_after(after)
                 .take_while(fits)
                 .cloned()
                 .collect(),
@@ -218,7 +218,7 @@ impl LocalReplicas {
             return None;
         }
         if usable.is_none_or(|replica| is_behind && must_stay_complete(replica)) {
-            self.reset(now, follow.forgotten);
+            self.reset(now, follow.expired);
         }
         let replica = self.current.as_deref_mut()?;
         if replica.end() < *start {
@@ -229,11 +229,11 @@ impl LocalReplicas {
 
     /// Begins an empty replica. The best old replica stays until the new one is complete, in case
     /// all other replicas are lost before then.
-    fn reset(&mut self, now: Millis, forgotten: Offset) {
+    fn reset(&mut self, now: Millis, expired: Offset) {
         let mut new = self.new_replica(now);
         // An empty replica cannot have data that the owner's forgotten tombstones have removed, so
         // it has not missed them.
-        new.forgotten.offset = forgotten;
+        new.expired.offset = expired;
         self.repair_delay = RepairDelay::NotStarted;
         let old = self
             .current
@@ -379,8 +379,8 @@ impl LocalReplicas {
             }
             // No temporary replica is needed if the present replica keeps all operations that the
             // former one lacks. If there is none to ask, the former replica goes on with a gap.
-            if former.end() >= replica.kept_from()
-                || (temp_replica.is_none() && replica.keeps_all_after_gap())
+            if former.end() >= replica.retained_from()
+                || (temp_replica.is_none() && replica.retains_all_after_gap())
             {
                 return self.resume_from_former(step);
             }
@@ -522,11 +522,14 @@ impl LocalReplicas {
         };
         // The former replica needs only the operations before those that the present replica keeps.
         // All of them are committed.
-        let (before, needed) = (former.end(), replica.history().through(replica.kept_from()));
+        let (before, needed) = (
+            former.end(),
+            replica.history().through(replica.retained_from()),
+        );
         let other = report.current.as_ref().map(|other| &other.history);
         let is_same =
             other.is_some_and(|other| other.common(&needed) >= other.end().min(needed.end()));
-        if is_same && report.kept_from > before && replica.keeps_all_after_gap() {
+        if is_same && report.retained_from > before && replica.retains_all_after_gap() {
             // The temporary replica's list does not reach back to the former replica, so rule 9
             // could not use that, and it need not stay complete. Going on from it with a gap still
             // saves most of the transfer.
@@ -560,7 +563,7 @@ fn is_usable(replica: &PartitionLog, follow: &Follow) -> bool {
     let complete_through = replica.extent.complete_through;
     // A snapshot tells a replica of removals by their tombstones. That fails if the owner has
     // forgotten tombstones that the replica has missed.
-    let is_outdated = complete_through.max(replica.forgotten.offset) < follow.forgotten;
+    let is_outdated = complete_through.max(replica.expired.offset) < follow.expired;
     // After a loss the owner may have gone on from a replica with a gap. It may then lack data that
     // this replica has, and a snapshot of later changes would not make them equal.
     let known = replica.history().position(0).epoch;

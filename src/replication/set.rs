@@ -31,7 +31,7 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::{StreamKey, UserId};
 use ringpost_chat::{
     Budget, Consumer, Journal, Millis, Offset, Operation, PartitionLog, Position, Process,
-    Retention, SentMark,
+    Retention, SenderTombstone,
 };
 use ringpost_cluster::map::EntryChange;
 use ringpost_cluster::ring::{PartitionId, Partitions};
@@ -149,7 +149,7 @@ pub enum Effect<T> {
     Unresponsive(PartitionId, Process),
     /// Pass on these marks, which a partition has brought into the node's index, and apply them to
     /// all partitions.
-    SentMarks(Vec<SentMark>),
+    SenderTombstones(Vec<SenderTombstone>),
     /// Report events of the feed that their consumer will never get.
     EventsDropped(Consumer, StreamKey, usize),
     /// Look for a message in the archive, and give the answer to [`PartitionSet::targets`].
@@ -175,8 +175,8 @@ enum DiskWait {
 #[derive(Debug)]
 pub struct PartitionSet<T> {
     me: Process,
-    /// The value of [`ringpost_cluster::map::Standing::maps_given_up`] that the replicas belong to.
-    maps_given_up: u32,
+    /// The value of [`ringpost_cluster::map::MapState::maps_abandoned`] that the replicas belong to.
+    maps_abandoned: u32,
     partitions: Partitions,
     /// This shard has the partitions `first`, `first + step`, and so on.
     first: usize,
@@ -240,7 +240,7 @@ impl<T> PartitionSet<T> {
         let all = ids.map(|id| Partition::new(id, me, Arc::clone(budget)));
         Self {
             me,
-            maps_given_up: 0,
+            maps_abandoned: 0,
             partitions,
             first,
             step,
@@ -506,8 +506,8 @@ impl<T> PartitionSet<T> {
                 self.change(ctx, id, |machine, step| machine.set_process(step, me));
             }
         }
-        if self.maps_given_up < ctx.placement.maps_given_up {
-            self.maps_given_up = ctx.placement.maps_given_up;
+        if self.maps_abandoned < ctx.placement.maps_abandoned {
+            self.maps_abandoned = ctx.placement.maps_abandoned;
             for id in self.ids() {
                 self.change(ctx, id, Partition::leave_cluster);
             }
@@ -742,7 +742,7 @@ fn include_if(set: &mut BTreeSet<PartitionId>, partition: PartitionId, belongs: 
 
 /// Returns true if a replica has something that can become too old.
 fn can_age(replica: &PartitionLog) -> bool {
-    !replica.is_empty() || replica.has_past()
+    !replica.is_empty() || replica.has_history()
 }
 
 /// Returns the owner's replica and its last committed offset, if the partition accepts new

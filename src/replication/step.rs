@@ -37,7 +37,7 @@ pub struct IncarnationStatus {
     pub intent: Intent,
     pub has_disk: bool,
     /// It had replicas of partitions when it joined.
-    pub had_copies: bool,
+    pub had_replicas: bool,
 }
 
 /// The members and the ring's order for one partition, at one moment.

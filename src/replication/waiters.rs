@@ -26,7 +26,7 @@ impl<T> Waiter<T> {
     /// that needed a confirmation becomes `Busy`.
     pub(super) fn abandon(mut self) -> Output<T> {
         for (offset, outcome) in &mut self.outcomes {
-            let is_response = *outcome == Outcome::Done || outcome.is_lasting_rejection();
+            let is_response = *outcome == Outcome::Done || outcome.is_permanent_rejection();
             if self.round > 0 && *offset == 0 && is_response {
                 *outcome = Outcome::Busy;
             }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use ringpost_testkit::node::{run, runner_with_late_clock};
 use ringpost_testkit::{
-    Client, Cluster, Node, PATIENCE, Signal, View, holds_for, promised, wait_until, within,
+    Client, Cluster, Node, Signal, TIMEOUT, View, holds_for, scaled, wait_until, within,
 };
 
 /// Maximum time from the last node listening until all nodes see each other.
@@ -27,7 +27,7 @@ fn nodes_started_in_any_order_see_each_other_within_two_seconds() {
     for order in [vec![0, 1, 2], vec![2, 1, 0], vec![1, 4, 0, 3, 2]] {
         let mut cluster = Cluster::reserve(order.len());
         let listening = cluster.start_in_order(&order);
-        let remaining = promised(CONVERGENCE_TIME).saturating_sub(listening.elapsed());
+        let remaining = scaled(CONVERGENCE_TIME).saturating_sub(listening.elapsed());
         cluster.wait_agreed(remaining);
         println!("order {order:?}: agreed after {:?}", listening.elapsed());
     }
@@ -38,7 +38,7 @@ fn nodes_started_one_after_another_see_each_other_within_two_seconds() {
     let mut cluster = Cluster::reserve(3);
     for index in [1, 2, 0] {
         cluster.nodes[index].start();
-        let took = cluster.wait_agreed(promised(CONVERGENCE_TIME));
+        let took = cluster.wait_agreed(scaled(CONVERGENCE_TIME));
         println!("n{} joined in {took:?}", index + 1);
     }
 }
@@ -51,7 +51,7 @@ fn the_cluster_endpoint_describes_every_member() {
     for node in &cluster.nodes {
         let mut view = None;
         // On a busy machine, a member may briefly be suspect.
-        wait_until(PATIENCE, "every member is alive", || {
+        wait_until(TIMEOUT, "every member is alive", || {
             view = node.view();
             let alive = |view: &View| cluster.nodes.iter().all(|n| view.state(&n.id) == "alive");
             view.as_ref().is_some_and(alive)
@@ -90,13 +90,13 @@ fn a_killed_node_is_down_everywhere_within_five_seconds() {
     let mut cluster = Cluster::of(4, &[]);
     let users = cluster.users_of(1, "u", 20);
     cluster.nodes[1].signal(Signal::Kill);
-    let took = cluster.wait_down("n2", promised(DETECTION_TIME));
+    let took = cluster.wait_down("n2", scaled(DETECTION_TIME));
     println!("n2 was down everywhere {took:?} after kill -9");
-    cluster.wait_agreed(promised(Duration::from_secs(1)));
+    cluster.wait_agreed(scaled(Duration::from_secs(1)));
     for node in cluster.running() {
         let view = node.view().expect("the node responds");
         assert!(!view.on_ring("n2"), "{view:?}");
-        let log = node.log_with("n2 is down");
+        let log = node.wait_for_log("n2 is down");
         // Exclude the lines in which the coordinator cites the crash as its reason for an election.
         let reports = log.matches("n2 is down").count() - log.matches("n2 is down: n").count();
         assert_eq!(reports, 1, "{log}");
@@ -141,7 +141,7 @@ fn pause(paused: usize) -> (Duration, Option<&'static str>) {
     if changed.is_some() {
         return (took, Some("a view has changed after the pause"));
     }
-    cluster.wait_agreed(promised(Duration::from_secs(1)));
+    cluster.wait_agreed(scaled(Duration::from_secs(1)));
     (took, None)
 }
 
@@ -164,16 +164,16 @@ fn a_pause_of_one_second_changes_nothing() {
 fn a_terminated_node_is_off_the_ring_within_a_second_and_exits_with_0() {
     let mut cluster = Cluster::of(3, &[]);
     cluster.nodes[2].signal(Signal::Terminate);
-    let gone = wait_until(promised(LEAVE_TIME), "n3 is off every other ring", || {
+    let gone = wait_until(scaled(LEAVE_TIME), "n3 is off every other ring", || {
         cluster.nodes[..2]
             .iter()
             .all(|n| n.view().is_some_and(|v| !v.on_ring("n3")))
     });
     println!("n3 was off every ring {gone:?} after SIGTERM");
     // n3 has no clients, so its drain finishes immediately.
-    let status = cluster.nodes[2].wait_exit(promised(Duration::from_secs(5)));
+    let status = cluster.nodes[2].wait_exit(scaled(Duration::from_secs(5)));
     assert_eq!(status.code(), Some(0));
-    cluster.wait_agreed(promised(LEAVE_TIME));
+    cluster.wait_agreed(scaled(LEAVE_TIME));
 }
 
 #[test]
@@ -184,11 +184,11 @@ fn a_restarted_node_rejoins_immediately_with_a_new_generation() {
         let node = &mut cluster.nodes[1];
         node.signal(signal);
         if signal == Signal::Terminate {
-            node.wait_exit(PATIENCE);
+            node.wait_exit(TIMEOUT);
         }
         let ready = node.start();
         let newer = |node: &Node| node.view().and_then(|v| v.generation("n2")) > before;
-        let remaining = promised(REJOIN_TIME).saturating_sub(ready.elapsed());
+        let remaining = scaled(REJOIN_TIME).saturating_sub(ready.elapsed());
         wait_until(remaining, "all know n2's new generation", || {
             cluster.nodes.iter().all(newer) && cluster.agreed()
         });
@@ -213,11 +213,11 @@ fn a_cluster_name_mismatch_is_rejected_and_logged() {
     };
     let nodes = &cluster.nodes;
     wait_until(
-        promised(CONVERGENCE_TIME),
+        scaled(CONVERGENCE_TIME),
         "the blue nodes see each other",
         || sees(&nodes[0], 2) && sees(&nodes[1], 2),
     );
-    wait_until(PATIENCE, "a log line names both clusters", || {
+    wait_until(TIMEOUT, "a log line names both clusters", || {
         nodes.iter().any(|node| {
             let log = node.log_text();
             let mut lines = log.lines();
@@ -237,7 +237,7 @@ fn a_seed_may_be_a_host_name() {
         node.seeds.clone_from(&seed);
     }
     cluster.start_in_order(&[1, 0]);
-    cluster.wait_agreed(promised(CONVERGENCE_TIME));
+    cluster.wait_agreed(scaled(CONVERGENCE_TIME));
 }
 
 #[test]
@@ -255,7 +255,7 @@ fn unreachable_seeds_are_retried_and_members_need_not_be_seeds() {
             .all(|node| node.view().is_some_and(|view| view.members().count() <= 1))
     });
     let listening = cluster.nodes[2].start();
-    cluster.wait_agreed(promised(CONVERGENCE_TIME).saturating_sub(listening.elapsed()));
+    cluster.wait_agreed(scaled(CONVERGENCE_TIME).saturating_sub(listening.elapsed()));
     println!("agreed {:?} after the seed listened", listening.elapsed());
 }
 
@@ -303,7 +303,7 @@ fn a_node_is_not_ready_while_its_clock_is_days_behind() {
     cluster.nodes[2].runner = late;
     cluster.start_in_order(&[0, 1, 2]);
     let why = "clocks differ by more than a day";
-    wait_until(PATIENCE, "n3 reports its wrong clock", || {
+    wait_until(TIMEOUT, "n3 reports its wrong clock", || {
         cluster.nodes[2].get_admin("/readyz").text().contains(why)
     });
     // Longer than a node without peers waits before it starts serving alone.
@@ -319,12 +319,12 @@ fn a_node_is_not_ready_while_its_clock_is_days_behind() {
         },
     );
     for index in [0, 2] {
-        cluster.nodes[index].log_with("the clock of n3 is more than");
+        cluster.nodes[index].wait_for_log("the clock of n3 is more than");
     }
     cluster.nodes[2].signal(Signal::Kill);
     cluster.nodes[2].runner.clear();
     cluster.nodes[2].start();
-    cluster.wait_settled(2 * PATIENCE);
+    cluster.wait_settled(2 * TIMEOUT);
 }
 
 #[test]
@@ -334,9 +334,9 @@ fn the_older_of_two_processes_with_the_same_id_exits_and_both_log_it() {
     cluster.nodes[new].id = "n1".into();
     cluster.nodes[new].log.set_file_name("second-n1.log");
     cluster.nodes[new].start();
-    let status = cluster.nodes[0].wait_exit(PATIENCE);
+    let status = cluster.nodes[0].wait_exit(TIMEOUT);
     assert_eq!(status.code(), Some(1));
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     for (index, other, word) in [
         (0, new, "this one is exiting"),
         (new, 0, "started earlier and will exit"),
@@ -362,7 +362,7 @@ fn port_0_binds_and_advertises_a_free_port() {
     node.start();
     let ports = [node.listen, node.peer, node.admin].map(|a| a.port());
     assert!(!ports.contains(&0), "{ports:?}");
-    cluster.wait_agreed(promised(CONVERGENCE_TIME));
+    cluster.wait_agreed(scaled(CONVERGENCE_TIME));
     let view = cluster.nodes[0].view().expect("the node responds");
     let member = view.member("n2").expect("a listed node");
     assert_eq!(
@@ -378,7 +378,7 @@ fn a_draining_node_is_not_ready_and_exits_immediately_on_a_second_signal() {
     let user = cluster.user_of(1, "u");
     let (mut client, _) = Client::welcomed(&cluster.nodes[1].url(&user));
     cluster.nodes[1].signal(Signal::Terminate);
-    wait_until(promised(LEAVE_TIME), "others see that n2 drains", || {
+    wait_until(scaled(LEAVE_TIME), "others see that n2 drains", || {
         [0, 2].iter().all(|&index| {
             let view = cluster.nodes[index].view();
             view.is_some_and(|v| {
@@ -386,7 +386,7 @@ fn a_draining_node_is_not_ready_and_exits_immediately_on_a_second_signal() {
             })
         })
     });
-    wait_until(promised(LEAVE_TIME), "a draining node is not ready", || {
+    wait_until(scaled(LEAVE_TIME), "a draining node is not ready", || {
         cluster.nodes[1].get_admin("/readyz").status == 503
     });
     assert_eq!(cluster.nodes[1].get_admin("/healthz").status, 200);
@@ -396,7 +396,7 @@ fn a_draining_node_is_not_ready_and_exits_immediately_on_a_second_signal() {
     client.assert_quiet_and_alive();
     let second = Instant::now();
     cluster.nodes[1].signal(Signal::Terminate);
-    cluster.nodes[1].wait_exit(promised(Duration::from_secs(1)));
+    cluster.nodes[1].wait_exit(scaled(Duration::from_secs(1)));
     println!("n2 exited {:?} after the second signal", second.elapsed());
 }
 
@@ -408,13 +408,13 @@ fn a_node_becomes_ready_with_min_members_and_then_stays_ready() {
         let response = node.get_admin("/readyz");
         response.status == status && String::from_utf8_lossy(&response.body).contains(what)
     };
-    wait_until(PATIENCE, "the node waits for members", || {
+    wait_until(TIMEOUT, "the node waits for members", || {
         readyz_is(&cluster.nodes[0], 503, "--min-members")
     });
     cluster.start_in_order(&[2]);
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     cluster.nodes[1].signal(Signal::Kill);
-    cluster.wait_down("n2", promised(DETECTION_TIME));
+    cluster.wait_down("n2", scaled(DETECTION_TIME));
     assert!(readyz_is(&cluster.nodes[0], 200, ""), "no longer ready");
 }
 
@@ -524,7 +524,7 @@ fn a_crash_looping_node_does_not_stall_the_others() {
             cluster.nodes[0].signal(Signal::Kill);
             cluster.nodes[0].start();
             let before = served.load(Ordering::Relaxed);
-            wait_until(PATIENCE, "ten more clients are served", || {
+            wait_until(TIMEOUT, "ten more clients are served", || {
                 served.load(Ordering::Relaxed) >= before + 10
             });
         }
@@ -532,5 +532,5 @@ fn a_crash_looping_node_does_not_stall_the_others() {
         connects.join().expect("every client is served")
     });
     println!("the longest connect took {longest:?}");
-    assert!(longest < promised(CONNECT_TIME), "{longest:?}");
+    assert!(longest < scaled(CONNECT_TIME), "{longest:?}");
 }

@@ -6,8 +6,8 @@ use std::net::TcpListener;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use ringpost_testkit::namespaces::{NODES, Network, Way, directions_where};
-use ringpost_testkit::{Killed, PATIENCE, holds_for, promised, wait_until};
+use ringpost_testkit::namespaces::{Direction, NODES, Network, directions_where};
+use ringpost_testkit::{KillOnDrop, TIMEOUT, holds_for, scaled, wait_until};
 
 /// Maximum time from the end of a fault until all nodes see each other again.
 const HEAL_TIME: Duration = Duration::from_secs(10);
@@ -18,7 +18,7 @@ const DETECTION_TIME: Duration = Duration::from_secs(15);
 fn start() -> Option<Network> {
     let mut network = Network::create()?;
     network.start_nodes(|_| {});
-    wait_agreed(&network, PATIENCE);
+    wait_agreed(&network, TIMEOUT);
     Some(network)
 }
 
@@ -31,19 +31,19 @@ fn wait_agreed(network: &Network, deadline: Duration) -> Duration {
     )
 }
 
-fn all_directions() -> Vec<Way> {
+fn all_directions() -> Vec<Direction> {
     directions_where(NODES, |_, _| true)
 }
 
 /// The shape of a partition: the directions to cut, and which nodes must then see which as down.
 struct Shape {
     name: &'static str,
-    cut: Vec<Way>,
-    down: Vec<Way>,
+    cut: Vec<Direction>,
+    down: Vec<Direction>,
 }
 
 fn shapes() -> Vec<Shape> {
-    let both = |directions: &[Way]| -> Vec<Way> {
+    let both = |directions: &[Direction]| -> Vec<Direction> {
         directions
             .iter()
             .flat_map(|&(a, b)| [(a, b), (b, a)])
@@ -81,7 +81,7 @@ fn a_partition_of_any_shape_heals_within_ten_seconds() {
     for shape in shapes() {
         network.cut(&shape.cut);
         let what = format!("{} is noticed", shape.name);
-        let noticed = wait_until(promised(DETECTION_TIME), &what, || {
+        let noticed = wait_until(scaled(DETECTION_TIME), &what, || {
             shape
                 .down
                 .iter()
@@ -93,7 +93,7 @@ fn a_partition_of_any_shape_heals_within_ten_seconds() {
         });
         assert!(network.dropped() > 0, "no frame was dropped");
         network.heal();
-        let healed = wait_agreed(&network, promised(HEAL_TIME));
+        let healed = wait_agreed(&network, scaled(HEAL_TIME));
         println!(
             "{}: noticed after {noticed:?}, healed in {healed:?}",
             shape.name
@@ -117,7 +117,7 @@ fn a_broken_link_between_two_nodes_does_not_partition_a_cluster_of_three() {
         });
         assert!(network.dropped() > 0, "no frame was dropped");
         network.heal();
-        let healed = wait_agreed(&network, promised(HEAL_TIME));
+        let healed = wait_agreed(&network, scaled(HEAL_TIME));
         println!("{cut:?} dead: agreed again after {healed:?}");
     }
 }
@@ -127,7 +127,7 @@ fn views_agree_again_within_ten_seconds_after_heavy_loss() {
     let Some(network) = start() else {
         return;
     };
-    let one_way: Vec<Way> = vec![(0, 1), (0, 2)];
+    let one_way: Vec<Direction> = vec![(0, 1), (0, 2)];
     for (percent, directions) in [(20, all_directions()), (50, one_way)] {
         network.lose(percent, &directions);
         let start = Instant::now();
@@ -141,7 +141,7 @@ fn views_agree_again_within_ten_seconds_after_heavy_loss() {
         let dropped = network.dropped();
         assert!(dropped > 0, "no frame was dropped");
         network.heal();
-        let healed = wait_agreed(&network, promised(HEAL_TIME));
+        let healed = wait_agreed(&network, scaled(HEAL_TIME));
         println!(
             "{percent} % lost on {directions:?} ({dropped} frames): \
              agreed in {agreed} of {checks} checks, and again {healed:?} after healing"
@@ -165,7 +165,7 @@ fn namespaces_pass_and_drop_frames_as_configured() {
         .stdout(Stdio::null())
         .spawn()
         .expect("the server starts");
-    let _server = Killed(server);
+    let _server = KillOnDrop(server);
     let reaches = |from: usize| {
         let runner = network.runner(from);
         let script = "exec 3<>/dev/tcp/10.77.0.2/7 && echo hello >&3 && read -r -u 3 reply";
@@ -176,26 +176,24 @@ fn namespaces_pass_and_drop_frames_as_configured() {
             .status();
         status.expect("the command starts").success()
     };
-    wait_until(PATIENCE, "n1 reaches n2", || reaches(0));
-    wait_until(PATIENCE, "n3 reaches n2", || reaches(2));
+    wait_until(TIMEOUT, "n1 reaches n2", || reaches(0));
+    wait_until(TIMEOUT, "n3 reaches n2", || reaches(2));
     network.cut(&[(0, 1), (1, 0)]);
     assert!(!reaches(0), "n1 still reaches n2");
-    wait_until(PATIENCE, "n3 still reaches n2", || reaches(2));
+    wait_until(TIMEOUT, "n3 still reaches n2", || reaches(2));
     assert!(network.dropped() > 0, "no dropped frames are counted");
     network.cut(&[(1, 0)]);
     assert!(!reaches(0), "n1 reaches n2 without a return path");
     network.cut(&[(2, 1)]);
-    wait_until(PATIENCE, "n1 reaches n2 again", || reaches(0));
+    wait_until(TIMEOUT, "n1 reaches n2 again", || reaches(0));
     assert!(!reaches(2), "n3 still reaches n2");
     network.lose(50, &[(2, 1)]);
     // Each attempt takes up to 3 s and fails if too many of its frames are lost, so allow many.
-    wait_until(
-        12 * PATIENCE,
-        "half of the frames are lost, not all",
-        || reaches(2) && network.dropped() > 0,
-    );
+    wait_until(12 * TIMEOUT, "half of the frames are lost, not all", || {
+        reaches(2) && network.dropped() > 0
+    });
     network.heal();
-    wait_until(PATIENCE, "both reach n2 again", || reaches(0) && reaches(2));
+    wait_until(TIMEOUT, "both reach n2 again", || reaches(0) && reaches(2));
 }
 
 #[test]

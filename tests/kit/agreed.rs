@@ -7,8 +7,8 @@
 //! missing data directory once that directory no longer exists.
 //!
 //! A simulation reports every process start and exit, forwards the records that nodes submit, calls
-//! [`Agreed::step`] every 10 to 50 ms, and then hands each node its
-//! [`Agreed::standing`]. All times are simulated.
+//! [`ConsensusModel::step`] every 10 to 50 ms, and then hands each node its
+//! [`ConsensusModel::map_state`]. All times are simulated.
 //!
 //! Not modeled: two processes with the same `--id`, two clusters with the same name, voter zones,
 //! and a bootstrap that waits for missing directories. `tests/faults/operator` covers these with
@@ -20,8 +20,8 @@ use std::time::Duration;
 
 use ringpost_base::id::{Generation, NodeId};
 use ringpost_cluster::map::{
-    Applicant, Coordinator, ExclusiveResources, LEASE, MapChange, MapId, PartitionMap, Record,
-    Standing, Token,
+    Coordinator, ExclusiveResources, LEASE, MapChange, MapId, MapState, PartitionMap, Record,
+    Registration, Token,
 };
 use ringpost_cluster::ring::view::View;
 
@@ -38,7 +38,7 @@ const ELECTION_MIN: Duration = Duration::from_millis(400);
 const BOOTSTRAP_WAIT: Duration = Duration::from_secs(10);
 
 /// The model's window into the simulation. It is only queried about running nodes.
-pub trait Surroundings {
+pub trait Environment {
     /// Returns `false` while the node's process is paused.
     fn is_awake(&self, node: &NodeId) -> bool;
     /// Returns whether traffic from one node arrives at another.
@@ -53,7 +53,7 @@ pub trait Surroundings {
     clippy::large_enum_variant,
     reason = "most events are the large variant"
 )]
-pub enum News {
+pub enum ConsensusEvent {
     /// The node became the coordinator.
     Elected(NodeId),
     /// The coordinator submitted records, which may or may not be committed if it crashes now.
@@ -67,7 +67,7 @@ pub enum News {
     },
     /// A new generation of the map was bootstrapped. `is_exact` means that it retains every
     /// committed record, and is `false` for a cluster's first generation.
-    Founded {
+    Bootstrapped {
         map: Arc<PartitionMap>,
         is_exact: bool,
     },
@@ -76,12 +76,12 @@ pub enum News {
 /// Creates the registration for a process that listens on its node's usual address.
 ///
 /// `directory` identifies the data directory, and must change whenever the directory is lost or
-/// restored. If it is intact, set `inherited` to the previous process's [`Applicant::tokens`], and
-/// set `had_copies` if it contains replicas.
-pub fn applicant(node: &NodeId, process: Generation, directory: Option<u64>) -> Applicant {
+/// restored. If it is intact, set `inherited` to the previous process's [`Registration::tokens`], and
+/// set `had_replicas` if it contains replicas.
+pub fn registration(node: &NodeId, process: Generation, directory: Option<u64>) -> Registration {
     let name = node.as_str().bytes();
     let token = name.fold(process.0, |token, byte| mix(token) ^ u64::from(byte));
-    Applicant {
+    Registration {
         node: node.clone(),
         process,
         token: Token(token),
@@ -91,7 +91,7 @@ pub fn applicant(node: &NodeId, process: Generation, directory: Option<u64>) -> 
             directory,
         },
         has_disk: directory.is_some(),
-        had_copies: false,
+        had_replicas: false,
         is_leaving: false,
         has_drained: false,
     }
@@ -113,13 +113,13 @@ struct Voter {
 
 /// A running process.
 struct Node {
-    applicant: Applicant,
+    registration: Registration,
     voter: Voter,
     /// The simulated time at which the node's own clock reads zero.
     clock_zero: Duration,
-    standing: Standing,
+    map_state: MapState,
     /// The leader's in-flight response and its arrival time.
-    response: Option<(Duration, Standing)>,
+    response: Option<(Duration, MapState)>,
     polled_at: Option<Duration>,
     /// The process's latest membership record and when it was submitted.
     submitted: Option<(Record, Duration)>,
@@ -143,7 +143,7 @@ struct Submission {
 }
 
 /// The consensus state of one cluster.
-pub struct Agreed {
+pub struct ConsensusModel {
     /// When set, records are occasionally lost or duplicated, and records and responses are delayed
     /// by up to several seconds.
     pub is_unreliable: bool,
@@ -170,7 +170,7 @@ pub struct Agreed {
     submissions: Vec<Submission>,
 }
 
-impl Agreed {
+impl ConsensusModel {
     /// Creates a cluster with no processes and no map.
     pub fn new(seed: u64) -> Self {
         Self {
@@ -193,10 +193,13 @@ impl Agreed {
 
     /// Adds a process, which then joins on its own. `clock_zero` is the simulated time at which its
     /// `since_start` is zero.
-    pub fn start(&mut self, applicant: Applicant, clock_zero: Duration) {
-        let node = applicant.node.clone();
+    pub fn start(&mut self, registration: Registration, clock_zero: Duration) {
+        let node = registration.node.clone();
         self.stop(&node);
-        let log = applicant.resources.directory.unwrap_or(applicant.token.0);
+        let log = registration
+            .resources
+            .directory
+            .unwrap_or(registration.token.0);
         self.mounted.insert(node.clone(), log);
         let unmounted = self.unmounted.get(&node);
         let voter = Voter { node, log };
@@ -204,10 +207,10 @@ impl Agreed {
             old.node != voter.node || *old == voter || Some(&old.log) == unmounted
         });
         let node = Node {
-            applicant,
+            registration,
             voter,
             clock_zero,
-            standing: Standing::default(),
+            map_state: MapState::default(),
             response: None,
             polled_at: None,
             submitted: None,
@@ -217,21 +220,21 @@ impl Agreed {
 
     /// Stops a node's process, if any. Returns its registration, whose tokens the next process
     /// inherits if the directory is intact.
-    pub fn stop(&mut self, node: &NodeId) -> Option<Applicant> {
+    pub fn stop(&mut self, node: &NodeId) -> Option<Registration> {
         if self.coordinator() == Some(node) {
             self.depose();
         }
         let stopped = self.nodes.remove(node)?;
-        if !stopped.applicant.has_disk {
+        if !stopped.registration.has_disk {
             self.logs.remove(&stopped.voter);
         }
-        Some(stopped.applicant)
+        Some(stopped.registration)
     }
 
     /// Returns the registration of a running process. To leave permanently, set `is_leaving` and
     /// later `has_drained`.
-    pub fn applicant_mut(&mut self, node: &NodeId) -> Option<&mut Applicant> {
-        self.nodes.get_mut(node).map(|node| &mut node.applicant)
+    pub fn registration_mut(&mut self, node: &NodeId) -> Option<&mut Registration> {
+        self.nodes.get_mut(node).map(|node| &mut node.registration)
     }
 
     /// Submits a record on behalf of a node. The record is lost unless the node can reach the
@@ -241,7 +244,7 @@ impl Agreed {
         now: Duration,
         from: &NodeId,
         record: Record,
-        world: &impl Surroundings,
+        world: &impl Environment,
     ) {
         let leader = self.coordinator();
         if !leader.is_some_and(|leader| leader == from || world.reaches(from, leader)) {
@@ -288,20 +291,26 @@ impl Agreed {
 
     /// Returns a running process's current knowledge. The map is the same `Arc` while it is
     /// unchanged.
-    pub fn standing(&self, node: &NodeId) -> Option<&Standing> {
-        self.nodes.get(node).map(|node| &node.standing)
+    pub fn map_state(&self, node: &NodeId) -> Option<&MapState> {
+        self.nodes.get(node).map(|node| &node.map_state)
     }
 
     /// Returns whether a process has drained and has no membership record left to submit.
     pub fn has_left(&self, node: &NodeId) -> bool {
         self.nodes.get(node).is_some_and(|node| {
-            node.applicant.has_drained && node.applicant.next_record(&node.standing.map).is_none()
+            node.registration.has_drained
+                && node.registration.next_record(&node.map_state.map).is_none()
         })
     }
 
     /// Advances the model to `now`, which may update the map state of any node that is not paused.
     /// `unix_us` is the wall-clock time.
-    pub fn step(&mut self, now: Duration, unix_us: u64, world: &impl Surroundings) -> Vec<News> {
+    pub fn step(
+        &mut self,
+        now: Duration,
+        unix_us: u64,
+        world: &impl Environment,
+    ) -> Vec<ConsensusEvent> {
         let mut events = Vec::new();
         if self
             .coordinator()
@@ -341,7 +350,7 @@ impl Agreed {
     }
 
     /// Returns whether two nodes are running, not paused, and can reach each other.
-    fn are_connected(&self, one: &NodeId, other: &NodeId, world: &impl Surroundings) -> bool {
+    fn are_connected(&self, one: &NodeId, other: &NodeId, world: &impl Environment) -> bool {
         let is_active = |node| self.nodes.contains_key(node) && world.is_awake(node);
         is_active(one)
             && is_active(other)
@@ -354,19 +363,19 @@ impl Agreed {
     }
 
     /// Returns the voters that still have their logs and are connected to `node`.
-    fn reachable_voters(&self, node: &NodeId, world: &impl Surroundings) -> Vec<Voter> {
+    fn reachable_voters(&self, node: &NodeId, world: &impl Environment) -> Vec<Voter> {
         let is_reachable =
             |voter: &&Voter| self.is_running(voter) && self.are_connected(node, &voter.node, world);
         self.voters.iter().filter(is_reachable).cloned().collect()
     }
 
-    fn can_lead(&self, node: &NodeId, world: &impl Surroundings) -> bool {
+    fn can_lead(&self, node: &NodeId, world: &impl Environment) -> bool {
         let reachable_voters = self.reachable_voters(node, world);
         2 * reachable_voters.len() > self.voters.len()
             && reachable_voters.iter().any(|voter| voter.node == *node)
     }
 
-    fn elect(&mut self, now: Duration, world: &impl Surroundings) -> Option<News> {
+    fn elect(&mut self, now: Duration, world: &impl Environment) -> Option<ConsensusEvent> {
         let candidates = self.voters().filter(|node| self.can_lead(node, world));
         let mut candidates: Vec<NodeId> = candidates.cloned().collect();
         if candidates.is_empty() {
@@ -388,7 +397,7 @@ impl Agreed {
             leases: BTreeMap::new(),
             decided: None,
         });
-        Some(News::Elected(node))
+        Some(ConsensusEvent::Elected(node))
     }
 
     /// Returns the nodes connected to `initiator`, provided that they may bootstrap a new
@@ -396,7 +405,7 @@ impl Agreed {
     fn bootstrap_participants(
         &self,
         initiator: &NodeId,
-        world: &impl Surroundings,
+        world: &impl Environment,
     ) -> Option<Vec<NodeId>> {
         let all = self.nodes.keys();
         let participants = all.filter(|node| self.are_connected(initiator, node, world));
@@ -422,7 +431,7 @@ impl Agreed {
         logs.max_by_key(|log| log.stamp)
     }
 
-    fn try_bootstrap(&mut self, now: Duration, world: &impl Surroundings) -> Option<News> {
+    fn try_bootstrap(&mut self, now: Duration, world: &impl Environment) -> Option<ConsensusEvent> {
         let mut initiators = self.nodes.keys();
         let Some(participants) =
             initiators.find_map(|initiator| self.bootstrap_participants(initiator, world))
@@ -448,9 +457,9 @@ impl Agreed {
             name: self.below(u64::MAX),
         };
         self.map = Arc::new(match self.best_log(&participants) {
-            Some(_) if is_exact => self.map.refounded(id, true),
-            Some(best) => best.refounded(id, false),
-            None => PartitionMap::founded(id.name),
+            Some(_) if is_exact => self.map.next_generation(id, true),
+            Some(best) => best.next_generation(id, false),
+            None => PartitionMap::initial(id.name),
         });
         let voters = participants.iter().take(VOTERS_MAX);
         self.voters = voters.map(|node| self.nodes[node].voter.clone()).collect();
@@ -466,19 +475,19 @@ impl Agreed {
         }
         self.bootstrap_since = None;
         let map = Arc::clone(&self.map);
-        Some(News::Founded { map, is_exact })
+        Some(ConsensusEvent::Bootstrapped { map, is_exact })
     }
 
     /// Removes voters that are leaving or were replaced, and fills the vacancies with reachable
     /// members.
-    fn choose_voters(&mut self, leader: &NodeId, world: &impl Surroundings) {
+    fn choose_voters(&mut self, leader: &NodeId, world: &impl Environment) {
         let is_staying = |node: &NodeId| {
             let member = self.map.members.get(node);
             member.is_some_and(|member| !member.is_leaving)
         };
         let is_reachable = |node: &NodeId| self.are_connected(leader, node, world);
         let is_joining =
-            |node: &NodeId| is_reachable(node) && !self.nodes[node].applicant.is_leaving;
+            |node: &NodeId| is_reachable(node) && !self.nodes[node].registration.is_leaving;
         let is_replaced = |voter: &Voter| is_reachable(&voter.node) && !self.is_running(voter);
         let old = self.voters.iter().filter(|voter| !is_replaced(voter));
         let old = old.filter(|voter| is_staying(&voter.node) || is_joining(&voter.node));
@@ -507,8 +516,8 @@ impl Agreed {
         &mut self,
         now: Duration,
         leader: &NodeId,
-        world: &impl Surroundings,
-        events: &mut Vec<News>,
+        world: &impl Environment,
+        events: &mut Vec<ConsensusEvent>,
     ) {
         let mut reachable_voters = self.reachable_voters(leader, world);
         reachable_voters.sort_by_key(|voter| voter.node != *leader);
@@ -520,7 +529,7 @@ impl Agreed {
             for voter in &reachable_voters {
                 self.logs.insert(voter.clone(), Arc::clone(&self.map));
             }
-            events.push(News::Applied {
+            events.push(ConsensusEvent::Applied {
                 record,
                 change,
                 before,
@@ -529,7 +538,12 @@ impl Agreed {
         }
     }
 
-    fn decide(&mut self, now: Duration, unix_us: u64, world: &impl Surroundings) -> Option<News> {
+    fn decide(
+        &mut self,
+        now: Duration,
+        unix_us: u64,
+        world: &impl Environment,
+    ) -> Option<ConsensusEvent> {
         let is_waiting = self.submissions.iter().any(|next| next.is_decision);
         let leader = self.leader.as_mut().filter(|_| !is_waiting)?;
         let (view, index) = (world.view(&leader.node), self.map.stamp.index);
@@ -553,7 +567,7 @@ impl Agreed {
             unix_ms: unix_us / 1000,
         }));
         leader.decided = Some((now, index, view));
-        let event = (!records.is_empty()).then(|| News::Decided(leader.node.clone()));
+        let event = (!records.is_empty()).then(|| ConsensusEvent::Decided(leader.node.clone()));
         let due = now + self.delay();
         self.submissions
             .extend(records.into_iter().map(|record| Submission {
@@ -565,55 +579,55 @@ impl Agreed {
     }
 
     /// Delivers the leader's response if it has arrived, and polls the leader again when due.
-    fn poll(&mut self, now: Duration, id: &NodeId, world: &impl Surroundings) {
+    fn poll(&mut self, now: Duration, id: &NodeId, world: &impl Environment) {
         let leader = self.coordinator();
         let is_connected = leader.is_some_and(|leader| self.are_connected(id, leader, world));
         let arrival = now + self.delay();
         let node = self.nodes.get_mut(id).expect("the node is running");
-        if let Some((_, standing)) = node.response.take_if(|(arrival, _)| *arrival <= now) {
+        if let Some((_, map_state)) = node.response.take_if(|(arrival, _)| *arrival <= now) {
             let log = self.logs.entry(node.voter.clone()).or_default();
-            if log.stamp < standing.map.stamp {
-                *log = Arc::clone(&standing.map);
+            if log.stamp < map_state.map.stamp {
+                *log = Arc::clone(&map_state.map);
             }
-            node.standing = standing;
+            node.map_state = map_state;
         }
         let Some(leader) = self.leader.as_mut().filter(|_| is_connected) else {
-            node.standing.coordinator = None;
+            node.map_state.coordinator = None;
             return;
         };
         let mut voters: Vec<NodeId> = self.voters.iter().map(|voter| voter.node.clone()).collect();
         voters.sort();
-        let is_up_to_date = Arc::ptr_eq(&node.standing.map, &self.map)
-            && node.standing.coordinator.as_ref() == Some(&leader.node)
-            && node.standing.voters == voters
+        let is_up_to_date = Arc::ptr_eq(&node.map_state.map, &self.map)
+            && node.map_state.coordinator.as_ref() == Some(&leader.node)
+            && node.map_state.voters == voters
             && node
                 .polled_at
                 .is_some_and(|polled_at| now < polled_at + RENEW_INTERVAL);
         if is_up_to_date || node.response.is_some() {
             return;
         }
-        let incarnation = node.applicant.incarnation(&self.map);
+        let incarnation = node.registration.incarnation(&self.map);
         let mut lease_until = Duration::ZERO;
         if incarnation.is_some() {
             leader.leases.insert(id.clone(), now + LEASE);
             lease_until = (now + LEASE).saturating_sub(node.clock_zero);
         }
-        let standing = Standing {
+        let map_state = MapState {
             map: Arc::clone(&self.map),
             incarnation,
             lease_until,
             coordinator: Some(leader.node.clone()),
             voters,
-            ..Standing::default()
+            ..MapState::default()
         };
-        (node.response, node.polled_at) = (Some((arrival, standing)), Some(now));
+        (node.response, node.polled_at) = (Some((arrival, map_state)), Some(now));
     }
 
     /// Submits the process's join or leave record when due.
-    fn apply_for_membership(&mut self, now: Duration, id: &NodeId, world: &impl Surroundings) {
+    fn apply_for_membership(&mut self, now: Duration, id: &NodeId, world: &impl Environment) {
         let node = self.nodes.get_mut(id).expect("the node is running");
-        let record = node.applicant.next_record(&node.standing.map);
-        let Some(record) = record.filter(|_| node.standing.coordinator.is_some()) else {
+        let record = node.registration.next_record(&node.map_state.map);
+        let Some(record) = record.filter(|_| node.map_state.coordinator.is_some()) else {
             return;
         };
         let last = node.submitted.as_ref();

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::frames::{self, BINARY, CLOSE, CONTINUATION, PING, PONG, TEXT};
 use super::http::{self, Response};
-use super::wait::PATIENCE;
+use super::wait::TIMEOUT;
 
 /// The sample handshake key from RFC 6455, section 1.3, and its accept value.
 pub const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
@@ -67,10 +67,10 @@ impl Handshake {
             request += &format!("{name}: {value}\r\n");
         }
         request += "\r\n";
-        let mut stream = TcpStream::connect_timeout(&address, PATIENCE)?;
+        let mut stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_write_timeout(Some(TIMEOUT))?;
         stream.write_all(request.as_bytes())?;
         let (head, inbound) = http::read_response(&mut stream)?;
         if head.status != 101 {
@@ -89,7 +89,7 @@ impl Handshake {
             inbound,
             fragments: None,
             skipped: VecDeque::new(),
-            answers_pings: true,
+            replies_to_pings: true,
         }))
     }
 
@@ -136,7 +136,7 @@ pub struct Client {
     /// The server's 101 response.
     pub head: Response,
     /// Whether to reply to pings as they are read. Defaults to `true`.
-    pub answers_pings: bool,
+    pub replies_to_pings: bool,
     stream: TcpStream,
     inbound: Vec<u8>,
     /// Opcode and payload of a partially received message.
@@ -241,7 +241,7 @@ impl Client {
     fn on_frame(&mut self, frame: frames::Frame) -> Option<Event> {
         match frame.opcode {
             PING => {
-                if self.answers_pings {
+                if self.replies_to_pings {
                     let _ = self.try_send_frame(true, PONG, &frame.payload);
                 }
                 Some(Event::Ping(frame.payload))
@@ -318,7 +318,7 @@ impl Client {
     /// Returns the next message, asserting that its `type` is `kind`.
     #[track_caller]
     pub fn expect(&mut self, kind: &str) -> Value {
-        let message = self.recv_json(PATIENCE);
+        let message = self.recv_json(TIMEOUT);
         assert_eq!(message["type"], kind, "{}: {message}", self.url);
         message
     }
@@ -397,7 +397,7 @@ impl Client {
                     let payload = code.map(u16::to_be_bytes);
                     let payload = payload.as_ref().map_or(&[][..], |code| code);
                     let _ = self.try_send_frame(true, CLOSE, payload);
-                    let after = self.event(PATIENCE);
+                    let after = self.event(TIMEOUT);
                     assert!(
                         matches!(after, Some(Event::End(_))),
                         "{after:?} after a Close"
@@ -413,9 +413,9 @@ impl Client {
     #[track_caller]
     pub fn close(mut self) {
         self.send_frame(true, CLOSE, &1000_u16.to_be_bytes());
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
-            if let Some(Event::End(_)) = self.event(PATIENCE) {
+            if let Some(Event::End(_)) = self.event(TIMEOUT) {
                 return;
             }
         }

@@ -21,7 +21,7 @@ use serde_json::Value;
 
 use super::node::{Node, Signal};
 use super::view::{View, agree};
-use super::wait::{PATIENCE, Turn, turn, wait_until, within};
+use super::wait::{ClusterPermit, TIMEOUT, cluster_permit, wait_until, within};
 
 /// Number of clusters created so far, used to name their directories.
 static CLUSTERS: AtomicUsize = AtomicUsize::new(0);
@@ -32,7 +32,7 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     pub directory: PathBuf,
     pub ip: IpAddr,
-    _turn: Turn,
+    _permit: ClusterPermit,
 }
 
 impl Cluster {
@@ -43,13 +43,13 @@ impl Cluster {
 
     /// Like [`Self::reserve`], on the given address.
     pub fn reserve_at(ip: IpAddr, count: usize) -> Self {
-        let turn = turn();
+        let cluster_permit = cluster_permit();
         let directory = log_directory();
         let mut cluster = Self {
             nodes: Vec::new(),
             directory,
             ip,
-            _turn: turn,
+            _permit: cluster_permit,
         };
         for _ in 0..count {
             cluster.add();
@@ -126,7 +126,7 @@ impl Cluster {
     #[track_caller]
     pub fn started(mut self) -> Self {
         self.start_in_order(&self.all());
-        self.wait_settled(3 * PATIENCE);
+        self.wait_settled(3 * TIMEOUT);
         self
     }
 
@@ -146,7 +146,7 @@ impl Cluster {
             .collect();
         let times = ready
             .iter()
-            .map(|(index, lines)| self.nodes[*index].take_ready(lines, PATIENCE));
+            .map(|(index, lines)| self.nodes[*index].take_ready(lines, TIMEOUT));
         times.max().expect("at least one node")
     }
 
@@ -397,6 +397,7 @@ pub fn embedded_configs(count: usize) -> Vec<Config> {
         let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         (config.listen, config.peer_listen, config.admin_listen) = (any, *peer, any);
         config.insecure_users = true;
+        config.partition_bits = crate::node::partition_bits();
         config.repair_after = Some(Duration::ZERO);
         // Tests send as fast as they can, so disable load shedding.
         config.limits.overload_delay = Duration::ZERO;

@@ -54,11 +54,11 @@ pub use cluster::Cluster;
 pub use http::Response;
 pub use metrics::Metrics;
 pub use node::{Node, Signal};
-pub use process::Killed;
+pub use process::KillOnDrop;
 pub use random::Rng;
 pub use stored::Position;
 pub use view::View;
-pub use wait::{PATIENCE, Turn, holds_for, promised, turn, wait_until, within};
+pub use wait::{ClusterPermit, TIMEOUT, cluster_permit, holds_for, scaled, wait_until, within};
 
 /// Returns the repository root.
 pub fn repository_root() -> &'static Path {
@@ -102,15 +102,18 @@ pub fn background_runtime() -> Runtime {
 
 /// Returns whether a test whose prerequisites are missing must fail rather than be skipped
 /// (`RINGPOST_INSIST=1`).
-pub fn insisting() -> bool {
+pub fn is_skipping_forbidden() -> bool {
     std::env::var("RINGPOST_INSIST").is_ok_and(|value| value == "1")
 }
 
 /// Reports that the current test is skipped.
 ///
 /// # Panics
-/// If skipping is forbidden (see [`insisting`]).
+/// If skipping is forbidden (see [`is_skipping_forbidden`]).
 pub fn skipped(reason: &str) {
-    assert!(!insisting(), "this test must not be skipped: {reason}");
+    assert!(
+        !is_skipping_forbidden(),
+        "this test must not be skipped: {reason}"
+    );
     println!("skipped: {reason}");
 }

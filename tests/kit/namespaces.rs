@@ -34,7 +34,7 @@ pub struct Network {
 }
 
 /// The direction from one node to another, as `(from, to)` indexes.
-pub type Way = (usize, usize);
+pub type Direction = (usize, usize);
 
 impl Network {
     /// Returns the reason why namespaces are unavailable on this machine, if they are.
@@ -135,7 +135,7 @@ impl Network {
     }
 
     /// Drops every frame in the given directions, replacing any previous faults.
-    pub fn cut(&self, directions: &[Way]) {
+    pub fn cut(&self, directions: &[Direction]) {
         self.heal();
         for direction in directions {
             self.drop_on(*direction, "");
@@ -144,14 +144,14 @@ impl Network {
 
     /// Randomly drops a percentage of the frames in the given directions, replacing any previous
     /// faults.
-    pub fn lose(&self, percent: u32, directions: &[Way]) {
+    pub fn lose(&self, percent: u32, directions: &[Direction]) {
         self.heal();
         for direction in directions {
             self.drop_on(*direction, &format!("numgen random mod 100 < {percent}"));
         }
     }
 
-    fn drop_on(&self, (from, to): Way, condition: &str) {
+    fn drop_on(&self, (from, to): Direction, condition: &str) {
         let (from, to) = (port(from), port(to));
         self.nft(&format!(
             "add rule bridge faults forward iifname {from} oifname {to} {condition} counter drop"
@@ -242,7 +242,7 @@ impl Network {
     }
 
     /// Returns whether node `observer` considers node `target` down.
-    pub fn sees_down(&self, (observer, target): Way) -> bool {
+    pub fn sees_down(&self, (observer, target): Direction) -> bool {
         self.view(observer)
             .is_some_and(|view| view.state(IDS[target]) == "down")
     }
@@ -264,7 +264,7 @@ impl Drop for Network {
 }
 
 /// Returns every direction between two of `count` nodes for which `filter(from, to)` is true.
-pub fn directions_where(count: usize, filter: impl Fn(usize, usize) -> bool) -> Vec<Way> {
+pub fn directions_where(count: usize, filter: impl Fn(usize, usize) -> bool) -> Vec<Direction> {
     (0..count)
         .flat_map(|from| (0..count).map(move |to| (from, to)))
         .filter(|&(from, to)| from != to && filter(from, to))

@@ -17,8 +17,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use super::namespaces::Way;
-use super::{Cluster, PATIENCE};
+use super::namespaces::Direction;
+use super::{Cluster, TIMEOUT};
 
 /// What happens to both existing and new connections in a broken direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub enum Fault {
 struct State {
     /// Node index by process ID.
     nodes: HashMap<u32, usize>,
-    faults: HashMap<Way, Fault>,
+    faults: HashMap<Direction, Fault>,
     latency: Duration,
     /// Total bytes forwarded.
     bytes: AtomicU64,
@@ -83,7 +83,7 @@ impl Network {
 
     /// Starts the given nodes and registers their processes with the proxies.
     pub fn start(&self, cluster: &mut Cluster, nodes: &[usize]) {
-        self.start_within(cluster, nodes, PATIENCE);
+        self.start_within(cluster, nodes, TIMEOUT);
     }
 
     /// Like [`Self::start`], with a custom deadline for nodes that load a large data directory.
@@ -111,7 +111,7 @@ impl Network {
     }
 
     /// Breaks connections opened in the given directions, replacing any previous faults.
-    pub fn cut(&self, fault: Fault, directions: &[Way]) {
+    pub fn cut(&self, fault: Fault, directions: &[Direction]) {
         let faults = directions
             .iter()
             .map(|direction| (*direction, fault))
@@ -172,7 +172,7 @@ async fn forward(
 async fn pump(
     mut from: ReadHalf<'_>,
     mut to: WriteHalf<'_>,
-    direction: Way,
+    direction: Direction,
     latency: Duration,
     mut state: watch::Receiver<State>,
 ) -> std::io::Result<()> {
@@ -198,7 +198,7 @@ async fn pump(
     }
 }
 
-async fn wait_while_stalled(state: &mut watch::Receiver<State>, direction: Way) {
+async fn wait_while_stalled(state: &mut watch::Receiver<State>, direction: Direction) {
     // An error means that the network is shutting down.
     let _ = state
         .wait_for(|state| state.faults.get(&direction) != Some(&Fault::Stall))

@@ -10,11 +10,12 @@ use std::sync::{LazyLock, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use ringpost_cluster::ring::Partitions;
 use serde_json::Value;
 
 use super::metrics::Metrics;
 use super::view::View;
-use super::wait::{PATIENCE, promised, wait_until};
+use super::wait::{TIMEOUT, scaled, wait_until};
 use super::{http, process};
 
 /// Returns the path of the `ringpost` binary that Cargo built for the running test or benchmark.
@@ -24,9 +25,23 @@ pub fn built_binary() -> &'static str {
     &PATH
 }
 
+/// Returns log2 of the partition count for test nodes, or `None` for the default.
+///
+/// Three unoptimized nodes need about 8 s of CPU time to bootstrap 4,096 partitions, so they get
+/// 256. Optimized tests use the real count.
+pub fn partition_bits() -> Option<u8> {
+    let is_unoptimized = cfg!(debug_assertions) && std::env::var_os("RINGPOST_BIN").is_none();
+    is_unoptimized.then_some(8)
+}
+
+/// Returns the partitions of test nodes.
+pub fn partitions() -> Partitions {
+    partition_bits().map_or(Partitions::DEFAULT, Partitions)
+}
+
 /// Returns the binary that nodes run: `RINGPOST_BIN` if set, otherwise [`built_binary`]. The
 /// override lets a quickly built benchmark measure the release artifact.
-pub fn program() -> String {
+pub fn binary() -> String {
     std::env::var("RINGPOST_BIN").unwrap_or_else(|_| built_binary().to_owned())
 }
 
@@ -69,7 +84,7 @@ pub struct Node {
     /// A command prefix that wraps the node, such as `ip netns exec …`.
     pub runner: Vec<String>,
     /// Path of the binary to run.
-    pub program: String,
+    pub binary: String,
     pub log: PathBuf,
     child: Option<Child>,
 }
@@ -93,7 +108,7 @@ impl Node {
                 ("RINGPOST_REPAIR_AFTER", "0s".to_owned()),
             ],
             runner: Vec::new(),
-            program: program(),
+            binary: binary(),
             log: directory.join(format!("{id}.log")),
             child: None,
         }
@@ -101,7 +116,7 @@ impl Node {
 
     /// Builds the `ringpost serve` command.
     pub fn command(&self) -> Command {
-        let mut words = self.runner.iter().chain([&self.program]);
+        let mut words = self.runner.iter().chain([&self.binary]);
         let mut command = Command::new(words.next().expect("the command line has a program"));
         command.args(words).args(["serve", "--id", &self.id]);
         command.args(["--listen", &self.listen.to_string()]);
@@ -113,6 +128,9 @@ impl Node {
         }
         command.args(&self.args);
         clean_environment(&mut command);
+        if let Some(bits) = partition_bits() {
+            command.env("RINGPOST_TEST_PARTITION_BITS", bits.to_string());
+        }
         command.envs(self.env.clone());
         // Nodes must ignore proxy variables. If they did not, this dead proxy would fail every test
         // that involves a backend or an identity provider.
@@ -124,10 +142,10 @@ impl Node {
     /// Starts the process and waits for its ready line. Returns when that line arrived.
     ///
     /// # Panics
-    /// If no valid ready line arrives within [`PATIENCE`].
+    /// If no valid ready line arrives within [`TIMEOUT`].
     #[track_caller]
     pub fn start(&mut self) -> Instant {
-        self.start_within(PATIENCE)
+        self.start_within(TIMEOUT)
     }
 
     /// Like [`Self::start`], with a custom deadline for nodes that load a large data directory.
@@ -198,7 +216,7 @@ impl Node {
         }
         if signal == Signal::Stop {
             let pid = self.pid();
-            wait_until(PATIENCE, "all threads of the node have stopped", || {
+            wait_until(TIMEOUT, "all threads of the node have stopped", || {
                 process::has_stopped(pid)
             });
         }
@@ -263,7 +281,7 @@ impl Node {
     #[track_caller]
     pub fn wait_ready(&self) {
         let what = format!("{} is ready", self.id);
-        wait_until(promised(3 * PATIENCE), &what, || {
+        wait_until(scaled(3 * TIMEOUT), &what, || {
             self.get_admin("/readyz").status == 200
         });
     }
@@ -272,7 +290,7 @@ impl Node {
     #[track_caller]
     pub fn wait_cut_off(&self) {
         let what = format!("{} has no quorum", self.id);
-        wait_until(promised(3 * PATIENCE), &what, || {
+        wait_until(scaled(3 * TIMEOUT), &what, || {
             let ready = self.get_admin("/readyz");
             ready.status == 503 && ready.text().contains("no majority")
         });
@@ -301,7 +319,7 @@ impl Node {
 
     /// Like [`Self::metric`], for fractional values.
     #[track_caller]
-    pub fn reading(&self, name: &str) -> f64 {
+    pub fn metric_f64(&self, name: &str) -> f64 {
         self.sample(name)
     }
 
@@ -340,9 +358,9 @@ impl Node {
     /// Waits until the log contains `text`, and returns the whole log. A log line can lag behind
     /// the event that it describes.
     #[track_caller]
-    pub fn log_with(&self, text: &str) -> String {
+    pub fn wait_for_log(&self, text: &str) -> String {
         let what = format!("{} logs {text:?}", self.id);
-        wait_until(PATIENCE, &what, || self.log_text().contains(text));
+        wait_until(TIMEOUT, &what, || self.log_text().contains(text));
         self.log_text()
     }
 
@@ -423,8 +441,8 @@ fn address(value: &Value) -> SocketAddr {
 
 /// Deletes the data directory of a running node, retrying if the node creates a file concurrently.
 #[track_caller]
-pub fn remove_in_use(directory: &Path) {
-    super::wait_until(super::PATIENCE, "the directory is removed", || {
+pub fn remove_live_data_dir(directory: &Path) {
+    super::wait_until(super::TIMEOUT, "the directory is removed", || {
         fs::remove_dir_all(directory).is_ok()
     });
 }

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::{ChildStdout, Command, Stdio};
 
 use super::cluster::free_addresses;
-use super::{Cluster, Killed, PATIENCE, skipped, wait_until};
+use super::{Cluster, KillOnDrop, TIMEOUT, skipped, wait_until};
 
 /// Password of the database user `app`.
 pub const PASSWORD: &str = "s3cret-of-the-database";
@@ -37,7 +37,7 @@ fn bin_dir() -> Option<PathBuf> {
 impl Postgres {
     /// Initializes a stopped database on the cluster's IP address. Skips the test if PostgreSQL is
     /// not installed.
-    pub fn beside(cluster: &Cluster) -> Option<Self> {
+    pub fn for_cluster(cluster: &Cluster) -> Option<Self> {
         let Some(bin_dir) = bin_dir() else {
             skipped("PostgreSQL is not installed");
             return None;
@@ -109,7 +109,7 @@ impl Postgres {
     }
 
     /// Takes a base backup, which stands for a standby that stops replicating at this point.
-    pub fn take_copy(&self) {
+    pub fn take_base_backup(&self) {
         let url = self.url();
         self.run(&format!(
             "pg_basebackup --no-sync --checkpoint=fast --pgdata=copy --dbname={url}"
@@ -117,7 +117,7 @@ impl Postgres {
     }
 
     /// Crashes the server, and starts the base backup in its place as a standby.
-    pub fn fall_back_to_copy(&self) {
+    pub fn restore_base_backup(&self) {
         self.crash();
         let data = self.directory.join("data");
         fs::remove_dir_all(&data).expect("the files are ours");
@@ -133,7 +133,7 @@ impl Postgres {
 
     /// Starts `pgbouncer` in transaction mode with a single server connection, and returns the
     /// process and its URL. Skips the test if it is not installed.
-    pub fn pooler(&self) -> Option<(Killed, String)> {
+    pub fn pooler(&self) -> Option<(KillOnDrop, String)> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let directories = std::env::split_paths(&path).chain(["/usr/sbin".into()]);
         let mut candidates = directories.map(|directory| directory.join("pgbouncer"));
@@ -151,8 +151,8 @@ impl Postgres {
         );
         self.write("pooler.ini", &settings);
         let mut command = self.command(&format!("{} --quiet pooler.ini", program.display()));
-        let pooler = Killed(command.spawn().expect("the pooler starts"));
-        wait_until(PATIENCE, "the pooler listens", || {
+        let pooler = KillOnDrop(command.spawn().expect("the pooler starts"));
+        wait_until(TIMEOUT, "the pooler listens", || {
             TcpStream::connect(address).is_ok()
         });
         Some((pooler, format!("postgres://app@{address}/postgres")))
@@ -185,7 +185,7 @@ impl Postgres {
         let mut command = Command::new(self.bin_dir.join("psql"));
         command.args(["-XAtq", "--set=ON_ERROR_STOP=1", url]);
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let mut process = Killed(child.expect("psql starts"));
+        let mut process = KillOnDrop(child.expect("psql starts"));
         let output = BufReader::new(process.0.stdout.take().expect("a pipe"));
         Psql { process, output }
     }
@@ -208,7 +208,7 @@ pub fn with_url(cluster: Cluster, url: &str) -> Cluster {
 
 /// A `psql` session.
 pub struct Psql {
-    process: Killed,
+    process: KillOnDrop,
     output: BufReader<ChildStdout>,
 }
 
@@ -233,7 +233,7 @@ impl Psql {
     /// Waits until a statement returns exactly `rows`.
     #[track_caller]
     pub fn wait_for(&mut self, statement: &str, rows: &[&str]) {
-        super::wait::within(6 * PATIENCE, || self.run(statement) == rows);
+        super::wait::within(6 * TIMEOUT, || self.run(statement) == rows);
         assert_eq!(self.run(statement), rows);
     }
 
@@ -250,7 +250,7 @@ impl Psql {
     pub fn wait_sent(&mut self) {
         let remaining = "SELECT id FROM ringpost_outbox \
                          UNION ALL SELECT id FROM ringpost_outbox_waiting LIMIT 1";
-        wait_until(6 * PATIENCE, "the outbox is empty", || {
+        wait_until(6 * TIMEOUT, "the outbox is empty", || {
             self.run(remaining).is_empty()
         });
     }
@@ -260,7 +260,7 @@ impl Psql {
 #[track_caller]
 pub fn relay_of(cluster: &Cluster) -> usize {
     let mut relay = None;
-    wait_until(3 * PATIENCE, "a node relays the outbox", || {
+    wait_until(3 * TIMEOUT, "a node relays the outbox", || {
         let mut nodes = cluster.nodes.iter();
         relay = nodes.position(|node| {
             node.is_started() && node.metric("ringpost_postgres_outbox_relay") == 1
@@ -274,7 +274,7 @@ pub fn relay_of(cluster: &Cluster) -> usize {
 /// installed.
 pub fn with_outbox(count: usize, args: &[&str]) -> Option<(Cluster, Postgres)> {
     let cluster = Cluster::reserve(count).with(args);
-    let database = Postgres::beside(&cluster)?;
+    let database = Postgres::for_cluster(&cluster)?;
     database.start();
     let cluster = database.as_outbox_of(cluster, "disable").started();
     relay_of(&cluster);
@@ -284,7 +284,7 @@ pub fn with_outbox(count: usize, args: &[&str]) -> Option<(Cluster, Postgres)> {
 /// Starts a database, and then the cluster with `--archive`. Skips the test if PostgreSQL is not
 /// installed.
 pub fn with_archive(cluster: Cluster) -> Option<(Cluster, Postgres)> {
-    let database = Postgres::beside(&cluster)?;
+    let database = Postgres::for_cluster(&cluster)?;
     database.start();
     let cluster = database
         .as_database_of(cluster.with(&["--archive"]), "disable")
@@ -299,10 +299,10 @@ pub fn with_archive(cluster: Cluster) -> Option<(Cluster, Postgres)> {
 #[track_caller]
 pub fn wait_archived(cluster: &Cluster) {
     let mut was_empty = false;
-    wait_until(6 * PATIENCE, "the archive has caught up", || {
+    wait_until(6 * TIMEOUT, "the archive has caught up", || {
         let is_empty = cluster
             .running()
-            .all(|node| node.reading("ringpost_archive_lag_seconds") <= 0.0);
+            .all(|node| node.metric_f64("ringpost_archive_lag_seconds") <= 0.0);
         // Require two readings in a row, because an event reports no lag during its first
         // millisecond.
         std::mem::replace(&mut was_empty, is_empty) && is_empty

@@ -7,13 +7,13 @@ use std::sync::mpsc;
 use std::time::Duration;
 use std::{iter, thread};
 
-use super::wait::PATIENCE;
+use super::wait::TIMEOUT;
 
 /// A child process that is killed and reaped on drop.
 #[derive(Debug)]
-pub struct Killed(pub Child);
+pub struct KillOnDrop(pub Child);
 
-impl Drop for Killed {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -30,7 +30,7 @@ pub fn lines(output: impl Read + Send + 'static) -> impl Iterator<Item = String>
             }
         }
     });
-    iter::from_fn(move || receiver.recv_timeout(3 * PATIENCE).ok())
+    iter::from_fn(move || receiver.recv_timeout(3 * TIMEOUT).ok())
 }
 
 /// Reads the first line of `output` and closes it. Returns an empty string after 30 s of silence.
@@ -41,7 +41,7 @@ pub fn first_line(output: impl Read + Send + 'static) -> String {
         let read = BufReader::new(output).read_line(&mut line);
         let _ = sender.send(read.map(|_| line));
     });
-    let line = receiver.recv_timeout(3 * PATIENCE);
+    let line = receiver.recv_timeout(3 * TIMEOUT);
     line.ok().and_then(Result::ok).unwrap_or_default()
 }
 

@@ -11,7 +11,7 @@ use crate::client::{ACCEPT, KEY, is_timeout};
 pub use crate::frames::{BINARY, CLOSE, CONTINUATION, PING, PONG, TEXT};
 
 /// Deadline for any server response. A debug build on a busy machine is slow to echo megabytes.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An outgoing frame. By default it is final, masked, and uses the shortest length encoding.
 #[derive(Debug, Clone)]
@@ -203,9 +203,9 @@ impl RawWs {
             .to_socket_addrs()?
             .next()
             .ok_or_else(|| other("the address does not resolve"))?;
-        let stream = TcpStream::connect_timeout(&to, PATIENCE)?;
+        let stream = TcpStream::connect_timeout(&to, TIMEOUT)?;
         stream.set_nodelay(true)?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_write_timeout(Some(TIMEOUT))?;
         let mut client = Self {
             stream,
             received: Vec::new(),
@@ -226,7 +226,7 @@ impl RawWs {
     }
 
     fn read_response_head(&mut self) -> io::Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let end = loop {
             if let Some(at) = self
                 .received
@@ -245,14 +245,14 @@ impl RawWs {
         if !status.starts_with("HTTP/1.1 101 ") {
             return Err(other(&format!("unexpected handshake response {status:?}")));
         }
-        if self.response_field("sec-websocket-accept") != Some(ACCEPT) {
+        if self.response_header("sec-websocket-accept") != Some(ACCEPT) {
             return Err(other("Sec-WebSocket-Accept is missing or wrong"));
         }
         Ok(())
     }
 
     /// Returns a header from the handshake response.
-    pub fn response_field(&self, name: &str) -> Option<&str> {
+    pub fn response_header(&self, name: &str) -> Option<&str> {
         self.response_head.lines().find_map(|line| {
             let (field, value) = line.split_once(':')?;
             field
@@ -287,13 +287,13 @@ impl RawWs {
         self.stream.shutdown(Shutdown::Write)
     }
 
-    /// Returns the next frame, or `None` at EOF. Waits for up to [`PATIENCE`].
+    /// Returns the next frame, or `None` at EOF. Waits for up to [`TIMEOUT`].
     ///
     /// # Errors
     /// Fails with [`ErrorKind::TimedOut`], with [`ErrorKind::UnexpectedEof`] on a truncated frame,
     /// or with another I/O error.
     pub fn read_frame(&mut self) -> io::Result<Option<ServerFrame>> {
-        self.read_frame_within(PATIENCE)
+        self.read_frame_within(TIMEOUT)
     }
 
     /// Like [`Self::read_frame`], with a custom timeout.

@@ -33,7 +33,7 @@ fn forbid_other_fields(schema: &mut Value) {
 
 /// Asserts that a webhook or callback request body conforms to `api/webhooks.json`.
 #[track_caller]
-pub fn assert_post_is_described(body: &Value) {
+pub fn assert_matches_webhook_schema(body: &Value) {
     static POSTS: LazyLock<Validator> = LazyLock::new(|| {
         let root = serde_json::from_str(include_str!("../../api/webhooks.json"));
         let kinds = ["Events", "Question"]

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::client::{Client, outcome};
 
 /// Deadline for a receipt, long enough to cover a failover.
-pub const RECEIPT: Duration = Duration::from_secs(20);
+pub const RECEIPT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Builds a `send` request for a stored message. `body` is inserted verbatim.
 pub fn stored_text(user: &str, id: &str, body: &str) -> String {
@@ -65,7 +65,7 @@ impl Client {
     #[track_caller]
     pub fn store(&mut self, user: &str, id: &str, body: &str) -> Value {
         self.send_stored(user, id, body);
-        self.reply_to(id, RECEIPT)
+        self.reply_to(id, RECEIPT_TIMEOUT)
     }
 
     /// Sends a stored message, asserts that it is accepted, and returns the receipt's `copies`.

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 /// Default deadline for conditions that have no documented time limit. It allows for a busy
 /// machine.
-pub const PATIENCE: Duration = Duration::from_secs(10);
+pub const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Scales a documented time limit by `RINGPOST_TEST_SLACK`, which gives slow or shared machines
 /// more time.
 ///
 /// # Panics
 /// If the variable is not a number.
-pub fn promised(time: Duration) -> Duration {
+pub fn scaled(time: Duration) -> Duration {
     time * slack()
 }
 
@@ -32,20 +32,22 @@ static RUNNING: Mutex<u32> = Mutex::new(0);
 static RELEASED: Condvar = Condvar::new();
 
 /// A permit to run one cluster, released on drop.
-pub struct Turn(());
+pub struct ClusterPermit(());
 
 /// Blocks until another cluster may run.
 ///
-/// Deadlines assume that the machine is not overloaded, so only one cluster runs at a time. With
-/// longer deadlines (`RINGPOST_TEST_SLACK`), up to three run concurrently.
-pub fn turn() -> Turn {
+/// Deadlines assume that the machine is not overloaded, so only one cluster runs at a time, or two
+/// with a small ring. With longer deadlines (`RINGPOST_TEST_SLACK`), up to three run concurrently.
+pub fn cluster_permit() -> ClusterPermit {
+    let has_small_ring = crate::node::partition_bits().is_some();
+    let limit = slack().clamp(if has_small_ring { 2 } else { 1 }, 3);
     let running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
-    let running = RELEASED.wait_while(running, |running| *running >= slack().min(3));
+    let running = RELEASED.wait_while(running, |running| *running >= limit);
     *running.unwrap_or_else(PoisonError::into_inner) += 1;
-    Turn(())
+    ClusterPermit(())
 }
 
-impl Drop for Turn {
+impl Drop for ClusterPermit {
     fn drop(&mut self) {
         *RUNNING.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
         RELEASED.notify_one();

@@ -36,7 +36,7 @@ pub enum AddressError {
 /// # Errors
 ///
 /// Returns an error if the host or port is missing or invalid.
-pub fn dialable(text: &str) -> Result<&str, AddressError> {
+pub fn dialable_host(text: &str) -> Result<&str, AddressError> {
     let reason = match host_and_port(text) {
         Ok((host, Some(_))) => return Ok(host),
         Ok((_, None)) => "the port is missing",
@@ -115,7 +115,7 @@ fn split(client_url: &str) -> (&str, &str, &str) {
 }
 
 /// Normalizes a client URL to `host:port/path`, so that equivalent spellings compare equal.
-pub fn place_of(client_url: &str) -> String {
+pub fn canonical_url(client_url: &str) -> String {
     let (scheme, authority, path) = split(client_url);
     let (host, port) = host_and_port(authority).unwrap_or((authority, None));
     let port = port.unwrap_or(if scheme == "wss" { 443 } else { 80 });
@@ -144,9 +144,9 @@ pub fn is_local_url(url: &str) -> bool {
 /// Returns `true` if a request with the given `Host` header was addressed to `client_url`.
 ///
 /// This is always `false` for a URL with a path, because several nodes may share its host.
-pub fn is_reached_by(client_url: &str, host: &str) -> bool {
+pub fn matches_host_header(client_url: &str, host: &str) -> bool {
     let (scheme, ..) = split(client_url);
-    place_of(client_url) == place_of(&format!("{scheme}://{host}"))
+    canonical_url(client_url) == canonical_url(&format!("{scheme}://{host}"))
 }
 
 /// Parses `host` or `host:port`, and strips IPv6 brackets from the host. Rejects wildcard addresses
@@ -197,7 +197,7 @@ mod tests {
             ("ringpost-0.ringpost.svc:1", "ringpost-0.ringpost.svc"),
             ("my_host:65535", "my_host"),
         ] {
-            assert_eq!(dialable(text), Ok(host), "{text}");
+            assert_eq!(dialable_host(text), Ok(host), "{text}");
         }
         for text in [
             "",
@@ -217,7 +217,7 @@ mod tests {
             "[::]:1",
             "h/x:1",
         ] {
-            assert!(dialable(text).is_err(), "{text}");
+            assert!(dialable_host(text).is_err(), "{text}");
         }
     }
 
@@ -295,7 +295,7 @@ mod tests {
             &["ws://[::1]:7001/a", "ws://[0:0::1]:7001/a"],
         ] {
             for url in same {
-                assert_eq!(place_of(url), place_of(same[0]), "{url}");
+                assert_eq!(canonical_url(url), canonical_url(same[0]), "{url}");
             }
         }
         let different = [
@@ -308,7 +308,7 @@ mod tests {
         ];
         for (index, url) in different.iter().enumerate() {
             for other in &different[index + 1..] {
-                assert_ne!(place_of(url), place_of(other), "{url} {other}");
+                assert_ne!(canonical_url(url), canonical_url(other), "{url} {other}");
             }
         }
     }
@@ -323,7 +323,7 @@ mod tests {
             ("wss://n1.chat.example", "chat.example", false),
             ("wss://chat.example/n1", "chat.example", false),
         ] {
-            assert_eq!(is_reached_by(url, host), same, "{url} {host}");
+            assert_eq!(matches_host_header(url, host), same, "{url} {host}");
         }
     }
 

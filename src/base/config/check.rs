@@ -12,8 +12,8 @@ use ipnet::IpNet;
 
 use super::values::duration_text;
 use super::{
-    Config, ConfigError, InboxConfig, MinCopies, PeerTrust, PostgresConfig, Redirect, UserTrust,
-    address,
+    Config, ConfigError, InboxConfig, MinCopies, PeerAuthConfig, PostgresConfig, Redirect,
+    UserAuthConfig, address,
 };
 use crate::util::networks::permits;
 
@@ -54,9 +54,9 @@ impl Config {
             ("threads", self.threads.unwrap_or(1).into(), 1, 1024),
             ("min-members", self.min_members.into(), 1, 1024),
             ("replicas", self.replicas.into(), 1, replicas_max),
-            ("max-user-node-share", shares.user_of_node.into(), 1, 100),
+            ("max-user-node-share", shares.node_percent.into(), 1, 100),
             ("max-feed-share", self.webhook.feed_share.into(), 1, 100),
-            ("max-user-inbox-share", shares.user_of_inbox.into(), 1, 100),
+            ("max-user-inbox-share", shares.inbox_percent.into(), 1, 100),
             // An entire inbox or room must fit in one message to another node.
             ("max-inbox-bytes", inbox.bytes_max, 1, bytes_max),
             ("max-room-bytes", room.bytes_max, 0, bytes_max),
@@ -225,7 +225,7 @@ impl Config {
             let result = match key {
                 "advertise-url" => address::client_url(value),
                 "webhook-url" | "access-url" => address::url(value, "http"),
-                _ => address::dialable(value).map(drop),
+                _ => address::dialable_host(value).map(drop),
             };
             // Strip any credentials, because the error will be logged.
             let redacted = value.rsplit_once('@').map_or(&**value, |(_, host)| host);
@@ -239,8 +239,8 @@ impl Config {
         let users = &self.users;
         self.check_login_headers("login-headers", &users.login_headers)?;
         self.check_login_headers("login-client-headers", &users.login_client_headers)?;
-        let has_auth_method = users.is_on() || users.anonymous || users.has_logins();
-        if self.insecure_users && users.is_on() || !self.insecure_users && !has_auth_method {
+        let has_auth_method = users.is_enabled() || users.anonymous || users.has_logins();
+        if self.insecure_users && users.is_enabled() || !self.insecure_users && !has_auth_method {
             let reason = if self.insecure_users {
                 "it cannot be combined with --jwt-keys or --jwt-secret-file"
             } else {
@@ -302,7 +302,7 @@ impl Config {
         if self.advertise_peer.is_none() || self.requires_loopback_peers() {
             check("peer-listen", &listen.to_string(), Some(listen.ip()))?;
         }
-        let ip_of = |peer: &str| address::dialable(peer).ok()?.parse().ok();
+        let ip_of = |peer: &str| address::dialable_host(peer).ok()?.parse().ok();
         if let Some(peer) = &self.advertise_peer {
             check("advertise-peer", peer, ip_of(peer))?;
         }
@@ -351,7 +351,7 @@ impl Config {
 
     /// Rejects file settings that have no effect without another setting.
     fn check_files(&self) -> CheckResult {
-        let PeerTrust { ca, cert, key, .. } = &self.peers;
+        let PeerAuthConfig { ca, cert, key, .. } = &self.peers;
         let (admin_cert, admin_key) = (&self.admin_tls_cert, &self.admin_tls_key);
         let groups = [
             &[("peer-ca", ca), ("peer-cert", cert), ("peer-key", key)][..],
@@ -392,7 +392,7 @@ impl Config {
 
     /// Returns `true` if peers are unauthenticated and the operator has not opted in to that.
     fn requires_loopback_peers(&self) -> bool {
-        !self.peers.is_on() && !self.insecure_peers
+        !self.peers.is_enabled() && !self.insecure_peers
     }
 
     /// Returns the networks that peers are allowed to be in. An empty list allows any address.
@@ -412,9 +412,9 @@ impl Config {
     }
 }
 
-impl UserTrust {
+impl UserAuthConfig {
     /// Returns `true` if token authentication is configured.
-    pub fn is_on(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         !self.jwt_keys.is_empty() || !self.jwt_secrets.is_empty()
     }
 
@@ -430,9 +430,9 @@ impl UserTrust {
     }
 }
 
-impl PeerTrust {
+impl PeerAuthConfig {
     /// Returns `true` if nodes authenticate each other.
-    pub fn is_on(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.ca.is_some() || self.secret.is_some()
     }
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::address::{key_url, without_query};
-use super::{ConfigError, UserTrust};
+use super::{ConfigError, UserAuthConfig};
 
 /// Identity providers that sign all of their customers' tokens with the same keys, and whose URLs
 /// do not imply a per-customer issuer. Only the audience can tell these tokens apart.
@@ -20,7 +20,7 @@ const SHARED_KEY_DOMAINS: [&str; 7] = [
     "token.actions.githubusercontent.com",
 ];
 
-impl UserTrust {
+impl UserAuthConfig {
     /// Returns the `--jwt-keys` entries that are URLs.
     pub fn key_urls(&self) -> impl Iterator<Item = &str> {
         self.jwt_keys.iter().filter_map(|entry| as_url(entry))
@@ -82,13 +82,13 @@ mod tests {
         "https://www.googleapis.com/robot/v1/metadata/x509/securetoken@system.gserviceaccount.com";
 
     fn check(url: &str, audiences: &[&str]) -> Result<(), ConfigError> {
-        let users = UserTrust {
+        let users = UserAuthConfig {
             jwt_keys: vec!["keys.pem".into(), url.into()],
             audiences: audiences
                 .iter()
                 .map(|&audience| audience.to_owned())
                 .collect(),
-            ..UserTrust::default()
+            ..UserAuthConfig::default()
         };
         assert_eq!(users.key_files().count(), 1);
         users.check_key_urls()

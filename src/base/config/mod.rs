@@ -134,6 +134,12 @@ pub struct Config {
     #[arg(value_name = "N", value_parser = number::<u16>, default_value_t = 1)]
     pub weight: u16,
 
+    /// Log2 of the partition count, if it is not the default. This is not a setting: the test suite
+    /// uses it to start unoptimized nodes quickly.
+    #[doc(hidden)]
+    #[arg(skip)]
+    pub partition_bits: Option<u8>,
+
     /// Failure domain of this node, such as a rack or an availability zone. Default: none
     ///
     /// Replicas are placed in different zones, so that messages survive the loss of an entire zone.
@@ -173,11 +179,11 @@ pub struct Config {
 
     /// Client authentication.
     #[command(flatten, next_help_heading = USERS)]
-    pub users: UserTrust,
+    pub users: UserAuthConfig,
 
     /// Authentication between nodes.
     #[command(flatten, next_help_heading = PEERS)]
-    pub peers: PeerTrust,
+    pub peers: PeerAuthConfig,
 
     /// Path to a file of API keys for the admin port, one per line. Default: none
     ///
@@ -430,7 +436,7 @@ static DEFAULTS: LazyLock<Config> = LazyLock::new(|| {
     config.expect("the declared defaults are valid")
 });
 
-impl Default for UserTrust {
+impl Default for UserAuthConfig {
     fn default() -> Self {
         DEFAULTS.users.clone()
     }
@@ -463,7 +469,7 @@ fn configure_flags() -> impl FnMut(Arg) -> Arg {
 
 /// Client authentication: tokens (JWT), login callbacks and anonymous access.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
-pub struct UserTrust {
+pub struct UserAuthConfig {
     /// Comma-separated public keys that verify tokens: PEM or JWKS files, or URLs of key sets or
     /// OpenID issuers.
     /// Default: none
@@ -541,7 +547,7 @@ pub struct UserTrust {
 
 /// Authentication between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
-pub struct PeerTrust {
+pub struct PeerAuthConfig {
     /// Path to the CA certificates that verify other nodes (PEM). Default: none
     ///
     /// Peers without a certificate from one of these CAs are rejected. List more than one to rotate
@@ -682,7 +688,7 @@ pub struct Shares {
     /// quota.
     #[arg(id = "max_user_node_share", value_name = "PERCENT", value_parser = number::<u8>,
           default_value_t = 10)]
-    pub user_of_node: u8,
+    pub node_percent: u8,
 
     /// Percentage of one inbox or room that one user's messages can occupy. Default: 50
     ///
@@ -694,7 +700,7 @@ pub struct Shares {
     /// first.
     #[arg(id = "max_user_inbox_share", value_name = "PERCENT", value_parser = number::<u8>,
           default_value_t = 50)]
-    pub user_of_inbox: u8,
+    pub inbox_percent: u8,
 }
 
 /// Limits on rooms and conversations. Use the same values on every node, because any node can

@@ -33,7 +33,7 @@ pub enum MinCopies {
 impl MinCopies {
     /// Returns the effective minimum for a cluster of `known` members (live or absent) with a
     /// replication factor of `replicas`.
-    pub fn in_force(self, known: usize, replicas: usize) -> usize {
+    pub fn effective(self, known: usize, replicas: usize) -> usize {
         match self {
             // In a two-node cluster, there is no spare node to replace a missing replica.
             Self::Auto if known < 3 => 1,

@@ -35,7 +35,7 @@ impl Config {
                  port or scheme, can connect with its visitor's cookies",
             );
         }
-        if !self.peers.is_on() {
+        if !self.peers.is_enabled() {
             if !is_local(self.peer_listen) {
                 warn("--insecure-peers: anyone can join the ring at --peer-listen and read data");
             }
@@ -92,13 +92,13 @@ impl Config {
                 ));
             }
         }
-        warnings.extend(self.contradictions());
+        warnings.extend(self.conflict_warnings());
         warnings
     }
 
     /// Returns warnings about settings that defeat the purpose of other settings. These are a
     /// subset of [`Self::warnings`].
-    pub fn contradictions(&self) -> Vec<String> {
+    pub fn conflict_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         if self
             .trusted_proxies

@@ -339,14 +339,14 @@ impl Counters {
 
     /// Records that `messages` messages, with bodies totaling `bytes`, were queued for each of
     /// `sessions` sessions.
-    pub fn handed(&self, sessions: u64, messages: u64, bytes: usize) {
+    pub fn record_delivered(&self, sessions: u64, messages: u64, bytes: usize) {
         self.messages_out.inc_by(sessions * messages);
         self.delivered_bytes.inc_by(sessions * bytes as u64);
     }
 
     /// Records that `messages` messages, with bodies totaling `bytes`, were queued for another
     /// node.
-    pub fn sent_on(&self, messages: u64, bytes: usize) {
+    pub fn record_forwarded(&self, messages: u64, bytes: usize) {
         self.forwarded.inc_by(messages);
         self.forwarded_bytes.inc_by(bytes as u64);
     }

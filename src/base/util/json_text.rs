@@ -120,7 +120,7 @@ fn string_cut(json: &str, start: usize, limit: usize) -> usize {
 ///
 /// A string may be cut between characters, and any enclosing arrays and objects are closed. Keys
 /// and numbers are either kept intact or omitted. Returns `null` if nothing fits.
-pub fn beginning(json: &str, bytes_max: usize) -> String {
+pub fn truncate_json(json: &str, bytes_max: usize) -> String {
     // Scan one extra byte, which is enough to detect that a value does not fit.
     let bytes = &json.as_bytes()[..json.len().min(bytes_max + 1)];
     // Invariant: `json[..cut]` followed by `closers` in reverse order is valid JSON.
@@ -212,7 +212,7 @@ mod tests {
             (42, r#"[{"a":[12,true],"text":"é\ud83d\ude00"}]"#),
             (parts.len(), parts),
         ] {
-            assert_eq!(beginning(parts, bytes_max), expected, "{bytes_max}");
+            assert_eq!(truncate_json(parts, bytes_max), expected, "{bytes_max}");
         }
     }
 
@@ -238,7 +238,7 @@ mod tests {
             bytes_max in 4..200_usize,
         ) {
             for json in [value.to_string(), format!("{value:#}")] {
-                let cut = beginning(&json, bytes_max);
+                let cut = truncate_json(&json, bytes_max);
                 prop_assert!(cut.len() <= bytes_max, "{cut}");
                 prop_assert!(serde_json::from_str::<Value>(&cut).is_ok(), "{cut}");
                 prop_assert!(json.len() > bytes_max || cut == json, "{cut}");
@@ -250,7 +250,7 @@ mod tests {
             text in "[\"\\\\u0d8+é\\[\\]{},: ]{0,24}",
             bytes_max in 0..24_usize,
         ) {
-            let _ = (unescaped(&text), decoded_len(&text), beginning(&text, bytes_max));
+            let _ = (unescaped(&text), decoded_len(&text), truncate_json(&text, bytes_max));
         }
     }
 }

@@ -123,7 +123,10 @@ impl PartitionLog {
             (tally.number, tally.offset) = (saved_tally.number, self.end() + 1);
         }
         // A room that has got members meanwhile may have given these numbers to other messages.
-        let uncounted = saved_tally.uncounted.iter().filter(|_| version == saved.version);
+        let uncounted = saved_tally
+            .uncounted
+            .iter()
+            .filter(|_| version == saved.version);
         tally.recount(&Recount {
             uncounted: uncounted.copied().collect(),
             dropped: if tally.trail.is_empty() {

@@ -213,7 +213,10 @@ fn message_received_before_the_restore_stays_unread() {
     ack(&mut replica, &bob, 1);
     let mut restored = open(1, Budget::default());
     send(&mut restored, &bob, "new", 1);
-    assert_eq!(restore(&mut restored, &saved(&replica)).unwrap().overtaken, 1);
+    assert_eq!(
+        restore(&mut restored, &saved(&replica)).unwrap().overtaken,
+        1
+    );
     assert_eq!(ids(&restored, &bob), "new b");
 }
 
@@ -232,7 +235,10 @@ fn three_parts(stream: &StreamKey) -> Vec<SavedStream> {
 
 /// Drops the first messages of a stream.
 fn evict(replica: &mut PartitionLog, stream: &StreamKey, count: usize) {
-    let offsets = replica.messages(stream).take(count).map(|entry| entry.offset);
+    let offsets = replica
+        .messages(stream)
+        .take(count)
+        .map(|entry| entry.offset);
     let (stream, offsets) = (stream.clone(), offsets.collect());
     replica.apply(0, &Operation::Evict { stream, offsets });
 }

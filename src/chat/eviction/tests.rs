@@ -251,7 +251,10 @@ fn ignores_requests_from_another_history() {
         through: replica.history().position(replica.end()),
         user: None,
     };
-    assert_eq!(eviction.operations(replica, |_, stream| stream.read).len(), 1);
+    assert_eq!(
+        eviction.operations(replica, |_, stream| stream.read).len(),
+        1
+    );
     eviction.through.epoch.number += 1;
     assert_eq!(eviction.operations(replica, |_, stream| stream.read), []);
 }

@@ -203,8 +203,16 @@ fn replay_retains_the_same_operations_with_or_without_a_checkpoint() {
             }
             records.extend(journal.take(usize::MAX, 0).records);
             let restored = restore(records).unwrap();
-            assert_eq!(restored.retained_from(), retained_from, "{checkpoint_after:?}");
-            assert_eq!(retained(&restored), retained(&replica), "{checkpoint_after:?}");
+            assert_eq!(
+                restored.retained_from(),
+                retained_from,
+                "{checkpoint_after:?}"
+            );
+            assert_eq!(
+                retained(&restored),
+                retained(&replica),
+                "{checkpoint_after:?}"
+            );
             assert_eq!(state(&restored), state(&replica), "{checkpoint_after:?}");
         }
     }

@@ -10,8 +10,9 @@ use crate::{Count, FeedFilter};
 #[test]
 fn expires_the_oldest_low_watermarks_when_over_the_limit() {
     let mut replica = PartitionLog::new(&Arc::default());
-    (1..=10)
-        .for_each(|low_watermark| replica.set_low_watermark(StreamHash(low_watermark), low_watermark));
+    (1..=10).for_each(|low_watermark| {
+        replica.set_low_watermark(StreamHash(low_watermark), low_watermark)
+    });
     let surplus = [10, 8, 0].map(|max| replica.surplus_low_watermarks(max));
     assert_eq!(surplus, [None, Some(6), Some(10)]);
 }
@@ -82,8 +83,9 @@ fn empty_stream_keeps_its_low_watermark_until_the_default_replaces_it() {
 fn detects_duplicates_until_their_id_expires() {
     let mut replica = replica();
     remove(&mut replica, 2);
-    let accepted =
-        |replica: &PartitionLog| ["1", "2"].map(|id| replica.accepted(&message(id).key(&room("a"))));
+    let accepted = |replica: &PartitionLog| {
+        ["1", "2"].map(|id| replica.accepted(&message(id).key(&room("a"))))
+    };
     assert_eq!(accepted(&replica), [Some(1), Some(2)]);
     replica.apply(0, &Operation::ExpireIds(1));
     assert_eq!(accepted(&replica), [None, Some(2)]);
@@ -166,14 +168,23 @@ fn replicas_return_all_memory_to_the_budget() {
 #[test]
 fn complete_replica_retains_only_uncommitted_operations() {
     let mut replica = replica();
-    assert_eq!((replica.retained_from(), replica.retained_after(0).count()), (0, 2));
+    assert_eq!(
+        (replica.retained_from(), replica.retained_after(0).count()),
+        (0, 2)
+    );
     replica.commit(1);
-    assert_eq!((replica.retained_from(), replica.retained_after(0).count()), (1, 1));
+    assert_eq!(
+        (replica.retained_from(), replica.retained_after(0).count()),
+        (1, 1)
+    );
     // The news of a commit may be ahead of the replica.
     replica.commit(9);
     append(&mut replica, "3");
     replica.commit(0);
-    assert_eq!((replica.retained_from(), replica.retained_after(0).count()), (2, 1));
+    assert_eq!(
+        (replica.retained_from(), replica.retained_after(0).count()),
+        (2, 1)
+    );
 }
 
 #[test]
@@ -232,7 +243,9 @@ fn delete_tombstone_expires_with_its_id_and_events_stay_redacted() {
     behind.skip_to(owner.history(), owner.end());
     let chunk = Chunk {
         streams: owner.state_of(0, &room("a")).into_iter().collect(),
-        feed: owner.feed_entries(behind.extent.complete_through, None).collect(),
+        feed: owner
+            .feed_entries(behind.extent.complete_through, None)
+            .collect(),
         meta: Some(owner.snapshot_meta()),
         ..Chunk::default()
     };

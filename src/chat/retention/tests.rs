@@ -110,7 +110,10 @@ fn tombstone_ttl_survives_failovers_and_cluster_downtime() {
         aging.now += 3_600_000;
         aging.next_owner(true);
         running_ms += 5000;
-        assert!(running_ms < 2 * POLICY.tombstones_ms, "the tombstone never expired");
+        assert!(
+            running_ms < 2 * POLICY.tombstones_ms,
+            "the tombstone never expired"
+        );
     }
     assert!(running_ms >= POLICY.tombstones_ms, "{running_ms}");
     assert!(aging.replica.expired.offset > 0);

@@ -13,8 +13,8 @@ const LIMITS: StreamLimits = StreamLimits {
     when_full: WhenFull::Reject,
 };
 const SHARES: Shares = Shares {
-    user_of_node: 100,
-    user_of_inbox: 30,
+    node_percent: 100,
+    inbox_percent: 30,
 };
 
 fn message_from(from: &str) -> Message {

@@ -58,7 +58,7 @@ impl Totals {
             self.messages += saved.messages.len() as u64;
             self.keyed += saved.keyed.len() as u64;
             for value in saved.keyed.iter().map(|entry| &entry.state.value) {
-                if value.is_mark() || *value == Value::Leaving {
+                if value.is_tombstone() || *value == Value::Leaving {
                     self.tombstones += 1;
                 }
                 if matches!(value, Value::Member(_)) {
@@ -249,7 +249,7 @@ mod tests {
             is_acked: true,
         };
         let tombstone = Versioned::removed(Version(4));
-        let tombstone = SavedStream::of_entry(StreamKey::Inbox(bob), Key::Messages, tombstone);
+        let tombstone = SavedStream::from_entry(StreamKey::Inbox(bob), Key::Messages, tombstone);
         let messages = SavedStream {
             messages: vec![message],
             keyed: Vec::new(),

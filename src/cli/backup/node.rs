@@ -160,7 +160,7 @@ impl Node {
             Error::Rejected {
                 status: 502..=504, ..
             } => AttemptError::Temporary(failure),
-            Error::Connect { .. } | Error::Strange { .. } if self.has_responded => {
+            Error::Connect { .. } | Error::UnexpectedResponse { .. } if self.has_responded => {
                 AttemptError::Temporary(failure)
             }
             _ => AttemptError::Final(CallError::Other(failure)),

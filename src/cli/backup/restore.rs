@@ -98,7 +98,7 @@ fn verify(mut file: &File) -> Result<(Totals, Vec<SavedStream>), FileError> {
         for SavedStream { stream, keyed, .. } in block.0 {
             let sent = keyed.into_iter().filter(|entry| entry.key == Key::Sent);
             tombstones.extend(
-                sent.map(|entry| SavedStream::of_entry(stream.clone(), entry.key, entry.state)),
+                sent.map(|entry| SavedStream::from_entry(stream.clone(), entry.key, entry.state)),
             );
         }
         progress.show(100 * reader.totals.bytes / bytes, reader.totals);

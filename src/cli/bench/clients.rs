@@ -17,7 +17,7 @@ impl BenchArgs {
         let mut nodes: Vec<_> = self.node.iter().map(Target::to_string).collect();
         nodes.rotate_left(first);
         let mut options = Options::for_user(user);
-        options.also = nodes.split_off(1);
+        options.fallback_urls = nodes.split_off(1);
         options.loopback_only = !self.yes;
         options.root_certificates = self.ca.clone().unwrap_or_default();
         options.connect_timeout = self.connect_timeout;

@@ -83,7 +83,7 @@ mod tests {
             zone: None,
         });
         let nodes = nodes.collect();
-        let ring = Ring::build(Seed::of_cluster(cluster), Partitions::DEFAULT, nodes);
+        let ring = Ring::build(Seed::for_cluster(cluster), Partitions::DEFAULT, nodes);
         usize::from(ring.owner(ring.partition(user.as_bytes())).unwrap())
     }
 

@@ -195,7 +195,7 @@ fn describe_ring(cluster: &Value, query: &str) -> Option<Value> {
         Some(RingNode { id, weight, zone })
     });
     let nodes = nodes.collect::<Option<Vec<_>>>()?;
-    let ring = Ring::build(Seed::of_cluster(CLUSTER), Partitions::DEFAULT, nodes);
+    let ring = Ring::build(Seed::for_cluster(CLUSTER), Partitions::DEFAULT, nodes);
     let keys = query
         .split('&')
         .filter_map(|parameter| parameter.strip_prefix("key="));
@@ -210,7 +210,7 @@ fn describe_ring(cluster: &Value, query: &str) -> Option<Value> {
     Some(json!({
         "digest": ring.digest.to_string(),
         "nodes": ring.nodes.iter().map(|node| node.id.as_str()).collect::<Vec<_>>(),
-        "parts": ring.sampled(SEGMENTS),
+        "parts": ring.sample_owners(SEGMENTS),
         "places": places.collect::<serde_json::Map<_, _>>(),
     }))
 }

@@ -29,13 +29,13 @@ pub async fn assist(node: &Node, census: impl Fn() -> Census) -> Infallible {
     let mut coordinator_seen_at = Instant::now();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let standing = node.standing();
+        let map_state = node.map_state();
         let Census {
             running,
             mut stopped,
         } = census();
-        let map = &standing.map;
-        let has_coordinator = standing.coordinator.is_some();
+        let map = &map_state.map;
+        let has_coordinator = map_state.coordinator.is_some();
         if has_coordinator {
             coordinator_seen_at = Instant::now();
         }

@@ -8,8 +8,8 @@ use std::io::{self, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use ringpost::client::encoded;
-use ringpost::client::http::Streamed;
+use ringpost::client::http::StreamingBody;
+use ringpost::client::percent_encode;
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -28,13 +28,13 @@ const LINE_BYTES_MAX: usize = 1024 * 1024;
 
 /// `ringpost user`: shows a user's sessions, inbox and conversations.
 pub async fn user(args: UserArgs) -> CommandResult {
-    let path = format!("/v1/users/{}", encoded(args.user.as_str()));
+    let path = format!("/v1/users/{}", percent_encode(args.user.as_str()));
     show(&args.query, &path, views::user).await
 }
 
 /// `ringpost room`: shows a room's details and, without `--json`, its first page of members.
 pub async fn room(RoomArgs { query, room }: RoomArgs) -> CommandResult {
-    let room = format!("/v1/rooms/{}", encoded(room.as_str()));
+    let room = format!("/v1/rooms/{}", percent_encode(room.as_str()));
     let mut path = format!("{room}?details=true");
     let mut members = Value::Null;
     if !query.json {
@@ -48,7 +48,11 @@ pub async fn room(RoomArgs { query, room }: RoomArgs) -> CommandResult {
 /// `ringpost rooms`: lists the busiest rooms.
 pub async fn rooms(args: RoomsArgs) -> CommandResult {
     let prefix = args.prefix.unwrap_or_default();
-    let path = format!("/v1/rooms?prefix={}&limit={}", encoded(&prefix), args.limit);
+    let path = format!(
+        "/v1/rooms?prefix={}&limit={}",
+        percent_encode(&prefix),
+        args.limit
+    );
     show(&args.query, &path, views::rooms).await
 }
 
@@ -65,13 +69,17 @@ pub async fn tail(args: TailArgs) -> CommandResult {
         (_, Some(room)) => ("room", room.as_str()),
         (None, None) => unreachable!("clap requires one of them"),
     };
-    let path = format!("/v1/tail?{kind}={}&bodies={}", encoded(name), args.bodies);
+    let path = format!(
+        "/v1/tail?{kind}={}&bodies={}",
+        percent_encode(name),
+        args.bodies
+    );
     let key = query
         .api_key_file
         .as_deref()
         .map(authorization)
         .transpose()?;
-    let mut events = timeout(query.timeout, Streamed::get(&node, &path, key))
+    let mut events = timeout(query.timeout, StreamingBody::get(&node, &path, key))
         .await
         .map_err(|_| format!("no response from {node} within {:?}", query.timeout))?
         .map_err(|error| explain(&error, query.api_key_file.is_some()))?;

@@ -90,8 +90,8 @@ fn inbox_settings_come_from_flags_and_the_file() {
         dedupe_ids_max: 9,
         node_bytes_max: 80_000,
         shares: Shares {
-            user_of_node: 1,
-            user_of_inbox: 2,
+            node_percent: 1,
+            inbox_percent: 2,
         },
     };
     assert_eq!(config.inbox, inbox);

@@ -30,7 +30,7 @@ impl ExclusiveResources {
 /// The desired membership state of one process. [`Self::next_record`] reconciles the map with it.
 #[derive(Debug, Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
-pub struct Applicant {
+pub struct Registration {
     pub node: NodeId,
     pub process: Generation,
     /// Must be written to the data directory before joining. Otherwise the next process on that
@@ -40,14 +40,14 @@ pub struct Applicant {
     pub inherited: Vec<DirectoryToken>,
     pub resources: ExclusiveResources,
     pub has_disk: bool,
-    pub had_copies: bool,
+    pub had_replicas: bool,
     /// Whether the process is leaving the cluster permanently.
     pub is_leaving: bool,
     /// Whether the drain has finished, so that the process can be removed.
     pub has_drained: bool,
 }
 
-impl Applicant {
+impl Registration {
     /// Returns this process's member record, which may date from an earlier generation of the map.
     fn member<'a>(&self, map: &'a PartitionMap) -> Option<&'a MapMember> {
         let member = map.members.get(&self.node);
@@ -73,7 +73,7 @@ impl Applicant {
         } else if self.is_leaving && !member.is_leaving {
             let (node, version) = (self.node.clone(), member.version);
             Some(Record::Leaving { node, version })
-        } else if self.has_drained && map.goes_on_without(&self.node) {
+        } else if self.has_drained && map.continues_without(&self.node) {
             map.removal(&self.node, Removal::Drained)
         } else {
             None
@@ -88,7 +88,7 @@ impl Applicant {
             inherited: self.inherited.clone(),
             resources: self.resources.clone(),
             has_disk: self.has_disk,
-            had_copies: self.had_copies,
+            had_replicas: self.had_replicas,
             seen: map.stamp,
         })
     }

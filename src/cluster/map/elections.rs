@@ -80,13 +80,13 @@ pub fn elections(
     let candidates = candidates(map, view, has_lease);
     let elect = |partition: PartitionId| {
         let entry = map.entries.of(partition);
-        let first = view.home(partition).next()?;
+        let first = view.preference_indexes(partition).next()?;
         if entry.owner.is_none() && awaits_joins && candidates[first].is_none() {
             return None;
         }
         // A draining node is not on the ring but may hold the last replica, so consider all
         // candidates after those on the ring.
-        let on_ring = view.home(partition).map(|index| &candidates[index]);
+        let on_ring = view.preference_indexes(partition).map(|index| &candidates[index]);
         let incarnation = successor(map, entry, on_ring.chain(&candidates).flatten())?;
         Some(entry.change(partition, EntryChangeKind::Elect(incarnation)))
     };
@@ -108,7 +108,7 @@ fn candidates<'a>(
                 incarnation: joined.incarnation,
                 process: Process::from(member),
             },
-            has_failed_disk: member.rejects_copies(),
+            has_failed_disk: member.rejects_replicas(),
         })
     });
     candidates.collect()
@@ -144,7 +144,7 @@ fn successor<'a>(
             .values()
             .any(|member| member.incarnation == incarnation)
     };
-    let is_temp_replica = |candidate: &Candidate<'_>| entry.names(candidate.owner.incarnation);
+    let is_temp_replica = |candidate: &Candidate<'_>| entry.lists(candidate.owner.incarnation);
     // Without a live in-sync replica, the partition stays unavailable unless it can be rebuilt
     // (rule 9).
     let may_rebuild = || {

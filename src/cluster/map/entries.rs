@@ -26,7 +26,7 @@ pub struct Owner {
 
 /// A replica that is listed in an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NamedCopy {
+pub struct ListedReplica {
     /// The node that hosts the replica. It may still hold most of the data after the incarnation is
     /// gone.
     pub node: NodeId,
@@ -36,7 +36,7 @@ pub struct NamedCopy {
     pub first: Offset,
 }
 
-impl NamedCopy {
+impl ListedReplica {
     /// Returns true for an in-sync replica and false for a temporary one.
     pub fn is_in_sync(&self) -> bool {
         self.first == 0
@@ -59,7 +59,7 @@ pub struct FormerReplica {
 
 /// A replica that an owner proposes to list. See [`ListedReplica`] for the fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ProposedCopy {
+pub struct ProposedReplica {
     pub incarnation: Incarnation,
     pub first: Offset,
 }
@@ -76,30 +76,30 @@ pub struct Entry {
     /// requests, and only tries to rebuild the partition.
     pub owner: Option<Owner>,
     /// The in-sync and temporary replicas. Their incarnations may be gone.
-    pub named: Vec<NamedCopy>,
+    pub listed: Vec<ListedReplica>,
     /// Unlisted replicas that may still hold the partition's data: those dropped from the entry
     /// while it has a temporary replica, and every possible replica after an in-doubt bootstrap.
     pub former: Vec<FormerReplica>,
     /// False until the partition's first replica is created.
-    pub has_past: bool,
+    pub has_history: bool,
     /// The most recent epoch that started with an unclean recovery.
     pub loss: Option<EpochId>,
 }
 
 impl Entry {
     /// Returns the replicas that hold every committed operation.
-    pub fn in_sync(&self) -> impl Iterator<Item = &NamedCopy> {
-        self.named.iter().filter(|replica| replica.is_in_sync())
+    pub fn in_sync(&self) -> impl Iterator<Item = &ListedReplica> {
+        self.listed.iter().filter(|replica| replica.is_in_sync())
     }
 
     /// Returns the replicas that hold only recent operations.
-    pub fn temp_replicas(&self) -> impl Iterator<Item = &NamedCopy> {
-        self.named.iter().filter(|replica| !replica.is_in_sync())
+    pub fn temp_replicas(&self) -> impl Iterator<Item = &ListedReplica> {
+        self.listed.iter().filter(|replica| !replica.is_in_sync())
     }
 
     /// Returns true if `incarnation` is listed, as either an in-sync or a temporary replica.
-    pub fn names(&self, incarnation: Incarnation) -> bool {
-        self.named
+    pub fn lists(&self, incarnation: Incarnation) -> bool {
+        self.listed
             .iter()
             .any(|replica| replica.incarnation == incarnation)
     }
@@ -113,7 +113,7 @@ impl Entry {
     /// Returns true if `node` has a listed or former replica, from which the partition might be
     /// rebuilt.
     pub fn mentions(&self, node: &NodeId) -> bool {
-        self.named.iter().any(|replica| replica.node == *node) || self.has_former(node)
+        self.listed.iter().any(|replica| replica.node == *node) || self.has_former(node)
     }
 
     /// Returns true if `node` has a [former replica](Self::former).
@@ -123,7 +123,7 @@ impl Entry {
 
     /// Like [`Self::mentions`], but for a specific data directory.
     pub fn refers_to(&self, directory: DirectoryId) -> bool {
-        self.named
+        self.listed
             .iter()
             .any(|replica| replica.directory == directory)
             || self
@@ -162,7 +162,7 @@ pub enum EntryChangeKind {
     /// Like `Elect`, but requested by the current owner.
     HandOver(Incarnation),
     /// The owner replaces the listed replicas. It must remain in sync itself.
-    Name(Vec<ProposedCopy>),
+    SetReplicas(Vec<ProposedReplica>),
     /// A rebuilding owner has collected all surviving data, and becomes the only listed replica.
     /// `is_loss` marks an unclean recovery.
     Rebuilt { is_loss: bool },
@@ -205,7 +205,7 @@ impl<'a> MapContext<'a> {
             .find(|(_, member)| member.incarnation == incarnation)
     }
 
-    fn is_gone(&self, replica: &NamedCopy) -> bool {
+    fn is_gone(&self, replica: &ListedReplica) -> bool {
         self.member(replica.incarnation).is_none()
     }
 
@@ -232,8 +232,8 @@ impl Entries {
     }
 
     /// Returns true if any entry lists `incarnation`.
-    pub fn names(&self, incarnation: Incarnation) -> bool {
-        self.all.iter().any(|entry| entry.names(incarnation))
+    pub fn lists(&self, incarnation: Incarnation) -> bool {
+        self.all.iter().any(|entry| entry.lists(incarnation))
     }
 
     /// Applies the changes whose epoch and version match their entries, and ignores the rest.
@@ -251,7 +251,7 @@ impl Entries {
             new.version = map.stamp.index;
             // In a later generation, an entry may look untouched only because its records were
             // lost. Assume that the partition had data.
-            new.has_past |= old.version == 0 && map.stamp.map.generation > 1;
+            new.has_history |= old.version == 0 && map.stamp.map.generation > 1;
             summary.add(old, &new, &change.kind, map);
             self.last_election = self.last_election.max(new.elected);
             let index = change.partition.get();
@@ -268,18 +268,18 @@ impl Entries {
     /// Every partition needs a new election, because its owner may have a pending proposal that
     /// only the old generation knew about. An in-doubt map might list the wrong replicas, so it
     /// lists none, and treats all of `disks` as former replicas.
-    pub(super) fn refounded(&self, stamp: Stamp, is_exact: bool, disks: &[FormerReplica]) -> Self {
+    pub(super) fn next_generation(&self, stamp: Stamp, is_exact: bool, disks: &[FormerReplica]) -> Self {
         let carry_over = |old: &Arc<Entry>| {
             let mut entry = Entry::clone(old);
             entry.owner = None;
             entry.version = stamp.index;
             if !is_exact {
-                let named = std::mem::take(&mut entry.named);
-                entry.former.extend(named.iter().map(NamedCopy::to_former));
+                let listed = std::mem::take(&mut entry.listed);
+                entry.former.extend(listed.iter().map(ListedReplica::to_former));
                 entry.former.extend_from_slice(disks);
                 entry.former.sort();
                 entry.former.dedup();
-                entry.has_past = true;
+                entry.has_history = true;
             }
             Arc::new(entry)
         };
@@ -309,21 +309,21 @@ fn apply_change(
             new.epoch = EpochId {
                 generation: map.stamp.map.generation,
                 number: old.epoch.number.checked_add(1)?,
-                began_us: unix_us,
+                started_us: unix_us,
             };
         }
-        EntryChangeKind::Name(replicas) => {
+        EntryChangeKind::SetReplicas(replicas) => {
             let owner = old.owner?.incarnation;
-            let to_listed = |replica: &ProposedCopy| {
+            let to_listed = |replica: &ProposedReplica| {
                 let (node, member) = map.member(replica.incarnation)?;
-                Some(NamedCopy {
+                Some(ListedReplica {
                     node: node.clone(),
                     directory: member.directory,
                     incarnation: replica.incarnation,
                     first: replica.first,
                 })
             };
-            new.named = replicas.iter().map(to_listed).collect::<Option<_>>()?;
+            new.listed = replicas.iter().map(to_listed).collect::<Option<_>>()?;
             // Only an in-sync owner may change the listed replicas, and it must remain in sync.
             if !old.is_in_sync(owner) || !new.is_in_sync(owner) {
                 return None;
@@ -332,7 +332,7 @@ fn apply_change(
             // sync (rule 8).
             let has_temp_replica = new.temp_replicas().next().is_some();
             let mut former = old.former.clone();
-            former.extend(old.in_sync().map(NamedCopy::to_former));
+            former.extend(old.in_sync().map(ListedReplica::to_former));
             former.retain(|former| {
                 let is_in_sync_again = new
                     .in_sync()
@@ -354,20 +354,20 @@ fn apply_change(
                     && !map.awaits_leases
                     && !map.missing().any(|directory| old.refers_to(directory))
             } else {
-                !old.has_past || old.temp_replicas().any(|replica| !map.is_gone(replica))
+                !old.has_history || old.temp_replicas().any(|replica| !map.is_gone(replica))
             };
             if !is_allowed {
                 return None;
             }
             let (node, member) = map.member(incarnation)?;
-            new.named = vec![NamedCopy {
+            new.listed = vec![ListedReplica {
                 node: node.clone(),
                 directory: member.directory,
                 incarnation,
                 first: 0,
             }];
             new.former = Vec::new();
-            new.has_past = true;
+            new.has_history = true;
             if *is_loss {
                 new.loss = Some(old.epoch);
             }
@@ -406,11 +406,11 @@ impl EntriesSummary {
     fn add(&mut self, old: &Entry, new: &Entry, kind: &EntryChangeKind, map: MapContext<'_>) {
         let node_of = |entry: &Entry| {
             let incarnation = entry.owner?.incarnation;
-            let named = entry
-                .named
+            let listed = entry
+                .listed
                 .iter()
                 .find(|replica| replica.incarnation == incarnation);
-            named
+            listed
                 .map(|replica| &replica.node)
                 .or_else(|| Some(map.member(incarnation)?.0))
                 .cloned()
@@ -431,9 +431,9 @@ impl EntriesSummary {
                 .or_default() += 1;
         }
         for replica in new
-            .named
+            .listed
             .iter()
-            .filter(|replica| !old.named.contains(replica))
+            .filter(|replica| !old.listed.contains(replica))
         {
             let counts = if replica.is_in_sync() {
                 &mut self.added_in_sync
@@ -443,9 +443,9 @@ impl EntriesSummary {
             *counts.entry(replica.node.clone()).or_default() += 1;
         }
         for replica in old
-            .named
+            .listed
             .iter()
-            .filter(|replica| !new.names(replica.incarnation))
+            .filter(|replica| !new.lists(replica.incarnation))
         {
             *self.dropped.entry(replica.node.clone()).or_default() += 1;
         }

@@ -8,8 +8,8 @@ use ringpost_base::id::{Generation, NodeId};
 
 use super::elections::elections;
 use super::{
-    Applicant, EntryChange, EntryChangeKind, EntryChanges, ExclusiveResources, MapChange,
-    MapMemberChange, PartitionMap, Record, Standing, Token,
+    Registration, EntryChange, EntryChangeKind, EntryChanges, ExclusiveResources, MapChange,
+    MapMemberChange, PartitionMap, Record, MapState, Token,
 };
 use crate::ring::view::View;
 
@@ -18,8 +18,8 @@ pub fn node(name: &str) -> NodeId {
 }
 
 /// Returns a diskless process with a unique peer address.
-pub fn process(name: &str, start: u64) -> Applicant {
-    Applicant {
+pub fn process(name: &str, start: u64) -> Registration {
+    Registration {
         node: node(name),
         process: Generation(start),
         token: Token(start * 1000 + u64::from(name.as_bytes()[0])),
@@ -29,15 +29,15 @@ pub fn process(name: &str, start: u64) -> Applicant {
             directory: None,
         },
         has_disk: false,
-        had_copies: false,
+        had_replicas: false,
         is_leaving: false,
         has_drained: false,
     }
 }
 
 /// Applies the next record that a process would submit.
-pub(super) fn step(map: &mut PartitionMap, applicant: &Applicant) -> Option<MapMemberChange> {
-    let MapChange::Member { change, .. } = map.apply(&applicant.next_record(map)?)? else {
+pub(super) fn step(map: &mut PartitionMap, registration: &Registration) -> Option<MapMemberChange> {
+    let MapChange::Member { change, .. } = map.apply(&registration.next_record(map)?)? else {
         panic!("expected a member change");
     };
     Some(change)
@@ -45,7 +45,7 @@ pub(super) fn step(map: &mut PartitionMap, applicant: &Applicant) -> Option<MapM
 
 /// Returns a map that each of the given nodes has joined.
 pub fn map_of(names: &[&str]) -> PartitionMap {
-    let mut map = PartitionMap::founded(7);
+    let mut map = PartitionMap::initial(7);
     for name in names {
         assert_eq!(
             step(&mut map, &process(name, 1)),
@@ -69,7 +69,7 @@ pub fn elected(view: &View) -> PartitionMap {
 }
 
 /// Like [`elected`], but each owner is also the only in-sync replica of its partitions.
-pub fn begun(view: &View) -> PartitionMap {
+pub fn initialized(view: &View) -> PartitionMap {
     let mut map = elected(view);
     let initialize = |partition| {
         let kind = EntryChangeKind::Rebuilt { is_loss: false };
@@ -92,13 +92,13 @@ pub fn submit(map: &mut PartitionMap, all: Vec<EntryChange>) -> Option<MapChange
 }
 
 /// Returns the [`MapState`] of `node` under `map`, with every member as a voter.
-pub fn standing(map: &Arc<PartitionMap>, node: &NodeId) -> Standing {
-    Standing {
+pub fn map_state(map: &Arc<PartitionMap>, node: &NodeId) -> MapState {
+    MapState {
         map: Arc::clone(map),
         incarnation: map.members.get(node).map(|member| member.incarnation),
         lease_until: Duration::from_secs(u32::MAX.into()),
         coordinator: map.members.keys().next().cloned(),
         voters: map.members.keys().cloned().collect(),
-        ..Standing::default()
+        ..MapState::default()
     }
 }

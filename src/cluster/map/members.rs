@@ -40,7 +40,7 @@ pub struct Join {
     pub inherited: Vec<DirectoryToken>,
     pub resources: ExclusiveResources,
     pub has_disk: bool,
-    pub had_copies: bool,
+    pub had_replicas: bool,
     /// The stamp of the process's map when it created this record.
     pub seen: Stamp,
 }
@@ -53,7 +53,7 @@ pub enum Removal {
     /// The member was absent for longer than `--max-absence`.
     Absent,
     /// An operator requested the removal.
-    Ordered,
+    Operator,
 }
 
 /// The effect of a record on a member.
@@ -95,7 +95,7 @@ impl fmt::Display for MapMemberChange {
             Self::Removed { reason, .. } => match reason {
                 Removal::Drained => "has left after draining",
                 Removal::Absent => "was removed after being absent for --max-absence",
-                Removal::Ordered => "was removed by an operator",
+                Removal::Operator => "was removed by an operator",
             },
             Self::Absent(time) => return write!(f, "has been absent for {}s", time.as_secs()),
             Self::Lost => "was abandoned by an operator, who accepted the loss of its data",
@@ -113,7 +113,7 @@ fn recognize<'a>(
 ) -> Option<&'a MapMember> {
     let mut known = map.directories_of(node);
     let same = known.find(|known| provenance.is_directory_of(known));
-    let original = map.missing_of(node).next().or(map.members.get(node));
+    let original = map.missing_directories(node).next().or(map.members.get(node));
     same.or(original.filter(|_| provenance.is_restored()))
 }
 
@@ -147,7 +147,7 @@ pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChang
         incarnation: intact.map_or(Incarnation(new_id), |intact| intact.incarnation),
         directory: known.map_or(DirectoryId(new_id), |known| known.directory),
         has_disk: join.has_disk,
-        had_copies: join.had_copies,
+        had_replicas: join.had_replicas,
         is_leaving: same_process.is_some_and(|member| member.is_leaving),
         has_joined: true,
         token: join.token,
@@ -212,7 +212,7 @@ pub(super) fn remove(
     let gone = member_at_version(map, node, version)?.incarnation;
     if reason != Removal::Drained {
         map.awaits_leases = Some(map.stamp.index);
-    } else if !map.goes_on_without(node) || map.entries.names(gone) {
+    } else if !map.continues_without(node) || map.entries.lists(gone) {
         // A node may not remove itself while an entry still lists it, or when all nodes are
         // draining, because they then expect each other to return.
         return None;
@@ -230,7 +230,7 @@ pub(super) fn accept_loss(
     unix_ms: u64,
 ) -> Option<MapMemberChange> {
     // If the version belongs to the current member, this moves its directory to `missing`.
-    remove(map, node, version, Removal::Ordered);
+    remove(map, node, version, Removal::Operator);
     let position = map
         .missing
         .iter()

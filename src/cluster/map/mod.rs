@@ -21,7 +21,7 @@
 //! - [`voters`] chooses the Raft voters.
 //! - [`bootstrap`] finds an existing map or creates a new one.
 
-mod applicant;
+mod registration;
 pub mod bootstrap;
 mod coordinator;
 mod directory;
@@ -40,14 +40,14 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use self::applicant::{Applicant, ExclusiveResources};
+pub use self::registration::{Registration, ExclusiveResources};
 pub use self::coordinator::{Coordinator, LEASE, LEASES_OVER};
 pub use self::directory::{
     Coverage, DirectoryId, DirectoryToken, Provenance, TOKENS_MAX, tokens_with,
 };
 pub use self::entries::{
     Entries, EntriesSummary, Entry, EntryChange, EntryChangeKind, EntryChanges, FormerReplica,
-    NamedCopy, Owner, ProposedCopy, Reason,
+    ListedReplica, Owner, ProposedReplica, Reason,
 };
 pub use self::members::{AcceptedLoss, Join, LOSSES_MAX, MEMBERS_MAX, MapMemberChange, Removal};
 use ringpost_base::id::{Generation, NodeId};
@@ -89,7 +89,7 @@ pub struct MapMember {
     pub directory: DirectoryId,
     pub has_disk: bool,
     /// Whether the process held replicas when it joined.
-    pub had_copies: bool,
+    pub had_replicas: bool,
     /// Whether the process is leaving permanently, and so no longer counts toward
     /// `--min-copies auto`.
     pub is_leaving: bool,
@@ -194,7 +194,7 @@ pub struct PartitionMap {
 impl PartitionMap {
     /// Returns the initial map of a new cluster. It has no members, because every process joins by
     /// submitting a record.
-    pub fn founded(name: u64) -> Self {
+    pub fn initial(name: u64) -> Self {
         let map = MapId {
             generation: 1,
             name,
@@ -209,7 +209,7 @@ impl PartitionMap {
     /// Returns the initial map of generation `id`, which succeeds this map. If `is_exact` is false,
     /// this map may be missing records that its generation committed.
     #[must_use]
-    pub fn refounded(&self, id: MapId, is_exact: bool) -> Self {
+    pub fn next_generation(&self, id: MapId, is_exact: bool) -> Self {
         let mut map = self.clone();
         let index = self.stamp.index + 1;
         map.stamp = Stamp { map: id, index };
@@ -229,7 +229,7 @@ impl PartitionMap {
                 directory: member.directory,
             })
             .collect();
-        map.entries = self.entries.refounded(map.stamp, is_exact, &disks);
+        map.entries = self.entries.next_generation(map.stamp, is_exact, &disks);
         if !is_exact && self.members.len() > 1 {
             // The lost records may have added incarnations that this map does not know about, and
             // those may still hold leases. A single-member cluster is exempt: its previous process
@@ -337,18 +337,18 @@ impl PartitionMap {
 
     /// Returns the records that abandon a node's missing directories and, unless `keep_member` is
     /// true, the member itself.
-    pub fn loss_acceptances(&self, node: &NodeId, keep_member: bool, unix_ms: u64) -> Vec<Record> {
+    pub fn accept_loss_records(&self, node: &NodeId, keep_member: bool, unix_ms: u64) -> Vec<Record> {
         let member = self.members.get(node).filter(|_| !keep_member);
         let record = |lost: &MapMember| Record::AcceptLoss {
             node: node.clone(),
             version: lost.version,
             unix_ms,
         };
-        self.missing_of(node).chain(member).map(record).collect()
+        self.missing_directories(node).chain(member).map(record).collect()
     }
 
     /// Returns a node's missing directories, oldest first.
-    pub fn missing_of(&self, node: &NodeId) -> impl Iterator<Item = &MapMember> {
+    pub fn missing_directories(&self, node: &NodeId) -> impl Iterator<Item = &MapMember> {
         self.missing
             .iter()
             .filter(move |(id, _)| id == node)
@@ -360,7 +360,7 @@ impl PartitionMap {
         self.members
             .get(node)
             .into_iter()
-            .chain(self.missing_of(node))
+            .chain(self.missing_directories(node))
     }
 
     /// Returns the accepted loss that forced out the given data directory, if any.
@@ -372,7 +372,7 @@ impl PartitionMap {
 
     /// Returns true if the cluster would continue without `node`, because another member has joined
     /// and is not leaving.
-    pub fn goes_on_without(&self, node: &NodeId) -> bool {
+    pub fn continues_without(&self, node: &NodeId) -> bool {
         self.members
             .iter()
             .filter(|(id, _)| *id != node)
@@ -382,7 +382,7 @@ impl PartitionMap {
 
 /// One node's copy of the map, together with its own role and lease.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Standing {
+pub struct MapState {
     pub map: Arc<PartitionMap>,
     /// This node's incarnation, once the process has joined the current generation of the map.
     pub incarnation: Option<Incarnation>,
@@ -396,24 +396,24 @@ pub struct Standing {
     /// Replicas from before such a switch belong to a different history. Comparing
     /// [`PartitionMap::cluster`] is not enough to detect this, because two competing maps can share
     /// an ancestor.
-    pub maps_given_up: u32,
-    pub obstacles: Obstacles,
+    pub maps_abandoned: u32,
+    pub blockers: Blockers,
 }
 
-impl Standing {
+impl MapState {
     /// Compares all fields except the map and the lease.
     pub fn has_same_role(&self, other: &Self) -> bool {
         self.incarnation == other.incarnation
             && self.coordinator == other.coordinator
             && self.voters == other.voters
-            && self.maps_given_up == other.maps_given_up
-            && self.obstacles == other.obstacles
+            && self.maps_abandoned == other.maps_abandoned
+            && self.blockers == other.blockers
     }
 }
 
 /// The conditions that prevent a node from bootstrapping or voting, as reported to operators.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Obstacles {
+pub struct Blockers {
     /// The seed addresses that have not responded. Only set before the first bootstrap.
     pub missing_seeds: Vec<String>,
     /// How many more nodes `--min-members` requires. Only set before the first bootstrap.
@@ -425,7 +425,7 @@ pub struct Obstacles {
     pub has_failed_log: bool,
 }
 
-impl Obstacles {
+impl Blockers {
     /// Returns true if the first bootstrap is waiting for other nodes.
     pub fn awaits_bootstrap(&self) -> bool {
         !self.missing_seeds.is_empty() || self.missing_members > 0

@@ -22,7 +22,7 @@ pub(super) fn view(live: &[&str]) -> View {
         disk: None,
         state: MemberState::Alive,
     };
-    let (seed, members) = (Seed::of_cluster("test"), live.iter().map(member));
+    let (seed, members) = (Seed::for_cluster("test"), live.iter().map(member));
     View::new(node(live[0]), seed, Partitions::DEFAULT, members.collect())
 }
 
@@ -46,7 +46,7 @@ fn coordinate(
 fn an_incarnation_survives_only_on_a_directory_with_the_latest_token() {
     let (mut map, first) = (map_of(&["a"]), process("a", 1));
     let incarnation = first.incarnation(&map).unwrap();
-    let after = |before: &Applicant, start| Applicant {
+    let after = |before: &Registration, start| Registration {
         inherited: before.tokens(),
         ..process("a", start)
     };
@@ -129,7 +129,7 @@ fn records_are_idempotent() {
 #[test]
 fn nodes_stay_members_if_all_of_them_drain() {
     let mut map = map_of(&["a", "b"]);
-    let [a, b] = ["a", "b"].map(|name| Applicant {
+    let [a, b] = ["a", "b"].map(|name| Registration {
         is_leaving: true,
         has_drained: true,
         ..process(name, 1)
@@ -150,9 +150,9 @@ fn a_process_rejoins_a_new_generation_as_the_same_incarnation() {
         generation: 2,
         name: 9,
     };
-    let awaits = |old: &PartitionMap| old.refounded(id, false).awaits_leases.is_some();
+    let awaits = |old: &PartitionMap| old.next_generation(id, false).awaits_leases.is_some();
     assert!(awaits(&map_of(&["a", "b"])) && !awaits(&old));
-    let mut map = old.refounded(id, true);
+    let mut map = old.next_generation(id, true);
     assert!(map.stamp.index > old.stamp.index);
     assert_eq!((map.cluster, map.awaits_leases), (old.cluster, None));
     assert_eq!(a.incarnation(&map), None);

@@ -64,17 +64,17 @@ const RESET_AFTER: Duration = Duration::from_secs(COOLDOWN.as_secs() << DOUBLING
 
 /// Health information that the responder in an exchange returns to the requester.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Opinion {
+pub struct HealthFeedback {
     /// Whether the responder is late itself.
     pub is_late: bool,
     /// How many consecutive outages of the requester the responder has observed. Zero unless the
     /// requester returned recently.
-    pub falls: u32,
+    pub outages: u32,
 }
 
-impl Opinion {
+impl HealthFeedback {
     fn reports_flapping(self) -> bool {
-        !self.is_late && self.falls >= FLAPPING_OUTAGES
+        !self.is_late && self.outages >= FLAPPING_OUTAGES
     }
 }
 
@@ -129,9 +129,9 @@ pub(super) struct Health {
     refutations: DecayingSum,
     /// When `lateness` last rose above [`SLOW_THRESHOLD`], if it is still above it.
     slow_since: Option<Duration>,
-    falls: BTreeMap<NodeId, Outages>,
+    outages: BTreeMap<NodeId, Outages>,
     /// The latest feedback from each peer, with its arrival time.
-    recent_feedback: BTreeMap<NodeId, (Duration, Opinion)>,
+    recent_feedback: BTreeMap<NodeId, (Duration, HealthFeedback)>,
     episode: Option<Episode>,
 }
 
@@ -159,8 +159,8 @@ impl Health {
     /// Records the outages and returns that happened between two views. A draining member's exit is
     /// not an outage.
     pub fn record_view_change(&mut self, now: Duration, before: &View, after: &View) {
-        self.falls.retain(|node, falls| {
-            falls.is_within(RESET_AFTER, now) && after.member(node).is_some()
+        self.outages.retain(|node, outages| {
+            outages.is_within(RESET_AFTER, now) && after.member(node).is_some()
         });
         for member in after.members.iter().filter(|member| member.id != after.me) {
             let Some(previous) = before.member(&member.id) else {
@@ -173,44 +173,44 @@ impl Health {
                 && !previous.draining
                 && !member.draining
             {
-                let falls = self.falls.entry(member.id.clone()).or_default();
-                (falls.count, falls.returned_at) = (falls.count.saturating_add(1), None);
+                let outages = self.outages.entry(member.id.clone()).or_default();
+                (outages.count, outages.returned_at) = (outages.count.saturating_add(1), None);
             }
-            if !is_down && let Some(falls) = self.falls.get_mut(&member.id) {
-                falls.returned_at.get_or_insert(now);
+            if !is_down && let Some(outages) = self.outages.get_mut(&member.id) {
+                outages.returned_at.get_or_insert(now);
             }
         }
     }
 
     /// Returns the feedback to send to `node`.
-    pub fn feedback_for(&self, now: Duration, node: &NodeId, view: &View) -> Opinion {
+    pub fn feedback_for(&self, now: Duration, node: &NodeId, view: &View) -> HealthFeedback {
         // If many members fail repeatedly, the cause is this node, the network or cluster-wide
         // load, so blame none of them.
         let unreliable = self
-            .falls
+            .outages
             .values()
-            .filter(|falls| falls.count > 1 && falls.is_within(RESET_AFTER, now));
+            .filter(|outages| outages.count > 1 && outages.is_within(RESET_AFTER, now));
         let are_few = 2 * unreliable.count() < view.members.len();
-        let falls = self.falls.get(node);
-        let falls = falls.filter(|falls| are_few && falls.is_within(REPORT_OUTAGES_FOR, now));
-        Opinion {
+        let outages = self.outages.get(node);
+        let outages = outages.filter(|outages| are_few && outages.is_within(REPORT_OUTAGES_FOR, now));
+        HealthFeedback {
             is_late: self.lateness.get(now) >= LATE_THRESHOLD,
-            falls: falls.map_or(0, |falls| falls.count),
+            outages: outages.map_or(0, |outages| outages.count),
         }
     }
 
     /// Records feedback from a peer.
-    pub fn record_feedback(&mut self, now: Duration, from: NodeId, opinion: Opinion) {
+    pub fn record_feedback(&mut self, now: Duration, from: NodeId, feedback: HealthFeedback) {
         self.recent_feedback
             .retain(|_, (received_at, _)| now < *received_at + FEEDBACK_TTL);
-        self.recent_feedback.insert(from, (now, opinion));
+        self.recent_feedback.insert(from, (now, feedback));
     }
 
-    fn valid_feedback(&self, now: Duration) -> impl Iterator<Item = Opinion> {
+    fn valid_feedback(&self, now: Duration) -> impl Iterator<Item = HealthFeedback> {
         self.recent_feedback
             .values()
-            .filter_map(move |(received_at, opinion)| {
-                (now < *received_at + FEEDBACK_TTL).then_some(*opinion)
+            .filter_map(move |(received_at, feedback)| {
+                (now < *received_at + FEEDBACK_TTL).then_some(*feedback)
             })
     }
 
@@ -221,7 +221,7 @@ impl Health {
 
     /// Returns true if this node may be unstable, and should query [`WITNESSES`] peers.
     pub fn may_be_unstable(&self, now: Duration) -> bool {
-        self.is_slow(now) || self.valid_feedback(now).any(Opinion::reports_flapping)
+        self.is_slow(now) || self.valid_feedback(now).any(HealthFeedback::reports_flapping)
     }
 
     /// Updates and returns the verdict on whether this node is unstable.
@@ -263,13 +263,13 @@ impl Health {
             .max(others.clamp(2, WITNESSES));
         let flapping = || {
             self.valid_feedback(now)
-                .filter(|opinion| opinion.reports_flapping())
+                .filter(|feedback| feedback.reports_flapping())
         };
         if 2 * flapping().count() > witnesses {
-            let falls = flapping().map(|opinion| opinion.falls).min()?;
-            return Some((Unstable::Flapping, falls - FLAPPING_OUTAGES));
+            let outages = flapping().map(|feedback| feedback.outages).min()?;
+            return Some((Unstable::Flapping, outages - FLAPPING_OUTAGES));
         }
-        let punctual = self.valid_feedback(now).filter(|opinion| !opinion.is_late);
+        let punctual = self.valid_feedback(now).filter(|feedback| !feedback.is_late);
         (self.is_slow(now) && 2 * punctual.count() > witnesses).then_some((Unstable::Slow, 0))
     }
 }
@@ -310,7 +310,7 @@ mod tests {
             &mut self,
             secs: u32,
             stall: Duration,
-            reports: [Opinion; 2],
+            reports: [HealthFeedback; 2],
         ) -> Option<Unstable> {
             let (view, mut verdict) = (view(|_| {}), None);
             for _ in 0..2 * secs {
@@ -361,11 +361,11 @@ mod tests {
 
     #[test]
     fn one_witness_of_two_is_not_enough() {
-        let flapping = Opinion {
+        let flapping = HealthFeedback {
             is_late: false,
-            falls: FLAPPING_OUTAGES,
+            outages: FLAPPING_OUTAGES,
         };
-        let late = Opinion {
+        let late = HealthFeedback {
             is_late: true,
             ..flapping
         };
@@ -387,7 +387,7 @@ mod tests {
                 let after = view(|members| members[1].generation = Generation(generation + 1));
                 health.record_view_change(Duration::ZERO, &before, &after);
             }
-            let reported_at = |now| health.feedback_for(now, &id("n2"), &view(|_| {})).falls;
+            let reported_at = |now| health.feedback_for(now, &id("n2"), &view(|_| {})).outages;
             (reported_at(Duration::ZERO), reported_at(REPORT_OUTAGES_FOR))
         };
         assert_eq!(outages_after(false), (3, 0));
@@ -405,8 +405,8 @@ mod tests {
             health.record_view_change(Duration::ZERO, &all_up, &alone);
             health.record_view_change(Duration::ZERO, &alone, &all_up);
         }
-        let opinion = health.feedback_for(Duration::ZERO, &id("n2"), &all_up);
-        assert_eq!(opinion.falls, 0);
+        let feedback = health.feedback_for(Duration::ZERO, &id("n2"), &all_up);
+        assert_eq!(feedback.outages, 0);
     }
 
     #[test]
@@ -416,7 +416,7 @@ mod tests {
                 members[0].unstable = Some(Unstable::Slow);
                 change(members);
             });
-            let is_off_ring = view.stands_aside(&view.members[0]);
+            let is_off_ring = view.is_excluded(&view.members[0]);
             assert_eq!(is_off_ring, view.share(&view.me) < 0.01);
             is_off_ring
         };

@@ -57,7 +57,7 @@ use self::health::{Health, WITNESSES};
 use crate::ring::view::{Disk, DiskState, Member, MemberState, View};
 use crate::ring::{Partitions, Seed};
 
-pub use self::health::Opinion;
+pub use self::health::HealthFeedback;
 
 /// Maximum size of a gossip packet. Packets travel over gRPC, so there is no MTU to respect. With
 /// foca's default of 1,400 bytes, 100 nodes that started together took 67 s to converge instead of
@@ -328,7 +328,7 @@ impl RecordFilter {
             // An earlier process of this node may have used an address that is no longer valid.
             return Ok(());
         }
-        let host = address::dialable(&identity.peer).map_err(InvalidRecord::Peer)?;
+        let host = address::dialable_host(&identity.peer).map_err(InvalidRecord::Peer)?;
         address::client_url(&identity.url).map_err(InvalidRecord::Url)?;
         // For a hostname, the resolved addresses are checked when connecting.
         match host.parse::<IpAddr>() {
@@ -344,7 +344,7 @@ fn is_ahead(generation: Generation, unix_ms: u64) -> bool {
 
 /// Returns an error message if the clocks of two nodes differ by more than a day, which prevents
 /// them from forming a cluster.
-pub fn clocks_differ(caller: &NodeId, caller_ms: u64, me: &NodeId, own_ms: u64) -> Option<String> {
+pub fn clock_skew_error(caller: &NodeId, caller_ms: u64, me: &NodeId, own_ms: u64) -> Option<String> {
     let is_behind = caller_ms < own_ms;
     let side = if is_behind { "behind" } else { "ahead of" };
     (caller_ms.abs_diff(own_ms) > DAY_MS).then(|| {
@@ -419,7 +419,7 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for FilteringCodec<C> {
 #[derive(Debug)]
 pub enum Input {
     Packet(Bytes),
-    ExchangeAnswered(Exchange),
+    ExchangeResponse(Exchange),
     /// Leave the ring but remain a member.
     Drain {
         /// Whether the clients have moved, so that the node also withdraws from its partition
@@ -469,7 +469,7 @@ pub struct Exchange {
     /// the receiver's record, unless the sender has no other live members.
     pub members: Vec<Record>,
     /// The responder's feedback on the requester's health. Unused in requests.
-    pub opinion: Opinion,
+    pub feedback: HealthFeedback,
 }
 
 /// The membership state machine of one node. `C` is the codec for foca's packets.
@@ -508,7 +508,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         codec: C,
         random: u64,
     ) -> Self {
-        let seed = Seed::of_cluster(cluster);
+        let seed = Seed::for_cluster(cluster);
         let members = vec![Member::clone(&identity)];
         let view = View::new(identity.id.clone(), seed, Partitions::DEFAULT, members);
         let record_filter = Arc::new(Mutex::new(RecordFilter::new(identity.clone())));
@@ -549,6 +549,14 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             accepted: false,
             left: false,
         }
+    }
+
+    /// Overrides the partition count. Must be called before the first input.
+    #[must_use]
+    pub fn with_partitions(mut self, partitions: Partitions) -> Self {
+        let (me, members) = (self.view.me.clone(), self.view.members.clone());
+        self.view = Arc::new(View::new(me, self.view.seed, partitions, members));
+        self
     }
 
     /// Restricts members to the given networks. An empty list allows any address.
@@ -613,14 +621,14 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                         .reject(own, "a packet could not be decoded");
                 }
             }
-            Input::ExchangeAnswered(response) => {
-                let (from, opinion) = (response.from.id().clone(), response.opinion);
+            Input::ExchangeResponse(response) => {
+                let (from, feedback) = (response.from.id().clone(), response.feedback);
                 // This node may be one of its own seeds.
                 if from != *self.foca.identity() && self.apply_exchange(response) {
                     self.handle_duplicate();
                     if from.id != self.foca.identity().id {
                         self.accepted = true;
-                        self.record_feedback(from.id.clone(), opinion);
+                        self.record_feedback(from.id.clone(), feedback);
                     }
                 }
             }
@@ -692,10 +700,10 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
 
     /// Records a peer's feedback. The first negative report triggers an immediate exchange round,
     /// so that an unstable node can leave the ring before it is assigned partitions.
-    fn record_feedback(&mut self, from: NodeId, opinion: Opinion) {
+    fn record_feedback(&mut self, from: NodeId, feedback: HealthFeedback) {
         let FocaRuntime { now, health, .. } = &mut self.runtime;
         let was_uncertain = health.may_be_unstable(*now);
-        health.record_feedback(*now, from, opinion);
+        health.record_feedback(*now, from, feedback);
         if !was_uncertain && health.may_be_unstable(*now) {
             self.exchange_at = *now;
         }
@@ -866,12 +874,12 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             from: self.own_record(),
             digest: self.digest(),
             members,
-            opinion: Opinion::default(),
+            feedback: HealthFeedback::default(),
         }
     }
 
     /// Handles an exchange request and returns the response.
-    pub fn exchange_asked(&mut self, now: Duration, request: Exchange) -> Exchange {
+    pub fn handle_exchange(&mut self, now: Duration, request: Exchange) -> Exchange {
         let (their_digest, from) = (request.digest, request.from.id().clone());
         if !self.left {
             self.runtime.set_now(now);
@@ -885,7 +893,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
         let is_same = self.digest() == their_digest;
         Exchange {
-            opinion: self.runtime.health.feedback_for(now, &from.id, &self.view),
+            feedback: self.runtime.health.feedback_for(now, &from.id, &self.view),
             ..self.exchange_with(if is_same { Vec::new() } else { self.records() })
         }
     }

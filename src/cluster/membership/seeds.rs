@@ -12,7 +12,7 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 pub struct Failure {
     pub reason: String,
     /// The number of nodes that rejected this one because of clock skew.
-    pub clocks: usize,
+    pub clock_mismatches: usize,
 }
 
 /// Maps each failing seed (`host:port`, as configured) to its last failure and the time of the next
@@ -55,9 +55,9 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn failed(reason: &str, clocks: usize) -> Failure {
+    fn failed(reason: &str, clock_mismatches: usize) -> Failure {
         let reason = reason.to_owned();
-        Failure { reason, clocks }
+        Failure { reason, clock_mismatches }
     }
 
     #[test]

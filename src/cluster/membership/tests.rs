@@ -92,13 +92,13 @@ fn membership(id: &str, generation: u64) -> Membership<TableCodec> {
 /// Runs an exchange between two memberships.
 fn exchange(requester: &mut Membership<TableCodec>, responder: &mut Membership<TableCodec>) {
     let exchange = Exchange {
-        opinion: Opinion::default(),
+        feedback: HealthFeedback::default(),
         from: requester.own_record(),
         digest: requester.digest(),
         members: Vec::new(),
     };
-    let response = responder.exchange_asked(NOW, exchange);
-    requester.handle(NOW, Input::ExchangeAnswered(response));
+    let response = responder.handle_exchange(NOW, exchange);
+    requester.handle(NOW, Input::ExchangeResponse(response));
 }
 
 /// Delivers an exchange response from the peer `from` that contains `members`.
@@ -108,12 +108,12 @@ fn receive(membership: &mut Membership<TableCodec>, from: &str, members: Vec<Rec
 
 fn receive_from(membership: &mut Membership<TableCodec>, from: Identity, members: Vec<Record>) {
     let response = Exchange {
-        opinion: Opinion::default(),
+        feedback: HealthFeedback::default(),
         from: Record::alive(from),
         digest: 0,
         members,
     };
-    membership.handle(NOW, Input::ExchangeAnswered(response));
+    membership.handle(NOW, Input::ExchangeResponse(response));
 }
 
 fn state(membership: &Membership<TableCodec>, id: &str) -> Option<MemberState> {
@@ -209,7 +209,7 @@ fn a_leave_is_noticed_even_if_its_packets_are_lost() {
     leaving.handle(NOW, Input::Leave);
     while let Some(output) = leaving.poll_output() {
         if let Output::Exchange(Target::Peer(_), request) = output {
-            other.exchange_asked(NOW, request);
+            other.handle_exchange(NOW, request);
         }
     }
     let view = other.view();
@@ -251,8 +251,8 @@ fn a_suspect_is_notified_until_it_refutes_the_suspicion() {
         Output::Exchange(Target::Peer(peer), exchange) if &*peer == "n1:7101" => Some(exchange),
         _ => None,
     });
-    let response = suspect.exchange_asked(NOW, request.unwrap());
-    other.handle(NOW, Input::ExchangeAnswered(response));
+    let response = suspect.handle_exchange(NOW, request.unwrap());
+    other.handle(NOW, Input::ExchangeResponse(response));
     assert_eq!(state(&other, "n1"), Some(MemberState::Alive));
 }
 
@@ -308,10 +308,10 @@ fn the_last_generation_cannot_be_exceeded() {
     let mut membership = self::membership("n1", 5);
     receive_from(&mut membership, node("n1", last), Vec::new());
     assert_eq!(replaced_by(&mut membership), Some(Generation(last)));
-    let response = membership.exchange_asked(
+    let response = membership.handle_exchange(
         NOW,
         Exchange {
-            opinion: Opinion::default(),
+            feedback: HealthFeedback::default(),
             from: Record::alive(node("n2", 1)),
             digest: 0,
             members: Vec::new(),
@@ -417,12 +417,12 @@ fn senders_with_invalid_records_are_ignored() {
     let gossip = packet(invalid.clone(), &membership, &members);
     membership.handle(NOW, Input::Packet(gossip));
     let exchange = Exchange {
-        opinion: Opinion::default(),
+        feedback: HealthFeedback::default(),
         from: Record::alive(invalid.clone()),
         digest: 0,
         members: members.to_vec(),
     };
-    membership.exchange_asked(NOW, exchange);
+    membership.handle_exchange(NOW, exchange);
     receive_from(&mut membership, invalid, members.to_vec());
     assert_eq!(membership.view().members.len(), 1);
     assert!(!membership.view().accepted);
@@ -630,7 +630,7 @@ fn a_clock_that_is_set_back_is_ignored() {
 #[test]
 fn clocks_may_differ_by_a_day() {
     let [n1, n2] = ["n1", "n2"].map(|id| NodeId::new(id).unwrap());
-    let differ = |caller_ms| clocks_differ(&n1, caller_ms, &n2, CLOCK);
+    let differ = |caller_ms| clock_skew_error(&n1, caller_ms, &n2, CLOCK);
     assert_eq!(differ(CLOCK - DAY_MS), None);
     assert_eq!(differ(CLOCK + DAY_MS), None);
     let behind = differ(CLOCK - DAY_MS - 1).unwrap();

@@ -26,6 +26,7 @@ use std::fmt;
 use std::hash::{BuildHasherDefault, Hasher};
 
 use hashring::HashRing;
+use ringpost_base::config::Config;
 use ringpost_base::id::{NodeId, ZoneName};
 use sha1::{Digest as _, Sha1};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -68,6 +69,11 @@ impl Partitions {
     /// down startup.
     pub const DEFAULT: Self = Self(12);
 
+    /// Returns the partition count of a node, which is [`Self::DEFAULT`] outside of tests.
+    pub fn configured(config: &Config) -> Self {
+        config.partition_bits.map_or(Self::DEFAULT, Self)
+    }
+
     /// Returns the number of partitions.
     pub const fn count(self) -> u16 {
         1 << self.0
@@ -76,6 +82,12 @@ impl Partitions {
     /// Returns all partitions in clockwise order.
     pub fn all(self) -> impl DoubleEndedIterator<Item = PartitionId> + ExactSizeIterator {
         (0..self.count()).map(PartitionId)
+    }
+
+    /// Returns every `step`th partition, starting with the one at index `first`.
+    pub fn every(self, first: usize, step: usize) -> impl ExactSizeIterator<Item = PartitionId> {
+        // A range skips in constant time, but a mapped iterator visits every item.
+        (0..self.count()).skip(first).step_by(step).map(PartitionId)
     }
 
     #[inline]
@@ -119,7 +131,7 @@ pub struct Seed(pub u64);
 
 impl Seed {
     /// Derives the seed from the cluster name.
-    pub fn of_cluster(name: &str) -> Self {
+    pub fn for_cluster(name: &str) -> Self {
         Self(xxh3_64(name.as_bytes()))
     }
 
@@ -213,7 +225,7 @@ impl Ring {
 
     /// Returns the owners at `count` evenly spaced positions on the circle, for visualizing the
     /// ring.
-    pub fn sampled(&self, count: u32) -> Vec<NodeIndex> {
+    pub fn sample_owners(&self, count: u32) -> Vec<NodeIndex> {
         let spacing = u64::MAX / u64::from(count.max(1));
         let owner = |number| {
             self.owner(

@@ -35,13 +35,13 @@ fn numbered_nodes(count: usize) -> Vec<RingNode> {
 }
 
 fn ring_of(nodes: &[RingNode]) -> Ring {
-    Ring::build(Seed::of_cluster(CLUSTER), Partitions(15), nodes.to_vec())
+    Ring::build(Seed::for_cluster(CLUSTER), Partitions(15), nodes.to_vec())
 }
 
 /// Builds a ring with few partitions, for tests that need many rings.
 fn small_ring_of(nodes: &[RingNode]) -> Ring {
     let partitions = Partitions(11);
-    Ring::build(Seed::of_cluster(CLUSTER), partitions, nodes.to_vec())
+    Ring::build(Seed::for_cluster(CLUSTER), partitions, nodes.to_vec())
 }
 
 fn ids(ring: &Ring, partition: PartitionId) -> Vec<&str> {
@@ -201,7 +201,7 @@ fn golden_weighted_owners_never_change() {
 
 #[test]
 fn golden_owners_with_bounded_loads_never_change() {
-    let ring = Ring::build(Seed::of_cluster(CLUSTER), Partitions(6), numbered_nodes(12));
+    let ring = Ring::build(Seed::for_cluster(CLUSTER), Partitions(6), numbered_nodes(12));
     let golden: [[u8; 64]; 3] = [
         [
             3, 1, 2, 8, 4, 11, 7, 8, 4, 7, 9, 1, 5, 8, 5, 8, 11, 11, 9, 10, 5, 4, 2, 2, 9, 2, 7, 4,
@@ -232,24 +232,24 @@ fn golden_owners_with_bounded_loads_never_change() {
 #[test]
 fn golden_digests_never_change() {
     let golden = [
-        (Seed::of_cluster(CLUSTER), vec![], "9ab8ced228cd8d6e"),
+        (Seed::for_cluster(CLUSTER), vec![], "9ab8ced228cd8d6e"),
         (
-            Seed::of_cluster(CLUSTER),
+            Seed::for_cluster(CLUSTER),
             numbered_nodes(1),
             "d67f5876ee713918",
         ),
         (
-            Seed::of_cluster(CLUSTER),
+            Seed::for_cluster(CLUSTER),
             numbered_nodes(5),
             "2b90260309c6b351",
         ),
         (
-            Seed::of_cluster("other"),
+            Seed::for_cluster("other"),
             numbered_nodes(5),
             "ef6019997c276f18",
         ),
         (
-            Seed::of_cluster(CLUSTER),
+            Seed::for_cluster(CLUSTER),
             vec![node("n1", 1), node("n2", 3)],
             "3f1541c0cda4e990",
         ),
@@ -303,14 +303,14 @@ fn a_digest_is_16_lower_case_hex_digits() {
 
 #[test]
 fn a_digest_depends_on_seed_ids_weights_zones_and_number_of_partitions() {
-    let seed = Seed::of_cluster(CLUSTER);
+    let seed = Seed::for_cluster(CLUSTER);
     let large = Partitions(15);
     let digests = [
         digest_of(seed, large, &[]),
         digest_of(seed, large, &[node("ab", 1)]),
         digest_of(seed, large, &[node("ab", 2)]),
         digest_of(seed, large, &[node("a", 1), node("b", 1)]),
-        digest_of(Seed::of_cluster("other"), large, &[node("ab", 1)]),
+        digest_of(Seed::for_cluster("other"), large, &[node("ab", 1)]),
         digest_of(seed, Partitions(12), &[node("ab", 1)]),
         digest_of(seed, large, &numbered_nodes(2)),
         digest_of(seed, large, &in_zones(&numbered_nodes(2), [Some(1), None])),
@@ -341,7 +341,7 @@ fn no_node_greatly_exceeds_its_fair_share() {
     for (count, most) in [(3, 1.10), (10, 1.10), (100, 1.13)] {
         for cluster in ["ringpost", "eu", "staging"] {
             let ring = Ring::build(
-                Seed::of_cluster(cluster),
+                Seed::for_cluster(cluster),
                 Partitions(15),
                 numbered_nodes(count),
             );
@@ -438,7 +438,7 @@ proptest! {
         }),
     ) {
         let nodes = numbered_nodes(zones.len());
-        let build = |nodes| Ring::build(Seed::of_cluster(CLUSTER), Partitions(8), nodes);
+        let build = |nodes| Ring::build(Seed::for_cluster(CLUSTER), Partitions(8), nodes);
         let (ring, plain) = (build(in_zones(&nodes, zones)), build(nodes));
         let zone = |node: NodeIndex| ring.nodes[usize::from(node)].zone.as_ref();
         for partition in ring.partitions.all() {
@@ -482,7 +482,7 @@ proptest! {
     ) {
         let ring = small_ring_of(&nodes);
         let mut theirs = HashRing::with_hasher(BuildIdentityHasher);
-        let points = points(Seed::of_cluster(CLUSTER), &nodes);
+        let points = points(Seed::for_cluster(CLUSTER), &nodes);
         theirs.batch_add(points.into_iter().map(TestPoint).collect());
         let owned = loads(&ring, 1);
         let weights: u32 = nodes.iter().map(|node| u32::from(node.weight)).sum();

@@ -74,7 +74,7 @@ pub enum Intent {
     /// Draining, and other nodes take over its replicas permanently.
     Leave,
     /// Unstable, so temporary replicas take over as if it were down.
-    StandAside,
+    Excluded,
 }
 
 impl Intent {
@@ -85,7 +85,7 @@ impl Intent {
 
     /// Returns true if commits should no longer wait for the member.
     pub fn yields_to_temp_replicas(self) -> bool {
-        matches!(self, Self::RestartNow | Self::StandAside)
+        matches!(self, Self::RestartNow | Self::Excluded)
     }
 }
 
@@ -102,13 +102,13 @@ impl Member {
     }
 
     /// Returns true if the node is up, is not draining, and can store messages.
-    pub fn takes_copies(&self) -> bool {
-        self.state != MemberState::Down && !self.draining && !self.rejects_copies()
+    pub fn accepts_replicas(&self) -> bool {
+        self.state != MemberState::Down && !self.draining && !self.rejects_replicas()
     }
 
     /// Returns true if the node cannot acknowledge messages because its disk has failed under
     /// `--sync always`.
-    pub fn rejects_copies(&self) -> bool {
+    pub fn rejects_replicas(&self) -> bool {
         self.disk
             .is_some_and(|disk| disk.state == DiskState::Rejecting)
     }
@@ -163,7 +163,7 @@ fn can_exclude_unstable(members: &[Member]) -> bool {
         .iter()
         .filter(|member| member.state != MemberState::Down);
     let replicas = live.map(|member| member.replicas).max().unwrap_or(1);
-    let eligible = || members.iter().filter(|member| member.takes_copies());
+    let eligible = || members.iter().filter(|member| member.accepts_replicas());
     let stable = eligible()
         .filter(|member| member.unstable.is_none())
         .count();
@@ -183,12 +183,12 @@ impl View {
     pub fn new(me: NodeId, seed: Seed, partitions: Partitions, mut members: Vec<Member>) -> Self {
         members.sort_by(|a, b| a.id.cmp(&b.id));
         let (mut member_indexes, mut nodes) = (Vec::new(), Vec::new());
-        let all_reject = !members.iter().any(Member::takes_copies);
+        let all_reject = !members.iter().any(Member::accepts_replicas);
         let excludes_unstable = can_exclude_unstable(&members);
         for (index, member) in members.iter().enumerate() {
             let stays = member.state != MemberState::Down && !member.draining;
             let is_left_off = excludes_unstable && member.unstable.is_some();
-            if stays && !is_left_off && (all_reject || !member.rejects_copies()) {
+            if stays && !is_left_off && (all_reject || !member.rejects_replicas()) {
                 member_indexes.push(index);
                 nodes.push(RingNode {
                     id: member.id.clone(),
@@ -201,7 +201,7 @@ impl View {
         assert!(distinct, "two live members have the same id");
         let ring_nodes = nodes.clone();
         let build = move || Ring::build(seed, partitions, ring_nodes);
-        let normalized_urls = members.iter().map(|member| address::place_of(&member.url));
+        let normalized_urls = members.iter().map(|member| address::canonical_url(&member.url));
         Self {
             me,
             normalized_urls: normalized_urls.collect(),
@@ -218,8 +218,8 @@ impl View {
 
     /// Returns true if `member` is off the ring only because it is unstable. It returns to the ring
     /// immediately if too few stable members remain.
-    pub fn stands_aside(&self, member: &Member) -> bool {
-        self.excludes_unstable && member.unstable.is_some() && member.takes_copies()
+    pub fn is_excluded(&self, member: &Member) -> bool {
+        self.excludes_unstable && member.unstable.is_some() && member.accepts_replicas()
     }
 
     /// Returns a view with a new member list. The ring is reused if its nodes are unchanged.
@@ -240,7 +240,7 @@ impl View {
 
     /// Returns a user's desired owner, followed by its successors.
     pub fn preference(&self, user: &str) -> impl Iterator<Item = &Member> {
-        let member_indexes = self.home(self.partition(user));
+        let member_indexes = self.preference_indexes(self.partition(user));
         member_indexes.map(|index| &self.members[index])
     }
 
@@ -251,7 +251,7 @@ impl View {
     }
 
     /// Returns a partition's preference list as indexes into `members`.
-    pub fn home(&self, partition: PartitionId) -> impl Iterator<Item = usize> + Clone {
+    pub fn preference_indexes(&self, partition: PartitionId) -> impl Iterator<Item = usize> + Clone {
         self.ring
             .preference(partition)
             .iter()
@@ -269,7 +269,7 @@ impl View {
 
     /// Returns the other live members that advertise the same client URL as `id`, as nodes behind a
     /// load balancer do.
-    pub fn at_url_of(&self, id: &NodeId) -> impl Iterator<Item = &Member> {
+    pub fn sharing_url_with(&self, id: &NodeId) -> impl Iterator<Item = &Member> {
         let index = self.members.binary_search_by(|member| member.id.cmp(id));
         let url = index.ok().map(|index| &self.normalized_urls[index]);
         let others = self

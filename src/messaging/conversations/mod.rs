@@ -66,7 +66,7 @@ use ringpost_cluster::ring::PartitionId;
 use ringpost_protocol::link::conversations::{
     IndexWrite, STEPS_MAX, Step, StepOutput, StepResult, Steps,
 };
-use ringpost_protocol::link::{ReplyBody, DELAY_MAX, Request};
+use ringpost_protocol::link::{DELAY_MAX, ReplyBody, Request};
 use ringpost_replication::PartitionSet;
 
 use self::repair::{Bookmark, Sweep, Walk, WalkStep};
@@ -129,16 +129,16 @@ struct Batch<C> {
 /// Actions for the router to perform on behalf of [`Conversations`].
 #[derive(Debug)]
 pub enum Effect<C> {
-    Request(PeerRequest<Awaited>),
+    Request(PeerRequest<Pending>),
     Respond(C, Response),
     /// Pass this to [`owner::Owner::execute_step`] in the shard that contains the step's stream.
     Step {
         step: Step,
         not_after_ms: u64,
-        then: Awaited,
+        then: Pending,
     },
     /// Pass these to [`owner::Owner::write_indexes`] in the partition's shard.
-    WriteIndexes(PartitionId, Vec<(IndexWrite, Awaited)>),
+    WriteIndexes(PartitionId, Vec<(IndexWrite, Pending)>),
     /// A call's round has finished. Pass the results to [`Stage::advance`], and the next round to
     /// [`Conversations::start_round`]. Advancing may sort thousands of rooms but needs no shared
     /// state, so running it as an effect avoids blocking other calls.
@@ -150,7 +150,7 @@ pub enum Effect<C> {
 
 /// An operation that is awaiting its response.
 #[derive(Debug)]
-pub enum Awaited {
+pub enum Pending {
     /// A clock reading from the owner that these steps will be sent to.
     Clock(Box<Part>),
     Steps {
@@ -194,7 +194,7 @@ impl<C> Conversations<C> {
     }
 
     /// Starts a call's next round. The first one comes from [`Call::begin`].
-    pub fn go_on(&mut self, ctx: &Context<'_>, round: NextRound) {
+    pub fn start_round(&mut self, ctx: &Context<'_>, round: NextRound) {
         self.begin_round(ctx, round.steps, round.deadline, Purpose::Call(round.stage));
     }
 
@@ -222,7 +222,7 @@ impl<C> Conversations<C> {
 
     /// Executes steps for streams that this node owns. `reply_to` receives all results once the
     /// last step has finished.
-    pub fn take_steps(&mut self, ctx: &Context<'_>, steps: Steps, reply_to: C) {
+    pub fn execute_steps(&mut self, ctx: &Context<'_>, steps: Steps, reply_to: C) {
         let batch = Batch {
             results: vec![Err(Outcome::Unknown); steps.all.len()],
             reply_to,
@@ -236,7 +236,7 @@ impl<C> Conversations<C> {
         // Group index writes by partition, so that each group is a single operation.
         let mut writes: BTreeMap<PartitionId, Vec<_>> = BTreeMap::new();
         for (index, step) in steps.all.into_iter().enumerate() {
-            let (then, not_after_ms) = (Awaited::Step(id, index), steps.not_after_ms);
+            let (then, not_after_ms) = (Pending::Step(id, index), steps.not_after_ms);
             if let Step::Index(write) = step {
                 let partition = ctx.view.partition(write.user.as_str());
                 writes.entry(partition).or_default().push((write, then));
@@ -253,15 +253,15 @@ impl<C> Conversations<C> {
             .extend(writes.map(|(partition, writes)| Effect::WriteIndexes(partition, writes)));
     }
 
-    pub fn resume(&mut self, ctx: &Context<'_>, pending: Awaited, response: Response) {
+    pub fn resume(&mut self, ctx: &Context<'_>, pending: Pending, response: Response) {
         match (pending, response.body) {
-            (Awaited::Clock(part), ReplyBody::Count(owner_ms)) => {
+            (Pending::Clock(part), ReplyBody::Count(owner_ms)) => {
                 self.send_steps(ctx, *part, Some(owner_ms));
             }
-            (Awaited::Clock(part), _) => {
+            (Pending::Clock(part), _) => {
                 self.fail_steps(ctx, part.round, part.indexes, Outcome::Unreachable);
             }
-            (Awaited::Steps { round, indexes, .. }, ReplyBody::Steps(results))
+            (Pending::Steps { round, indexes, .. }, ReplyBody::Steps(results))
                 if results.len() == indexes.len() =>
             {
                 let ended =
@@ -271,13 +271,13 @@ impl<C> Conversations<C> {
             }
             // The steps were never sent. Report `Busy`, because `Unreachable` would mean that their
             // partitions are unavailable, which only an owner can know.
-            (Awaited::Steps { round, indexes, .. }, _)
+            (Pending::Steps { round, indexes, .. }, _)
                 if matches!(response.outcome, Outcome::Unreachable | Outcome::Busy) =>
             {
                 self.fail_steps(ctx, round, indexes, Outcome::Busy);
             }
             (
-                Awaited::Steps {
+                Pending::Steps {
                     round,
                     indexes,
                     valid_until,
@@ -288,7 +288,7 @@ impl<C> Conversations<C> {
                 self.rounds.pause(round, valid_until.unwrap_or_default());
                 self.fail_steps(ctx, round, indexes, Outcome::Unknown);
             }
-            (Awaited::Step(id, index), body) => {
+            (Pending::Step(id, index), body) => {
                 if let Some(batch) = self.batches.state(id) {
                     batch.results[index] = match body {
                         ReplyBody::Steps(mut results) => {
@@ -356,7 +356,7 @@ impl<C> Conversations<C> {
     }
 
     /// Records that these changes are no longer in flight.
-    pub fn cleared(&mut self, changes: &[IndexChange]) {
+    pub fn clear_in_flight(&mut self, changes: &[IndexChange]) {
         for change in changes {
             self.in_flight.swap_remove(change);
         }
@@ -505,7 +505,7 @@ impl<C> Conversations<C> {
         done: &[IndexChange],
         failed: &[IndexChange],
     ) {
-        self.cleared(failed);
+        self.clear_in_flight(failed);
         if task == Task::Index {
             // Keep these marked as in flight until their rooms have cleared the pending flag.
             // Otherwise a sweep could find them in between and send them again.
@@ -513,7 +513,7 @@ impl<C> Conversations<C> {
             self.effects
                 .extend(by_room.map(|changes| Effect::ClearPending(changes.to_vec())));
         } else {
-            self.cleared(done);
+            self.clear_in_flight(done);
         }
         match cause {
             Cause::Step {
@@ -569,7 +569,7 @@ impl<C> Conversations<C> {
                     steps,
                 };
                 if part.steps.iter().any(Step::takes_new_version) {
-                    let pending = Some(Awaited::Clock(Box::new(part)));
+                    let pending = Some(Pending::Clock(Box::new(part)));
                     let request = PeerRequest::new(ctx, owner, Request::Clock, pending);
                     self.effects
                         .push(Effect::Request(request.until(attempt.deadline)));
@@ -596,7 +596,7 @@ impl<C> Conversations<C> {
             all: part.steps,
             not_after_ms: owner_ms.map_or(0, |owner_ms| owner_ms.saturating_add(millis(valid_for))),
         });
-        let pending = Awaited::Steps {
+        let pending = Pending::Steps {
             round: part.round,
             indexes: part.indexes,
             valid_until: owner_ms.map(|_| ctx.now + valid_for),

@@ -37,7 +37,7 @@ pub enum Effect<C> {
 
 /// Steps that are waiting for their partition's replicas.
 #[derive(Debug)]
-pub enum Awaited<C> {
+pub enum Pending<C> {
     Step(Written, C),
     Indexes(Vec<(IndexWrite, C)>),
 }
@@ -140,19 +140,19 @@ impl<C> Owner<C> {
     /// `not_after_ms`.
     ///
     /// `waiter` converts a step that must wait for the replicas into the waiter type of `streams`.
-    pub fn take_step<W>(
+    pub fn execute_step<W>(
         &mut self,
         ctx: &Context<'_>,
         streams: &mut PartitionSet<W>,
         step: Step,
         not_after_ms: u64,
         reply_to: C,
-        waiter: impl Fn(Awaited<C>) -> W,
+        waiter: impl Fn(Pending<C>) -> W,
     ) {
         let (stream, is_local_only) = (step.stream(), matches!(step, Step::Release { .. }));
         let mut reply_to = Some(reply_to);
         let mut wait = |written| {
-            waiter(Awaited::Step(
+            waiter(Pending::Step(
                 written,
                 reply_to.take().expect("a step waits at most once"),
             ))
@@ -256,7 +256,11 @@ impl<C> Owner<C> {
                     StepOutput::UnknownPosition
                 })))
             }
-            Step::Members { room, requester, query } => {
+            Step::Members {
+                room,
+                requester,
+                query,
+            } => {
                 let conversation = streams.conversation(ctx, &room)?;
                 if requester.is_some_and(|requester| conversation.member(&requester).is_none()) {
                     return Ok(Some(StepOutput::NotMember));
@@ -332,7 +336,7 @@ impl<C> Owner<C> {
         streams: &mut PartitionSet<W>,
         partition: PartitionId,
         mut writes: Vec<(IndexWrite, C)>,
-        waiter: impl FnOnce(Awaited<C>) -> W,
+        waiter: impl FnOnce(Pending<C>) -> W,
     ) {
         let changes = writes.iter().map(|(write, _)| IndexChange {
             room: write.room.clone(),
@@ -341,7 +345,7 @@ impl<C> Owner<C> {
             is_member: write.permissions.is_some(),
         });
         let changes: Vec<_> = changes.collect();
-        let wait = || waiter(Awaited::Indexes(std::mem::take(&mut writes)));
+        let wait = || waiter(Pending::Indexes(std::mem::take(&mut writes)));
         match streams.write_index(ctx, partition, &changes, wait) {
             Ok(()) => {
                 for added in changes.iter().filter(|change| change.is_member) {
@@ -357,14 +361,14 @@ impl<C> Owner<C> {
         &mut self,
         ctx: &Context<'_>,
         streams: &PartitionSet<W>,
-        pending: Awaited<C>,
+        pending: Pending<C>,
         committed: &Response,
     ) {
         let is_done = committed.outcome == Outcome::Done;
         let (written, reply_to) = match pending {
-            Awaited::Indexes(writes) if is_done => return self.announce(ctx, streams, writes),
-            Awaited::Indexes(writes) => return self.fail(writes, Outcome::Unknown),
-            Awaited::Step(written, reply_to) => (written, reply_to),
+            Pending::Indexes(writes) if is_done => return self.announce(ctx, streams, writes),
+            Pending::Indexes(writes) => return self.fail(writes, Outcome::Unknown),
+            Pending::Step(written, reply_to) => (written, reply_to),
         };
         let (changes, result, needs_all) = match (written, &committed.body) {
             (Written::Nothing(result), _) => {

@@ -56,7 +56,7 @@ pub fn members<S: SessionHandle>(
     room: RoomName,
     query: MembersQuery,
 ) -> Call {
-    let request = OpenRequest::begin(session, id, work::of_stored(query.limit as usize, 0));
+    let request = OpenRequest::begin(session, id, work::read_cost(query.limit as usize, 0));
     let queried = room.clone();
     let respond = move |page: Result<MemberPage, Rejection>| match page {
         Ok(page) => {
@@ -107,7 +107,7 @@ pub fn mark_read<S: SessionHandle>(
     let stream = StreamKey::Room(room.clone());
     let respond = move |copies: Result<u8, Rejection>| match copies {
         Ok(copies) => {
-            request.session.note_acknowledged(&stream, position);
+            request.session.record_ack(&stream, position);
             let ids = smallvec::smallvec![request.id.clone()];
             let receipt = Receipt::Accepted {
                 copies,
@@ -130,7 +130,7 @@ fn requester(session: &impl SessionHandle) -> Requester {
 
 /// Estimates the cost of a room list from the number of rooms involved.
 fn estimate_list(session: &impl SessionHandle, selection: &RoomSelection) -> u32 {
-    work::of_conversations(match selection {
+    work::room_list_cost(match selection {
         RoomSelection::Page(_) => session.subscriptions(Subscriptions::member_room_count),
         RoomSelection::Named(rooms) => rooms.len(),
     })

@@ -24,7 +24,7 @@ impl Addition {
         let update = MemberUpdate::new(users, Vec::new(), MemberOptions::default()).unwrap();
         let caller = Caller::new(move |result| sender.send(result).unwrap());
         let call = Call::UpdateMembers(node.room_at("n2"), update, caller);
-        conversations.go_on(&node.ctx(), call.begin(&node.ctx()).unwrap());
+        conversations.start_round(&node.ctx(), call.begin(&node.ctx()).unwrap());
         Self {
             node,
             conversations,
@@ -57,13 +57,13 @@ impl Addition {
     }
 
     /// Advances the call until it produces a request, and returns that request.
-    fn next_request(&mut self) -> Option<PeerRequest<Awaited>> {
+    fn next_request(&mut self) -> Option<PeerRequest<Pending>> {
         loop {
             match self.conversations.next_effect()? {
                 Effect::Request(request) => return Some(request),
                 Effect::Advance(stage, results) => {
                     let round = stage.advance(&self.node.ctx(), results)?;
-                    self.conversations.go_on(&self.node.ctx(), round);
+                    self.conversations.start_round(&self.node.ctx(), round);
                 }
                 other => panic!("unexpected effect: {other:?}"),
             }
@@ -133,7 +133,7 @@ fn batch_completes_when_all_steps_finish_or_sender_times_out() {
         all: vec![erase("a"), erase("b")],
         not_after_ms: 0,
     };
-    conversations.take_steps(&node.ctx(), steps, 'r');
+    conversations.execute_steps(&node.ctx(), steps, 'r');
     let effects: Vec<_> = std::iter::from_fn(|| conversations.next_effect()).collect();
     let Ok([Effect::Step { .. }, Effect::Step { then, .. }]) = <[_; 2]>::try_from(effects) else {
         panic!("expected one effect per step");

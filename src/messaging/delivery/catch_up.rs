@@ -59,7 +59,7 @@ impl CatchUpBudget {
     }
 
     /// Returns whether more pages may be fetched during this tick.
-    pub fn lasts(&self) -> bool {
+    pub fn has_remaining(&self) -> bool {
         self.0.load(Ordering::Relaxed) < TICK_WORK
     }
 
@@ -75,7 +75,7 @@ impl CatchUpBudget {
         session: &impl SessionHandle,
         room: &RoomName,
         purpose: Purpose,
-        is_claimed: bool,
+        is_token_join: bool,
     ) -> FetchDecision {
         if purpose == Purpose::Check {
             return FetchDecision::Granted;
@@ -84,8 +84,9 @@ impl CatchUpBudget {
         let is_full = session.queued_bytes() >= PACED_BYTES;
         let debt = session.charge(0);
         if purpose == Purpose::Join {
-            let allowed =
-                (is_claimed || !is_full) && pages < JOINING_PAGES_MAX && debt <= JOINING_DEBT_MAX;
+            let allowed = (is_token_join || !is_full)
+                && pages < JOINING_PAGES_MAX
+                && debt <= JOINING_DEBT_MAX;
             return if allowed {
                 FetchDecision::Granted
             } else {
@@ -98,15 +99,15 @@ impl CatchUpBudget {
                 && has_capacity
                 && match purpose {
                     Purpose::Replay => all.may_replay(debt, now),
-                    _ => self.lasts(),
+                    _ => self.has_remaining(),
                 };
             if allowed {
-                all.give_up_turn(room);
+                all.cancel_turn(room);
             }
             allowed
         });
         if allowed {
-            session.let_inbox_go_next();
+            session.prioritize_inbox();
             return FetchDecision::Granted;
         }
         if is_full {

@@ -50,7 +50,7 @@ impl<'a> Distributor<'a> {
     /// Offers an envelope containing `messages` messages to a listener. The sending session is
     /// skipped, and a slow listener drops the envelope.
     pub fn offer(&mut self, session: &impl SessionHandle, envelope: &Envelope, messages: u64) {
-        let is_skipped = envelope.skips_members && !session.has_own_right(self.room);
+        let is_skipped = envelope.skips_members && !session.has_independent_access(self.room);
         if !is_skipped
             && envelope.except != Some(session.id())
             && session.offer(&envelope.payload) == Queued::Yes
@@ -82,7 +82,9 @@ impl<'a> Distributor<'a> {
     /// Records the delivered messages in the node's metrics.
     pub fn finish(self) {
         if self.messages > 0 {
-            self.ctx.counters.handed(1, self.messages, self.body_bytes);
+            self.ctx
+                .counters
+                .record_delivered(1, self.messages, self.body_bytes);
         }
     }
 }

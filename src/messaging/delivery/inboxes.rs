@@ -13,7 +13,7 @@ use ringpost_protocol::client::presence::Clients;
 use ringpost_protocol::client::{
     Close, Event, Outgoing, Shared, StoredMessage, StoredMessages, Welcome,
 };
-use ringpost_protocol::link::{ReplyBody, Delivery, Envelope};
+use ringpost_protocol::link::{Delivery, Envelope, ReplyBody};
 
 use super::readers::{Accepted, Departure, Reader, Readers, SentRegistration, send_position};
 use crate::limits::work;
@@ -27,12 +27,12 @@ pub struct Inboxes<S> {
 }
 
 /// A registration that is awaiting its response.
-pub type Awaited = SentRegistration;
+pub type Pending = SentRegistration;
 
 /// Actions for the router to perform on behalf of [`Inboxes`].
 #[derive(Debug)]
 pub enum Effect<S> {
-    Request(PeerRequest<Awaited>),
+    Request(PeerRequest<Pending>),
     /// Pass this to [`MemberSessions::registered`](super::MemberSessions::registered), which
     /// welcomes new sessions.
     Registered(Registered<S>),
@@ -136,7 +136,7 @@ impl<S: SessionHandle> Inboxes<S> {
     }
 
     /// Re-registers sessions with `peer`, which may have lost all its registrations.
-    pub fn start_over_at(&mut self, ctx: &Context<'_>, peer: &NodeId) {
+    pub fn resync_with(&mut self, ctx: &Context<'_>, peer: &NodeId) {
         for (inbox, id) in self.readers.registered_at(peer) {
             self.register(ctx, &inbox, id);
         }
@@ -167,7 +167,7 @@ impl<S: SessionHandle> Inboxes<S> {
     }
 
     /// Handles the owner's response to a registration.
-    pub fn resume(&mut self, ctx: &Context<'_>, sent: &Awaited, response: &Response) {
+    pub fn resume(&mut self, ctx: &Context<'_>, sent: &Pending, response: &Response) {
         let Some(reader) = self.readers.awaiting(sent) else {
             return;
         };
@@ -251,10 +251,10 @@ impl<S: SessionHandle> Inboxes<S> {
     }
 
     /// Passes stored messages to a session. Returns the outcome to report to the owner.
-    pub fn take_delivery(&mut self, ctx: &Context<'_>, delivery: &Delivery) -> Outcome {
+    pub fn handle_delivery(&mut self, ctx: &Context<'_>, delivery: &Delivery) -> Outcome {
         let result = self
             .readers
-            .take_delivery(delivery, |session| session.has_space_for_inbox());
+            .handle_delivery(delivery, |session| session.has_space_for_inbox());
         let (reader, previous) = match result {
             Ok(accepted) => accepted,
             Err(outcome) => return outcome,
@@ -280,12 +280,13 @@ impl<S: SessionHandle> Inboxes<S> {
             .count();
         if replayed > 0 {
             // The user requested these by connecting. New messages are charged to their senders.
-            reader.handle.charge(work::of_stored(replayed, bytes));
+            reader.handle.charge(work::read_cost(replayed, bytes));
         }
         let stream = delivery.key.clone();
         let stored = || Outgoing::Stored(Shared::new(StoredMessages { stream, messages }));
         let is_queued = count > 0 && reader.handle.push_paced(stored());
-        ctx.counters.handed(u64::from(is_queued), count, bytes);
+        ctx.counters
+            .record_delivered(u64::from(is_queued), count, bytes);
         Outcome::Done
     }
 
@@ -301,7 +302,7 @@ impl<S: SessionHandle> Inboxes<S> {
             }
         }
         ctx.counters
-            .handed(recipients, envelope.messages(), envelope.body_bytes());
+            .record_delivered(recipients, envelope.messages(), envelope.body_bytes());
         if recipients > 0 {
             Outcome::Done
         } else {

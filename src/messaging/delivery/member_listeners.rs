@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use ringpost_base::error::{CloseCode, ErrorCode};
-use ringpost_chat::share;
+use ringpost_chat::percent_of;
 
 use crate::subsystem::{Context, SessionHandle, Subscriptions};
 
@@ -80,7 +80,7 @@ impl MemberListeners {
             max = max.saturating_add(max / RESERVE);
         }
         let user_count = session.budget().member_listeners();
-        let limit = if user_count + more > share(max, ctx.config.shares.user_of_node)
+        let limit = if user_count + more > percent_of(max, ctx.config.shares.node_percent)
             && user_count > session.subscriptions(Subscriptions::member_room_count)
         {
             MemberLimit::UserQuota

@@ -18,7 +18,7 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_chat::{Permissions, Version};
 use ringpost_protocol::client::Outgoing;
-use ringpost_protocol::link::{Announcement, ReplyBody, PeerQuery, Request};
+use ringpost_protocol::link::{Announcement, PeerQuery, ReplyBody, Request};
 
 use super::inboxes::{Inboxes, Registered};
 use super::member_listeners::{MemberLimit, MemberListeners};
@@ -84,16 +84,16 @@ pub struct IndexRead<S> {
 /// Actions for the router to perform on behalf of [`MemberSessions`].
 #[derive(Debug)]
 pub enum Effect<S, C> {
-    Request(PeerRequest<Awaited<S>>),
+    Request(PeerRequest<Pending<S>>),
     Respond(C, Response),
     /// The session has been admitted, and may now be announced to others.
-    Began(Arc<S>),
+    SessionStarted(Arc<S>),
     Hints(Hints<S>),
 }
 
 /// An operation that is awaiting its response.
 #[derive(Debug)]
-pub enum Awaited<S> {
+pub enum Pending<S> {
     Index(Box<IndexRead<S>>),
     /// One part of the wait for a welcome or an announcement.
     Part(GatherId),
@@ -130,14 +130,14 @@ pub enum HintSource {
 
 impl<S: SessionHandle> Hints<S> {
     /// Returns the continuation to resume once one room's owner has responded.
-    pub fn part(&self) -> Option<Awaited<S>> {
-        self.wait.map(Awaited::Part)
+    pub fn part(&self) -> Option<Pending<S>> {
+        self.wait.map(Pending::Part)
     }
 
     /// Records that every room has received the hint. Returns the continuation to resume now.
-    pub fn finish(self) -> Option<Awaited<S>> {
+    pub fn finish(self) -> Option<Pending<S>> {
         if matches!(self.hint.source, HintSource::Index) {
-            self.session.note_index_read();
+            self.session.mark_index_read();
         }
         self.part()
     }
@@ -174,10 +174,10 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         } = registered;
         if has_rooms != Some(true) {
             if has_rooms.is_some() {
-                session.note_index_read();
+                session.mark_index_read();
             }
             if welcome.is_some_and(|welcome| session.welcome(welcome)) {
-                self.effects.push(Effect::Began(session));
+                self.effects.push(Effect::SessionStarted(session));
             }
             return;
         }
@@ -198,14 +198,14 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
             read.welcome = Some(self.waits.begin(1, ctx.now + CHECK_TIME, wait));
             // No allowance for clock skew is needed, because the welcome waits for these rooms.
             read.not_before = Version::at_ms(since_ms);
-            self.effects.push(Effect::Began(session));
+            self.effects.push(Effect::SessionStarted(session));
         }
         self.request_index(ctx, inboxes, read);
     }
 
     /// Notifies a user's local sessions of a membership change. `reply_to` receives `Done` once
     /// they have applied it.
-    pub fn take_announcement(
+    pub fn handle_announcement(
         &mut self,
         ctx: &Context<'_>,
         inboxes: &Inboxes<S>,
@@ -232,13 +232,13 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         &mut self,
         ctx: &Context<'_>,
         inboxes: &Inboxes<S>,
-        pending: Awaited<S>,
+        pending: Pending<S>,
         body: ReplyBody,
     ) {
         let (mut read, mut page) = match (pending, body) {
-            (Awaited::Part(wait), _) => return self.end_part(Some(wait)),
-            (Awaited::Index(read), ReplyBody::IndexNames(page)) => (*read, page),
-            (Awaited::Index(read), _) => {
+            (Pending::Part(wait), _) => return self.end_part(Some(wait)),
+            (Pending::Index(read), ReplyBody::IndexNames(page)) => (*read, page),
+            (Pending::Index(read), _) => {
                 return self.pause(ctx.now + INDEX_RETRY, Paused::Retry(*read));
             }
         };
@@ -292,7 +292,7 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
             user: read.session.user().clone(),
             after: read.after.clone(),
         });
-        let pending = Some(Awaited::Index(Box::new(read)));
+        let pending = Some(Pending::Index(Box::new(read)));
         self.effects.push(Effect::Request(PeerRequest::new(
             ctx, owner, request, pending,
         )));
@@ -312,7 +312,7 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         let Some(pause) = book(
             ctx,
             &*read.session,
-            work::of_rooms(factor * read.rooms.len()),
+            work::subscribe_cost(factor * read.rooms.len()),
         ) else {
             return self.end_part(read.welcome);
         };
@@ -336,7 +336,7 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         let is_new = |room: &&RoomName| session.member_status(room) == MemberStatus::NoMember;
         let new = read.rooms.iter().filter(is_new).count();
         if !session.is_closing() && (new == 0 || self.listeners.admit(ctx, &*session, new)) {
-            session.charge(work::of_rooms(read.rooms.len()));
+            session.charge(work::subscribe_cost(read.rooms.len()));
             let hint = Hint {
                 not_before: read.not_before,
                 source: HintSource::Index,

@@ -12,7 +12,7 @@ use ringpost_chat::{
 use ringpost_protocol::client::room::PAGE_BYTES;
 use ringpost_protocol::client::{Messages, PAGE_MESSAGES_MAX, Page, Reply};
 use ringpost_protocol::link::{
-    ReplyBody, ChangedData, IndexPage, MemberCheck, MemberGrant, PageReader,
+    ChangedData, IndexPage, MemberCheck, MemberGrant, PageReader, ReplyBody,
 };
 use ringpost_replication::PartitionSet;
 
@@ -28,7 +28,7 @@ const INDEX_PAGE_ROOMS: usize = 500;
 /// The paging parameters of a [`PeerQuery::History`](ringpost_protocol::link::PeerQuery::History),
 /// which documents the fields.
 #[derive(Debug)]
-pub struct Wanted {
+pub struct HistoryQuery {
     pub at: Option<Position>,
     pub around: Option<MessageName>,
     pub latest: u32,
@@ -36,7 +36,7 @@ pub struct Wanted {
 
 /// Starts a client's history request. Returns a [`Caller`] that forwards the owner's response to
 /// the client.
-pub fn request_of<S: SessionHandle>(
+pub fn begin_history_request<S: SessionHandle>(
     session: &Arc<S>,
     id: &str,
     key: StreamKey,
@@ -47,7 +47,7 @@ pub fn request_of<S: SessionHandle>(
     let request = OpenRequest::begin(
         session,
         id,
-        work::of_stored(messages as usize, LARGE_PAGE_BYTES),
+        work::read_cost(messages as usize, LARGE_PAGE_BYTES),
     );
     Caller::new(move |Response { outcome, body }| {
         let Some(page) = body.page(&page) else {
@@ -65,7 +65,7 @@ pub fn request_of<S: SessionHandle>(
         let reply = Reply::History { id, stream, page };
         // Pages for all users share a link, so their cost cannot be measured per user and is
         // estimated instead.
-        request.session.charge(work::of_stored(0, reply.size()));
+        request.session.charge(work::read_cost(0, reply.size()));
         request.respond(reply);
     })
 }
@@ -84,7 +84,7 @@ pub fn read<W>(
     ctx: &Context<'_>,
     streams: &PartitionSet<W>,
     key: &StreamKey,
-    Wanted { at, around, latest }: Wanted,
+    HistoryQuery { at, around, latest }: HistoryQuery,
     reader: Option<&PageReader>,
 ) -> Result<ReplyBody, Outcome> {
     let visible_from = match visible_from(ctx, streams, key, reader)? {
@@ -110,7 +110,7 @@ pub fn begin_archive_page<W>(
     ctx: &Context<'_>,
     streams: &PartitionSet<W>,
     key: &StreamKey,
-    Wanted { at, around, latest }: Wanted,
+    HistoryQuery { at, around, latest }: HistoryQuery,
     reader: Option<&PageReader>,
 ) -> Result<ControlFlow<ReplyBody, (Box<ArchivePage>, Coverage)>, Outcome> {
     let served = streams.served_or_rejection(ctx, key)?;
@@ -138,10 +138,10 @@ pub fn begin_archive_page<W>(
 /// # Errors
 /// Returns [`Outcome::NotFound`] if the page lacks the message that it should be centered on.
 pub fn archive_answer(page: &ArchivePage, coverage: Coverage) -> Result<ReplyBody, Outcome> {
-    if coverage == Coverage::Lacking {
+    if coverage == Coverage::Incomplete {
         return Ok(ReplyBody::None);
     }
-    if page.lacks_target() {
+    if page.is_target_missing() {
         return Err(Outcome::NotFound);
     }
     let mut messages = Box::new(Messages::from(page));

@@ -13,7 +13,7 @@ use ringpost_chat::{Position, Resume};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::client::{Event, Outgoing};
-use ringpost_protocol::link::{ReplyBody, Delivery, Registration, Request};
+use ringpost_protocol::link::{Delivery, Registration, ReplyBody, Request};
 
 use crate::subsystem::{Context, PeerRequest, Recovery, Response, SessionHandle};
 
@@ -320,7 +320,7 @@ impl<T> Readers<T> {
     ///
     /// # Errors
     /// Returns the outcome to report to the owner. The reader's position is unchanged.
-    pub fn take_delivery(
+    pub fn handle_delivery(
         &mut self,
         delivery: &Delivery,
         has_capacity: impl FnOnce(&T) -> bool,

@@ -323,7 +323,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
 
     /// Applies `fail_if_late` to each pending `join`, and returns the listeners for which it
     /// returned `true`. Its second argument is whether the `join` needs stored data.
-    pub fn expire_joins(&self, give_up: impl Fn(&J, bool) -> bool) -> Vec<H> {
+    pub fn expire_joins(&self, fail_if_late: impl Fn(&J, bool) -> bool) -> Vec<H> {
         self.waiting
             .iter()
             .filter_map(|id| self.listeners.get(id))
@@ -332,7 +332,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
                 listener
                     .join
                     .as_ref()
-                    .is_some_and(|join| give_up(join, listener.needs_history()))
+                    .is_some_and(|join| fail_if_late(join, listener.needs_history()))
             })
             .map(|listener| listener.handle.clone())
             .collect()
@@ -343,7 +343,10 @@ impl<H: Clone, J, R> Room<H, J, R> {
     ///
     /// Returns `true` if any of them are still waiting, either for their presence report to be
     /// confirmed or for other rooms in the same `join`.
-    pub fn admit_without_history(&mut self, let_in: impl Fn(&J, Option<Start>) -> bool) -> bool {
+    pub fn admit_without_history(
+        &mut self,
+        try_complete: impl Fn(&J, Option<Start>) -> bool,
+    ) -> bool {
         let (listeners, next) = (&mut self.listeners, self.fan_out.next);
         let mut any_waiting = false;
         self.waiting.retain(|id| {
@@ -354,7 +357,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
                 return true;
             };
             let is_admitted = listener.is_reported
-                && listener.try_complete_join(Some((Position::START, None)), &let_in);
+                && listener.try_complete_join(Some((Position::START, None)), &try_complete);
             if is_admitted {
                 listener.stage = Stage::Live { after: None, next };
             }
@@ -393,11 +396,19 @@ impl<H: Clone, J, R> Room<H, J, R> {
     }
 
     /// Returns the subscribers whose `join` has completed.
-    pub fn joined(&self, let_in: impl Fn(&J, Option<Start>) -> bool) -> impl Iterator<Item = &H> {
+    pub fn joined(
+        &self,
+        try_complete: impl Fn(&J, Option<Start>) -> bool,
+    ) -> impl Iterator<Item = &H> {
         self.listeners
             .values()
             .filter(|listener| listener.is_subscriber)
-            .filter(move |listener| listener.join.as_ref().is_none_or(|join| let_in(join, None)))
+            .filter(move |listener| {
+                listener
+                    .join
+                    .as_ref()
+                    .is_none_or(|join| try_complete(join, None))
+            })
             .map(|listener| &listener.handle)
     }
 
@@ -428,11 +439,17 @@ impl<H: Clone, J, R> Room<H, J, R> {
 
     /// Returns the listeners that are still catching up, but are eligible for transient messages.
     /// They receive nothing from the queue, so the caller must deliver to them directly.
-    pub fn behind(&self, let_in: impl Fn(&J, Option<Start>) -> bool) -> impl Iterator<Item = &H> {
+    pub fn behind(
+        &self,
+        try_complete: impl Fn(&J, Option<Start>) -> bool,
+    ) -> impl Iterator<Item = &H> {
         let waiting = self.waiting.iter().filter_map(|id| self.listeners.get(id));
         let is_admitted = move |listener: &&Listener<H, J>| {
             listener.reads_as_member()
-                || listener.join.as_ref().is_none_or(|join| let_in(join, None))
+                || listener
+                    .join
+                    .as_ref()
+                    .is_none_or(|join| try_complete(join, None))
         };
         waiting
             .filter(|listener| listener.is_served() && !listener.is_in_doubt())
@@ -463,7 +480,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
         id: SessionId,
         live: Position,
         may_fetch: impl FnOnce(&H, Purpose) -> bool,
-        let_in: impl Fn(&J, Option<Start>) -> bool,
+        try_complete: impl Fn(&J, Option<Start>) -> bool,
     ) -> Option<Fetch> {
         let listener = self.listeners.get_mut(&id)?;
         let is_unreported = listener.is_subscriber && !listener.is_reported;
@@ -477,7 +494,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
         if let Stage::Joining { since: None } = listener.stage
             && let Some(at) = listener.take_start()
         {
-            listener.try_complete_join(Some((at, None)), &let_in);
+            listener.try_complete_join(Some((at, None)), &try_complete);
             listener.stage = Stage::CatchingUp { at };
         }
         let (from, purpose) = match listener.stage {
@@ -487,7 +504,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
                 (since, Purpose::Join)
             }
             Stage::Joining { since: None } => {
-                if listener.try_complete_join(Some((live, None)), let_in) {
+                if listener.try_complete_join(Some((live, None)), try_complete) {
                     // Everything in the queue predates `live`.
                     listener.stage = Stage::Live {
                         after: None,
@@ -500,7 +517,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
                 return None;
             }
             Stage::CatchingUp { at } => {
-                if !listener.try_complete_join(None, let_in) {
+                if !listener.try_complete_join(None, try_complete) {
                     return None;
                 }
                 let is_ahead =
@@ -548,7 +565,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
         fetch: &Fetch,
         page: Option<&StreamHistory>,
         live: Option<Position>,
-        let_in: impl Fn(&J, Option<Start>) -> bool,
+        try_complete: impl Fn(&J, Option<Start>) -> bool,
     ) -> Option<(H, bool)> {
         let listener = self.listeners.get_mut(&fetch.session)?;
         if listener.fetch != fetch.number {
@@ -558,7 +575,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
         let page = page?;
         let is_joining = matches!(listener.stage, Stage::Joining { .. });
         let joined = (page.position, Some(page.recovered));
-        if is_joining && !listener.try_complete_join(Some(joined), let_in) {
+        if is_joining && !listener.try_complete_join(Some(joined), try_complete) {
             listener.stage = Stage::CatchingUp { at: page.position };
             return None;
         }
@@ -822,9 +839,9 @@ impl<H, J> Listener<H, J> {
     fn try_complete_join(
         &mut self,
         outcome: Option<Start>,
-        let_in: impl Fn(&J, Option<Start>) -> bool,
+        try_complete: impl Fn(&J, Option<Start>) -> bool,
     ) -> bool {
-        self.join.take_if(|join| let_in(join, outcome));
+        self.join.take_if(|join| try_complete(join, outcome));
         self.join.is_none()
     }
 }

@@ -33,8 +33,8 @@ use ringpost_chat::{EpochId, Offset, Permissions, Position, Resume, StreamHistor
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::client::{Event, Outgoing, Shared, StoredMessages, TransientMessages};
 use ringpost_protocol::link::{
-    ReplyBody, ChangedData, Contents, Delivery, Envelope, MemberCheck, MemberEvent, MemberDelta,
-    PageReader, PresenceState, PeerQuery, Request, UpdateKind,
+    ChangedData, Contents, Delivery, Envelope, MemberCheck, MemberDelta, MemberEvent, PageReader,
+    PeerQuery, PresenceState, ReplyBody, Request, UpdateKind,
 };
 
 use super::catch_up::{CatchUpBudget, FetchDecision};
@@ -66,15 +66,15 @@ pub trait JoinTicket: Debug + Sized {
     /// Absorbs an earlier `join` for the same session and room, so that both share one outcome.
     fn take_over(&mut self, earlier: Self);
     /// Records this room's `outcome`, if given. Returns whether the whole `join` has completed.
-    fn let_in(&self, outcome: Option<Start>) -> bool;
+    fn try_complete(&self, outcome: Option<Start>) -> bool;
     /// Fails this room with an error.
     fn reject(self, rejection: Rejection);
     /// Fails the `join` if it is overdue or `is_hopeless`. Returns `true` if so, in which case the
     /// session is no longer in the room.
-    fn give_up(&self, now: Duration, is_hopeless: bool) -> bool;
+    fn fail_if_late(&self, now: Duration, is_hopeless: bool) -> bool;
     /// Returns whether this is the join for the rooms listed in the token. Nothing is written to
     /// the client before its reply.
-    fn is_claimed(&self) -> bool;
+    fn is_token_join(&self) -> bool;
     /// Embeds a page's messages in the reply, if the reply can carry them. Returns whether it did.
     fn add_missed(&self, page: &StreamHistory) -> bool;
 }
@@ -108,11 +108,11 @@ pub struct Rooms<S, J, C> {
 /// Actions for the router to perform on behalf of [`Rooms`].
 #[derive(Debug)]
 pub enum Effect<S, C> {
-    Request(PeerRequest<Awaited<S>>),
+    Request(PeerRequest<Pending<S>>),
     /// Execute a query against the local replica. Unlike a request, this does not wait for the
     /// followers to confirm ownership, because the listeners receive their live messages from the
     /// same replica.
-    Read(PeerQuery, Awaited<S>),
+    Read(PeerQuery, Pending<S>),
     Respond(C, Response),
     /// A membership change has been applied to a session. Notify the waiter, but only after
     /// executing all earlier effects. The backend's request returns at that point, and its next
@@ -141,7 +141,7 @@ pub enum Effect<S, C> {
 
 /// A request that is awaiting its response.
 #[derive(Debug)]
-pub enum Awaited<S> {
+pub enum Pending<S> {
     Registration(SentRegistration),
     Fetch(Box<SentFetch<S>>),
 }
@@ -165,7 +165,7 @@ pub struct NewConversation<S> {
     /// The position just before the session's first message, if the owner provided one.
     pub start: Option<Position>,
     /// Whether the membership started during the session.
-    pub has_begun: bool,
+    pub is_new_member: bool,
 }
 
 impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
@@ -200,9 +200,9 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         }
     }
 
-    pub fn resume(&mut self, ctx: &Context<'_>, pending: Awaited<S>, response: Response) {
+    pub fn resume(&mut self, ctx: &Context<'_>, pending: Pending<S>, response: Response) {
         match pending {
-            Awaited::Registration(sent) => {
+            Pending::Registration(sent) => {
                 if let Some(accepted) = self.readers.handle_response(ctx, &sent, &response)
                     && let StreamKey::Room(name) = &sent.key
                 {
@@ -210,7 +210,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                     self.schedule_advance(name, None);
                 }
             }
-            Awaited::Fetch(sent) => self.handle_fetch(ctx, *sent, response.body),
+            Pending::Fetch(sent) => self.handle_fetch(ctx, *sent, response.body),
         }
     }
 
@@ -243,12 +243,13 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
     pub fn retry_listeners(&mut self, ctx: &Context<'_>) {
         for name in std::mem::take(&mut self.unsettled) {
             let is_waiting = self.reader(&name).is_some_and(Reader::is_waiting);
-            let give_up =
-                |ticket: &J, needs_history| ticket.give_up(ctx.now, is_waiting && needs_history);
+            let fail_if_late = |ticket: &J, needs_history| {
+                ticket.fail_if_late(ctx.now, is_waiting && needs_history)
+            };
             let late = self
                 .by_name
                 .get(&name)
-                .map(|room| room.expire_joins(give_up));
+                .map(|room| room.expire_joins(fail_if_late));
             for session in late.into_iter().flatten() {
                 self.end_subscription(ctx, &name, session.id(), PresenceState::Disconnected);
             }
@@ -259,7 +260,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             } else if self
                 .by_name
                 .get_mut(&name)
-                .is_some_and(|room| room.admit_without_history(J::let_in))
+                .is_some_and(|room| room.admit_without_history(J::try_complete))
             {
                 self.note_unsettled(&name);
             }
@@ -289,7 +290,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
     }
 
     /// Re-registers rooms with `peer`, which may have lost this node's registrations.
-    pub fn start_over_at(&mut self, ctx: &Context<'_>, peer: &NodeId) {
+    pub fn resync_with(&mut self, ctx: &Context<'_>, peer: &NodeId) {
         for (key, _) in self.readers.registered_at(peer) {
             self.register(ctx, &key);
         }
@@ -323,7 +324,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         if let Some(requests) = self.readers.register(ctx, key, LISTENERS) {
             let requests = requests.unregister.into_iter().chain([requests.register]);
             self.effects.extend(
-                requests.map(|request| Effect::Request(request.map(Awaited::Registration))),
+                requests.map(|request| Effect::Request(request.map(Pending::Registration))),
             );
         }
     }
@@ -345,7 +346,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         // which.
         let has_late_start = before.is_none() && {
             // Another room may have completed a multi-room `join` since this room was last visited.
-            room.admit_without_history(|ticket, _| ticket.let_in(None));
+            room.admit_without_history(|ticket, _| ticket.try_complete(None));
             room.live().next().is_some()
         };
         let live = room.live().map(Arc::as_ref);
@@ -444,13 +445,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
 
     /// Ends the subscription of a session that has left the room or closed, unless it has since
     /// rejoined.
-    pub fn leave(
-        &mut self,
-        ctx: &Context<'_>,
-        session: &S,
-        name: &RoomName,
-        state: PresenceState,
-    ) {
+    pub fn leave(&mut self, ctx: &Context<'_>, session: &S, name: &RoomName, state: PresenceState) {
         if !session.is_in(name) {
             self.end_subscription(ctx, name, session.id(), state);
         }
@@ -477,7 +472,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
 
     /// Notifies a room's subscribers that another user has joined or left. Sessions whose protocol
     /// tracks clients instead of users are skipped.
-    pub fn tell_of_user(&self, ctx: &Context<'_>, name: RoomName, user: &UserId, joined: bool) {
+    pub fn announce_user(&self, ctx: &Context<'_>, name: RoomName, user: &UserId, joined: bool) {
         let Some(room) = self.by_name.get(&name) else {
             return;
         };
@@ -486,7 +481,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             user: user.clone(),
             joined,
         });
-        for session in room.joined(J::let_in) {
+        for session in room.joined(J::try_complete) {
             if !session.needs().sees_clients && session.user() != user {
                 session.offer_event(event.clone());
             }
@@ -502,7 +497,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         let can_continue = self.advance(ctx, name, session.id());
         if can_continue {
             // The room may no longer need a page, so give up its turn explicitly.
-            session.change_subscriptions(|all| all.give_up_turn(name));
+            session.change_subscriptions(|all| all.cancel_turn(name));
         }
         can_continue
     }
@@ -535,17 +530,17 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         let mut decision = FetchDecision::Granted;
         // Listeners cannot join until this node has registered.
         if let (Some(live), Some(room)) = (self.live_position(name), self.by_name.get_mut(name)) {
-            let is_claimed = room.join_of(id).is_some_and(J::is_claimed);
+            let is_token_join = room.join_of(id).is_some_and(J::is_token_join);
             let may_fetch = |session: &Arc<S>, purpose| {
-                decision = self
-                    .budget
-                    .request_fetch(ctx.now, &**session, name, purpose, is_claimed);
+                decision =
+                    self.budget
+                        .request_fetch(ctx.now, &**session, name, purpose, is_token_join);
                 if decision == FetchDecision::Queue {
                     self.effects.push(Effect::AwaitsBudget(Arc::clone(session)));
                 }
                 decision == FetchDecision::Granted
             };
-            if let Some(fetch) = room.advance(id, live, may_fetch, J::let_in) {
+            if let Some(fetch) = room.advance(id, live, may_fetch, J::try_complete) {
                 self.fetch(ctx, name, fetch);
             }
         }
@@ -577,7 +572,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 reader: Some(Box::new(PageReader { user, grant })),
             }
         };
-        let pending = Awaited::Fetch(Box::new(SentFetch {
+        let pending = Pending::Fetch(Box::new(SentFetch {
             room: name.clone(),
             session: Arc::clone(session),
             fetch,
@@ -607,10 +602,10 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         let join = || self.by_name.get(name)?.join_of(fetch.session);
         if let ReplyBody::History(unused) = &body
             && session.is_lagging()
-            && !join().is_some_and(J::is_claimed)
+            && !join().is_some_and(J::is_token_join)
         {
             self.budget
-                .charge_page(&**session, fetch.purpose, work::of_history(unused), false);
+                .charge_page(&**session, fetch.purpose, work::replay_cost(unused), false);
             body = ReplyBody::None;
         }
         let has_page = matches!(body, ReplyBody::History(_));
@@ -638,7 +633,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             }
             _ => {
                 if let Some(room) = self.by_name.get_mut(name) {
-                    room.apply_page(fetch, None, None, J::let_in);
+                    room.apply_page(fetch, None, None, J::try_complete);
                 }
                 false
             }
@@ -660,7 +655,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         fetch: &Fetch,
         mut page: StreamHistory,
     ) {
-        let cost = work::of_history(&page);
+        let cost = work::replay_cost(&page);
         let is_recovery =
             fetch.purpose == Purpose::Join && session.needs().recovery == Recovery::AllOrNothing;
         if is_recovery && !page.recovered {
@@ -668,17 +663,17 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         }
         // A recovering client expects the missed messages in the reply itself.
         let is_in_reply = Cell::new(false);
-        let let_in = |ticket: &J, outcome: Option<Start>| {
+        let try_complete = |ticket: &J, outcome: Option<Start>| {
             if is_recovery && outcome.is_some() {
                 is_in_reply.set(ticket.add_missed(&page));
             }
-            ticket.let_in(outcome)
+            ticket.try_complete(outcome)
         };
         let live = self.live_position(name);
         let applied = self
             .by_name
             .get_mut(name)
-            .and_then(|room| room.apply_page(fetch, Some(&page), live, let_in));
+            .and_then(|room| room.apply_page(fetch, Some(&page), live, try_complete));
         self.budget
             .charge_page(session, fetch.purpose, cost, applied.is_some());
         let Some((_, has_gap)) = applied else { return };
@@ -691,7 +686,9 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 .iter()
                 .map(|(_, message)| message.body_len())
                 .sum();
-            return ctx.counters.handed(1, page.messages.len() as u64, bytes);
+            return ctx
+                .counters
+                .record_delivered(1, page.messages.len() as u64, bytes);
         }
         let (key, epoch) = (StreamKey::Room(name.clone()), page.upto.epoch);
         for (offset, message) in page.messages {
@@ -699,7 +696,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 let bytes = message.body_len();
                 let stored = StoredMessages::one(&key, Position { epoch, offset }, message);
                 let is_queued = session.push_paced(Outgoing::Stored(Shared::new(stored)));
-                ctx.counters.handed(u64::from(is_queued), 1, bytes);
+                ctx.counters
+                    .record_delivered(u64::from(is_queued), 1, bytes);
             }
         }
     }
@@ -707,14 +705,14 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
     // ---- Live messages --------------------------------------------------------------------------
 
     /// Posts stored messages to a room. Returns the outcome to report to the owner.
-    pub fn take_delivery(
+    pub fn handle_delivery(
         &mut self,
         ctx: &Context<'_>,
         name: &RoomName,
         delivery: &Delivery,
     ) -> Outcome {
         let has_capacity = |(): &()| self.by_name.get(name).is_none_or(Room::has_capacity);
-        let previous = match self.readers.take_delivery(delivery, has_capacity) {
+        let previous = match self.readers.handle_delivery(delivery, has_capacity) {
             Ok((_, previous)) => previous,
             Err(outcome) => return outcome,
         };
@@ -769,7 +767,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             envelope.skips_members &= room.has_members();
             // Listeners that are catching up do not read the queue, so deliver to them directly.
             let mut distributor = Distributor::new(ctx, name);
-            for session in room.behind(J::let_in) {
+            for session in room.behind(J::try_complete) {
                 distributor.offer(&**session, &envelope, messages);
             }
             distributor.finish();
@@ -842,7 +840,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
 
     /// Starts a membership check if `hint` suggests that something has changed. `waiter` is
     /// notified once the session has the owner's response, or immediately if no check is needed.
-    pub fn take_hint(
+    pub fn handle_hint(
         &mut self,
         ctx: &Context<'_>,
         session: &Arc<S>,
@@ -1132,7 +1130,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         if is_for_all && let Some(event) = event {
             self.post(ctx, name, |room| {
                 let distributor = Distributor::new(ctx, name);
-                for session in room.behind(J::let_in) {
+                for session in room.behind(J::try_complete) {
                     distributor.offer_member_event(&**session, &change.user, &event);
                 }
                 room.post(Content::Event(change.user.clone(), event), None, None);
@@ -1150,13 +1148,18 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         fetch: &Fetch,
         member_check: Option<MemberCheck>,
     ) -> bool {
-        let (is_welcomed, has_own_right) = (session.is_welcomed(), session.has_own_right(name));
+        let (is_welcomed, has_independent_access) =
+            (session.is_welcomed(), session.has_independent_access(name));
         let Some(room) = self.by_name.get_mut(name) else {
             return false;
         };
         let before = room.grant(fetch.session);
-        let Some(result) = room.apply_check(fetch, member_check.clone(), is_welcomed, has_own_right)
-        else {
+        let Some(result) = room.apply_check(
+            fetch,
+            member_check.clone(),
+            is_welcomed,
+            has_independent_access,
+        ) else {
             return false;
         };
         self.record_check(&**session, name, &result);
@@ -1207,7 +1210,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 session: Arc::clone(session),
                 room: name.clone(),
                 start,
-                has_begun: result.notice == Some(Notice::Added),
+                is_new_member: result.notice == Some(Notice::Added),
             }));
         }
         self.notify_check_waiters(name, fetch.session);

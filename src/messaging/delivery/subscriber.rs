@@ -6,7 +6,7 @@ use std::time::Duration;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, SessionId, StreamKey};
 use ringpost_chat::{OFFSET_END, Offset, Position, Resume, Resumed, Served, next_messages};
-use ringpost_protocol::link::{Delivery, MemberEvent, MemberDelta, UpdateKind};
+use ringpost_protocol::link::{Delivery, MemberDelta, MemberEvent, UpdateKind};
 use ringpost_replication::Conversation;
 
 /// Maximum size of a delivery, in bytes. Even with one extra large message, it fits in the smallest
@@ -105,7 +105,8 @@ impl Progress {
         let Some(at) = from.position() else {
             return (Self::new(resumed, served, key), false);
         };
-        let is_continuous = served.replica.history().knows(at) && resumed.recovered == Some(true);
+        let is_continuous =
+            served.replica.history().contains(at) && resumed.recovered == Some(true);
         let missed = if is_continuous {
             member_events(members, at.offset, served.committed)
         } else {

@@ -9,7 +9,7 @@ use ringpost_base::id::{NodeId, SessionId, StreamKey, UserId};
 use ringpost_base::util::map::{Map, Set};
 use ringpost_chat::Position;
 use ringpost_protocol::api::user::{InboxReport, UserReport, UserSession};
-use ringpost_protocol::link::{Announcement, ReplyBody, Registration, Request};
+use ringpost_protocol::link::{Announcement, Registration, ReplyBody, Request};
 use ringpost_replication::PartitionSet;
 
 use super::member_sessions::CHECK_TIME;
@@ -42,13 +42,13 @@ pub struct Subscribers<C> {
 /// Actions for the router to perform on behalf of [`Subscribers`].
 #[derive(Debug)]
 pub enum Effect<C> {
-    Request(PeerRequest<Awaited>),
+    Request(PeerRequest<Pending>),
     Respond(C, Response),
 }
 
 /// A request that is awaiting its response.
 #[derive(Debug)]
-pub enum Awaited {
+pub enum Pending {
     Delivery(SentDelivery),
     /// A membership change sent to this user's sessions on one node.
     Announcement(StreamKey, GatherId),
@@ -89,11 +89,11 @@ impl<C> Subscribers<C> {
         &mut self,
         ctx: &Context<'_>,
         streams: &mut PartitionSet<W>,
-        pending: Awaited,
+        pending: Pending,
         outcome: Outcome,
     ) {
         match pending {
-            Awaited::Delivery(sent) => {
+            Pending::Delivery(sent) => {
                 if outcome == Outcome::Done && sent.node != self.me {
                     ctx.timings
                         .guest
@@ -111,7 +111,7 @@ impl<C> Subscribers<C> {
                     self.deliver(ctx, streams, &sent.key);
                 }
             }
-            Awaited::Announcement(inbox, id) => {
+            Pending::Announcement(inbox, id) => {
                 if outcome != Outcome::Done {
                     // Force the remote sessions to re-register, which makes them read the user's
                     // index.
@@ -269,7 +269,7 @@ impl<C> Subscribers<C> {
         self.effects.push(Effect::Request(request));
         // If the request might not be sent, the session must keep receiving messages. The user is
         // then one over the limit until it closes.
-        if ctx.links.has_room(&node) {
+        if ctx.links.has_capacity(&node) {
             self.remove(inbox, &node, session);
         }
         true
@@ -285,7 +285,7 @@ impl<C> Subscribers<C> {
     }
 
     /// Removes the subscribers on nodes that are down. Returns those that were sessions.
-    pub fn forget_dead_nodes(&mut self, ctx: &Context<'_>) -> Vec<(UserId, SessionId)> {
+    pub fn remove_dead_nodes(&mut self, ctx: &Context<'_>) -> Vec<(UserId, SessionId)> {
         let mut sessions = Vec::new();
         for (key, session) in self.remove_nodes(|node| !ctx.is_live(node)) {
             match key {
@@ -297,7 +297,7 @@ impl<C> Subscribers<C> {
     }
 
     /// Drops a peer's subscribers when it reconnects, since it is about to register them all again.
-    pub fn peer_starts_over(&mut self, ctx: &Context<'_>, peer: &NodeId) {
+    pub fn handle_peer_reconnect(&mut self, ctx: &Context<'_>, peer: &NodeId) {
         for (key, _) in self.remove_nodes(|node| node == peer) {
             if key.is_room() {
                 self.start_grace_period(ctx, key);
@@ -307,7 +307,7 @@ impl<C> Subscribers<C> {
 
     /// Forces the readers of the streams matching `is_opened` to re-register, because this node has
     /// just started serving them from its own replica.
-    pub fn serve_anew<W>(
+    pub fn restart_subscribers<W>(
         &mut self,
         ctx: &Context<'_>,
         streams: &mut PartitionSet<W>,
@@ -424,7 +424,7 @@ impl<C> Subscribers<C> {
                 self.to_deliver.insert(key.clone());
             } else if let Some(delivery) = subscriber.next_delivery(&served, key, members.as_ref())
             {
-                let pending = Awaited::Delivery(SentDelivery {
+                let pending = Pending::Delivery(SentDelivery {
                     key: key.clone(),
                     node: subscriber.node.clone(),
                     session: delivery.session,
@@ -453,7 +453,7 @@ impl<C> Subscribers<C> {
 
     /// Like [`Self::deliver`], but first clears the backoff of local readers. Call this when one of
     /// them has capacity again.
-    pub fn resume_here<W>(
+    pub fn resume_local<W>(
         &mut self,
         ctx: &Context<'_>,
         streams: &mut PartitionSet<W>,
@@ -528,7 +528,7 @@ impl<C> Subscribers<C> {
             .begin(nodes.len(), ctx.now + CHECK_TIME, reply_to);
         for node in nodes {
             let request = Request::Announce(Box::new(announcement.clone()));
-            let pending = Some(Awaited::Announcement(inbox.clone(), id));
+            let pending = Some(Pending::Announcement(inbox.clone(), id));
             self.effects.push(Effect::Request(PeerRequest::new(
                 ctx, &node, request, pending,
             )));
@@ -539,13 +539,13 @@ impl<C> Subscribers<C> {
 
     /// Returns whether a stream has any subscribers. For an inbox, this means that the user is
     /// online.
-    pub fn is_read(&self, key: &StreamKey) -> bool {
+    pub fn has_subscribers(&self, key: &StreamKey) -> bool {
         self.by_key.contains_key(key)
     }
 
     /// Returns whether a room has no subscribers and is not waiting for any to re-register.
     pub fn is_deserted(&self, room: &StreamKey) -> bool {
-        !self.is_read(room) && !self.grace_periods.contains_key(room)
+        !self.has_subscribers(room) && !self.grace_periods.contains_key(room)
     }
 
     /// Returns the distinct peers that have subscribers to a stream.
@@ -599,8 +599,8 @@ impl<C> Subscribers<C> {
         let mut sessions: Vec<_> = sessions.collect();
         sessions.sort();
         let served = streams.served(ctx, inbox);
-        let used =
-            served.filter(|served| served.replica.last_dropped(inbox) > 0 || served.stream.is_some());
+        let used = served
+            .filter(|served| served.replica.last_dropped(inbox) > 0 || served.stream.is_some());
         let inbox = used.map(|served| InboxReport {
             position: served.position(served.committed),
             acked: served.stream.map_or(served.committed, |stream| stream.read),

@@ -7,8 +7,8 @@ use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, User
 use ringpost_chat::{Message, Permissions, Position, Resume, StreamHistory, Version};
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::link::{
-    ReplyBody, Delivery, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberDelta, Registration,
-    Request, UpdateKind,
+    Delivery, IndexPage, MemberCheck, MemberDelta, MemberEvent, MemberGrant, Registration,
+    ReplyBody, Request, UpdateKind,
 };
 
 use super::member_sessions::{CHECK_TIME, Hint, HintSource};
@@ -180,7 +180,7 @@ fn quiet_readers_are_spread_over_each_period() {
     assert_eq!(period(&mut readers), [0; 10]);
     assert!(
         readers
-            .take_delivery(&delivery(&registrations[2], 0, 1), |_| true)
+            .handle_delivery(&delivery(&registrations[2], 0, 1), |_| true)
             .is_ok()
     );
     assert_eq!(period(&mut readers), [1, 1, 0, 1, 1, 1, 1, 1, 1, 0]);
@@ -244,11 +244,11 @@ fn user_is_online_while_any_subscriber_remains() {
         (vec![node_id("n2")], 2)
     );
     for (node, session) in [("n1", 1), ("n2", 1), ("n2", 9)] {
-        assert!(subscribers.is_read(&bob));
+        assert!(subscribers.has_subscribers(&bob));
         assert!(subscribers.take_changed_users().contains(&bob));
         subscribers.unregister(&node_id(node), bob.clone(), SessionId(session));
     }
-    assert!(!subscribers.is_read(&bob) && subscribers.guest_count() == 0);
+    assert!(!subscribers.has_subscribers(&bob) && subscribers.guest_count() == 0);
 }
 
 #[test]
@@ -285,17 +285,17 @@ fn removes_only_subscribers_on_dead_nodes() {
     }
     let lost = owner
         .subscribers
-        .forget_dead_nodes(&TestNode::among(&["n1", "n3"]).ctx());
+        .remove_dead_nodes(&TestNode::among(&["n1", "n3"]).ctx());
     assert_eq!(
         lost.iter()
             .map(|(user, _)| user.as_str())
             .collect::<Vec<_>>(),
         ["a", "b"]
     );
-    let is_read =
-        [inbox("a"), inbox("b"), inbox("c"), room].map(|key| owner.subscribers.is_read(&key));
+    let has_subscribers = [inbox("a"), inbox("b"), inbox("c"), room]
+        .map(|key| owner.subscribers.has_subscribers(&key));
     assert_eq!(
-        (is_read, owner.subscribers.guest_count()),
+        (has_subscribers, owner.subscribers.guest_count()),
         ([true, false, true, false], 1)
     );
 }
@@ -325,7 +325,7 @@ fn open(
 ) -> (
     Inboxes<TestSession>,
     Arc<TestSession>,
-    PeerRequest<inboxes::Awaited>,
+    PeerRequest<inboxes::Pending>,
 ) {
     let (mut inboxes, session) = (
         Inboxes::new(GENERATION),
@@ -348,7 +348,7 @@ fn session_skips_duplicates_and_reregisters_after_gap() {
     let (mut inboxes, session, request) = open(&node);
     let (ctx, registration) = (node.ctx(), registration_in(&request).clone());
     assert_eq!(
-        inboxes.take_delivery(&ctx, &delivery(&registration, 0, 2)),
+        inboxes.handle_delivery(&ctx, &delivery(&registration, 0, 2)),
         Outcome::Busy
     );
     inboxes.resume(&ctx, &request.then.unwrap(), &registered_at(0, false));
@@ -358,7 +358,7 @@ fn session_skips_duplicates_and_reregisters_after_gap() {
     ));
 
     let outcomes = [(0, 2), (0, 3), (5, 6)]
-        .map(|(after, last)| inboxes.take_delivery(&ctx, &delivery(&registration, after, last)));
+        .map(|(after, last)| inboxes.handle_delivery(&ctx, &delivery(&registration, after, last)));
     assert_eq!(
         outcomes,
         [Outcome::Done, Outcome::Done, Outcome::OutOfOrder]
@@ -399,7 +399,7 @@ fn welcome_waits_for_membership_checks_until_timeout() {
         };
         let mut members = MemberSessions::<_, ()>::new(Arc::default());
         members.registered(&node.ctx(), &inboxes, registered);
-        let (Some(Effect::Began(_)), Some(Effect::Request(read))) =
+        let (Some(Effect::SessionStarted(_)), Some(Effect::Request(read))) =
             (members.next_effect(), members.next_effect())
         else {
             panic!("expected an index read");
@@ -418,7 +418,12 @@ fn welcome_waits_for_membership_checks_until_timeout() {
             panic!("expected a hint for the room");
         };
         let room_part = hints.part().unwrap();
-        members.resume(&node.ctx(), &inboxes, hints.finish().unwrap(), ReplyBody::None);
+        members.resume(
+            &node.ctx(),
+            &inboxes,
+            hints.finish().unwrap(),
+            ReplyBody::None,
+        );
         assert!(!session.is_welcomed());
         if owner_responds {
             members.resume(&node.ctx(), &inboxes, room_part, ReplyBody::None);
@@ -443,13 +448,13 @@ enum NoJoin {}
 impl JoinTicket for NoJoin {
     fn take_over(&mut self, _: Self) {}
     fn reject(self, _: Rejection) {}
-    fn let_in(&self, _: Option<Start>) -> bool {
+    fn try_complete(&self, _: Option<Start>) -> bool {
         match *self {}
     }
-    fn give_up(&self, _: Duration, _: bool) -> bool {
+    fn fail_if_late(&self, _: Duration, _: bool) -> bool {
         match *self {}
     }
-    fn is_claimed(&self) -> bool {
+    fn is_token_join(&self) -> bool {
         match *self {}
     }
     fn add_missed(&self, _: &StreamHistory) -> bool {
@@ -475,7 +480,7 @@ impl Member {
             not_before: Version::default(),
             source: HintSource::Index,
         };
-        rooms.take_hint(&node.ctx(), &session, &room, hint, Some('w'));
+        rooms.handle_hint(&node.ctx(), &session, &room, hint, Some('w'));
         let Some(rooms::Effect::Request(request)) = rooms.next_effect(&node.ctx()) else {
             panic!("expected the node to register");
         };
@@ -520,7 +525,7 @@ impl Member {
         }));
         assert_eq!(
             self.rooms
-                .take_delivery(&self.node.ctx(), &self.room, &delivery),
+                .handle_delivery(&self.node.ctx(), &self.room, &delivery),
             Outcome::Done
         );
     }

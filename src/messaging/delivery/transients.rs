@@ -68,7 +68,7 @@ struct Forwarded<C> {
 /// Actions for the router to perform on behalf of [`Transients`].
 #[derive(Debug)]
 pub enum Effect<C> {
-    Request(PeerRequest<Awaited>),
+    Request(PeerRequest<Pending>),
     /// Ask the replicas to confirm that this node owns the room, then call [`Transients::release`].
     Confirm(StreamKey),
     /// Route an envelope again, because its room changed owners while it was waiting.
@@ -76,14 +76,14 @@ pub enum Effect<C> {
     /// Report an outcome decided by this node to the sender.
     Respond(C, Outcome),
     /// Report an outcome decided by the nodes with the recipient's guest sessions to the sender.
-    AnswerOfGuests(C, Outcome),
+    GuestOutcome(C, Outcome),
     /// Delivery failed for messages whose sender did not request a receipt.
     Failed(Shared<TransientMessages>, Outcome),
 }
 
 /// A copy in flight to a node that has sessions of the recipient.
 #[derive(Debug)]
-pub struct Awaited {
+pub struct Pending {
     forwarded: GatherId,
     sent_at: Duration,
 }
@@ -212,8 +212,10 @@ impl<C> Transients<C> {
         let served = streams.of(partition).served().filter(|_| is_confirmed);
         if !is_copy && let Contents::Messages(messages) = &envelope.payload {
             let rejection = match served {
-                Some((copy, _)) => (!copy.meets(to, || messages.from.clone(), envelope.condition))
-                    .then_some(Outcome::NotAllowed),
+                Some((copy, _)) => {
+                    (!copy.meets_condition(to, || messages.from.clone(), envelope.condition))
+                        .then_some(Outcome::NotAllowed)
+                }
                 None => {
                     (envelope.condition != SendCondition::Always).then_some(Outcome::Unreachable)
                 }
@@ -285,7 +287,7 @@ impl<C> Transients<C> {
                 ..envelope.clone()
             };
             let sent_at = ctx.now;
-            let pending = forwarded.map(|forwarded| Awaited { forwarded, sent_at });
+            let pending = forwarded.map(|forwarded| Pending { forwarded, sent_at });
             let request = PeerRequest::new(ctx, node, Request::Envelope(copy), pending);
             self.effects
                 .push(Effect::Request(request.even_if_disconnected()));
@@ -294,7 +296,7 @@ impl<C> Transients<C> {
 
     /// Handles the outcome of a forwarded copy. The sender receives `Done` as soon as any node has
     /// delivered the message.
-    pub fn resume(&mut self, ctx: &Context<'_>, pending: &Awaited, outcome: Outcome) {
+    pub fn resume(&mut self, ctx: &Context<'_>, pending: &Pending, outcome: Outcome) {
         if outcome == Outcome::Done {
             ctx.timings
                 .guest
@@ -315,7 +317,7 @@ impl<C> Transients<C> {
             self.forwarded.end_part(pending.forwarded)
         };
         if let Some(Forwarded { sender, outcome }) = ended {
-            self.effects.push(Effect::AnswerOfGuests(sender, outcome));
+            self.effects.push(Effect::GuestOutcome(sender, outcome));
         }
     }
 

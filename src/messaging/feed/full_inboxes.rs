@@ -3,7 +3,7 @@
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{StreamKey, UserId};
 use ringpost_chat::Message;
-use ringpost_protocol::link::{ReplyBody, Append};
+use ringpost_protocol::link::{Append, ReplyBody};
 
 use super::event::Payload;
 

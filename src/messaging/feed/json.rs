@@ -10,7 +10,7 @@ use ringpost_chat::{
     ChangeKind, EpochId, EventKind, FeedEvent, Mentions, MessageName, MessageRecord, MessageState,
     Millis,
 };
-use ringpost_protocol::client::conversation::name_of;
+use ringpost_protocol::client::conversation::permissions_name;
 use serde::Serialize;
 
 /// Returns an event's ID as 32 hexadecimal digits. The ID does not depend on the node or on the
@@ -189,7 +189,7 @@ fn details(event: &FeedEvent) -> Details<'_> {
             room,
             user: user.as_str(),
             member: permissions.is_some(),
-            permissions: permissions.map(name_of),
+            permissions: permissions.map(permissions_name),
             version: version.0,
         },
         EventKind::Read { user, position } => Details::Read {

@@ -280,12 +280,12 @@ pub enum Next<E> {
 /// The receiver's response to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Response {
-    Taken,
+    Accepted,
     /// The receiver rejected the request, failed to process it, or did not respond. One of the
     /// events may be the cause.
     Rejected,
     /// The receiver asked for a retry after at least this delay. This never counts as a strike.
-    Again(Duration),
+    Retry(Duration),
     /// The connection failed, so the events are not the cause.
     Unreachable,
 }
@@ -297,10 +297,10 @@ impl Response {
         let seconds = retry_after.and_then(|text| text.trim().parse().ok());
         let wait = seconds.map(|seconds| Duration::from_secs(seconds).min(RETRY_MAX));
         match (status, wait) {
-            (200..300, _) => Self::Taken,
+            (200..300, _) => Self::Accepted,
             // 502 is deliberately missing, because a proxy returns it when an event crashes the
             // worker behind it.
-            (408 | 429 | 503, _) | (500.., Some(_)) => Self::Again(wait.unwrap_or_default()),
+            (408 | 429 | 503, _) | (500.., Some(_)) => Self::Retry(wait.unwrap_or_default()),
             // Redirects are not followed.
             _ => Self::Rejected,
         }
@@ -313,7 +313,7 @@ pub struct Settled {
     pub sent: usize,
     pub dropped: usize,
     /// Whether some of the events will be retried.
-    pub again: bool,
+    pub will_retry: bool,
     /// Whether this is the node's first success after a failure. If so, call `resume` on all
     /// queues.
     pub has_recovered: bool,
@@ -614,7 +614,7 @@ impl<E: Queueable> EventQueue<E> {
             indexes.push(index);
         }
         indexes.reverse();
-        if response == Response::Taken {
+        if response == Response::Accepted {
             return self.accept(request, &indexes, health);
         }
         health.has_failed = true;
@@ -631,12 +631,12 @@ impl<E: Queueable> EventQueue<E> {
         let is_expired =
             |queued: &&Queued<E>| now.saturating_duration_since(queued.at) >= self.config.retry_for;
         let expired = self.events.iter().take_while(is_expired).count();
-        let again = !is_poison && indexes.iter().any(|index| *index >= expired);
+        let will_retry = !is_poison && indexes.iter().any(|index| *index >= expired);
         indexes.retain(|index| is_poison && *index >= expired);
         indexes.extend((0..expired).rev());
         Settled {
             dropped: self.remove(&indexes),
-            again,
+            will_retry,
             ..Settled::default()
         }
     }
@@ -740,7 +740,7 @@ impl<E: Queueable> EventQueue<E> {
 
     /// Starts backing off after a failed request.
     fn pause(&mut self, now: Instant, request: InFlight, response: Response, random: u32) {
-        if let Response::Again(wait) = response {
+        if let Response::Retry(wait) = response {
             self.not_before = Some(now + wait);
         }
         if request.is_clean && !request.is_probe || response == Response::Unreachable {
@@ -784,7 +784,7 @@ impl<E: Queueable> EventQueue<E> {
     }
 
     /// Cancels all backoff, so that the next batch can be sent immediately.
-    pub fn hurry(&mut self) {
+    pub fn cancel_backoff(&mut self) {
         self.clean_pause.shorten(Duration::ZERO);
         self.suspect_pause.shorten(Duration::ZERO);
         self.not_before = None;
@@ -799,7 +799,7 @@ impl<E: Queueable> EventQueue<E> {
     }
 
     /// Drops all events, and returns how many there were.
-    pub fn give_up(&mut self) -> usize {
+    pub fn drop_all(&mut self) -> usize {
         std::mem::replace(self, Self::new(self.config)).len()
     }
 }

@@ -116,7 +116,7 @@ pub trait Shards {
     ) -> R;
 
     /// Calls `visit` with each shard's partitions.
-    fn look_at_each(&self, visit: impl FnMut(&PartitionSet<Self::Waiter>));
+    fn for_each_shard(&self, visit: impl FnMut(&PartitionSet<Self::Waiter>));
 }
 
 /// Reads the feed of some of a node's shards for one consumer, one batch at a time.
@@ -249,7 +249,7 @@ impl Reader {
     /// Schedules the streams that have events, and discards part tracking for events that are gone.
     fn find_streams(&mut self, now: Instant, shards: &impl Shards) {
         let mut streams = Vec::new();
-        shards.look_at_each(|partitions| {
+        shards.for_each_shard(|partitions| {
             let lanes = partitions.lanes(self.consumer);
             streams.extend(lanes.filter_map(|(stream, lane)| {
                 Some((lane.values().next()?.account(), stream.clone()))
@@ -275,7 +275,7 @@ impl Reader {
     ) -> Settled {
         let settled = self.queue.settle(now, response, health, random);
         let batch = std::mem::take(&mut self.in_flight);
-        if settled.again {
+        if settled.will_retry {
             return settled;
         }
         for run in batch.chunk_by(|a, b| a.stream == b.stream) {
@@ -284,7 +284,7 @@ impl Reader {
                 if !partitions.owns_since(ctx, stream, run[0].at.epoch) {
                     // This node no longer owns the stream, and the next owner will resend the
                     // events.
-                } else if response == Response::Taken {
+                } else if response == Response::Accepted {
                     let finished = run.iter().filter(|part| done.finish(part));
                     let offsets = finished.map(|part| part.at.offset).collect();
                     partitions.settle(ctx, self.consumer, stream, offsets);

@@ -125,7 +125,7 @@ impl MessageBacklog {
 
     /// Returns whether the backlog can admit a message from a sender with the given [limit
     /// factor](TypicalSender::limit_factor).
-    pub fn has_room(&self, factor: f64) -> bool {
+    pub fn has_capacity(&self, factor: f64) -> bool {
         (self.len.load(Relaxed) as f64) < self.limit.load(Relaxed) as f64 * factor
     }
 
@@ -231,7 +231,7 @@ impl TypicalSender {
     ///
     /// The factor is 1 for a typical sender, 2 for a sender with a quarter of the typical work, 3
     /// for a sixteenth, and at most 4. A sender with twice the typical work or more gets 0.5.
-    pub fn share_of(&mut self, recent_work: f64) -> f64 {
+    pub fn limit_factor(&mut self, recent_work: f64) -> f64 {
         let own = recent_work.max(1.0).log2();
         let typical = self.log2_of_work.get_or_insert(own);
         *typical += (own - *typical) / TYPICAL_REQUESTS;

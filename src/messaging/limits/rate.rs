@@ -84,7 +84,10 @@ impl Rate {
     pub fn reserve(&self, bucket: &mut Bucket, events: u32, now: Duration) -> u32 {
         let before = bucket.0.max(nanoseconds(now));
         self.charge(bucket, events, now);
-        let added = bucket.0.saturating_sub(before).checked_div(self.interval_ns);
+        let added = bucket
+            .0
+            .saturating_sub(before)
+            .checked_div(self.interval_ns);
         added.map_or(0, |added| u32::try_from(added).unwrap_or(events))
     }
 

@@ -50,7 +50,7 @@ pub fn rate(message_rate: u32, message_burst: u32, rooms: usize) -> Rate {
 /// Returns a user's allowance in microseconds, as `(per_second, burst)`.
 fn limit(message_rate: u32, message_burst: u32, rooms: usize) -> (u32, u32) {
     let message_rate = message_rate.max(MESSAGE_RATE_MIN);
-    let for_joins = work::of_rooms(rooms.max(1000)).saturating_mul(JOINING_SESSIONS);
+    let for_joins = work::subscribe_cost(rooms.max(1000)).saturating_mul(JOINING_SESSIONS);
     let for_messages = message_burst.saturating_mul(PER_MESSAGE_BURST_US);
     (
         message_rate.saturating_mul(PER_MESSAGE_RATE_US),
@@ -298,7 +298,7 @@ mod tests {
     #[test]
     fn does_not_throttle_maximum_size_messages_at_the_allowed_rate() {
         let (rate, budget) = (rate(200, 1000, 1000), UserBudget::default());
-        let cost = work::of_message(64 * 1024);
+        let cost = work::message_cost(64 * 1024);
         for number in 0..10_000 {
             let now = NOW + number * Duration::from_millis(5);
             assert!(budget.charge(&rate, cost, 0, now).is_zero());
@@ -313,10 +313,10 @@ mod tests {
         for round in 0..10 {
             let now = NOW + round * Duration::from_secs(5);
             for account in &greedy {
-                all.charge(account, 100 * work::of_rooms(1000), now);
+                all.charge(account, 100 * work::subscribe_cost(1000), now);
             }
             assert!(all.charge(&greedy[0], 0, now) > Duration::from_secs(4));
-            let visit = work::SESSION_US + work::of_rooms(50) + 10 * work::PAGE_US;
+            let visit = work::SESSION_US + work::subscribe_cost(50) + 10 * work::PAGE_US;
             assert!(all.charge(&visitor, visit, now).is_zero());
         }
     }

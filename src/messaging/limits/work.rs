@@ -35,28 +35,28 @@ pub const LOOKUP_US: u32 = 200;
 pub const ARCHIVE_US: u32 = 1000;
 
 /// Estimates the cost of a message of the given size after it leaves its sender's connection.
-pub fn of_message(bytes: usize) -> u32 {
+pub fn message_cost(bytes: usize) -> u32 {
     times(bytes / 1024, MESSAGE_KIB_US).saturating_add(MESSAGE_US)
 }
 
 /// Estimates the cost of reading `messages` stored messages that total `bytes`.
-pub fn of_stored(messages: usize, bytes: usize) -> u32 {
+pub fn read_cost(messages: usize, bytes: usize) -> u32 {
     times(messages, STORED_US).saturating_add(times(bytes / 1024, KIB_US))
 }
 
 /// Estimates the cost of replaying a page.
-pub fn of_history(page: &StreamHistory) -> u32 {
+pub fn replay_cost(page: &StreamHistory) -> u32 {
     let sizes = page.messages.iter().map(|(_, message)| message.size());
-    of_stored(page.messages.len(), sizes.sum())
+    read_cost(page.messages.len(), sizes.sum())
 }
 
 /// Estimates the cost of subscribing a session to `rooms` rooms.
-pub fn of_rooms(rooms: usize) -> u32 {
+pub fn subscribe_cost(rooms: usize) -> u32 {
     times(rooms, ROOM_US)
 }
 
 /// Estimates the cost of a room list that queries the owners of `rooms` rooms.
-pub fn of_conversations(rooms: usize) -> u32 {
+pub fn room_list_cost(rooms: usize) -> u32 {
     times(rooms, SUMMARY_US)
 }
 

@@ -13,7 +13,7 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, RoomName, SessionId, UserId};
 use ringpost_base::util::map::{Map, Set};
 use ringpost_protocol::client::presence::{ClientEntry, Profile, ProfileFields};
-use ringpost_protocol::link::{ClientReport, ReportScope, MemberReport, PresenceState};
+use ringpost_protocol::link::{ClientReport, MemberReport, PresenceState, ReportScope};
 
 /// Maximum size of the info payloads in one report, in bytes, not counting the last client's. This
 /// is half of a link batch.
@@ -139,12 +139,7 @@ impl<H: Clone> LocalClients<H> {
     }
 
     /// Removes a session from a room. Returns the reports to send.
-    pub fn remove(
-        &mut self,
-        room: &RoomName,
-        id: SessionId,
-        state: PresenceState,
-    ) -> Vec<Report> {
+    pub fn remove(&mut self, room: &RoomName, id: SessionId, state: PresenceState) -> Vec<Report> {
         let Some(local) = self.by_room.get_mut(room) else {
             return Vec::new();
         };
@@ -373,7 +368,7 @@ impl<H: Clone> RoomClients<H> {
     fn report_of(&self, id: SessionId, infos_follow: bool) -> Option<MemberReport> {
         let client = self.clients.get(&id)?;
         let profile = if infos_follow {
-            client.profile.with_infos_of(&ProfileFields::default())
+            client.profile.with_info_from(&ProfileFields::default())
         } else {
             client.profile.clone()
         };

@@ -34,7 +34,7 @@ pub use self::clients::Confirmed;
 use self::clients::{LocalClients, Report, ReportId};
 use self::mirrors::Mirrors;
 pub use self::queries::Query;
-pub use self::queries::{Queries, QueryAwaited};
+pub use self::queries::{PendingQuery, Queries};
 use ringpost_base::config::RoomConfig;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
@@ -46,7 +46,8 @@ use ringpost_protocol::client::presence::{
 use ringpost_protocol::client::room::RosterPage;
 use ringpost_protocol::client::{Event, Shared};
 use ringpost_protocol::link::{
-    ReplyBody, Contents, Envelope, ReportScope, MemberReport, PeerId, PresenceState, PeerQuery, Request,
+    Contents, Envelope, MemberReport, PeerId, PeerQuery, PresenceState, ReplyBody, ReportScope,
+    Request,
 };
 
 use self::dedupe::Deduplicator;
@@ -85,7 +86,7 @@ pub struct Presence<S> {
 /// Actions for the router to perform on behalf of [`Presence`].
 #[derive(Debug)]
 pub enum Effect {
-    Request(PeerRequest<Awaited>),
+    Request(PeerRequest<Pending>),
     /// Send a join or leave to a peer if its link has capacity, and otherwise call
     /// [`Presence::announcement_skipped`]. Half of the link's queue is reserved for registrations
     /// and deliveries, which matter more during a failover.
@@ -104,7 +105,7 @@ pub enum Effect {
 
 /// A request that is awaiting its response.
 #[derive(Debug)]
-pub enum Awaited {
+pub enum Pending {
     Report(Box<ReportId>),
     /// This node's subscription to the presence of a user or room.
     Watch(StreamKey),
@@ -132,9 +133,9 @@ impl<S: SessionHandle> Presence<S> {
         self.effects.pop()
     }
 
-    pub fn resume(&mut self, ctx: &Context<'_>, pending: Awaited, response: &Response) {
+    pub fn resume(&mut self, ctx: &Context<'_>, pending: Pending, response: &Response) {
         match pending {
-            Awaited::Report(report) => {
+            Pending::Report(report) => {
                 let room = report.room.clone();
                 let (confirmed, next) = self.clients.handle_response(*report, response.outcome);
                 // A full report follows every reconnect and ownership change, either of which can
@@ -147,7 +148,7 @@ impl<S: SessionHandle> Presence<S> {
                 }
                 self.send_reports(ctx, next);
             }
-            Awaited::Watch(key) => {
+            Pending::Watch(key) => {
                 let count = match response.body {
                     ReplyBody::Count(count) => Some(count),
                     _ => None,
@@ -158,7 +159,7 @@ impl<S: SessionHandle> Presence<S> {
                     self.mirrors.schedule_reconcile(ctx.now, room);
                 }
             }
-            Awaited::Roster(room) => self.announce_missed(ctx, &room, &response.body),
+            Pending::Roster(room) => self.announce_missed(ctx, &room, &response.body),
         }
     }
 
@@ -177,9 +178,9 @@ impl<S: SessionHandle> Presence<S> {
         // Prefer the subscription's count, which is kept current and may be newer than the roster.
         let count = self.watches.count(&key).unwrap_or(roster.count);
         for change in &missed {
-            self.take_presence(ctx, &key, count, Some(change));
+            self.handle_presence(ctx, &key, count, Some(change));
         }
-        self.tell_followers_of_gap(room);
+        self.notify_followers_of_gap(room);
     }
 
     fn close_unused_mirror(&mut self, room: &RoomName) {
@@ -220,7 +221,7 @@ impl<S: SessionHandle> Presence<S> {
                 continue;
             }
             let request = Request::Query(PeerQuery::AnnouncedUsers(room.clone()));
-            let request = PeerRequest::new(ctx, owner, request, Some(Awaited::Roster(room)));
+            let request = PeerRequest::new(ctx, owner, request, Some(Pending::Roster(room)));
             self.effects.push(Effect::Request(request));
         }
         for key in self.watches.take_due(ctx.now) {
@@ -252,14 +253,14 @@ impl<S: SessionHandle> Presence<S> {
     }
 
     /// Handles a peer's reconnect, after which it resends all its reports and subscriptions.
-    pub fn peer_starts_over(&mut self, ctx: &Context<'_>, peer: &NodeId) {
+    pub fn handle_peer_reconnect(&mut self, ctx: &Context<'_>, peer: &NodeId) {
         self.rosters.mark_in_doubt(ctx.now, peer);
         // This also cleans up after any unsubscribe request that was lost.
         self.watchers.retain(|(_, node)| node != peer);
     }
 
     /// Resends all reports and subscriptions to `peer`, which may have lost them.
-    pub fn start_over_at(&mut self, ctx: &Context<'_>, peer: &NodeId) {
+    pub fn resync_with(&mut self, ctx: &Context<'_>, peer: &NodeId) {
         self.clients.resend_all_to(peer);
         let reports = self.clients.take_full_reports();
         self.send_reports(ctx, reports);
@@ -285,7 +286,7 @@ impl<S: SessionHandle> Presence<S> {
             options.is_some_and(|options| options.push_join_leave)
         };
         let follows = session.needs().sees_clients
-            && (requested.asks || requested.push.unwrap_or_else(is_pushed));
+            && (requested.wants_join_leave || requested.push.unwrap_or_else(is_pushed));
         if (follows || !session.needs().sees_clients) && rule_announces(ctx, room.as_str()) {
             self.mirrors.open(room);
         }
@@ -368,7 +369,7 @@ impl<S: SessionHandle> Presence<S> {
                 extent,
                 members,
             };
-            let pending = Some(Awaited::Report(Box::new(id)));
+            let pending = Some(Pending::Report(Box::new(id)));
             self.effects.push(Effect::Request(PeerRequest::new(
                 ctx, &holder, request, pending,
             )));
@@ -376,7 +377,7 @@ impl<S: SessionHandle> Presence<S> {
     }
 
     /// Forwards client changes announced by `owner` to the room's local followers.
-    pub fn take_client_changes(
+    pub fn handle_client_changes(
         &mut self,
         ctx: &Context<'_>,
         owner: &NodeId,
@@ -387,7 +388,7 @@ impl<S: SessionHandle> Presence<S> {
             return;
         };
         if changes.is_gap() {
-            return self.tell_followers_of_gap(room);
+            return self.notify_followers_of_gap(room);
         }
         let is_new = |client: &&ClientEntry| {
             !self
@@ -416,7 +417,7 @@ impl<S: SessionHandle> Presence<S> {
     }
 
     /// Notifies a room's local followers that they may have missed changes.
-    pub fn tell_followers_of_gap(&self, room: &RoomName) {
+    pub fn notify_followers_of_gap(&self, room: &RoomName) {
         let gap = ClientChanges::gap(StreamKey::Room(room.clone()));
         offer_to_all(
             self.clients.followers(room),
@@ -480,7 +481,7 @@ impl<S: SessionHandle> Presence<S> {
             key: key.clone(),
             ends: false,
         };
-        let pending = Some(Awaited::Watch(key.clone()));
+        let pending = Some(Pending::Watch(key.clone()));
         self.effects.push(Effect::Request(PeerRequest::new(
             ctx, owner, request, pending,
         )));
@@ -488,7 +489,7 @@ impl<S: SessionHandle> Presence<S> {
 
     /// Handles an owner's update that `count` users are present. If set, `who` is the user who
     /// joined (`true`) or left the room.
-    pub fn take_presence(
+    pub fn handle_presence(
         &mut self,
         ctx: &Context<'_>,
         key: &StreamKey,
@@ -519,7 +520,7 @@ impl<S: SessionHandle> Presence<S> {
 
     /// Applies a node's report of its sessions in a room. Returns `NotOwner` if announcing them is
     /// another node's job.
-    pub fn take_report(
+    pub fn handle_report(
         &mut self,
         ctx: &Context<'_>,
         readers: &impl Readership,
@@ -542,7 +543,7 @@ impl<S: SessionHandle> Presence<S> {
 
     /// Subscribes `node` to a key that this node owns, and responds with the current count. If
     /// `ends` is set, unsubscribes it instead.
-    pub fn take_watch(
+    pub fn handle_watch(
         &mut self,
         ctx: &Context<'_>,
         readers: &impl Readership,
@@ -563,7 +564,7 @@ impl<S: SessionHandle> Presence<S> {
     }
 
     /// Handles an [`Effect::Announce`] that was skipped because the link was full.
-    pub fn not_announced(&mut self, ctx: &Context<'_>, node: &NodeId, request: &Request) {
+    pub fn announcement_skipped(&mut self, ctx: &Context<'_>, node: &NodeId, request: &Request) {
         let Request::Clients(changes) = request else {
             return ctx.counters.announcements_skipped.inc();
         };
@@ -641,7 +642,7 @@ impl<S: SessionHandle> Presence<S> {
             return;
         }
         let count = self.presence_count(readers, key);
-        self.take_presence(ctx, key, count, who);
+        self.handle_presence(ctx, key, count, who);
         let listening = if who.is_some() && announces_users(ctx, key, count) {
             readers.other_nodes(key)
         } else {
@@ -718,7 +719,7 @@ impl<S: SessionHandle> Presence<S> {
         changes: Shared<ClientChanges>,
     ) {
         if node == ctx.me() {
-            self.take_client_changes(ctx, node, changes);
+            self.handle_client_changes(ctx, node, changes);
         } else {
             let request = Request::Clients(changes);
             self.effects.push(Effect::Announce(node.clone(), request));
@@ -728,7 +729,9 @@ impl<S: SessionHandle> Presence<S> {
 
 /// Returns the nodes that hold a room's roster, owner first.
 fn holders(ctx: &Context<'_>, room: &RoomName) -> Vec<NodeId> {
-    let holders = ctx.roster_nodes(room.as_str()).map(|member| member.id.clone());
+    let holders = ctx
+        .roster_nodes(room.as_str())
+        .map(|member| member.id.clone());
     let holders: Vec<NodeId> = holders.collect();
     if holders.is_empty() {
         // A node that has not joined a ring yet serves every room itself.

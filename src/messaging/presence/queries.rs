@@ -15,7 +15,7 @@ use ringpost_protocol::api::query::ROOM_USERS_MAX;
 use ringpost_protocol::client::presence::{Clients, SESSION_LIST_BYTES};
 use ringpost_protocol::client::room::RosterPage;
 use ringpost_protocol::client::{Reply, RequestId};
-use ringpost_protocol::link::{ReplyBody, PeerQuery, Request};
+use ringpost_protocol::link::{PeerQuery, ReplyBody, Request};
 
 use crate::limits::work;
 use crate::subsystem::{
@@ -100,12 +100,12 @@ impl Query {
 pub struct Queries {
     online: Gathers<OnlineUsers>,
     clients: Gathers<ClientLists>,
-    requests: Effects<PeerRequest<QueryAwaited>>,
+    requests: Effects<PeerRequest<PendingQuery>>,
 }
 
 /// A query to a node that is awaiting its response.
 #[derive(Debug)]
-pub enum QueryAwaited {
+pub enum PendingQuery {
     /// The subset of a query's users that share one owner.
     Online(GatherId, Vec<UserId>),
     Users(Caller<Option<RosterPage>>),
@@ -147,7 +147,7 @@ impl ClientLists {
 }
 
 impl Queries {
-    pub fn next_request(&mut self) -> Option<PeerRequest<QueryAwaited>> {
+    pub fn next_request(&mut self) -> Option<PeerRequest<PendingQuery>> {
         self.requests.pop()
     }
 
@@ -158,10 +158,10 @@ impl Queries {
             Query::Users(room, after, caller) => {
                 let (key, max) = (StreamKey::Room(room.clone()), ROOM_USERS_MAX);
                 let peer_query = PeerQuery::Roster { room, after, max };
-                (key, peer_query, QueryAwaited::Users(caller))
+                (key, peer_query, PendingQuery::Users(caller))
             }
             Query::Clients(StreamKey::Inbox(user), bytes_max, caller) => {
-                let pending = QueryAwaited::Sessions {
+                let pending = PendingQuery::Sessions {
                     inbox: StreamKey::from(&user),
                     bytes_max,
                     deadline,
@@ -170,16 +170,16 @@ impl Queries {
                 (StreamKey::from(&user), PeerQuery::Sessions(user), pending)
             }
             Query::Clients(key, bytes_max, caller) => {
-                let pending = QueryAwaited::RoomClients(caller);
+                let pending = PendingQuery::RoomClients(caller);
                 (key.clone(), PeerQuery::Clients { key, bytes_max }, pending)
             }
         };
         self.send(ctx, ctx.owner_of(&key), peer_query, pending, deadline);
     }
 
-    pub fn resume(&mut self, ctx: &Context<'_>, pending: QueryAwaited, body: ReplyBody) {
+    pub fn resume(&mut self, ctx: &Context<'_>, pending: PendingQuery, body: ReplyBody) {
         match (pending, body) {
-            (QueryAwaited::Online(id, users), body) => {
+            (PendingQuery::Online(id, users), body) => {
                 if let (Some(query), ReplyBody::Online(online)) = (self.online.state(id), body) {
                     query.results.extend(users.into_iter().zip(online));
                 }
@@ -188,13 +188,13 @@ impl Queries {
                     query.caller.respond(is_complete.then_some(query.results));
                 }
             }
-            (QueryAwaited::Users(caller), ReplyBody::Roster(page)) => caller.respond(Some(page)),
-            (QueryAwaited::Users(caller), _) => caller.respond(None),
-            (QueryAwaited::RoomClients(caller), ReplyBody::Clients(clients)) => {
+            (PendingQuery::Users(caller), ReplyBody::Roster(page)) => caller.respond(Some(page)),
+            (PendingQuery::Users(caller), _) => caller.respond(None),
+            (PendingQuery::RoomClients(caller), ReplyBody::Clients(clients)) => {
                 caller.respond(Some(clients));
             }
             (
-                QueryAwaited::Sessions {
+                PendingQuery::Sessions {
                     inbox,
                     bytes_max,
                     deadline,
@@ -221,15 +221,15 @@ impl Queries {
                         ctx,
                         &node,
                         peer_query,
-                        QueryAwaited::NodeClients(id),
+                        PendingQuery::NodeClients(id),
                         deadline,
                     );
                 }
             }
-            (QueryAwaited::RoomClients(caller) | QueryAwaited::Sessions { caller, .. }, _) => {
+            (PendingQuery::RoomClients(caller) | PendingQuery::Sessions { caller, .. }, _) => {
                 caller.respond(None);
             }
-            (QueryAwaited::NodeClients(id), body) => {
+            (PendingQuery::NodeClients(id), body) => {
                 if let (Some(query), ReplyBody::Clients(list)) = (self.clients.state(id), body) {
                     query.lists.push(list);
                 }
@@ -262,7 +262,7 @@ impl Queries {
         let id = self.online.begin(by_owner.len(), Duration::MAX, query);
         for (owner, users) in by_owner {
             let peer_query = PeerQuery::Online(users.clone());
-            let pending = QueryAwaited::Online(id, users);
+            let pending = PendingQuery::Online(id, users);
             self.send(ctx, owner, peer_query, pending, ctx.deadline());
         }
     }
@@ -272,7 +272,7 @@ impl Queries {
         ctx: &Context<'_>,
         node: &NodeId,
         peer_query: PeerQuery,
-        pending: QueryAwaited,
+        pending: PendingQuery,
         deadline: Duration,
     ) {
         let request = PeerRequest::new(ctx, node, Request::Query(peer_query), Some(pending));

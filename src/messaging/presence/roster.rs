@@ -26,7 +26,7 @@ use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, UserId};
 use ringpost_base::util::map::{Map, Set};
 use ringpost_protocol::client::presence::{ClientEntry, Clients, Profile};
 use ringpost_protocol::client::room::RosterPage;
-use ringpost_protocol::link::{ReportScope, MemberReport, PeerId, PresenceState};
+use ringpost_protocol::link::{MemberReport, PeerId, PresenceState, ReportScope};
 
 /// Grace period in which a user can reconnect without being announced as having left. It is an
 /// estimate that allows for a redirect and some backoff.
@@ -192,7 +192,7 @@ impl Rosters {
             client.leaves_at = None;
             match &report.profile {
                 Some(flags) if report.infos_follow => {
-                    client.profile = flags.with_infos_of(&client.profile);
+                    client.profile = flags.with_info_from(&client.profile);
                 }
                 Some(profile) => client.profile = profile.clone(),
                 None => {}

@@ -39,7 +39,7 @@ fn run_effects(node: &TestNode, presence: &mut Presence<TestSession>) -> Vec<Str
                     generation: Generation(1),
                 };
                 let outcome =
-                    presence.take_report(&ctx, &ListenersAtN2, &me, &room, extent, &members);
+                    presence.handle_report(&ctx, &ListenersAtN2, &me, &room, extent, &members);
                 presence.resume(&ctx, then.unwrap(), &outcome.into());
             }
             Effect::Request(request) => effects.push(format!("report to {}", request.to)),
@@ -96,7 +96,7 @@ fn disconnected_holder_receives_report_on_reconnect() {
     assert_eq!(run_effects(&node, &mut presence), [""; 0]);
 
     node.is_connected = true;
-    presence.start_over_at(&node.ctx(), &NodeId::new("n2").unwrap());
+    presence.resync_with(&node.ctx(), &NodeId::new("n2").unwrap());
     assert_eq!(run_effects(&node, &mut presence), ["report to n2"]);
 }
 

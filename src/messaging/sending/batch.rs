@@ -63,7 +63,7 @@ impl Batches {
     /// Returns whether the batches must be flushed before `send` is added. Without a flush, it
     /// could overtake an earlier message to the same recipient, or inherit that message's send
     /// options.
-    pub fn conflict_with(&self, to: &StreamKey, send: &SendRequest<'_>) -> bool {
+    pub fn conflicts_with(&self, to: &StreamKey, send: &SendRequest<'_>) -> bool {
         let condition = send.meta.condition;
         if send.qos == Qos::AtLeastOnce {
             let differs = |batch: &StoredBatch| batch.condition != condition && batch.to == *to;

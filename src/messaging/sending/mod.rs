@@ -17,14 +17,14 @@ use std::time::Duration;
 pub use self::batch::Batches;
 pub use self::batch::{BatchStart, TransientBatch};
 pub use self::held::{Held, HeldMessages};
-use self::send_queue::{Item, SendQueues, AttemptId};
+use self::send_queue::{AttemptId, Item, SendQueues};
 pub use self::send_queue::{SenderHandle, Source};
 use ringpost_base::error::Outcome;
 use ringpost_base::id::StreamKey;
 use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::{Message, Position, SendCondition};
 use ringpost_protocol::client::Receipt;
-use ringpost_protocol::link::{ReplyBody, Append, Request};
+use ringpost_protocol::link::{Append, ReplyBody, Request};
 use ringpost_replication::PartitionSet;
 
 use crate::limits::cpu::CpuCounter;
@@ -54,7 +54,7 @@ pub struct Sending<S> {
 
 /// The continuation for an attempt to send messages to their owner.
 #[derive(Debug)]
-pub struct Awaited {
+pub struct Pending {
     attempt_id: AttemptId,
     is_local: bool,
     /// Only in-flight attempts count toward overload. Time spent in a send queue does not reflect
@@ -114,7 +114,7 @@ impl<S: Sender> Sending<S> {
     /// message, later appends also fail until it is retried.
     ///
     /// The sender's earlier messages must already be queued. `session` is `None` for a backend.
-    pub fn note_over_rate(
+    pub fn record_rate_limited(
         &mut self,
         ctx: &Context<'_>,
         queue: &(StreamKey, Source),
@@ -131,7 +131,7 @@ impl<S: Sender> Sending<S> {
     }
 
     /// Returns the next append request to send to an owner.
-    pub fn next_request(&mut self, ctx: &Context<'_>) -> Option<PeerRequest<Awaited>> {
+    pub fn next_request(&mut self, ctx: &Context<'_>) -> Option<PeerRequest<Pending>> {
         loop {
             let (append, attempt_id) = self.queues.next_attempt()?;
             // While this process was paused, the backend may have retried its request on another
@@ -140,33 +140,48 @@ impl<S: Sender> Sending<S> {
             if matches!(attempt_id.send_queue.1, Source::Backends(_))
                 && self.queues.expire_stale(ctx.now, &attempt_id, is_stale)
             {
-                self.queues
-                    .handle_response(ctx.now, &attempt_id, Outcome::Busy, &ReplyBody::None, |_, _| ());
+                self.queues.handle_response(
+                    ctx.now,
+                    &attempt_id,
+                    Outcome::Busy,
+                    &ReplyBody::None,
+                    |_, _| (),
+                );
                 continue;
             }
             let owner = ctx.owner_of(&append.to);
-            let awaited = Awaited {
-                account: self.queues.sender_of(&attempt_id).and_then(S::account).cloned(),
+            let pending = Pending {
+                account: self
+                    .queues
+                    .sender_of(&attempt_id)
+                    .and_then(S::account)
+                    .cloned(),
                 attempt_id,
                 is_local: owner == ctx.me(),
                 in_flight: (ctx.backlog_of)(owner).enter(append.messages.len(), ctx.now),
             };
             let request = Request::Append(append);
-            return Some(PeerRequest::new(ctx, owner, request, Some(awaited)));
+            return Some(PeerRequest::new(ctx, owner, request, Some(pending)));
         }
     }
 
     /// Handles the response to an attempt. Messages without a final outcome stay in their queue.
-    pub fn resume(&mut self, ctx: &Context<'_>, awaited: &Awaited, response: &Response) {
-        let (attempt_id, body) = (&awaited.attempt_id, &response.body);
+    pub fn resume(&mut self, ctx: &Context<'_>, pending: &Pending, response: &Response) {
+        let (attempt_id, body) = (&pending.attempt_id, &response.body);
         let mut settled = Vec::new();
-        self.queues.handle_response(ctx.now, attempt_id, response.outcome, body, |item, outcome| {
-            settled.push((item, outcome));
-        });
+        self.queues.handle_response(
+            ctx.now,
+            attempt_id,
+            response.outcome,
+            body,
+            |item, outcome| {
+                settled.push((item, outcome));
+            },
+        );
         let is_accepted = |outcome| matches!(outcome, Outcome::Done | Outcome::Repeated);
         let accepted = settled.iter().filter(|(_, outcome)| is_accepted(*outcome));
-        awaited.in_flight.record(accepted.count(), ctx.now);
-        let latency = if awaited.is_local {
+        pending.in_flight.record(accepted.count(), ctx.now);
+        let latency = if pending.is_local {
             &ctx.timings.local
         } else {
             &ctx.timings.hop
@@ -210,8 +225,14 @@ impl<S: Sender> Sending<S> {
                 message: item.message,
                 position: None,
             };
-            let receipts =
-                Receipts::record(ctx, to, vec![message], item.deadline, outcome, &ReplyBody::None);
+            let receipts = Receipts::record(
+                ctx,
+                to,
+                vec![message],
+                item.deadline,
+                outcome,
+                &ReplyBody::None,
+            );
             self.receipts.push(receipts);
         }
     }

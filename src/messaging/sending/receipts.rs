@@ -37,7 +37,7 @@ pub(super) fn stored_receipt<'a>(
 
 /// Returns the rejection for a batch of `messages` transient messages, or `None` if they were
 /// delivered. Updates the error counters.
-pub fn rejection_of_transient(
+pub fn transient_rejection(
     counters: &Counters,
     outcome: Outcome,
     messages: u64,

@@ -15,7 +15,7 @@ use ringpost_base::id::StreamKey;
 use ringpost_base::util::map::Map;
 use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::{Message, Position, SendCondition};
-use ringpost_protocol::link::{ReplyBody, Append};
+use ringpost_protocol::link::{Append, ReplyBody};
 
 /// Minimum retry delay. The actual delay is a quarter of the time since the queue's first
 /// rejection.
@@ -207,9 +207,11 @@ impl<S: SenderHandle> SendQueues<S> {
                 let needs_new_attempt = send_queue.rejected_since.is_some()
                     || (item.trace.is_some() && !is_part(&item.message))
                     || item.condition != condition;
-                let fits =
-                    !needs_new_attempt && bytes < ATTEMPT_BYTES && item.number == send_queue.last_sent + 1;
-                let must_wait = || is_part(&item.message) && (index > 0 || gap_before(item).is_some());
+                let fits = !needs_new_attempt
+                    && bytes < ATTEMPT_BYTES
+                    && item.number == send_queue.last_sent + 1;
+                let must_wait =
+                    || is_part(&item.message) && (index > 0 || gap_before(item).is_some());
                 if !messages.is_empty() && (!fits || must_wait()) {
                     break;
                 }
@@ -250,7 +252,8 @@ impl<S: SenderHandle> SendQueues<S> {
         body: &ReplyBody,
         mut settle: impl FnMut(Item<S>, Outcome),
     ) {
-        let Some((queue_index, _, send_queue)) = self.by_key.get_full_mut(&attempt_id.send_queue) else {
+        let Some((queue_index, _, send_queue)) = self.by_key.get_full_mut(&attempt_id.send_queue)
+        else {
             return;
         };
         let is_current = attempt_id.attempt == send_queue.attempt;
@@ -272,7 +275,7 @@ impl<S: SenderHandle> SendQueues<S> {
             let rejection = attempt_id
                 .rejection
                 .filter(|_| position == 0 && outcome == Outcome::OutOfOrder);
-            let is_permanent = rejection.is_some() || outcome.is_lasting_rejection();
+            let is_permanent = rejection.is_some() || outcome.is_permanent_rejection();
             let is_final = match outcome {
                 Outcome::Done | Outcome::Repeated => true,
                 // These rejections are final only if no other attempt can have stored the message.
@@ -294,7 +297,14 @@ impl<S: SenderHandle> SendQueues<S> {
                     let key = &attempt_id.send_queue;
                     self.gaps
                         .settle(now, key, Some(&item.sender), number, &item.message, outcome);
-                    settle(item, if is_ambiguous { Outcome::Unknown } else { outcome });
+                    settle(
+                        item,
+                        if is_ambiguous {
+                            Outcome::Unknown
+                        } else {
+                            outcome
+                        },
+                    );
                 }
             } else if is_current
                 && outcome == Outcome::OutOfOrder
@@ -330,7 +340,8 @@ impl<S: SenderHandle> SendQueues<S> {
             return false;
         };
         let index_of = |number| items.partition_point(|item| item.number < number);
-        let mut attempt = items.range(index_of(attempt_id.numbers.start)..index_of(attempt_id.numbers.end));
+        let mut attempt =
+            items.range(index_of(attempt_id.numbers.start)..index_of(attempt_id.numbers.end));
         if !attempt.any(|item| is_stale(&item.sender)) {
             return false;
         }
@@ -373,11 +384,20 @@ impl<S: SenderHandle> SendQueues<S> {
                 } else {
                     Outcome::Unreachable
                 };
-                self.gaps
-                    .settle(now, key, Some(&item.sender), item.number, &item.message, outcome);
+                self.gaps.settle(
+                    now,
+                    key,
+                    Some(&item.sender),
+                    item.number,
+                    &item.message,
+                    outcome,
+                );
                 expired.push((key.0.clone(), item, outcome));
             }
-            if send_queue.retry_at.is_some_and(|at| at <= now || owners_changed) {
+            if send_queue
+                .retry_at
+                .is_some_and(|at| at <= now || owners_changed)
+            {
                 send_queue.retry_at = None;
                 send_queue.attempt += 1;
                 send_queue.last_sent = 0;
@@ -418,7 +438,9 @@ impl<S> SendQueue<S> {
     /// message may be sent. A part of an open message can start an attempt only from the front of
     /// the queue.
     fn next_to_send(&self) -> Option<usize> {
-        let index = self.items.partition_point(|item| item.number <= self.last_sent);
+        let index = self
+            .items
+            .partition_point(|item| item.number <= self.last_sent);
         let message = &self.items.get(index)?.message;
         let may_follow = || self.rejected_since.is_none() && !is_part(message);
         (self.retry_at.is_none() && (index == 0 || may_follow())).then_some(index)

@@ -127,7 +127,7 @@ pub trait Links {
     fn is_connected(&self, node: &NodeId) -> bool;
 
     /// Returns whether `node` is connected and its link's queue is at most half full.
-    fn has_room(&self, node: &NodeId) -> bool;
+    fn has_capacity(&self, node: &NodeId) -> bool;
 }
 
 /// An effect that sends a request to a node, which may be the local node.

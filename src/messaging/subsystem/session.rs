@@ -114,7 +114,7 @@ pub trait SessionHandle: Debug + Send + Sync + 'static {
     fn pause_delivery(&self);
     /// Allows the next inbox delivery even if the outbox is full, so that rooms that are catching
     /// up cannot starve the inbox.
-    fn let_inbox_go_next(&self);
+    fn prioritize_inbox(&self);
 
     // The user's CPU budget, in microseconds. See `limits::user_work`.
 
@@ -142,14 +142,14 @@ pub trait SessionHandle: Debug + Send + Sync + 'static {
     /// [`Self::is_gone`].
     fn change_subscriptions<T>(&self, change: impl FnOnce(&mut Subscriptions) -> T) -> T;
     /// Records that the session is now listening to every room in its user's room index.
-    fn note_index_read(&self);
+    fn mark_index_read(&self);
     /// Returns whether the session needs a subscription for a membership that was just checked.
     ///
     /// Returns `true` at most once per membership, and never for one that was included in the
     /// welcome. Set `is_rejoin` if an earlier membership in the same room has ended.
     fn offer_membership(&self, room: &RoomName, is_rejoin: bool) -> bool;
     /// Records the client's acknowledgment of a stream position, for operators to inspect.
-    fn note_acknowledged(&self, stream: &StreamKey, position: Option<Position>);
+    fn record_ack(&self, stream: &StreamKey, position: Option<Position>);
 
     /// Returns whether the session has joined or is joining `room`. Always `false` once the session
     /// has ended.
@@ -182,7 +182,7 @@ pub trait SessionHandle: Debug + Send + Sync + 'static {
     }
 
     /// Returns whether the session has joined `room` with a permission other than membership.
-    fn has_own_right(&self, room: &RoomName) -> bool {
+    fn has_independent_access(&self, room: &RoomName) -> bool {
         self.is_in(room) && !self.has_joined_as_member(room)
     }
 

@@ -246,7 +246,9 @@ impl Subscriptions {
     // Memberships.
 
     pub fn member_status(&self, room: &RoomName) -> MemberStatus {
-        self.memberships.get(room).map_or(MemberStatus::NoMember, |membership| membership.status)
+        self.memberships
+            .get(room)
+            .map_or(MemberStatus::NoMember, |membership| membership.status)
     }
 
     pub(crate) fn member_start(&self, room: &RoomName) -> Option<Position> {
@@ -290,14 +292,16 @@ impl Subscriptions {
     /// Removes a room from [`Self::member_rooms`].
     pub(crate) fn remove_membership(&mut self, room: &RoomName) {
         if !self.rooms.contains(room) {
-            self.give_up_turn(room);
+            self.cancel_turn(room);
         }
         self.memberships.swap_remove(room);
     }
 
     /// Marks all confirmed memberships as offered, and returns those that were not offered before.
     pub fn offer_memberships(&mut self) -> Vec<RoomName> {
-        self.memberships.iter_mut().filter_map(|(room, membership)| membership.offer().then(|| room.clone()))
+        self.memberships
+            .iter_mut()
+            .filter_map(|(room, membership)| membership.offer().then(|| room.clone()))
             .collect()
     }
 
@@ -326,7 +330,7 @@ impl Subscriptions {
     }
 
     /// Discards the client's resume positions for rooms that its user is not a member of.
-    pub fn forget_other_positions(&mut self) {
+    pub fn drop_unused_positions(&mut self) {
         if let Some(conversations) = &mut self.conversations {
             conversations
                 .positions
@@ -336,7 +340,9 @@ impl Subscriptions {
     }
 
     fn conversation_count(&self) -> usize {
-        self.conversations.as_ref().map_or(0, |conversations| conversations.count)
+        self.conversations
+            .as_ref()
+            .map_or(0, |conversations| conversations.count)
     }
 
     // Presence.
@@ -488,7 +494,7 @@ impl Subscriptions {
         match leased {
             Leased::Room(room) => {
                 if !self.memberships.contains_key(room) {
-                    self.give_up_turn(room);
+                    self.cancel_turn(room);
                 }
                 self.data.swap_remove(room);
                 self.infos.swap_remove(room);
@@ -518,7 +524,7 @@ impl Subscriptions {
     }
 
     /// Removes `room` from the catch-up queue.
-    pub(crate) fn give_up_turn(&mut self, room: &RoomName) {
+    pub(crate) fn cancel_turn(&mut self, room: &RoomName) {
         if let Some(turns) = &mut self.turns {
             turns.rooms.shift_remove(room);
         }

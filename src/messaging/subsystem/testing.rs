@@ -10,8 +10,8 @@ use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, User
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::metrics::timings::Timings;
 use ringpost_base::util::lock::locked;
-use ringpost_chat::{Budget, Position, Process, SentMarks, StreamLimits};
-use ringpost_cluster::map::{Standing, fixture};
+use ringpost_chat::{Budget, Position, Process, SenderTombstones, StreamLimits};
+use ringpost_cluster::map::{MapState, fixture};
 use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_cluster::ring::{Partitions, Seed};
 use ringpost_protocol::client::{Close, Event, Outgoing, Shared, json};
@@ -26,8 +26,8 @@ use crate::auth::login::SessionClaims;
 use crate::limits::user_work::UserBudget;
 
 const LIMITS: StreamLimits = StreamLimits {
-    waiting_max: 100,
-    waiting_bytes_max: 1 << 20,
+    unread_max: 100,
+    unread_bytes_max: 1 << 20,
     read_max: 100,
     read_bytes_max: 1 << 20,
     age_max_ms: 3_600_000,
@@ -75,8 +75,8 @@ pub fn partition_config() -> PartitionConfig {
         message_bytes_max: 64 * 1024,
         open_bytes_max: 512 * 1024,
         shares: Shares {
-            user_of_node: 100,
-            user_of_inbox: 100,
+            node_percent: 100,
+            inbox_percent: 100,
         },
     }
 }
@@ -90,13 +90,13 @@ pub struct TestNode {
     /// Whether the other nodes are reachable.
     pub is_connected: bool,
     view: Arc<View>,
-    standing: Standing,
+    map_state: MapState,
     placement: Placement,
     owners: Owners,
     config: PartitionConfig,
     access: ArcSwap<Access>,
     rules: Rules,
-    sent: SentMarks,
+    sent: SenderTombstones,
 }
 
 impl Links for TestNode {
@@ -104,7 +104,7 @@ impl Links for TestNode {
         self.is_connected || *node == self.view.me
     }
 
-    fn has_room(&self, node: &NodeId) -> bool {
+    fn has_capacity(&self, node: &NodeId) -> bool {
         Links::is_connected(self, node)
     }
 }
@@ -113,20 +113,20 @@ impl TestNode {
     /// Creates the node as part of a cluster with the given members.
     pub fn among(names: &[&str]) -> Self {
         let view = view_of("n1", names);
-        let standing = fixture::standing(&Arc::new(fixture::elected(&view)), &view.me);
+        let map_state = fixture::map_state(&Arc::new(fixture::elected(&view)), &view.me);
         Self {
             now: Duration::from_secs(1_000_000),
             settings: Config::new(view.me.clone()),
             counters: Counters::default(),
             timings: Timings::default(),
             is_connected: true,
-            placement: Placement::new(&view, &standing),
+            placement: Placement::new(&view, &map_state),
             owners: Owners::new(view.partitions),
             config: partition_config(),
             access: ArcSwap::default(),
             rules: Rules::default(),
-            sent: SentMarks::default(),
-            standing,
+            sent: SenderTombstones::default(),
+            map_state,
             view,
         }
     }
@@ -138,7 +138,7 @@ impl TestNode {
                 unix_us: 1_732_350_000_000_000,
                 sent: &self.sent,
                 view: &self.view,
-                map: &self.standing.map,
+                map: &self.map_state.map,
                 has_majority: true,
                 is_cut_off: false,
                 placement: &self.placement,
@@ -220,7 +220,7 @@ impl TestSession {
             .drain(..)
             .map(|outgoing| json::encode(&outgoing))
         {
-            let texts = frame::each(&frames).map(|one| frame::parts(one).1);
+            let texts = frame::split(&frames).map(|one| frame::parts(one).1);
             let parsed = texts.map(|text| serde_json::from_slice::<Value>(text).unwrap());
             values.extend(parsed.map(|frame| frame[field].clone()));
         }
@@ -300,7 +300,7 @@ impl SessionHandle for TestSession {
         true
     }
     fn pause_delivery(&self) {}
-    fn let_inbox_go_next(&self) {}
+    fn prioritize_inbox(&self) {}
     fn budget(&self) -> &UserBudget {
         &self.budget
     }
@@ -320,9 +320,9 @@ impl SessionHandle for TestSession {
     fn change_subscriptions<T>(&self, change: impl FnOnce(&mut Subscriptions) -> T) -> T {
         change(&mut locked(&self.subscriptions))
     }
-    fn note_index_read(&self) {}
+    fn mark_index_read(&self) {}
     fn offer_membership(&self, _: &RoomName, _: bool) -> bool {
         false
     }
-    fn note_acknowledged(&self, _: &StreamKey, _: Option<Position>) {}
+    fn record_ack(&self, _: &StreamKey, _: Option<Position>) {}
 }

@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 use super::{BATCH_MESSAGES_MAX, Fault, bad, user_id};
 use crate::client::Recipient;
 use crate::client::SendRequest;
-use crate::client::json::{BackendMessage, parse_of_backend};
+use crate::client::json::{BackendMessage, parse_backend_message};
 
 /// Maximum total size of the per-user copies that [`split`] makes. This is enough for a message at
 /// the default size limit addressed to 1,000 users.
@@ -17,7 +17,7 @@ pub const COPIES_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The messages in one request. Each one is validated separately.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Order<'a> {
+pub enum Submission<'a> {
     /// A single message. The response is its receipt, with the corresponding HTTP status.
     One(Result<Item<'a>, Rejected>),
     /// A list, with multi-user messages expanded to one item per user. The response is a list of
@@ -25,7 +25,7 @@ pub enum Order<'a> {
     Many(Vec<Result<Item<'a>, Rejected>>),
 }
 
-impl<'a> Order<'a> {
+impl<'a> Submission<'a> {
     /// Returns the messages as a list, however they were submitted.
     pub fn into_items(self) -> Vec<Result<Item<'a>, Rejected>> {
         match self {
@@ -49,7 +49,7 @@ pub type Rejected = (Option<String>, Fault);
 ///
 /// # Errors
 /// Fails if the body is not JSON or has too many messages. Other errors are reported per message.
-pub fn parse(body: &[u8], message_bytes_max: usize) -> Result<Order<'_>, Fault> {
+pub fn parse(body: &[u8], message_bytes_max: usize) -> Result<Submission<'_>, Fault> {
     let text = parse_json(body)?.get();
     let mut items = Vec::new();
     if text.starts_with('{') {
@@ -57,9 +57,9 @@ pub fn parse(body: &[u8], message_bytes_max: usize) -> Result<Order<'_>, Fault> 
             (valid @ Ok(_), Some(users)) => {
                 let users = parse_user_list(users)?.into_iter().map(parse_user);
                 push_for_users(&mut items, &valid, users)?;
-                Order::Many(items)
+                Submission::Many(items)
             }
-            (item, _) => Order::One(item),
+            (item, _) => Submission::One(item),
         });
     }
     let Ok(list) = serde_json::from_str::<Vec<&RawValue>>(text) else {
@@ -76,7 +76,7 @@ pub fn parse(body: &[u8], message_bytes_max: usize) -> Result<Order<'_>, Fault> 
         }
     }
     check_count(items.len())?;
-    Ok(Order::Many(items))
+    Ok(Submission::Many(items))
 }
 
 /// Splits a body into separate bodies that each hold one message for one recipient, in the same
@@ -121,7 +121,7 @@ fn parse_json(body: &[u8]) -> Result<&RawValue, Fault> {
 /// Parses one message. Also returns the raw JSON of its `users` list, if it has one. That list does
 /// not count toward the message size.
 fn parse_item(text: &str, message_bytes_max: usize) -> (Result<Item<'_>, Rejected>, Option<&str>) {
-    let BackendMessage { users, message } = parse_of_backend(text);
+    let BackendMessage { users, message } = parse_backend_message(text);
     let item = match message {
         Err(invalid) => Err((
             invalid.id,
@@ -193,7 +193,7 @@ mod tests {
 
     fn one(text: &str) -> Result<Item<'_>, Rejected> {
         match parse(text.as_bytes(), 1000) {
-            Ok(Order::One(item)) => item,
+            Ok(Submission::One(item)) => item,
             other => panic!("{text}: {other:?}"),
         }
     }
@@ -298,7 +298,10 @@ mod tests {
         let (short, long) = (format!("[7,{short},8]"), format!("[7,{long},8]"));
         assert_eq!(parse(short.as_bytes(), 1000), parse(long.as_bytes(), 1000));
         let nobody = to(r#"{"users":[]}"#);
-        assert_eq!(parse(nobody.as_bytes(), 1000), Ok(Order::Many(Vec::new())));
+        assert_eq!(
+            parse(nobody.as_bytes(), 1000),
+            Ok(Submission::Many(Vec::new()))
+        );
     }
 
     #[test]
@@ -326,7 +329,7 @@ mod tests {
     #[test]
     fn an_invalid_message_in_a_list_is_rejected_for_each_of_its_users() {
         let list = format!("[{}]", to(r#"{"users":["b","c"]},"ttl":5"#));
-        let Ok(Order::Many(items)) = parse(list.as_bytes(), 1000) else {
+        let Ok(Submission::Many(items)) = parse(list.as_bytes(), 1000) else {
             panic!("not a list");
         };
         assert!(matches!(items[..], [Err(_), Err(_)]), "{items:?}");
@@ -336,7 +339,7 @@ mod tests {
     fn users_count_toward_the_batch_limit_but_not_the_message_size() {
         let users = |count| to(&format!(r#"{{"users":{:?}}}"#, vec!["bob"; count]));
         let valid = |text: String| match parse(text.as_bytes(), 100) {
-            Ok(Order::Many(items)) => Ok(items.iter().flatten().count()),
+            Ok(Submission::Many(items)) => Ok(items.iter().flatten().count()),
             Ok(one) => panic!("{one:?}"),
             Err(fault) => Err(fault.status),
         };
@@ -361,7 +364,7 @@ mod tests {
     #[test]
     fn each_message_in_a_list_is_parsed_separately() {
         let text = r#"[{"from":"a","to":{"user":"b"},"id":"1","body":1}, 7, {"id":"3"}, []]"#;
-        let Ok(Order::Many(items)) = parse(text.as_bytes(), 1000) else {
+        let Ok(Submission::Many(items)) = parse(text.as_bytes(), 1000) else {
             panic!("not a list");
         };
         assert!(items[0].is_ok());
@@ -372,7 +375,7 @@ mod tests {
         let bad = ErrorCode::BadRequest;
         let rejected: Vec<_> = rejected.collect();
         assert_eq!(rejected, [(None, bad), (Some("3"), bad), (None, bad)]);
-        assert_eq!(parse(b"[]", 1000), Ok(Order::Many(Vec::new())));
+        assert_eq!(parse(b"[]", 1000), Ok(Submission::Many(Vec::new())));
     }
 
     #[test]

@@ -15,12 +15,12 @@ pub const REASON_BYTES_MAX: usize = 123;
 /// A command for a set of sessions anywhere in the cluster. Each node applies it to its own
 /// sessions. Commands are idempotent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SessionOrder {
+pub struct SessionCommand {
     pub sessions: Selection,
     pub action: SessionAction,
 }
 
-impl SessionOrder {
+impl SessionCommand {
     /// Creates a command that closes all of a user's sessions with code 4510.
     pub fn disconnect(user: UserId) -> Self {
         Self {
@@ -52,7 +52,7 @@ pub struct Selection {
     pub spared: Vec<SessionId>,
     /// Selects only sessions that started by this time, in milliseconds since the Unix epoch. Set
     /// when the command is replayed to a node that was unreachable.
-    pub begun_by_ms: Option<u64>,
+    pub started_by_ms: Option<u64>,
 }
 
 impl Selection {
@@ -62,7 +62,7 @@ impl Selection {
             user,
             only: None,
             spared: Vec::new(),
-            begun_by_ms: None,
+            started_by_ms: None,
         }
     }
 
@@ -72,7 +72,7 @@ impl Selection {
     }
 }
 
-/// What a [`SessionOrder`] does to each session.
+/// What a [`SessionCommand`] does to each session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SessionAction {
     /// Closes the session, with code 4510 by default.
@@ -130,7 +130,7 @@ pub struct RoomList {
     /// The rooms, in no particular order.
     pub rooms: Vec<ListedRoom>,
     /// Whether rooms were omitted because this part exceeded the size limit.
-    pub is_cut: bool,
+    pub is_truncated: bool,
     /// Whether another part follows.
     pub more: bool,
 }

@@ -7,7 +7,7 @@ use ringpost_base::error::ErrorCode;
 use tonic::{Code, Status};
 
 use super::{Fault, reply};
-use crate::websocket::handshake::{headers_of, set_headers};
+use crate::websocket::handshake::{error_headers, set_headers};
 
 impl IntoResponse for Fault {
     fn into_response(self) -> Response {
@@ -17,7 +17,7 @@ impl IntoResponse for Fault {
             .header("cache-control", "no-store")
             .body(reply::error(&self).into())
             .expect("the status and the headers are valid");
-        set_headers(&mut response, headers_of(self.status));
+        set_headers(&mut response, error_headers(self.status));
         set_retry_after(&mut response, self.retry_after);
         response
     }

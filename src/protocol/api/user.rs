@@ -69,7 +69,7 @@ impl IdempotencyKey {
     /// Each endpoint uses different `part` names, so reusing a key on another endpoint does not
     /// suppress that request.
     pub fn id(&self, stream: &StreamKey, part: &str) -> MessageKey {
-        MessageKey::of_removal(stream, part, &self.0)
+        MessageKey::for_removal(stream, part, &self.0)
     }
 
     /// Derives the message ID for the change that carries a patch to `stream`.

@@ -39,11 +39,11 @@ impl From<BodyError> for Rejection {
 /// whitespace trimmed.
 pub fn check_body(body: &str) -> Result<&str, BodyError> {
     let value: &RawValue = serde_json::from_str(body).map_err(|_| BodyError::NotJson)?;
-    within_limits(value.get())
+    check_body_limits(value.get())
 }
 
 /// Checks `body` against the limits. It must already be known to be valid JSON.
-pub fn within_limits(body: &str) -> Result<&str, BodyError> {
+pub fn check_body_limits(body: &str) -> Result<&str, BodyError> {
     // Each nesting level takes two brackets, so a body this short cannot exceed any limit.
     if body.len() <= 2 * BODY_DEPTH_MAX {
         return Ok(body);
@@ -84,8 +84,8 @@ mod tests {
             .chain([("0.#", 1), ("1.5e-#", 2)])
         {
             let body = |digits: usize| form.replace('#', &"7".repeat(digits - fixed_digits));
-            assert!(within_limits(&body(1000)).is_ok(), "{form}");
-            assert!(within_limits(&body(1001)).is_err(), "{form}");
+            assert!(check_body_limits(&body(1000)).is_ok(), "{form}");
+            assert!(check_body_limits(&body(1001)).is_err(), "{form}");
         }
     }
 
@@ -98,22 +98,25 @@ mod tests {
             r##"["\\","#"]"##,
             r##"{"\\\"#":1}"##,
         ] {
-            assert!(within_limits(&form.replace('#', &text)).is_ok(), "{form}");
+            assert!(
+                check_body_limits(&form.replace('#', &text)).is_ok(),
+                "{form}"
+            );
         }
         let after_a_backslash = format!(r#"["\\",{}]"#, "7".repeat(1001));
-        assert!(within_limits(&after_a_backslash).is_err());
+        assert!(check_body_limits(&after_a_backslash).is_err());
     }
 
     #[test]
     fn sibling_values_add_no_depth() {
-        assert!(within_limits(&format!("[{}1]", "[{}],".repeat(500))).is_ok());
+        assert!(check_body_limits(&format!("[{}1]", "[{}],".repeat(500))).is_ok());
     }
 
     #[test]
     fn limits_field_names_but_not_string_values() {
         let object =
             |name, value| format!(r#"{{"{}" : "{}"}}"#, "n".repeat(name), "v".repeat(value));
-        assert!(within_limits(&object(50_000, 60_000)).is_ok());
-        assert!(within_limits(&object(50_001, 1)).is_err());
+        assert!(check_body_limits(&object(50_000, 60_000)).is_ok());
+        assert!(check_body_limits(&object(50_001, 1)).is_err());
     }
 }

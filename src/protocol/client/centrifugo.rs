@@ -13,8 +13,8 @@ use ringpost_base::id::StreamKey;
 use super::request::{checked_room, checked_user};
 
 pub use history::{HistoryError, HistoryReader};
-pub use position::position_of;
-pub use tags::tags_of;
+pub use position::parse_position;
+pub use tags::publication_tags;
 
 /// The prefix of a channel that refers to a user's inbox.
 pub const INBOX: char = '#';
@@ -25,7 +25,7 @@ pub const UNKNOWN_CHANNEL: u32 = 102;
 pub const UNRECOVERABLE_POSITION: u32 = 112;
 
 /// Returns the channel name for a stream.
-pub fn channel_of(stream: &StreamKey) -> String {
+pub fn channel_name(stream: &StreamKey) -> String {
     match stream {
         StreamKey::Inbox(user) => format!("{INBOX}{user}"),
         StreamKey::Room(room) => room.as_str().to_owned(),
@@ -33,7 +33,7 @@ pub fn channel_of(stream: &StreamKey) -> String {
 }
 
 /// Parses a channel name. Fails unless it contains a valid user ID or room name.
-pub fn stream_of(channel: &str) -> Result<StreamKey, Rejection> {
+pub fn parse_channel(channel: &str) -> Result<StreamKey, Rejection> {
     match channel.strip_prefix(INBOX) {
         Some(user) => checked_user(user).map(StreamKey::Inbox),
         None => checked_room(channel).map(StreamKey::Room),
@@ -41,7 +41,7 @@ pub fn stream_of(channel: &str) -> Result<StreamKey, Rejection> {
 }
 
 /// Maps a Ringpost error code to Centrifugo's numeric error code.
-pub fn number_of(code: ErrorCode) -> u32 {
+pub fn error_number(code: ErrorCode) -> u32 {
     match code {
         ErrorCode::Offline | ErrorCode::Unreachable | ErrorCode::Unknown => 100,
         ErrorCode::NotAllowed => 103,

@@ -110,7 +110,7 @@ impl MemberUpdate {
 }
 
 /// Returns the JSON name for `permissions`.
-pub const fn name_of(permissions: Permissions) -> &'static str {
+pub const fn permissions_name(permissions: Permissions) -> &'static str {
     match permissions {
         Permissions::Read => "r",
         Permissions::ReadWrite => "rw",

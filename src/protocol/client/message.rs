@@ -112,7 +112,10 @@ impl StoredMessage {
 
     /// Returns the approximate JSON size of the message, in bytes.
     pub(super) fn size(&self, stream: &StreamKey) -> usize {
-        overhead(Some(stream)) + POSITION_BYTES + self.message.size() + escape_overhead(self.message.id())
+        overhead(Some(stream))
+            + POSITION_BYTES
+            + self.message.size()
+            + escape_overhead(self.message.id())
     }
 }
 

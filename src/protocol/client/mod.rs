@@ -37,7 +37,7 @@ pub mod room;
 mod shared;
 mod tags;
 
-pub use self::body::{BODY_DEPTH_MAX, BodyError, check_body, within_limits};
+pub use self::body::{BODY_DEPTH_MAX, BodyError, check_body, check_body_limits};
 pub use self::codec::{Abort, ClientProtocol, Decoded, Input};
 pub use self::event::{EVENTS_DROPPED, Event, Reason, Subscribed, Welcome};
 pub use self::mentions::MentionList;

@@ -78,12 +78,19 @@ impl Page {
                     .last()
                     .map_or(history.position.offset, |last| last.0);
             }
-            (&candidates[..limit], limit < candidates.len() || bytes >= PAGE_BYTES)
+            (
+                &candidates[..limit],
+                limit < candidates.len() || bytes >= PAGE_BYTES,
+            )
         };
-        let messages = messages.iter().copied().cloned().map(|(offset, message)| StoredMessage {
-            position: Position { epoch, offset },
-            message,
-        });
+        let messages = messages
+            .iter()
+            .copied()
+            .cloned()
+            .map(|(offset, message)| StoredMessage {
+                position: Position { epoch, offset },
+                message,
+            });
         Messages {
             messages: messages.collect(),
             position: Position { epoch, offset },

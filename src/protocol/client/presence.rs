@@ -22,7 +22,7 @@ pub const LIST_BYTES_MAX: u32 = 1024 * 1024;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct JoinPresence {
     /// Whether the client requested join and leave events for other clients.
-    pub asks: bool,
+    pub wants_join_leave: bool,
     /// Overrides the room's `push_join_leave` option.
     pub push: Option<bool>,
     /// See [`ProfileFields::room_info`].
@@ -61,7 +61,7 @@ impl ProfileFields {
     }
 
     /// Returns a profile that combines the flags of `self` with the info of `other`.
-    pub fn with_infos_of(&self, other: &Self) -> Profile {
+    pub fn with_info_from(&self, other: &Self) -> Profile {
         Profile::from(Self {
             session_info: other.session_info.clone(),
             room_info: other.room_info.clone(),

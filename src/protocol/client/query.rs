@@ -48,7 +48,8 @@ impl Query {
             let (name, value) = (decode(name)?, decode(value)?);
             let is_duplicate = match &*name {
                 "user" => {
-                    let user = UserId::new(&value).map_err(|error| bad(format!("`user`: {error}")))?;
+                    let user =
+                        UserId::new(&value).map_err(|error| bad(format!("`user`: {error}")))?;
                     query.user.replace(user).is_some()
                 }
                 "redirect" => {
@@ -100,8 +101,11 @@ impl Query {
 
     /// Builds the query for a mid-session redirect. This is like [`Self::onward`], but also removes
     /// the position, because the client appends its current one.
-    pub fn onward_later(raw: &str) -> String {
-        redirect_query(raw, &[&REMOVED_ON_REDIRECT[..], &["epoch", "offset"]].concat())
+    pub fn onward_without_position(raw: &str) -> String {
+        redirect_query(
+            raw,
+            &[&REMOVED_ON_REDIRECT[..], &["epoch", "offset"]].concat(),
+        )
     }
 }
 

@@ -103,7 +103,7 @@ pub enum Reply {
     /// A `join` failed because the session or its user would exceed the room limit.
     OverLimit { id: RequestId, rejection: Rejection },
     /// A history or presence request failed because an access rule disables it for everyone.
-    TurnedOff { id: RequestId, rejection: Rejection },
+    Disabled { id: RequestId, rejection: Rejection },
     /// The session joined the single room that it requested.
     Joined { id: RequestId, start: Start },
     /// The results of a multi-room `join`, in request order.
@@ -159,7 +159,7 @@ pub enum Reply {
         expires_at: Option<u64>,
         /// Whether the new session token's `channels` and `subs` claims list different channels
         /// than the previous token's.
-        has_other_channels: bool,
+        channels_changed: bool,
     },
     /// The reply to a `ping`.
     Pong { id: Option<RequestId> },
@@ -175,7 +175,7 @@ impl Reply {
             | Self::CallFailed { id, .. }
             | Self::TokenExpired { id, .. }
             | Self::OverLimit { id, .. }
-            | Self::TurnedOff { id, .. }
+            | Self::Disabled { id, .. }
             | Self::Joined { id, .. }
             | Self::JoinedAll { id, .. }
             | Self::Left { id }
@@ -205,7 +205,7 @@ impl Reply {
             Self::Failed { rejection, .. }
             | Self::CallFailed { rejection, .. }
             | Self::OverLimit { rejection, .. }
-            | Self::TurnedOff { rejection, .. }
+            | Self::Disabled { rejection, .. }
             | Self::TokenExpired { rejection, .. } => DETAIL_BYTES + rejection.message.len(),
             Self::Joined { .. } => DETAIL_BYTES,
             Self::JoinedAll {

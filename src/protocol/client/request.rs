@@ -85,7 +85,7 @@ pub enum Request<'a> {
         id: Cow<'a, str>,
         stream: StreamKey,
         /// Whether the reply lists the clients, instead of only counting them.
-        lists: bool,
+        with_entries: bool,
     },
     /// Fetches a page of stored messages.
     History {
@@ -154,7 +154,7 @@ impl Request<'_> {
     }
 
     /// Returns `true` if the request does not count toward the message rate limit.
-    pub fn is_free(&self) -> bool {
+    pub fn is_rate_exempt(&self) -> bool {
         // Clients cannot send a `leave` without an ID. A protocol generates those after a request
         // that has already been counted.
         matches!(self, Self::Ack { .. } | Self::Ping { .. })
@@ -274,7 +274,7 @@ impl SendKind {
     }
 
     /// Returns `true` if the request creates an open message or appends to one.
-    pub fn is_part_of_text(&self) -> bool {
+    pub fn is_streaming(&self) -> bool {
         matches!(self, Self::Open(_) | Self::Append { .. })
     }
 
@@ -373,7 +373,7 @@ impl<'a> SendRequest<'a> {
             kind if self.notify && kind.is_change() => return Err("a change cannot have `notify`"),
             _ => {}
         }
-        if self.meta.kind.is_part_of_text()
+        if self.meta.kind.is_streaming()
             && let Cow::Owned(body) = unescaped(&self.body)
         {
             self.body = body.into();

@@ -118,9 +118,9 @@ impl<'a> Observation<'a> {
             position: self.position.map(position),
             code: self.code.map(|code| code.as_str().into()),
             close_code: self.close_code,
-            detail: self.detail.map(|detail| cut(detail, DETAIL_BYTES_MAX)),
+            detail: self.detail.map(|detail| truncate(detail, DETAIL_BYTES_MAX)),
             count: None,
-            body: self.body.map(|body| cut(body, BODY_BYTES_MAX)),
+            body: self.body.map(|body| truncate(body, BODY_BYTES_MAX)),
         }
     }
 }
@@ -210,7 +210,7 @@ impl Activity {
 
 /// Truncates `text` to at most `bytes_max` bytes at a character boundary, and appends an ellipsis
 /// if anything was removed.
-pub fn cut(text: &str, bytes_max: usize) -> Box<str> {
+pub fn truncate(text: &str, bytes_max: usize) -> Box<str> {
     if text.len() <= bytes_max {
         return text.into();
     }
@@ -226,8 +226,8 @@ mod tests {
 
     #[test]
     fn truncates_at_a_character_boundary() {
-        assert_eq!(&*cut("Zoë", 4), "Zoë");
-        assert_eq!(&*cut("Zoë", 3), "Zo…");
+        assert_eq!(&*truncate("Zoë", 4), "Zoë");
+        assert_eq!(&*truncate("Zoë", 3), "Zo…");
     }
 
     #[test]
@@ -241,7 +241,8 @@ mod tests {
             to: Some(&to),
             ..Observation::default()
         };
-        let activity = observation.to_activity(ActivityKind::Delivered, &NodeId::new("n1").unwrap(), 0);
+        let activity =
+            observation.to_activity(ActivityKind::Delivered, &NodeId::new("n1").unwrap(), 0);
         for (name, is_user) in [("alice", true), ("bob", true), ("lobby", false)] {
             for (subject, expected) in [(user(name), is_user), (room(name), !is_user)] {
                 assert_eq!(observation.concerns(&subject), expected, "{subject:?}");

@@ -13,7 +13,7 @@ mod recent;
 mod report;
 mod tail;
 
-pub use self::activity::{Activity, ActivityKind, Observation, cut};
+pub use self::activity::{Activity, ActivityKind, Observation, truncate};
 pub use self::recent::{RecentActivity, keep_latest};
 pub use self::report::{
     ClientInfo, Inspection, RoomRanking, RoomState, RoomSummary, SessionDetails, SubjectReport,

@@ -46,10 +46,12 @@ impl RecentActivity {
     pub fn push(&mut self, account: StreamKey, mut activity: Activity, now: Duration) {
         let account_seqs = self.accounts.get(&account).map_or(&[][..], Vec::as_slice);
         let earlier = |seq: &u64| &self.entries[seq].activity;
-        let replaced = if let Some(duplicate) =
-            account_seqs.iter().rfind(|seq| activity.is_duplicate_of(earlier(seq)))
+        let replaced = if let Some(duplicate) = account_seqs
+            .iter()
+            .rfind(|seq| activity.is_duplicate_of(earlier(seq)))
         {
-            activity.count = Some(earlier(duplicate).count.unwrap_or(1) + activity.count.unwrap_or(1));
+            activity.count =
+                Some(earlier(duplicate).count.unwrap_or(1) + activity.count.unwrap_or(1));
             Some(duplicate)
         } else if account_seqs.len() >= ACCOUNT_ENTRIES_MAX {
             account_seqs.first()

@@ -101,7 +101,11 @@ impl Tails {
             tail.batch.total += 1;
             if tail.bytes < bytes_max {
                 let body = observation.body.filter(|_| tail.request.has_bodies);
-                let activity = Observation { body, ..*observation }.to_activity(kind, node, unix_ms);
+                let activity = Observation {
+                    body,
+                    ..*observation
+                }
+                .to_activity(kind, node, unix_ms);
                 tail.bytes += activity.size();
                 tail.batch.activity.push(activity);
             }
@@ -161,15 +165,19 @@ impl TailCursor {
         let since = self.since.replace(batch.since);
         let previous_total = std::mem::replace(&mut self.total, batch.total);
         // A different `since` means that the lease expired and was restarted, which resets `total`.
-        let expected = batch
-            .total
-            .saturating_sub(if since == self.since { previous_total } else { 0 });
+        let expected = batch.total.saturating_sub(if since == self.since {
+            previous_total
+        } else {
+            0
+        });
         if let missing @ 1.. = expected.saturating_sub(batch.activity.len() as u64) {
             let detail = "the tail could not deliver all events";
             batch.activity.push(gap(detail, Some(missing)));
         }
         if was_unresponsive || since.is_some_and(|since| since != batch.since) {
-            batch.activity.push(gap("this node is reporting again", None));
+            batch
+                .activity
+                .push(gap("this node is reporting again", None));
         }
         batch.activity
     }

@@ -9,7 +9,7 @@ use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, User
 use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::{
     Cursor, Eviction, FeedTrim, Key, Message, MessageKey, MessageName, Offset, Part, Position,
-    Resume, SavedStream, SendCondition, SentMark, Skipped, StreamHistory, Version,
+    Resume, SavedStream, SendCondition, SenderTombstone, Skipped, StreamHistory, Version,
 };
 use ringpost_cluster::map::Stamp;
 use ringpost_cluster::ring::view::{Member, View};
@@ -18,7 +18,7 @@ use ringpost_replication::{OwnerTable, ReplicaMessage};
 
 use super::conversations::{Step, StepResult, Steps};
 use super::listeners::{Announcement, IndexPage, MemberCheck, MemberDelta, PageReader};
-use crate::api::sessions::{NamePattern, NodeReport, RoomList, SessionAction, SessionOrder};
+use crate::api::sessions::{NamePattern, NodeReport, RoomList, SessionAction, SessionCommand};
 use crate::api::user::UserReport;
 use crate::client::presence::{ClientChanges, Clients, Profile};
 use crate::client::room::RosterPage;
@@ -379,10 +379,10 @@ pub enum Request {
         not_after_ms: u64,
     },
     Announce(Box<Announcement>),
-    /// Adds marks to the receiver's index; see [`ringpost_chat::SentMarks`]. Gets no reply.
-    SentMarks(Vec<SentMark>),
+    /// Adds marks to the receiver's index; see [`ringpost_chat::SenderTombstones`]. Gets no reply.
+    SenderTombstones(Vec<SenderTombstone>),
     /// Carries out a backend's command for the receiver's sessions, whichever node owns their user.
-    SessionCommand(Box<SessionOrder>),
+    SessionCommand(Box<SessionCommand>),
     /// Asks the receiver to compact its data directory, or how far it is with the compaction of
     /// this number. The reply body is the number as an [`ReplyBody::Count`]; see
     /// `JournalHandle::compact` for the outcomes.
@@ -420,7 +420,7 @@ pub enum Remove {
     /// Removes the messages of one sender from all streams that the receiver owns.
     Search {
         /// The mark in the sender's inbox.
-        mark: SentMark,
+        mark: SenderTombstone,
         /// Place of the partition where the search starts.
         from: u32,
         /// Messages with a higher version than the mark stay.
@@ -500,7 +500,7 @@ impl Request {
             | Self::Registered(_)
             | Self::Broadcast(_)
             | Self::Remove { .. }
-            | Self::SentMarks(_)
+            | Self::SenderTombstones(_)
             | Self::SessionCommand(_)
             | Self::Compact(_)
             | Self::Command(..)
@@ -542,7 +542,7 @@ impl Request {
                 messages + delivery.members.as_deref().map_or(0, MemberDelta::size)
             }
             Self::TrimFeed(trim) => size_of_val(&trim.offsets[..]),
-            Self::SentMarks(marks) => FIXED * marks.len(),
+            Self::SenderTombstones(marks) => FIXED * marks.len(),
             Self::Members { members, .. } => members
                 .iter()
                 .map(|member| NAME + member.info_bytes())

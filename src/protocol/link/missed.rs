@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::PeerId;
-use crate::api::sessions::{SessionAction, SessionOrder};
+use crate::api::sessions::{SessionAction, SessionCommand};
 
 /// Bytes of the commands that are kept. Above it the oldest unsubscribes are dropped, and only
 /// without any the oldest others.
@@ -45,12 +45,12 @@ pub struct ReplayBuffer {
 #[derive(Debug)]
 struct BufferedCommand {
     at: Duration,
-    command: SessionOrder,
+    command: SessionCommand,
 }
 
 impl BufferedCommand {
     fn size(&self) -> usize {
-        let SessionOrder { sessions, action } = &self.command;
+        let SessionCommand { sessions, action } = &self.command;
         let text = match action {
             SessionAction::Close(Some(custom)) => &custom.reason,
             SessionAction::Unsubscribe {
@@ -66,7 +66,7 @@ impl BufferedCommand {
 impl ReplayBuffer {
     /// Keeps a command, which must mean the same if it is repeated hours later. Returns the number
     /// of commands that were dropped to make space.
-    pub fn push(&mut self, now: Duration, command: SessionOrder) -> u64 {
+    pub fn push(&mut self, now: Duration, command: SessionCommand) -> u64 {
         let buffered = BufferedCommand { at: now, command };
         self.bytes += buffered.size();
         match buffered.command.action {
@@ -123,7 +123,7 @@ impl ReplayBuffer {
 
     /// Returns the commands that a member has missed: those that close sessions, and then the
     /// others, each the oldest first. None if it was not down.
-    pub fn missed_by(&self, member: &PeerId) -> Vec<SessionOrder> {
+    pub fn missed_by(&self, member: &PeerId) -> Vec<SessionCommand> {
         let since = self.down.get(member);
         let all = self.closes.iter().chain(&self.unsubscribes);
         let missed = all.filter(|buffered| since.is_some_and(|since| buffered.at >= *since));
@@ -151,13 +151,13 @@ mod tests {
         }
     }
 
-    fn disconnect(number: usize) -> SessionOrder {
-        SessionOrder::disconnect(UserId::new(&format!("u{number:07}")).unwrap())
+    fn disconnect(number: usize) -> SessionCommand {
+        SessionCommand::disconnect(UserId::new(&format!("u{number:07}")).unwrap())
     }
 
-    fn unsubscribe(nonce: u64) -> SessionOrder {
+    fn unsubscribe(nonce: u64) -> SessionCommand {
         let action = SessionAction::Unsubscribe { room: None, nonce };
-        SessionOrder {
+        SessionCommand {
             action,
             ..disconnect(0)
         }

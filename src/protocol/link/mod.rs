@@ -126,7 +126,7 @@ impl<T> Link<T> {
     }
 
     /// Returns whether there is a connection, and space for requests that no client waits for.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.connected && self.others.bytes < self.queue_bytes_max / 2
     }
 
@@ -158,7 +158,7 @@ impl<T> Link<T> {
         } else {
             &mut self.others
         };
-        let is_bounded = !matches!(request, Request::Replica(..) | Request::SentMarks(_));
+        let is_bounded = !matches!(request, Request::Replica(..) | Request::SenderTombstones(_));
         let full = is_bounded && queue.bytes > 0 && queue.bytes + bytes > self.queue_bytes_max;
         if full || self.retired {
             return Err(context);
@@ -187,7 +187,7 @@ impl<T> Link<T> {
                     | Request::Unregister(..)
                     | Request::Registered(_)
                     | Request::Replica(..)
-                    | Request::SentMarks(_)
+                    | Request::SenderTombstones(_)
                     | Request::Members { .. }
             )
         })

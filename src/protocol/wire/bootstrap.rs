@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use ringpost_base::id::{Generation, NodeId};
 use ringpost_cluster::map::bootstrap::{
-    ANCESTORS_MAX, Answer, Ballot, Head, KnownMap, Lineage, LogPosition, MapSnapshot, Plan, Pledge,
-    Promise, Proposed, Question, Report,
+    ANCESTORS_MAX, AcceptorState, Ballot, BootstrapRequest, BootstrapResponse, Head, KnownMap,
+    Lineage, LogPosition, MapSnapshot, Plan, Promise, Proposal, Report,
 };
 use ringpost_cluster::map::voters::{Electorate, VOTERS_MAX, Voter};
 use ringpost_cluster::map::{MEMBERS_MAX, TOKENS_MAX};
 
 use super::field::{at_most, ensure, number, optional, required};
 use super::proto::map as proto;
-use super::proto::map::{answer, question};
+use super::proto::map::{bootstrap_request, bootstrap_response};
 use super::{Wire, WireError};
 
 /// Maximum number of sets of voters. During a change of voters there are two (Raft's joint
@@ -145,8 +145,8 @@ impl Wire for Lineage {
             ancestors: self.ancestors.into_proto(),
             is_exact: self.is_exact,
             cluster: self.cluster,
-            founder: self.founder.into_proto(),
-            founded_ms: self.founded_ms,
+            created_by: self.created_by.into_proto(),
+            created_ms: self.created_ms,
         }
     }
 
@@ -156,8 +156,8 @@ impl Wire for Lineage {
             ancestors: at_most(ANCESTORS_MAX, proto.ancestors)?,
             is_exact: proto.is_exact,
             cluster: proto.cluster,
-            founder: NodeId::from_proto(proto.founder)?,
-            founded_ms: number(proto.founded_ms)?,
+            created_by: NodeId::from_proto(proto.created_by)?,
+            created_ms: number(proto.created_ms)?,
         })
     }
 }
@@ -176,12 +176,12 @@ impl Wire for Ballot {
     }
 }
 
-impl Wire for Proposed {
-    type Proto = proto::Proposed;
+impl Wire for Proposal {
+    type Proto = proto::Proposal;
 
     fn into_proto(self) -> Self::Proto {
         let Plan { lineage, first } = Arc::unwrap_or_clone(self.plan);
-        proto::Proposed {
+        proto::Proposal {
             ballot: Some(self.ballot.into_proto()),
             lineage: Some(lineage.into_proto()),
             first: Some(first.into_proto()),
@@ -201,11 +201,11 @@ impl Wire for Proposed {
     }
 }
 
-impl Wire for Pledge {
-    type Proto = proto::Pledge;
+impl Wire for AcceptorState {
+    type Proto = proto::AcceptorState;
 
     fn into_proto(self) -> Self::Proto {
-        proto::Pledge {
+        proto::AcceptorState {
             voter: Some(self.voter.into_proto()),
             lineage: self.lineage.map(Wire::into_proto),
             promised: self.promised.map(Wire::into_proto),
@@ -234,7 +234,7 @@ impl Wire for Report {
             lineage: lineage.map(Wire::into_proto),
             head: head.map(Wire::into_proto),
             promised: self.promised.map(Wire::into_proto),
-            leads: self.leads,
+            is_coordinator: self.is_coordinator,
             has_coordinator: self.has_coordinator,
             is_stalled: self.is_stalled,
             tokens: self.tokens.into_proto(),
@@ -250,7 +250,7 @@ impl Wire for Report {
             process: Generation(number(proto.process)?),
             map: map.map(|(lineage, head)| KnownMap { lineage, head }),
             promised: optional(proto.promised)?,
-            leads: proto.leads,
+            is_coordinator: proto.is_coordinator,
             has_coordinator: proto.has_coordinator,
             is_stalled: proto.is_stalled,
             tokens: at_most(TOKENS_MAX, proto.tokens)?,
@@ -259,26 +259,26 @@ impl Wire for Report {
     }
 }
 
-impl Wire for Question {
-    type Proto = proto::Question;
+impl Wire for BootstrapRequest {
+    type Proto = proto::BootstrapRequest;
 
     fn into_proto(self) -> Self::Proto {
-        use question::Kind;
+        use bootstrap_request::Kind;
         let kind = match self {
             Self::Hello(report) => Kind::Hello(report.into_proto()),
             Self::Fetch => Kind::Fetch(proto::Empty {}),
-            Self::Prepare { parent, ballot } => Kind::Prepare(question::Prepare {
+            Self::Prepare { parent, ballot } => Kind::Prepare(bootstrap_request::Prepare {
                 parent: parent.map(Wire::into_proto),
                 ballot: Some(ballot.into_proto()),
             }),
             Self::Accept(proposed) => Kind::Accept(proposed.into_proto()),
-            Self::Begin(ballot) => Kind::Begin(ballot.into_proto()),
+            Self::Start(ballot) => Kind::Start(ballot.into_proto()),
         };
-        proto::Question { kind: Some(kind) }
+        proto::BootstrapRequest { kind: Some(kind) }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        use question::Kind;
+        use bootstrap_request::Kind;
         Ok(
             match proto.kind.ok_or(WireError::UnknownKind("question"))? {
                 Kind::Hello(report) => Self::Hello(Report::from_proto(report)?),
@@ -287,25 +287,25 @@ impl Wire for Question {
                     parent: optional(prepare.parent)?,
                     ballot: required(prepare.ballot)?,
                 },
-                Kind::Accept(proposed) => Self::Accept(Proposed::from_proto(proposed)?),
-                Kind::Begin(ballot) => Self::Begin(Ballot::from_proto(ballot)?),
+                Kind::Accept(proposed) => Self::Accept(Proposal::from_proto(proposed)?),
+                Kind::Start(ballot) => Self::Start(Ballot::from_proto(ballot)?),
             },
         )
     }
 }
 
-impl Wire for Answer {
-    type Proto = proto::Answer;
+impl Wire for BootstrapResponse {
+    type Proto = proto::BootstrapResponse;
 
     fn into_proto(self) -> Self::Proto {
-        use answer::Kind;
+        use bootstrap_response::Kind;
         let kind = match self {
             Self::Report(report) => Kind::Report(report.into_proto()),
-            Self::Map { report, committed } => Kind::Map(answer::Fetched {
+            Self::Map { report, committed } => Kind::Map(bootstrap_response::Fetched {
                 report: Some(report.into_proto()),
                 committed: Some(committed.into_proto()),
             }),
-            Self::Promise(promise) => Kind::Promise(answer::Promise {
+            Self::Promise(promise) => Kind::Promise(bootstrap_response::Promise {
                 ballot: Some(promise.ballot.into_proto()),
                 voter: Some(promise.voter.into_proto()),
                 process: promise.process.0,
@@ -314,13 +314,13 @@ impl Wire for Answer {
                 accepted: promise.accepted.map(Wire::into_proto),
             }),
             Self::Accepted(ballot) => Kind::Accepted(ballot.into_proto()),
-            Self::Begun(ballot) => Kind::Begun(ballot.into_proto()),
+            Self::Started(ballot) => Kind::Started(ballot.into_proto()),
         };
-        proto::Answer { kind: Some(kind) }
+        proto::BootstrapResponse { kind: Some(kind) }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        use answer::Kind;
+        use bootstrap_response::Kind;
         Ok(match proto.kind.ok_or(WireError::UnknownKind("answer"))? {
             Kind::Report(report) => Self::Report(Report::from_proto(report)?),
             Kind::Map(fetched) => {
@@ -338,7 +338,7 @@ impl Wire for Answer {
                 accepted: optional(promise.accepted)?,
             }),
             Kind::Accepted(ballot) => Self::Accepted(Ballot::from_proto(ballot)?),
-            Kind::Begun(ballot) => Self::Begun(Ballot::from_proto(ballot)?),
+            Kind::Started(ballot) => Self::Started(Ballot::from_proto(ballot)?),
         })
     }
 }

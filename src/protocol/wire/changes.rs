@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use ringpost_base::id::UserId;
 use ringpost_chat::{
-    ChangeKind, ChangeStep, Ending, Entry, Folded, Message, MessageChange, MessageState, Revision,
+    ChangeKind, ChangeStep, Compacted, Ending, Entry, Message, MessageChange, MessageState,
+    Revision,
 };
 
 use super::field::{ensure, list, number, required, text};
@@ -121,12 +122,12 @@ pub(super) fn write_revision(revision: &Revision) -> proto::Revision {
     };
     let reacted = revision.reactions.as_deref();
     proto::Revision {
-        reactions: reacted.and_then(|log| log.folded.clone().into_proto()),
+        reactions: reacted.and_then(|log| log.compacted.clone().into_proto()),
         reacted_offset: reacted.map_or(0, |log| log.offset),
         reacted_version: reacted.map_or(0, |log| log.version.into_proto()),
-        offset: revision.folded.offset,
-        version: revision.folded.version.into_proto(),
-        id: revision.folded.id.to_string(),
+        offset: revision.compacted.offset,
+        version: revision.compacted.version.into_proto(),
+        id: revision.compacted.id.to_string(),
         steps: revision.all_steps().map(step).collect(),
         ending_offset: revision.ending.map_or(0, |ending| ending.offset),
         ending_version: revision
@@ -138,7 +139,7 @@ pub(super) fn write_revision(revision: &Revision) -> proto::Revision {
 /// Reads the changes of a message into its entry.
 pub(super) fn read_revision(proto: proto::Revision, entry: &mut Entry) -> Result<(), WireError> {
     ensure(proto.id.is_empty() || is_request_id(&proto.id), "change ID")?;
-    let folded = Folded {
+    let compacted = Compacted {
         offset: number(proto.offset)?,
         version: Wire::from_proto(proto.version)?,
         id: proto.id.into(),
@@ -154,7 +155,7 @@ pub(super) fn read_revision(proto: proto::Revision, entry: &mut Entry) -> Result
         number(proto.reacted_offset)?,
         Wire::from_proto(proto.reacted_version)?,
     );
-    for (last_folded, are_reactions) in [(folded.offset, false), (reacted.0, true)] {
+    for (last_folded, are_reactions) in [(compacted.offset, false), (reacted.0, true)] {
         let own = steps
             .iter()
             .filter(|step| step.change.is_reaction() == are_reactions);
@@ -170,7 +171,7 @@ pub(super) fn read_revision(proto: proto::Revision, entry: &mut Entry) -> Result
     entry.set_reactions(Wire::from_proto(proto.reactions)?, reacted.0, reacted.1);
     let (offset, version) = (proto.ending_offset, Wire::from_proto(proto.ending_version)?);
     entry.set_changes(
-        folded,
+        compacted,
         (offset > 0).then_some(Ending { offset, version }),
         steps,
     );

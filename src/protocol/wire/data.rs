@@ -65,7 +65,7 @@ impl Wire for Reactions {
             groups[last].users.push(proto::reactions::User {
                 id: user.as_str().to_owned(),
                 version: stamp.version.into_proto(),
-                is_of_backend: stamp.is_of_backend,
+                is_from_backend: stamp.is_from_backend,
             });
         }
         (!groups.is_empty()).then(|| Box::new(proto::Reactions { groups }))
@@ -77,7 +77,7 @@ impl Wire for Reactions {
             let users = list(group.users, |user| {
                 let stamp = Stamp {
                     version: Version::from_proto(user.version)?,
-                    is_of_backend: user.is_of_backend,
+                    is_from_backend: user.is_from_backend,
                 };
                 Ok((UserId::from_proto(user.id)?, stamp))
             })?;

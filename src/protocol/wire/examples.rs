@@ -7,14 +7,14 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::{
-    AgePoint, Alerts, Bookmark, ChangeKind, Chunk, CopyChange, CopyExtent, Count, Cursor, Data,
-    Entry, Epoch, EpochId, Eviction, FeedOffsets, Folded, Forgotten, History, JournalRecord,
-    KeptOperation, Key, KeyedEntry, MemberDetails, MembershipRecord, Mentions, Message,
-    MessageChange, MessageKey, MessageName, MessageState, Meta, Milestone, NumberSet, Offset,
-    Operation, Part, Permissions, Position, Prefs, Process, Reaction, Reactions, RecordLocation,
-    Recount, Resume, Run, SavedMessage, SavedStream, SendCondition, SentMark, Skipped,
-    SnapshotMeta, Stamp, StreamHash, StreamHistory, StreamState, Tally, Timeline, Value, Version,
-    Versioned,
+    AgePoint, Alerts, Bookmark, ChangeKind, Chunk, Compacted, Count, Cursor, Data, Entry, Epoch,
+    EpochId, Eviction, ExpiryState, FeedOffsets, History, JournalRecord, Key, KeyedEntry,
+    MemberDetails, MembershipRecord, Mentions, Message, MessageChange, MessageKey, MessageName,
+    MessageState, Meta, Milestone, NumberSet, Offset, Operation, Part, Permissions, Position,
+    Prefs, Process, Reaction, Reactions, RecordLocation, Recount, ReplicaChange, ReplicaExtent,
+    Resume, RetainedOperation, Run, SavedMessage, SavedStream, SendCondition, SenderTombstone,
+    Skipped, SnapshotMeta, Stamp, StreamHash, StreamHistory, StreamState, Tally, Timeline, Value,
+    Version, Versioned,
 };
 use ringpost_cluster::map::MapId;
 use ringpost_cluster::ring::{Digest, PartitionId};
@@ -24,7 +24,7 @@ use ringpost_replication::{
 
 use crate::api::sessions::{
     CustomClose, ListedRoom, NamePattern, NodeReport, RoomList, Selection, SessionAction,
-    SessionOrder, Subscription,
+    SessionCommand, Subscription,
 };
 use crate::api::user::{InboxReport, UserReport, UserSession};
 use crate::client::StoredMessage;
@@ -65,7 +65,7 @@ fn epoch_id(number: u32) -> EpochId {
     EpochId {
         generation: 2,
         number,
-        began_us: 1_732_350_000_123_456,
+        started_us: 1_732_350_000_123_456,
     }
 }
 
@@ -197,7 +197,7 @@ pub fn saved_stream() -> SavedStream {
     };
     SavedStream {
         messages: vec![message],
-        ..SavedStream::of_entry(inbox("bob"), Key::Sent, Versioned::removed(Version(303)))
+        ..SavedStream::from_entry(inbox("bob"), Key::Sent, Versioned::removed(Version(303)))
     }
 }
 
@@ -374,10 +374,10 @@ fn step_results() -> ReplyBody {
 }
 
 fn removals() -> Vec<(&'static str, Request)> {
-    let mark = SentMark {
+    let mark = SenderTombstone {
         sender: user("bob"),
         version: VERSION,
-        left_ms: 2_592_000_000,
+        remaining_ms: 2_592_000_000,
     };
     let (stream, key) = (inbox("bob"), Key::Messages);
     let request = |remove| Request::Remove {
@@ -394,7 +394,7 @@ fn removals() -> Vec<(&'static str, Request)> {
                 id: Some(MessageKey([3; 16])),
             }),
         ),
-        ("sent marks", Request::SentMarks(vec![mark.clone()])),
+        ("sent marks", Request::SenderTombstones(vec![mark.clone()])),
         (
             "remove sent",
             request(Remove::Search {
@@ -407,9 +407,9 @@ fn removals() -> Vec<(&'static str, Request)> {
 }
 
 fn session_commands() -> Vec<(&'static str, Request)> {
-    let disconnect = |begun_by_ms| {
-        let mut command = SessionOrder::disconnect(user("bob"));
-        command.sessions.begun_by_ms = begun_by_ms;
+    let disconnect = |started_by_ms| {
+        let mut command = SessionCommand::disconnect(user("bob"));
+        command.sessions.started_by_ms = started_by_ms;
         Request::SessionCommand(Box::new(command))
     };
     let command = |action| {
@@ -418,7 +418,7 @@ fn session_commands() -> Vec<(&'static str, Request)> {
             spared: vec![SessionId(8)],
             ..Selection::of(Some(user("bob")))
         };
-        Request::SessionCommand(Box::new(SessionOrder { sessions, action }))
+        Request::SessionCommand(Box::new(SessionCommand { sessions, action }))
     };
     let (room, expires_at) = (RoomName::new("lobby").unwrap(), Some(300));
     let close = CustomClose {
@@ -432,7 +432,7 @@ fn session_commands() -> Vec<(&'static str, Request)> {
         expires_at,
         data: Some("1".into()),
         presence: JoinPresence {
-            asks: false,
+            wants_join_leave: false,
             push: Some(true),
             room_info: Some("2".into()),
             is_hidden: true,
@@ -562,7 +562,7 @@ fn room_list() -> ReplyBody {
     let (room, sessions) = (RoomName::new("lobby").unwrap(), 2);
     ReplyBody::Rooms(RoomList {
         rooms: vec![ListedRoom { room, sessions }],
-        is_cut: true,
+        is_truncated: true,
         more: true,
     })
 }
@@ -856,7 +856,7 @@ fn user_requests() -> Vec<(&'static str, Request)> {
         (
             "evict",
             Request::Evict(Eviction {
-                of_conversations: false,
+                for_conversations: false,
                 partition: PartitionId(300),
                 through: position(20),
                 user: Some(bob()),
@@ -1021,14 +1021,14 @@ fn chunk() -> Chunk {
     }
 }
 
-pub fn extent() -> CopyExtent {
+pub fn extent() -> ReplicaExtent {
     let epoch = |number, first, last| Epoch {
         id: epoch_id(number),
         first,
         last,
         lossy: number == 4,
     };
-    CopyExtent {
+    ReplicaExtent {
         // The second epoch has no operations, and the third starts after a gap.
         history: History(vec![epoch(1, 1, 9), epoch(4, 10, 9), epoch(7, 300, 301)]),
         complete_through: 8,
@@ -1044,9 +1044,9 @@ pub fn command() -> Command {
     }
 }
 
-fn kept() -> Vec<KeptOperation> {
-    let (before, operation) = (8, Operation::ForgetIds(4));
-    vec![KeptOperation { before, operation }]
+fn retained() -> Vec<RetainedOperation> {
+    let (before, operation) = (8, Operation::ExpireIds(4));
+    vec![RetainedOperation { before, operation }]
 }
 
 pub fn follow() -> Follow {
@@ -1054,8 +1054,8 @@ pub fn follow() -> Follow {
         command: command(),
         history: extent().history,
         start: 8,
-        earlier: kept(),
-        forgotten: 5,
+        earlier: retained(),
+        expired: 5,
         if_behind: IfBehind::Reject,
     }
 }
@@ -1069,7 +1069,7 @@ pub fn stream() -> StreamState {
         now_ms: 2000,
         read: 18,
         low_watermark: 17,
-        whole_after: 15,
+        complete_after: 15,
         last: 21,
         has_dropped: true,
         notice: 0,
@@ -1084,10 +1084,10 @@ pub fn meta() -> SnapshotMeta {
     SnapshotMeta {
         streams: vec![StreamHash(1), StreamHash(u64::MAX)],
         low_watermarks: vec![(StreamHash(7), 16)],
-        horizon: 15,
+        default_low_watermark: 15,
         feed: FeedOffsets::default(),
         clock: VERSION,
-        forgotten: Forgotten {
+        expired: ExpiryState {
             through: 3,
             offset: 5,
             ids: 7,
@@ -1107,17 +1107,20 @@ pub fn meta() -> SnapshotMeta {
 
 /// Returns an entry of the journal with every kind of change.
 pub fn changes() -> JournalRecord {
-    let (head, kept) = (CopyChange::Head(extent()), CopyChange::Kept(kept()));
-    let add = CopyChange::Add {
+    let (head, retained) = (
+        ReplicaChange::Head(extent()),
+        ReplicaChange::Retained(retained()),
+    );
+    let add = ReplicaChange::Add {
         now: 2000,
         chunk: chunk(),
     };
-    let apply = CopyChange::Apply {
+    let apply = ReplicaChange::Apply {
         now: 2001,
         operation: Operation::Barrier,
         committed: 300,
     };
-    let part = CopyChange::Part {
+    let part = ReplicaChange::Part {
         now: 2002,
         chunk: Chunk {
             streams: vec![stream()],
@@ -1126,13 +1129,13 @@ pub fn changes() -> JournalRecord {
         },
     };
     let all = [
-        CopyChange::Begin,
+        ReplicaChange::Begin,
         part,
         head,
-        kept,
+        retained,
         add,
         apply,
-        CopyChange::End,
+        ReplicaChange::End,
     ];
     JournalRecord {
         clock: 1_732_350_000_123,
@@ -1192,11 +1195,11 @@ pub fn replicas() -> Vec<Request> {
             through: 20,
         },
         Operation::RememberId(key, Some(user("bob"))),
-        Operation::ForgetIds(20),
-        Operation::ForgetLowWatermarks(20),
+        Operation::ExpireIds(20),
+        Operation::ExpireLowWatermarks(20),
         Operation::Barrier,
-        Operation::ForgetMarks(20),
-        Operation::ForgetEpochs(20),
+        Operation::ExpireTombstones(20),
+        Operation::ExpireEpochs(20),
         Operation::Age {
             by_ms: 600_000,
             longest_ms: 2_592_000_000,
@@ -1304,7 +1307,7 @@ fn reactions() -> Reactions {
         [user("ann"), user("bob")],
         Stamp {
             version: VERSION,
-            is_of_backend: true,
+            is_from_backend: true,
         },
     );
     let of = |name| users.iter().map(move |user| Reaction { name, user, stamp });
@@ -1359,7 +1362,7 @@ fn change_operations() -> [Operation; 3] {
             change: message_change(),
             version: VERSION,
         },
-        Operation::Fold {
+        Operation::Compact {
             stream: room("lobby"),
             target: 18,
             through: 21,
@@ -1377,7 +1380,7 @@ fn change_operations() -> [Operation; 3] {
 }
 
 fn snapshot_with_changes() -> ReplicaMessage {
-    let folded = Folded {
+    let compacted = Compacted {
         offset: 19,
         version: VERSION,
         id: "e1".into(),
@@ -1389,7 +1392,7 @@ fn snapshot_with_changes() -> ReplicaMessage {
     };
     let (mut state, mut chunk) = (stream(), SnapshotChunk::default());
     state.entries[0].set_changes(
-        folded,
+        compacted,
         Some(ringpost_chat::Ending {
             offset: 19,
             version: VERSION,
@@ -1428,9 +1431,9 @@ fn control() -> Vec<ReplicaMessage> {
     let report = Report {
         attempt,
         current: Some(extent()),
-        kept_from: 8,
-        operations: kept(),
-        former: Some(CopyExtent::default()),
+        retained_from: 8,
+        operations: retained(),
+        former: Some(ReplicaExtent::default()),
     };
     let chunk = SnapshotChunk {
         id: 3,

@@ -7,7 +7,7 @@ use foca::{Header, State};
 use prost::Message as _;
 use ringpost_base::config::Config;
 use ringpost_base::id::{Generation, NodeId, ZoneName};
-use ringpost_cluster::membership::{Exchange, Identity, Opinion, Record};
+use ringpost_cluster::membership::{Exchange, HealthFeedback, Identity, Record};
 use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, Unstable};
 
 use super::field::{ensure, number, required};
@@ -76,8 +76,8 @@ impl From<Exchange> for proto::MemberList {
             from: Some(exchange.from.into_proto()),
             digest: exchange.digest,
             members: exchange.members.into_proto(),
-            is_late: exchange.opinion.is_late,
-            falls: exchange.opinion.falls,
+            is_late: exchange.feedback.is_late,
+            outages: exchange.feedback.outages,
             ..Self::default()
         }
     }
@@ -92,9 +92,9 @@ impl TryFrom<proto::MemberList> for Exchange {
         Ok(Self {
             from: required(list.from)?,
             digest: list.digest,
-            opinion: Opinion {
+            feedback: HealthFeedback {
                 is_late: list.is_late,
-                falls: list.falls,
+                outages: list.outages,
             },
             members: members.filter_map(Result::ok).collect(),
         })

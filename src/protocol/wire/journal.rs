@@ -1,6 +1,6 @@
 //! Conversions for `journal.proto`: the on-disk format of replica changes.
 
-use ringpost_chat::{CopyChange, JournalRecord, RecordLocation};
+use ringpost_chat::{JournalRecord, RecordLocation, ReplicaChange};
 use ringpost_cluster::ring::PartitionId;
 
 use super::field::{list, number, required};
@@ -11,7 +11,7 @@ impl Wire for JournalRecord {
     type Proto = proto::Changes;
 
     fn into_proto(self) -> Self::Proto {
-        let change = |(copy, change): (_, CopyChange)| proto::Change {
+        let change = |(copy, change): (_, ReplicaChange)| proto::Change {
             copy,
             kind: Some(change.into_proto()),
         };
@@ -35,7 +35,7 @@ impl Wire for JournalRecord {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let change = |change: proto::Change| {
             let kind = change.kind.ok_or(WireError::UnknownKind("change"))?;
-            Ok((number(change.copy)?, CopyChange::from_proto(kind)?))
+            Ok((number(change.copy)?, ReplicaChange::from_proto(kind)?))
         };
         let after = proto.after;
         Ok(Self {
@@ -54,7 +54,7 @@ impl Wire for JournalRecord {
     }
 }
 
-impl Wire for CopyChange {
+impl Wire for ReplicaChange {
     type Proto = Kind;
 
     fn into_proto(self) -> Self::Proto {
@@ -70,7 +70,7 @@ impl Wire for CopyChange {
                 operation: Some(operation.into_proto()),
                 committed,
             }),
-            Self::Kept(all) => Kind::Kept(change::Kept {
+            Self::Retained(all) => Kind::Retained(change::Retained {
                 operations: all.into_proto(),
             }),
             Self::Add { now, chunk } => Kind::Add(change::Add {
@@ -94,7 +94,7 @@ impl Wire for CopyChange {
                 operation: required(apply.operation)?,
                 committed: number(apply.committed)?,
             },
-            Kind::Kept(kept) => Self::Kept(Vec::from_proto(kept.operations)?),
+            Kind::Retained(retained) => Self::Retained(Vec::from_proto(retained.operations)?),
             Kind::Add(add) => Self::Add {
                 now: number(add.now_ms)?,
                 chunk: required(add.chunk)?,

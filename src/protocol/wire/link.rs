@@ -6,7 +6,7 @@ use ringpost_base::id::StreamKey;
 use ringpost_base::id::{NodeId, RoomName, SessionId, UserId};
 use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::{
-    Eviction, Message, Offset, Position, Resume, SendCondition, SentMark, StreamHistory,
+    Eviction, Message, Offset, Position, Resume, SendCondition, SenderTombstone, StreamHistory,
 };
 use ringpost_cluster::map::{MapId, Stamp};
 use ringpost_cluster::ring::{Digest, PartitionId};
@@ -178,7 +178,7 @@ impl Wire for Request {
                 kind: Some(remove.into_proto()),
                 not_after_ms,
             }),
-            Self::SentMarks(marks) => Kind::SentMarks(request::SentMarks {
+            Self::SenderTombstones(marks) => Kind::SenderTombstones(request::SenderTombstones {
                 marks: marks.into_proto(),
             }),
             Self::Compact(number) => Kind::Compact(request::Compact { number }),
@@ -273,7 +273,7 @@ impl Wire for Request {
                 remove: Wire::from_proto(request.kind.ok_or(WireError::UnknownKind("removal"))?)?,
                 not_after_ms: number(request.not_after_ms)?,
             },
-            Kind::SentMarks(sent) => Self::SentMarks(Vec::from_proto(sent.marks)?),
+            Kind::SenderTombstones(sent) => Self::SenderTombstones(Vec::from_proto(sent.marks)?),
             Kind::Save(cursor) => Self::Save(Wire::from_proto(cursor)?),
             Kind::Restore(restore) => Self::Restore(
                 Wire::from_proto(restore.partition)?,
@@ -826,14 +826,14 @@ impl Wire for Remove {
     }
 }
 
-impl Wire for SentMark {
-    type Proto = request::SentMark;
+impl Wire for SenderTombstone {
+    type Proto = request::SenderTombstone;
 
     fn into_proto(self) -> Self::Proto {
-        request::SentMark {
+        request::SenderTombstone {
             sender: self.sender.into_proto(),
             version: self.version.into_proto(),
-            left_ms: self.left_ms,
+            remaining_ms: self.remaining_ms,
         }
     }
 
@@ -841,7 +841,7 @@ impl Wire for SentMark {
         Ok(Self {
             sender: Wire::from_proto(proto.sender)?,
             version: Wire::from_proto(proto.version)?,
-            left_ms: number(proto.left_ms)?,
+            remaining_ms: number(proto.remaining_ms)?,
         })
     }
 }
@@ -853,7 +853,7 @@ impl Wire for Eviction {
         proto::Eviction {
             partition: self.partition.into_proto(),
             through: Some(self.through.into_proto()),
-            of_conversations: self.of_conversations,
+            for_conversations: self.for_conversations,
             user: self.user.map(Wire::into_proto),
         }
     }
@@ -862,7 +862,7 @@ impl Wire for Eviction {
         Ok(Self {
             partition: PartitionId::from_proto(proto.partition)?,
             through: required(proto.through)?,
-            of_conversations: proto.of_conversations,
+            for_conversations: proto.for_conversations,
             user: optional(proto.user)?,
         })
     }

@@ -10,7 +10,7 @@ use ringpost_cluster::map::identity::ClusterIdentity;
 use ringpost_cluster::map::{
     AcceptedLoss, Coverage, DirectoryId, DirectoryToken, Entries, Entry, EntryChange,
     EntryChangeKind, EntryChanges, ExclusiveResources, FormerReplica, Incarnation, Join,
-    LOSSES_MAX, MEMBERS_MAX, MapId, MapMember, NamedCopy, Owner, PartitionMap, ProposedCopy,
+    LOSSES_MAX, ListedReplica, MEMBERS_MAX, MapId, MapMember, Owner, PartitionMap, ProposedReplica,
     Record, Removal, Stamp, TOKENS_MAX, Token,
 };
 use ringpost_cluster::ring::{PartitionId, Partitions};
@@ -58,10 +58,10 @@ impl Wire for Stamp {
 }
 
 impl Wire for ExclusiveResources {
-    type Proto = proto::Place;
+    type Proto = proto::ExclusiveResources;
 
     fn into_proto(self) -> Self::Proto {
-        proto::Place {
+        proto::ExclusiveResources {
             peer: self.peer.to_string(),
             directory: self.directory,
         }
@@ -91,9 +91,9 @@ impl Wire for (NodeId, MapMember) {
             token: member.token.0,
             incarnation: member.incarnation.0,
             directory: member.directory.0,
-            place: Some(member.resources.into_proto()),
+            resources: Some(member.resources.into_proto()),
             has_disk: member.has_disk,
-            had_copies: member.had_copies,
+            had_replicas: member.had_replicas,
             is_leaving: member.is_leaving,
             has_joined: member.has_joined,
             absent_seconds: seconds(member.absent),
@@ -107,9 +107,9 @@ impl Wire for (NodeId, MapMember) {
             token: Token(proto.token),
             incarnation: Incarnation(proto.incarnation),
             directory: DirectoryId(proto.directory),
-            resources: required(proto.place)?,
+            resources: required(proto.resources)?,
             has_disk: proto.has_disk,
-            had_copies: proto.had_copies,
+            had_replicas: proto.had_replicas,
             is_leaving: proto.is_leaving,
             has_joined: proto.has_joined,
             absent: Duration::from_secs(proto.absent_seconds.into()),
@@ -169,9 +169,9 @@ impl Wire for Arc<Entry> {
             epoch: Some(entry.epoch.into_proto()),
             elected: entry.elected,
             owner: entry.owner.map(Wire::into_proto),
-            named: entry.named.into_proto(),
+            listed: entry.listed.into_proto(),
             former: entry.former.into_proto(),
-            has_past: entry.has_past,
+            has_history: entry.has_history,
             loss: entry.loss.map(Wire::into_proto),
         }
     }
@@ -182,9 +182,9 @@ impl Wire for Arc<Entry> {
             epoch: required(proto.epoch)?,
             elected: number(proto.elected)?,
             owner: optional(proto.owner)?,
-            named: at_most(MEMBERS_MAX, proto.named)?,
+            listed: at_most(MEMBERS_MAX, proto.listed)?,
             former: Vec::from_proto(proto.former)?,
-            has_past: proto.has_past,
+            has_history: proto.has_history,
             loss: optional(proto.loss)?,
         }))
     }
@@ -208,11 +208,11 @@ impl Wire for Owner {
     }
 }
 
-impl Wire for NamedCopy {
-    type Proto = proto::partition_entry::NamedCopy;
+impl Wire for ListedReplica {
+    type Proto = proto::partition_entry::ListedReplica;
 
     fn into_proto(self) -> Self::Proto {
-        proto::partition_entry::NamedCopy {
+        proto::partition_entry::ListedReplica {
             node: self.node.into_proto(),
             directory: self.directory.0,
             incarnation: self.incarnation.0,
@@ -230,11 +230,11 @@ impl Wire for NamedCopy {
     }
 }
 
-impl Wire for ProposedCopy {
-    type Proto = proto::entry_change::Copy;
+impl Wire for ProposedReplica {
+    type Proto = proto::entry_change::Replica;
 
     fn into_proto(self) -> Self::Proto {
-        proto::entry_change::Copy {
+        proto::entry_change::Replica {
             incarnation: self.incarnation.0,
             first: self.first,
         }
@@ -252,7 +252,7 @@ impl Wire for EntryChange {
     type Proto = proto::EntryChange;
 
     fn into_proto(self) -> Self::Proto {
-        use proto::entry_change::{Copies, Kind};
+        use proto::entry_change::{Kind, Replicas};
         proto::EntryChange {
             partition: self.partition.into_proto(),
             epoch: Some(self.epoch.into_proto()),
@@ -260,7 +260,7 @@ impl Wire for EntryChange {
             kind: Some(match self.kind {
                 EntryChangeKind::Elect(incarnation) => Kind::Elect(incarnation.0),
                 EntryChangeKind::HandOver(incarnation) => Kind::HandOver(incarnation.0),
-                EntryChangeKind::Name(copies) => Kind::Name(Copies {
+                EntryChangeKind::SetReplicas(copies) => Kind::SetReplicas(Replicas {
                     all: copies.into_proto(),
                 }),
                 EntryChangeKind::Rebuilt { is_loss } => Kind::Rebuilt(is_loss),
@@ -277,7 +277,9 @@ impl Wire for EntryChange {
             kind: match proto.kind.ok_or(WireError::UnknownKind("entry change"))? {
                 Kind::Elect(incarnation) => EntryChangeKind::Elect(Incarnation(incarnation)),
                 Kind::HandOver(incarnation) => EntryChangeKind::HandOver(Incarnation(incarnation)),
-                Kind::Name(copies) => EntryChangeKind::Name(at_most(MEMBERS_MAX, copies.all)?),
+                Kind::SetReplicas(copies) => {
+                    EntryChangeKind::SetReplicas(at_most(MEMBERS_MAX, copies.all)?)
+                }
                 Kind::Rebuilt(is_loss) => EntryChangeKind::Rebuilt { is_loss },
             },
         })
@@ -373,7 +375,7 @@ impl Wire for ClusterIdentity {
     fn into_proto(self) -> Self::Proto {
         proto::ClusterIdentity {
             cluster: self.cluster,
-            founded_ms: self.founded_ms,
+            created_ms: self.created_ms,
             generations: self.generations.into_proto(),
             is_durable: self.is_durable,
             is_established: self.is_established,
@@ -386,7 +388,7 @@ impl Wire for ClusterIdentity {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(Self {
             cluster: proto.cluster,
-            founded_ms: number(proto.founded_ms)?,
+            created_ms: number(proto.created_ms)?,
             generations: at_most(ANCESTORS_MAX + 1, proto.generations)?,
             is_durable: proto.is_durable,
             is_established: proto.is_established,
@@ -406,9 +408,9 @@ impl Wire for Join {
             process: self.process.0,
             token: self.token.0,
             inherited: self.inherited.into_proto(),
-            place: Some(self.resources.into_proto()),
+            resources: Some(self.resources.into_proto()),
             has_disk: self.has_disk,
-            had_copies: self.had_copies,
+            had_replicas: self.had_replicas,
             seen: Some(self.seen.into_proto()),
         }
     }
@@ -419,9 +421,9 @@ impl Wire for Join {
             process: Generation(number(proto.process)?),
             token: Token(proto.token),
             inherited: at_most(TOKENS_MAX, proto.inherited)?,
-            resources: required(proto.place)?,
+            resources: required(proto.resources)?,
             has_disk: proto.has_disk,
-            had_copies: proto.had_copies,
+            had_replicas: proto.had_replicas,
             seen: required(proto.seen)?,
         })
     }
@@ -434,7 +436,7 @@ impl Wire for Removal {
         i32::from(match self {
             Self::Drained => Reason::Drained,
             Self::Absent => Reason::Absent,
-            Self::Ordered => Reason::Ordered,
+            Self::Operator => Reason::Operator,
         })
     }
 
@@ -442,7 +444,7 @@ impl Wire for Removal {
         match Reason::try_from(proto) {
             Ok(Reason::Drained) => Ok(Self::Drained),
             Ok(Reason::Absent) => Ok(Self::Absent),
-            Ok(Reason::Ordered) => Ok(Self::Ordered),
+            Ok(Reason::Operator) => Ok(Self::Operator),
             Ok(Reason::Unspecified) | Err(_) => Err(WireError::UnknownKind("removal")),
         }
     }

@@ -1,6 +1,6 @@
 //! Conversions for `replication.proto`: the messages of the replication protocol.
 
-use ringpost_chat::{History, KeptOperation};
+use ringpost_chat::{History, RetainedOperation};
 use ringpost_replication::{
     Command, Follow, IfBehind, ReplicaMessage, Report, SnapshotChunk, TransferStart,
 };
@@ -166,7 +166,7 @@ impl Wire for Follow {
             history: self.history.into_proto(),
             start: self.start,
             earlier: self.earlier.into_proto(),
-            forgotten: self.forgotten,
+            expired: self.expired,
             if_behind: if_behind.into(),
         }
     }
@@ -185,7 +185,7 @@ impl Wire for Follow {
             history: History::from_proto(proto.history)?,
             start: number(proto.start)?,
             earlier: Vec::from_proto(proto.earlier)?,
-            forgotten: number(proto.forgotten)?,
+            expired: number(proto.expired)?,
         };
         let history = &follow.history;
         let is_owner_epoch = history.position(0).epoch == follow.command.epoch;
@@ -210,7 +210,7 @@ impl Wire for Report {
         replication::Report {
             attempt: self.attempt,
             current: self.current.map(Wire::into_proto),
-            kept_from: self.kept_from,
+            retained_from: self.retained_from,
             operations: self.operations.into_proto(),
             former: self.former.map(Wire::into_proto),
         }
@@ -220,8 +220,8 @@ impl Wire for Report {
         Ok(Self {
             attempt: proto.attempt,
             current: optional(proto.current)?,
-            kept_from: number(proto.kept_from)?,
-            operations: Vec::<KeptOperation>::from_proto(proto.operations)?,
+            retained_from: number(proto.retained_from)?,
+            operations: Vec::<RetainedOperation>::from_proto(proto.operations)?,
             former: optional(proto.former)?,
         })
     }

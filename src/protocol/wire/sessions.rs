@@ -8,25 +8,25 @@ use ringpost_chat::Meta;
 
 use super::field::{ensure, number, optional};
 use super::proto::room_list;
-use super::proto::session_order::{self, Action};
+use super::proto::session_command::{self, Action};
 use super::{Wire, WireError, proto};
 use crate::api::sessions::{
     CustomClose, ListedRoom, NamePattern, NodeReport, REASON_BYTES_MAX, RoomList, SPARED_MAX,
-    Selection, SessionAction, SessionOrder, Subscription,
+    Selection, SessionAction, SessionCommand, Subscription,
 };
 use crate::client::check_body;
 use crate::client::presence::JoinPresence;
 
-impl Wire for SessionOrder {
-    type Proto = proto::SessionOrder;
+impl Wire for SessionCommand {
+    type Proto = proto::SessionCommand;
 
     fn into_proto(self) -> Self::Proto {
         let sessions = self.sessions;
-        proto::SessionOrder {
+        proto::SessionCommand {
             user: sessions.user.map(Wire::into_proto),
             only: sessions.only.map(|session| session.0),
             spared: sessions.spared.iter().map(|session| session.0).collect(),
-            begun_by_ms: sessions.begun_by_ms,
+            started_by_ms: sessions.started_by_ms,
             action: Some(self.action.into_proto()),
         }
     }
@@ -41,7 +41,7 @@ impl Wire for SessionOrder {
                 user: optional(proto.user)?,
                 only: proto.only.map(SessionId),
                 spared: proto.spared.into_iter().map(SessionId).collect(),
-                begun_by_ms: proto.begun_by_ms.map(number).transpose()?,
+                started_by_ms: proto.started_by_ms.map(number).transpose()?,
             },
             action: Wire::from_proto(action)?,
         })
@@ -53,16 +53,18 @@ impl Wire for SessionAction {
 
     fn into_proto(self) -> Self::Proto {
         match self {
-            Self::Close(custom) => Action::Close(session_order::Close {
+            Self::Close(custom) => Action::Close(session_command::Close {
                 custom: custom.map(Wire::into_proto),
             }),
             Self::Subscribe(terms) => Action::Subscribe(terms.into_proto()),
-            Self::Unsubscribe { room, nonce } => Action::Unsubscribe(session_order::Unsubscribe {
-                room: room.map(Wire::into_proto),
-                nonce,
-            }),
+            Self::Unsubscribe { room, nonce } => {
+                Action::Unsubscribe(session_command::Unsubscribe {
+                    room: room.map(Wire::into_proto),
+                    nonce,
+                })
+            }
             Self::Expire => Action::Expire(proto::Empty {}),
-            Self::Renew { expires_at, info } => Action::Renew(session_order::Renew {
+            Self::Renew { expires_at, info } => Action::Renew(session_command::Renew {
                 expires_at_ms: expires_at,
                 info: info.as_deref().map(Into::into),
             }),
@@ -87,10 +89,10 @@ impl Wire for SessionAction {
 }
 
 impl Wire for CustomClose {
-    type Proto = session_order::CustomClose;
+    type Proto = session_command::CustomClose;
 
     fn into_proto(self) -> Self::Proto {
-        session_order::CustomClose {
+        session_command::CustomClose {
             code: self.code.into(),
             other_code: self.other_code.into(),
             reason: self.reason.into(),
@@ -113,10 +115,10 @@ impl Wire for CustomClose {
 }
 
 impl Wire for Subscription {
-    type Proto = session_order::Subscribe;
+    type Proto = session_command::Subscribe;
 
     fn into_proto(self) -> Self::Proto {
-        session_order::Subscribe {
+        session_command::Subscribe {
             room: self.room.into_proto(),
             since: self.since.map(Wire::into_proto),
             expires_at_ms: self.expires_at,
@@ -137,7 +139,7 @@ impl Wire for Subscription {
             expires_at: proto.expires_at_ms.map(number).transpose()?,
             data: proto.data.map(json).transpose()?,
             presence: JoinPresence {
-                asks: false,
+                wants_join_leave: false,
                 push: proto.push,
                 room_info: proto.info.map(info).transpose()?,
                 is_hidden: proto.is_hidden,
@@ -205,7 +207,7 @@ impl Wire for RoomList {
     fn into_proto(self) -> Self::Proto {
         proto::RoomList {
             rooms: self.rooms.into_proto(),
-            is_cut: self.is_cut,
+            is_truncated: self.is_truncated,
             more: self.more,
         }
     }
@@ -213,7 +215,7 @@ impl Wire for RoomList {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(Self {
             rooms: Vec::from_proto(proto.rooms)?,
-            is_cut: proto.is_cut,
+            is_truncated: proto.is_truncated,
             more: proto.more,
         })
     }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use bytes::{Buf as _, Bytes};
 use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_chat::{
-    AgePoint, Chunk, CopyExtent, Count, Entry, Epoch, EpochId, Forgotten, History, KeptOperation,
-    Mentions, Message, MessageKey, Meta, Offset, OpenTimeout, Operation, Position, Process,
-    Recount, ResumePoint, Sender, SnapshotMeta, StreamHash, StreamState, Timeline,
+    AgePoint, Chunk, Count, Entry, Epoch, EpochId, ExpiryState, History, Mentions, Message,
+    MessageKey, Meta, Offset, OpenTimeout, Operation, Position, Process, Recount, ReplicaExtent,
+    ResumePoint, RetainedOperation, Sender, SnapshotMeta, StreamHash, StreamState, Timeline,
 };
 
 use super::changes::{
@@ -65,7 +65,7 @@ impl Wire for Message {
             },
             ts_ms: self.ts_ms,
             notify: self.notify,
-            is_of_backend: self.is_of_backend(),
+            is_from_backend: self.is_from_backend(),
         }
     }
 
@@ -75,8 +75,8 @@ impl Wire for Message {
         ensure(is_request_id(id), "message id")?;
         let meta = read_meta(proto.session, proto.meta.as_deref())?;
         let mut message = Self::joined(sender, id, meta, body, number(proto.ts_ms)?, proto.notify);
-        if proto.is_of_backend {
-            message.mark_of_backend();
+        if proto.is_from_backend {
+            message.set_from_backend();
         }
         Ok(message)
     }
@@ -211,7 +211,7 @@ impl Wire for EpochId {
         proto::EpochId {
             generation: self.generation,
             number: self.number,
-            began_us: self.began_us,
+            started_us: self.started_us,
         }
     }
 
@@ -219,7 +219,7 @@ impl Wire for EpochId {
         Ok(Self {
             generation: proto.generation,
             number: proto.number,
-            began_us: proto.began_us,
+            started_us: proto.started_us,
         })
     }
 }
@@ -282,11 +282,11 @@ impl Wire for History {
     }
 }
 
-impl Wire for CopyExtent {
-    type Proto = proto::CopyExtent;
+impl Wire for ReplicaExtent {
+    type Proto = proto::ReplicaExtent;
 
     fn into_proto(self) -> Self::Proto {
-        proto::CopyExtent {
+        proto::ReplicaExtent {
             epochs: self.history.into_proto(),
             complete_through: self.complete_through,
             tail: self.tail,
@@ -302,11 +302,11 @@ impl Wire for CopyExtent {
     }
 }
 
-impl Wire for KeptOperation {
-    type Proto = proto::KeptOperation;
+impl Wire for RetainedOperation {
+    type Proto = proto::RetainedOperation;
 
     fn into_proto(self) -> Self::Proto {
-        proto::KeptOperation {
+        proto::RetainedOperation {
             before: self.before,
             operation: Some(self.operation.into_proto()),
         }
@@ -373,11 +373,11 @@ impl Wire for Operation {
                 change: Some(change.into_proto()),
                 version: version.into_proto(),
             }),
-            Self::Fold {
+            Self::Compact {
                 stream,
                 target,
                 through,
-            } => operation::Kind::Fold(operation::Fold {
+            } => operation::Kind::Compact(operation::Compact {
                 stream: Some(stream.into_proto()),
                 target,
                 through,
@@ -399,8 +399,8 @@ impl Wire for Operation {
                 key: Some(id.into_proto()),
                 user: user.map(Wire::into_proto),
             }),
-            Self::ForgetIds(through) => operation::Kind::ForgetIds(through),
-            Self::ForgetLowWatermarks(through) => operation::Kind::ForgetLowWatermarks(through),
+            Self::ExpireIds(through) => operation::Kind::ExpireIds(through),
+            Self::ExpireLowWatermarks(through) => operation::Kind::ExpireLowWatermarks(through),
             Self::Put {
                 stream,
                 key,
@@ -412,8 +412,8 @@ impl Wire for Operation {
                 state: Some(state.into_proto()),
                 through,
             }),
-            Self::ForgetMarks(through) => operation::Kind::ForgetMarks(through),
-            Self::ForgetEpochs(through) => operation::Kind::ForgetEpochs(through),
+            Self::ExpireTombstones(through) => operation::Kind::ExpireTombstones(through),
+            Self::ExpireEpochs(through) => operation::Kind::ExpireEpochs(through),
             Self::Age { by_ms, longest_ms } => {
                 operation::Kind::Age(operation::Age { by_ms, longest_ms })
             }
@@ -476,10 +476,10 @@ impl Wire for Operation {
                 change: read_change_message(change.change)?,
                 version: Wire::from_proto(change.version)?,
             },
-            operation::Kind::Fold(fold) => Self::Fold {
-                stream: required(fold.stream)?,
-                target: number(fold.target)?,
-                through: number(fold.through)?,
+            operation::Kind::Compact(compact) => Self::Compact {
+                stream: required(compact.stream)?,
+                target: number(compact.target)?,
+                through: number(compact.through)?,
             },
             operation::Kind::Read(read) => Self::Read {
                 stream: required(read.stream)?,
@@ -497,9 +497,9 @@ impl Wire for Operation {
             operation::Kind::RememberId(id) => {
                 Self::RememberId(required(id.key)?, optional(id.user)?)
             }
-            operation::Kind::ForgetIds(through) => Self::ForgetIds(number(through)?),
-            operation::Kind::ForgetLowWatermarks(through) => {
-                Self::ForgetLowWatermarks(number(through)?)
+            operation::Kind::ExpireIds(through) => Self::ExpireIds(number(through)?),
+            operation::Kind::ExpireLowWatermarks(through) => {
+                Self::ExpireLowWatermarks(number(through)?)
             }
             operation::Kind::Put(put) => Self::Put {
                 stream: required(put.stream)?,
@@ -507,8 +507,8 @@ impl Wire for Operation {
                 state: required(put.state)?,
                 through: number(put.through)?,
             },
-            operation::Kind::ForgetMarks(through) => Self::ForgetMarks(number(through)?),
-            operation::Kind::ForgetEpochs(through) => Self::ForgetEpochs(number(through)?),
+            operation::Kind::ExpireTombstones(through) => Self::ExpireTombstones(number(through)?),
+            operation::Kind::ExpireEpochs(through) => Self::ExpireEpochs(number(through)?),
             operation::Kind::Age(age) => Self::Age {
                 by_ms: number(age.by_ms)?,
                 longest_ms: number(age.longest_ms)?,
@@ -537,7 +537,7 @@ impl Wire for StreamState {
             now_ms: self.now_ms,
             read: self.read,
             low_watermark: self.low_watermark,
-            whole_after: self.whole_after,
+            complete_after: self.complete_after,
             last: self.last,
             has_dropped: self.has_dropped,
             notice: self.notice,
@@ -561,7 +561,7 @@ impl Wire for StreamState {
             now_ms: number(proto.now_ms)?,
             read: number(proto.read)?,
             low_watermark: number(proto.low_watermark)?,
-            whole_after: number(proto.whole_after)?,
+            complete_after: number(proto.complete_after)?,
             last: number(proto.last)?,
             has_dropped: proto.has_dropped,
             notice: number(proto.notice)?,
@@ -658,9 +658,9 @@ impl Wire for SnapshotMeta {
             reader_events,
             streams: self.streams.into_proto(),
             low_watermarks: self.low_watermarks.into_iter().map(low_watermark).collect(),
-            horizon: self.horizon,
+            default_low_watermark: self.default_low_watermark,
             clock: self.clock.into_proto(),
-            forgotten: Some(self.forgotten.into_proto()),
+            expired: Some(self.expired.into_proto()),
             timeline: self.timeline.into_proto(),
         }
     }
@@ -684,19 +684,19 @@ impl Wire for SnapshotMeta {
                     number(low_watermark.offset)?,
                 ))
             })?,
-            horizon: number(proto.horizon)?,
+            default_low_watermark: number(proto.default_low_watermark)?,
             clock: Wire::from_proto(proto.clock)?,
-            forgotten: required(proto.forgotten)?,
+            expired: required(proto.expired)?,
             timeline: Wire::from_proto(proto.timeline)?,
         })
     }
 }
 
-impl Wire for Forgotten {
-    type Proto = snapshot_meta::Forgotten;
+impl Wire for ExpiryState {
+    type Proto = snapshot_meta::ExpiryState;
 
     fn into_proto(self) -> Self::Proto {
-        snapshot_meta::Forgotten {
+        snapshot_meta::ExpiryState {
             through: self.through,
             offset: self.offset,
             ids: self.ids,

@@ -7,10 +7,10 @@ use prost::Message as _;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{Generation, NodeId, SessionId, StreamKey};
 use ringpost_chat::{
-    CopyChange, CopyExtent, Count, Entry, EpochId, JournalRecord, Message, MessageKey, Meta,
-    Operation, SendCondition, SnapshotMeta, StreamHash, StreamState, Version,
+    Count, Entry, EpochId, JournalRecord, Message, MessageKey, Meta, Operation, ReplicaChange,
+    ReplicaExtent, SendCondition, SnapshotMeta, StreamHash, StreamState, Version,
 };
-use ringpost_cluster::membership::{Exchange, Identity, Opinion, Record};
+use ringpost_cluster::membership::{Exchange, HealthFeedback, Identity, Record};
 use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, Unstable};
 use ringpost_cluster::ring::{Digest, PartitionId, Partitions};
 use ringpost_replication::{Follow, ReplicaMessage};
@@ -126,8 +126,8 @@ fn message_meta_round_trips_through_journal_and_backup() {
     };
     for (_, change) in &mut journal.all {
         match change {
-            CopyChange::Apply { operation, .. } => *operation = append.clone(),
-            CopyChange::Part { chunk, .. } => chunk.streams = vec![state.clone()],
+            ReplicaChange::Apply { operation, .. } => *operation = append.clone(),
+            ReplicaChange::Part { chunk, .. } => chunk.streams = vec![state.clone()],
             _ => {}
         }
     }
@@ -455,7 +455,7 @@ fn invalid_replica_data_is_rejected() {
 
     let with = |change: fn(&mut SnapshotMeta)| changed(meta(), change);
     assert!(with(|_| {}).is_ok());
-    assert!(with(|meta| meta.horizon = 1 << 53).is_err());
+    assert!(with(|meta| meta.default_low_watermark = 1 << 53).is_err());
     assert!(with(|meta| meta.low_watermarks[0].0 = StreamHash(u64::MAX)).is_ok());
 
     let with = |change: fn(&mut Follow)| changed(follow(), change);
@@ -466,7 +466,7 @@ fn invalid_replica_data_is_rejected() {
     assert!(with(|follow| follow.start = follow.history.end() + 1).is_err());
     assert!(tampered(follow(), |follow| follow.if_behind = 0).is_err());
 
-    let with = |change: fn(&mut CopyExtent)| changed(extent(), change);
+    let with = |change: fn(&mut ReplicaExtent)| changed(extent(), change);
     assert!(with(|_| {}).is_ok());
     assert!(with(|extent| extent.tail = 1 << 53).is_err());
     assert!(with(|extent| extent.history.0[1].first = 9).is_err());
@@ -480,7 +480,7 @@ fn accepts_any_client_supplied_epoch() {
     let epoch = EpochId {
         generation: u32::MAX,
         number: 0,
-        began_us: u64::MAX,
+        started_us: u64::MAX,
     };
     assert_eq!(decode(&encoded(&epoch)), Ok(epoch));
 }
@@ -520,7 +520,7 @@ fn record() -> Record {
 
 /// Returns the response of an unstable node in an exchange.
 fn exchange_response() -> Exchange {
-    let (is_late, falls) = (true, 3);
+    let (is_late, outages) = (true, 3);
     let from = Member {
         unstable: Some(Unstable::Flapping),
         ..node("n1")
@@ -529,7 +529,7 @@ fn exchange_response() -> Exchange {
         from: Record::alive(Identity::new(from)),
         digest: 0,
         members: Vec::new(),
-        opinion: Opinion { is_late, falls },
+        feedback: HealthFeedback { is_late, outages },
     }
 }
 
@@ -537,8 +537,8 @@ fn exchange_response() -> Exchange {
 fn instability_and_health_feedback_round_trip() {
     let read = Exchange::try_from(proto::MemberList::from(exchange_response())).unwrap();
     assert_eq!(
-        (read.from, read.opinion),
-        (exchange_response().from, exchange_response().opinion)
+        (read.from, read.feedback),
+        (exchange_response().from, exchange_response().feedback)
     );
 }
 

@@ -3,7 +3,7 @@
 use ringpost_base::config::millis;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::StreamKey;
-use ringpost_chat::{Cursor, Key, Part, PartitionLog, SavedStream, SentMark, Skipped};
+use ringpost_chat::{Cursor, Key, Part, PartitionLog, SavedStream, SenderTombstone, Skipped};
 use ringpost_cluster::ring::PartitionId;
 
 use super::{Effect, PartitionSet, rejection, writable};
@@ -80,17 +80,17 @@ impl<T> PartitionSet<T> {
         });
         // Add the restored sender tombstones to the node's index. Only the inboxes of this part are
         // read, because a search of all keyed entries for each part would take quadratic time.
-        let (replica, left_ms) = (
+        let (replica, remaining_ms) = (
             self.of(partition).replica(),
             ctx.config.sender_tombstones_ms(ctx.rules),
         );
         let tombstones = senders.into_iter().filter_map(|inbox| {
             let version = replica?.keyed(&inbox, &Key::Sent)?.version;
             match inbox {
-                StreamKey::Inbox(sender) => Some(SentMark {
+                StreamKey::Inbox(sender) => Some(SenderTombstone {
                     sender,
                     version,
-                    left_ms,
+                    remaining_ms,
                 }),
                 StreamKey::Room(_) => None,
             }
@@ -99,7 +99,7 @@ impl<T> PartitionSet<T> {
             .filter(|tombstone| ctx.sent.add(millis(ctx.now), tombstone))
             .collect();
         if !new.is_empty() {
-            self.effects.push_back(Effect::SentMarks(new));
+            self.effects.push_back(Effect::SenderTombstones(new));
         }
     }
 }

@@ -156,8 +156,8 @@ impl<T> PartitionSet<T> {
         let due = upkeep.urgent.drain(..count);
         let due: BTreeMap<_, _> = due.map(|urgent| (urgent.target, urgent.stream)).collect();
         let compactions = due.into_iter().filter_map(|(target, stream)| {
-            let can_fold = replica.stream(&stream)?.entry(target)?.can_fold(through);
-            can_fold.then_some(Operation::Fold {
+            let can_compact = replica.stream(&stream)?.entry(target)?.can_compact(through);
+            can_compact.then_some(Operation::Compact {
                 stream,
                 target,
                 through,
@@ -219,8 +219,8 @@ pub(super) fn check(
         return Err(Outcome::Busy);
     }
     match kind {
-        Some(ChangeKind::Delete) if entry.message.is_of_backend() => {
-            replica.admit_mark(key, &entry.message, change)?;
+        Some(ChangeKind::Delete) if entry.message.is_from_backend() => {
+            replica.admit_tombstone(key, &entry.message, change)?;
         }
         // A message is deleted or cancelled only once, and it already counts in its sender's share.
         // So these changes need no limit, and text can be deleted even in a full node.

@@ -54,7 +54,7 @@ impl<T> PartitionSet<T> {
     /// Lets an action wait until all changes so far are on disk.
     pub(super) fn await_disk(&mut self, partition: PartitionId, step: DiskWait) {
         if let Some(journal) = &self.journal {
-            journal.hurry();
+            journal.request_flush();
             self.unwritten.push_back((journal.count(), partition, step));
         }
     }

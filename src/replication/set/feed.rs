@@ -175,8 +175,12 @@ impl<T> PartitionSet<T> {
         let partition = ctx.partition(stream);
         let machine = self.of(partition);
         if let Some(replica) = machine.replica().filter(|_| machine.is_owner()) {
-            let operations =
-                replica.give_up_operations(consumer, stream, dropped, ctx.config.feed.bytes_max);
+            let operations = replica.drop_events_operations(
+                consumer,
+                stream,
+                dropped,
+                ctx.config.feed.bytes_max,
+            );
             self.apply(ctx, partition, operations);
             let count = dropped.events.iter().map(|event| event.parts()).sum();
             if consumer != Consumer::Readers {

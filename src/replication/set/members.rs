@@ -69,7 +69,7 @@ impl<'a> UserIndex<'a> {
         let inbox = StreamKey::from(self.user);
         let state = self.replica.keyed(&inbox, &Key::Room(room.clone()));
         state.is_some_and(|state| {
-            !state.value.is_mark() && Some(state.version) > self.replica.erased(&inbox)
+            !state.value.is_tombstone() && Some(state.version) > self.replica.erased(&inbox)
         })
     }
 

@@ -86,7 +86,7 @@ impl<T> PartitionSet<T> {
         let served = self.served_or_rejection(ctx, key)?;
         let wanted = before.map(|at| served.replica.with_epoch(at));
         let before =
-            wanted.filter(|at| served.is_ahead(*at) || served.replica.history().knows(*at));
+            wanted.filter(|at| served.is_ahead(*at) || served.replica.history().contains(*at));
         let end = before.map_or(served.committed, |at| at.offset.saturating_sub(1));
         let end = end.min(served.committed);
         let stream = served.stream.into_iter();

@@ -100,12 +100,14 @@ impl<T> PartitionSet<T> {
                 return Ok(());
             }
             let covered = replica.messages(stream).filter(|entry| is_covered(entry));
-            let count = covered.filter(|entry| key.is_about(&entry.message)).count();
+            let count = covered
+                .filter(|entry| key.applies_to(&entry.message))
+                .count();
             let is_new = count == 0
                 && replica.keyed(stream, &key).is_none()
-                && !replica.replaces_marks(stream, &key);
+                && !replica.replaces_tombstones(stream, &key);
             let bytes =
-                replica.budget.usage().promised + size_of_entry(stream, &key, &Value::Removed);
+                replica.budget.usage().pinned + size_of_entry(stream, &key, &Value::Removed);
             // A sender tombstone frees nothing by itself, but the search that follows it may free
             // much. So a full node still accepts it, from a reserve.
             let bytes_max = ctx.config.node_bytes_max;
@@ -147,13 +149,13 @@ impl<T> PartitionSet<T> {
 
     /// Adds the sender tombstones in a partition's inboxes to the node's index.
     pub(super) fn index_sender_tombstones(&mut self, ctx: &Context<'_>, partition: PartitionId) {
-        let (now, left_ms) = (millis(ctx.now), ctx.config.sender_tombstones_ms(ctx.rules));
+        let (now, remaining_ms) = (millis(ctx.now), ctx.config.sender_tombstones_ms(ctx.rules));
         let replica = self.of(partition).replica();
         let new = replica.map_or(Vec::new(), |replica| {
-            ctx.sent.add_from(now, replica, left_ms)
+            ctx.sent.add_from(now, replica, remaining_ms)
         });
         if !new.is_empty() {
-            self.effects.push_back(Effect::SentMarks(new));
+            self.effects.push_back(Effect::SenderTombstones(new));
         }
     }
 

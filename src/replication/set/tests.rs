@@ -10,7 +10,7 @@ use ringpost_base::config::{MinCopies, Shares};
 use ringpost_base::id::{Generation, NodeId, ZoneName};
 use ringpost_chat::{
     Bookmark, Count, Cursor, History, Key, Message, Offset, Resume, SavedStream, SendCondition,
-    SentMarks, StreamLimits, Version, Versioned, WhenFull,
+    SenderTombstones, StreamLimits, Version, Versioned, WhenFull,
 };
 use ringpost_cluster::map::{PartitionMap, fixture};
 use ringpost_cluster::ring::Seed;
@@ -24,8 +24,8 @@ use crate::placement::{Owners, Placement};
 use crate::{Command, Follow, IfBehind, LocalDisk};
 
 const LIMITS: StreamLimits = StreamLimits {
-    waiting_max: 100,
-    waiting_bytes_max: 1 << 20,
+    unread_max: 100,
+    unread_bytes_max: 1 << 20,
     read_max: 100,
     read_bytes_max: 1 << 20,
     age_max_ms: 20_000,
@@ -62,7 +62,7 @@ fn view(members: &[(&str, MemberState)]) -> View {
 /// Returns the placement of a view whose members have all joined the map.
 fn placement(view: &View) -> Placement {
     let map = Arc::new(fixture::elected(view));
-    Placement::new(view, &fixture::standing(&map, &view.me))
+    Placement::new(view, &fixture::map_state(&map, &view.me))
 }
 
 /// Everything that a [`Context`] refers to.
@@ -76,7 +76,7 @@ struct World {
     budget: Arc<Budget>,
     config: PartitionConfig,
     rules: Rules,
-    sent: SentMarks,
+    sent: SenderTombstones,
 }
 
 impl World {
@@ -85,7 +85,7 @@ impl World {
         let view = view(&members);
         Self {
             now: Duration::from_secs(1000),
-            map: fixture::begun(&view),
+            map: fixture::initialized(&view),
             is_cut_off: false,
             placement: placement(&view),
             owners: Arc::new(Owners::new(view.partitions)),
@@ -105,12 +105,12 @@ impl World {
                 message_bytes_max: 64 * 1024,
                 open_bytes_max: 512 * 1024,
                 shares: Shares {
-                    user_of_node: 100,
-                    user_of_inbox: 100,
+                    node_percent: 100,
+                    inbox_percent: 100,
                 },
             },
             rules: Rules::default(),
-            sent: SentMarks::default(),
+            sent: SenderTombstones::default(),
         }
     }
 
@@ -254,12 +254,12 @@ fn routes_to_the_first_ring_node_without_a_live_owner() {
     let without_n3 = view(&[("n1", Alive), ("n2", Alive), ("n3", Down)]);
     let owners = Owners::new(all.partitions);
     let owner = |view: &View, partition| {
-        let owner = Placement::new(view, &ringpost_cluster::map::Standing::default())
+        let owner = Placement::new(view, &ringpost_cluster::map::MapState::default())
             .owner(view, &owners, partition);
         owner.unwrap().id.clone()
     };
     let first = |view: &View, partition| {
-        let place = view.home(partition).next().unwrap();
+        let place = view.preference_indexes(partition).next().unwrap();
         view.members[place].id.clone()
     };
     let n3 = Process::from(&all.members[2]);
@@ -289,10 +289,10 @@ fn sender_tombstone_removes_only_earlier_messages_despite_clock_skew() {
         SendCondition::Always,
         (),
     );
-    let tombstone = SentMark {
+    let tombstone = SenderTombstone {
         sender: sender.clone(),
         version: Version::at_ms(ctx.unix_ms() + 60_000),
-        left_ms: 1000,
+        remaining_ms: 1000,
     };
     assert!(world.sent.add(0, &tombstone));
     partitions.append(
@@ -338,11 +338,11 @@ fn a_restored_sender_tombstone_is_propagated_once() {
     let (mut partitions, ctx) = (world.partitions(), world.context());
     let inbox = StreamKey::Inbox(UserId::new("ann").unwrap());
     let partition = ctx.partition(&inbox);
-    let tombstone = SavedStream::of_entry(inbox, Key::Sent, Versioned::removed(Version(5)));
+    let tombstone = SavedStream::from_entry(inbox, Key::Sent, Versioned::removed(Version(5)));
     for expected in [1, 0] {
         partitions.restore(&ctx, partition, vec![tombstone.clone()], |_| ());
         let effects = effects(&mut partitions).into_iter();
-        let passed = effects.filter(|effect| matches!(effect, Effect::SentMarks(_)));
+        let passed = effects.filter(|effect| matches!(effect, Effect::SenderTombstones(_)));
         assert_eq!(
             (passed.count(), world.sent.newest()),
             (expected, Version(5))
@@ -393,7 +393,8 @@ fn a_follower_with_a_slow_disk_delays_acks_and_then_ignores_appends() {
     world.budget = Arc::default();
     let (mut partitions, journal) = with_journal(&world);
     let (ctx, owner) = (world.context(), Process::from(&world.view.members[1]));
-    let is_theirs = |partition: &PartitionId| world.view.home(*partition).next() == Some(1);
+    let is_theirs =
+        |partition: &PartitionId| world.view.preference_indexes(*partition).next() == Some(1);
     let partition = world.view.partitions.all().find(is_theirs).unwrap();
     let command = Command {
         map: world.map.stamp.map.name,
@@ -407,7 +408,7 @@ fn a_follower_with_a_slow_disk_delays_acks_and_then_ignores_appends() {
         history,
         start: 0,
         earlier: Vec::new(),
-        forgotten: 0,
+        expired: 0,
         if_behind: IfBehind::Backfill,
     }));
     partitions.receive(&ctx, owner, partition, vec![follow]);

@@ -70,8 +70,8 @@ impl Upkeep {
                     [] => previous,
                     _ => previous.min(stream.read).max(oldest),
                 };
-                if entry.can_fold(through) && (is_crowded || entry.is_worth_folding()) {
-                    operations.push(Operation::Fold {
+                if entry.can_compact(through) && (is_crowded || entry.is_worth_compacting()) {
+                    operations.push(Operation::Compact {
                         stream: key.clone(),
                         target: entry.offset,
                         through,

@@ -50,8 +50,8 @@ impl<T> PartitionSet<T> {
         let (mut displaced_count, mut urgent) = (0, Vec::new());
         // Clients learn positions from the messages that they read, so their receipts need no such
         // list.
-        let wants_positions = messages.first().is_some_and(Message::is_of_backend);
-        let may_alert = messages.iter().any(Message::may_alert_anew);
+        let wants_positions = messages.first().is_some_and(Message::is_from_backend);
+        let may_alert = messages.iter().any(Message::may_trigger_notice);
         let partition = ctx.partition(stream);
         let mut targets = std::mem::take(&mut self.targets);
         let before = self.of(partition).replica().map_or(0, PartitionLog::end);
@@ -106,7 +106,7 @@ impl<T> PartitionSet<T> {
                     // may pass it. The exception is an append that is too large: a shorter one
                     // after it would leave a hole in the text.
                     Err(outcome)
-                        if outcome.is_lasting_rejection()
+                        if outcome.is_permanent_rejection()
                             && !(outcome == Outcome::TooLarge && message.is_append()) =>
                     {
                         (0, outcome)
@@ -178,7 +178,7 @@ impl<T> PartitionSet<T> {
             .served()
             .and_then(|(replica, committed)| {
                 let limits = ctx.limits_as(key, replica.is_conversation(key));
-                replica.trim_operation(key, &limits, ctx.config.shares.user_of_inbox, committed)
+                replica.trim_operation(key, &limits, ctx.config.shares.inbox_percent, committed)
             });
         if let Some(operation) = operation {
             self.apply(ctx, partition, vec![operation]);
@@ -258,7 +258,7 @@ enum Admission {
 impl Admission {
     /// Returns the admission of a change that this operation makes, or that changes nothing.
     fn with_id(operation: Option<Operation>, key: MessageKey, change: &Message) -> Self {
-        let user = (!change.is_of_backend()).then(|| change.sender());
+        let user = (!change.is_from_backend()).then(|| change.sender());
         Self::Other(
             operation
                 .into_iter()
@@ -306,7 +306,7 @@ fn check<T>(
     }
     // These checks precede the check of the order, so that all messages of a burst are refused for
     // the same reason, and not only the first one. A refused message breaks no order.
-    if !replica.meets(stream, || message.sender(), condition) {
+    if !replica.meets_condition(stream, || message.sender(), condition) {
         return Err(Outcome::NotAllowed);
     }
     check_min_copies(ctx, listed)?;
@@ -324,7 +324,7 @@ fn check<T>(
         let lookup = Lookup {
             stream: stream.clone(),
             target: target.clone(),
-            user: (!message.is_of_backend()).then(|| message.sender()),
+            user: (!message.is_from_backend()).then(|| message.sender()),
             change: key,
         };
         // Start the lookup even if the change is out of order, so that the lookups of a burst run
@@ -337,7 +337,7 @@ fn check<T>(
         replica.update_target(stream, &mut target, since, ctx.sent)?;
         let config = ctx.config;
         replica.admit_amendment(stream, &target, message, ctx.sent, config.message_bytes_max)?;
-        replica.admit_among_amendments(stream, message, config.shares.user_of_inbox)?;
+        replica.check_amendment_quota(stream, message, config.shares.inbox_percent)?;
         match replica.amend_operations(
             stream,
             &target,

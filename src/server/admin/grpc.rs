@@ -316,7 +316,7 @@ mod tests {
             let json = format!(
                 r#"{{"from":"shop","to":{{"user":"bob"}},"id":"o1","target":"m",{fields}}}"#
             );
-            let item = ringpost_protocol::api::order::Order::One(Ok(
+            let item = ringpost_protocol::api::order::Submission::One(Ok(
                 parse_message(&request, 1000).unwrap()
             ));
             assert_eq!(

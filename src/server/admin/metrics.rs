@@ -63,7 +63,7 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
     let (link_waiting, link_unanswered) = depths.fold((0, 0), |sum, (waiting, unanswered)| {
         (sum.0 + waiting, sum.1 + unanswered)
     });
-    let (obstacles, losses) = (&topology.standing.obstacles, &topology.standing.map.losses);
+    let (blockers, losses) = (&topology.map_state.blockers, &topology.map_state.map.losses);
     let hour_ago_ms = router.unix_ms().saturating_sub(3_600_000);
     let cluster_conflicts = router
         .cluster
@@ -80,7 +80,7 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
         removal_marks: streams.tombstones,
         inbox_bytes: router.stats().memory().total(),
         inbox_limit_bytes: router.config.streams.node_bytes_max,
-        promised_bytes: router.stats().memory().promised,
+        promised_bytes: router.stats().memory().pinned,
         feed_bytes: router.stats().feed_bytes(),
         feed_lag_seconds: router.feed_lag(Consumer::Webhook).unwrap_or_default(),
         archive_lag_seconds: router.feed_lag(Consumer::Archive).unwrap_or_default(),
@@ -98,17 +98,17 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
         min_copies: router.cluster.min_copies(),
         has_majority: router.cluster.has_majority(),
         cluster_conflicts,
-        awaits_bootstrap: obstacles.awaits_bootstrap(),
+        awaits_bootstrap: blockers.awaits_bootstrap(),
         missing_directories: topology.missing_directories().len(),
         recent_accepted_losses: losses
             .iter()
             .filter(|loss| loss.unix_ms > hour_ago_ms)
             .count(),
-        disk_failed: obstacles.has_failed_log
+        disk_failed: blockers.has_failed_log
             || router
                 .disk_state()
                 .is_some_and(|state| state != DiskState::Working),
-        is_coordinator: topology.standing.coordinator.as_ref() == Some(router.me()),
+        is_coordinator: topology.map_state.coordinator.as_ref() == Some(router.me()),
         partitions_unavailable: topology.availability().unavailable,
         links_connected: topology.links().filter(|link| link.is_connected()).count(),
         links_relayed: topology.links().filter(|link| link.is_relayed()).count(),

@@ -57,7 +57,7 @@ use ringpost_protocol::api::{Fault, bad, body_bytes_max};
 use self::keyless::PreAuthGuard;
 use self::request::read_body_up_to;
 use self::response::HandlerResult;
-use crate::credentials::{ApiKeys, KeyPermissions, Reloaded, ServerTls, speaks_plain_http};
+use crate::credentials::{ApiKeys, KeyPermissions, Reloadable, ServerTls, speaks_plain_http};
 use crate::net::accept::accept_all;
 use crate::net::pre_auth::SharedPreAuthBudget;
 use crate::router::Router;
@@ -81,7 +81,7 @@ pub(crate) struct Admin {
     pub readiness: Arc<Readiness>,
     pub gauges: Arc<Gauges>,
     /// The accepted API keys, or `None` if authentication is disabled.
-    pub api_keys: Option<Arc<Reloaded<ApiKeys>>>,
+    pub api_keys: Option<Arc<Reloadable<ApiKeys>>>,
     /// The TLS configuration, or `None` to serve plain HTTP.
     pub tls: Option<ServerTls>,
     /// Maximum message size. The same limit applies to clients and backends.

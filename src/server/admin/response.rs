@@ -6,7 +6,7 @@ use bytes::Bytes;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE};
 use ringpost_base::error::ErrorCode;
 use ringpost_protocol::api::{Fault, reply};
-use ringpost_protocol::websocket::handshake::{headers_of, set_headers};
+use ringpost_protocol::websocket::handshake::{error_headers, set_headers};
 use serde::Serialize;
 
 /// The return type of request handlers.
@@ -20,7 +20,7 @@ pub(super) fn json(value: &impl Serialize) -> Response {
 /// Builds a response from already encoded JSON.
 pub(super) fn encoded_json(status: u16, body: impl Into<Bytes>) -> Response {
     let mut response = respond(status, "application/json", body.into());
-    set_headers(&mut response, headers_of(status));
+    set_headers(&mut response, error_headers(status));
     response
 }
 

@@ -20,9 +20,9 @@ use ringpost_base::id::UserId;
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
 use ringpost_messaging::auth::access::{
-    Answer, AnswerError, Answered, Answers, CheckAnswer, Lease, Question,
+    AuthorizationResponse, ModerationResponseError, TimedResponse, ResponseCache, ModerationResponse, Lease, Callback,
 };
-use ringpost_messaging::auth::login::LoginAnswer;
+use ringpost_messaging::auth::login::LoginResponse;
 use ringpost_protocol::client::check_body;
 use serde_json::value::RawValue;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -34,12 +34,12 @@ use super::signed::{SigningClient, WebhookId};
 use crate::credentials::Trust;
 use crate::runtime::log_throttle::LogThrottle;
 use crate::session::AccessCache;
-use crate::session::{Backend, QUESTIONS_OF_USER_MAX};
+use crate::session::{Backend, CALLBACKS_PER_USER_MAX};
 
 /// Maximum number of concurrent backend requests of each kind. Further requests wait. The value is
 /// an estimate: it allows 6,000 requests per second at 10 ms each.
 const IN_FLIGHT_MAX: usize = 64;
-/// Users are hashed into this many groups, each with one shared limit of [`QUESTIONS_OF_USER_MAX`],
+/// Users are hashed into this many groups, each with one shared limit of [`CALLBACKS_PER_USER_MAX`],
 /// so that the node needs no per-user state.
 const GROUPS: u64 = 1024;
 /// Maximum number of concurrent login callbacks per client address. This is an eighth of the total,
@@ -77,7 +77,7 @@ enum BackendError {
     )]
     InvalidLogin,
     #[error("its moderation response is not valid: {0}")]
-    InvalidModeration(AnswerError),
+    InvalidModeration(ModerationResponseError),
 }
 
 /// Determines a request's retry behavior and response size limit.
@@ -93,7 +93,7 @@ enum RequestKind {
 
 /// The client for the backend at `--access-url`, with its response cache and concurrency limits.
 pub(crate) struct AccessBackend {
-    cache: Mutex<Answers>,
+    cache: Mutex<ResponseCache>,
     counters: Arc<Counters>,
     requester: Arc<Requester>,
     /// Permits for authorization callbacks.
@@ -139,11 +139,11 @@ impl AccessBackend {
             moderation: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
             anonymous_moderation: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
             groups: (0..GROUPS)
-                .map(|_| Arc::new(Semaphore::new(QUESTIONS_OF_USER_MAX)))
+                .map(|_| Arc::new(Semaphore::new(CALLBACKS_PER_USER_MAX)))
                 .collect(),
             renewals: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
             renewal_groups: (0..GROUPS)
-                .map(|_| Arc::new(Semaphore::new(QUESTIONS_OF_USER_MAX)))
+                .map(|_| Arc::new(Semaphore::new(CALLBACKS_PER_USER_MAX)))
                 .collect(),
             logins: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
             login_groups: (0..GROUPS)
@@ -170,7 +170,7 @@ impl AccessBackend {
     }
 
     /// Renews a lease from the cache, unless the cached response is itself due for renewal.
-    pub fn cached_renewal(&self, callback: &Question) -> Option<Result<Lease, Rejection>> {
+    pub fn cached_renewal(&self, callback: &Callback) -> Option<Result<Lease, Rejection>> {
         let now = Instant::now().into();
         let fresh = self
             .cached(callback, now)
@@ -179,18 +179,18 @@ impl AccessBackend {
     }
 
     /// Like [`Backend::ask`], but bypasses the cache.
-    pub async fn renew(&self, callback: &Question, permit: Permit) -> Result<Lease, Rejection> {
+    pub async fn renew(&self, callback: &Callback, permit: Permit) -> Result<Lease, Rejection> {
         self.lease(callback, self.authorize(&permit, callback).await)
     }
 
-    fn cached(&self, callback: &Question, now: std::time::Instant) -> Option<Answered> {
+    fn cached(&self, callback: &Callback, now: std::time::Instant) -> Option<TimedResponse> {
         locked(&self.cache).get(now, callback)
     }
 
     fn lease(
         &self,
-        callback: &Question,
-        entry: Result<Answered, BackendError>,
+        callback: &Callback,
+        entry: Result<TimedResponse, BackendError>,
     ) -> Result<Lease, Rejection> {
         let entry = entry.map_err(|reason| {
             self.report_failure(&reason);
@@ -208,16 +208,16 @@ impl AccessBackend {
     }
 
     /// Sends an authorization callback and caches the response.
-    async fn authorize(&self, permit: &Permit, callback: &Question) -> Result<Answered, BackendError> {
-        let asked_at = Instant::now().into();
+    async fn authorize(&self, permit: &Permit, callback: &Callback) -> Result<TimedResponse, BackendError> {
+        let requested_at = Instant::now().into();
         let body = self
             .post(permit, &callback.body, RequestKind::Authorization)
             .await?;
-        let parsed: Result<Answer, _> = serde_json::from_slice(&body);
-        let entry = Answered {
+        let parsed: Result<AuthorizationResponse, _> = serde_json::from_slice(&body);
+        let entry = TimedResponse {
             response: parsed.map_err(BackendError::InvalidResponse)?,
-            asked_at,
-            answered_at: Instant::now().into(),
+            requested_at,
+            received_at: Instant::now().into(),
         };
         locked(&self.cache).insert(callback, entry);
         Ok(entry)
@@ -329,13 +329,13 @@ impl Requester {
 #[async_trait::async_trait]
 impl Backend for AccessBackend {
     /// Returns the longest that a callback can take, including the wait for a permit.
-    fn patience(&self) -> Duration {
+    fn callback_timeout(&self) -> Duration {
         self.requester.timeout * (WAIT_TIMEOUTS + 1)
     }
 
     /// Authorizes an action, using a cached response if there is one, and returns its lease. Fails
     /// if the backend denies the action or does not return a valid response in time.
-    async fn ask(&self, callback: &Question) -> Result<Lease, Rejection> {
+    async fn ask(&self, callback: &Callback) -> Result<Lease, Rejection> {
         let result = async {
             if let Some(cached) = self.cached(callback, Instant::now().into()) {
                 return Ok(cached);
@@ -347,7 +347,7 @@ impl Backend for AccessBackend {
     }
 
     /// Moderation responses are not cached, because every message is different.
-    async fn check(&self, callback: &Question) -> Result<CheckAnswer, Rejection> {
+    async fn check(&self, callback: &Callback) -> Result<ModerationResponse, Rejection> {
         let permits = if callback.user.is_anonymous() {
             &self.anonymous_moderation
         } else {
@@ -360,7 +360,7 @@ impl Backend for AccessBackend {
             let body = self
                 .post(&permit, &callback.body, RequestKind::Moderation)
                 .await?;
-            CheckAnswer::parse(&body).map_err(BackendError::InvalidModeration)
+            ModerationResponse::parse(&body).map_err(BackendError::InvalidModeration)
         };
         response.await.map_err(|reason| {
             self.report_failure(&reason);
@@ -369,7 +369,7 @@ impl Backend for AccessBackend {
     }
 
     /// Forwards a client's call to the backend, and returns the JSON result.
-    async fn call(&self, callback: &Question) -> Result<Box<str>, Rejection> {
+    async fn call(&self, callback: &Callback) -> Result<Box<str>, Rejection> {
         let permit = self.client_permit(&callback.user, &self.calls).await;
         let permit = permit.map_err(|reason| {
             self.report_failure(&reason);
@@ -400,7 +400,7 @@ impl Backend for AccessBackend {
 
     /// Waits at most one `--access-timeout` for a permit, because clients quickly abandon a
     /// connection that does not open.
-    async fn log_in(&self, address: Option<IpAddr>, callback: &Bytes) -> Option<LoginAnswer> {
+    async fn log_in(&self, address: Option<IpAddr>, callback: &Bytes) -> Option<LoginResponse> {
         let response = async {
             // A login without an address goes to a random group.
             let group = address.ok_or_else(rand::random::<u64>);
@@ -410,7 +410,7 @@ impl Backend for AccessBackend {
                 .map_err(|_| BackendError::Overloaded)?;
             let body = self.post(&permit, callback, RequestKind::Authorization).await?;
             // Discard the parse error. It may quote the response, which in turn may echo a header.
-            LoginAnswer::parse(&body).map_err(|_| BackendError::InvalidLogin)
+            LoginResponse::parse(&body).map_err(|_| BackendError::InvalidLogin)
         };
         response
             .await

@@ -20,7 +20,7 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use crate::credentials::Reloaded;
+use crate::credentials::Reloadable;
 
 const ADVICE: Advice = Advice {
     ca: "--https-ca",
@@ -43,7 +43,7 @@ pub(super) enum Connections {
 /// An HTTP client for a single URL.
 pub(super) struct HttpClient {
     url: String,
-    roots: Arc<Reloaded<RootCertificates>>,
+    roots: Arc<Reloadable<RootCertificates>>,
     connections: Connections,
     /// The caller's request timeout, from which the connect timeout is derived.
     timeout: Duration,
@@ -75,7 +75,7 @@ impl HttpClient {
     /// request.
     pub fn new(
         url: &str,
-        roots: &Arc<Reloaded<RootCertificates>>,
+        roots: &Arc<Reloadable<RootCertificates>>,
         connections: Connections,
         timeout: Duration,
     ) -> Self {
@@ -129,7 +129,7 @@ impl HttpClient {
             spawn_blocking(move || roots.config()).await??
         } else {
             // `http://` URLs must work on a machine that has no root certificates.
-            tls::trusting(RootCertStore::empty())?
+            tls::client_config(RootCertStore::empty())?
         };
         let idle_max = match self.connections {
             // Callers limit their concurrent requests, which also bounds the pool.
@@ -230,7 +230,7 @@ mod tests {
     fn client(url: &str, connections: Connections, timeout: Duration) -> HttpClient {
         let authority = rcgen::generate_simple_self_signed(["ca.example".to_owned()]).unwrap();
         let roots = RootCertificates::from_pem(authority.cert.pem().as_bytes()).unwrap();
-        let roots = Arc::new(Reloaded::from_pointee(roots));
+        let roots = Arc::new(Reloadable::from_pointee(roots));
         HttpClient::new(url, &roots, connections, timeout)
     }
 

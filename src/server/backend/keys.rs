@@ -26,7 +26,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::http::{Connections, HttpClient, RequestError, read_at_most};
-use crate::credentials::{KeyStore, Provider, Reloaded, Trust};
+use crate::credentials::{KeyStore, Provider, Reloadable, Trust};
 use crate::runtime::log_throttle::LogThrottle;
 use crate::runtime::supervisor::propagate_panic;
 
@@ -40,7 +40,7 @@ const SAVE_RETRY: Duration = Duration::from_secs(30);
 /// Fetches the keys of one identity provider.
 pub(crate) struct KeyFetcher {
     provider: Arc<Provider>,
-    roots: Arc<Reloaded<RootCertificates>>,
+    roots: Arc<Reloadable<RootCertificates>>,
     /// The accepted issuers, from `--jwt-issuer`.
     issuers: Vec<String>,
     kind: UrlKind,

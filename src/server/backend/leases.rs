@@ -11,7 +11,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::access::AccessBackend;
 use crate::router::{Session, TICK};
 use crate::runtime::tasks::Tasks;
-use crate::session::{Permissions, QUESTIONS_OF_USER_MAX};
+use crate::session::{Permissions, CALLBACKS_PER_USER_MAX};
 
 /// Rechecks each session's permissions as they come due, until the node stops.
 ///
@@ -70,7 +70,7 @@ async fn renew_all(
     };
     let leases = stream::iter(leases);
     leases
-        .for_each_concurrent(QUESTIONS_OF_USER_MAX, renew)
+        .for_each_concurrent(CALLBACKS_PER_USER_MAX, renew)
         .await;
 }
 

@@ -15,7 +15,7 @@ use ring::{digest, hmac};
 use tokio::time::Instant;
 
 use super::http::{Connections, HttpClient, RequestError};
-use crate::credentials::{Reloaded, Trust};
+use crate::credentials::{Reloadable, Trust};
 use crate::runtime::clock::{Clock as _, SystemClock};
 
 /// The `webhook-id` header. Receivers may deduplicate by it, so two requests share an ID only if
@@ -47,7 +47,7 @@ impl fmt::Display for WebhookId {
 /// Sends signed requests to one backend URL.
 pub(super) struct SigningClient {
     client: HttpClient,
-    secret: Arc<Reloaded<Vec<u8>>>,
+    secret: Arc<Reloadable<Vec<u8>>>,
 }
 
 impl SigningClient {

@@ -155,12 +155,12 @@ impl Webhooks {
     /// Waits for the receiver to accept all queued events, and drops any that remain at `deadline`.
     pub async fn flush(&self, deadline: Instant) {
         for shared in &self.queues {
-            self.with_queue(shared, EventQueue::hurry);
+            self.with_queue(shared, EventQueue::cancel_backoff);
             shared.wake.notify_one();
         }
         wait_until(deadline, || self.gauges.webhook_queued.get() == 0).await;
-        let give_up = |shared| self.with_queue(shared, EventQueue::give_up);
-        let left: usize = self.queues.iter().map(give_up).sum();
+        let drop_all = |shared| self.with_queue(shared, EventQueue::drop_all);
+        let left: usize = self.queues.iter().map(drop_all).sum();
         if left > 0 {
             self.counters.webhook_dropped.inc_by(left as u64);
             tracing::warn!(node = %self.node,
@@ -223,7 +223,7 @@ impl Webhooks {
     /// Counts and logs the outcome of a request from either a queue or the feed.
     fn count(&self, settled: Settled, reason: &str) {
         self.counters.webhook_sent.inc_by(settled.sent as u64);
-        if !settled.again {
+        if !settled.will_retry {
             return;
         }
         self.counters.webhook_requests_retried.inc();

@@ -1,6 +1,6 @@
 //! Tracks this process's cluster ID, and the tokens by which the map recognizes its data directory.
 
-use ringpost_cluster::map::bootstrap::Pledge;
+use ringpost_cluster::map::bootstrap::AcceptorState;
 use ringpost_cluster::map::identity::{ClusterIdentity, directory_in};
 use ringpost_cluster::map::{DirectoryToken, MapId, PartitionMap, Provenance, Token, tokens_with};
 
@@ -16,7 +16,7 @@ pub(super) struct LocalIdentity {
     /// The identity to persist in the data directory. It has no tokens on a diskless node.
     pub directory: DirectoryIdentity,
     /// See [`ringpost_cluster::map::MapState::maps_abandoned`].
-    pub maps_given_up: u32,
+    pub maps_abandoned: u32,
     /// See [`ClusterIdentity::disowned`].
     pub disowned: Option<MapId>,
     has_had_data: bool,
@@ -40,7 +40,7 @@ impl LocalIdentity {
             token,
             inherited,
             directory,
-            maps_given_up: 0,
+            maps_abandoned: 0,
             disowned: None,
             has_had_data: false,
         }
@@ -50,7 +50,7 @@ impl LocalIdentity {
     pub fn reset(&mut self) {
         let has_disk = !self.directory.tokens.is_empty();
         *self = Self {
-            maps_given_up: self.maps_given_up + 1,
+            maps_abandoned: self.maps_abandoned + 1,
             ..Self::new(has_disk.then(DirectoryIdentity::default), None)
         };
     }
@@ -60,7 +60,7 @@ impl LocalIdentity {
     pub fn identity(
         &mut self,
         router: &Router,
-        acceptor: &Pledge,
+        acceptor: &AcceptorState,
         map: Option<&PartitionMap>,
     ) -> Option<ClusterIdentity> {
         let mut identity = match acceptor.lineage.as_ref().zip(map) {

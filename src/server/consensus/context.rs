@@ -6,8 +6,8 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use ringpost_base::id::NodeId;
-use ringpost_cluster::map::bootstrap::{Answer, Question};
-use ringpost_cluster::map::{MapId, Record, Standing};
+use ringpost_cluster::map::bootstrap::{BootstrapResponse, BootstrapRequest};
+use ringpost_cluster::map::{MapId, Record, MapState};
 use ringpost_protocol::wire::Wire as _;
 use ringpost_protocol::wire::proto::map as proto;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -26,12 +26,12 @@ pub(super) const SUBMISSIONS_MAX: usize = 1024;
 /// A message to the bootstrap driver.
 pub(super) enum Command {
     Request {
-        request: Question,
-        reply: oneshot::Sender<Answer>,
+        request: BootstrapRequest,
+        reply: oneshot::Sender<BootstrapResponse>,
     },
     Response {
         node: NodeId,
-        response: Answer,
+        response: BootstrapResponse,
     },
     Force(BTreeSet<NodeId>),
     Bootstrap,
@@ -76,7 +76,7 @@ pub(super) struct Context {
     /// response leaves this unchanged, because the coordinator may just be busy.
     pub has_found_coordinator: AtomicBool,
     pub departure: watch::Sender<Departure>,
-    pub standing: watch::Sender<Standing>,
+    pub map_state: watch::Sender<MapState>,
 }
 
 impl Context {
@@ -86,14 +86,14 @@ impl Context {
     }
 
     /// Modifies the [`MapState`], and notifies subscribers if it changed.
-    pub fn publish(&self, change: impl FnOnce(&mut Standing)) {
-        self.standing.send_if_modified(|standing| {
-            let before = standing.clone();
-            change(standing);
+    pub fn publish(&self, change: impl FnOnce(&mut MapState)) {
+        self.map_state.send_if_modified(|map_state| {
+            let before = map_state.clone();
+            change(map_state);
             // Every record changes the stamp, so there is no need to compare entire maps.
-            before.map.stamp != standing.map.stamp
-                || before.lease_until != standing.lease_until
-                || !before.has_same_role(standing)
+            before.map.stamp != map_state.map.stamp
+                || before.lease_until != map_state.lease_until
+                || !before.has_same_role(map_state)
         });
     }
 
@@ -159,7 +159,7 @@ impl Context {
 
 #[tonic::async_trait]
 impl MapService for Context {
-    async fn answer(
+    async fn handle(
         &self,
         caller: &NodeId,
         request: proto::Request,
@@ -168,7 +168,7 @@ impl MapService for Context {
         let request = request.map_err(|error| Status::invalid_argument(error.to_string()))?;
         // A peer must not report state or request a lease under another node's ID.
         let author = match &request {
-            Request::Bootstrap(Question::Hello(report)) => Some(&report.voter),
+            Request::Bootstrap(BootstrapRequest::Hello(report)) => Some(&report.voter),
             Request::RenewLease(_, lease_request) => Some(&lease_request.voter),
             Request::Bootstrap(_) | Request::Submit(..) | Request::Raft { .. } => None,
         };

@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::router::Router;
 use crate::runtime::supervisor::propagate_panic;
-use crate::storage::SLOW;
+use crate::storage::SLOW_WRITE_TIMEOUT;
 use crate::storage::map_files::{DirectoryIdentity, MapFiles};
 
 /// Maximum number of queued writes. Further writers wait, which applies backpressure to Raft.
@@ -114,14 +114,14 @@ async fn run(
             };
             (files, written)
         });
-        let finished = if let Ok(finished) = tokio::time::timeout(SLOW, &mut writing).await {
+        let finished = if let Ok(finished) = tokio::time::timeout(SLOW_WRITE_TIMEOUT, &mut writing).await {
             finished.map(|(files, written)| {
                 done(report(written));
                 files
             })
         } else {
             done(report(Err(io::Error::other(format!(
-                "the disk did not respond within {SLOW:?}"
+                "the disk did not respond within {SLOW_WRITE_TIMEOUT:?}"
             )))));
             // The hung write may still complete, so no other write can start until it returns.
             loop {

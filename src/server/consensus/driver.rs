@@ -12,16 +12,16 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::map::bootstrap::{
-    AdoptReason, Answer, Bootstrap, Environment, Head, Log, MapSnapshot, Output, Pledge, Question,
+    AdoptReason, BootstrapResponse, Bootstrap, Environment, Head, Log, MapSnapshot, Output, AcceptorState, BootstrapRequest,
 };
 use ringpost_cluster::map::identity::ClusterIdentity;
 use ringpost_cluster::map::voters::Voter;
-use ringpost_cluster::map::{Obstacles, Record, Standing};
+use ringpost_cluster::map::{Blockers, Record, MapState};
 use ringpost_cluster::ring::view::{DiskState, MemberState, View};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::affiliation::LocalIdentity;
+use super::local_identity::LocalIdentity;
 use super::context::{Command, Context};
 use super::disk::{Disk, Write};
 use super::instance::{Leadership, LeaseClient, RaftInstance, start_raft};
@@ -107,11 +107,11 @@ pub(super) struct Driver {
     seeds: watch::Receiver<SeedAddresses>,
     bootstrap: Bootstrap,
     raft_state: RaftState,
-    affiliation: LocalIdentity,
+    local_identity: LocalIdentity,
     /// `None` on a diskless node.
     disk: Option<Disk>,
     /// The acceptor state that is on disk along with the complete log. `None` after a failed write.
-    saved: Option<Pledge>,
+    saved: Option<AcceptorState>,
     /// The earliest time for the next attempt to save.
     save_at: Duration,
     journal_state: Option<DiskState>,
@@ -129,7 +129,7 @@ impl Driver {
         tasks: Tasks,
         seeds: watch::Receiver<SeedAddresses>,
         found: RecoveredLog,
-        affiliation: LocalIdentity,
+        local_identity: LocalIdentity,
         disk: Option<Disk>,
     ) -> Self {
         let router = &context.router;
@@ -138,7 +138,7 @@ impl Driver {
             tracing::error!(node = %router.me(),
                 "the partition map in the data directory is damaged: this node keeps the readable part and continues as a new voter");
         }
-        let acceptor = found.acceptor.unwrap_or_else(|| Pledge {
+        let acceptor = found.acceptor.unwrap_or_else(|| AcceptorState {
             voter: Voter {
                 node: router.me().clone(),
                 since: router.generation(),
@@ -149,18 +149,18 @@ impl Driver {
             accepted: None,
         });
         // A node that used to have peers must not bootstrap a first generation on its own.
-        let required = if affiliation.directory.has_peers {
+        let required = if local_identity.directory.has_peers {
             2
         } else {
             1
         };
         let min_members = usize::from(router.config.node.min_members).max(required);
         let mut bootstrap = Bootstrap::new(context.now(), acceptor, min_members, rand::random());
-        if found.condition != Condition::Whole {
+        if found.condition != Condition::Intact {
             bootstrap.become_new_voter(router.unix_ms());
         }
         let mut driver = Self {
-            affiliation,
+            local_identity,
             disk,
             save_at: Duration::ZERO,
             journal_state: router.disk_state(),
@@ -179,9 +179,9 @@ impl Driver {
         // Publish the recovered map now. Raft may never start, and operators still need to see the
         // members.
         if let Some(state) = driver.raft_state.committed() {
-            driver.context.publish(|standing| {
-                standing.voters = state.head.electorate.voting_nodes();
-                standing.map = state.map;
+            driver.context.publish(|map_state| {
+                map_state.voters = state.head.electorate.voting_nodes();
+                map_state.map = state.map;
             });
         }
         // Gossip must never run without the persisted cluster identity.
@@ -230,9 +230,9 @@ impl Driver {
             .filter(|member| member.state != MemberState::Down)
             .map(|member| member.id.clone())
             .collect();
-        let (leads, now) = (self.raft_state.leadership().leads, context.now());
+        let (is_coordinator, now) = (self.raft_state.leadership().is_coordinator, context.now());
         let mut without_lease = Vec::new();
-        if leads && let Some(instance) = self.raft_state.instance() {
+        if is_coordinator && let Some(instance) = self.raft_state.instance() {
             let lease_clients = instance.lease_clients.borrow();
             let is_renewing_lease = |node: &NodeId| {
                 lease_clients.get(node).is_some_and(|client| {
@@ -259,13 +259,13 @@ impl Driver {
             now,
             unix_ms: context.router.unix_ms(),
             process: view.me().map(|me| me.generation).unwrap_or_default(),
-            tokens: &self.affiliation.directory.tokens,
+            tokens: &self.local_identity.directory.tokens,
             cluster,
             live: &live,
             seeds: &seeds,
             log: &self.raft_state,
-            leads,
-            has_coordinator: leads || confirmed_at.is_some_and(|at| now < at + CONFIRMATION_TTL),
+            is_coordinator,
+            has_coordinator: is_coordinator || confirmed_at.is_some_and(|at| now < at + CONFIRMATION_TTL),
             without_lease: &without_lease,
         };
         act(&mut self.bootstrap, &env)
@@ -282,7 +282,7 @@ impl Driver {
                 // Raft must stop before a promise, so that the promised log is final. Decide here
                 // whether to promise: if the decision were left to `handle_request`, it could
                 // promise while Raft is still running.
-                if let Question::Prepare { .. } = request {
+                if let BootstrapRequest::Prepare { .. } = request {
                     if !self.is_saved()
                         || !self
                             .with_bootstrap(|bootstrap, env| bootstrap.will_promise(env, &request))
@@ -297,7 +297,7 @@ impl Driver {
                 let response =
                     self.with_bootstrap(|bootstrap, env| bootstrap.handle_request(env, request));
                 self.flush().await;
-                let is_binding = matches!(response, Answer::Promise(_) | Answer::Accepted(_));
+                let is_binding = matches!(response, BootstrapResponse::Promise(_) | BootstrapResponse::Accepted(_));
                 if self.is_saved() || !is_binding {
                     drop(reply.send(response));
                 }
@@ -349,11 +349,11 @@ impl Driver {
         for output in outputs {
             match (output, self.raft_state.instance()) {
                 (Output::Send { node, request }, _) => {
-                    if self.is_saved() || matches!(request, Question::Hello(_) | Question::Fetch) {
+                    if self.is_saved() || matches!(request, BootstrapRequest::Hello(_) | BootstrapRequest::Fetch) {
                         self.send(node, request);
                     }
                 }
-                (Output::Disown(map), _) => self.affiliation.disowned = Some(map),
+                (Output::Disown(map), _) => self.local_identity.disowned = Some(map),
                 (Output::Campaign, Some(instance)) => {
                     drop(quietly(instance.raft.trigger().elect(false)).await);
                 }
@@ -362,10 +362,10 @@ impl Driver {
         }
     }
 
-    fn send(&self, node: NodeId, request: Question) {
+    fn send(&self, node: NodeId, request: BootstrapRequest) {
         // Allow one `Hello` in flight per node. Otherwise, they would pile up at a slow node and
         // make it slower.
-        let is_hello = matches!(request, Question::Hello(_));
+        let is_hello = matches!(request, BootstrapRequest::Hello(_));
         if is_hello && !locked(&self.pending_hellos).insert(node.clone()) {
             return;
         }
@@ -428,7 +428,7 @@ impl Driver {
     async fn write(&self, log: Option<&RaftLog>) -> bool {
         let Some(disk) = &self.disk else { return true };
         let records = to_file(self.bootstrap.acceptor(), log);
-        let write = Write::Everything(self.affiliation.directory.clone(), records);
+        let write = Write::Everything(self.local_identity.directory.clone(), records);
         disk.write(write).await.is_ok()
     }
 
@@ -449,14 +449,14 @@ impl Driver {
     fn update_identity(&mut self) -> Option<ClusterIdentity> {
         let router = &self.context.router;
         let map = self.raft_state.committed().map(|state| state.map);
-        let before = self.affiliation.directory.clone();
+        let before = self.local_identity.directory.clone();
         let identity =
-            self.affiliation
+            self.local_identity
                 .identity(router, self.bootstrap.acceptor(), map.as_deref())?;
         if let Some(disk) = &self.disk
-            && self.affiliation.directory != before
+            && self.local_identity.directory != before
         {
-            disk.try_write(Write::Identity(self.affiliation.directory.clone()));
+            disk.try_write(Write::Identity(self.local_identity.directory.clone()));
         }
         if let Some(map) = map
             && identity.is_established
@@ -489,11 +489,11 @@ impl Driver {
         self.leave_cluster(seed.cluster);
         self.bootstrap.dissolve(router.unix_ms());
         self.raft_state = RaftState::NoMap;
-        let maps_given_up = self.affiliation.maps_given_up;
-        self.context.publish(|standing| {
-            *standing = Standing {
-                maps_given_up,
-                ..Standing::default()
+        let maps_abandoned = self.local_identity.maps_abandoned;
+        self.context.publish(|map_state| {
+            *map_state = MapState {
+                maps_abandoned,
+                ..MapState::default()
             }
         });
         router.cluster.peer_filter().join(self.context.now(), &seed);
@@ -509,14 +509,14 @@ impl Driver {
                 tracing::warn!(%node, cluster_id, streams, "{line}: its in-memory inboxes and rooms are discarded");
             }
         }
-        self.affiliation.reset();
+        self.local_identity.reset();
     }
 
     /// Stops Raft and revokes this node's lease immediately.
     async fn stop_storing(&mut self) {
         self.stop_raft().await;
         self.context
-            .publish(|standing| standing.lease_until = Duration::ZERO);
+            .publish(|map_state| map_state.lease_until = Duration::ZERO);
     }
 
     /// Reports what this node is waiting for, both in the [`MapState`] and in the log.
@@ -539,19 +539,19 @@ impl Driver {
         } else {
             self.bootstrap.min_members()
         };
-        let obstacles = Obstacles {
+        let blockers = Blockers {
             missing_seeds: seeds.into_iter().map(|(address, _)| address).collect(),
             missing_members: min_members.saturating_sub(live().count()),
             without_directory,
             has_failed_log: !self.is_saved(),
         };
-        if !obstacles.awaits_bootstrap() && obstacles.without_directory.is_empty() {
+        if !blockers.awaits_bootstrap() && blockers.without_directory.is_empty() {
             self.log_blockers_at = context.now() + LOG_BLOCKERS_AFTER;
         } else if context.now() >= self.log_blockers_at {
             self.log_blockers_at = context.now() + LOG_BLOCKERS_EVERY;
-            log_blockers(&view.me, &obstacles);
+            log_blockers(&view.me, &blockers);
         }
-        context.publish(|standing| standing.obstacles = obstacles);
+        context.publish(|map_state| map_state.blockers = blockers);
     }
 
     /// Replaces this node's log with a snapshot from another generation.
@@ -639,9 +639,9 @@ impl Driver {
             voter,
             is_temporary: paused.is_some(),
             voter_tag,
-            token: self.affiliation.token,
-            inherited: self.affiliation.inherited.clone(),
-            maps_given_up: self.affiliation.maps_given_up,
+            token: self.local_identity.token,
+            inherited: self.local_identity.inherited.clone(),
+            maps_abandoned: self.local_identity.maps_abandoned,
             raft,
             store,
             lease_clients: watch::Sender::default(),
@@ -691,12 +691,12 @@ impl Driver {
     }
 }
 
-fn log_blockers(node: &NodeId, obstacles: &Obstacles) {
-    if obstacles.awaits_bootstrap() {
-        tracing::info!(%node, missing_seeds = ?obstacles.missing_seeds, missing_members = obstacles.missing_members,
+fn log_blockers(node: &NodeId, blockers: &Blockers) {
+    if blockers.awaits_bootstrap() {
+        tracing::info!(%node, missing_seeds = ?blockers.missing_seeds, missing_members = blockers.missing_members,
             "waiting for all seeds and --min-members before the first bootstrap; `ringpost bootstrap` proceeds without them");
     } else {
-        tracing::warn!(%node, nodes = ?obstacles.without_directory,
+        tracing::warn!(%node, nodes = ?blockers.without_directory,
             "no quorum: waiting for the original data directories of these nodes; see `ringpost status`");
     }
 }

@@ -66,7 +66,7 @@ impl LeaseClient {
 pub(super) struct Leadership {
     pub coordinator: Option<NodeId>,
     /// Whether this node is the coordinator and was recently acknowledged by a quorum.
-    pub leads: bool,
+    pub is_coordinator: bool,
     /// Whether Raft has stopped on its own, because of a disk failure or a bug.
     pub has_failed: bool,
 }
@@ -84,7 +84,7 @@ pub(super) struct RaftInstance {
     pub token: Token,
     pub inherited: Vec<DirectoryToken>,
     /// See [`ringpost_cluster::map::MapState`].
-    pub maps_given_up: u32,
+    pub maps_abandoned: u32,
     pub raft: Raft<Types, Store>,
     pub store: Store,
     /// The nodes that have requested a lease, up to [`MEMBERS_MAX`]. Subscribers are notified only
@@ -165,7 +165,7 @@ impl RaftInstance {
             let leader = metrics.current_leader.as_ref().filter(|_| is_recent);
             Leadership {
                 coordinator: leader.map(|leader| leader.node.clone()),
-                leads: is_leader && is_recent,
+                is_coordinator: is_leader && is_recent,
                 has_failed: metrics.running_state.is_err(),
             }
         })

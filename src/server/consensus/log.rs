@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use openraft::EntryPayload;
 use ringpost_cluster::map::MapChange;
-use ringpost_cluster::map::bootstrap::{Head, MapSnapshot, Pledge};
+use ringpost_cluster::map::bootstrap::{Head, MapSnapshot, AcceptorState};
 use ringpost_protocol::wire::field::{ensure, optional, required};
 use ringpost_protocol::wire::proto::map::Saved;
 use ringpost_protocol::wire::proto::map::saved::{Kind, Start};
@@ -144,7 +144,7 @@ pub(super) fn saved(kind: Kind) -> Saved {
 }
 
 /// Returns the records for a freshly written log file.
-pub(super) fn to_file(acceptor: &Pledge, log: Option<&RaftLog>) -> Vec<Saved> {
+pub(super) fn to_file(acceptor: &AcceptorState, log: Option<&RaftLog>) -> Vec<Saved> {
     let start = Kind::Start(Start {
         acceptor: Some(acceptor.clone().into_proto()),
         snapshot: log.map(|log| log.snapshot.clone().into_proto()),
@@ -163,7 +163,7 @@ pub(super) fn to_file(acceptor: &Pledge, log: Option<&RaftLog>) -> Vec<Saved> {
 /// The state recovered from the log file at startup.
 #[derive(Debug, Default)]
 pub(super) struct RecoveredLog {
-    pub acceptor: Option<Pledge>,
+    pub acceptor: Option<AcceptorState>,
     pub log: Option<RaftLog>,
     pub condition: Condition,
 }
@@ -190,7 +190,7 @@ impl RecoveredLog {
         let kind = record.kind.ok_or(WireError::UnknownKind("record"))?;
         match (kind, &mut self.log) {
             (Kind::Start(start), None) => {
-                let acceptor: Pledge = required(start.acceptor)?;
+                let acceptor: AcceptorState = required(start.acceptor)?;
                 let snapshot: Option<MapSnapshot> = optional(start.snapshot)?;
                 let id = snapshot.as_ref().map(|snapshot| snapshot.map.stamp.map);
                 ensure(

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ringpost_base::id::NodeId;
-use ringpost_cluster::map::{Applicant, LEASE, PartitionMap, Standing};
+use ringpost_cluster::map::{Registration, LEASE, PartitionMap, MapState};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Code, Status};
@@ -32,16 +32,16 @@ const BATCH_TIME_MAX: Duration = Duration::from_millis(250);
 /// Keeps this process registered in the map. It outlives individual Raft instances.
 pub(super) struct MemberTask {
     context: Arc<Context>,
-    applicant: Applicant,
+    registration: Registration,
     /// Whether this process has ever been a member under its current token.
     has_joined: bool,
 }
 
 impl MemberTask {
-    pub fn new(context: Arc<Context>, applicant: Applicant) -> Self {
+    pub fn new(context: Arc<Context>, registration: Registration) -> Self {
         Self {
             context,
-            applicant,
+            registration,
             has_joined: false,
         }
     }
@@ -53,14 +53,14 @@ impl MemberTask {
         loop {
             let instance = instances.borrow_and_update().clone();
             let Some(instance) = instance else {
-                context.publish(|standing| standing.coordinator = None);
+                context.publish(|map_state| map_state.coordinator = None);
                 drop(instances.changed().await);
                 continue;
             };
-            self.has_joined &= self.applicant.token == instance.token;
-            self.applicant.token = instance.token;
-            self.applicant.inherited.clone_from(&instance.inherited);
-            self.applicant.resources.directory = instance.voter_tag;
+            self.has_joined &= self.registration.token == instance.token;
+            self.registration.token = instance.token;
+            self.registration.inherited.clone_from(&instance.inherited);
+            self.registration.resources.directory = instance.voter_tag;
             // Publish the new map first, so that `maintain_lease` does not use the incarnation from
             // the previous one.
             self.publish_map(&instance);
@@ -76,21 +76,21 @@ impl MemberTask {
     /// Publishes the [`MapState`] for the map that Raft has applied, and returns that map.
     fn publish_map(&self, instance: &RaftInstance) -> Arc<PartitionMap> {
         let state = instance.store.applied().borrow().clone();
-        let incarnation = self.applicant.incarnation(&state.map);
+        let incarnation = self.registration.incarnation(&state.map);
         let coordinator = self.context.coordinator.borrow().clone();
-        self.context.publish(|standing| {
-            if incarnation != standing.incarnation {
+        self.context.publish(|map_state| {
+            if incarnation != map_state.incarnation {
                 // A lease is only valid for the incarnation that it was granted to.
-                standing.lease_until = Duration::ZERO;
+                map_state.lease_until = Duration::ZERO;
             }
-            *standing = Standing {
+            *map_state = MapState {
                 map: Arc::clone(&state.map),
                 incarnation,
-                lease_until: standing.lease_until,
+                lease_until: map_state.lease_until,
                 coordinator,
                 voters: state.head.electorate.voting_nodes(),
-                maps_given_up: instance.maps_given_up,
-                obstacles: std::mem::take(&mut standing.obstacles),
+                maps_abandoned: instance.maps_abandoned,
+                blockers: std::mem::take(&mut map_state.blockers),
             };
         });
         state.map
@@ -112,7 +112,7 @@ impl MemberTask {
             self.update_registration(&map, departure);
             // Resubmit immediately only if this member, the coordinator or the departure stage
             // changed. Most new maps only add records about other nodes.
-            let member = map.members.get(&self.applicant.node);
+            let member = map.members.get(&self.registration.node);
             let version = member.map_or(map.last_removal, |member| member.version);
             let inputs = Some((version, coordinator, departure));
             let is_due = Instant::now() >= resubmit_at;
@@ -120,11 +120,11 @@ impl MemberTask {
             // which must not reclaim its membership. A process that has never joined is exempt,
             // because its clock may simply have gone backward.
             let is_replaced = self.has_joined
-                && member.is_some_and(|member| member.process > self.applicant.process);
+                && member.is_some_and(|member| member.process > self.registration.process);
             if is_due || inputs != submitted_for {
                 submitted_for = inputs;
                 resubmit_at = Instant::now() + RESUBMIT_INTERVAL;
-                if let Some(record) = self.applicant.next_record(&map)
+                if let Some(record) = self.registration.next_record(&map)
                     && !is_replaced
                 {
                     context.submit(instance.map, record, false);
@@ -140,18 +140,18 @@ impl MemberTask {
     }
 
     fn update_registration(&mut self, map: &PartitionMap, departure: Departure) {
-        let applicant = &mut self.applicant;
+        let registration = &mut self.registration;
         // Gossip raises the process's generation if the clock went backward.
         if let Some(me) = self.context.network.view().me() {
-            applicant.process = me.generation;
+            registration.process = me.generation;
         }
-        applicant.is_leaving = departure >= Departure::Draining;
-        applicant.has_drained = departure == Departure::Removing;
-        if applicant.incarnation(map).is_none() {
+        registration.is_leaving = departure >= Departure::Draining;
+        registration.has_drained = departure == Departure::Removing;
+        if registration.incarnation(map).is_none() {
             return;
         }
         // From now on, this process may receive replicas, and must declare that if it ever rejoins.
-        applicant.had_copies = true;
+        registration.had_replicas = true;
         self.has_joined = true;
     }
 }
@@ -159,7 +159,7 @@ impl MemberTask {
 /// Renews the lease with the coordinator. The request also prompts the coordinator to replicate the
 /// log to this node. Never returns.
 async fn maintain_lease(context: &Context, instance: &RaftInstance) {
-    let mut standings = context.standing.subscribe();
+    let mut map_states = context.map_state.subscribe();
     let mut departures = context.departure.subscribe();
     let mut retry = RETRY_MIN;
     context
@@ -167,8 +167,8 @@ async fn maintain_lease(context: &Context, instance: &RaftInstance) {
         .store(false, Ordering::Relaxed);
     loop {
         let (incarnation, coordinator) = {
-            let standing = standings.borrow_and_update();
-            (standing.incarnation, standing.coordinator.clone())
+            let map_state = map_states.borrow_and_update();
+            (map_state.incarnation, map_state.coordinator.clone())
         };
         // A node that can reach the coordinator but receives no replication has a stale map. It
         // omits its incarnation and so is denied a lease, which stops it from serving and from
@@ -196,9 +196,9 @@ async fn maintain_lease(context: &Context, instance: &RaftInstance) {
                 .confirmed_at
                 .send_replace(has_lease.map(|_| requested_at));
             if has_lease == Some(true) {
-                context.publish(|standing| {
-                    if standing.incarnation == incarnation {
-                        standing.lease_until = requested_at + LEASE;
+                context.publish(|map_state| {
+                    if map_state.incarnation == incarnation {
+                        map_state.lease_until = requested_at + LEASE;
                     }
                 });
             }
@@ -211,10 +211,10 @@ async fn maintain_lease(context: &Context, instance: &RaftInstance) {
             }
         };
         let has_changed =
-            |now: &Standing| now.incarnation != incarnation || now.coordinator != coordinator;
+            |now: &MapState| now.incarnation != incarnation || now.coordinator != coordinator;
         tokio::select! {
             () = renewal => {}
-            () = async { drop(standings.wait_for(has_changed).await) } => retry = RETRY_MIN,
+            () = async { drop(map_states.wait_for(has_changed).await) } => retry = RETRY_MIN,
             Ok(()) = departures.changed() => {}
         }
     }

@@ -9,7 +9,7 @@ use openraft::raft::{
     VoteResponse,
 };
 use ringpost_base::id::Generation;
-use ringpost_cluster::map::bootstrap::{Answer, LogPosition, MapSnapshot, Question};
+use ringpost_cluster::map::bootstrap::{BootstrapResponse, LogPosition, MapSnapshot, BootstrapRequest};
 use ringpost_cluster::map::voters::{Electorate, Voter};
 use ringpost_cluster::map::{Incarnation, MapId, Record, Token};
 use ringpost_protocol::wire::field::{at_most, ensure, number, required};
@@ -26,7 +26,7 @@ pub(super) const RECORDS_MAX: usize = 64;
 /// A consensus request from one node to another.
 #[derive(Debug, Clone)]
 pub(super) enum Request {
-    Bootstrap(Question),
+    Bootstrap(BootstrapRequest),
     /// Sent to the coordinator of a generation.
     RenewLease(MapId, LeaseRequest),
     Submit(MapId, Vec<Record>),
@@ -64,7 +64,7 @@ pub(super) enum RaftCall {
 /// The reply to a [`Request`].
 #[derive(Debug, Clone)]
 pub(super) enum Reply {
-    Bootstrap(Answer),
+    Bootstrap(BootstrapResponse),
     /// A quorum has confirmed the coordinator since the request arrived.
     Lease {
         has_lease: bool,
@@ -299,7 +299,7 @@ impl Wire for Request {
         let map = required(proto.map);
         let call = match proto.kind.ok_or(WireError::UnknownKind("request"))? {
             Kind::Bootstrap(message) => {
-                return Question::from_proto(message).map(Self::Bootstrap);
+                return BootstrapRequest::from_proto(message).map(Self::Bootstrap);
             }
             Kind::RenewLease(renewal) => {
                 return Ok(Self::RenewLease(map?, LeaseRequest::from_proto(renewal)?));
@@ -378,7 +378,7 @@ impl Wire for Reply {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         use reply::Kind;
         Ok(match proto.kind.ok_or(WireError::UnknownKind("reply"))? {
-            Kind::Bootstrap(response) => Self::Bootstrap(Answer::from_proto(response)?),
+            Kind::Bootstrap(response) => Self::Bootstrap(BootstrapResponse::from_proto(response)?),
             Kind::HasLease(has_lease) => Self::Lease { has_lease },
             Kind::Ack(proto::Empty {}) => Self::Ack,
             Kind::Appended(result) => Self::Appended(RaftWire::from_raft_proto(result)?),

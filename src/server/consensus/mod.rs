@@ -16,7 +16,7 @@
 //! - `store`, `log` and `disk` implement Raft's storage.
 //! - `network`, `messages` and `raft_types` implement its transport and define its types.
 
-mod affiliation;
+mod local_identity;
 mod context;
 mod disk;
 mod driver;
@@ -38,12 +38,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringpost_base::id::NodeId;
-use ringpost_cluster::map::{Applicant, Coverage, ExclusiveResources, Record, Standing};
+use ringpost_cluster::map::{Registration, Coverage, ExclusiveResources, Record, MapState};
 use ringpost_cluster::ring::view::{MemberState, View};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use self::affiliation::LocalIdentity;
+use self::local_identity::LocalIdentity;
 use self::context::{Command, Context, Departure, SUBMISSIONS_MAX};
 use self::disk::Disk;
 use self::driver::Driver;
@@ -79,8 +79,8 @@ pub(crate) struct Setup {
 /// What journal recovery found in the data directory.
 pub(crate) struct Directory {
     pub coverage: Coverage,
-    pub may_be_old: bool,
-    pub had_copies: bool,
+    pub may_be_stale: bool,
+    pub had_replicas: bool,
 }
 
 /// The node's handle to the partition map. Cheap to clone.
@@ -105,12 +105,12 @@ impl MapHandle {
         let found = files.as_ref().map(MapFiles::read_log).unwrap_or_default();
         let mut found = RecoveredLog::from_file(found);
         // The log's file name normally records this as well, but not if the disk was read-only.
-        if found.condition == Condition::Whole
+        if found.condition == Condition::Intact
             && directory
                 .as_ref()
-                .is_some_and(|directory| directory.may_be_old)
+                .is_some_and(|directory| directory.may_be_stale)
         {
-            found.condition = Condition::Doubted;
+            found.condition = Condition::Suspect;
         }
         let identity = files
             .as_ref()
@@ -120,22 +120,22 @@ impl MapHandle {
             .log
             .as_ref()
             .and_then(|log| log.applied.map.members.get(router.me()));
-        let affiliation = LocalIdentity::new(identity, joined.map(|member| member.token));
+        let local_identity = LocalIdentity::new(identity, joined.map(|member| member.token));
         let me = setup.views.borrow().me().cloned();
         let me = me.expect("a starting node is in its own view");
-        let applicant = Applicant {
+        let registration = Registration {
             node: me.id,
             process: me.generation,
-            token: affiliation.token,
-            inherited: affiliation.inherited.clone(),
+            token: local_identity.token,
+            inherited: local_identity.inherited.clone(),
             resources: ExclusiveResources {
                 peer: me.peer,
                 directory: None,
             },
             has_disk: directory.is_some(),
-            had_copies: directory
+            had_replicas: directory
                 .as_ref()
-                .is_some_and(|directory| directory.had_copies),
+                .is_some_and(|directory| directory.had_replicas),
             is_leaving: false,
             has_drained: false,
         };
@@ -159,7 +159,7 @@ impl MapHandle {
             confirmed_at: watch::Sender::default(),
             has_found_coordinator: false.into(),
             departure: watch::Sender::new(Departure::Staying),
-            standing: watch::Sender::default(),
+            map_state: watch::Sender::default(),
         });
         let shared = || Arc::clone(&context);
         let driver = Driver::new(
@@ -167,11 +167,11 @@ impl MapHandle {
             tasks.clone(),
             setup.seeds,
             found,
-            affiliation,
+            local_identity,
             disk,
         );
         tasks.spawn_essential("bootstrap", driver.run(command_queue));
-        tasks.spawn_essential("map member", MemberTask::new(shared(), applicant).run());
+        tasks.spawn_essential("map member", MemberTask::new(shared(), registration).run());
         tasks.spawn_essential(
             "map records",
             member::forward_records(shared(), submission_queue),
@@ -185,14 +185,14 @@ impl MapHandle {
     }
 
     /// Subscribes to this node's [`MapState`], which is updated as soon as a record is applied.
-    pub fn standings(&self) -> watch::Receiver<Standing> {
-        self.0.standing.subscribe()
+    pub fn map_states(&self) -> watch::Receiver<MapState> {
+        self.0.map_state.subscribe()
     }
 
     /// Submits a record to the coordinator of the current generation, without waiting. The record
     /// can be lost, so the caller must retry until the map reflects it.
     pub fn submit(&self, record: Record) {
-        let map = self.0.standing.borrow().map.stamp.map;
+        let map = self.0.map_state.borrow().map.stamp.map;
         self.0.submit(map, record, false);
     }
 
@@ -200,7 +200,7 @@ impl MapHandle {
     /// missing directories are abandoned. If there is no coordinator, this allows the remaining
     /// nodes to bootstrap again. Like a record, the request can be lost.
     pub fn force_removal(&self, nodes: BTreeSet<NodeId>) {
-        let standing = self.0.standing.borrow().clone();
+        let map_state = self.0.map_state.borrow().clone();
         // Use the last confirmation rather than the known coordinator, because a coordinator that
         // has lost its quorum still sends heartbeats.
         if self.0.confirmed_at.borrow().is_none() {
@@ -212,7 +212,7 @@ impl MapHandle {
             let is_running = view
                 .member(&node)
                 .is_some_and(|member| member.state != MemberState::Down);
-            for record in standing.map.loss_acceptances(&node, is_running, unix_ms) {
+            for record in map_state.map.accept_loss_records(&node, is_running, unix_ms) {
                 self.submit(record);
             }
         }
@@ -232,20 +232,20 @@ impl MapHandle {
     /// [`Self::begin_leaving`], this also resigns the node's vote and removes it from the map. It
     /// does nothing if no other member is staying or there is no quorum.
     pub async fn leave(&self, since: std::time::Instant, deadline: std::time::Instant) {
-        let (me, mut standings) = (self.0.router.me(), self.standings());
+        let (me, mut map_states) = (self.0.router.me(), self.map_states());
         let deadline = Instant::from_std(deadline).min(Instant::now() + LEAVE_MAX);
-        let is_futile = |standing: &Standing| {
+        let is_futile = |map_state: &MapState| {
             let has_majority =
-                standing.coordinator.is_some() || self.0.now() < standing.lease_until;
-            !has_majority || !standing.map.goes_on_without(me)
+                map_state.coordinator.is_some() || self.0.now() < map_state.lease_until;
+            !has_majority || !map_state.map.continues_without(me)
         };
-        if is_futile(&standings.borrow()) {
+        if is_futile(&map_states.borrow()) {
             return;
         }
         if *self.0.departure.borrow() < Departure::Draining {
             self.depart(Departure::Restarting);
             let has_successor =
-                standings.wait_for(|now| now.coordinator.as_ref().is_some_and(|node| node != me));
+                map_states.wait_for(|now| now.coordinator.as_ref().is_some_and(|node| node != me));
             drop(timeout_at(deadline.min(Instant::now() + STEP_DOWN_MAX), has_successor).await);
             return;
         }
@@ -254,15 +254,15 @@ impl MapHandle {
             // Resign the vote first. Otherwise the map would have a voter that is not a member,
             // which would count against every quorum and never return.
             self.depart(Departure::Resigning);
-            let has_no_vote = |standing: &Standing| !standing.voters.contains(me);
+            let has_no_vote = |map_state: &MapState| !map_state.voters.contains(me);
             drop(
-                standings
+                map_states
                     .wait_for(|now| has_no_vote(now) || is_futile(now))
                     .await,
             );
             self.depart(Departure::Removing);
             drop(
-                standings
+                map_states
                     .wait_for(|now| now.incarnation.is_none() || is_futile(now))
                     .await,
             );

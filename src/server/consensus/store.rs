@@ -11,7 +11,7 @@ use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMach
 use openraft::{LogState, OptionalSend, RaftLogReader, RaftSnapshotBuilder};
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::map::bootstrap::{MapSnapshot, Pledge};
+use ringpost_cluster::map::bootstrap::{MapSnapshot, AcceptorState};
 use ringpost_cluster::map::{MapChange, PartitionMap};
 use ringpost_protocol::wire::proto::map::saved::Kind;
 use tokio::sync::watch;
@@ -33,7 +33,7 @@ struct Shared {
     /// `None` once the store is closed.
     log: Mutex<Option<RaftLog>>,
     /// Never changes while Raft is running.
-    acceptor: Pledge,
+    acceptor: AcceptorState,
     disk: Option<Disk>,
     applied: watch::Sender<MapSnapshot>,
     counters: Arc<Counters>,
@@ -42,7 +42,7 @@ struct Shared {
 impl Store {
     /// Creates a store. If there is a `disk`, it must already contain `acceptor` and `log`.
     pub fn new(
-        acceptor: Pledge,
+        acceptor: AcceptorState,
         log: RaftLog,
         disk: Option<Disk>,
         counters: Arc<Counters>,

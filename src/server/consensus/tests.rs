@@ -8,8 +8,8 @@ use openraft::raft::{
 use prost::Message as _;
 use ringpost_base::id::Generation;
 use ringpost_cluster::map::bootstrap::{
-    Answer, Ballot, Head, KnownMap, Lineage, LogPosition, MapSnapshot, Plan, Pledge, Promise,
-    Proposed, Question, Report,
+    BootstrapResponse, Ballot, Head, KnownMap, Lineage, LogPosition, MapSnapshot, Plan, AcceptorState, Promise,
+    Proposal, BootstrapRequest, Report,
 };
 use ringpost_cluster::map::fixture::node;
 use ringpost_cluster::map::voters::{Electorate, Voter};
@@ -67,7 +67,7 @@ fn snapshot() -> MapSnapshot {
         position: position(1, 4),
         electorate: electorate("c").into(),
     };
-    let map = PartitionMap::founded(MAP.name).into();
+    let map = PartitionMap::initial(MAP.name).into();
     MapSnapshot { head, map }
 }
 
@@ -77,21 +77,21 @@ fn lineage() -> Lineage {
         ancestors: vec![MapId::default()],
         is_exact: true,
         cluster: 6,
-        founder: node("a"),
-        founded_ms: 301,
+        created_by: node("a"),
+        created_ms: 301,
     }
 }
 
-fn proposed() -> Proposed {
+fn proposed() -> Proposal {
     let (lineage, first) = (lineage(), snapshot());
-    Proposed {
+    Proposal {
         ballot: BALLOT,
         plan: Plan { lineage, first }.into(),
     }
 }
 
-fn acceptor() -> Pledge {
-    Pledge {
+fn acceptor() -> AcceptorState {
+    AcceptorState {
         voter: voter("b"),
         lineage: Some(lineage()),
         promised: Some(BALLOT),
@@ -106,7 +106,7 @@ fn report() -> Report {
         process: Generation(302),
         map: Some(KnownMap { lineage, head }),
         promised: Some(BALLOT),
-        leads: true,
+        is_coordinator: true,
         has_coordinator: true,
         is_stalled: true,
         awaits_nodes: true,
@@ -139,14 +139,14 @@ fn append() -> AppendEntriesRequest<Types> {
 
 fn requests() -> Vec<Request> {
     let bootstrap_requests = [
-        Question::Hello(report()),
-        Question::Fetch,
-        Question::Prepare {
+        BootstrapRequest::Hello(report()),
+        BootstrapRequest::Fetch,
+        BootstrapRequest::Prepare {
             parent: Some(MAP),
             ballot: BALLOT,
         },
-        Question::Accept(proposed()),
-        Question::Begin(BALLOT),
+        BootstrapRequest::Accept(proposed()),
+        BootstrapRequest::Start(BALLOT),
     ];
     let campaign = VoteRequest {
         vote: Vote::new(4, voter("b")),
@@ -192,9 +192,9 @@ fn requests() -> Vec<Request> {
 fn replies() -> Vec<Reply> {
     let (report, committed) = (report(), snapshot());
     let bootstrap_responses = [
-        Answer::Report(report.clone()),
-        Answer::Map { report, committed },
-        Answer::Promise(Promise {
+        BootstrapResponse::Report(report.clone()),
+        BootstrapResponse::Map { report, committed },
+        BootstrapResponse::Promise(Promise {
             ballot: BALLOT,
             voter: voter("b"),
             process: Generation(302),
@@ -202,8 +202,8 @@ fn replies() -> Vec<Reply> {
             log: Some(snapshot()),
             accepted: Some(proposed()),
         }),
-        Answer::Accepted(BALLOT),
-        Answer::Begun(BALLOT),
+        BootstrapResponse::Accepted(BALLOT),
+        BootstrapResponse::Started(BALLOT),
     ];
     let (log_id, hint) = (id(1, 4), None);
     let others = [
@@ -227,7 +227,7 @@ fn file() -> Vec<Saved> {
 }
 
 fn recovered(records: Vec<Saved>) -> RecoveredLog {
-    let condition = Condition::Whole;
+    let condition = Condition::Intact;
     RecoveredLog::from_file(SavedLog { records, condition })
 }
 
@@ -285,7 +285,7 @@ fn recovery_restores_the_acceptor_state_vote_and_untruncated_entries() {
     let found = recovered(file());
     assert_eq!(
         (found.acceptor, found.condition),
-        (Some(acceptor()), Condition::Whole)
+        (Some(acceptor()), Condition::Intact)
     );
     let log = found.log.unwrap();
     assert_eq!((&log.vote, &log.applied), (&vote(), &snapshot()));

@@ -24,9 +24,9 @@ pub(super) const RULES: &str = "access";
 
 /// A value that is replaced when its files change. Load it for each use instead of holding on to
 /// it.
-pub(crate) type Reloaded<T> = ArcSwap<T>;
+pub(crate) type Reloadable<T> = ArcSwap<T>;
 /// The result of [`Files::load`].
-pub(super) type Loaded<T> = Result<Arc<Reloaded<T>>, ConfigError>;
+pub(super) type Loaded<T> = Result<Arc<Reloadable<T>>, ConfigError>;
 
 /// A snapshot of a setting's file.
 #[derive(Clone, PartialEq, Eq)]

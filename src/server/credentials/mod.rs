@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 pub(crate) use self::api_keys::{ApiKeys, KeyPermissions};
 pub(crate) use self::certificates::check_certificates;
-pub(crate) use self::files::{Files, Reloaded};
-pub(crate) use self::peers::{Admitted, PeerTls, handshake_failure_reason};
+pub(crate) use self::files::{Files, Reloadable};
+pub(crate) use self::peers::{AuthenticatedPeer, PeerTls, handshake_failure_reason};
 #[cfg(feature = "postgres")]
 pub(crate) use self::postgres::PostgresLogin;
 pub(crate) use self::tls::{ServerTls, speaks_plain_http};
@@ -38,20 +38,20 @@ pub(crate) struct Trust {
     /// Authenticates other nodes. If `None`, every connection to the peer port is trusted.
     pub peers: Option<Arc<PeerTls>>,
     /// Authenticates backends. If `None`, every request to the admin port is trusted.
-    pub api_keys: Option<Arc<Reloaded<ApiKeys>>>,
+    pub api_keys: Option<Arc<Reloadable<ApiKeys>>>,
     /// The access policy for clients.
-    pub access: Arc<Reloaded<Access>>,
+    pub access: Arc<Reloadable<Access>>,
     /// TLS for the client port. If `None`, the port serves plain HTTP.
     pub tls: Option<ServerTls>,
     /// TLS for the admin port. If `None`, the port serves plain HTTP.
     pub admin_tls: Option<ServerTls>,
     /// Root certificates for outgoing HTTPS requests.
-    pub roots: Arc<Reloaded<RootCertificates>>,
+    pub roots: Arc<Reloadable<RootCertificates>>,
     /// Signs requests to the backend. Empty if the node sends none.
-    pub backend_secret: Arc<Reloaded<Vec<u8>>>,
+    pub backend_secret: Arc<Reloadable<Vec<u8>>>,
     /// `None` unless `--postgres-url-file` is set.
     #[cfg(feature = "postgres")]
-    pub postgres: Option<Arc<Reloaded<PostgresLogin>>>,
+    pub postgres: Option<Arc<Reloadable<PostgresLogin>>>,
     /// The underlying files. Values are reloaded only while [`Files::follow`] is running.
     pub files: Files,
 }
@@ -64,8 +64,8 @@ impl Trust {
             let file = [("api-keys-file", path)];
             files.load(file, |files| files[0].parse(ApiKeys::parse))
         });
-        let (is_on, users) = (config.peers.is_on(), &config.users);
-        let peers = is_on.then(|| peers::load(config, &mut files));
+        let (is_enabled, users) = (config.peers.is_enabled(), &config.users);
+        let peers = is_enabled.then(|| peers::load(config, &mut files));
         let tokens =
             (!config.insecure_users).then(|| TokenKeys::load(users, &mut files).map(Arc::new));
         let tls = [("tls-cert", &config.tls_cert), ("tls-key", &config.tls_key)];

@@ -19,7 +19,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PKCS_ED25519, SerialNumber,
 };
-use ringpost_base::config::{Config, ConfigError, PeerTrust};
+use ringpost_base::config::{Config, ConfigError, PeerAuthConfig};
 use ringpost_base::id::NodeId;
 use ringpost_base::tls::{certificates, private_key};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -39,7 +39,7 @@ use x509_parser::error::X509Error;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer as _;
 
-use super::files::{Files, Loaded, LoadedFile, Reloaded, SecretsError, secrets};
+use super::files::{Files, Loaded, LoadedFile, Reloadable, SecretsError, secrets};
 
 const ALPN: &[u8] = b"h2";
 /// Minimum secret length, in characters. Secrets must be random, because anyone who can connect to
@@ -139,7 +139,7 @@ pub(crate) struct Credentials {
     pub client: Arc<ClientConfig>,
     roots: Arc<RootCertStore>,
     /// Canceled when a CA is removed.
-    withdrawn: CancellationToken,
+    revoked: CancellationToken,
 }
 
 /// An error deriving credentials from the cluster secrets.
@@ -197,7 +197,7 @@ impl Credentials {
             server: Arc::new(server),
             client: Arc::new(client),
             roots,
-            withdrawn: CancellationToken::new(),
+            revoked: CancellationToken::new(),
         })
     }
 
@@ -243,12 +243,12 @@ impl Credentials {
 
     /// Identifies the peer from the certificate chain that it presented in a handshake with these
     /// credentials.
-    pub fn admit(&self, chain: Option<&[CertificateDer<'_>]>) -> Result<Arc<Admitted>, AdmitError> {
+    pub fn admit(&self, chain: Option<&[CertificateDer<'_>]>) -> Result<Arc<AuthenticatedPeer>, AdmitError> {
         let first = chain.and_then(|chain| chain.first());
         let first = first.ok_or(AdmitError::NoCertificate)?;
-        Ok(Arc::new(Admitted {
+        Ok(Arc::new(AuthenticatedPeer {
             names: NodeNames::from_certificate(first)?,
-            withdrawn: self.withdrawn.clone(),
+            revoked: self.revoked.clone(),
         }))
     }
 }
@@ -300,29 +300,29 @@ impl ServerCertVerifier for NodeVerifier {
 }
 
 /// The authenticated node at the other end of a connection.
-pub(crate) struct Admitted {
+pub(crate) struct AuthenticatedPeer {
     /// The node IDs that the peer's certificate allows it to use.
     pub names: NodeNames,
     /// Canceled when the connection must be closed.
-    pub withdrawn: CancellationToken,
+    pub revoked: CancellationToken,
 }
 
 /// The credentials for peer connections. Each handshake uses the latest version.
-pub(crate) type PeerTls = Reloaded<Credentials>;
+pub(crate) type PeerTls = Reloadable<Credentials>;
 
 /// Loads the peer credentials from the configured files.
 ///
 /// If a CA or secret is later removed, all peer connections are closed, because any of them may
 /// have been verified with it. The nodes reconnect immediately.
 pub(super) fn load(config: &Config, files: &mut Files) -> Loaded<Credentials> {
-    let PeerTrust { ca, cert, key, .. } = &config.peers;
+    let PeerAuthConfig { ca, cert, key, .. } = &config.peers;
     let paths = [("peer-ca", ca), ("peer-cert", cert), ("peer-key", key)].into_iter();
     let paths = paths.filter_map(|(key, path)| Some((key, path.as_ref()?)));
     let secret = config.peers.secret.iter().filter(|_| ca.is_none());
     let paths = paths.chain(secret.map(|path| ("cluster-secret-file", path)));
     let (node, cluster) = (config.id.clone(), config.cluster.clone());
     let mut accepted: Vec<TrustAnchor<'static>> = Vec::new();
-    let mut withdrawn = CancellationToken::new();
+    let mut revoked = CancellationToken::new();
     files.load(paths, move |files| {
         let mut new = match <&[LoadedFile; 3]>::try_from(files) {
             Ok(files) => Credentials::from_files(files, &node)?,
@@ -330,10 +330,10 @@ pub(super) fn load(config: &Config, files: &mut Files) -> Loaded<Credentials> {
         };
         if accepted.iter().any(|ca| !new.roots.roots.contains(ca)) {
             tracing::info!(%node, "a peer CA or secret was removed; closing all peer connections");
-            std::mem::take(&mut withdrawn).cancel();
+            std::mem::take(&mut revoked).cancel();
         }
         accepted.clone_from(&new.roots.roots);
-        new.withdrawn = withdrawn.clone();
+        new.revoked = revoked.clone();
         Ok(new)
     })
 }

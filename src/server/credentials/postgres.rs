@@ -8,7 +8,7 @@ use ringpost_base::tls::RootCertificates;
 use rustls::ClientConfig;
 use tokio_postgres::config::SslMode;
 
-use super::files::{Files, Reloaded};
+use super::files::{Files, Reloadable};
 use super::pinning::PinningVerifier;
 
 /// Everything needed to connect to the database.
@@ -46,7 +46,7 @@ impl PostgresLogin {
     pub(super) fn load(
         settings: &PostgresConfig,
         files: &mut Files,
-    ) -> Result<Option<Arc<Reloaded<Self>>>, ConfigError> {
+    ) -> Result<Option<Arc<Reloadable<Self>>>, ConfigError> {
         let Some(url) = &settings.url_file else {
             return Ok(None);
         };

@@ -14,10 +14,10 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::files::{Files, Reloaded};
+use super::files::{Files, Reloadable};
 
 /// A listener's certificate and private key.
-pub(crate) struct ServerTls(Arc<Reloaded<ServerConfig>>);
+pub(crate) struct ServerTls(Arc<Reloadable<ServerConfig>>);
 
 impl ServerTls {
     /// Loads a certificate and its key, each paired with the name of its setting. `protocols` lists

@@ -8,14 +8,14 @@ use std::sync::{Arc, Mutex};
 use arc_swap::ArcSwap;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use ringpost_base::config::{ConfigError, UserTrust};
+use ringpost_base::config::{ConfigError, UserAuthConfig};
 use ringpost_base::util::lock::locked;
 use ringpost_messaging::auth::login::provider::{Schedule, WAIT_MAX};
 use ringpost_messaging::auth::login::{KeySet, Keyring, MissingKey, SignedClaims, TokenError};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Duration, Instant, timeout, timeout_at};
 
-use super::files::{Files, Reloaded};
+use super::files::{Files, Reloadable};
 use crate::session::KeySource;
 
 /// Maximum number of tokens waiting for a key fetch, at up to 16 KiB each. Additional tokens are
@@ -24,7 +24,7 @@ const WAITING_MAX: usize = 1024;
 
 /// All of a node's token verification keys.
 pub(crate) struct TokenKeys {
-    files: Arc<Reloaded<Keyring>>,
+    files: Arc<Reloadable<Keyring>>,
     /// One provider for each URL in `--jwt-keys`.
     pub providers: Vec<Arc<Provider>>,
     waiting: Semaphore,
@@ -62,7 +62,7 @@ pub(crate) trait KeyStore: Send + Sync {
 
 impl TokenKeys {
     /// Loads the key files. The providers start out with no keys.
-    pub(super) fn load(users: &UserTrust, files: &mut Files) -> Result<Self, ConfigError> {
+    pub(super) fn load(users: &UserAuthConfig, files: &mut Files) -> Result<Self, ConfigError> {
         const KEYS: &str = "jwt-keys";
         let keys = users.key_files().map(|path| (KEYS, path));
         let secrets = users
@@ -103,7 +103,7 @@ impl TokenKeys {
     async fn fetch_key(
         &self,
         attempt: &mut Attempt<'_>,
-        config: &UserTrust,
+        config: &UserAuthConfig,
         now: u64,
     ) -> Result<(), TokenError> {
         let (token, error) = (attempt.token, attempt.claims.as_ref().err());
@@ -156,7 +156,7 @@ impl KeySource for TokenKeys {
     async fn check_signature(
         &self,
         token: &str,
-        config: &UserTrust,
+        config: &UserAuthConfig,
         now: u64,
     ) -> Result<SignedClaims, TokenError> {
         let mut attempt = Attempt::new(token, self.keys());
@@ -310,7 +310,7 @@ mod tests {
     #[tokio::test]
     async fn a_check_waits_for_a_key_that_is_being_fetched() {
         const FETCH_TIME: Duration = Duration::from_millis(200);
-        let (keys, token, config) = (token_keys(), token_signed_with(2), UserTrust::default());
+        let (keys, token, config) = (token_keys(), token_signed_with(2), UserAuthConfig::default());
         let fetch = async {
             let provider = &keys.providers[0];
             provider.begin_fetch();
@@ -324,7 +324,7 @@ mod tests {
 
     #[tokio::test]
     async fn rejects_tokens_when_too_many_are_waiting() {
-        let (keys, config) = (token_keys(), UserTrust::default());
+        let (keys, config) = (token_keys(), UserAuthConfig::default());
         let (known, unknown) = (token_signed_with(1), token_signed_with(2));
         let check = |token| keys.check_signature(token, &config, 0);
         let immediate_error = |token| check(token).now_or_never().map(Result::err);

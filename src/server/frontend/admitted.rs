@@ -10,7 +10,7 @@ use hyper::header::USER_AGENT;
 use ringpost_base::util::lock::locked;
 use ringpost_base::util::networks::is_in;
 use ringpost_messaging::limits::admission::{Admission, AdmissionVerdict, Limit};
-use ringpost_protocol::inspect::{ClientInfo, cut};
+use ringpost_protocol::inspect::{ClientInfo, truncate};
 use ringpost_protocol::websocket::handshake::{HandshakeError, forwarded};
 
 use super::server::Server;
@@ -84,7 +84,7 @@ impl Admitted {
         let agent = headers
             .get(USER_AGENT)
             .map(|value| String::from_utf8_lossy(value.as_bytes()));
-        *locked(&self.user_agent) = agent.map(|agent| cut(&agent, USER_AGENT_BYTES_MAX));
+        *locked(&self.user_agent) = agent.map(|agent| truncate(&agent, USER_AGENT_BYTES_MAX));
         let proxies = &self.server.config.trusted_proxies;
         self.attribute_to(forwarded::client(proxies, self.remote, headers), false);
     }

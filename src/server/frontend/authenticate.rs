@@ -150,7 +150,7 @@ impl Admitted {
             router.counters().tokens_deferred.inc();
         }
         let claims = claims?;
-        let token = claims.of_connection(users, router.unix_ms());
+        let token = claims.validate_connection(users, router.unix_ms());
         // Report the failure to operators under the token's user. This happens only after the
         // signature check, since anyone could otherwise forge failures for any user.
         if let Err(error) = &token
@@ -189,7 +189,7 @@ impl Admitted {
         let token = ConnectionToken::from_claims(&response.claims, users, server.router.unix_ms());
         let principal = token.and_then(|token| self.principal_from_token(token));
         let principal = Principal {
-            is_of_backend: true,
+            is_from_backend: true,
             ..principal.map_err(AuthError::Claims)?
         };
         Ok(Authenticated {

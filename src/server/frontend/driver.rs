@@ -280,7 +280,7 @@ impl<T: Transport> ConnectionDriver<'_, T> {
     /// Processes pending input until it runs out or the session is throttled.
     async fn process_unread(&mut self) {
         self.session.begin_read();
-        while !self.session.has_to_wait() {
+        while !self.session.must_wait() {
             if self.io.protocol.has_own_request() {
                 Box::pin(self.take_own_request()).await;
             } else if let Some(event) = self.unread.pop_front() {
@@ -327,7 +327,7 @@ impl<T: Transport> ConnectionDriver<'_, T> {
             Ok(Event::Pong(_)) => {}
             Ok(Event::Close(reason)) => {
                 self.stop_reading();
-                session.outbox().answer_close(reason.map(|(code, _)| code));
+                session.outbox().echo_close(reason.map(|(code, _)| code));
             }
             Err(violation) => {
                 self.stop_reading();

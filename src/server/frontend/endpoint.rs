@@ -64,7 +64,7 @@ impl EndpointResponse {
     /// Accepts a WebSocket upgrade, enabling compression if both sides support it.
     pub fn upgrade(client: &Admitted, head: &Parts, upgrade: &Upgrade, next: AfterUpgrade) -> Self {
         let may_compress = client.server.config.compression == Compression::Auto;
-        let agreed = may_compress.then(|| handshake::agree_compression(&head.headers));
+        let agreed = may_compress.then(|| handshake::negotiate_compression(&head.headers));
         let (deflate, extensions) = agreed.flatten().unzip();
         let mut headers = vec![("upgrade", "websocket"), ("connection", "Upgrade")];
         if let Some(name) = upgrade.subprotocol {

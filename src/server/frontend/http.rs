@@ -56,7 +56,7 @@ pub(super) async fn serve<S: Stream>(client: Box<Admitted>, stream: S, deadline:
     };
     match next {
         AfterUpgrade::Close(frames) => {
-            let mut decoder = Decoder::of_client(deflate.is_some());
+            let mut decoder = Decoder::new(deflate.is_some());
             drop(already_read);
             socket::close_websocket(&mut stream, &frames, &mut decoder, &REJECTED_FRAMES).await;
         }

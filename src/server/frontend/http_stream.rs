@@ -129,7 +129,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::router::tests::doubtful;
+    use crate::router::tests::with_silent_peer;
     use crate::session::{CommandRelay, RelayError};
 
     const LIMITS: FrameLimits = FrameLimits {
@@ -151,7 +151,7 @@ mod tests {
 
     #[tokio::test]
     async fn delivers_accepted_commands_before_eof() {
-        let ((router, _), relay) = (doubtful(), Arc::new(CommandRelay::new(1 << 20)));
+        let ((router, _), relay) = (with_silent_peer(), Arc::new(CommandRelay::new(1 << 20)));
         let commands = relay.register();
         let name = commands.name();
         let pass = |command: &'static str| relay.pass(&router, router.me(), &name, command.into());

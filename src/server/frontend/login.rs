@@ -51,7 +51,7 @@ pub(super) async fn serve<S: Stream>(
     deflate: Option<Deflate>,
 ) {
     let mut received = Vec::from(received);
-    let mut decoder = Decoder::of_client(deflate.is_some());
+    let mut decoder = Decoder::new(deflate.is_some());
     let handshake_timeout = client.server.config.limits.handshake_timeout;
     let limits = login.first_limits(&client.server.frames);
     let first = first_message(&client, &limits, &mut stream, &mut decoder, &mut received);
@@ -70,7 +70,7 @@ pub(super) async fn serve<S: Stream>(
         Ok((session, first)) => {
             // Decode the bytes again for the session. Keeping the events from the first pass would
             // let an unauthenticated client make the node buffer thousands of them.
-            decoder = Decoder::of_client(deflate.is_some());
+            decoder = Decoder::new(deflate.is_some());
             let mut events =
                 decoder.decode_with_first(&limits, &client.server.frames, &mut received);
             // Hand the session the decompressed first message. If the session decompressed it, the

@@ -148,21 +148,21 @@ async fn destination(
     let (topology, redirects) = (router.topology(), &router.sessions.redirects);
     let owner = topology.destination(principal.user.as_str());
     // If the client already used the owner's URL, then a load balancer routed it here, and a
-    // redirect to that URL could reach any node. `may_lead_to` detects members that share a URL,
+    // redirect to that URL could reach any node. `can_redirect_to` detects members that share a URL,
     // but not while the URL is being changed.
     let owner_and_host = owner.zip(handshake::host(&head.headers));
     // An anonymous client has no inbox, so any node can serve it equally well.
     let may_move = mode != RedirectMode::Never
         && !principal.user.is_anonymous()
-        && !owner_and_host.is_some_and(|(owner, host)| address::is_reached_by(&owner.url, host));
+        && !owner_and_host.is_some_and(|(owner, host)| address::matches_host_header(&owner.url, host));
     let raw_query = head.uri.query().unwrap_or_default();
     if may_redirect
         && may_move
         && let Some(owner) = owner
-        && redirects.may_lead_to(&topology.view, &owner.id)
+        && redirects.can_redirect_to(&topology.view, &owner.id)
         && topology.is_reachable(&owner.id)
         && let Some(url) =
-            redirects.onward_url(&topology, &principal, owner, &Query::onward(raw_query), 0)
+            redirects.redirect_url(&topology, &principal, owner, &Query::onward(raw_query), 0)
     {
         router.counters().redirects.inc();
         let node = owner.id.clone();
@@ -177,7 +177,7 @@ async fn destination(
         .map_err(|reason| HandshakeError::new(503, reason))?;
     let config = SessionConfig {
         principal,
-        onward: Query::onward_later(raw_query).into_boxed_str(),
+        onward: Query::onward_without_position(raw_query).into_boxed_str(),
         resume: query.resume,
         is_raw: client.server.is_raw(),
         sees_clients: false,
@@ -205,7 +205,7 @@ async fn authenticate(
     // With no keys configured, no token can be valid, so an `Authorization` header may be intended
     // for the backend's login callback.
     let users = &client.server.config.users;
-    let is_for_backend = !users.is_on()
+    let is_for_backend = !users.is_enabled()
         && headers.contains_key(AUTHORIZATION)
         && users
             .login_header_names()
@@ -249,12 +249,12 @@ pub(super) async fn locate(client: &Admitted, head: &Parts) -> HttpResult {
     };
     // A URL has to carry a ticket. If none is returned, the client stays on whichever node it
     // connects to.
-    let has_url = principal.fits_into_ticket()
+    let has_url = principal.fits_in_ticket()
         && !user.is_anonymous()
         && (config.redirect == Redirect::Auto || config.advertise_url.is_some());
-    let target = redirects.entrance_to(owner, view).filter(|_| has_url);
+    let target = redirects.entry_node_for(owner, view).filter(|_| has_url);
     let url = target.map(|member| {
-        let url = redirects.onward_url(&topology, &principal, member, &Query::onward(raw_query), 0);
+        let url = redirects.redirect_url(&topology, &principal, member, &Query::onward(raw_query), 0);
         url.ok_or_else(|| HandshakeError::new(503, NO_TICKET))
     });
     let digest = view.ring.digest.to_string();

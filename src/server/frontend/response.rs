@@ -24,7 +24,7 @@ pub(super) fn rejected(rejection: HandshakeError) -> Response<Body> {
     // Close the connection, since nothing more is read after a failed handshake.
     let close = [TEXT, ("connection", "close")];
     let status = rejection.status;
-    let headers = [&close, handshake::headers_of(status)].concat();
+    let headers = [&close, handshake::error_headers(status)].concat();
     let final_code = rejection.final_close_code();
     let mut response = response(status, &headers, rejection.message + "\n");
     if let Some(code) = final_code {

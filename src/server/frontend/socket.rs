@@ -51,7 +51,7 @@ impl<S> WebSocket<S> {
         Self {
             stream,
             already_read: AlreadyRead::Bytes(already_read),
-            decoder: Decoder::of_client(deflate.is_some()),
+            decoder: Decoder::new(deflate.is_some()),
         }
     }
 
@@ -181,7 +181,7 @@ mod tests {
             message_bytes_max: 1024,
             fragments_max: 1,
         };
-        let (mut decoder, start) = (Decoder::of_client(false), Instant::now());
+        let (mut decoder, start) = (Decoder::new(false), Instant::now());
         let mut closing = pin!(close_websocket(&mut socket, b"last", &mut decoder, &limits));
         assert!(poll!(&mut closing).is_pending());
         let mut last = [0; 4];

@@ -13,7 +13,7 @@ use ringpost_protocol::websocket::frame::{self, Compressor, Deflate};
 use tokio::io::AsyncWrite;
 use tokio::time::Instant;
 
-use crate::router::{OutboxState, PACED_BYTES, Router, Session, Taken};
+use crate::router::{OutboxState, PACED_BYTES, Router, Session, OutboxBatch};
 use crate::session::BACKPRESSURE_BYTES;
 
 /// Maximum number of buffers per vectored write.
@@ -169,7 +169,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Encodes a batch into `buffers`. Returns whether any of it was compressed.
-    fn encode(&mut self, taken: Taken, protocol: &mut dyn ClientProtocol) -> bool {
+    fn encode(&mut self, taken: OutboxBatch, protocol: &mut dyn ClientProtocol) -> bool {
         self.counted += taken.bytes;
         self.is_ending = taken.is_last;
         let batch = taken.into_outgoing();
@@ -178,7 +178,7 @@ impl<'a> Writer<'a> {
         let observer = &self.router.observer;
         for outgoing in batch {
             if observer.is_tailed() {
-                observer.show_written(&self.session.observed(), &outgoing);
+                observer.report_written(&self.session.observed(), &outgoing);
             }
             let first = self.buffers.len();
             if let Err(abort) = protocol.encode(&outgoing, &mut self.buffers) {
@@ -194,12 +194,12 @@ impl<'a> Writer<'a> {
     /// Compresses the large frames in `buffers[first..]`. Returns whether there were any.
     fn compress(&mut self, first: usize, deflate: Deflate) -> bool {
         let mut buffers = self.buffers.range(first..);
-        if !buffers.any(|frames| frame::each(frames).any(|frame| deflate.allows(frame))) {
+        if !buffers.any(|frames| frame::split(frames).any(|frame| deflate.allows(frame))) {
             return false;
         }
         for frames in self.buffers.split_off(first) {
             let is_shared = !frames.is_unique();
-            for frame in frame::each(&frames).map(|frame| frames.slice_ref(frame)) {
+            for frame in frame::split(&frames).map(|frame| frames.slice_ref(frame)) {
                 let compress = || self.compressor.compress(&frame, is_shared);
                 let compressed = deflate.allows(&frame).then(compress).flatten();
                 self.buffers.push_back(compressed.unwrap_or(frame));
@@ -275,10 +275,10 @@ mod tests {
         Abort, Decoded, Outgoing, RawMessage, Recipient, Reply, RequestLimits, Shared,
         TransientMessages,
     };
-    use ringpost_protocol::websocket::handshake::agree_compression;
+    use ringpost_protocol::websocket::handshake::negotiate_compression;
 
     use super::*;
-    use crate::router::tests::{CPU_PER_READING, doubtful, session};
+    use crate::router::tests::{CPU_PER_READING, with_silent_peer, session};
 
     /// A protocol that can withhold its encoded output.
     #[derive(Default)]
@@ -307,7 +307,7 @@ mod tests {
 
     /// Runs `test` with a writer for an open session whose outbox is empty.
     fn with_writer(deflate: Option<Deflate>, test: impl FnOnce(&mut Writer<'_>)) {
-        let ((router, _), compressor) = (doubtful(), Compressor::default());
+        let ((router, _), compressor) = (with_silent_peer(), Compressor::default());
         let session = session(&router, &UserId::new("alice").unwrap());
         session.outbox().open(None);
         let mut writer = Writer::new(&router, &compressor, &session, deflate);
@@ -368,7 +368,7 @@ mod tests {
             "sec-websocket-extensions".parse().unwrap(),
             "permessage-deflate".parse().unwrap(),
         )];
-        let (deflate, _) = agree_compression(&HeaderMap::from_iter(offer)).unwrap();
+        let (deflate, _) = negotiate_compression(&HeaderMap::from_iter(offer)).unwrap();
         for deflate in [None, Some(deflate)] {
             with_writer(deflate, |writer| {
                 let (session, mut rest) = (writer.session, Vec::new());

@@ -300,7 +300,7 @@ impl Handle {
             },
         };
         send.prepare().map_err(bad_request)?;
-        Ok(self.service.send_for_program(from, &send))
+        Ok(self.service.send_for_application(from, &send))
     }
 
     /// Returns the user's sessions on all nodes, as tracked by the user's owner.

@@ -154,7 +154,7 @@ impl Session {
     /// is reading too slowly.
     pub fn send(&self, from: &UserId, body: impl Into<Body>) -> bool {
         let (router, body) = (&self.handle().router, body.into());
-        router.say(&self.0.0.session, from, &new_message_id(), body.as_str())
+        router.send_to_session(&self.0.0.session, from, &new_message_id(), body.as_str())
     }
 
     /// Joins a room on the client's behalf, without sending the client a receipt.

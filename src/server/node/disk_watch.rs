@@ -82,7 +82,7 @@ impl DiskWatch {
         let Some(mut state) = router.disk_state() else {
             return;
         };
-        if state == DiskState::Working && router.topology().standing.obstacles.has_failed_log {
+        if state == DiskState::Working && router.topology().map_state.blockers.has_failed_log {
             state = DiskState::Failed;
         }
         let (now, before) = (router.clock().since_start(), probation.announced);

@@ -77,7 +77,7 @@ async fn panic_under_a_shard_lock_stops_only_that_node() {
     // Catch the panic, as the node does when it calls a handler.
     let router = &second.handle.router;
     let id = router.partitions().next().unwrap();
-    let panics = AssertUnwindSafe(|| router.look_at(id, |_| panic!("on purpose")));
+    let panics = AssertUnwindSafe(|| router.inspect_partition(id, |_| panic!("on purpose")));
     assert!(std::panic::catch_unwind(panics).is_err());
     assert_eq!(wait_for_failure(&second).await.1, POISONED);
     let is_down = || state_seen_by(&first, &second) == Some(MemberState::Down);

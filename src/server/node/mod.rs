@@ -30,7 +30,7 @@ use ringpost_base::config::{Config, ConfigError};
 use ringpost_base::error::RunError;
 use ringpost_base::id::{Generation, NodeId};
 use ringpost_chat::Consumer;
-use ringpost_cluster::map::{Record, Standing};
+use ringpost_cluster::map::{Record, MapState};
 use ringpost_cluster::membership::{Identity, Input, Membership};
 use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, View};
 use ringpost_cluster::ring::{Partitions, Seed};
@@ -51,10 +51,10 @@ use crate::admin::{Admin, CallSlots, MapWriter};
 use crate::backend::keys::KeyFetcher;
 use crate::backend::leases;
 use crate::consensus::{self, Directory, MapHandle};
-use crate::credentials::{self, ApiKeys, Reloaded, ServerTls, Trust};
+use crate::credentials::{self, ApiKeys, Reloadable, ServerTls, Trust};
 use crate::handler::{Handle, Handler, NodeHandler, RawHandler};
 use crate::peer::{self, Command, GossipDriver, PeerGate};
-use crate::router::{ProgramControls, Router, TICK};
+use crate::router::{ProcessControls, Router, TICK};
 use crate::runtime::clock::{Clock as _, SystemClock};
 use crate::runtime::supervisor::Supervisor;
 use crate::runtime::tasks::{Tasks, wait_until};
@@ -227,7 +227,7 @@ impl Node {
         let ready = Ready::new(&config, clients.address, peers.address, admin_socket.address);
 
         let me = local_member(&config, &ready, generation);
-        let (seed, partitions) = (Seed::of_cluster(&config.cluster), Partitions::DEFAULT);
+        let (seed, partitions) = (Seed::for_cluster(&config.cluster), Partitions::configured(&config));
         let initial_view = View::new(config.id.clone(), seed, partitions, vec![me.clone()]);
         let (parts, journal_writer) = Parts::new(&config, &trust, Arc::new(initial_view))?;
         let clients = clients.listen(&sessions)?;
@@ -303,9 +303,9 @@ impl Node {
         let probed = Arc::clone(&router);
         tasks.spawn_essential(
             "probe",
-            async move { probed.load_shedder.keep_probing().await },
+            async move { probed.load_shedder.run_probe().await },
         );
-        tasks.spawn_essential("fan-out", async move { router.keep_fanning_out().await });
+        tasks.spawn_essential("fan-out", async move { router.run_fan_out().await });
         tasks.spawn_essential("client listener", Arc::new(server).run(clients));
         tracing::info!(node = %node.ready.id, url = node.ready.url, peer = node.ready.peer,
             admin = node.ready.admin, "started");
@@ -316,7 +316,7 @@ impl Node {
     fn serve_admin(
         &self,
         listener: TcpListener,
-        api_keys: Option<Arc<Reloaded<ApiKeys>>>,
+        api_keys: Option<Arc<Reloadable<ApiKeys>>>,
         tls: Option<ServerTls>,
     ) {
         let parts = &self.parts;
@@ -371,8 +371,8 @@ impl Node {
             leases::enforce(Arc::clone(&self.parts.permissions), backend, tasks.clone());
         tasks.spawn_essential("leases", enforcing);
         let orders = Arc::clone(&self.parts.orders);
-        tasks.spawn_essential("session commands", async move { orders.keep_ordering().await });
-        let logging = log_two_voters(self.ready.id.clone(), self.map.standings());
+        tasks.spawn_essential("session commands", async move { orders.run_anonymous_commands().await });
+        let logging = log_two_voters(self.ready.id.clone(), self.map.map_states());
         tasks.spawn_essential("two voters", logging);
         if let Some(webhooks) = &self.parts.webhooks {
             for queue in 0..QUEUES {
@@ -403,7 +403,7 @@ impl Node {
 
     /// Spawns the PostgreSQL archive and outbox tasks, if enabled, on the current runtime.
     #[cfg(feature = "postgres")]
-    fn spawn_postgres(&self, login: Option<Arc<Reloaded<credentials::PostgresLogin>>>) {
+    fn spawn_postgres(&self, login: Option<Arc<Reloadable<credentials::PostgresLogin>>>) {
         use crate::backend::postgres::{Archive, Database, OutboxRelay};
         use crate::storage::archive::ArchiveFile;
         use ringpost_base::util::lock::locked;
@@ -476,10 +476,10 @@ impl Node {
     fn drive_router(&self, gate: Arc<PeerGate>, mut views: watch::Receiver<Arc<View>>) {
         let router = Arc::clone(&self.parts.router);
         let (network, tasks) = (self.network.handle.clone(), self.tasks.clone());
-        let mut standings = self.map.standings();
+        let mut map_states = self.map.map_states();
         // The map thread is already running, so apply its current state even if it never changes
         // again.
-        standings.mark_changed();
+        map_states.mark_changed();
         let mut disk_watch = disk_watch::DiskWatch::new(self.commands.clone());
         // One task handles ticks, map updates and views, so that they never run concurrently.
         self.tasks.spawn_essential("ticks", async move {
@@ -491,9 +491,9 @@ impl Node {
                         disk_watch.tick(&router);
                         router.tick();
                     }
-                    Ok(()) = standings.changed() => {
-                        let standing = standings.borrow_and_update().clone();
-                        router.apply_standing(standing);
+                    Ok(()) = map_states.changed() => {
+                        let map_state = map_states.borrow_and_update().clone();
+                        router.apply_map_state(map_state);
                     }
                     Ok(()) = views.changed() => {
                         let view = Arc::clone(&views.borrow_and_update());
@@ -528,7 +528,7 @@ impl Node {
             while readiness.has_wrong_clock() {
                 tokio::time::sleep(TICK).await;
             }
-            if !router.cluster.has_joined() && readiness.is_alone_in_spite_of_seeds() {
+            if !router.cluster.has_joined() && readiness.is_alone_despite_seeds() {
                 tracing::warn!(node = %router.me(),
                     "no seed has responded: serving clients alone while retrying");
             }
@@ -544,7 +544,7 @@ impl Node {
     /// Registers the controls that let operators inspect the process's settings and change its
     /// logging. Only the first call has an effect.
     #[doc(hidden)]
-    pub fn offer_controls(&self, controls: impl ProgramControls + 'static) {
+    pub fn offer_controls(&self, controls: impl ProcessControls + 'static) {
         self.parts
             .router
             .inspections
@@ -554,8 +554,8 @@ impl Node {
 
     /// Returns this node's current view of the partition map.
     #[doc(hidden)]
-    pub fn standing(&self) -> Standing {
-        self.map.standings().borrow().clone()
+    pub fn map_state(&self) -> MapState {
+        self.map.map_states().borrow().clone()
     }
 
     /// Submits a record to the partition map on a best-effort basis.
@@ -565,7 +565,7 @@ impl Node {
     }
 
     /// Removes members that an operator has declared permanently lost from the partition map. This
-    /// works even without a quorum. Retry until [`Node::standing`] reflects the removal.
+    /// works even without a quorum. Retry until [`Node::map_state`] reflects the removal.
     #[doc(hidden)]
     pub fn force_removal(&self, nodes: impl IntoIterator<Item = NodeId>) {
         self.map.force_removal(nodes.into_iter().collect());
@@ -575,7 +575,7 @@ impl Node {
     /// `index` is the current value of `awaits_leases`.
     ///
     /// Only an application that runs every node itself can know this. Retry until
-    /// [`Node::standing`] reflects the change.
+    /// [`Node::map_state`] reflects the change.
     #[doc(hidden)]
     pub fn declare_leases_over(&self, index: u64) {
         self.map.submit(Record::LeasesOver { index });
@@ -725,7 +725,7 @@ impl Node {
         router.abandon();
         send_input(Input::Leave).await;
         // Give the final packets time to go out on the open connections.
-        tokio::time::sleep(peer::FINAL_PACKETS_TIME.min(step_timeout)).await;
+        tokio::time::sleep(peer::FINAL_PACKETS_DELAY.min(step_timeout)).await;
         self.tasks.stop.cancel();
         // Abort any remaining sessions.
         self.network.end.cancel();
@@ -756,16 +756,16 @@ impl MapWriter for MapHandle {
 
 /// Logs a reminder that two voters cannot tolerate a failure, each time the cluster settles at that
 /// size. Never returns.
-async fn log_two_voters(node: NodeId, mut standings: watch::Receiver<Standing>) {
-    let has_two = |standing: &Standing| standing.voters.len() == 2;
-    while standings.wait_for(has_two).await.is_ok() {
+async fn log_two_voters(node: NodeId, mut map_states: watch::Receiver<MapState>) {
+    let has_two = |map_state: &MapState| map_state.voters.len() == 2;
+    while map_states.wait_for(has_two).await.is_ok() {
         tokio::time::sleep(TWO_VOTERS_GRACE).await;
-        if has_two(&standings.borrow()) {
+        if has_two(&map_states.borrow()) {
             tracing::info!(%node,
                 "a cluster of two needs both nodes to accept writes; run three to \
                  tolerate a failure");
         }
-        drop(standings.wait_for(|standing| !has_two(standing)).await);
+        drop(map_states.wait_for(|map_state| !has_two(map_state)).await);
     }
     std::future::pending::<()>().await;
 }
@@ -787,8 +787,8 @@ fn start_map(
         seeds: gossip.seed_addresses(),
         directory: journal.map(|journal| Directory {
             coverage: journal.coverage,
-            may_be_old: journal.may_be_old,
-            had_copies: journal.had_copies,
+            may_be_stale: journal.may_be_stale,
+            had_replicas: journal.had_replicas,
         }),
     };
     let _guard = thread.handle.enter();
@@ -822,6 +822,7 @@ fn membership(config: &Config, me: Member) -> Membership<GossipCodec> {
     let identity = Identity::new(me);
     let (cluster, seeds, random) = (&config.cluster, config.seeds.clone(), rand::random());
     Membership::new(identity, cluster, seeds, config.gossip, GossipCodec, random)
+        .with_partitions(Partitions::configured(config))
         .with_networks(config.peer_networks())
 }
 

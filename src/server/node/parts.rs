@@ -24,7 +24,7 @@ use crate::router::{ArchiveRequest, Hooks, Router, RouterConfig};
 use crate::runtime::clock::SystemClock;
 use crate::runtime::tasks::Tasks;
 use crate::service::{BackendService, Readiness};
-use crate::session::{CommandRelay, Orders, Permissions, SessionContext};
+use crate::session::{CommandRelay, SessionCommands, Permissions, SessionContext};
 use crate::storage::{self, JournalWriter};
 
 /// The components shared by a node's listeners and tasks. Each listener or task is given only the
@@ -47,7 +47,7 @@ pub(super) struct Parts {
 
     // Components that call the router.
     pub permissions: Arc<Permissions>,
-    pub orders: Arc<Orders>,
+    pub orders: Arc<SessionCommands>,
     pub service: Arc<BackendService>,
     pub readiness: Arc<Readiness>,
 }
@@ -99,7 +99,7 @@ impl Parts {
         let access_cache = access_backend.clone().map(|backend| backend as _);
         let queue_bytes_max = router.config.node.limits.peer_queue_bytes_max;
         Self {
-            orders: Orders::start(&router, Arc::clone(&permissions), access_cache),
+            orders: SessionCommands::start(&router, Arc::clone(&permissions), access_cache),
             permissions,
             service: Arc::new(BackendService::new(Arc::clone(&router))),
             readiness: Arc::new(Readiness::new(Arc::clone(&router))),
@@ -145,7 +145,7 @@ impl Parts {
             readiness: Arc::clone(&self.readiness),
             handler,
             handle: self.handle(tasks),
-            frames: FrameLimits::for_messages_of(limits.message_bytes_max),
+            frames: FrameLimits::for_message_size(limits.message_bytes_max),
             tokens,
             anonymous_ids: AnonymousIds::default(),
             sessions,

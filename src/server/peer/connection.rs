@@ -30,7 +30,7 @@ use tower_service::Service;
 
 use super::PeerGate;
 use super::silence::WatchedSocket;
-use crate::credentials::Admitted;
+use crate::credentials::AuthenticatedPeer;
 
 /// Timeout for opening a connection, including the TLS handshake. Without it, an attempt could
 /// outlive the request that started it.
@@ -53,7 +53,7 @@ pub(super) struct PeerStream {
     /// The HTTP/2 preface, which the listener has already consumed. Reads return these bytes first.
     pub head: &'static [u8],
     /// Completes when the peer's certificate is no longer trusted.
-    withdrawn: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
+    revoked: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
     /// Receives the runtime to move the socket to. See [`Self::movable`].
     destination: Option<oneshot::Receiver<Handle>>,
 }
@@ -63,7 +63,7 @@ pub(super) struct PeerStream {
 pub(super) struct PeerInfo {
     pub remote: SocketAddr,
     /// The peer's verified identity, or `None` if TLS between nodes is disabled.
-    pub admitted: Option<Arc<Admitted>>,
+    pub admitted: Option<Arc<AuthenticatedPeer>>,
 }
 
 impl PeerStream {
@@ -71,14 +71,14 @@ impl PeerStream {
     /// the peer goes silent.
     pub fn new(io: Socket, gate: Arc<PeerGate>, info: PeerInfo) -> Self {
         let admitted = info.admitted.as_ref();
-        let withdrawn =
-            admitted.map(|admitted| Box::pin(admitted.withdrawn.clone().cancelled_owned()));
+        let revoked =
+            admitted.map(|admitted| Box::pin(admitted.revoked.clone().cancelled_owned()));
         Self {
             io: WatchedSocket::new(io),
             gate,
             info,
             head: &[],
-            withdrawn,
+            revoked,
             destination: None,
         }
     }
@@ -97,8 +97,8 @@ impl PeerStream {
     /// Returns the socket, first moving it to another runtime if that was requested. Fails if the
     /// peer's certificate is no longer trusted.
     fn socket(&mut self, cx: &mut Context<'_>) -> io::Result<&mut WatchedSocket<Socket>> {
-        if let Some(withdrawn) = &mut self.withdrawn
-            && withdrawn.as_mut().poll(cx).is_ready()
+        if let Some(revoked) = &mut self.revoked
+            && revoked.as_mut().poll(cx).is_ready()
         {
             return Err(ErrorKind::ConnectionAborted.into());
         }
@@ -176,7 +176,7 @@ pub(super) struct Connector {
     /// node.
     expected_node: Option<NodeId>,
     /// The verified identity from the most recent TLS handshake.
-    last_peer: Arc<Mutex<Option<Arc<Admitted>>>>,
+    last_peer: Arc<Mutex<Option<Arc<AuthenticatedPeer>>>>,
     source: TransportSource,
 }
 

@@ -21,7 +21,7 @@ use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::membership::seeds::Failure;
 use ringpost_cluster::membership::{
-    Exchange, Identity, Input, Membership, Output, Target, clocks_differ,
+    Exchange, Identity, Input, Membership, Output, Target, clock_skew_error,
 };
 use ringpost_cluster::ring::uneven::UnevenZones;
 use ringpost_cluster::ring::view::{MemberState, View};
@@ -43,7 +43,7 @@ use crate::service::Readiness;
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node waits for its final packets to be sent before it exits.
-pub(crate) const FINAL_PACKETS_TIME: Duration = Duration::from_millis(100);
+pub(crate) const FINAL_PACKETS_DELAY: Duration = Duration::from_millis(100);
 /// The status code for an exchange that is rejected because of clock skew.
 pub(super) const CLOCKS_DIFFER: Code = Code::OutOfRange;
 /// Maximum number of packets queued for one peer. Further packets are dropped, which the failure
@@ -158,7 +158,7 @@ impl GossipDriver {
         self.membership.set_wall_clock(SystemClock.unix_ms());
         match command {
             Command::Input(input) => {
-                if let Input::ExchangeAnswered(response) = &input {
+                if let Input::ExchangeResponse(response) = &input {
                     self.log_duplicate_id(response.from.id());
                 }
                 self.membership.handle(now, input);
@@ -191,14 +191,14 @@ impl GossipDriver {
         // its clock was adjusted.
         if caller_ms > 0
             && !is_member
-            && let Some(reason) = clocks_differ(&caller.id, caller_ms, me, own_ms)
+            && let Some(reason) = clock_skew_error(&caller.id, caller_ms, me, own_ms)
         {
             self.pool.gate.reject(&caller.peer, &reason);
             return Err(Status::new(CLOCKS_DIFFER, reason));
         }
         Ok(MemberList {
             caller: Some(self.pool.gate.caller()),
-            ..self.membership.exchange_asked(now, request).into()
+            ..self.membership.handle_exchange(now, request).into()
         })
     }
 
@@ -236,7 +236,7 @@ impl GossipDriver {
                     tokio::spawn(async move {
                         // Delay the exit so that the other process still receives our response and
                         // knows that this node existed.
-                        tokio::time::sleep(FINAL_PACKETS_TIME).await;
+                        tokio::time::sleep(FINAL_PACKETS_DELAY).await;
                         ended.send_replace(Some(replaced));
                     });
                 }
@@ -257,7 +257,7 @@ impl GossipDriver {
                 let response = pool.exchange(&address, request.clone(), is_seed).await?;
                 let response = decode(&pool.gate, response)?;
                 let node = response.from.id().id.clone();
-                let command = Command::Input(Input::ExchangeAnswered(response));
+                let command = Command::Input(Input::ExchangeResponse(response));
                 // Fails only if the node has stopped.
                 let _ = commands.send(command).await;
                 Ok(node)
@@ -329,11 +329,11 @@ fn log_changes(before: &View, now: &View) {
 /// Logs each member, including this node, that has become unstable or stable again, and whether it
 /// hands off its partitions.
 fn log_unstable(before: &View, now: &View) {
-    for member in now.members.iter().filter(|member| member.takes_copies()) {
+    for member in now.members.iter().filter(|member| member.accepts_replicas()) {
         let (node, id) = (&now.me, &member.id);
         let state = |view: &View| {
             let member = view.member(id)?;
-            Some((member.unstable?.name(), view.stands_aside(member)))
+            Some((member.unstable?.name(), view.is_excluded(member)))
         };
         let previous = before.member(id);
         let is_same_process = previous.is_some_and(|previous| previous.generation == member.generation);
@@ -470,7 +470,7 @@ impl GossipPool {
         let failure = failures().min_by_key(|status| !super::is_rejection(status));
         let failure = failure.filter(|_| !has_responded).map(|status| Failure {
             reason: super::failure_reason(status, self.gate.tls.is_none()),
-            clocks: failures()
+            clock_mismatches: failures()
                 .filter(|status| status.code() == CLOCKS_DIFFER)
                 .count(),
         });

@@ -41,7 +41,7 @@ use tonic::Status;
 use tonic::transport::Endpoint;
 
 use self::connection::PeerInfo;
-pub(crate) use self::gossip::{Command, FINAL_PACKETS_TIME, GossipDriver};
+pub(crate) use self::gossip::{Command, FINAL_PACKETS_DELAY, GossipDriver};
 use self::links::NewestCalls;
 pub(crate) use self::links::spawn_links;
 pub(crate) use self::listener::serve;
@@ -206,7 +206,7 @@ impl PeerGate {
             relation: match (is_seed, is_member) {
                 (true, _) => Relation::Seed,
                 (false, true) => Relation::Member,
-                (false, false) => Relation::Stranger,
+                (false, false) => Relation::Unknown,
             },
             identity: identity.as_ref(),
         };

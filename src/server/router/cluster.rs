@@ -12,12 +12,12 @@ use ringpost_base::id::NodeId;
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::map::identity::PeerFilter;
-use ringpost_cluster::map::{EntryChange, EntryChanges, Record, Standing};
+use ringpost_cluster::map::{EntryChange, EntryChanges, Record, MapState};
 use ringpost_cluster::ring::Digest;
 use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_messaging::feed::LostNodes;
 use ringpost_messaging::subsystem::{Links as _, PeerRequest};
-use ringpost_protocol::api::sessions::{SessionAction, SessionOrder};
+use ringpost_protocol::api::sessions::{SessionAction, SessionCommand};
 use ringpost_protocol::link::missed::ReplayBuffer;
 use ringpost_protocol::link::{HOPS_MAX, Link, PeerId, Request, Routing};
 use ringpost_replication::{OwnerTable, Owners, Registered, Shortfall};
@@ -91,7 +91,7 @@ impl Cluster {
                 peer_window: limits.peer_window,
                 peer_queue_bytes_max: limits.peer_queue_bytes_max,
             },
-            topology: ArcSwap::from_pointee(Topology::without_links(view, Standing::default(), &owners)),
+            topology: ArcSwap::from_pointee(Topology::without_links(view, MapState::default(), &owners)),
             changes_in_progress: AtomicUsize::new(0),
             majority: Majority::new(clock.since_start()),
             takeover: Takeover::default(),
@@ -136,22 +136,22 @@ impl Cluster {
         };
         Arc::new(Topology {
             links: view.members.iter().map(link_to).collect(),
-            ..Topology::without_links(view, old.standing.clone(), &old.owners)
+            ..Topology::without_links(view, old.map_state.clone(), &old.owners)
                 .routed_by(old.placement.newer_owners.clone())
         })
     }
 
     /// Records the lease in `standing` and builds the resulting topology. Returns `None` if only
     /// the lease changed.
-    pub(super) fn with_standing(&self, standing: Standing) -> Option<Arc<Topology>> {
-        self.majority.set_lease(standing.lease_until);
+    pub(super) fn with_map_state(&self, map_state: MapState) -> Option<Arc<Topology>> {
+        self.majority.set_lease(map_state.lease_until);
         let old = self.topology();
         let is_same =
-            Arc::ptr_eq(&old.standing.map, &standing.map) && old.standing.has_same_role(&standing);
+            Arc::ptr_eq(&old.map_state.map, &map_state.map) && old.map_state.has_same_role(&map_state);
         (!is_same).then(|| {
             Arc::new(Topology {
                 links: old.links.clone(),
-                ..Topology::without_links(Arc::clone(&old.view), standing, &old.owners)
+                ..Topology::without_links(Arc::clone(&old.view), map_state, &old.owners)
                     .routed_by(old.placement.newer_owners.clone())
             })
         })
@@ -161,7 +161,7 @@ impl Cluster {
     /// is `None`.
     pub(super) fn with_owners(&self, table: Option<Arc<OwnerTable>>) -> Arc<Topology> {
         let old = self.topology();
-        let new = Topology::without_links(Arc::clone(&old.view), old.standing.clone(), &old.owners);
+        let new = Topology::without_links(Arc::clone(&old.view), old.map_state.clone(), &old.owners);
         Arc::new(Topology {
             links: old.links.clone(),
             ..new.routed_by(table)
@@ -245,14 +245,14 @@ impl Cluster {
     }
 
     /// Records that `peer` sent requests.
-    pub(super) fn heard_from(&self, peer: &NodeId) {
+    pub(super) fn note_requests_from(&self, peer: &NodeId) {
         if self.topology().link(peer).is_none() {
             self.saw_down_node.store(true, Ordering::Relaxed);
         }
     }
 
     /// Returns whether a node that is considered down has sent requests since the last call.
-    pub(super) fn take_heard_down_node(&self) -> bool {
+    pub(super) fn take_saw_down_node(&self) -> bool {
         self.saw_down_node.swap(false, Ordering::Relaxed)
     }
 
@@ -318,7 +318,7 @@ impl Cluster {
         to: &NodeId,
         request: Request,
     ) -> Option<Request> {
-        let Some(link) = topology.link(to).filter(|_| topology.has_room(to)) else {
+        let Some(link) = topology.link(to).filter(|_| topology.has_capacity(to)) else {
             return Some(request);
         };
         // This only fails if other threads fill half the queue in the meantime, and the link counts
@@ -329,7 +329,7 @@ impl Cluster {
     }
 
     /// Sends a request that needs no reply to every connected peer.
-    pub(super) fn tell_all(&self, request: &Request) {
+    pub(super) fn notify_all_peers(&self, request: &Request) {
         for link in self.topology().links() {
             self.notify_peer(link, request.clone());
         }
@@ -399,7 +399,7 @@ impl Cluster {
             .members
             .iter()
             .filter(|member| member.id != self.me);
-        others.filter(|member| member.takes_copies()).count() >= self.min_copies()
+        others.filter(|member| member.accepts_replicas()).count() >= self.min_copies()
     }
 
     // ---- Quorum and the partition map -----------------------------------------------------------
@@ -412,7 +412,7 @@ impl Cluster {
 
     /// Like [`Self::has_majority`], for callers that already have the topology and the time.
     pub(super) fn has_majority_in(&self, topology: &Topology, now: Duration) -> bool {
-        topology.standing.incarnation.is_some()
+        topology.map_state.incarnation.is_some()
             && topology.placement.sees_majority
             && self.majority.has_lease(now)
     }
@@ -425,7 +425,7 @@ impl Cluster {
     /// Returns whether this node once had a quorum and is now cut off. A draining node does not
     /// count, because it resigns as a voter deliberately.
     pub(super) fn has_lost_majority(&self) -> bool {
-        self.is_cut_off() && self.majority.has_had_one() && !self.is_draining()
+        self.is_cut_off() && self.majority.ever_had_majority() && !self.is_draining()
     }
 
     /// Returns whether this node has been cut off long enough that its clients should try other
@@ -440,7 +440,7 @@ impl Cluster {
         let has_changed = self
             .majority
             .observe(self.clock.since_start(), self.has_majority());
-        let voters = &self.topology().standing.voters;
+        let voters = &self.topology().map_state.voters;
         match (was_cut_off, self.is_cut_off()) {
             (false, true) => tracing::warn!(node = %self.me, ?voters,
                 "lost quorum: this node cannot store messages until a majority of the voters is reachable"),
@@ -495,13 +495,13 @@ impl Cluster {
     /// peers if the routing is new.
     pub(super) fn note_own_readers(&self, routing: Routing) {
         if self.reports.note_own(routing) {
-            self.tell_all(&Request::Registered(routing));
+            self.notify_all_peers(&Request::Registered(routing));
         }
     }
 
     /// Resends that notification to `node`. If it is lost, the peer waits a few seconds, or until
     /// the next connection.
-    pub(super) fn repeat_own_readers(&self, node: &NodeId) {
+    pub(super) fn resend_own_routing(&self, node: &NodeId) {
         if let (Some(routing), Some(link)) = (self.reports.own(), self.topology().link(node)) {
             self.notify_peer(link, Request::Registered(routing));
         }
@@ -522,7 +522,7 @@ impl Cluster {
             .reports
             .take_due(UnderReplicated { streams, ring }, self.clock.now())
         {
-            self.tell_all(&Request::UnderReplicated(streams, ring));
+            self.notify_all_peers(&Request::UnderReplicated(streams, ring));
         }
     }
 
@@ -551,7 +551,7 @@ impl Cluster {
     /// node that the backend called may itself be down when a lost member returns.
     ///
     /// Returns `false` if the command is a replay that was already applied here and must be skipped.
-    pub(crate) fn remember_order(&self, order: &SessionOrder) -> bool {
+    pub(crate) fn retain_command(&self, order: &SessionCommand) -> bool {
         let mut missed = locked(&self.missed);
         // Closing a session twice is harmless, but an unsubscribed session may have rejoined its
         // room since.
@@ -559,23 +559,23 @@ impl Cluster {
             SessionAction::Unsubscribe { nonce, .. } => missed.note_nonce(nonce),
             _ => true,
         };
-        if order.sessions.begun_by_ms.is_some() {
+        if order.sessions.started_by_ms.is_some() {
             return is_new;
         }
         let mut replay = order.clone();
-        replay.sessions.begun_by_ms = Some(self.clock.unix_ms());
+        replay.sessions.started_by_ms = Some(self.clock.unix_ms());
         let evicted = missed.push(self.clock.since_start(), replay);
         self.counters.missed_orders_evicted.inc_by(evicted);
         true
     }
 
     /// Returns the session commands that `member` missed.
-    pub(super) fn missed_by(&self, member: &PeerId) -> Vec<SessionOrder> {
+    pub(super) fn missed_by(&self, member: &PeerId) -> Vec<SessionCommand> {
         locked(&self.missed).missed_by(member)
     }
 
     /// Replays missed session commands to a returning member.
-    pub(super) fn repeat_missed(&self, link: &PeerLink) {
+    pub(super) fn replay_missed(&self, link: &PeerLink) {
         let (member, missed) = (&link.member, self.missed_by(&link.member));
         let Some(last) = missed.len().checked_sub(1) else {
             return;
@@ -586,7 +586,7 @@ impl Cluster {
         for (index, order) in missed.into_iter().enumerate() {
             // Requests are handled in order, so only the last one needs a reply.
             let then =
-                (index == last).then(|| Continuation::new(Waiter::MissedOrders(member.clone())));
+                (index == last).then(|| Continuation::new(Waiter::MissedCommands(member.clone())));
             if link
                 .push(Request::SessionCommand(Box::new(order)), then, deadline)
                 .is_err()
@@ -598,7 +598,7 @@ impl Cluster {
     }
 
     /// Handles the outcome of the last replayed session command.
-    pub(super) fn missed_orders_answered(&self, member: &PeerId, outcome: Outcome) {
+    pub(super) fn on_replay_outcome(&self, member: &PeerId, outcome: Outcome) {
         if outcome == Outcome::Done {
             locked(&self.missed).caught_up(member);
         }

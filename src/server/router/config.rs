@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use ringpost_base::config::{Config, millis};
-use ringpost_chat::{FeedFilter, StreamLimits, WhenFull, share};
+use ringpost_chat::{FeedFilter, StreamLimits, WhenFull, percent_of};
 use ringpost_messaging::auth::access::Access;
 use ringpost_messaging::auth::login::TicketKey;
 use ringpost_messaging::delivery::FAN_OUT_WORK;
@@ -39,8 +39,8 @@ impl RouterConfig {
         let (inbox, room, webhook) = (&config.inbox, &config.room, &config.webhook);
         let events = webhook.url.as_ref().map_or(&[][..], |_| &webhook.events);
         let rooms = StreamLimits {
-            waiting_max: ROOM_UNDELIVERED_MAX,
-            waiting_bytes_max: ROOM_UNDELIVERED_BYTES_MAX,
+            unread_max: ROOM_UNDELIVERED_MAX,
+            unread_bytes_max: ROOM_UNDELIVERED_BYTES_MAX,
             read_max: room.messages_max,
             read_bytes_max: room.bytes_max,
             age_max_ms: millis(room.age_max),
@@ -50,8 +50,8 @@ impl RouterConfig {
         let streams = PartitionConfig {
             min_copies: config.min_copies,
             inboxes: StreamLimits {
-                waiting_max: inbox.messages_max,
-                waiting_bytes_max: inbox.bytes_max,
+                unread_max: inbox.messages_max,
+                unread_bytes_max: inbox.bytes_max,
                 read_max: inbox.messages_max,
                 read_bytes_max: inbox.bytes_max,
                 age_max_ms: millis(inbox.age_max),
@@ -75,7 +75,7 @@ impl RouterConfig {
             shares: inbox.shares,
             feed: FeedConfig {
                 filter: FeedFilter::new(events, config.postgres.archive),
-                bytes_max: share(inbox.node_bytes_max, webhook.feed_share),
+                bytes_max: percent_of(inbox.node_bytes_max, webhook.feed_share),
                 unread_after_ms: millis(webhook.unread_after),
             },
         };

@@ -33,26 +33,26 @@ pub(super) enum Waiter {
     // The remaining waiters are resumed under the lock that protects their state. If another lock
     // is held, they are deferred until it is released.
     /// A subsystem in the shard with this index.
-    Shard(usize, InShard),
-    Conversations(conversations::Awaited),
-    Query(presence::QueryAwaited),
+    Shard(usize, ShardWaiter),
+    Conversations(conversations::Pending),
+    Query(presence::PendingQuery),
     /// The replay of missed session commands to a returning member.
-    MissedOrders(PeerId),
+    MissedCommands(PeerId),
 }
 
 /// A waiter whose state lives in a shard.
 #[derive(Debug)]
-pub(super) enum InShard {
-    Sending(Box<sending::Awaited>),
-    Subscribers(subscribers::Awaited),
-    Inboxes(inboxes::Awaited),
-    Rooms(rooms::Awaited<Session>),
-    MemberSessions(member_sessions::Awaited<Session>),
-    Transients(transients::Awaited),
+pub(super) enum ShardWaiter {
+    Sending(Box<sending::Pending>),
+    Subscribers(subscribers::Pending),
+    Inboxes(inboxes::Pending),
+    Rooms(rooms::Pending<Session>),
+    MemberSessions(member_sessions::Pending<Session>),
+    Transients(transients::Pending),
     /// A room's transient messages, held until the replicas confirm its owner.
     Unconfirmed(StreamKey),
-    Presence(presence::Awaited),
-    Steps(Box<conversations::owner::Awaited<Continuation>>),
+    Presence(presence::Pending),
+    Steps(Box<conversations::owner::Pending<Continuation>>),
     /// A query for stored data, held until the replicas confirm that this node is still the owner.
     Query(Box<(PeerQuery, Continuation)>),
     /// An append that emits an `inbox_full` event if it is rejected, and its sender.
@@ -63,7 +63,7 @@ pub(super) enum InShard {
 
 impl Continuation {
     /// A continuation that discards the response.
-    pub(super) const NOBODY: Self = Self::new(Waiter::Outside(ReplyTo::Nobody));
+    pub(super) const DISCARD: Self = Self::new(Waiter::Outside(ReplyTo::Nobody));
 
     /// Creates a continuation that is not charged to any account.
     pub(super) const fn new(waiter: Waiter) -> Self {
@@ -79,7 +79,7 @@ impl Continuation {
     }
 
     /// Sets the account to charge.
-    pub(super) fn paid_by(self, account: Option<CpuCounter>) -> Self {
+    pub(super) fn charged_to(self, account: Option<CpuCounter>) -> Self {
         Self { account, ..self }
     }
 
@@ -103,6 +103,6 @@ impl From<ReplyTo> for Continuation {
             ReplyTo::Peer { cpu, .. } => cpu.clone(),
             ReplyTo::Nobody | ReplyTo::Caller(_) => None,
         };
-        Self::new(Waiter::Outside(reply_to)).paid_by(account)
+        Self::new(Waiter::Outside(reply_to)).charged_to(account)
     }
 }

@@ -17,7 +17,7 @@ use ringpost_base::util::span;
 use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::{
     Budget, Consumer, Journal, JournalRecord, Message, MessageKey, MessageRecord, Meta, Millis,
-    PART_BYTES, PartitionLog, Position, Process, Replay, Resume, SendCondition, SentMarks, Served,
+    PART_BYTES, PartitionLog, Position, Process, Replay, Resume, SendCondition, SenderTombstones, Served,
 };
 use ringpost_cluster::map;
 use ringpost_cluster::ring::PartitionId;
@@ -54,11 +54,11 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use super::archive::{self, ArchiveRequest};
 use super::cluster::{Cluster, NotSent};
 use super::config::RouterConfig;
-use super::continuation::{Continuation, InShard, Waiter};
+use super::continuation::{Continuation, ShardWaiter, Waiter};
 use super::fan_out_queue::FanOutQueue;
 use super::hooks::{Hooks, SessionControl};
 use super::inspection::Inspections;
-use super::join::{JoinAnswer, Joining};
+use super::join::{JoinReplyTo, Joining};
 use super::journal::JournalHandle;
 use super::load_shedder::LoadShedder;
 use super::memory::Memory;
@@ -175,7 +175,7 @@ impl Router {
         ));
         let budget = Arc::new(Budget::new(
             streams.node_bytes_max,
-            streams.shares.user_of_node,
+            streams.shares.node_percent,
         ));
         let (catch_up_budget, member_listeners) = (Arc::default(), Arc::default());
         let count = Shards::MAX.min(partitions.count().into());
@@ -419,7 +419,7 @@ impl Router {
         };
         self.sessions.ended(session);
         for room in subscriptions.all_rooms() {
-            self.vacate(session, &room);
+            self.remove_from_room(session, &room);
         }
         for key in subscriptions.watched() {
             self.unwatch(session, &key);
@@ -434,7 +434,7 @@ impl Router {
     }
 
     /// Removes a closing session from a room, whether it joined the room or listens as a member.
-    pub(crate) fn vacate(&self, session: &Session, room: &RoomName) {
+    pub(crate) fn remove_from_room(&self, session: &Session, room: &RoomName) {
         session.leave(room);
         self.with_room(room, |shard, ctx| {
             shard.rooms.remove_member(ctx, session, room);
@@ -448,7 +448,7 @@ impl Router {
         self.with_shard(session.inbox(), |shard, ctx| {
             shard
                 .subscribers
-                .resume_here(ctx, &mut shard.streams, session.inbox());
+                .resume_local(ctx, &mut shard.streams, session.inbox());
         });
     }
 
@@ -456,7 +456,7 @@ impl Router {
     /// the next one covers for a lost one.
     pub fn ack(&self, session: &Session, position: Position) {
         if !session.user().is_anonymous() {
-            session.note_acknowledged(session.inbox(), Some(position));
+            session.record_ack(session.inbox(), Some(position));
             self.offer_to_owner(
                 self.partition_of(session.inbox()),
                 Request::Ack(session.user().clone(), position),
@@ -532,7 +532,7 @@ impl Router {
                 return session.fail_send(send, rejection);
             }
         }
-        if batches.conflict_with(to, send) {
+        if batches.conflicts_with(to, send) {
             self.flush(session, batches);
         }
         if send.qos == Qos::AtLeastOnce {
@@ -616,7 +616,7 @@ impl Router {
             return pending.settle(rejection.into());
         }
         let mut message = self.stored_message(from, send, meta);
-        message.mark_of_backend();
+        message.set_from_backend();
         let messages = [(Sender::Backend(Box::new(pending)), message)];
         self.send_stored(
             (to.clone(), Source::Backends(from.clone())),
@@ -627,14 +627,14 @@ impl Router {
     }
 
     /// Records that a message was rejected by the rate limit. `session` is `None` for a backend.
-    /// See [`Sending::note_over_rate`](ringpost_messaging::sending::Sending::note_over_rate).
-    pub(crate) fn note_over_rate(
+    /// See [`Sending::record_rate_limited`](ringpost_messaging::sending::Sending::record_rate_limited).
+    pub(crate) fn record_rate_limited(
         &self,
         from: &UserId,
         session: Option<&Arc<Session>>,
         send: &SendRequest<'_>,
     ) {
-        let Some(to) = send.to.key().filter(|_| send.meta.kind.is_part_of_text()) else {
+        let Some(to) = send.to.key().filter(|_| send.meta.kind.is_streaming()) else {
             return;
         };
         let source = session.map_or_else(
@@ -646,17 +646,17 @@ impl Router {
         self.with_shard(to, |shard, ctx| {
             shard
                 .sending
-                .note_over_rate(ctx, &queue, sender.as_ref(), &message);
+                .record_rate_limited(ctx, &queue, sender.as_ref(), &message);
         });
     }
 
     /// Queues a transient message from the application for a single session. Returns whether it was
     /// queued.
-    pub(crate) fn say(&self, session: &Session, from: &UserId, id: &str, body: &str) -> bool {
+    pub(crate) fn send_to_session(&self, session: &Session, from: &UserId, id: &str, body: &str) -> bool {
         let message =
             self.transient_message(from, session.user().into(), id, Meta::default(), body);
         let is_queued = session.offer(&Contents::Messages(message)) == Queued::Yes;
-        self.counters.handed(u64::from(is_queued), 1, body.len());
+        self.counters.record_delivered(u64::from(is_queued), 1, body.len());
         is_queued
     }
 
@@ -678,7 +678,7 @@ impl Router {
         self.load_shedder
             .note_transient(usize::try_from(messages.count()).unwrap_or(usize::MAX));
         self.observer
-            .show_each(ActivityKind::Sent, &session.observed(), messages.messages());
+            .report_each(ActivityKind::Sent, &session.observed(), messages.messages());
         let sender = batch.read_at.map(|read_at| {
             let who = TransientSource::Session {
                 session: Arc::clone(session),
@@ -723,7 +723,7 @@ impl Router {
         let has_reader = |to: &StreamKey| {
             let shard = self.shards.lock_partition(partition);
             !to.is_room()
-                && (shard.subscribers.is_read(to) || shard.inboxes.of(to).next().is_some())
+                && (shard.subscribers.has_subscribers(to) || shard.inboxes.of(to).next().is_some())
         };
         if !is_copy && !topology.owners.is_ready(partition) && !has_reader(&waiting.envelope.to) {
             let now = self.since_start();
@@ -735,7 +735,7 @@ impl Router {
             waiting = rejected;
         }
         let request = Request::Envelope(waiting.envelope);
-        let then = waiting.sender.unwrap_or(Continuation::NOBODY);
+        let then = waiting.sender.unwrap_or(Continuation::DISCARD);
         self.with_partition(partition, |shard, ctx| {
             shard.handle(ctx, &self.me, request, then);
         });
@@ -779,7 +779,7 @@ impl Router {
     pub(super) fn broadcast(&self, from: &UserId, id: &str, meta: Meta<'_>, body: &str) {
         let request =
             Request::Broadcast(self.transient_message(from, Recipient::Everyone, id, meta, body));
-        self.cluster.tell_all(&request);
+        self.cluster.notify_all_peers(&request);
         self.serve(&self.me, request, ReplyTo::Nobody);
     }
 
@@ -805,7 +805,7 @@ impl Router {
     ) -> Shared<TransientMessages> {
         let mut messages = TransientMessages::new(from.clone(), to, self.unix_ms());
         messages.push_with(id, meta, body);
-        self.observer.show_each(
+        self.observer.report_each(
             ActivityKind::Sent,
             &Observation::default(),
             messages.messages(),
@@ -821,7 +821,7 @@ impl Router {
     // ---- Rooms ----------------------------------------------------------------------------------
 
     /// Starts a client's `join`. The reply carries an error for each rejected room, and the caller
-    /// joins the others with [`Self::join_next`]. `is_claimed` means that the rooms come from the
+    /// joins the others with [`Self::join_next`]. `is_token_join` means that the rooms come from the
     /// connection's token.
     ///
     /// Returns `None`, after replying to the client, if the join would exceed the room limit.
@@ -829,10 +829,10 @@ impl Router {
         &self,
         session: &Arc<Session>,
         join: Join<'_>,
-        is_claimed: bool,
+        is_token_join: bool,
     ) -> Option<Joining> {
         let id = RequestId::new(&join.id);
-        let (rooms, reply_to) = JoinAnswer::for_client(join, is_claimed);
+        let (rooms, reply_to) = JoinReplyTo::for_client(join, is_token_join);
         let too_many = |rejection| session.send_reply(client::Reply::OverLimit { id, rejection });
         self.enter(session, rooms, reply_to).map_err(too_many).ok()
     }
@@ -845,7 +845,7 @@ impl Router {
         &self,
         session: &Arc<Session>,
         mut joins: Vec<JoinRoom>,
-        reply_to: JoinAnswer,
+        reply_to: JoinReplyTo,
     ) -> Result<Joining, Rejection> {
         // Hold the lock so that the user's other sessions cannot subscribe concurrently.
         let shard = self.lock(session.inbox());
@@ -926,11 +926,11 @@ impl Router {
         }
         let (owner, user) = (self.topology().owner(key.as_str()), session.user().clone());
         let query = PeerQuery::page(key.clone(), &page, Some(PageReader { user, grant }));
-        let caller = ReplyTo::Caller(pages::request_of(session, id, key, page));
+        let caller = ReplyTo::Caller(pages::begin_history_request(session, id, key, page));
         self.send_request(PeerRequest {
             to: owner,
             request: Request::Query(query),
-            then: Some(Continuation::from(caller).paid_by(Some(session.cpu().clone()))),
+            then: Some(Continuation::from(caller).charged_to(Some(session.cpu().clone()))),
             deadline: self.since_start() + self.config.node.limits.request_timeout,
             waits_for_connection: true,
         });
@@ -947,7 +947,7 @@ impl Router {
     }
 
     /// Runs fan-out turns forever, yielding to other tasks between them.
-    pub async fn keep_fanning_out(&self) {
+    pub async fn run_fan_out(&self) {
         loop {
             self.fan_out_queue.wait().await;
             while self.fan_out_next() {
@@ -972,7 +972,7 @@ impl Router {
         // A session that still has to wait is requeued, so visit each one at most once.
         let count = count.min(locked(&self.catch_up_queue).len());
         for _ in 0..count {
-            if !self.catch_up_budget.lasts() {
+            if !self.catch_up_budget.has_remaining() {
                 break;
             }
             let Some(session) = locked(&self.catch_up_queue).pop() else {
@@ -983,10 +983,10 @@ impl Router {
     }
 
     fn deliver_hints(&self, shard_index: usize, hints: Hints<Session>) {
-        let waiter = |part| in_shard(shard_index, InShard::MemberSessions(part));
+        let waiter = |part| in_shard(shard_index, ShardWaiter::MemberSessions(part));
         for room in &hints.rooms {
             self.with_room(room, |shard, ctx| {
-                shard.rooms.take_hint(
+                shard.rooms.handle_hint(
                     ctx,
                     &hints.session, room,
                     hints.hint,
@@ -1007,7 +1007,7 @@ impl Router {
             session,
             room,
             start,
-            has_begun,
+            is_new_member,
         }: NewConversation<Session>,
     ) {
         let (position, is_new) = session
@@ -1019,13 +1019,13 @@ impl Router {
             session.charge(work::ROOM_US);
             // A position from before the user was added would replay messages that a new member
             // must request explicitly.
-            let since = position.filter(|_| !has_begun).or(start.map(Resume::After));
+            let since = position.filter(|_| !is_new_member).or(start.map(Resume::After));
             let deadline = self.since_start() + self.config.node.limits.request_timeout;
             let joins = vec![JoinRoom::conversation(room, since)];
             self.join_next(&mut Joining::new(
                 session,
                 joins,
-                JoinAnswer::Member,
+                JoinReplyTo::Member,
                 deadline,
             ));
         }
@@ -1118,7 +1118,7 @@ impl Router {
     ) {
         if let Some(round) = self.with_context(|ctx, _| next(ctx)) {
             self.with_conversations(account, |conversations, ctx| {
-                conversations.go_on(ctx, round)
+                conversations.start_round(ctx, round)
             });
         }
     }
@@ -1198,7 +1198,7 @@ impl Router {
             return self.handle(
                 &self.me,
                 request.request,
-                request.then.unwrap_or(Continuation::NOBODY),
+                request.then.unwrap_or(Continuation::DISCARD),
             );
         }
         if let Err(NotSent {
@@ -1215,7 +1215,7 @@ impl Router {
         let topology = self.topology();
         match topology.link_to_owner(partition) {
             Some(owner) => _ = self.cluster.offer(&topology, owner.node(), request),
-            None => self.handle(&self.me, request, Continuation::NOBODY),
+            None => self.handle(&self.me, request, Continuation::DISCARD),
         }
     }
 
@@ -1253,7 +1253,7 @@ impl Router {
             }
         }
         replicate(&mut by_partition);
-        self.cluster.heard_from(&peer.node);
+        self.cluster.note_requests_from(&peer.node);
         self.request_chunks();
     }
 
@@ -1274,7 +1274,7 @@ impl Router {
                         .all()
                         .filter(|(session, _)| session.offer(&contents) == Queued::Yes);
                     self.counters
-                        .handed(recipients.count() as u64, count, body_bytes);
+                        .record_delivered(recipients.count() as u64, count, body_bytes);
                 }
             }
             Request::Remove {
@@ -1290,13 +1290,13 @@ impl Router {
                         })
                     });
             }
-            Request::SentMarks(marks) => {
-                if self.removals.take_marks(&marks) {
+            Request::SenderTombstones(marks) => {
+                if self.removals.merge_tombstones(&marks) {
                     self.with_each_shard(|shard, ctx| shard.streams.remove_sent(ctx));
                 }
             }
             Request::SessionCommand(order) => match self.session_control() {
-                Some(control) => return control.take_order(*order, reply_to),
+                Some(control) => return control.execute_command(*order, reply_to),
                 None => response.outcome = Outcome::Unreachable,
             },
             Request::Command(key, command) => {
@@ -1333,7 +1333,7 @@ impl Router {
                 return self.with_conversations(
                     then.account.clone().as_ref(),
                     |conversations, ctx| {
-                        conversations.take_steps(ctx, steps, then);
+                        conversations.execute_steps(ctx, steps, then);
                     },
                 );
             }
@@ -1349,7 +1349,7 @@ impl Router {
                     let inbox = StreamKey::from(user);
                     self.with_shard(&inbox, |shard, ctx| {
                         ctx.may_serve(&inbox)
-                            .then(|| shard.subscribers.is_read(&inbox))
+                            .then(|| shard.subscribers.has_subscribers(&inbox))
                     })
                 });
                 let online = self
@@ -1402,9 +1402,9 @@ impl Router {
                     queries.resume(ctx, awaited, response.body);
                 });
             }
-            Waiter::MissedOrders(member) => self
+            Waiter::MissedCommands(member) => self
                 .cluster
-                .missed_orders_answered(&member, response.outcome),
+                .on_replay_outcome(&member, response.outcome),
         });
     }
 
@@ -1432,8 +1432,8 @@ impl Router {
     /// Handles a new inbound connection from a peer. Either side may have lost the other's
     /// registrations.
     pub fn peer_opened(&self, peer: &NodeId) {
-        self.with_each_shard(|shard, ctx| shard.peer_starts_over(ctx, peer));
-        self.start_over_at(peer);
+        self.with_each_shard(|shard, ctx| shard.handle_peer_reconnect(ctx, peer));
+        self.resync_with(peer);
     }
 
     /// Handles a new outbound connection to a peer.
@@ -1441,9 +1441,9 @@ impl Router {
         // The registrations sent below supersede these requests.
         let outdated = link.lock().connected();
         drop(outdated);
-        self.cluster.repeat_missed(link);
-        self.removals.send_marks(link, &self.removals.marks());
-        self.start_over_at(link.node());
+        self.cluster.replay_missed(link);
+        self.removals.send_tombstones(link, &self.removals.marks());
+        self.resync_with(link.node());
     }
 
     /// Handles a broken connection to a peer. In-flight requests fail with `Unknown`.
@@ -1472,12 +1472,12 @@ impl Router {
         }
     }
 
-    fn start_over_at(&self, peer: &NodeId) {
-        self.with_each_shard(|shard, ctx| shard.start_over_at(ctx, peer));
-        self.cluster.repeat_own_readers(peer);
+    fn resync_with(&self, peer: &NodeId) {
+        self.with_each_shard(|shard, ctx| shard.resync_with(ctx, peer));
+        self.cluster.resend_own_routing(peer);
         if let Some(process) = self.topology().view.member(peer).map(Process::from) {
             locked(&self.transfers).connected(process);
-            self.with_each_shard(|shard, ctx| shard.replicate_again(ctx, process));
+            self.with_each_shard(|shard, ctx| shard.resume_replication(ctx, process));
         }
     }
 
@@ -1499,7 +1499,7 @@ impl Router {
                 Request::Append(_) => Outcome::Busy,
                 _ => Outcome::Unreachable,
             };
-            self.resume(then.unwrap_or(Continuation::NOBODY), outcome.into());
+            self.resume(then.unwrap_or(Continuation::DISCARD), outcome.into());
         }
     }
 
@@ -1508,7 +1508,7 @@ impl Router {
     /// Applies a new view: opens and closes links, updates each session's owner, and reroutes the
     /// requests queued for lost members.
     ///
-    /// Must not run concurrently with itself, [`Self::apply_standing`] or [`Self::tick`].
+    /// Must not run concurrently with itself, [`Self::apply_map_state`] or [`Self::tick`].
     pub fn apply_view(&self, view: Arc<View>) -> Arc<Topology> {
         let new = self.cluster.with_view(view);
         let old = self.change_topology(&new);
@@ -1520,8 +1520,8 @@ impl Router {
     }
 
     /// Applies the latest partition map and this node's status in it.
-    pub fn apply_standing(&self, standing: map::Standing) {
-        if let Some(new) = self.cluster.with_standing(standing) {
+    pub fn apply_map_state(&self, map_state: map::MapState) {
+        if let Some(new) = self.cluster.with_map_state(map_state) {
             self.change_topology(&new);
         } else if self.observe_majority() {
             self.update_shards(true);
@@ -1537,7 +1537,7 @@ impl Router {
                 new.placement == old.placement && new.view.ring.digest == old.view.ring.digest;
             if self.observe_majority() || !is_same {
                 self.update_shards(true);
-            } else if !Arc::ptr_eq(&new.standing.map, &old.standing.map) {
+            } else if !Arc::ptr_eq(&new.map_state.map, &old.map_state.map) {
                 // Leave re-registering readers to the next tick. It scans all sessions, and map
                 // updates can arrive much more often than ticks.
                 self.with_each_shard(|shard, ctx| shard.streams.update(ctx, false));
@@ -1555,7 +1555,7 @@ impl Router {
                 .map(|(session, _)| session)
                 .collect()
         };
-        self.sessions.follow_majority(&self.cluster, open);
+        self.sessions.close_if_cut_off(&self.cluster, open);
         has_changed
     }
 
@@ -1569,7 +1569,7 @@ impl Router {
         }
         let ticks = self.ticks.fetch_add(1, Ordering::Relaxed);
         let saw_down_node =
-            ticks.is_multiple_of(DOWN_NODE_TICKS) && self.cluster.take_heard_down_node();
+            ticks.is_multiple_of(DOWN_NODE_TICKS) && self.cluster.take_saw_down_node();
         if self.observe_majority() || saw_down_node {
             self.update_shards(true);
         }
@@ -1744,7 +1744,7 @@ impl Router {
     }
 
     /// Calls `f` with this node's state for a partition, while holding the shard lock.
-    pub fn look_at<R>(
+    pub fn inspect_partition<R>(
         &self,
         id: PartitionId,
         f: impl FnOnce(&Partition<Continuation>) -> R,
@@ -1765,7 +1765,7 @@ impl Router {
     pub fn read_served<R>(
         &self,
         key: &StreamKey,
-        read: impl FnOnce(&Served<'_>, &SentMarks) -> R,
+        read: impl FnOnce(&Served<'_>, &SenderTombstones) -> R,
     ) -> Result<R, Outcome> {
         self.with_shard(key, |shard, ctx| {
             Ok(read(
@@ -1777,7 +1777,7 @@ impl Router {
 
     /// Completes an archive lookup with the message that `change` targets, or with the outcome to
     /// report for the change.
-    pub fn take_target(
+    pub fn complete_lookup(
         &self,
         key: &StreamKey,
         change: MessageKey,
@@ -1814,7 +1814,7 @@ impl Router {
     /// Serializes a partition's replicas as journal records. See [`Journal::checkpoint`].
     pub fn checkpoint_of(&self, id: PartitionId) -> Vec<JournalRecord> {
         let (now, clock) = (millis(self.since_start()), self.wall_clock_at_zero());
-        self.look_at(id, |partition| partition.checkpoint(now, clock, PART_BYTES))
+        self.inspect_partition(id, |partition| partition.checkpoint(now, clock, PART_BYTES))
     }
 
     /// Returns the state of this node's disk, or `None` without a data directory.
@@ -1900,7 +1900,7 @@ impl Router {
             cluster: ringpost_replication::Context {
                 now,
                 unix_us: self.clock.unix_us(),
-                map: &topology.standing.map,
+                map: &topology.map_state.map,
                 has_majority,
                 is_cut_off: !has_majority && self.cluster.is_cut_off(),
                 sent: &self.removals.sent,
@@ -1946,7 +1946,7 @@ impl Router {
                 }
                 Output::Announce(node, request) => {
                     if let Some(request) = self.cluster.offer(topology, &node, request) {
-                        shard.presence.not_announced(ctx, &node, &request);
+                        shard.presence.announcement_skipped(ctx, &node, &request);
                     }
                 }
                 Output::Respond(
@@ -1959,7 +1959,7 @@ impl Router {
                 Output::Respond(to, response) => jobs.push(Job::Resume(to, response)),
                 Output::Receipts(receipts) => self.receipts.stored(receipts),
                 Output::Failed(messages, outcome) => {
-                    self.receipts.failed_unseen(&messages, outcome);
+                    self.receipts.failed_without_receipt(&messages, outcome);
                 }
                 Output::Dropped(messages) => {
                     self.observer.dropped(
@@ -2095,7 +2095,7 @@ impl Router {
     ) {
         use conversations::Effect;
         let waiter =
-            |awaited| Continuation::new(Waiter::Conversations(awaited)).paid_by(account.cloned());
+            |awaited| Continuation::new(Waiter::Conversations(awaited)).charged_to(account.cloned());
         for effect in effects {
             match effect {
                 Effect::Request(request) => self.send_request(request.map(waiter)),
@@ -2106,7 +2106,7 @@ impl Router {
                     then,
                 } => {
                     self.with_shard(&step.stream(), |shard, ctx| {
-                        shard.take_step(ctx, step, not_after_ms, waiter(then));
+                        shard.execute_step(ctx, step, not_after_ms, waiter(then));
                     });
                 }
                 Effect::WriteIndexes(partition, writes) => {
@@ -2125,7 +2125,7 @@ impl Router {
                     self.with_room(&changes[0].room, |shard, ctx| {
                         shard.streams.clear_pending(ctx, &changes);
                     });
-                    locked(&self.conversations).cleared(&changes);
+                    locked(&self.conversations).clear_in_flight(&changes);
                 }
             }
         }
@@ -2141,7 +2141,7 @@ impl Router {
             work(&mut queries, ctx);
             std::iter::from_fn(|| queries.next_request()).collect()
         });
-        let waiter = |awaited| Continuation::new(Waiter::Query(awaited)).paid_by(account.cloned());
+        let waiter = |awaited| Continuation::new(Waiter::Query(awaited)).charged_to(account.cloned());
         for request in requests {
             self.send_request(request.map(waiter));
         }

@@ -39,7 +39,7 @@ impl Shards for ShardSubset {
             .with_shard(stream, |shard, ctx| work(&mut shard.streams, ctx))
     }
 
-    fn look_at_each(&self, mut look: impl FnMut(&PartitionSet<Continuation>)) {
+    fn for_each_shard(&self, mut look: impl FnMut(&PartitionSet<Continuation>)) {
         let shards = &self.router.shards;
         for index in (self.first..shards.count()).step_by(self.step) {
             look(&shards.lock(index).streams);

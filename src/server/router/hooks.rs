@@ -8,7 +8,7 @@ use ringpost_base::config::WebhookEvent;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, UserId};
 use ringpost_messaging::feed::Payload;
-use ringpost_protocol::api::sessions::SessionOrder;
+use ringpost_protocol::api::sessions::SessionCommand;
 
 use super::replies::ReplyTo;
 use super::session::Session;
@@ -55,14 +55,14 @@ pub(crate) trait CommandSink: Debug + Send + Sync {
 /// Unlike [`Hooks`], these methods are called with no lock held, and may call back into the router.
 pub(crate) trait SessionControl: Debug + Send + Sync {
     /// Executes a backend's session command, and replies once it has taken effect.
-    fn take_order(&self, order: SessionOrder, reply_to: ReplyTo);
+    fn execute_command(&self, order: SessionCommand, reply_to: ReplyTo);
 
     /// Revokes the permissions that a session derived from its user's membership in `room`.
     fn membership_ended(&self, session: &Arc<Session>, room: &RoomName);
 }
 
 /// Operator controls implemented by the binary, which loads the configuration and owns the logger.
-pub trait ProgramControls: Debug + Send + Sync {
+pub trait ProcessControls: Debug + Send + Sync {
     /// Returns the effective settings without secrets, keyed as in the configuration file, plus the
     /// current `log_filter`.
     fn settings(&self) -> serde_json::Map<String, serde_json::Value>;

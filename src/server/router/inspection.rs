@@ -15,7 +15,7 @@ use ringpost_protocol::inspect::{
 };
 use tokio::sync::watch;
 
-use super::hooks::ProgramControls;
+use super::hooks::ProcessControls;
 use super::observer::Observer;
 use super::session::Session;
 use super::shard::Shard;
@@ -36,7 +36,7 @@ pub(crate) struct Inspections {
     /// Metrics from the last few minutes, for the dashboard.
     pub samples: Mutex<History>,
     /// Only set when running under `ringpost serve`.
-    pub controls: OnceLock<Box<dyn ProgramControls>>,
+    pub controls: OnceLock<Box<dyn ProcessControls>>,
     /// Set to `true` when an operator removes this node. It only has a receiver while the
     /// application is waiting for that.
     pub is_dismissed: watch::Sender<bool>,

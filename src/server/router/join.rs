@@ -17,7 +17,7 @@ use ringpost_protocol::client::room::Start;
 use ringpost_protocol::client::{Event, Join, JoinRoom, Reply, Shared, StoredMessage, Subscribed};
 use tokio::sync::oneshot;
 
-use super::order_answer::OrderAnswer;
+use super::order_answer::CommandReply;
 use super::session::Session;
 
 /// The remaining rooms of a `join`. See [`Router::join_next`](super::Router::join_next).
@@ -33,7 +33,7 @@ impl Joining {
     pub(super) fn new(
         session: Arc<Session>,
         joins: Vec<JoinRoom>,
-        answer: JoinAnswer,
+        answer: JoinReplyTo,
         deadline: Duration,
     ) -> Self {
         let rooms = joins.iter().map(|join| join.room.clone()).collect();
@@ -90,7 +90,7 @@ impl JoinRequest {
         let Some(answer) = outcomes.answer.take_if(|_| outcomes.remaining == 0) else {
             return;
         };
-        if answer.is_claimed() {
+        if answer.is_token_join() {
             self.fail_lost_rooms(outcomes);
         }
         self.respond(answer, outcomes);
@@ -113,23 +113,23 @@ impl JoinRequest {
         }
     }
 
-    fn respond(&self, answer: JoinAnswer, outcomes: &mut Outcomes) {
+    fn respond(&self, answer: JoinReplyTo, outcomes: &mut Outcomes) {
         let mut done = outcomes.by_room.iter().flatten();
         let (id, single, expires_at, token_data) = match answer {
-            JoinAnswer::Client {
+            JoinReplyTo::Client {
                 id,
                 single,
                 expires_at,
                 token_data,
                 ..
             } => (id.into(), single, expires_at, token_data),
-            JoinAnswer::Program(answer) => {
+            JoinReplyTo::Program(answer) => {
                 let failed = done.find_map(|outcome| outcome.as_ref().err());
                 // The application may have stopped waiting.
                 let _ = answer.send(failed.map_or(Ok(()), |rejection| Err(rejection.code)));
                 return;
             }
-            JoinAnswer::Backend { terms, answer } => {
+            JoinReplyTo::Backend { terms, answer } => {
                 let outcome = done.next();
                 let Some(&Ok(start)) = outcome else {
                     // This join may have taken the place of a conversation's automatic join.
@@ -147,7 +147,7 @@ impl JoinRequest {
                 self.session.push(Event::Subscribed(subscribed));
                 return;
             }
-            JoinAnswer::Member => return self.notify_member(done.next()),
+            JoinReplyTo::Member => return self.notify_member(done.next()),
         };
         let rooms = self.rooms.iter().cloned().zip(done.cloned());
         let rooms: Vec<_> = rooms
@@ -221,7 +221,7 @@ struct Outcomes {
     /// rooms.
     remaining: usize,
     /// `None` once the reply has been sent.
-    answer: Option<JoinAnswer>,
+    answer: Option<JoinReplyTo>,
     /// See [`Reply::JoinedAll`].
     missed: Vec<StoredMessage>,
     /// A follower's own join events, each with its room's index. They are sent after the reply.
@@ -230,14 +230,14 @@ struct Outcomes {
 
 /// The recipient of a `join`'s result.
 #[derive(Debug)]
-pub enum JoinAnswer {
+pub enum JoinReplyTo {
     /// The client that sent request `id`. `single` is set if it named one room rather than a list.
     Client {
         id: Box<str>,
         single: bool,
         /// Whether the rooms come from the connection's token. If so, nothing is written to the
         /// client before this reply.
-        is_claimed: bool,
+        is_token_join: bool,
         expires_at: Option<u64>,
         token_data: Option<Arc<str>>,
     },
@@ -246,30 +246,30 @@ pub enum JoinAnswer {
     /// A backend that subscribed the session to one room. The client receives an event.
     Backend {
         terms: Arc<Subscription>,
-        answer: Arc<OrderAnswer>,
+        answer: Arc<CommandReply>,
     },
     /// The node joined a room because the user is a member. The client receives an event.
     Member,
 }
 
-impl JoinAnswer {
+impl JoinReplyTo {
     /// Splits a client's `join` into its rooms and its reply target.
-    pub(super) fn for_client(join: Join<'_>, is_claimed: bool) -> (Vec<JoinRoom>, Self) {
+    pub(super) fn for_client(join: Join<'_>, is_token_join: bool) -> (Vec<JoinRoom>, Self) {
         let answer = Self::Client {
             id: Box::from(&*join.id),
             single: join.single,
-            is_claimed,
+            is_token_join,
             expires_at: join.expires_at,
             token_data: join.token_data,
         };
         (join.rooms, answer)
     }
 
-    fn is_claimed(&self) -> bool {
+    fn is_token_join(&self) -> bool {
         matches!(
             self,
             Self::Client {
-                is_claimed: true,
+                is_token_join: true,
                 ..
             }
         )
@@ -294,7 +294,7 @@ impl delivery::JoinTicket for JoinTicket {
         self.earlier.push(earlier);
     }
 
-    fn give_up(&self, now: Duration, is_hopeless: bool) -> bool {
+    fn fail_if_late(&self, now: Duration, is_hopeless: bool) -> bool {
         // A room that already has an outcome stays joined. It is only waiting for the request's
         // other rooms.
         let is_expired = is_hopeless || self.earlier.first().unwrap_or(self).request.deadline <= now;
@@ -311,19 +311,19 @@ impl delivery::JoinTicket for JoinTicket {
         self.settle(Err(rejection));
     }
 
-    fn is_claimed(&self) -> bool {
-        self.earlier.iter().any(Self::is_claimed)
+    fn is_token_join(&self) -> bool {
+        self.earlier.iter().any(Self::is_token_join)
             || locked(&self.request.outcomes)
                 .answer
                 .as_ref()
-                .is_some_and(JoinAnswer::is_claimed)
+                .is_some_and(JoinReplyTo::is_token_join)
     }
 
     fn add_missed(&self, page: &StreamHistory) -> bool {
         let mut outcomes = locked(&self.request.outcomes);
         let is_list = matches!(
             outcomes.answer,
-            Some(JoinAnswer::Client { single: false, .. })
+            Some(JoinReplyTo::Client { single: false, .. })
         );
         let fits = is_list && self.request.rooms.len() == 1 && self.earlier.is_empty();
         if fits {
@@ -337,12 +337,12 @@ impl delivery::JoinTicket for JoinTicket {
         fits
     }
 
-    fn let_in(&self, outcome: Option<Start>) -> bool {
+    fn try_complete(&self, outcome: Option<Start>) -> bool {
         if let Some(joined) = outcome {
             self.settle(Ok(joined));
         }
         locked(&self.request.outcomes).remaining == 0
-            && self.earlier.iter().all(|earlier| earlier.let_in(None))
+            && self.earlier.iter().all(|earlier| earlier.try_complete(None))
     }
 }
 
@@ -352,7 +352,7 @@ impl JoinTicket {
     }
 
     /// Queues a follower's own join event, to be sent after the reply if the join succeeds.
-    pub(super) fn tell_after_answer(&self, own_join: ClientChanges) {
+    pub(super) fn send_after_reply(&self, own_join: ClientChanges) {
         locked(&self.request.outcomes)
             .own_joins
             .push((self.index, own_join));

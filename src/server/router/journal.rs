@@ -86,7 +86,7 @@ impl JournalHandle {
 
     /// Wakes the writer if pending changes must be written immediately.
     pub(crate) fn wake_writer(&self) {
-        if self.journal.take_urgency() {
+        if self.journal.take_flush_request() {
             self.urgent.notify_one();
         }
     }

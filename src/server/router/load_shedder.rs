@@ -99,7 +99,7 @@ impl LoadShedder {
     ) -> bool {
         let costs = messages
             .clone()
-            .map(|(_, send)| work::of_message(send.body.len()));
+            .map(|(_, send)| work::message_cost(send.body.len()));
         let cost = costs.fold(0, u32::saturating_add);
         let recent_work = locked(&self.backends).add(cost, self.clock.since_start());
         let messages = messages.map(|(to, send)| (to, send.qos));
@@ -127,10 +127,10 @@ impl LoadShedder {
         recent_work: f64,
         messages: impl IntoIterator<Item = (Option<&'a StreamKey>, Qos)>,
     ) -> bool {
-        let share = locked(&self.typical).share_of(recent_work);
+        let share = locked(&self.typical).limit_factor(recent_work);
         let has_capacity = |to: &StreamKey| {
             let owner = topology.owner(to.as_str());
-            self.backlog_of(topology, &owner).has_room(share)
+            self.backlog_of(topology, &owner).has_capacity(share)
         };
         messages.into_iter().all(|(to, qos)| {
             to.is_none_or(has_capacity) && (qos == Qos::AtLeastOnce || self.threads_have_capacity(share))
@@ -138,7 +138,7 @@ impl LoadShedder {
     }
 
     fn threads_have_capacity(&self, share: f64) -> bool {
-        let has_capacity = self.threads.has_room(share);
+        let has_capacity = self.threads.has_capacity(share);
         // Only a probe clears this backlog, and a sender with a small share is rejected before
         // enough messages accumulate to trigger one.
         if !has_capacity {
@@ -156,7 +156,7 @@ impl LoadShedder {
 
     /// Times one scheduler round of the current runtime whenever transient messages pile up. Never
     /// returns.
-    pub async fn keep_probing(&self) {
+    pub async fn run_probe(&self) {
         loop {
             self.probe.notified().await;
             let started_at = self.clock.now();

@@ -25,7 +25,7 @@ pub struct Majority {
     /// The time at which the node counts as cut off, or `None` while it has a quorum.
     cut_off_at: Mutex<Option<Duration>>,
     is_cut_off: AtomicBool,
-    has_had_one: AtomicBool,
+    ever_had_majority: AtomicBool,
 }
 
 impl Majority {
@@ -35,7 +35,7 @@ impl Majority {
             lease_until_ms: AtomicU64::new(0),
             cut_off_at: Mutex::new(Some(now + STARTUP_CUT_OFF_AFTER)),
             is_cut_off: AtomicBool::new(false),
-            has_had_one: AtomicBool::new(false),
+            ever_had_majority: AtomicBool::new(false),
         }
     }
 
@@ -57,13 +57,13 @@ impl Majority {
         *cut_off_at = (!has_majority).then(|| cut_off_at.unwrap_or(now + CUT_OFF_AFTER));
         self.is_cut_off
             .store(cut_off_at.is_some_and(|at| now >= at), Ordering::Relaxed);
-        self.has_had_one.fetch_or(has_majority, Ordering::Relaxed);
+        self.ever_had_majority.fetch_or(has_majority, Ordering::Relaxed);
         had_majority != has_majority
     }
 
     /// Returns whether the node has ever had a quorum.
-    pub fn has_had_one(&self) -> bool {
-        self.has_had_one.load(Ordering::Relaxed)
+    pub fn ever_had_majority(&self) -> bool {
+        self.ever_had_majority.load(Ordering::Relaxed)
     }
 
     /// Returns whether the node has been cut off long enough that its clients should try other

@@ -47,14 +47,14 @@ impl Memory {
                 }
             }
             let plan = locked(&self.evictor).finish(now, survey);
-            for (ends, of_conversations) in [(plan.through, false), (plan.conversations, true)] {
+            for (ends, for_conversations) in [(plan.through, false), (plan.conversations, true)] {
                 for (partition, offset) in ends {
                     let shard = shards.lock_partition(partition);
                     let eviction = shard.streams.of(partition).replica().map(|replica| Eviction {
                         partition,
                         through: replica.history().position(offset),
                         user: plan.user.clone(),
-                        of_conversations,
+                        for_conversations,
                     });
                     requests.extend(eviction.map(|eviction| (partition, Request::Evict(eviction))));
                 }

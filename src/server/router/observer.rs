@@ -64,7 +64,7 @@ impl Observer {
     }
 
     /// Reports an observation to the matching tails.
-    pub fn show(&self, kind: ActivityKind, observation: &Observation<'_>) {
+    pub fn report(&self, kind: ActivityKind, observation: &Observation<'_>) {
         if self.is_tailed()
             && self
                 .subjects
@@ -77,30 +77,30 @@ impl Observer {
         }
     }
 
-    /// Like [`Self::show`], for each of `messages`.
-    pub fn show_each<'a>(
+    /// Like [`Self::report`], for each of `messages`.
+    pub fn report_each<'a>(
         &self,
         kind: ActivityKind,
         observation: &Observation<'a>,
         messages: impl Iterator<Item = Message<'a>>,
     ) {
         if self.is_tailed() {
-            messages.for_each(|message| self.show(kind, &observation.with_message(&message)));
+            messages.for_each(|message| self.report(kind, &observation.with_message(&message)));
         }
     }
 
     /// Reports any welcome or messages in an entry that is being written to a client.
-    pub fn show_written(&self, client: &Observation<'_>, outgoing: &Outgoing) {
+    pub fn report_written(&self, client: &Observation<'_>, outgoing: &Outgoing) {
         let kind = ActivityKind::Delivered;
         let report_page = |stream: &StreamKey, page: &[StoredMessage], detail| {
             let observation = Observation { detail, ..*client };
-            self.show_each(kind, &observation, page.iter().map(|record| record.view(stream)));
+            self.report_each(kind, &observation, page.iter().map(|record| record.view(stream)));
         };
         match outgoing {
             Outgoing::Stored(stored) => report_page(&stored.stream, &stored.messages, None),
-            Outgoing::Transient(transient) => self.show_each(kind, client, transient.messages()),
+            Outgoing::Transient(transient) => self.report_each(kind, client, transient.messages()),
             Outgoing::Event(event) if matches!(**event, Event::Welcome(_)) => {
-                self.show(ActivityKind::Connected, client);
+                self.report(ActivityKind::Connected, client);
             }
             Outgoing::Reply(reply) => match &**reply {
                 Reply::History { stream, page, .. } => {
@@ -117,7 +117,7 @@ impl Observer {
 
     /// Reports and retains the end of a session.
     pub fn closed(&self, observation: &Observation<'_>) {
-        self.show(ActivityKind::Closed, observation);
+        self.report(ActivityKind::Closed, observation);
         self.retain(&self.closes, ActivityKind::Closed, observation, 1);
     }
 
@@ -137,7 +137,7 @@ impl Observer {
         let (mut last, mut count) = (None, 0);
         for message in messages {
             let observation = message.with_rejection(code, why);
-            self.show(ActivityKind::Rejected, &observation);
+            self.report(ActivityKind::Rejected, &observation);
             tracing::debug!(target: "ringpost::refusals", node = %self.node, user = observation.user.map(UserId::as_str),
                 from = observation.from, to = observation.to.map(StreamKey::full_name), id = observation.id, %code, why,
                 "a message or request failed");
@@ -165,7 +165,7 @@ impl Observer {
     ) {
         self.counters.rejections(code).inc_by(messages.count());
         let observation = Observation::default().with_rejection(code, why);
-        self.show_each(ActivityKind::Rejected, &observation, messages.messages());
+        self.report_each(ActivityKind::Rejected, &observation, messages.messages());
     }
 
     /// Retains an observation that occurred `count` times, without the message body.
@@ -193,7 +193,7 @@ impl Observer {
 
     /// Records any rejections in an entry bound for a client. Receipts do not name the recipient,
     /// so they go through [`Self::receipt`] instead.
-    pub fn rejections_in(&self, client: &Observation<'_>, outgoing: &Outgoing) {
+    pub fn record_rejections(&self, client: &Observation<'_>, outgoing: &Outgoing) {
         let rejected = |id: Option<&str>, room: Option<&RoomName>, rejection: &Rejection| {
             let room = room.cloned().map(StreamKey::Room);
             let to = room.as_ref().or(client.to);
@@ -209,7 +209,7 @@ impl Observer {
                 | Reply::CallFailed { id, rejection }
                 | Reply::TokenExpired { id, rejection }
                 | Reply::OverLimit { id, rejection }
-                | Reply::TurnedOff { id, rejection } => rejected(Some(id), None, rejection),
+                | Reply::Disabled { id, rejection } => rejected(Some(id), None, rejection),
                 Reply::JoinedAll { id, rooms, .. } => {
                     for joined in rooms {
                         if let Err(rejection) = &joined.outcome {
@@ -237,7 +237,7 @@ impl Observer {
             detail: Some(why),
             ..*client
         };
-        self.show_each(ActivityKind::Dropped, &observation, messages.messages());
+        self.report_each(ActivityKind::Dropped, &observation, messages.messages());
     }
 
     /// Records the receipt for `messages`. The iterator is only consumed if they failed or a tail
@@ -261,7 +261,7 @@ impl Observer {
                 let detail = format!("copies: {copies}{duplicate_note}");
                 let detail = Some(detail.as_str());
                 messages.for_each(|message| {
-                    self.show(ActivityKind::Accepted, &Observation { detail, ..message });
+                    self.report(ActivityKind::Accepted, &Observation { detail, ..message });
                 });
             }
             Receipt::Accepted { .. } | Receipt::Sent => {}

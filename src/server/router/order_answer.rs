@@ -15,14 +15,14 @@ use super::replies::ReplyTo;
 /// The reply carries the number of sessions closed. Its outcome is `Done`, `TooMany` if a session
 /// would exceed its room limit, or `Unreachable` if a join failed and is worth retrying.
 #[derive(Debug)]
-pub struct OrderAnswer {
+pub struct CommandReply {
     outcome: Mutex<Outcome>,
     closed: AtomicU64,
     /// `None` once the reply has been sent.
     reply_to: Option<ReplyTo>,
 }
 
-impl OrderAnswer {
+impl CommandReply {
     /// Creates a reply whose outcome is `Done` unless a failure is recorded.
     pub fn new(reply_to: ReplyTo) -> Self {
         Self {
@@ -43,7 +43,7 @@ impl OrderAnswer {
     }
 }
 
-impl Drop for OrderAnswer {
+impl Drop for CommandReply {
     fn drop(&mut self) {
         if let Some(reply_to) = self.reply_to.take() {
             reply_to.respond(Response {

@@ -86,7 +86,7 @@ impl From<Outgoing> for Entry {
 
 /// A batch of entries that the writer has taken from an outbox.
 #[derive(Debug)]
-pub struct Taken {
+pub struct OutboxBatch {
     entries: VecDeque<Entry>,
     /// The batch's size, which counts against the limits until it is passed to [`Outbox::written`].
     pub bytes: usize,
@@ -94,11 +94,11 @@ pub struct Taken {
     pub is_last: bool,
 }
 
-impl Taken {
+impl OutboxBatch {
     /// Returns whether most of the bytes are replies or `user`'s own messages.
     pub fn is_mostly_caused_by(&self, user: &UserId) -> bool {
         let is_own =
-            |message: &Message| message.from() == user.as_str() && !message.is_of_backend();
+            |message: &Message| message.from() == user.as_str() && !message.is_from_backend();
         let caused = self.entries.iter().filter(|entry| match &entry.outgoing {
             Outgoing::Reply(_) | Outgoing::Pong(_) => true,
             Outgoing::Stored(batch) => batch.messages.iter().all(|stored| is_own(&stored.message)),
@@ -241,7 +241,7 @@ impl Outbox {
     }
 
     /// Echoes the client's Close frame, unless a close is already queued.
-    pub fn answer_close(&self, code: Option<u16>) {
+    pub fn echo_close(&self, code: Option<u16>) {
         let mut inner = self.lock();
         inner.discard_held();
         if !inner.closing {
@@ -316,7 +316,7 @@ impl Outbox {
     }
 
     /// Takes the next batch, or registers the caller to be woken when an entry is queued.
-    pub fn poll_take(&self, cx: &Context<'_>) -> Poll<Taken> {
+    pub fn poll_take(&self, cx: &Context<'_>) -> Poll<OutboxBatch> {
         let mut inner = self.lock();
         if !inner.open || inner.entries.is_empty() {
             inner.register_waker(cx.waker());
@@ -334,7 +334,7 @@ impl Outbox {
             std::mem::take(&mut inner.entries)
         };
         let is_last = inner.closing && inner.entries.is_empty();
-        Poll::Ready(Taken {
+        Poll::Ready(OutboxBatch {
             entries,
             bytes,
             is_last,

@@ -47,7 +47,7 @@ impl OwnerSync {
         if cluster.has_majority() {
             *pending = None;
             // The map will never catch up with a table from a competing generation.
-            let is_foreign = current.map != topology.standing.map.stamp.map;
+            let is_foreign = current.map != topology.map_state.map.stamp.map;
             return is_foreign.then_some(SyncStep::RouteBy(None));
         }
         let response = pending.as_mut().map(Receiver::try_recv);

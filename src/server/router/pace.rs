@@ -14,7 +14,7 @@ use ringpost_base::config::millis;
 pub const AWAKE_TICKS: u8 = 30;
 /// Interval between ticks while idle. This bounds how late long timers, such as message expiry, can
 /// fire.
-pub const RESTING_TICK_MS: u64 = 500;
+pub const IDLE_TICK_MS: u64 = 500;
 
 /// Wraps a value so that it receives every tick for a while after a change, and only occasional
 /// ticks otherwise.
@@ -24,7 +24,7 @@ pub const RESTING_TICK_MS: u64 = 500;
 pub struct Paced<T> {
     /// Ticks remaining out of [`AWAKE_TICKS`].
     awake_ticks: u8,
-    /// Time of the last tick, in units of [`RESTING_TICK_MS`], so that all idle values run on the
+    /// Time of the last tick, in units of [`IDLE_TICK_MS`], so that all idle values run on the
     /// same tick.
     last_period: u64,
     value: T,
@@ -52,7 +52,7 @@ impl<T> Paced<T> {
 
     /// Registers a tick and returns whether the value should run it.
     pub fn takes_tick(&mut self, now: Duration) -> bool {
-        let period = millis(now) / RESTING_TICK_MS;
+        let period = millis(now) / IDLE_TICK_MS;
         let is_due = self.awake_ticks > 0 || period != self.last_period;
         self.awake_ticks = self.awake_ticks.saturating_sub(1);
         self.last_period = period;

@@ -113,7 +113,7 @@ impl PauseDetector {
     }
 
     /// Returns whether a request read now would be [stale](Self::is_stale).
-    pub fn has_just_woken(&self) -> bool {
+    pub fn has_just_resumed(&self) -> bool {
         self.is_stale(self.clock.since_start())
     }
 

@@ -141,7 +141,7 @@ impl PeerLink {
             Ok(()) => {
                 self.sender.wake();
                 if let Some((messages, body_bytes)) = forwarded {
-                    self.counters.sent_on(messages, body_bytes);
+                    self.counters.record_forwarded(messages, body_bytes);
                 } else if is_delivery {
                     self.counters.deliveries.inc();
                 }

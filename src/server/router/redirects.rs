@@ -55,14 +55,14 @@ impl Redirects {
     ///
     /// If the node shares its URL with other members, a redirected client could reach any of them,
     /// so clients stay where they are, as with `--redirect never`.
-    pub fn may_lead_to(&self, view: &View, node: &NodeId) -> bool {
-        self.mode == Redirect::Auto && view.at_url_of(node).next().is_none()
+    pub fn can_redirect_to(&self, view: &View, node: &NodeId) -> bool {
+        self.mode == Redirect::Auto && view.sharing_url_with(node).next().is_none()
     }
 
     /// Returns the member whose URL `owner`'s clients should use: the owner itself, or this node if
     /// it never redirects.
-    pub fn entrance_to<'a>(&self, owner: &'a Member, view: &'a View) -> Option<&'a Member> {
-        let is_here = || view.at_url_of(&view.me).any(|member| member.id == owner.id);
+    pub fn entry_node_for<'a>(&self, owner: &'a Member, view: &'a View) -> Option<&'a Member> {
+        let is_here = || view.sharing_url_with(&view.me).any(|member| member.id == owner.id);
         if self.mode == Redirect::Auto || is_here() {
             Some(owner)
         } else {
@@ -75,7 +75,7 @@ impl Redirects {
     ///
     /// Returns `None` if a required ticket cannot be issued, because the node's key is not known
     /// yet or the claims are too large. The client then stays where it is.
-    pub fn onward_url(
+    pub fn redirect_url(
         &self,
         topology: &Topology,
         principal: &Principal,
@@ -105,7 +105,7 @@ impl Redirects {
         let tickets = self.tickets.as_ref().ok_or(BadTicket::Wrong)?;
         let spent = &mut locked(&tickets.spent);
         let (now, me) = (self.clock.unix_ms(), &topology.view.me);
-        let others = topology.view.at_url_of(me);
+        let others = topology.view.sharing_url_with(me);
         let others = others.filter_map(|member| Some((&member.id, key_of(topology, &member.id)?)));
         let keys = iter::once((me, &tickets.key)).chain(others);
         keys.map(|(node, key)| key.redeem(ticket, node, now, spent))
@@ -116,7 +116,7 @@ impl Redirects {
     /// Logs once if other members advertise the same URL as this node.
     pub(super) fn note_shared_url(&self, view: &View) {
         let others: Vec<&str> = view
-            .at_url_of(&view.me)
+            .sharing_url_with(&view.me)
             .map(|member| member.id.as_str())
             .collect();
         if !others.is_empty() && !self.has_logged_shared_url.swap(true, Ordering::Relaxed) {

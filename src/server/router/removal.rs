@@ -11,7 +11,7 @@ use std::time::Duration;
 use ringpost_base::config::millis;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::StreamKey;
-use ringpost_chat::{Key, PartitionLog, SearchStep, SentMark, SentMarks, Version};
+use ringpost_chat::{Key, PartitionLog, SearchStep, SenderTombstone, SenderTombstones, Version};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_messaging::subsystem::{Caller, Context, Response};
 use ringpost_protocol::link::{ReplyBody, Remove, Request};
@@ -38,7 +38,7 @@ pub(crate) struct Removals {
     pub(super) clock: NodeClock,
     observer: Arc<Observer>,
     /// The node's index of sender tombstones.
-    pub sent: SentMarks,
+    pub sent: SenderTombstones,
 }
 
 /// The part of a removal that applies to one stream.
@@ -73,7 +73,7 @@ impl StreamRemoval<'_> {
 
 impl Removals {
     pub(super) fn new(clock: NodeClock, observer: Arc<Observer>) -> Self {
-        let sent = SentMarks::default();
+        let sent = SenderTombstones::default();
         Self {
             clock,
             observer,
@@ -131,7 +131,7 @@ impl Removals {
     fn search(
         &self,
         shards: &Shards, topology: &Topology,
-        mark: &SentMark, spares_newer: bool,
+        mark: &SenderTombstone, spares_newer: bool,
         from: u32,
         remove_from: impl Fn(&StreamKey, Key, TombstoneScope) -> Outcome,
     ) -> (Outcome, Option<u32>) {
@@ -181,7 +181,7 @@ impl Removals {
             outcome = Outcome::Busy;
         }
         let has_failed = outcome != Outcome::Done;
-        self.sent.note_search(
+        self.sent.record_search_step(
             now,
             mark,
             SearchStep {
@@ -194,7 +194,7 @@ impl Removals {
     }
 
     /// Returns the tombstones in this node's index.
-    pub fn marks(&self) -> Vec<SentMark> {
+    pub fn marks(&self) -> Vec<SenderTombstone> {
         self.sent.all(millis(self.clock.since_start()))
     }
 
@@ -202,11 +202,11 @@ impl Removals {
     ///
     /// On a new connection, they must precede the replication messages: an owner starts serving
     /// once all members have responded, and must know their tombstones by then.
-    pub(super) fn send_marks(&self, link: &PeerLink, marks: &[SentMark]) {
+    pub(super) fn send_tombstones(&self, link: &PeerLink, marks: &[SenderTombstone]) {
         for chunk in marks.chunks(MARKS_MAX) {
             // This only fails if the member is gone.
             let _ = link.push(
-                Request::SentMarks(chunk.to_vec()),
+                Request::SenderTombstones(chunk.to_vec()),
                 None,
                 self.clock.now() + REPLICA_TIMEOUT,
             );
@@ -214,7 +214,7 @@ impl Removals {
     }
 
     /// Merges tombstones from a peer. Returns whether the shards must reapply the index.
-    pub(super) fn take_marks(&self, marks: &[SentMark]) -> bool {
+    pub(super) fn merge_tombstones(&self, marks: &[SenderTombstone]) -> bool {
         let now = millis(self.clock.since_start());
         let mut must_reapply = false;
         for mark in marks {
@@ -233,7 +233,7 @@ impl Removals {
             new.append(&mut shard.without_waking().new_sent_marks);
         }
         for link in topology.links() {
-            self.send_marks(link, &new);
+            self.send_tombstones(link, &new);
         }
         !new.is_empty()
     }

@@ -10,7 +10,7 @@ use ringpost_base::metrics::timings::Timings;
 use ringpost_base::util::lock::locked;
 use ringpost_chat::Position;
 use ringpost_messaging::limits::cpu::CpuCounter;
-use ringpost_messaging::sending::receipts::rejection_of_transient;
+use ringpost_messaging::sending::receipts::transient_rejection;
 use ringpost_messaging::sending::{self, Receipts, SenderHandle, SentMessage};
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client::{Receipt, Reply, RequestIds, Shared, TransientMessages};
@@ -226,7 +226,7 @@ impl ReceiptSender {
                 Sender::Session(session) => {
                     // A rejected message's ID may be reused for another recipient.
                     if is_rejected {
-                        session.free(message.id());
+                        session.release_id(message.id());
                     }
                     session.take_pending(message.content_len());
                 }
@@ -245,7 +245,7 @@ impl ReceiptSender {
             TransientSource::Backend(..) => 1,
         };
         let elapsed = self.clock.since_start().saturating_sub(sender.read_at);
-        let rejection = rejection_of_transient(&self.counters, outcome, count);
+        let rejection = transient_rejection(&self.counters, outcome, count);
         timings.receipts[0].record_many(elapsed, count);
         match (&rejection, sender.path) {
             (None, Path::Local) => timings.local.record_many(elapsed, count),
@@ -275,8 +275,8 @@ impl ReceiptSender {
     }
 
     /// Counts and reports the failure of transient messages whose sender did not request a receipt.
-    pub(super) fn failed_unseen(&self, messages: &TransientMessages, outcome: Outcome) {
-        if let Some(rejection) = rejection_of_transient(&self.counters, outcome, messages.count()) {
+    pub(super) fn failed_without_receipt(&self, messages: &TransientMessages, outcome: Outcome) {
+        if let Some(rejection) = transient_rejection(&self.counters, outcome, messages.count()) {
             self.observer
                 .rejected_without_receipt(messages, rejection.code, &rejection.message);
         }

@@ -13,7 +13,7 @@ use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
 use ringpost_base::util::map::{Set, secret_hash};
 use ringpost_chat::{Position, Resume};
-use ringpost_messaging::auth::access::{Access, Action, Lease, Leased, Question, Subject};
+use ringpost_messaging::auth::access::{Access, Action, Lease, Leased, Callback, Subject};
 use ringpost_messaging::auth::login::{Principal, SessionClaims};
 use ringpost_messaging::delivery::PACED_BYTES;
 use ringpost_messaging::limits::cpu::CpuCounter;
@@ -86,7 +86,7 @@ pub struct Session {
     recheck: AtomicBool,
     /// When the token and leases are next checked. Lock this before the node-wide timers.
     pub(crate) permissions_due_at: Mutex<Option<Instant>>,
-    /// See [`Self::set_awaited`]. `None` when empty, to save memory. Lock this before any other
+    /// See [`Self::set_pending_joins`]. `None` when empty, to save memory. Lock this before any other
     /// lock.
     pending_joins: Mutex<Option<Box<Set<RoomName>>>>,
     /// `None` until first used, to save memory.
@@ -231,7 +231,7 @@ impl Session {
         }
         let before = std::mem::replace(&mut *locked(&self.principal), principal);
         let is_same = match (before.claims, self.claims()) {
-            (Some(before), Some(now)) => now.says_the_same_as(&before),
+            (Some(before), Some(now)) => now.is_equivalent_to(&before),
             (before, now) => before == now,
         };
         if !is_same {
@@ -253,7 +253,7 @@ impl Session {
     /// Returns whether the session can be redirected. It cannot if it is raw, uses
     /// `redirect=never`, or has too many claims to fit in a ticket.
     pub(crate) fn can_be_redirected(&self) -> bool {
-        self.may_move && !self.is_raw() && self.principal().fits_into_ticket()
+        self.may_move && !self.is_raw() && self.principal().fits_in_ticket()
     }
 
     /// Returns the counter for CPU time spent on the user's requests.
@@ -368,13 +368,13 @@ impl Session {
     }
 
     /// Makes a rejected message's ID available for reuse.
-    pub(super) fn free(&self, id: &str) {
+    pub(super) fn release_id(&self, id: &str) {
         let id = secret_hash(id);
         locked(&self.recent).retain(|(known, _)| *known != id);
     }
 
     /// Sets the rooms whose joins are awaiting authorization.
-    pub(crate) fn set_awaited(&self, rooms: impl IntoIterator<Item = RoomName>) {
+    pub(crate) fn set_pending_joins(&self, rooms: impl IntoIterator<Item = RoomName>) {
         let rooms: Set<_> = rooms.into_iter().collect();
         *locked(&self.pending_joins) = (!rooms.is_empty()).then(|| Box::new(rooms));
     }
@@ -389,7 +389,7 @@ impl Session {
     }
 
     /// Calls `enter`, unless a backend has unsubscribed the session from any of `rooms` since
-    /// [`Self::set_awaited`]. The lock is held during the call, so a later unsubscribe sees the
+    /// [`Self::set_pending_joins`]. The lock is held during the call, so a later unsubscribe sees the
     /// rooms that `enter` added.
     pub(crate) fn unless_unsubscribed<T>(
         &self,
@@ -460,12 +460,12 @@ impl Session {
 
     /// Builds the authorization callback that asks the backend whether the session may perform
     /// `action`.
-    pub(crate) fn question(&self, subject: &Subject<'_>, action: &Action<'_>) -> Question {
+    pub(crate) fn question(&self, subject: &Subject<'_>, action: &Action<'_>) -> Callback {
         let data = match action {
             Action::Join(room) => self.subscriptions(|all| all.room_data(room)),
             _ => None,
         };
-        Question::with_data(subject, action, data.as_deref())
+        Callback::with_data(subject, action, data.as_deref())
     }
 
     /// Returns the session's rooms and presence subscriptions.
@@ -495,7 +495,7 @@ impl Session {
 
     /// Like [`Self::push`], but attributes any rejection in `outgoing` to `request` for operators.
     fn push_observed(&self, request: &Observation<'_>, outgoing: Outgoing) -> bool {
-        self.services.observer.rejections_in(request, &outgoing);
+        self.services.observer.record_rejections(request, &outgoing);
         self.outbox
             .queue(outgoing, Kind::Reply, self.outbound_bytes_max)
             == Queued::Yes
@@ -546,7 +546,7 @@ impl Session {
     /// Closes the session because its token or backend login has expired. Returns `false` if it was
     /// already closing.
     pub(crate) fn expire(&self) -> bool {
-        if locked(&self.principal).is_of_backend {
+        if locked(&self.principal).is_from_backend {
             let reason = "the login has expired: connect again";
             return self.outbox.finish(CloseCode::LoginExpired, reason);
         }
@@ -585,7 +585,7 @@ impl SessionHandle for Session {
     fn renews_at(&self) -> Option<u64> {
         // A client that logged in through the backend has no token to renew.
         let principal = locked(&self.principal);
-        principal.expires_at.filter(|_| !principal.is_of_backend)
+        principal.expires_at.filter(|_| !principal.is_from_backend)
     }
 
     fn welcome(&self, welcome: Outgoing) -> bool {
@@ -680,7 +680,7 @@ impl SessionHandle for Session {
         self.delivery_paused.store(true, Ordering::Relaxed);
     }
 
-    fn let_inbox_go_next(&self) {
+    fn prioritize_inbox(&self) {
         self.is_inbox_next.store(true, Ordering::Relaxed);
     }
 
@@ -730,8 +730,8 @@ impl SessionHandle for Session {
         result
     }
 
-    fn note_index_read(&self) {
-        self.change_subscriptions(Subscriptions::forget_other_positions);
+    fn mark_index_read(&self) {
+        self.change_subscriptions(Subscriptions::drop_unused_positions);
     }
 
     fn offer_membership(&self, room: &RoomName, is_another: bool) -> bool {
@@ -743,7 +743,7 @@ impl SessionHandle for Session {
         })
     }
 
-    fn note_acknowledged(&self, stream: &StreamKey, position: Option<Position>) {
+    fn record_ack(&self, stream: &StreamKey, position: Option<Position>) {
         let observation = Observation {
             to: Some(stream),
             position,
@@ -751,6 +751,6 @@ impl SessionHandle for Session {
         };
         self.services
             .observer
-            .show(ActivityKind::Acknowledged, &observation);
+            .report(ActivityKind::Acknowledged, &observation);
     }
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use ringpost_base::error::{CloseCode, ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, SessionId, StreamKey};
 use ringpost_base::util::lock::locked;
-use ringpost_chat::share;
+use ringpost_chat::percent_of;
 use ringpost_messaging::limits::anonymous::AnonymousSessions;
 use ringpost_messaging::limits::user_work::UserBudget;
 use ringpost_messaging::subsystem::{SessionHandle as _, SubscriptionCount, Subscriptions};
@@ -247,7 +247,7 @@ impl Sessions {
             let session = self.guests.pop_due(now)?;
             let owner = topology.destination(session.user().as_str());
             let Some(owner) =
-                owner.filter(|owner| self.redirects.may_lead_to(&topology.view, &owner.id))
+                owner.filter(|owner| self.redirects.can_redirect_to(&topology.view, &owner.id))
             else {
                 // This node owns the user again, or the session has to remain a guest.
                 continue;
@@ -267,7 +267,7 @@ impl Sessions {
     pub(super) fn can_move(&self, topology: &Topology, session: &Session) -> bool {
         let destination = topology.destination(session.user().as_str());
         let is_reachable_target = destination.is_some_and(|owner| {
-            self.redirects.may_lead_to(&topology.view, &owner.id)
+            self.redirects.can_redirect_to(&topology.view, &owner.id)
                 && topology.is_reachable(&owner.id)
         });
         is_reachable_target && session.can_be_redirected()
@@ -284,7 +284,7 @@ impl Sessions {
         let owner = topology.destination(session.user().as_str());
         let url = owner.and_then(|owner| {
             self.redirects
-                .onward_url(&topology, &principal, owner, &session.onward, after_ms)
+                .redirect_url(&topology, &principal, owner, &session.onward, after_ms)
         });
         let Some(url) = url else {
             return false;
@@ -300,7 +300,7 @@ impl Sessions {
     /// Closes the sessions that were open when this node was cut off, once that has lasted long
     /// enough, so that their clients try other nodes. Sessions opened afterward are admitted and
     /// left open. `open` lists the currently open sessions.
-    pub(super) fn follow_majority(
+    pub(super) fn close_if_cut_off(
         &self,
         cluster: &Cluster,
         open: impl FnOnce() -> Vec<Arc<Session>>,
@@ -333,5 +333,5 @@ impl Sessions {
 /// sessions on this node.
 fn subscriptions_max(config: &RouterConfig) -> usize {
     let streams = &config.streams;
-    share(streams.node_bytes_max, streams.shares.user_of_node) / ROOM_BYTES
+    percent_of(streams.node_bytes_max, streams.shares.node_percent) / ROOM_BYTES
 }

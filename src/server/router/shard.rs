@@ -12,7 +12,7 @@ use ringpost_base::config::WebhookEvent;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost_base::util::span;
-use ringpost_chat::{Consumer, Coverage, Offset, Process, SentMark};
+use ringpost_chat::{Consumer, Coverage, Offset, Process, SenderTombstone};
 use ringpost_cluster::map::EntryChange;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_messaging::conversations::owner::{self, Propagation};
@@ -38,7 +38,7 @@ use ringpost_protocol::link::{ReplyBody, Append, Contents, Envelope, PeerId, Pee
 use ringpost_replication::{ChunkPriority, PartitionSet, Registered, ReplicaMessage};
 
 use super::archive::ArchiveRequest;
-use super::continuation::{Continuation, InShard, Waiter};
+use super::continuation::{Continuation, ShardWaiter, Waiter};
 use super::join::JoinTicket;
 use super::senders::{Path, Sender};
 use super::session::Session;
@@ -62,7 +62,7 @@ pub(crate) struct Shard {
     pub(super) user_budgets: UserBudgets,
     /// Sender tombstones that this shard's partitions added to the node's index. The next tick
     /// broadcasts them.
-    pub(super) new_sent_marks: Vec<SentMark>,
+    pub(super) new_sent_marks: Vec<SenderTombstone>,
     /// The operation currently being sampled for replication latency, if any.
     timed_append: Option<TimedAppend>,
     outputs: Effects<Output>,
@@ -223,8 +223,8 @@ impl Shard {
             Request::Unregister(key, session) => self.subscribers.unregister(node, key, session),
             Request::Deliver(delivery) => {
                 response.outcome = match &delivery.key {
-                    StreamKey::Inbox(_) => self.inboxes.take_delivery(ctx, &delivery),
-                    StreamKey::Room(room) => self.rooms.take_delivery(ctx, room, &delivery),
+                    StreamKey::Inbox(_) => self.inboxes.handle_delivery(ctx, &delivery),
+                    StreamKey::Room(room) => self.rooms.handle_delivery(ctx, room, &delivery),
                 };
             }
             Request::Ack(user, position) => streams.ack(ctx, &StreamKey::Inbox(user), position),
@@ -232,7 +232,7 @@ impl Shard {
                 self.inboxes.replace(&StreamKey::Inbox(user), session);
             }
             Request::Announce(announcement) => {
-                return self.member_sessions.take_announcement(
+                return self.member_sessions.handle_announcement(
                     ctx,
                     &self.inboxes,
                     &announcement,
@@ -244,21 +244,21 @@ impl Shard {
                 extent,
                 members,
             } => {
-                response.outcome = self.presence.take_report(
+                response.outcome = self.presence.handle_report(
                     ctx,
                     &self.subscribers,
                     from, &room,
                     extent, &members,
                 );
             }
-            Request::Clients(changes) => self.presence.take_client_changes(ctx, node, changes),
+            Request::Clients(changes) => self.presence.handle_client_changes(ctx, node, changes),
             Request::Watch { key, ends } => {
                 response = self
                     .presence
-                    .take_watch(ctx, &self.subscribers, node, &key, ends);
+                    .handle_watch(ctx, &self.subscribers, node, &key, ends);
             }
             Request::Presence { key, count, who } => {
-                self.presence.take_presence(ctx, &key, count, who.as_ref());
+                self.presence.handle_presence(ctx, &key, count, who.as_ref());
             }
             Request::Query(query) => return self.handle_query(ctx, query, then),
             Request::Evict(eviction) => {
@@ -286,7 +286,7 @@ impl Shard {
                     streams.skip_archived_offsets(ctx, &first.stream);
                 }
                 let waiter =
-                    |skipped| in_shard(self.index, InShard::Restore(Box::new((skipped, then))));
+                    |skipped| in_shard(self.index, ShardWaiter::Restore(Box::new((skipped, then))));
                 return streams.restore(ctx, partition, saved, waiter);
             }
             other => unreachable!("the router handles this request: {other:?}"),
@@ -316,41 +316,41 @@ impl Shard {
     }
 
     /// Passes a response to the subsystem that is waiting for it.
-    pub(super) fn resume(&mut self, ctx: &Context<'_>, awaited: InShard, response: Response) {
+    pub(super) fn resume(&mut self, ctx: &Context<'_>, awaited: ShardWaiter, response: Response) {
         match awaited {
-            InShard::Sending(attempt) => self.sending.resume(ctx, &attempt, &response),
-            InShard::Subscribers(awaited) => {
+            ShardWaiter::Sending(attempt) => self.sending.resume(ctx, &attempt, &response),
+            ShardWaiter::Subscribers(awaited) => {
                 self.subscribers
                     .resume(ctx, &mut self.streams, awaited, response.outcome);
             }
-            InShard::Inboxes(registration) => self.inboxes.resume(ctx, &registration, &response),
-            InShard::Rooms(awaited) => self.rooms.resume(ctx, awaited, response),
-            InShard::MemberSessions(awaited) => {
+            ShardWaiter::Inboxes(registration) => self.inboxes.resume(ctx, &registration, &response),
+            ShardWaiter::Rooms(awaited) => self.rooms.resume(ctx, awaited, response),
+            ShardWaiter::MemberSessions(awaited) => {
                 self.member_sessions
                     .resume(ctx, &self.inboxes, awaited, response.body);
             }
-            InShard::Transients(copy) => self.transients.resume(ctx, &copy, response.outcome),
-            InShard::Unconfirmed(room) => {
+            ShardWaiter::Transients(copy) => self.transients.resume(ctx, &copy, response.outcome),
+            ShardWaiter::Unconfirmed(room) => {
                 let (transients, recipients) = self.transients();
                 transients.release(ctx, recipients, room, response.outcome);
             }
-            InShard::Presence(awaited) => self.presence.resume(ctx, awaited, &response),
-            InShard::Steps(awaited) => {
+            ShardWaiter::Presence(awaited) => self.presence.resume(ctx, awaited, &response),
+            ShardWaiter::Steps(awaited) => {
                 self.conversations
                     .resume(ctx, &self.streams, *awaited, &response);
             }
-            InShard::Query(query) => match (*query, response.outcome) {
+            ShardWaiter::Query(query) => match (*query, response.outcome) {
                 ((query, then), Outcome::Done) => self.serve_query(ctx, query, then),
                 ((_, then), failure) => self.respond(ctx, then, failure.into()),
             },
-            InShard::Append(append) => {
+            ShardWaiter::Append(append) => {
                 let (watch, then) = *append;
                 let events = watch.events(&response.body);
                 self.outputs
                     .extend(events.map(|event| Output::Event(watch.user.clone(), event)));
                 self.respond(ctx, then, response);
             }
-            InShard::Restore(restore) => {
+            ShardWaiter::Restore(restore) => {
                 let (skipped, then) = *restore;
                 let body = ReplyBody::Restored(skipped);
                 self.respond(ctx, then, Response { body, ..response });
@@ -370,16 +370,16 @@ impl Shard {
         }
     }
 
-    fn request(&mut self, ctx: &Context<'_>, request: PeerRequest<InShard>) {
+    fn request(&mut self, ctx: &Context<'_>, request: PeerRequest<ShardWaiter>) {
         let request = request.map(|mut awaited| {
             let account = match &mut awaited {
-                InShard::Sending(attempt) => attempt.account.take(),
+                ShardWaiter::Sending(attempt) => attempt.account.take(),
                 _ => None,
             };
-            in_shard(self.index, awaited).paid_by(account)
+            in_shard(self.index, awaited).charged_to(account)
         });
         if request.to == self.me.node {
-            let then = request.then.unwrap_or(Continuation::NOBODY);
+            let then = request.then.unwrap_or(Continuation::DISCARD);
             // Prefer the generation in the view, which gossip raises if the clock was set back
             // since the last start.
             let me = ctx.view.me().map_or_else(|| self.me.clone(), PeerId::from);
@@ -410,7 +410,7 @@ impl Shard {
             && webhook.events.contains(&WebhookEvent::InboxFull)
             && let Some(watch) = InboxWatch::of(&append)
         {
-            then = in_shard(self.index, InShard::Append(Box::new((watch, then))));
+            then = in_shard(self.index, ShardWaiter::Append(Box::new((watch, then))));
         }
         sending::append(ctx, &mut self.streams, append, then);
     }
@@ -425,8 +425,8 @@ impl Shard {
             _ => return self.serve_query(ctx, query, then),
         };
         let account = then.account.clone();
-        let waiter = in_shard(self.index, InShard::Query(Box::new((query, then))));
-        self.streams.confirm(ctx, &key, waiter.paid_by(account));
+        let waiter = in_shard(self.index, ShardWaiter::Query(Box::new((query, then))));
+        self.streams.confirm(ctx, &key, waiter.charged_to(account));
     }
 
     fn serve_query(&mut self, ctx: &Context<'_>, query: PeerQuery, then: Continuation) {
@@ -443,14 +443,14 @@ impl Shard {
                 around,
                 reader,
             } if ctx.config.feed.filter.serves(Consumer::Archive) => {
-                let wanted = pages::Wanted {
+                let wanted = pages::HistoryQuery {
                     at,
                     around,
                     latest: count,
                 };
                 match pages::begin_archive_page(ctx, streams, &key, wanted, reader.as_deref()) {
-                    Ok(ControlFlow::Continue((page, Coverage::Whole))) => {
-                        pages::archive_answer(&page, Coverage::Whole)
+                    Ok(ControlFlow::Continue((page, Coverage::Complete))) => {
+                        pages::archive_answer(&page, Coverage::Complete)
                     }
                     Ok(ControlFlow::Continue((page, coverage))) => {
                         return self.outputs.push(Output::Archive(ArchiveRequest::Page {
@@ -472,7 +472,7 @@ impl Shard {
                 reader,
                 ..
             } => {
-                let wanted = pages::Wanted { at, around, latest };
+                let wanted = pages::HistoryQuery { at, around, latest };
                 pages::read(ctx, streams, &key, wanted, reader.as_deref())
             }
             PeerQuery::Membership {
@@ -528,7 +528,7 @@ impl Shard {
         session
             .change_subscriptions(|all| all.set_room_info(room, join.presence.room_info.clone()));
         if let Some(own_join) = self.presence.join(ctx, &session, room, join.presence) {
-            ticket.tell_after_answer(own_join);
+            ticket.send_after_reply(own_join);
         }
         self.rooms.join(ctx, &session, room, join.since, ticket);
     }
@@ -561,19 +561,19 @@ impl Shard {
         self.rooms.fan_out(ctx, &room);
         // The room may now have space for more messages.
         self.subscribers
-            .resume_here(ctx, &mut self.streams, &StreamKey::Room(room));
+            .resume_local(ctx, &mut self.streams, &StreamKey::Room(room));
     }
 
-    /// Executes one step of a conversation operation. See [`owner::Owner::take_step`].
-    pub(super) fn take_step(&mut self, ctx: &Context<'_>, step: Step, not_after_ms: u64, then: Continuation) {
+    /// Executes one step of a conversation operation. See [`owner::Owner::execute_step`].
+    pub(super) fn execute_step(&mut self, ctx: &Context<'_>, step: Step, not_after_ms: u64, then: Continuation) {
         let (index, account) = (self.index, then.account.clone());
         self.charge(account.clone(), |shard| {
             let waiter = |awaited| {
-                in_shard(index, InShard::Steps(Box::new(awaited))).paid_by(account.clone())
+                in_shard(index, ShardWaiter::Steps(Box::new(awaited))).charged_to(account.clone())
             };
             shard
                 .conversations
-                .take_step(ctx, &mut shard.streams, step, not_after_ms, then, waiter);
+                .execute_step(ctx, &mut shard.streams, step, not_after_ms, then, waiter);
         });
     }
 
@@ -583,27 +583,27 @@ impl Shard {
         ctx: &Context<'_>,
         partition: PartitionId, writes: Vec<(IndexWrite, Continuation)>,
     ) {
-        let waiter = |awaited| in_shard(self.index, InShard::Steps(Box::new(awaited)));
+        let waiter = |awaited| in_shard(self.index, ShardWaiter::Steps(Box::new(awaited)));
         self.conversations
             .write_indexes(ctx, &mut self.streams, partition, writes, waiter);
     }
 
     /// Handles a new connection from a peer, which will resend all its registrations.
-    pub(super) fn peer_starts_over(&mut self, ctx: &Context<'_>, peer: &NodeId) {
-        self.subscribers.peer_starts_over(ctx, peer);
-        self.presence.peer_starts_over(ctx, peer);
+    pub(super) fn handle_peer_reconnect(&mut self, ctx: &Context<'_>, peer: &NodeId) {
+        self.subscribers.handle_peer_reconnect(ctx, peer);
+        self.presence.handle_peer_reconnect(ctx, peer);
     }
 
     /// Resends all registrations to a peer after a reconnect in either direction, because earlier
     /// requests may have been lost.
-    pub(super) fn start_over_at(&mut self, ctx: &Context<'_>, peer: &NodeId) {
-        self.inboxes.start_over_at(ctx, peer);
-        self.rooms.start_over_at(ctx, peer);
-        self.presence.start_over_at(ctx, peer);
+    pub(super) fn resync_with(&mut self, ctx: &Context<'_>, peer: &NodeId) {
+        self.inboxes.resync_with(ctx, peer);
+        self.rooms.resync_with(ctx, peer);
+        self.presence.resync_with(ctx, peer);
     }
 
     /// Resends replication messages to a peer after a reconnect.
-    pub(super) fn replicate_again(&mut self, ctx: &Context<'_>, peer: Process) {
+    pub(super) fn resume_replication(&mut self, ctx: &Context<'_>, peer: Process) {
         // The sampled operation may never be acknowledged.
         self.timed_append = None;
         self.streams.connected(ctx, peer);
@@ -619,7 +619,7 @@ impl Shard {
             self.ticks += 1;
         }
         if has_new_view {
-            for (user, session) in self.subscribers.forget_dead_nodes(ctx) {
+            for (user, session) in self.subscribers.remove_dead_nodes(ctx) {
                 let profile = Profile::default();
                 self.presence.announce_session(
                     ctx,
@@ -678,7 +678,7 @@ impl Shard {
         });
         self.outputs
             .push(Output::Later(Job::Opened(with_loss.collect())));
-        self.subscribers.serve_anew(ctx, &mut self.streams, |key| {
+        self.subscribers.restart_subscribers(ctx, &mut self.streams, |key| {
             opened.contains(&ctx.partition(key))
         });
         // Local readers find out immediately, and register within this tick.
@@ -719,7 +719,7 @@ impl Shard {
                 let request = self.sending.next_request(ctx)?;
                 self.request(
                     ctx,
-                    request.map(|attempt| InShard::Sending(Box::new(attempt))),
+                    request.map(|attempt| ShardWaiter::Sending(Box::new(attempt))),
                 );
             }
         }
@@ -745,7 +745,7 @@ impl Shard {
         } else if let Some(effect) = self.subscribers.next_effect() {
             match effect {
                 subscribers::Effect::Request(request) => {
-                    self.request(ctx, request.map(InShard::Subscribers));
+                    self.request(ctx, request.map(ShardWaiter::Subscribers));
                 }
                 subscribers::Effect::Respond(to, response) => self.respond(ctx, to, response),
             }
@@ -764,7 +764,7 @@ impl Shard {
     fn on_inbox_effect(&mut self, ctx: &Context<'_>, effect: inboxes::Effect<Session>) {
         use inboxes::Effect;
         match effect {
-            Effect::Request(request) => self.request(ctx, request.map(InShard::Inboxes)),
+            Effect::Request(request) => self.request(ctx, request.map(ShardWaiter::Inboxes)),
             Effect::Registered(session) => {
                 self.member_sessions.registered(ctx, &self.inboxes, session);
             }
@@ -780,9 +780,9 @@ impl Shard {
     ) {
         use member_sessions::Effect;
         match effect {
-            Effect::Request(request) => self.request(ctx, request.map(InShard::MemberSessions)),
+            Effect::Request(request) => self.request(ctx, request.map(ShardWaiter::MemberSessions)),
             Effect::Respond(to, response) => self.respond(ctx, to, response),
-            Effect::Began(session) => {
+            Effect::SessionStarted(session) => {
                 self.presence.announce_session(ctx, session.entry(), true);
                 self.outputs.push(Output::Connected(session));
             }
@@ -793,16 +793,16 @@ impl Shard {
     fn on_room_effect(&mut self, ctx: &Context<'_>, effect: rooms::Effect<Session, Continuation>) {
         use rooms::Effect;
         match effect {
-            Effect::Request(request) => self.request(ctx, request.map(InShard::Rooms)),
+            Effect::Request(request) => self.request(ctx, request.map(ShardWaiter::Rooms)),
             Effect::Read(query, awaited) => {
-                self.serve_query(ctx, query, in_shard(self.index, InShard::Rooms(awaited)));
+                self.serve_query(ctx, query, in_shard(self.index, ShardWaiter::Rooms(awaited)));
             }
             Effect::Respond(to, response) => self.respond(ctx, to, response),
             Effect::MembershipApplied(to) => self.defer(Job::Resume(to, Outcome::Done.into())),
             Effect::Left(room, session, state) => {
                 self.presence.leave(ctx, &room, session, state);
             }
-            Effect::NewOwner(room) => self.presence.tell_followers_of_gap(&room),
+            Effect::NewOwner(room) => self.presence.notify_followers_of_gap(&room),
             Effect::NextTurn(room) => self.outputs.push(Output::NextTurn(room)),
             Effect::AwaitsBudget(session) => self.outputs.push(Output::AwaitsBudget(session)),
             Effect::Gap(room) => self.outputs.push(Output::Gap(room)),
@@ -818,14 +818,14 @@ impl Shard {
     fn on_presence_effect(&mut self, ctx: &Context<'_>, effect: presence::Effect) {
         use presence::Effect;
         match effect {
-            Effect::Request(request) => self.request(ctx, request.map(InShard::Presence)),
+            Effect::Request(request) => self.request(ctx, request.map(ShardWaiter::Presence)),
             Effect::Announce(node, request) => self.outputs.push(Output::Announce(node, request)),
             Effect::Confirmed(room, Confirmed::One(session)) => {
                 self.rooms.mark_reported(&room, Some(session));
             }
             Effect::Confirmed(room, Confirmed::All) => self.rooms.mark_reported(&room, None),
             Effect::UserChanged { room, user, joined } => {
-                self.rooms.tell_of_user(ctx, room, &user, joined);
+                self.rooms.announce_user(ctx, room, &user, joined);
             }
             Effect::Notice(notice) => self.defer(Job::Route(notice, None)),
         }
@@ -834,14 +834,14 @@ impl Shard {
     fn on_transient_effect(&mut self, ctx: &Context<'_>, effect: transients::Effect<Continuation>) {
         use transients::Effect;
         match effect {
-            Effect::Request(request) => self.request(ctx, request.map(InShard::Transients)),
+            Effect::Request(request) => self.request(ctx, request.map(ShardWaiter::Transients)),
             Effect::Confirm(room) => {
-                let waiter = in_shard(self.index, InShard::Unconfirmed(room.clone()));
+                let waiter = in_shard(self.index, ShardWaiter::Unconfirmed(room.clone()));
                 self.streams.confirm(ctx, &room, waiter);
             }
             Effect::Reroute(envelope, sender) => self.defer(Job::Route(envelope, sender)),
             Effect::Respond(to, outcome) => self.respond(ctx, to, outcome.into()),
-            Effect::AnswerOfGuests(to, outcome) => {
+            Effect::GuestOutcome(to, outcome) => {
                 self.respond(ctx, to.via(Path::Guests), outcome.into());
             }
             Effect::Failed(messages, outcome) => {
@@ -909,7 +909,7 @@ impl Shard {
             Effect::LookUp(lookup) => self
                 .outputs
                 .push(Output::Archive(ArchiveRequest::Lookup(lookup))),
-            Effect::SentMarks(mut marks) => self.new_sent_marks.append(&mut marks),
+            Effect::SenderTombstones(mut marks) => self.new_sent_marks.append(&mut marks),
             Effect::Expired(count) => counters.expired.inc_by(count as u64),
             Effect::Evicted(count) => counters.history_evicted.inc_by(count as u64),
             Effect::Displaced(count) => counters.unread_dropped.inc_by(count as u64),
@@ -968,6 +968,6 @@ impl Shard {
 }
 
 /// Creates a continuation for a waiter in shard `index`.
-pub(super) fn in_shard(index: usize, awaited: InShard) -> Continuation {
+pub(super) fn in_shard(index: usize, awaited: ShardWaiter) -> Continuation {
     Continuation::new(Waiter::Shard(index, awaited))
 }

@@ -148,12 +148,12 @@ impl Stats<'_> {
         let mut rooms: Vec<_> = rooms.filter(|listed| listed.sessions > 0).collect();
         drop(shard);
         rooms.retain(|listed| pattern.is_none_or(|pattern| pattern.matches(listed.room.as_str())));
-        let is_cut = rooms.len() > LISTED_ROOMS_MAX;
+        let is_truncated = rooms.len() > LISTED_ROOMS_MAX;
         rooms.truncate(LISTED_ROOMS_MAX);
         let more = part + 1 < self.shards.count();
         RoomList {
             rooms,
-            is_cut,
+            is_truncated,
             more,
         }
     }

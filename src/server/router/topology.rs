@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
 use ringpost_base::id::NodeId;
-use ringpost_cluster::map::{Entry, Standing};
+use ringpost_cluster::map::{Entry, MapState};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_messaging::subsystem::Links;
@@ -18,7 +18,7 @@ use super::peer_link::PeerLink;
 pub struct Topology {
     pub view: Arc<View>,
     /// The lease in here may be outdated, because renewals do not create a new topology.
-    pub standing: Standing,
+    pub map_state: MapState,
     /// The members, as seen by the replication protocol.
     pub placement: Placement,
     pub(super) owners: Arc<Owners>,
@@ -31,10 +31,10 @@ pub struct Topology {
 
 impl Topology {
     /// Creates a topology without links.
-    pub(super) fn without_links(view: Arc<View>, standing: Standing, owners: &Arc<Owners>) -> Self {
+    pub(super) fn without_links(view: Arc<View>, map_state: MapState, owners: &Arc<Owners>) -> Self {
         Self {
-            placement: Placement::new(&view, &standing),
-            standing,
+            placement: Placement::new(&view, &map_state),
+            map_state,
             view,
             owners: Arc::clone(owners),
             links: Vec::new(),
@@ -44,7 +44,7 @@ impl Topology {
 
     /// Routes by a peer's owner table, if it is newer than this node's map.
     pub(super) fn routed_by(mut self, table: Option<Arc<OwnerTable>>) -> Self {
-        let own = OwnerTable::version_of(&self.standing.map);
+        let own = OwnerTable::version_of(&self.map_state.map);
         self.placement.newer_owners = table.filter(|table| table.version > own);
         self
     }
@@ -52,12 +52,12 @@ impl Topology {
     /// Returns the owner table that this node routes by.
     pub(super) fn owner_table(&self) -> OwnerTable {
         let newer = self.placement.newer_owners.as_deref().cloned();
-        newer.unwrap_or_else(|| OwnerTable::new(&self.standing.map))
+        newer.unwrap_or_else(|| OwnerTable::new(&self.map_state.map))
     }
 
     /// Returns how many partitions are unavailable and how many are being copied.
     pub(crate) fn availability(&self) -> &Availability {
-        let count = || Availability::new(&self.view, &self.placement, &self.standing.map);
+        let count = || Availability::new(&self.view, &self.placement, &self.map_state.map);
         self.availability.get_or_init(count)
     }
 
@@ -70,7 +70,7 @@ impl Topology {
 
     /// Returns the nodes whose missing data directory a partition is waiting for.
     pub(crate) fn needed_directories(&self) -> impl Iterator<Item = &NodeId> {
-        let map = &self.standing.map;
+        let map = &self.map_state.map;
         let needed = map.missing.iter().filter(|(_, member)| {
             let mut entries = map.entries.all.iter();
             entries
@@ -86,20 +86,20 @@ impl Topology {
             .needed_directories()
             .filter(|node| self.is_running(node));
         running
-            .chain(&self.standing.obstacles.without_directory)
+            .chain(&self.map_state.blockers.without_directory)
             .collect()
     }
 
     /// Returns `true` if, as far as this node knows, `node` is running on the data directory
     /// recorded in the map.
     pub(crate) fn is_present(&self, node: &NodeId) -> bool {
-        self.is_running(node) && !self.standing.obstacles.without_directory.contains(node)
+        self.is_running(node) && !self.map_state.blockers.without_directory.contains(node)
     }
 
     /// Returns `true` if a partition has an in-sync replica on a [present](Self::is_present) node.
     pub(crate) fn has_present_replica(&self, entry: &Entry) -> bool {
         entry.in_sync().any(|copy| {
-            let member = self.standing.map.members.get(&copy.node);
+            let member = self.map_state.map.members.get(&copy.node);
             member.is_some_and(|member| member.incarnation == copy.incarnation)
                 && self.is_present(&copy.node)
         })
@@ -112,7 +112,7 @@ impl Topology {
 
     /// Returns the owner table version and ring digest, which together determine where requests go.
     pub(super) fn routing(&self) -> Routing {
-        let own = OwnerTable::version_of(&self.standing.map);
+        let own = OwnerTable::version_of(&self.map_state.map);
         let newer = self.placement.newer_owners.as_ref();
         Routing {
             owners: newer.map_or(own, |table| table.version),
@@ -156,7 +156,7 @@ impl Topology {
 
     /// Returns `true` if this node considers every owner in the map to be up.
     pub(super) fn sees_all_owners(&self) -> bool {
-        let entries = self.standing.map.entries.all.iter();
+        let entries = self.map_state.map.entries.all.iter();
         entries.filter_map(|entry| entry.owner).all(|owner| {
             let member = self.placement.member(&self.view, owner.process);
             member.is_some_and(|member| member.state != MemberState::Down)
@@ -200,7 +200,7 @@ impl Links for Topology {
         *node == self.view.me || self.link(node).is_some_and(|link| link.is_connected())
     }
 
-    fn has_room(&self, node: &NodeId) -> bool {
-        *node == self.view.me || self.link(node).is_some_and(|link| link.lock().has_room())
+    fn has_capacity(&self, node: &NodeId) -> bool {
+        *node == self.view.me || self.link(node).is_some_and(|link| link.lock().has_capacity())
     }
 }

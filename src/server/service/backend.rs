@@ -13,11 +13,11 @@ use ringpost_base::config::millis;
 use ringpost_base::error::{ErrorCode, Outcome, Rejection};
 use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost_base::util::trace::TraceContext;
-use ringpost_chat::{Key, MessageKey, SentMark, Version};
+use ringpost_chat::{Key, MessageKey, SenderTombstone, Version};
 use ringpost_messaging::limits::overload;
 use ringpost_messaging::presence::Query;
 use ringpost_messaging::subsystem::Caller;
-use ringpost_protocol::api::sessions::{ListedRoom, NamePattern, NodeReport, SessionOrder};
+use ringpost_protocol::api::sessions::{ListedRoom, NamePattern, NodeReport, SessionCommand};
 use ringpost_protocol::api::user::{IdempotencyKey, Removal, UserReport};
 use ringpost_protocol::client::checked_around;
 use ringpost_protocol::client::presence::{Clients, LIST_BYTES_MAX};
@@ -92,7 +92,7 @@ impl BackendService {
         let rejection = overload::rejection();
         for (from, send) in messages {
             router.counters().requests_shed.inc();
-            router.note_over_rate(from, None, send);
+            router.record_rate_limited(from, None, send);
             let observation = Observation::default().with_send(from, send);
             router
                 .observer
@@ -138,7 +138,7 @@ impl BackendService {
     ///
     /// The message is not rejected after a process pause. The application was paused along with the
     /// node, and it might never read the receipt that asks it to retry.
-    pub fn send_for_program(
+    pub fn send_for_application(
         &self,
         from: &UserId,
         send: &SendRequest<'_>,
@@ -188,7 +188,7 @@ impl BackendService {
             let pending = PendingReceipt::new(sender, memory, read_at);
             self.router.send_for_backend(from, send, trace, pending);
         } else {
-            self.router.note_over_rate(from, None, send);
+            self.router.record_rate_limited(from, None, send);
             let observation = Observation::default().with_send(from, send);
             self.router
                 .observer
@@ -279,7 +279,7 @@ impl BackendService {
     /// Closes all of a user's sessions with code 4510, and returns how many were closed. See
     /// [`Self::run_session_command`].
     pub async fn disconnect(&self, user: &UserId) -> Result<u64, ErrorCode> {
-        let command = SessionOrder::disconnect(user.clone());
+        let command = SessionCommand::disconnect(user.clone());
         self.run_session_command(&command).await
     }
 
@@ -292,7 +292,7 @@ impl BackendService {
     /// Fails with [`ErrorCode::Unknown`] if a node does not finish in time, or with
     /// [`ErrorCode::TooLarge`] if a session would exceed its room limit. In both cases, the command
     /// still applies to all other sessions.
-    pub async fn run_session_command(&self, command: &SessionOrder) -> Result<u64, ErrorCode> {
+    pub async fn run_session_command(&self, command: &SessionCommand) -> Result<u64, ErrorCode> {
         let nodes = self.router.cluster.live_nodes();
         let deadline = self.router.deadline();
         let requests = nodes
@@ -304,7 +304,7 @@ impl BackendService {
     async fn run_session_command_on(
         &self,
         node: &NodeId,
-        command: &SessionOrder,
+        command: &SessionCommand,
         deadline: Instant,
     ) -> Result<u64, ErrorCode> {
         loop {
@@ -371,7 +371,7 @@ impl BackendService {
                     let sum = totals.entry(room).or_default();
                     *sum = sum.saturating_add(sessions);
                 }
-                if list.is_cut || totals.len() > ROOMS_MAX {
+                if list.is_truncated || totals.len() > ROOMS_MAX {
                     return Err(ErrorCode::TooLarge);
                 }
                 if list.more {
@@ -473,10 +473,10 @@ impl BackendService {
         let Removal::SentBy(sender) = removal else {
             return Ok(removed);
         };
-        let mark = SentMark {
+        let mark = SenderTombstone {
             sender: sender.clone(),
             version,
-            left_ms: self.router.sender_tombstones_ms(),
+            remaining_ms: self.router.sender_tombstones_ms(),
         };
         loop {
             let topology = Arc::clone(&self.router.topology());
@@ -512,7 +512,7 @@ impl BackendService {
 
     /// Removes a sender's messages from one node's streams. Returns the number removed, and whether
     /// the node searched all of its streams.
-    async fn search_at(&self, node: &NodeId, mark: &SentMark, spares_newer: bool) -> (u64, bool) {
+    async fn search_at(&self, node: &NodeId, mark: &SenderTombstone, spares_newer: bool) -> (u64, bool) {
         let (mut removed, mut is_done, mut from) = (0, true, 0);
         loop {
             let search = Remove::Search {
@@ -546,7 +546,7 @@ impl BackendService {
         deadline: Instant,
     ) -> Option<(Outcome, ReplyBody)> {
         let clock_ms = self.read_clock(node, deadline).await?;
-        if self.router.pause_detector.has_just_woken() {
+        if self.router.pause_detector.has_just_resumed() {
             return None;
         }
         let now = self.router.now();

@@ -204,7 +204,7 @@ impl BackupService {
         // A node that has never reached its cluster has no data, and cannot tell which nodes are
         // absent.
         let has_no_peers = self.router.topology().view.members.len() <= 1;
-        page.may_lack |= has_no_peers && self.readiness.is_alone_in_spite_of_seeds();
+        page.may_lack |= has_no_peers && self.readiness.is_alone_despite_seeds();
         page.percent = next.as_ref().map_or(100, |cursor| {
             100 * u32::from(cursor.partition.0) / partitions
         });
@@ -325,7 +325,7 @@ impl BackupService {
     async fn record_progress(&self, backup: u64, value: Value) -> Result<(), BackupError> {
         let version = Version(1);
         let state = Versioned { version, value };
-        let entry = SavedStream::of_entry(progress_room(), progress_key(backup), state);
+        let entry = SavedStream::from_entry(progress_room(), progress_key(backup), state);
         self.restore_block(Block(vec![entry])).await.map(drop)
     }
 

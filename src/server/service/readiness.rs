@@ -88,7 +88,7 @@ impl Readiness {
     /// Like [`Self::why_not_ready`], but returns the reason as an enum.
     pub(super) fn not_ready(&self) -> Option<NotReady> {
         let router = &self.router;
-        let obstacles = &router.topology().standing.obstacles;
+        let blockers = &router.topology().map_state.blockers;
         if let Some(reason) = self.liveness.why_not_healthy() {
             Some(NotReady::Unhealthy(reason))
         } else if router.cluster.is_draining() {
@@ -101,12 +101,12 @@ impl Readiness {
             Some(NotReady::NotJoined)
         } else if (router.disk_state() == Some(DiskState::Rejecting)
             && !router.cluster.others_can_store())
-            || (obstacles.has_failed_log && router.cluster.is_cut_off())
+            || (blockers.has_failed_log && router.cluster.is_cut_off())
         {
             Some(NotReady::DiskFailed)
-        } else if obstacles.missing_members > 0 {
+        } else if blockers.missing_members > 0 {
             Some(NotReady::TooFewMembers)
-        } else if obstacles.awaits_bootstrap() && router.disk_state().is_some() {
+        } else if blockers.awaits_bootstrap() && router.disk_state().is_some() {
             Some(NotReady::MissingSeeds)
         } else if router.cluster.is_cut_off() {
             Some(NotReady::NoMajority)
@@ -120,7 +120,7 @@ impl Readiness {
     }
 
     /// Returns `true` if this node is the only live member even though its seeds list other nodes.
-    pub fn is_alone_in_spite_of_seeds(&self) -> bool {
+    pub fn is_alone_despite_seeds(&self) -> bool {
         self.router.topology().links().next().is_none() && self.failed_seeds().list().len() > 0
     }
 
@@ -132,7 +132,7 @@ impl Readiness {
         let rejections: usize = self
             .failed_seeds()
             .list()
-            .map(|(_, failure)| failure.clocks)
+            .map(|(_, failure)| failure.clock_mismatches)
             .sum();
         let nodes = self.router.topology().links().count() + 1;
         rejections > 0 && (!self.router.cluster.has_joined() || rejections > nodes)

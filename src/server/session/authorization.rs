@@ -15,13 +15,13 @@ use futures_util::future::join_all;
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_chat::{Permissions, SendCondition};
 use ringpost_messaging::auth::access::{
-    Access, AccessVerdict, Action, Basis, Change, Decision, Lease, Question, Subject,
+    Access, AccessVerdict, Action, Basis, Change, Decision, Lease, Callback, Subject,
 };
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client::{JoinRoom, Reply};
 use tokio::time::Instant;
 
-use super::context::{Backend, QUESTIONS_OF_USER_MAX};
+use super::context::{Backend, CALLBACKS_PER_USER_MAX};
 use super::membership::{AssumedMembership, OWNER_TIMEOUT};
 use super::state::ClientSession;
 use crate::router::MemberStatus;
@@ -39,7 +39,7 @@ enum Reason {
     /// The token or the rules reject the action.
     Rejected(Rejection),
     /// The backend must decide.
-    Ask(Question),
+    Ask(Callback),
 }
 
 /// Returns the retryable error for an action that depends on a membership this node cannot
@@ -51,12 +51,12 @@ pub(super) fn membership_unknown() -> Rejection {
 
 /// An action, and the basis on which the session requests it.
 #[derive(Clone, Copy)]
-pub(super) struct WantedAction<'a> {
+pub(super) struct RequestedAction<'a> {
     pub basis: Basis,
     pub action: Action<'a>,
 }
 
-impl<'a> From<Action<'a>> for WantedAction<'a> {
+impl<'a> From<Action<'a>> for RequestedAction<'a> {
     fn from(action: Action<'a>) -> Self {
         Self {
             basis: Basis::Request,
@@ -87,7 +87,7 @@ impl ClientSession<'_> {
     ) -> Result<Option<Lease>, Denial> {
         self.check(basis, action, |_, decision, _| {
             decision
-                .rests_on_membership()
+                .depends_on_membership()
                 .then(|| Lease::new(Basis::Membership, None))
         })
     }
@@ -157,7 +157,7 @@ impl ClientSession<'_> {
         let mut permissions = self.wait_unless_revoked(decided).await?;
 
         let (router, session, started_at) = (self.router(), self.session, Instant::now());
-        let may_query_owner = self.usage.now >= self.usage.skips_owners_until;
+        let may_query_owner = self.usage.now >= self.usage.skip_owner_checks_until;
         let mut confirmations = Vec::new();
         for (check, permission) in checks.into_iter().zip(&mut permissions) {
             if let Some(assumed) = check.err().and_then(|denial| denial.assumed)
@@ -174,7 +174,7 @@ impl ClientSession<'_> {
         self.wait_unless_revoked(join_all(confirmations)).await?;
         if started_at.elapsed() >= OWNER_TIMEOUT {
             // Otherwise, every queued request for that room would stall the session again.
-            self.usage.skips_owners_until = self.usage.now + 2 * OWNER_TIMEOUT;
+            self.usage.skip_owner_checks_until = self.usage.now + 2 * OWNER_TIMEOUT;
         }
         Some(permissions)
     }
@@ -194,12 +194,12 @@ impl ClientSession<'_> {
     /// meantime.
     pub(super) async fn authorize(
         &mut self,
-        actions: &[WantedAction<'_>],
+        actions: &[RequestedAction<'_>],
     ) -> Option<Vec<Permission>> {
         let backend = self.context.backend.as_deref();
-        let deadline = Instant::now() + backend.map_or(Duration::ZERO, Backend::patience);
+        let deadline = Instant::now() + backend.map_or(Duration::ZERO, Backend::callback_timeout);
         let (mut all, mut is_unanswered) = (Vec::with_capacity(actions.len()), false);
-        for chunk in actions.chunks(QUESTIONS_OF_USER_MAX) {
+        for chunk in actions.chunks(CALLBACKS_PER_USER_MAX) {
             self.yield_if_due().await;
             let checks: Vec<_> = chunk
                 .iter()
@@ -231,7 +231,7 @@ impl ClientSession<'_> {
         id: &str,
         actions: &[Action<'_>],
     ) -> Option<Vec<Option<Lease>>> {
-        let requested: Vec<_> = actions.iter().copied().map(WantedAction::from).collect();
+        let requested: Vec<_> = actions.iter().copied().map(RequestedAction::from).collect();
         let permissions = self.authorize(&requested).await?;
         let mut leases = Vec::with_capacity(actions.len());
         for (permission, action) in permissions.into_iter().zip(actions) {
@@ -252,7 +252,7 @@ impl ClientSession<'_> {
         let id = id.into();
         self.session.send_reply(
             if self.decision_matches(action, |decision| decision.is_turned_off()) {
-                Reply::TurnedOff { id, rejection }
+                Reply::Disabled { id, rejection }
             } else {
                 Reply::Failed { id, rejection }
             },
@@ -277,11 +277,11 @@ impl ClientSession<'_> {
         }
         let mut followers: Vec<_> = rooms.into_iter().zip(permissions).collect();
         followers.retain(|(entry, permission)| {
-            entry.presence.asks
+            entry.presence.wants_join_leave
                 && permission.is_ok()
                 && self.decision_matches(following(entry), |decision| decision.has_own_rule())
         });
-        let requested: Vec<WantedAction<'_>> = followers
+        let requested: Vec<RequestedAction<'_>> = followers
             .iter()
             .map(|(entry, _)| following(entry).into())
             .collect();
@@ -289,7 +289,7 @@ impl ClientSession<'_> {
         for ((entry, permission), answer) in followers.into_iter().zip(answers) {
             match answer {
                 Err(rejection) if rejection.code.retry() => *permission = Err(rejection),
-                answer => entry.presence.asks = answer.is_ok(),
+                answer => entry.presence.wants_join_leave = answer.is_ok(),
             }
         }
         Some(())

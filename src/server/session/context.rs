@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use ringpost_base::config::{Config, UserTrust};
+use ringpost_base::config::{Config, UserAuthConfig};
 use ringpost_base::error::Rejection;
-use ringpost_messaging::auth::access::{CheckAnswer, Lease, Question};
-use ringpost_messaging::auth::login::{LoginAnswer, SignedClaims, TokenError};
+use ringpost_messaging::auth::access::{ModerationResponse, Lease, Callback};
+use ringpost_messaging::auth::login::{LoginResponse, SignedClaims, TokenError};
 use ringpost_messaging::limits::rate::Rate;
 use ringpost_protocol::client::RequestLimits;
 use tokio::time::Instant;
@@ -17,28 +17,28 @@ use super::permissions::Permissions;
 use crate::router::Router;
 
 /// Maximum number of concurrent callbacks per user, so that no user can monopolize the backend.
-pub(crate) const QUESTIONS_OF_USER_MAX: usize = 16;
+pub(crate) const CALLBACKS_PER_USER_MAX: usize = 16;
 
 /// The operator's backend at `--access-url`.
 #[async_trait::async_trait]
 pub(crate) trait Backend: Send + Sync {
     /// Returns the maximum time that a callback can take.
-    fn patience(&self) -> Duration;
+    fn callback_timeout(&self) -> Duration;
 
     /// Makes an authorization callback and returns the lease. Fails if the backend denies the
     /// action or does not return a valid response in time.
-    async fn ask(&self, question: &Question) -> Result<Lease, Rejection>;
+    async fn ask(&self, question: &Callback) -> Result<Lease, Rejection>;
 
     /// Makes a moderation callback for a client's message. Fails if there is no valid response in
     /// time.
-    async fn check(&self, question: &Question) -> Result<CheckAnswer, Rejection>;
+    async fn check(&self, question: &Callback) -> Result<ModerationResponse, Rejection>;
 
     /// Forwards a client's method call. Returns the result as validated JSON.
-    async fn call(&self, question: &Question) -> Result<Box<str>, Rejection>;
+    async fn call(&self, question: &Callback) -> Result<Box<str>, Rejection>;
 
     /// Makes a login callback for a client that has no token. `address` is the address whose limits
     /// apply to the client, if any. Returns `None` if there is no valid response in time.
-    async fn log_in(&self, address: Option<IpAddr>, question: &Bytes) -> Option<LoginAnswer>;
+    async fn log_in(&self, address: Option<IpAddr>, question: &Bytes) -> Option<LoginResponse>;
 }
 
 /// The keys for verifying tokens, which can change at runtime.
@@ -55,7 +55,7 @@ pub(crate) trait KeySource: Send + Sync {
     async fn check_signature(
         &self,
         token: &str,
-        trust: &UserTrust,
+        trust: &UserAuthConfig,
         now: u64,
     ) -> Result<SignedClaims, TokenError>;
 }

@@ -43,9 +43,9 @@ mod state;
 mod throttle;
 mod tokens;
 
-pub(crate) use self::context::{Backend, KeySource, QUESTIONS_OF_USER_MAX, SessionContext};
+pub(crate) use self::context::{Backend, KeySource, CALLBACKS_PER_USER_MAX, SessionContext};
 pub(crate) use self::hooks::{Decision, Hooks};
-pub(crate) use self::orders::{AccessCache, Orders};
+pub(crate) use self::orders::{AccessCache, SessionCommands};
 pub(crate) use self::permissions::Permissions;
 pub(crate) use self::relay::{CommandRelay, Commands, RelayError};
 pub(crate) use self::state::ClientSession;

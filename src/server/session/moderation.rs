@@ -4,7 +4,7 @@
 //! The client is not read during the callback, which keeps its messages in order.
 
 use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_messaging::auth::access::{CheckAnswer, Question, Subject};
+use ringpost_messaging::auth::access::{ModerationResponse, Callback, Subject};
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client::{SendKind, SendRequest};
 
@@ -12,7 +12,7 @@ use super::state::ClientSession;
 
 impl ClientSession<'_> {
     /// Builds the moderation callback, if the request sends content to a moderated recipient.
-    pub(super) fn moderation_question(&self, send: &SendRequest<'_>) -> Option<Question> {
+    pub(super) fn moderation_callback(&self, send: &SendRequest<'_>) -> Option<Callback> {
         let has_text = !matches!(
             send.meta.kind,
             SendKind::Delete { .. }
@@ -28,7 +28,7 @@ impl ClientSession<'_> {
         access
             .rules
             .is_moderated(&subject, &send.to, send.qos)
-            .then(|| Question::check(&subject, send))
+            .then(|| Callback::check(&subject, send))
     }
 
     /// Makes the callback and applies any replacement body. Returns `None` if the session is
@@ -36,10 +36,10 @@ impl ClientSession<'_> {
     pub(super) async fn moderate(
         &mut self,
         send: &mut SendRequest<'_>,
-        question: &Question,
+        question: &Callback,
     ) -> Option<Result<(), Rejection>> {
         let counters = self.router().counters();
-        if send.meta.kind.is_part_of_text() {
+        if send.meta.kind.is_streaming() {
             // Open messages cannot be moderated: the backend would only see fragments, and a sender
             // can split any word into harmless pieces.
             counters.not_allowed.inc();
@@ -52,19 +52,19 @@ impl ClientSession<'_> {
         };
         let answer = self.wait_unless_revoked(backend.check(question)).await?;
         Some(answer.and_then(|answer| match answer {
-            CheckAnswer::Allow => Ok(()),
-            CheckAnswer::Replace(body) if self.is_too_large(&body) => {
+            ModerationResponse::Allow => Ok(()),
+            ModerationResponse::Replace(body) if self.is_too_large(&body) => {
                 counters.requests_too_large.inc();
                 let message = "the backend's replacement message is too large";
                 Err(Rejection::new(ErrorCode::TooLarge, message))
             }
-            CheckAnswer::Replace(body) => {
+            ModerationResponse::Replace(body) => {
                 counters.moderation_replaced.inc();
                 send.body = body.into();
                 // A reaction can only be replaced by another valid reaction name.
                 send.prepare().map_err(|_| question.rejected())
             }
-            CheckAnswer::Reject { reason } => {
+            ModerationResponse::Reject { reason } => {
                 counters.moderation_refused.inc();
                 let rejection = reason.map(|reason| Rejection::new(ErrorCode::NotAllowed, reason));
                 Err(rejection.unwrap_or_else(|| question.rejected()))

@@ -13,13 +13,13 @@ use ringpost_base::util::lock::locked;
 use ringpost_messaging::auth::access::{Basis, Lease, Leased};
 use ringpost_messaging::subsystem::{SessionHandle as _, Subscriptions};
 use ringpost_protocol::api::sessions::{
-    CustomClose, Selection, SessionAction, SessionOrder, Subscription,
+    CustomClose, Selection, SessionAction, SessionCommand, Subscription,
 };
 use ringpost_protocol::client::{Close, Event, JoinRoom};
 use tokio::sync::Notify;
 
 use super::permissions::Permissions;
-use crate::router::{JoinAnswer, OrderAnswer, ReplyTo, Router, Session, SessionControl};
+use crate::router::{JoinReplyTo, CommandReply, ReplyTo, Router, Session, SessionControl};
 
 /// Maximum number of queued commands for anonymous clients. Further commands fail with `Busy`, and
 /// their callers retry.
@@ -38,29 +38,29 @@ pub(crate) trait AccessCache: Debug + Send + Sync {
 
 /// The executor for session commands on this node.
 #[derive(Debug)]
-pub(crate) struct Orders {
+pub(crate) struct SessionCommands {
     router: Arc<Router>,
     permissions: Arc<Permissions>,
     /// `None` without `--access-url`.
     access_cache: Option<Arc<dyn AccessCache>>,
     /// Pending commands that target all anonymous clients, oldest first.
-    for_anonymous: Mutex<VecDeque<(SessionOrder, Arc<OrderAnswer>)>>,
+    for_anonymous: Mutex<VecDeque<(SessionCommand, Arc<CommandReply>)>>,
     has_pending: Notify,
 }
 
-impl SessionControl for Orders {
-    fn take_order(&self, command: SessionOrder, reply_to: ReplyTo) {
+impl SessionControl for SessionCommands {
+    fn execute_command(&self, command: SessionCommand, reply_to: ReplyTo) {
         // Never reject a replayed command, because it would not be sent again. The sender's queue
         // bounds their number.
-        let was_missed = command.sessions.begun_by_ms.is_some();
+        let was_missed = command.sessions.started_by_ms.is_some();
         if command.sessions.user.is_none()
             && !was_missed
             && locked(&self.for_anonymous).len() >= PENDING_MAX
         {
             return reply_to.respond(Outcome::Busy.into());
         }
-        let answer = Arc::new(OrderAnswer::new(reply_to));
-        if command.revokes() && !self.router.cluster.remember_order(&command) {
+        let answer = Arc::new(CommandReply::new(reply_to));
+        if command.revokes() && !self.router.cluster.retain_command(&command) {
             return;
         }
         let Some(user) = &command.sessions.user else {
@@ -81,7 +81,7 @@ impl SessionControl for Orders {
     }
 }
 
-impl Orders {
+impl SessionCommands {
     /// Creates the executor and registers it with the router, which forwards commands to it until
     /// it is dropped.
     pub fn start(
@@ -102,7 +102,7 @@ impl Orders {
 
     /// Executes the commands that target all anonymous clients, one at a time, yielding regularly.
     /// Never returns.
-    pub async fn keep_ordering(&self) {
+    pub async fn run_anonymous_commands(&self) {
         loop {
             let first = locked(&self.for_anonymous).pop_front();
             let Some((command, answer)) = first else {
@@ -126,9 +126,9 @@ impl Orders {
     /// Applies a command to those of `sessions` that it selects.
     fn apply_command(
         &self,
-        command: &SessionOrder,
+        command: &SessionCommand,
         sessions: &[Arc<Session>],
-        answer: &Arc<OrderAnswer>,
+        answer: &Arc<CommandReply>,
     ) {
         let sessions = sessions
             .iter()
@@ -170,7 +170,7 @@ impl Orders {
         &self,
         session: &Arc<Session>,
         terms: &Arc<Subscription>,
-        answer: &Arc<OrderAnswer>,
+        answer: &Arc<CommandReply>,
     ) {
         if session.is_raw() || session.outbox().is_closing() {
             return;
@@ -186,7 +186,7 @@ impl Orders {
                 presence: terms.presence.clone(),
                 ..JoinRoom::new(terms.room.clone(), terms.since)
             }];
-            let to_backend = JoinAnswer::Backend {
+            let to_backend = JoinReplyTo::Backend {
                 terms: Arc::clone(terms),
                 answer: Arc::clone(answer),
             };
@@ -245,7 +245,7 @@ impl Orders {
 /// command to apply.
 fn started_in_time(selection: &Selection, sessions: Vec<(Arc<Session>, u64)>) -> Vec<Arc<Session>> {
     let latest = selection
-        .begun_by_ms
+        .started_by_ms
         .map_or(u64::MAX, |at| at.saturating_add(CLOCK_SKEW_MS));
     sessions
         .into_iter()

@@ -14,7 +14,7 @@ use ringpost_protocol::client::conversation::RoomSelection;
 use ringpost_protocol::client::{Qos, Request, RequestId, SendRequest};
 use tokio::time::Instant;
 
-use super::state::{AwaitedRepeat, ClientSession};
+use super::state::{ExpectedRetry, ClientSession};
 use crate::router::{Slot, SlotUse};
 use crate::runtime::random;
 
@@ -62,7 +62,7 @@ impl ClientSession<'_> {
     /// Rejects a message if the node is overloaded. Returns `true` if it did.
     pub(super) fn shed(&mut self, send: &SendRequest<'_>) -> bool {
         let (router, is_stored) = (self.router(), send.qos == Qos::AtLeastOnce);
-        let retry = &mut self.usage.awaited_repeat;
+        let retry = &mut self.usage.expected_retry;
         // Stop waiting once the first rejected message is retried.
         retry.take_if(|retry| {
             *retry.id == *send.id || retry.rejected_late >= REJECTED_LATE_MAX
@@ -77,7 +77,7 @@ impl ClientSession<'_> {
         }
         if is_stored && !would_overtake {
             let time = Duration::from_millis(random::within(RETRY_WINDOW_MS));
-            *retry = Some(Box::new(AwaitedRepeat {
+            *retry = Some(Box::new(ExpectedRetry {
                 id: RequestId::new(&send.id),
                 until: Some(Instant::now() + time),
                 rejected_late: 0,
@@ -107,7 +107,7 @@ impl ClientSession<'_> {
     /// accepted.
     pub fn on_no_input(&mut self) {
         self.usage
-            .awaited_repeat
+            .expected_retry
             .take_if(|retry| retry.until.is_none());
     }
 
@@ -122,7 +122,7 @@ impl ClientSession<'_> {
     }
 
     /// Executes a request once the session has a slot, or rejects it if the wait times out.
-    pub(super) fn carry_out_in_slot<'s>(
+    pub(super) fn execute_in_slot<'s>(
         &'s mut self,
         request: Request<'s>,
         used_for: SlotUse,
@@ -141,7 +141,7 @@ impl ClientSession<'_> {
                 self.session
                     .fail(request.id().unwrap_or_default(), overload::rejection());
             } else if !self.session.outbox().is_closing()
-                && let Some(waiting) = self.carry_out(request)
+                && let Some(waiting) = self.execute(request)
             {
                 waiting.await;
             }

@@ -11,13 +11,13 @@ use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::util::lock::locked;
 use ringpost_messaging::auth::access::{
-    AccessVerdict, Basis, Change, Lease, Leased, Question, Subject,
+    AccessVerdict, Basis, Change, Lease, Leased, Callback, Subject,
 };
 use ringpost_messaging::subsystem::{SessionHandle as _, Subscriptions};
 use ringpost_protocol::client::{Event, JoinRoom};
 use tokio::sync::{Notify, oneshot};
 
-use crate::router::{JoinAnswer, MemberStatus, Router, Session, SessionConfig};
+use crate::router::{JoinReplyTo, MemberStatus, Router, Session, SessionConfig};
 
 /// Maximum interval between token checks, in case the system clock changes.
 pub(super) const TOKEN_CHECK_MAX: Duration = Duration::from_secs(3600);
@@ -25,10 +25,10 @@ pub(super) const TOKEN_CHECK_MAX: Duration = Duration::from_secs(3600);
 /// An authorization callback that renews a lease.
 #[derive(Debug)]
 pub(crate) struct Renewal {
-    pub question: Question,
-    /// The lease's `ask_at` when the callback was built. If it has changed by the time the response
+    pub question: Callback,
+    /// The lease's `renew_at` when the callback was built. If it has changed by the time the response
     /// arrives, the response is stale.
-    ask_at: Option<Instant>,
+    renew_at: Option<Instant>,
 }
 
 /// Expires the permissions of this node's sessions on time. A background task drives it through
@@ -77,7 +77,7 @@ impl Permissions {
         let (answer, joined) = oneshot::channel();
         let entered = self
             .router
-            .enter(session, rooms, JoinAnswer::Program(answer));
+            .enter(session, rooms, JoinReplyTo::Program(answer));
         let mut joining = entered.map_err(|rejection| rejection.code)?;
         let lease = Lease::new(Basis::Handler, None);
         self.set_lease(session, &Leased::Room(room.clone()), lease);
@@ -179,7 +179,7 @@ impl Permissions {
                     return Err(self.expiry_error(&leased, &lease));
                 }
                 if lease.due_at().is_some_and(|at| at <= now) {
-                    lease.is_asking = true;
+                    lease.is_renewing = true;
                     to_renew.push((leased.clone(), lease));
                 }
                 Ok(lease)
@@ -204,19 +204,19 @@ impl Permissions {
 
     /// Builds the callback to renew a lease, or returns `None` if it is no longer needed.
     pub fn begin_renewal(&self, session: &Arc<Session>, leased: &Leased) -> Option<Renewal> {
-        let mut ask_at = None;
+        let mut renew_at = None;
         self.update_lease(session, leased, |mut lease| {
-            ask_at = lease.ask_at.filter(|_| lease.is_asking);
-            lease.is_asking = ask_at.is_some();
+            renew_at = lease.renew_at.filter(|_| lease.is_renewing);
+            lease.is_renewing = renew_at.is_some();
             Ok(lease)
         });
-        // Read the claims after the lease. A token that arrives after this point changes `ask_at`,
+        // Read the claims after the lease. A token that arrives after this point changes `renew_at`,
         // so `end_renewal` discards any response based on the old claims.
         let claims = session.claims();
         let subject = Subject::new(session.user(), claims.as_deref());
-        ask_at.is_some().then(|| Renewal {
+        renew_at.is_some().then(|| Renewal {
             question: session.question(&subject, &leased.action(false)),
-            ask_at,
+            renew_at,
         })
     }
 
@@ -231,8 +231,8 @@ impl Permissions {
     ) {
         let now = self.router.now();
         self.update_lease(session, leased, |mut lease| match answer {
-            _ if lease.ask_at != renewal.ask_at => {
-                lease.is_asking = false;
+            _ if lease.renew_at != renewal.renew_at => {
+                lease.is_renewing = false;
                 Ok(lease)
             }
             Err(rejection) if rejection.code == ErrorCode::Unreachable => Ok(lease.unanswered(now)),
@@ -282,8 +282,8 @@ impl Permissions {
                 Subject::new(session.user(), claims.as_deref()).with_membership(membership);
             let decision = access.decide_on(lease.basis, &subject, leased.action(is_subscriber));
             match decision.verdict {
-                AccessVerdict::Allowed if decision.rests_on_membership() => {
-                    Ok(lease.of_member(change))
+                AccessVerdict::Allowed if decision.depends_on_membership() => {
+                    Ok(lease.allowed_by_membership(change))
                 }
                 AccessVerdict::Allowed => Ok(lease.allowed()),
                 AccessVerdict::AskBackend => Ok(lease.pending_confirmation(change, self.router.now())),
@@ -423,11 +423,11 @@ mod tests {
     use ringpost_base::id::UserId;
 
     use super::*;
-    use crate::router::tests::{doubtful, session};
+    use crate::router::tests::{with_silent_peer, session};
 
     #[tokio::test]
     async fn only_an_earlier_check_interrupts_the_wait() {
-        let router = Arc::new(doubtful().0);
+        let router = Arc::new(with_silent_peer().0);
         let permissions = Permissions::new(Arc::clone(&router));
         let schedule = |user, hours| {
             let session = session(&router, &UserId::new(user).unwrap());

@@ -11,7 +11,7 @@ use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::util::hidden::Hidden;
 use ringpost_chat::{Position, SendCondition};
-use ringpost_messaging::auth::access::{Access, Action, Basis, Lease, Leased, Question, Subject};
+use ringpost_messaging::auth::access::{Access, Action, Basis, Lease, Leased, Callback, Subject};
 use ringpost_messaging::conversations::requests as conversations;
 use ringpost_messaging::limits::user_work::PAUSE_MIN;
 use ringpost_messaging::limits::work;
@@ -25,8 +25,8 @@ use ringpost_protocol::client::{
 };
 use tokio::sync::oneshot;
 
-use super::authorization::{Denial, Permission, WantedAction, membership_unknown};
-use super::context::QUESTIONS_OF_USER_MAX;
+use super::authorization::{Denial, Permission, RequestedAction, membership_unknown};
+use super::context::CALLBACKS_PER_USER_MAX;
 use super::hooks::Decision;
 use super::state::{ClientSession, PendingJoin};
 use super::tokens::apply_options;
@@ -75,7 +75,7 @@ impl ClientSession<'_> {
     pub fn handle<'s>(&'s mut self, input: Input<'s>) -> Option<PendingRequest<'s>> {
         match input {
             Input::Request(request) if self.admit(&request) => {
-                return self.carry_out(request);
+                return self.execute(request);
             }
             Input::Raw(message) if self.admit_raw(message.payload().len()) => {
                 return Some(self.pass_raw(message).boxed());
@@ -83,10 +83,10 @@ impl ClientSession<'_> {
             // The remaining requests were rate limited or shed, and already have their replies. If
             // one was part of an open message, the router must also reject the later parts, or the
             // text would have a gap.
-            Input::Request(Request::Send(send)) if send.meta.kind.is_part_of_text() => {
+            Input::Request(Request::Send(send)) if send.meta.kind.is_streaming() => {
                 self.flush();
                 self.router()
-                    .note_over_rate(self.session.user(), Some(self.session), &send);
+                    .record_rate_limited(self.session.user(), Some(self.session), &send);
             }
             Input::Request(_) | Input::Raw(_) => {}
             Input::Fatal(close) => {
@@ -101,7 +101,7 @@ impl ClientSession<'_> {
     }
 
     /// Executes a request that passed the limits. Returns a future like [`Self::handle`] does.
-    pub(super) fn carry_out<'s>(&'s mut self, request: Request<'s>) -> Option<PendingRequest<'s>> {
+    pub(super) fn execute<'s>(&'s mut self, request: Request<'s>) -> Option<PendingRequest<'s>> {
         let is_join = matches!(request, Request::Join(_) | Request::JoinWithToken { .. });
         if !self.joins.is_empty() && !is_join {
             return Some(self.execute_after_joins(request));
@@ -111,7 +111,7 @@ impl ClientSession<'_> {
             self.flush();
         }
         if let Some(used_for) = self.missing_slot(&request) {
-            return Some(self.carry_out_in_slot(request, used_for));
+            return Some(self.execute_in_slot(request, used_for));
         }
         let pending_request = match request {
             Request::Send(send) => return self.send(send),
@@ -158,8 +158,8 @@ impl ClientSession<'_> {
                 room,
                 subscribe,
             } => async move { self.members_presence(&id, room, subscribe).await }.boxed(),
-            Request::Clients { id, stream, lists } => {
-                async move { self.clients(&id, stream, lists).await }.boxed()
+            Request::Clients { id, stream, with_entries } => {
+                async move { self.clients(&id, stream, with_entries).await }.boxed()
             }
             Request::History { id, room, page } => {
                 async move { self.history(&id, room, page).await }.boxed()
@@ -204,7 +204,7 @@ impl ClientSession<'_> {
                 room,
                 // A subscription that derives from a membership grants nothing beyond the
                 // membership itself.
-                is_subscriber: self.session.has_own_right(room),
+                is_subscriber: self.session.has_independent_access(room),
             },
             Recipient::Everyone => Action::SendToEveryone,
         };
@@ -234,7 +234,7 @@ impl ClientSession<'_> {
             self.flush();
             return Some(self.send_when_known(send));
         }
-        let moderation = self.moderation_question(&send);
+        let moderation = self.moderation_callback(&send);
         if denial.is_none() && moderation.is_none() && self.hooks.is_none() {
             self.router()
                 .enqueue(self.session, &send, &mut self.batches);
@@ -280,7 +280,7 @@ impl ClientSession<'_> {
         &mut self,
         mut send: SendRequest<'_>,
         denial: Option<Denial>,
-        moderation: Option<Question>,
+        moderation: Option<Callback>,
     ) {
         let (router, session) = (self.router(), self.session);
         match self.decide(&mut send, denial, moderation).await {
@@ -308,7 +308,7 @@ impl ClientSession<'_> {
         &mut self,
         send: &mut SendRequest<'_>,
         denial: Option<Denial>,
-        moderation: Option<Question>,
+        moderation: Option<Callback>,
     ) -> Option<Decision> {
         if let Some(denial) = denial
             && let Err(rejection) = self.resolve_denial(denial).await?
@@ -356,7 +356,7 @@ impl ClientSession<'_> {
             .iter()
             .map(|pending| pending.join.rooms.len())
             .sum();
-        let may_wait = self.context.backend.is_some() && rooms < QUESTIONS_OF_USER_MAX;
+        let may_wait = self.context.backend.is_some() && rooms < CALLBACKS_PER_USER_MAX;
         if may_wait { None } else { self.finish_joins() }
     }
 
@@ -374,7 +374,7 @@ impl ClientSession<'_> {
                 joins.await;
             }
             if !self.session.outbox().is_closing()
-                && let Some(pending_request) = self.carry_out(request)
+                && let Some(pending_request) = self.execute(request)
             {
                 pending_request.await;
             }
@@ -386,7 +386,7 @@ impl ClientSession<'_> {
             return;
         };
         apply_options(&token.options, &mut room.presence);
-        let asks_for_presence = room.presence.asks;
+        let asks_for_presence = room.presence.wants_join_leave;
         let join = Join {
             expires_at: token.expires_at,
             token_data: token.options.data,
@@ -415,9 +415,9 @@ impl ClientSession<'_> {
         for _ in 0..JOIN_ATTEMPTS_MAX {
             let rooms = joins.iter().flat_map(|pending| &pending.join.rooms);
             self.session
-                .set_awaited(rooms.map(|entry| entry.room.clone()));
+                .set_pending_joins(rooms.map(|entry| entry.room.clone()));
             let outdated = self.try_joins(joins.clone()).await;
-            self.session.set_awaited([]);
+            self.session.set_pending_joins([]);
             joins = outdated
                 .into_iter()
                 .map(|index| joins[index].clone())
@@ -443,7 +443,7 @@ impl ClientSession<'_> {
                     self.session.set_room_data(room, data.clone());
                 }
                 let (basis, action) = (pending.basis_of(entry), Action::Join(room));
-                requested.push(WantedAction { basis, action });
+                requested.push(RequestedAction { basis, action });
             }
         }
         let Some(mut permissions) = self.authorize(&requested).await else {
@@ -630,7 +630,7 @@ impl ClientSession<'_> {
         if new.is_empty() {
             return Ok(());
         }
-        session.charge(work::of_rooms(new.len()));
+        session.charge(work::subscribe_cost(new.len()));
         router
             .watch(session, &new, true)
             .inspect_err(|_| _ = self.watch_members(room, &[]))?;
@@ -673,7 +673,7 @@ impl ClientSession<'_> {
         self.recheck_if_changed(&rules).await;
     }
 
-    async fn clients(&mut self, id: &str, stream: StreamKey, lists: bool) {
+    async fn clients(&mut self, id: &str, stream: StreamKey, with_entries: bool) {
         let action = match &stream {
             StreamKey::Inbox(user) => Action::UserPresence(user),
             StreamKey::Room(room) => Action::RoomPresence {
@@ -682,7 +682,7 @@ impl ClientSession<'_> {
             },
         };
         if self.authorize_all(id, &[action]).await.is_some() {
-            self.query_presence(Query::clients(self.session, id, stream, lists));
+            self.query_presence(Query::clients(self.session, id, stream, with_entries));
         }
     }
 
@@ -704,7 +704,7 @@ impl ClientSession<'_> {
                 .partition(|key| all.is_watched_member(key))
         });
         if subscribe.is_some() {
-            session.charge(work::of_rooms(others.len()));
+            session.charge(work::subscribe_cost(others.len()));
         }
         let watched = subscribe.map_or(Ok(()), |requested| router.watch(session, &others, requested));
         for (key, lease) in keys.into_iter().zip(leases) {
@@ -829,7 +829,7 @@ impl ClientSession<'_> {
         let question = {
             let claims = self.session.claims();
             let subject = Subject::new(self.session.user(), claims.as_deref());
-            Question::call(&subject, &call.method, &call.body)
+            Callback::call(&subject, &call.method, &call.body)
         };
         self.wait_unless_revoked(backend.call(&question)).await
     }

@@ -81,7 +81,7 @@ pub(crate) struct ClientSession<'a> {
 
 /// The first stored message that was shed and has not been retried yet.
 #[derive(Debug)]
-pub(super) struct AwaitedRepeat {
+pub(super) struct ExpectedRetry {
     pub id: RequestId,
     /// The end of the retry window, or `None` once it has passed. Messages sent before then are
     /// rejected no matter how late they are read.
@@ -110,7 +110,7 @@ pub(super) struct Usage {
     /// Number of consecutive malformed messages.
     pub malformed: u8,
     /// Whether reading is paused because too many sends or page requests are pending.
-    pub has_too_many_unanswered: bool,
+    pub has_too_many_pending: bool,
     /// Reading is paused until this time, because the user is over the CPU budget or the node is
     /// overloaded.
     pub paused_until: Option<Instant>,
@@ -118,11 +118,11 @@ pub(super) struct Usage {
     pub turn_due_at: Option<Instant>,
     /// Until this time, rejections that need confirmation from a room's owner are reported as
     /// retryable instead.
-    pub skips_owners_until: Duration,
+    pub skip_owner_checks_until: Duration,
     /// Whether a message in this read was shed.
     pub has_shed: bool,
     /// Boxed to keep idle sessions small.
-    pub awaited_repeat: Option<Box<AwaitedRepeat>>,
+    pub expected_retry: Option<Box<ExpectedRetry>>,
 }
 
 impl<'a> ClientSession<'a> {
@@ -168,12 +168,12 @@ impl<'a> ClientSession<'a> {
         if code == Some(CloseCode::TooSlow.number()) {
             router.counters().slow_readers.inc();
         }
-        outbox.answer_close(None);
+        outbox.echo_close(None);
         // All of a user's sessions may close at the same time, each with thousands of rooms, so
         // yield between rooms.
         for room in self.session.all_rooms() {
-            router.vacate(self.session, &room);
-            if self.ends_turn() {
+            router.remove_from_room(self.session, &room);
+            if self.is_turn_over() {
                 self.yield_turn().await;
             }
         }
@@ -198,7 +198,7 @@ impl<'a> ClientSession<'a> {
     pub fn deadline(&self) -> Option<Instant> {
         let retry_deadline = self
             .usage
-            .awaited_repeat
+            .expected_retry
             .as_deref()
             .and_then(|retry| retry.until);
         let times = [self.warn_at, self.usage.paused_until, retry_deadline];
@@ -207,7 +207,7 @@ impl<'a> ClientSession<'a> {
 
     /// Ends an expired retry window, and warns the client once before its token expires.
     pub fn on_deadline(&mut self, now: Instant) {
-        if let Some(retry) = &mut self.usage.awaited_repeat {
+        if let Some(retry) = &mut self.usage.expected_retry {
             retry.until.take_if(|until| now >= *until);
         }
         if self.warn_at.take_if(|at| now >= *at).is_none() {

@@ -57,26 +57,26 @@ impl ClientSession<'_> {
     /// The first kind of pause ends at [`Self::deadline`]. The second ends with a reply, which
     /// wakes the task through the outbox.
     pub fn is_paused(&mut self) -> bool {
-        let has_too_many_unanswered = self.has_too_many_unanswered();
-        if has_too_many_unanswered && !self.usage.has_too_many_unanswered {
+        let has_too_many_pending = self.has_too_many_pending();
+        if has_too_many_pending && !self.usage.has_too_many_pending {
             self.router().counters().sends_paused.inc();
         }
-        self.usage.has_too_many_unanswered = has_too_many_unanswered;
+        self.usage.has_too_many_pending = has_too_many_pending;
         self.usage.paused_until.take_if(|at| Instant::now() >= *at);
-        has_too_many_unanswered || self.usage.paused_until.is_some()
+        has_too_many_pending || self.usage.paused_until.is_some()
     }
 
     /// Returns whether the next request must wait for the CPU budget, for pending replies, or for
     /// the client to read. This is checked before every request, because a single read can contain
     /// a thousand page requests.
-    pub fn has_to_wait(&self) -> bool {
+    pub fn must_wait(&self) -> bool {
         self.usage.paused_until.is_some()
-            || self.has_too_many_unanswered()
+            || self.has_too_many_pending()
             || self.session.outbox().bytes() > BACKPRESSURE_BYTES
     }
 
     /// Returns whether the session has reached its limit of pending sends and page requests.
-    fn has_too_many_unanswered(&self) -> bool {
+    fn has_too_many_pending(&self) -> bool {
         let (pending, bytes) = self.session.pending();
         pending >= self.context.config.limits.pending_sends_max || bytes >= PENDING_BYTES_MAX
     }
@@ -89,7 +89,7 @@ impl ClientSession<'_> {
 
     /// Yields to other tasks if this session has used up its turn, then checks the budget.
     pub async fn yield_if_due(&mut self) {
-        if self.ends_turn() {
+        if self.is_turn_over() {
             self.yield_turn().await;
             self.pause_if_over_budget();
         }
@@ -97,7 +97,7 @@ impl ClientSession<'_> {
 
     /// Returns whether the session has used up its turn. This measures elapsed time rather than CPU
     /// time, because that is what other tasks wait for.
-    pub(super) fn ends_turn(&mut self) -> bool {
+    pub(super) fn is_turn_over(&mut self) -> bool {
         let (now, usage) = (self.context.started.elapsed(), &mut self.usage);
         usage.turn_used += now.saturating_sub(usage.turn_resumed_at);
         usage.turn_resumed_at = now;
@@ -148,14 +148,14 @@ impl ClientSession<'_> {
     /// rejected.
     pub(super) fn admit(&mut self, request: &Request<'_>) -> bool {
         self.usage.malformed = 0;
-        if matches!(request, Request::Send(send) if send.meta.kind.is_part_of_text())
+        if matches!(request, Request::Send(send) if send.meta.kind.is_streaming())
             && self.session.failed_parts() >= FAILED_PARTS_MAX
         {
             self.close_over_rate();
             return false;
         }
-        if !request.is_free() {
-            self.add_estimate(work::of_message(request.body().map_or(0, str::len)));
+        if !request.is_rate_exempt() {
+            self.add_estimate(work::message_cost(request.body().map_or(0, str::len)));
             if !self.take_from_rate() {
                 match request {
                     Request::Send(send) => self.session.fail_send(send, over_rate()),
@@ -202,7 +202,7 @@ impl ClientSession<'_> {
     /// message, so a client that exceeds the rate is disconnected immediately, and this returns
     /// `false`.
     pub(super) fn admit_raw(&mut self, bytes: usize) -> bool {
-        self.add_estimate(work::of_message(bytes));
+        self.add_estimate(work::message_cost(bytes));
         let is_admitted = self.take_from_rate();
         if !is_admitted {
             self.close_over_rate();

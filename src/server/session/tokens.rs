@@ -74,7 +74,7 @@ impl ClientSession<'_> {
         session.send_reply(Reply::Renewed {
             id: id.into(),
             room: None,
-            has_other_channels: !after.has_channels_of(&before),
+            channels_changed: !after.has_same_channels(&before),
             expires_at: session.expires_at(),
         });
         if session.take_recheck() {
@@ -90,7 +90,7 @@ impl ClientSession<'_> {
         claims: Result<SignedClaims, TokenError>,
     ) -> Result<(), Box<Reply>> {
         let (trust, now) = (&self.context.config.users, self.router().unix_ms());
-        let verified = claims.and_then(|claims| claims.of_connection(trust, now));
+        let verified = claims.and_then(|claims| claims.validate_connection(trust, now));
         // A token without a user renews an anonymous session.
         let anonymous = Some(self.session.user()).filter(|user| user.is_anonymous());
         let verified = verified.and_then(|token| {
@@ -118,7 +118,7 @@ impl ClientSession<'_> {
             self.session.send_reply(Reply::Renewed {
                 id: id.into(),
                 room: Some(room),
-                has_other_channels: false,
+                channels_changed: false,
                 expires_at,
             });
         }
@@ -148,7 +148,7 @@ impl ClientSession<'_> {
         let verify = |claims: SignedClaims| {
             let (trust, now) = (&context.config.users, router.unix_ms());
             let user = Some(session.user()).filter(|user| !user.is_anonymous());
-            let token = claims.of_subscription(user, room.as_str(), trust, now)?;
+            let token = claims.validate_subscription(user, room.as_str(), trust, now)?;
             let is_for_another = |client: &str| client != session.id().to_string();
             if token.client.as_deref().is_some_and(is_for_another) {
                 return Err(TokenError::Channel);

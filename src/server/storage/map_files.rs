@@ -68,7 +68,7 @@ pub(super) fn record_loss(
         fs::rename(from, directory.join(to))?;
         data_dir::sync(directory)
     };
-    if loss.is_some_and(LossReason::may_be_old) && directory.join(MAP).exists() {
+    if loss.is_some_and(LossReason::may_be_stale) && directory.join(MAP).exists() {
         rename(&directory.join(MAP), SUSPECT_MAP)?;
     }
     if let Some((path, before)) = find_tokens(directory) {
@@ -105,9 +105,9 @@ pub(crate) struct SavedLog {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Condition {
     #[default]
-    Whole,
+    Intact,
     /// The log may be stale, because the directory was restored or its other files are corrupt.
-    Doubted,
+    Suspect,
     Damaged,
 }
 
@@ -188,7 +188,7 @@ impl MapFiles {
     /// Reads the Raft log. A missing file yields an empty log.
     pub fn read_log(&self) -> SavedLog {
         let mut records = Vec::new();
-        for (name, condition) in [(MAP, Condition::Whole), (SUSPECT_MAP, Condition::Doubted)] {
+        for (name, condition) in [(MAP, Condition::Intact), (SUSPECT_MAP, Condition::Suspect)] {
             let is_intact = match RecordReader::open(&self.directory.join(name), 0) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(_) => false,
@@ -319,7 +319,7 @@ mod tests {
         let torn = files.read_log();
         assert_eq!(
             (torn.records, torn.condition),
-            (records(), Condition::Whole)
+            (records(), Condition::Intact)
         );
         for at in 0..bytes.len() {
             let mut flipped = bytes.clone();
@@ -336,8 +336,8 @@ mod tests {
     #[test]
     fn remembers_a_loss_across_a_clean_restart() {
         for (loss, coverage, condition) in [
-            (LossReason::Unfinished, Coverage::Partial, Condition::Whole),
-            (LossReason::Restored, Coverage::Snapshot, Condition::Doubted),
+            (LossReason::Unfinished, Coverage::Partial, Condition::Intact),
+            (LossReason::Restored, Coverage::Snapshot, Condition::Suspect),
         ] {
             let Directory(files) = &mut Directory::new();
             record_loss(&files.directory, Some(loss), coverage).unwrap();
@@ -346,7 +346,7 @@ mod tests {
             assert_eq!((log.records, log.condition), (records(), condition));
             assert_eq!(files.read_identity(Coverage::Complete), identity(coverage));
             files.replace_log(&records()).unwrap();
-            assert_eq!(files.read_log().condition, Condition::Whole);
+            assert_eq!(files.read_log().condition, Condition::Intact);
         }
     }
 }

@@ -37,7 +37,7 @@ use self::disk::{Disk, Settings};
 pub(crate) use self::error::OpenError;
 use self::error::{FORMAT, Unusable, is_disk_fault};
 use self::recovery::RecoveredDirectory;
-pub(crate) use self::writer::{JournalWriter, SLOW};
+pub(crate) use self::writer::{JournalWriter, SLOW_WRITE_TIMEOUT};
 use ringpost_base::config::{Config, DiskSync};
 use ringpost_base::util::lock::locked;
 use ringpost_chat::Journal;
@@ -117,14 +117,14 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
     };
     let (urgent, has_gaps) = (Arc::clone(&handle.urgent), replay.needs_checkpoints());
     let replicas = replay.finish();
-    let had_copies = !replicas.is_empty();
+    let had_replicas = !replicas.is_empty();
     let router = router.with_journal(handle, replicas);
     let is_new = recovered.files.is_empty();
     let recorded = map_files::record_loss(path, recovered.loss, recovered.coverage());
     let writer = JournalWriter {
-        had_copies,
+        had_replicas,
         coverage: recovered.coverage(),
-        may_be_old: recovered.loss.is_some_and(recovery::LossReason::may_be_old),
+        may_be_stale: recovered.loss.is_some_and(recovery::LossReason::may_be_stale),
         router: Arc::new(router),
         journal,
         urgent,

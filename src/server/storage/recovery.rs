@@ -44,7 +44,7 @@ pub(super) enum LossReason {
 impl LossReason {
     /// Returns true if the directory may be a stale copy. Damage counts, because the manifest that
     /// would reveal a copy may be unreadable.
-    pub fn may_be_old(self) -> bool {
+    pub fn may_be_stale(self) -> bool {
         matches!(self, Self::Restored | Self::Damage)
     }
 }

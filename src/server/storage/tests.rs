@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::node::TempDir;
 use super::record::RecordWriter;
-use super::writer::SLOW;
+use super::writer::SLOW_WRITE_TIMEOUT;
 use super::*;
 use crate::router::BackendReceipt;
 use crate::router::RouterConfig;
@@ -80,7 +80,7 @@ async fn rejects_messages_only_while_the_disk_is_stalled() {
     let start = Instant::now();
     while !journal.rejects() {
         assert!(
-            start.elapsed() < 3 * SLOW,
+            start.elapsed() < 3 * SLOW_WRITE_TIMEOUT,
             "the node did not detect the stall"
         );
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -22,7 +22,7 @@ use crate::runtime::supervisor::propagate_panic;
 /// Delay between attempts to use a failed disk.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// A write that takes longer than this is treated as a disk failure until it completes.
-pub(crate) const SLOW: Duration = Duration::from_secs(5);
+pub(crate) const SLOW_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// While the disk is down, operations waiting for it are released at this interval, and the node
 /// keeps serving from memory. This does not apply if the node is rejecting messages instead.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(50);
@@ -55,9 +55,9 @@ pub(crate) struct JournalWriter {
     pub coverage: Coverage,
     /// Whether the directory may be a stale copy, in which case its Raft log must not be used to
     /// vote.
-    pub may_be_old: bool,
+    pub may_be_stale: bool,
     /// Whether the directory contained any replicas, complete or not.
-    pub had_copies: bool,
+    pub had_replicas: bool,
 }
 
 impl JournalWriter {
@@ -192,7 +192,7 @@ impl JournalWriter {
         }
     }
 
-    /// Runs `work` on a blocking thread. If it takes longer than [`SLOW`], the disk is reported as
+    /// Runs `work` on a blocking thread. If it takes longer than [`SLOW_WRITE_TIMEOUT`], the disk is reported as
     /// failed, but the call is still awaited.
     async fn with_disk<T: Send + 'static>(
         &self,
@@ -203,10 +203,10 @@ impl JournalWriter {
             let mut disk = locked(&disk);
             work(&mut disk, &router).inspect_err(|_| disk.fail())
         });
-        let done = if let Ok(done) = timeout(SLOW, &mut done).await {
+        let done = if let Ok(done) = timeout(SLOW_WRITE_TIMEOUT, &mut done).await {
             done
         } else {
-            self.report(&io::Error::other(format!("the disk did not respond within {SLOW:?}")));
+            self.report(&io::Error::other(format!("the disk did not respond within {SLOW_WRITE_TIMEOUT:?}")));
             self.without_disk(done).await
         };
         propagate_panic(done).map_err(io::Error::other)?

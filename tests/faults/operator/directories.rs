@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use ringpost_testkit::{PATIENCE, Signal, skipped};
+use ringpost_testkit::{Signal, TIMEOUT, skipped};
 use serde_json::json;
 
 use crate::inboxes::all_users;
@@ -133,7 +133,7 @@ fn assert_survives_staggered_restart(scenario: &mut Scenario) {
     scenario.store(0, &scenario.inboxes);
     scenario.stop(&[0, 1]);
     scenario.start(&[0, 2]);
-    scenario.assert_safe_for(PATIENCE, &[0, 2]);
+    scenario.assert_safe_for(TIMEOUT, &[0, 2]);
     scenario.start(&[1]);
     scenario.assert_recovers(ALL);
 }
@@ -154,7 +154,7 @@ fn disks_that_were_full_during_a_map_change_lose_nothing_in_a_later_restart() {
     });
     scenario.assert_safe_for(Duration::ZERO, &[0, 1]);
     scenario.signal(&[2], Signal::Continue);
-    scenario.assert_safe_for(PATIENCE, ALL);
+    scenario.assert_safe_for(TIMEOUT, ALL);
 
     scenario.set_disk_full(ALL, false);
     wait("the disks work again", || failed_disks(&scenario) == 0);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ringpost_testkit::Signal;
-use ringpost_testkit::namespaces::Way;
+use ringpost_testkit::namespaces::Direction;
 use ringpost_testkit::network::Fault;
 use ringpost_testkit::node::runner_with_late_clock;
 
@@ -42,7 +42,7 @@ fn survives_firewall(
     mut scenario: Scenario,
     node: usize,
     fault: Fault,
-    direction: impl Fn(usize) -> Way,
+    direction: impl Fn(usize) -> Direction,
 ) {
     let healthy = except(ALL, &[node]);
     let directions: Vec<_> = healthy.iter().copied().map(direction).collect();

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use ringpost_testkit::network::Network;
-use ringpost_testkit::node::program;
+use ringpost_testkit::node::binary;
 use ringpost_testkit::wait::retry;
-use ringpost_testkit::{Cluster, Node, Signal, promised};
+use ringpost_testkit::{Cluster, Node, Signal, scaled};
 use serde_json::Value;
 
 use crate::inboxes::{Inboxes, USERS, Users, all_users, assert_on_disk};
@@ -136,7 +136,7 @@ impl Scenario {
     /// Signals the nodes together. After SIGKILL or SIGTERM, waits for them to exit.
     pub fn signal(&mut self, nodes: &[usize], signal: Signal) {
         if signal == Signal::Terminate {
-            self.cluster.stop(nodes, promised(RECOVERY));
+            self.cluster.stop(nodes, scaled(RECOVERY));
         } else {
             self.cluster.signal(nodes, signal);
         }
@@ -327,7 +327,7 @@ impl Scenario {
             let failed = self.inboxes.write(*admin, users);
             (!failed.is_empty()).then(|| format!("{id} is ready but rejects users {failed:?}"))
         };
-        let deadline = Instant::now() + promised(FAILOVER);
+        let deadline = Instant::now() + scaled(FAILOVER);
         let mut steady_since = Instant::now();
         while steady_since.elapsed() < STEADY {
             thread::sleep(ROUND);
@@ -387,7 +387,7 @@ impl Drop for Scenario {
 /// Polls until there is a value, for up to [`RECOVERY`].
 #[track_caller]
 fn eventually<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    retry(ROUND, promised(RECOVERY), || {
+    retry(ROUND, scaled(RECOVERY), || {
         poll().ok_or_else(|| format!("expected: {what}"))
     })
 }
@@ -411,7 +411,7 @@ pub fn except(nodes: &[usize], excluded: &[usize]) -> Vec<usize> {
 
 /// Runs the binary under test.
 pub fn ringpost(args: &str) -> Result<String, String> {
-    let mut command = Command::new(program());
+    let mut command = Command::new(binary());
     run(command.args(args.split_whitespace()).env_clear())
 }
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use ringpost::client::{MessageState, Recipient};
 use ringpost_testkit::ledger::{Message, Scope, SharedLedger, Sink};
 use ringpost_testkit::postgres::{Postgres, Psql};
-use ringpost_testkit::{Cluster, promised, within};
+use ringpost_testkit::{Cluster, scaled, within};
 
 use crate::FEED_TIME;
 use crate::load::{BODY_BYTES, Load, Names, message, stream};
@@ -35,8 +35,8 @@ const COLUMNS: &str = "stream, sender, id, octet_length(body)";
 
 /// Starts a database and configures it as the cluster's archive. Skips the test if PostgreSQL is
 /// not installed.
-pub fn beside(cluster: Cluster) -> Option<(Cluster, Postgres)> {
-    let database = Postgres::beside(&cluster)?;
+pub fn for_cluster(cluster: Cluster) -> Option<(Cluster, Postgres)> {
+    let database = Postgres::for_cluster(&cluster)?;
     database.configure(SETTINGS);
     database.start();
     let cluster = database.as_database_of(cluster.with(&["--archive"]), "disable");
@@ -105,7 +105,7 @@ impl Expiry {
         let covered = self.erased_since(None);
         let query = format!("SELECT {COLUMNS} FROM ringpost_messages WHERE {covered}");
         // On timeout, the next expiry pass reports the remaining rows.
-        within(promised(FEED_TIME), || {
+        within(scaled(FEED_TIME), || {
             let rows = self.session.run(&query);
             let ledger = self.ledger.lock();
             rows.iter()

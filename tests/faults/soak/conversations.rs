@@ -13,7 +13,7 @@ use hyper::Request;
 use ringpost::client::{Change, ChangeOptions, Changed, Client, Event, Failure, Members};
 use ringpost::client::{Message, Recipient, SendError, SendOptions, Target, http};
 use ringpost_testkit::ledger::{Findings, SharedLedger, User, may_be_in_flight};
-use ringpost_testkit::{Cluster, Rng, background_runtime, promised, violations};
+use ringpost_testkit::{Cluster, Rng, background_runtime, scaled, violations};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::value::to_raw_value;
@@ -161,7 +161,7 @@ impl Conversations {
             }
             Some(())
         };
-        let ended = async { timeout(promised(FINISH_TIME + FEED_TIME), all).await };
+        let ended = async { timeout(scaled(FINISH_TIME + FEED_TIME), all).await };
         self.runtime.block_on(ended) == Ok(Some(()))
     }
 }
@@ -209,7 +209,7 @@ fn view_of(message: &Message) -> MessageView {
 async fn connect(urls: &[String], user: User) -> Client {
     // The token grants no permissions, so all access comes from membership.
     let mut options = login::options(&json!({"sub": user_name(user)}));
-    options.also = urls.to_vec();
+    options.fallback_urls = urls.to_vec();
     options.keep_trying = true;
     options.backoff_max = Duration::from_secs(2);
     // Disable client-side deduplication, which would hide deleted text that reappears.
@@ -662,7 +662,7 @@ impl Driver {
     }
 
     async fn query_room(&self) -> Result<Audit, Rejection> {
-        let deadline = Instant::now() + promised(CATCH_UP_TIME);
+        let deadline = Instant::now() + scaled(CATCH_UP_TIME);
         while self.room().transcript_difference().is_some() && Instant::now() < deadline {
             sleep(TRANSCRIPT_POLL).await;
         }
@@ -701,7 +701,7 @@ impl Driver {
     /// Faults are no excuse here.
     async fn audit_feed(&self) {
         let name = self.room().name.clone();
-        let deadline = Instant::now() + promised(FEED_TIME);
+        let deadline = Instant::now() + scaled(FEED_TIME);
         loop {
             let rows = self.context.archived(&name).await;
             let differences = {
@@ -729,7 +729,7 @@ impl Driver {
         let Some((members, history)) = self.outside_faults(queries, Instant::now()).await else {
             return;
         };
-        let deadline = Instant::now() + promised(FEED_TIME);
+        let deadline = Instant::now() + scaled(FEED_TIME);
         let mut rows = context.archived(&room).await;
         while !rows.is_empty() && Instant::now() < deadline {
             sleep(FEED_POLL).await;

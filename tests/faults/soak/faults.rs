@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use ringpost_testkit::namespaces::directions_where;
 use ringpost_testkit::network::{self, Network};
 use ringpost_testkit::wait::retry;
-use ringpost_testkit::{Cluster, Signal, View, promised};
+use ringpost_testkit::{Cluster, Signal, View, scaled};
 
 use crate::NODES;
 use crate::samples::mib;
@@ -117,7 +117,7 @@ pub fn inject(
             wait_settled(cluster, &others);
         }
         Kind::Restart => {
-            cluster.drain(&[victim], promised(STEP_TIME));
+            cluster.drain(&[victim], scaled(STEP_TIME));
         }
         Kind::Partition => {
             let directions = directions_where(NODES, |from, to| from == victim || to == victim);
@@ -127,7 +127,7 @@ pub fn inject(
     }
     let downtime = started_at.elapsed();
     match kind {
-        Kind::Kill | Kind::Restart => network.start_within(cluster, &[victim], promised(STEP_TIME)),
+        Kind::Kill | Kind::Restart => network.start_within(cluster, &[victim], scaled(STEP_TIME)),
         Kind::Partition => network.heal(),
     }
     wait_settled(cluster, &cluster.all());
@@ -148,7 +148,7 @@ fn wait_settled(cluster: &Cluster, nodes: &[usize]) {
     let is_complete = |view: &View| {
         view.is_replicated() && view.members().all(|member| member["state"] != "suspect")
     };
-    retry(POLL_INTERVAL, promised(STEP_TIME), || {
+    retry(POLL_INTERVAL, scaled(STEP_TIME), || {
         cluster.check_settled(nodes, is_complete)
     });
 }

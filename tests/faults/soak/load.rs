@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use ringpost::client::{Client, Event, Position, Recipient, SendOptions};
 use ringpost_testkit::ledger::{Ledger, Message, SharedLedger, Stream, User};
-use ringpost_testkit::{Cluster, PATIENCE, Rng, background_runtime, promised, wait_until};
+use ringpost_testkit::{Cluster, Rng, TIMEOUT, background_runtime, scaled, wait_until};
 use serde_json::json;
 use serde_json::value::to_raw_value;
 use tokio::runtime::Runtime;
@@ -140,7 +140,7 @@ impl Load {
             runtime.spawn(Arc::clone(&users).run_user(user, joined.clone()));
         }
         let mut count = 0;
-        wait_until(promised(6 * PATIENCE), "all users have joined", || {
+        wait_until(scaled(6 * TIMEOUT), "all users have joined", || {
             count += all_joined.try_iter().count();
             count == names.count()
         });
@@ -276,7 +276,7 @@ impl Users {
         let claims =
             json!({"sub": self.names.user(user), "rooms": {"*": "rw"}, "users": {"*": "w"}});
         let mut options = login::options(&claims);
-        options.also.clone_from(&self.urls);
+        options.fallback_urls.clone_from(&self.urls);
         options.resume = resume;
         options.keep_trying = true;
         options.backoff_max = Duration::from_secs(2);

@@ -77,7 +77,7 @@ use std::{fs, thread};
 use ringpost_testkit::ledger::ROOM_SIZE;
 use ringpost_testkit::network::Network;
 use ringpost_testkit::postgres::Postgres;
-use ringpost_testkit::{Cluster, PATIENCE, Rng, env_or, promised, within};
+use ringpost_testkit::{Cluster, Rng, TIMEOUT, env_or, scaled, within};
 
 use self::archive::{Expiry, RoomReader};
 use self::conversations::{Conversations, ROOMS_PER_USER};
@@ -136,7 +136,7 @@ fn start_cluster(settings: &Settings) -> Option<(Cluster, Network, Postgres, Web
     let flags: Vec<&str> = settings.flags.split_whitespace().collect();
     let cluster =
         login::with_tokens(Cluster::reserve(NODES).with_production_defaults()).with(&flags);
-    let (cluster, database) = archive::beside(cluster)?;
+    let (cluster, database) = archive::for_cluster(cluster)?;
     let (mut cluster, webhook) = Webhook::attach(cluster);
     let (network, all) = (Network::between(&mut cluster), cluster.all());
     let seconds = |duration: Duration| format!("{}s", duration.as_secs());
@@ -152,7 +152,7 @@ fn start_cluster(settings: &Settings) -> Option<(Cluster, Network, Postgres, Web
         ]);
     }
     network.start(&mut cluster, &all);
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     Some((cluster, network, database, webhook))
 }
 
@@ -241,7 +241,7 @@ fn a_cluster_under_load_and_faults_loses_nothing_and_does_not_grow() {
         is_finished &= completes(|| {
             load.keep_all_online();
             expiry.wait_for_erasures();
-            within(promised(FEED_TIME), || {
+            within(scaled(FEED_TIME), || {
                 expiry.expire_all();
                 ledger.lock().is_balanced()
             });

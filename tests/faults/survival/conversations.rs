@@ -14,7 +14,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use ringpost_testkit::frames::TEXT;
-use ringpost_testkit::{Client, Event, Handshake, PATIENCE, Rng, http, wait_until};
+use ringpost_testkit::{Client, Event, Handshake, Rng, TIMEOUT, http, wait_until};
 use serde_json::{Value, json};
 
 const ROOMS: usize = 12;
@@ -97,7 +97,7 @@ impl Conversations {
     pub fn wait_changes(&self) {
         let count = || self.shared.changes.load(Ordering::Relaxed);
         let target = count() + 5 * ROOMS;
-        wait_until(3 * PATIENCE, "rooms are changed", || {
+        wait_until(3 * TIMEOUT, "rooms are changed", || {
             let has_failed = self.threads.iter().any(JoinHandle::is_finished);
             assert!(!has_failed, "a driver has panicked");
             count() >= target
@@ -187,7 +187,7 @@ impl Driver {
             thread::sleep(self.rng.up_to(2 * PACE));
         }
         for read in READS {
-            wait_until(3 * PATIENCE, "the room is read", || self.check(read));
+            wait_until(3 * TIMEOUT, "the room is read", || self.check(read));
         }
         let start = Instant::now();
         while !self.erases_history && self.seen != self.messages {
@@ -196,7 +196,7 @@ impl Driver {
             let pair = first.map(|index| (self.seen.get(index), self.messages.get(index)));
             let room = &self.room;
             assert!(
-                start.elapsed() < 3 * PATIENCE,
+                start.elapsed() < 3 * TIMEOUT,
                 "the subscriber of {room} differs: {pair:?}"
             );
             self.poll_sessions();

@@ -4,7 +4,7 @@
 use std::time::Duration;
 use std::{fs, thread};
 
-use ringpost_testkit::{Cluster, Rng, Signal, promised};
+use ringpost_testkit::{Cluster, Rng, Signal, scaled};
 
 use crate::conversations::Conversations;
 use crate::fleet::Sends;
@@ -94,7 +94,7 @@ impl Scenario {
                 fs::rename(old, directory).expect("the snapshot exists");
             }
             Fault::Drain => {
-                self.cluster.stop(&[node], promised(DRAIN_TIME));
+                self.cluster.stop(&[node], scaled(DRAIN_TIME));
             }
         }
         for node in &mut self.cluster.nodes {
@@ -120,9 +120,7 @@ fn conversations_keep_one_history_through_pauses_crashes_and_lost_disks() {
     for round in 0..rounds(1) {
         for fault in FAULTS {
             scenario.inject(fault);
-            let settled = scenario
-                .cluster
-                .wait_settled(promised(2 * REPLICATION_TIME));
+            let settled = scenario.cluster.wait_settled(scaled(2 * REPLICATION_TIME));
             scenario.conversations.wait_changes();
             println!("round {round}: {fault:?}, settled after {settled:?}");
         }

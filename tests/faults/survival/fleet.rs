@@ -9,7 +9,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use ringpost_testkit::ledger::{Findings, Outcome, Stream};
-use ringpost_testkit::{Client, PATIENCE, Rng, violations, wait_until, within};
+use ringpost_testkit::{Client, Rng, TIMEOUT, violations, wait_until, within};
 
 use crate::user::{Behavior, Shared, User, name};
 
@@ -43,7 +43,7 @@ impl Fleet {
             rng: rng.fork(),
         };
         (0..ONLINE).for_each(|user| fleet.spawn(user));
-        wait_until(3 * PATIENCE, "every sender has a receipt", || {
+        wait_until(3 * TIMEOUT, "every sender has a receipt", || {
             let ledger = fleet.shared.ledger.lock();
             (0..ONLINE).all(|user| {
                 ledger.entries().any(|entry| {
@@ -68,7 +68,7 @@ impl Fleet {
     pub fn wait_accepted(&self, more: usize) -> usize {
         let count = || self.shared.ledger.lock().findings.accepted;
         let target = count() + more;
-        wait_until(3 * PATIENCE, "messages are accepted", || count() >= target);
+        wait_until(3 * TIMEOUT, "messages are accepted", || count() >= target);
         count()
     }
 

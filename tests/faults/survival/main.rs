@@ -17,7 +17,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ringpost_testkit::{
-    Client, Cluster, Node, PATIENCE, Rng, Signal, env_or, promised, turn, wait_until,
+    Client, Cluster, Node, Rng, Signal, TIMEOUT, cluster_permit, env_or, scaled, wait_until,
 };
 
 use self::fleet::{Fleet, Sends};
@@ -85,7 +85,7 @@ fn a_quickly_restarted_coordinator_is_not_mistaken_for_a_slow_one() {
         let failover = probe.measure();
         println!("failover took {failover:?}");
         assert!(failover < LIMIT);
-        cluster.wait_settled(promised(REPLICATION_TIME));
+        cluster.wait_settled(scaled(REPLICATION_TIME));
     }
 }
 
@@ -106,9 +106,9 @@ fn survives_kills(nodes: usize, default_rounds: usize) {
         // Rotate between restarting the node once all others see it as down, immediately, and as
         // soon as one suspects it.
         if round % 3 == 0 {
-            cluster.wait_down(&dead, PATIENCE);
+            cluster.wait_down(&dead, TIMEOUT);
         } else if round % 3 == 2 {
-            wait_until(PATIENCE, "a node suspects the crash", || {
+            wait_until(TIMEOUT, "a node suspects the crash", || {
                 cluster
                     .running()
                     .filter_map(Node::view)
@@ -117,7 +117,7 @@ fn survives_kills(nodes: usize, default_rounds: usize) {
         }
         let downtime = killed_at.elapsed();
         cluster.nodes[index].start();
-        let replicated = cluster.wait_settled(promised(REPLICATION_TIME));
+        let replicated = cluster.wait_settled(scaled(REPLICATION_TIME));
         let failover = probe.join().expect("the probe's message is accepted");
         println!(
             "round {round}: n{} killed, failed over in {failover:?}, restarted after {downtime:?}, \
@@ -143,7 +143,7 @@ fn repeated_kills_of_one_node_in_five_lose_no_message() {
 fn killing_all_nodes_at_once_loses_no_accepted_message() {
     // These nodes write to disk constantly. On a slow machine, take a second permit so that fewer
     // clusters run alongside.
-    let _extra_permit = (promised(REPLICATION_TIME) > REPLICATION_TIME).then(turn);
+    let _extra_permit = (scaled(REPLICATION_TIME) > REPLICATION_TIME).then(cluster_permit);
     let rng = Rng::from_env();
     let cluster = Cluster::reserve(3).with(&FLAGS);
     let cluster = cluster.with(&["--min-members", "3"]);
@@ -155,7 +155,7 @@ fn killing_all_nodes_at_once_loses_no_accepted_message() {
         for node in &mut cluster.nodes {
             node.start();
         }
-        let settled = cluster.wait_settled(promised(REPLICATION_TIME));
+        let settled = cluster.wait_settled(scaled(REPLICATION_TIME));
         println!(
             "round {round}: all nodes killed after {accepted} messages, settled after {settled:?}"
         );
@@ -167,9 +167,9 @@ fn killing_all_nodes_at_once_loses_no_accepted_message() {
 #[track_caller]
 fn rolling_restart(cluster: &mut Cluster) {
     for index in 0..cluster.nodes.len() {
-        let drained = cluster.drain(&[index], promised(DRAIN_TIME));
+        let drained = cluster.drain(&[index], scaled(DRAIN_TIME));
         cluster.nodes[index].start();
-        let replicated = cluster.wait_settled(promised(REPLICATION_TIME));
+        let replicated = cluster.wait_settled(scaled(REPLICATION_TIME));
         println!(
             "n{} drained in {drained:?}, replicated in {replicated:?}",
             index + 1
@@ -216,18 +216,18 @@ fn nodes_join_and_leave_under_load() {
     let joining = cluster.add();
     for round in 0..rounds(1) {
         cluster.nodes[joining].start();
-        let joined = cluster.wait_settled(promised(REPLICATION_TIME));
+        let joined = cluster.wait_settled(scaled(REPLICATION_TIME));
         let owned = Fleet::steady().filter(|user| cluster.owner(user) == joining);
         let owned = owned.count() as u64;
         let what = "the new node's users have moved to it";
-        let moved = wait_until(promised(REPLICATION_TIME), what, || {
+        let moved = wait_until(scaled(REPLICATION_TIME), what, || {
             let view = cluster.nodes[joining].view().expect("the node responds").0;
             view["sessions"]
                 .as_u64()
                 .is_some_and(|sessions| sessions >= owned)
         });
-        cluster.stop(&[joining], promised(DRAIN_TIME));
-        let left = cluster.wait_settled(promised(REPLICATION_TIME));
+        cluster.stop(&[joining], scaled(DRAIN_TIME));
+        let left = cluster.wait_settled(scaled(REPLICATION_TIME));
         println!(
             "round {round}: joined in {joined:?}, {owned} moved in {moved:?}, left in {left:?}"
         );

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use ringpost_testkit::namespaces::{IDS, NODES, Network, directions_where};
 use ringpost_testkit::view::agree;
 use ringpost_testkit::wait::retry;
-use ringpost_testkit::{Killed, PATIENCE, Rng, View, promised, turn, wait_until};
+use ringpost_testkit::{KillOnDrop, Rng, TIMEOUT, View, cluster_permit, scaled, wait_until};
 
 use crate::conversations::Conversations;
 use crate::fleet::{Fleet, Sends};
@@ -36,7 +36,7 @@ fn only_the_majority_accepts_messages_in_a_partition_and_all_arrive_in_order() {
         for round in 0..rounds(1) {
             network.cut(&around_n1);
             let what = "both sides report the other side as down";
-            let noticed = wait_until(promised(DETECTION_TIME), what, || {
+            let noticed = wait_until(scaled(DETECTION_TIME), what, || {
                 around_n1
                     .iter()
                     .all(|&direction| network.sees_down(direction))
@@ -47,18 +47,16 @@ fn only_the_majority_accepts_messages_in_a_partition_and_all_arrive_in_order() {
                     .unwrap_or(0)
             };
             let before = [0, 1, 2].map(accepted);
-            wait_until(3 * PATIENCE, "n2 and n3 accept messages", || {
+            wait_until(3 * TIMEOUT, "n2 and n3 accept messages", || {
                 (1..NODES).all(|index| accepted(index) >= before[index] + MESSAGES_DURING_FAULT)
             });
             assert_eq!(accepted(0), before[0], "n1 has accepted messages alone");
             assert!(network.dropped() > 0, "the partition has dropped no frames");
             network.heal();
-            let healed = wait_until(
-                promised(HEAL_TIME),
-                "all nodes see each other again",
-                || network.agreed(),
-            );
-            let replicated = wait_settled(network, promised(REPLICATION_TIME));
+            let healed = wait_until(scaled(HEAL_TIME), "all nodes see each other again", || {
+                network.agreed()
+            });
+            let replicated = wait_settled(network, scaled(REPLICATION_TIME));
             println!(
                 "round {round}: noticed after {noticed:?}, healed in {healed:?}, \
                  replicated after {replicated:?}"
@@ -73,17 +71,17 @@ fn a_third_node_relays_messages_around_a_broken_link() {
         let metrics = |name: &str| [0, 1].map(|index| network.metric(index, name));
         for directions in [&[(0, 1), (1, 0)][..], &[(0, 1)]] {
             network.cut(directions);
-            let relayed = wait_until(promised(DETECTION_TIME), "both links are relayed", || {
+            let relayed = wait_until(scaled(DETECTION_TIME), "both links are relayed", || {
                 metrics("ringpost_links_relayed") == [Some(1); 2]
             });
             let target = metrics("ringpost_accepted_total")
                 .map(|count| count.map(|count| count + MESSAGES_DURING_FAULT));
-            wait_until(3 * PATIENCE, "both nodes accept messages", || {
+            wait_until(3 * TIMEOUT, "both nodes accept messages", || {
                 let accepted = metrics("ringpost_accepted_total");
                 accepted[0] >= target[0] && accepted[1] >= target[1]
             });
             network.heal();
-            let direct = wait_until(promised(3 * HEAL_TIME), "both links are direct", || {
+            let direct = wait_until(scaled(3 * HEAL_TIME), "both links are direct", || {
                 metrics("ringpost_links_relayed") == [Some(0); 2]
             });
             println!("{directions:?}: relayed after {relayed:?}, direct again after {direct:?}");
@@ -105,7 +103,7 @@ fn a_one_way_partition_does_not_fork_history() {
             let time = Duration::from_secs(1) + rng.up_to(DETECTION_TIME);
             thread::sleep(time);
             network.heal();
-            let settled = wait_settled(network, promised(HEAL_TIME + REPLICATION_TIME));
+            let settled = wait_settled(network, scaled(HEAL_TIME + REPLICATION_TIME));
             println!("round {round}: {directions:?} cut for {time:?}, settled after {settled:?}");
         }
     });
@@ -114,7 +112,7 @@ fn a_one_way_partition_does_not_fork_history() {
 /// Starts three nodes with `flags` and both workloads, runs `faults`, and then checks the
 /// workloads.
 fn under_load(tune: fn(Network) -> Network, flags: &[&str], faults: impl FnOnce(&Network)) {
-    let _permit = turn();
+    let _permit = cluster_permit();
     let Some(mut network) = Network::create().map(tune) else {
         return;
     };
@@ -123,7 +121,7 @@ fn under_load(tune: fn(Network) -> Network, flags: &[&str], faults: impl FnOnce(
         // The conversation drivers connect from the hub namespace.
         node.admin.set_ip([0, 0, 0, 0].into());
     });
-    wait_settled(&network, 3 * PATIENCE);
+    wait_settled(&network, 3 * TIMEOUT);
     let mut fleet = FleetProcess::start(&network.hub_runner());
     faults(&network);
     fleet.finish();
@@ -144,7 +142,7 @@ fn wait_settled(network: &Network, deadline: Duration) -> Duration {
 }
 
 /// The workloads, running as a child process in the hub namespace.
-struct FleetProcess(Killed);
+struct FleetProcess(KillOnDrop);
 
 impl FleetProcess {
     #[track_caller]
@@ -161,7 +159,7 @@ impl FleetProcess {
             .spawn()
             .expect("the fleet's process starts");
         let stdout = child.stdout.take().expect("standard output is a pipe");
-        let fleet = Self(Killed(child));
+        let fleet = Self(KillOnDrop(child));
         let (sender, ready) = mpsc::channel();
         thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {
@@ -171,13 +169,13 @@ impl FleetProcess {
                 }
             }
         });
-        ready.recv_timeout(3 * PATIENCE).expect(READY);
+        ready.recv_timeout(3 * TIMEOUT).expect(READY);
         fleet
     }
 
     #[track_caller]
     fn finish(&mut self) {
-        let Killed(child) = &mut self.0;
+        let KillOnDrop(child) = &mut self.0;
         let mut stdin = child.stdin.take().expect("standard input is a pipe");
         stdin.write_all(b"finish\n").expect("the fleet is running");
         let status = child.wait().expect("the fleet process exits");

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use ringpost_testkit::{Cluster, Node, Rng, holds_for, promised, skipped, wait_until};
+use ringpost_testkit::{Cluster, Node, Rng, holds_for, scaled, skipped, wait_until};
 
 use crate::fleet::{Fleet, Sends};
 use crate::{DRAIN_TIME, FLAGS, REPLICATION_TIME, rounds};
@@ -111,7 +111,7 @@ fn scaling_from_three_nodes_to_five_and_back_loses_no_message() {
         views.len() == FEW && views.iter().all(|view| view.0["members"][1].is_null())
     });
     hosts.set(cluster.nodes[..FEW].iter());
-    cluster.wait_settled(promised(REPLICATION_TIME));
+    cluster.wait_settled(scaled(REPLICATION_TIME));
     let nodes = cluster.nodes[..FEW].iter().map(|node| node.listen);
     let fleet = Fleet::start(nodes.collect(), &rng);
     for round in 0..rounds(1) {
@@ -119,13 +119,13 @@ fn scaling_from_three_nodes_to_five_and_back_loses_no_message() {
         hosts.set(cluster.nodes.iter());
         let start = Instant::now();
         cluster.start_in_order(&[3, 4]);
-        cluster.wait_settled(promised(REPLICATION_TIME));
+        cluster.wait_settled(scaled(REPLICATION_TIME));
         let grown = start.elapsed();
 
         let start = Instant::now();
-        cluster.drain(&[3, 4], promised(DRAIN_TIME));
+        cluster.drain(&[3, 4], scaled(DRAIN_TIME));
         hosts.set(cluster.nodes[..FEW].iter());
-        cluster.wait_settled(promised(REPLICATION_TIME));
+        cluster.wait_settled(scaled(REPLICATION_TIME));
 
         println!(
             "round {round}: five nodes after {grown:?}, three nodes after another {:?}",
@@ -154,7 +154,7 @@ fn a_node_that_reaches_only_itself_among_its_seeds_waits_for_others() {
     });
     alone.wait_cut_off();
     cluster.start_in_order(&[1]);
-    cluster.wait_settled(promised(REPLICATION_TIME));
+    cluster.wait_settled(scaled(REPLICATION_TIME));
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn a_node_finds_the_only_live_seed_among_silent_ones() {
     hosts.set(cluster.nodes[1..].iter());
     let found = Duration::from_secs(2);
     let start = cluster.start_in_order(&[joining]);
-    wait_until(promised(found), "the nodes see each other", || {
+    wait_until(scaled(found), "the nodes see each other", || {
         cluster.agreed()
     });
     println!("found {:?} after the second start", start.elapsed());

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use ringpost_testkit::frames::{CLOSE, TEXT};
 use ringpost_testkit::ledger::{Ledger, Message, SharedLedger, Stream};
 use ringpost_testkit::stored::stored_text;
-use ringpost_testkit::{Client, Event, Handshake, PATIENCE, Position, Rng, within};
+use ringpost_testkit::{Client, Event, Handshake, Position, Rng, TIMEOUT, within};
 use serde_json::Value;
 
 const PROTOCOL_VIOLATION: &str = "protocol violations";
@@ -176,7 +176,7 @@ impl User {
                 Err(_) => return None,
             }
         };
-        let welcome = match client.event(2 * PATIENCE)? {
+        let welcome = match client.event(2 * TIMEOUT)? {
             Event::Text(text) => serde_json::from_str::<Value>(&text).expect("the welcome is JSON"),
             _ => return None,
         };

@@ -1,6 +1,6 @@
 //! Fuzzes the parsing of backend API requests.
 
-use ringpost_protocol::api::order::{self, Order};
+use ringpost_protocol::api::order::{self, Submission};
 use ringpost_protocol::api::query::{ROOM_USERS_MAX, UserPageQuery, check_query, parse_query};
 use ringpost_protocol::api::reply;
 use ringpost_protocol::api::{BATCH_MESSAGES_MAX, Fault, room_name, user_id};
@@ -32,8 +32,8 @@ pub fn api(data: &[u8]) {
         );
     }
     match order::parse(body, MESSAGE_BYTES_MAX) {
-        Ok(Order::One(item)) => check_item(item),
-        Ok(Order::Many(items)) => {
+        Ok(Submission::One(item)) => check_item(item),
+        Ok(Submission::Many(items)) => {
             assert!(items.len() <= BATCH_MESSAGES_MAX);
             items.into_iter().for_each(check_item);
         }

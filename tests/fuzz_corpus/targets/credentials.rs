@@ -1,6 +1,6 @@
 //! Fuzzes the verification of client tickets and tokens.
 
-use ringpost::config::UserTrust;
+use ringpost::config::UserAuthConfig;
 use ringpost::id::{NodeId, UserId};
 use ringpost_messaging::auth::login::{BadTicket, Keyring, SpentTickets, TicketKey};
 use ringpost_protocol::client::query::Query;
@@ -32,7 +32,7 @@ pub fn token(data: &[u8]) {
         assert_not_leaked("token", token);
         let mut keys = Keyring::default();
         keys.add_secret(&[b's'; 32]).expect("a long secret");
-        let policy = UserTrust::default();
+        let policy = UserAuthConfig::default();
         if let Ok(token) = keys.verify(token, &policy, NOW) {
             // Only the corpus seeds have valid signatures. One of them has a numeric `sub`.
             let user = token.user.as_ref().map(UserId::as_str);

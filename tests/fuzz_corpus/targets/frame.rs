@@ -36,7 +36,7 @@ type Decoded = (Vec<Event>, Result<bool, Violation>);
 /// Returns the decoded events, along with either the violation or whether the input ended on a
 /// message boundary.
 fn decode<'a>(accepts_deflate: bool, chunks: impl IntoIterator<Item = &'a [u8]>) -> Decoded {
-    let mut decoder = Decoder::of_client(accepts_deflate);
+    let mut decoder = Decoder::new(accepts_deflate);
     let mut events = Vec::new();
     for chunk in chunks {
         for event in decoder.decode(&LIMITS, &mut chunk.to_vec()) {

@@ -81,7 +81,7 @@ fn check_head(head: &Parts) {
 
 fn check_query(raw: &str, headers: &HeaderMap) {
     let parsed = Query::parse(raw);
-    for onward in [Query::onward(raw), Query::onward_later(raw)] {
+    for onward in [Query::onward(raw), Query::onward_without_position(raw)] {
         assert_eq!(
             Query::onward(&onward),
             onward,

@@ -52,7 +52,7 @@ fn step(membership: &mut Membership<GossipCodec>, now: &mut Duration, kind: u8, 
         3 => {
             let request = proto::MemberList::decode(bytes).ok();
             if let Some(Ok(request)) = request.map(Exchange::try_from) {
-                let response = membership.exchange_asked(*now, request);
+                let response = membership.handle_exchange(*now, request);
                 let response = Exchange::try_from(proto::MemberList::from(response));
                 response.expect("peers must be able to decode this");
             }
@@ -60,7 +60,7 @@ fn step(membership: &mut Membership<GossipCodec>, now: &mut Duration, kind: u8, 
         4 => {
             let response = proto::MemberList::decode(bytes).ok();
             if let Some(Ok(response)) = response.map(Exchange::try_from) {
-                membership.handle(*now, Input::ExchangeAnswered(response));
+                membership.handle(*now, Input::ExchangeResponse(response));
             }
         }
         5 | 6 => {

@@ -10,7 +10,7 @@ use ringpost::config::{Config, MinCopies, Shares};
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
 use ringpost_chat::{Eviction, Resume, StreamLimits};
 use ringpost_cluster::map::{
-    Applicant, Coordinator, ExclusiveResources, PartitionMap, Standing, Token,
+    Coordinator, ExclusiveResources, MapState, PartitionMap, Registration, Token,
 };
 use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_cluster::ring::{Partitions, Seed};
@@ -35,8 +35,8 @@ const START_MS: u64 = 1_732_350_000_123;
 
 /// Small limits, so that inputs can fill a stream.
 const LIMITS: StreamLimits = StreamLimits {
-    waiting_max: 4,
-    waiting_bytes_max: 4096,
+    unread_max: 4,
+    unread_bytes_max: 4096,
     read_max: 4,
     read_bytes_max: 4096,
     age_max_ms: 60_000,
@@ -51,9 +51,9 @@ static VIEWS: LazyLock<[Arc<View>; 2]> = LazyLock::new(|| [view(3), view(2)]);
 /// A partition map that all three nodes have joined, after the first elections. Its ID is a small
 /// number, so that the fuzzer can guess it.
 static MAP: LazyLock<PartitionMap> = LazyLock::new(|| {
-    let mut map = PartitionMap::founded(1);
+    let mut map = PartitionMap::initial(1);
     for member in &VIEWS[0].members {
-        let applicant = Applicant {
+        let registration = Registration {
             node: member.id.clone(),
             process: member.generation,
             token: Token(1),
@@ -63,11 +63,15 @@ static MAP: LazyLock<PartitionMap> = LazyLock::new(|| {
                 directory: None,
             },
             has_disk: false,
-            had_copies: false,
+            had_replicas: false,
             is_leaving: false,
             has_drained: false,
         };
-        map.apply(&applicant.next_record(&map).expect("the node has not joined yet"));
+        map.apply(
+            &registration
+                .next_record(&map)
+                .expect("the node has not joined yet"),
+        );
     }
     elect(&mut map, &VIEWS[0]);
     map
@@ -138,12 +142,12 @@ impl Node {
     }
 
     fn publish_map(&self) {
-        self.router.apply_standing(Standing {
+        self.router.apply_map_state(MapState {
             map: Arc::new(self.map.clone()),
             incarnation: Some(self.map.members[self.router.me()].incarnation),
             lease_until: Duration::from_secs(u32::MAX.into()),
             voters: self.map.members.keys().cloned().collect(),
-            ..Standing::default()
+            ..MapState::default()
         });
     }
 
@@ -374,8 +378,8 @@ fn config() -> RouterConfig {
         message_bytes_max: 64 * 1024,
         open_bytes_max: 512 * 1024,
         shares: Shares {
-            user_of_node: 100,
-            user_of_inbox: 100,
+            node_percent: 100,
+            inbox_percent: 100,
         },
     };
     config.fan_out_work = 100;

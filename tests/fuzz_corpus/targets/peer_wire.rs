@@ -21,7 +21,10 @@ pub fn peer_wire(data: &[u8]) {
             if let Some(Ok(exchange)) = decode::<proto::MemberList>(bytes).map(Exchange::try_from) {
                 let again = Exchange::try_from(proto::MemberList::from(exchange.clone()));
                 let again = again.expect("a re-encoded exchange must be valid");
-                assert_eq!((again.from, again.members), (exchange.from, exchange.members));
+                assert_eq!(
+                    (again.from, again.members),
+                    (exchange.from, exchange.members)
+                );
             }
         }
         4 => assert_round_trips(Requests::decode(bytes)),

@@ -1,6 +1,6 @@
 //! Removed data stays removed, even if a node was absent for the removal or loses power after it.
 
-use ringpost_testkit::{Cluster, Node, PATIENCE, Response, Signal, http, wait_until};
+use ringpost_testkit::{Cluster, Node, Response, Signal, TIMEOUT, http, wait_until};
 use serde_json::{Value, json};
 
 fn call(node: &Node, method: &str, target: &str, body: &str) -> Response {
@@ -33,9 +33,9 @@ fn stored(node: &Node, stream: &str) -> Vec<String> {
 
 fn start(cluster: &mut Cluster, nodes: &[usize]) {
     for index in nodes {
-        cluster.nodes[*index].start_within(3 * PATIENCE);
+        cluster.nodes[*index].start_within(3 * TIMEOUT);
     }
-    cluster.wait_settled(4 * PATIENCE);
+    cluster.wait_settled(4 * TIMEOUT);
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn a_node_that_missed_removals_does_not_resurrect_data_from_its_disk() {
         send(node, "shop", &json!({"user": user}), "stays");
     }
     cluster.nodes[2].signal(Signal::Kill);
-    cluster.wait_settled(4 * PATIENCE);
+    cluster.wait_settled(4 * TIMEOUT);
 
     let node = &cluster.nodes[0];
     remove(node, &format!("/v1/users/{bob}/messages"));
@@ -87,10 +87,10 @@ fn a_removal_is_durable_before_its_response() {
             cluster
                 .nodes
                 .iter_mut()
-                .for_each(|node| _ = node.wait_exit(4 * PATIENCE));
+                .for_each(|node| _ = node.wait_exit(4 * TIMEOUT));
         }
         cluster.start_in_order(&[0, 1]);
-        cluster.wait_settled(4 * PATIENCE);
+        cluster.wait_settled(4 * TIMEOUT);
         let node = &cluster.nodes[0];
         assert_eq!(stored(node, "users/cy"), ["stays"]);
         if matches!(signal, Signal::Terminate) {
@@ -130,11 +130,11 @@ fn a_stale_disk_does_not_undo_a_removal_whose_tombstone_expired() {
     cluster.nodes[1].signal(Signal::Kill);
     // A cluster counts as settled while n2 is merely suspect, and the failover could then outlast
     // the removal's 2 s timeout.
-    cluster.wait_down("n2", 3 * PATIENCE);
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_down("n2", 3 * TIMEOUT);
+    cluster.wait_settled(3 * TIMEOUT);
     let node = &cluster.nodes[0];
     remove(node, &format!("/v1/users/{bob}/messages"));
-    wait_until(3 * PATIENCE, "the tombstone has expired", || {
+    wait_until(3 * TIMEOUT, "the tombstone has expired", || {
         cluster
             .running()
             .all(|node| node.metric("ringpost_removal_marks") == 0)

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use ringpost_testkit::http::{exchange, get};
 use ringpost_testkit::process::lines;
-use ringpost_testkit::{Killed, PATIENCE, Response, Turn, promised, turn, wait_until};
+use ringpost_testkit::{
+    ClusterPermit, KillOnDrop, Response, TIMEOUT, cluster_permit, scaled, wait_until,
+};
 use serde_json::{Value, json};
 
 /// Time allowed for the cluster to detect a killed or stopped node.
@@ -27,19 +29,19 @@ fn command(line: &str) -> Command {
 
 /// A running `ringpost demo` process. Killed on drop.
 struct Demo {
-    process: Killed,
+    process: KillOnDrop,
     page: SocketAddr,
     banner: String,
-    _turn: Turn,
+    _permit: ClusterPermit,
 }
 
 impl Demo {
     fn start(nodes: u8) -> Self {
-        let turn = turn();
+        let cluster_permit = cluster_permit();
         let child = command(&format!("demo --nodes {nodes} --listen 127.0.0.1:0"))
             .stdout(Stdio::piped())
             .spawn();
-        let mut process = Killed(child.expect("the command starts"));
+        let mut process = KillOnDrop(child.expect("the command starts"));
         let mut lines = lines(process.0.stdout.take().expect("a pipe"));
         let mut banner = String::new();
         let page = loop {
@@ -56,7 +58,7 @@ impl Demo {
             process,
             page,
             banner,
-            _turn: turn,
+            _permit: cluster_permit,
         }
     }
 
@@ -84,7 +86,7 @@ impl Demo {
     }
 
     fn wait_for_all(&self, nodes: u8) {
-        wait_until(PATIENCE, "all nodes share the ring", || {
+        wait_until(TIMEOUT, "all nodes share the ring", || {
             (1..=nodes).all(|number| self.is_on_the_ring(&format!("n{number}")))
         });
     }
@@ -190,7 +192,7 @@ fn the_cluster_detects_stopped_killed_and_restarted_nodes() {
     wait_until(DETECTION_TIMEOUT, "n2 has left the ring", || {
         !demo.is_on_the_ring("n2")
     });
-    wait_until(PATIENCE, "n2 has stopped", || demo.state("n2") == "stopped");
+    wait_until(TIMEOUT, "n2 has stopped", || demo.state("n2") == "stopped");
     assert_eq!(demo.control("n2", "stop").status, 409);
 
     // With n1 gone, the demo has to fetch the cluster state from another node.
@@ -214,7 +216,7 @@ fn recovers_quickly_once_most_nodes_are_running_again() {
     // Shorter than the 15 s that a cluster would wait for leases to expire without the demo's help.
     let wait_until_served = |absent: &[&str]| {
         wait_until(
-            promised(Duration::from_secs(10)),
+            scaled(Duration::from_secs(10)),
             "all partitions are served",
             || {
                 let state = get(demo.page, "/api/state").unwrap().json();
@@ -231,7 +233,7 @@ fn recovers_quickly_once_most_nodes_are_running_again() {
         }
     };
     demo.wait_for_all(3);
-    wait_until(PATIENCE, "all nodes are voters", || {
+    wait_until(TIMEOUT, "all nodes are voters", || {
         let state = get(demo.page, "/api/state").unwrap().json();
         state["cluster"]["voters"] == json!(["n1", "n2", "n3"])
     });
@@ -268,7 +270,7 @@ fn conversations_are_recreated_after_all_data_is_lost() {
     let admin = demo.nodes()[0]["admin"].as_str().unwrap().to_owned();
     let admin: SocketAddr = admin.strip_prefix("http://").unwrap().parse().unwrap();
     let wait_for_the_desk = || {
-        wait_until(PATIENCE, "bob's unread total is three", || {
+        wait_until(TIMEOUT, "bob's unread total is three", || {
             let list = get(admin, "/v1/users/bob/rooms").map(|response| response.json());
             list.is_ok_and(|list| list["unread"] == 3 && list["rooms"][4]["last"].is_object())
         });
@@ -317,7 +319,7 @@ fn the_drawn_ring_matches_the_real_ring() {
     for user in ["alice", "bob"] {
         let target = format!("/locate?user={user}");
         // The first node may discover the others later than they discover it.
-        wait_until(promised(PATIENCE), "n1 knows the owner", || {
+        wait_until(scaled(TIMEOUT), "n1 knows the owner", || {
             get(first, &target).is_ok_and(|response| {
                 response.status == 200 && response.json()["node"] == ring["places"][user]["owner"]
             })
@@ -387,7 +389,7 @@ fn exits_with_code_0_on_a_signal() {
         let sent = Command::new("kill").args([signal, &id]).status().unwrap();
         assert!(sent.success());
         let mut code = None;
-        wait_until(3 * PATIENCE, "the demo has exited", || {
+        wait_until(3 * TIMEOUT, "the demo has exited", || {
             code = demo
                 .process
                 .0

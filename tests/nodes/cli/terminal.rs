@@ -5,15 +5,15 @@
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use ringpost_testkit::process::{Killed, lines};
-use ringpost_testkit::{Client, Cluster, Node, PATIENCE, holds_for, http, wait_until};
+use ringpost_testkit::process::{KillOnDrop, lines};
+use ringpost_testkit::{Client, Cluster, Node, TIMEOUT, holds_for, http, wait_until};
 
 /// Longer than the 3 s for which a node polls its terminal after SIGHUP.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(4);
 
 /// A node running in a pseudoterminal.
 struct Session {
-    terminal: Killed,
+    terminal: KillOnDrop,
     output: Box<dyn Iterator<Item = String>>,
     pid: String,
     cluster: Cluster,
@@ -33,9 +33,9 @@ impl Session {
         cluster.nodes[0].runner = runner.map(str::to_owned).collect();
         let mut command = cluster.nodes[0].command();
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut terminal = Killed(command.spawn().unwrap());
+        let mut terminal = KillOnDrop(command.spawn().unwrap());
         let output = Box::new(lines(terminal.0.stdout.take().unwrap()));
-        wait_until(2 * PATIENCE, "the node is ready", || {
+        wait_until(2 * TIMEOUT, "the node is ready", || {
             is_ready(&cluster.nodes[0])
         });
         let pid = std::fs::read_to_string(pid_file).unwrap().trim().to_owned();
@@ -71,7 +71,7 @@ impl Session {
 
     #[track_caller]
     fn assert_exits(&self) {
-        wait_until(2 * PATIENCE, "the node has exited", || !self.is_running());
+        wait_until(2 * TIMEOUT, "the node has exited", || !self.is_running());
     }
 }
 

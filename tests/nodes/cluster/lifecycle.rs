@@ -10,12 +10,12 @@ use std::os::unix::net::UnixStream;
 use std::process::Command;
 use std::time::Duration;
 
-use ringpost_testkit::process::Killed;
-use ringpost_testkit::{Client, Cluster, Node, PATIENCE, Signal, holds_for, http, wait_until};
+use ringpost_testkit::process::KillOnDrop;
+use ringpost_testkit::{Client, Cluster, Node, Signal, TIMEOUT, holds_for, http, wait_until};
 
 /// Starts a node with stdout and stderr connected to a full socket, as if journald had stalled.
 /// Also returns the read end of the socket.
-fn start_with_full_output(node: &Node) -> (Killed, UnixStream) {
+fn start_with_full_output(node: &Node) -> (KillOnDrop, UnixStream) {
     let (reader, mut writer) = UnixStream::pair().unwrap();
     writer.set_nonblocking(true).unwrap();
     let full = std::iter::repeat_with(|| writer.write(b"\n")).find_map(Result::err);
@@ -23,9 +23,9 @@ fn start_with_full_output(node: &Node) -> (Killed, UnixStream) {
     writer.set_nonblocking(false).unwrap();
     let mut command = node.command();
     command.stdout(OwnedFd::from(writer.try_clone().unwrap()));
-    let process = Killed(command.stderr(OwnedFd::from(writer)).spawn().unwrap());
+    let process = KillOnDrop(command.stderr(OwnedFd::from(writer)).spawn().unwrap());
     let is_ready = || http::get(node.admin, "/readyz").is_ok_and(|response| response.status == 200);
-    wait_until(2 * PATIENCE, "the node is ready", is_ready);
+    wait_until(2 * TIMEOUT, "the node is ready", is_ready);
     (process, reader)
 }
 
@@ -52,7 +52,7 @@ fn blocked_output_does_not_prevent_serving_or_stopping() {
             .unwrap()
             .is_some_and(|status| status.success())
     };
-    wait_until(PATIENCE, "the node has exited", has_exited);
+    wait_until(TIMEOUT, "the node has exited", has_exited);
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn dropped_log_lines_are_counted() {
     assert_eq!(dropped(), 0);
     reader.shutdown(Shutdown::Both).unwrap();
     drop(reader);
-    wait_until(PATIENCE, "dropped lines are counted", || dropped() > 0);
+    wait_until(TIMEOUT, "dropped lines are counted", || dropped() > 0);
 }
 
 #[test]
@@ -77,10 +77,10 @@ fn sighup_reloads_files() {
     // The periodic check reports an invalid file only once, so the second error is due to SIGHUP.
     for errors in 1..=2 {
         let is_counted = || node.metric("ringpost_key_reload_errors_total") >= errors;
-        wait_until(PATIENCE, "the node has read the file", is_counted);
+        wait_until(TIMEOUT, "the node has read the file", is_counted);
         node.signal(Signal::Hangup);
     }
-    node.log_with("SIGHUP");
+    node.wait_for_log("SIGHUP");
     alice.assert_quiet_and_alive();
 }
 
@@ -97,7 +97,7 @@ fn sighup_during_startup_does_not_kill_the_node() {
     );
     let node = &mut cluster.nodes[0];
     let mut command = node.command();
-    let mut process = Killed(command.arg("--api-keys-file").arg(&keys).spawn().unwrap());
+    let mut process = KillOnDrop(command.arg("--api-keys-file").arg(&keys).spawn().unwrap());
     // Blocks until the node has opened the other end of the FIFO.
     let writer = fs::File::options().write(true).open(&keys).unwrap();
     let sent = Command::new("kill")
@@ -119,7 +119,7 @@ fn connections_are_rejected_while_the_data_directory_loads() {
         .arg(directory.join("manifest"))
         .status();
     assert!(mkfifo.unwrap().success());
-    let mut process = Killed(node.command().spawn().unwrap());
+    let mut process = KillOnDrop(node.command().spawn().unwrap());
     holds_for(
         Duration::from_secs(2),
         "the node accepts no connections",
@@ -144,32 +144,32 @@ fn a_drain_disconnects_no_client_while_others_are_still_moving() {
         assert!(last.event(Duration::from_secs(2)).is_none());
         client.close();
     }
-    assert_eq!(last.read_to_close(2 * PATIENCE).1, Some(4307));
+    assert_eq!(last.read_to_close(2 * TIMEOUT).1, Some(4307));
 }
 
 #[test]
 fn a_drain_timeout_is_logged() {
     let cluster = Cluster::reserve(3).with(&["--drain-timeout", "2s"]);
     let mut cluster = cluster.with_disks("100ms").started();
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     for node in &mut cluster.nodes[1..] {
         node.signal(Signal::Stop);
     }
     cluster.nodes[0].signal(Signal::Terminate);
-    cluster.nodes[0].wait_exit(2 * PATIENCE);
-    cluster.nodes[0].log_with("--drain-timeout expired before all partitions");
+    cluster.nodes[0].wait_exit(2 * TIMEOUT);
+    cluster.nodes[0].wait_for_log("--drain-timeout expired before all partitions");
 }
 
 /// Starts a cluster with a two-minute drain timeout, stores some messages, and kills n2.
 fn cluster_without_n2(count: usize) -> Cluster {
     let mut cluster = Cluster::of(count, &["--drain-timeout", "2m"]);
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     let (mut alice, _) = Client::welcomed(&cluster.nodes[0].url(&cluster.user_of(0, "alice")));
     for index in 0..count {
         alice.store_accepted(&cluster.user_of(index, "bob"), &index.to_string(), "1");
     }
     cluster.nodes[1].signal(Signal::Kill);
-    cluster.wait_down("n2", 2 * PATIENCE);
+    cluster.wait_down("n2", 2 * TIMEOUT);
     cluster
 }
 
@@ -180,7 +180,7 @@ fn a_full_shutdown_does_not_wait_for_a_dead_node() {
         cluster.nodes[index].signal(Signal::Terminate);
     }
     for index in [0, 2] {
-        assert!(cluster.nodes[index].wait_exit(2 * PATIENCE).success());
+        assert!(cluster.nodes[index].wait_exit(2 * TIMEOUT).success());
     }
 }
 
@@ -189,9 +189,9 @@ fn the_last_node_logs_why_it_waits_and_exits_promptly_despite_sighup() {
     let mut cluster = cluster_without_n2(2);
     let node = &mut cluster.nodes[0];
     node.signal(Signal::Terminate);
-    node.log_with("draining");
+    node.wait_for_log("draining");
     node.signal(Signal::Hangup);
-    assert!(node.wait_exit(2 * PATIENCE).success());
-    let log = node.log_with("drain is waiting: no other node can take");
+    assert!(node.wait_exit(2 * TIMEOUT).success());
+    let log = node.wait_for_log("drain is waiting: no other node can take");
     assert!(log.contains("stopped node=n1"), "{log}");
 }

@@ -8,13 +8,15 @@ use std::{fs, thread};
 use ringpost::config::DiskSync;
 use ringpost::id::NodeId;
 use ringpost::{Config, Node};
-use ringpost_cluster::map::{Incarnation, Record, Standing};
+use ringpost_cluster::map::{Incarnation, MapState, Record};
 use ringpost_protocol::wire::Wire;
 use ringpost_testkit::client::Client;
 use ringpost_testkit::cluster::{Cluster, embedded_configs, log_directory};
 use ringpost_testkit::node::Signal;
 use ringpost_testkit::stored::Position;
-use ringpost_testkit::wait::{PATIENCE, Turn, holds_for, promised, turn, wait_until, within};
+use ringpost_testkit::wait::{
+    ClusterPermit, TIMEOUT, cluster_permit, holds_for, scaled, wait_until, within,
+};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
@@ -24,7 +26,7 @@ struct Nodes {
     configs: Vec<Config>,
     runtime: Runtime,
     directory: PathBuf,
-    _turn: Turn,
+    _permit: ClusterPermit,
 }
 
 impl Nodes {
@@ -36,7 +38,7 @@ impl Nodes {
             config.replicas = 1;
         }
         Self {
-            _turn: turn(),
+            _permit: cluster_permit(),
             running: (0..count).map(|_| None).collect(),
             configs,
             runtime: Runtime::new().expect("a runtime"),
@@ -79,33 +81,33 @@ impl Nodes {
         });
     }
 
-    fn standings(&self) -> Vec<Standing> {
-        self.running.iter().flatten().map(Node::standing).collect()
+    fn map_states(&self) -> Vec<MapState> {
+        self.running.iter().flatten().map(Node::map_state).collect()
     }
 
     /// Waits until all running nodes agree on the map and hold a lease, and as many as possible are
     /// voters. Returns the first node's map state.
     #[track_caller]
-    fn settled(&self) -> Standing {
+    fn settled(&self) -> MapState {
         let running = self.running.iter().flatten();
         let ids: BTreeSet<&NodeId> = running.map(|node| &node.ready().id).collect();
         let is_settled = || {
-            let standings = self.standings();
-            standings.iter().all(|state| {
+            let map_states = self.map_states();
+            map_states.iter().all(|state| {
                 let voters = state.voters.iter().filter(|voter| ids.contains(voter));
                 let has_lease = state.incarnation.is_some() && !state.lease_until.is_zero();
                 let has_coordinator = state
                     .coordinator
                     .as_ref()
                     .is_some_and(|id| ids.contains(id));
-                let agrees = state.map == standings[0].map;
+                let agrees = state.map == map_states[0].map;
                 has_lease && has_coordinator && agrees && voters.count() == ids.len().min(5)
             })
         };
-        let after = within(promised(PATIENCE), is_settled);
-        let after = after.unwrap_or_else(|| panic!("not settled: {:#?}", self.standings()));
+        let after = within(scaled(TIMEOUT), is_settled);
+        let after = after.unwrap_or_else(|| panic!("not settled: {:#?}", self.map_states()));
         println!("{} nodes have settled after {after:?}", ids.len());
-        self.standings().remove(0)
+        self.map_states().remove(0)
     }
 }
 
@@ -116,19 +118,19 @@ impl Drop for Nodes {
     }
 }
 
-fn incarnations(standing: &Standing) -> Vec<Incarnation> {
-    let members = standing.map.members.values();
+fn incarnations(map_state: &MapState) -> Vec<Incarnation> {
+    let members = map_state.map.members.values();
     members.map(|member| member.incarnation).collect()
 }
 
 /// Returns, for each member, whether its incarnation is the same in both maps.
-fn same_incarnations(before: &Standing, after: &Standing) -> Vec<bool> {
+fn same_incarnations(before: &MapState, after: &MapState) -> Vec<bool> {
     let pairs = incarnations(before).into_iter().zip(incarnations(after));
     pairs.map(|(before, after)| before == after).collect()
 }
 
-fn generation(standing: &Standing) -> u32 {
-    standing.map.stamp.map.generation
+fn generation(map_state: &MapState) -> u32 {
+    map_state.map.stamp.map.generation
 }
 
 #[test]
@@ -154,7 +156,7 @@ fn seeds_bootstrap_one_map_and_voters_replace_a_killed_coordinator() {
         |node: &ringpost_testkit::node::Node| node.metric("ringpost_has_majority") == 1;
     let is_bootstrapped = || coordinator(&cluster).is_some() && cluster.running().all(has_quorum);
     let bootstrap_time = wait_until(
-        promised(Duration::from_secs(2)),
+        scaled(Duration::from_secs(2)),
         "the cluster has bootstrapped",
         is_bootstrapped,
     );
@@ -165,7 +167,7 @@ fn seeds_bootstrap_one_map_and_voters_replace_a_killed_coordinator() {
     cluster.nodes[first].signal(Signal::Kill);
     let is_elected = || coordinator(&cluster).is_some();
     let election_time = wait_until(
-        promised(Duration::from_secs(2)),
+        scaled(Duration::from_secs(2)),
         "a new coordinator is elected",
         is_elected,
     );
@@ -187,7 +189,7 @@ fn losing_quorum_closes_sessions_once_and_still_admits_reconnects() {
     for node in &mut cluster.nodes[1..] {
         node.signal(Signal::Stop);
     }
-    assert_eq!(bob.read_to_close(promised(3 * PATIENCE)).1, Some(1013));
+    assert_eq!(bob.read_to_close(scaled(3 * TIMEOUT)).1, Some(1013));
     let (mut bob, welcome) = Client::welcomed(&url);
     assert!(
         welcome["epoch"].is_null() && welcome["recovered"].is_null(),
@@ -203,7 +205,7 @@ fn losing_quorum_closes_sessions_once_and_still_admits_reconnects() {
     for node in &mut cluster.nodes[1..] {
         node.signal(Signal::Continue);
     }
-    let stored = bob.find(promised(3 * PATIENCE), |frame| frame["id"] == "stored");
+    let stored = bob.find(scaled(3 * TIMEOUT), |frame| frame["id"] == "stored");
     assert!(stored.is_some(), "the stored message did not arrive");
 }
 
@@ -229,8 +231,8 @@ fn snapshots_compact_the_log_and_a_lagging_node_catches_up() {
     nodes.crash([2]);
     let node = nodes.running[0].as_ref().unwrap();
     let mut submitted = 0;
-    wait_until(promised(2 * PATIENCE), "600 records are applied", || {
-        let applied = node.standing().map.stamp.index;
+    wait_until(scaled(2 * TIMEOUT), "600 records are applied", || {
+        let applied = node.map_state().map.stamp.index;
         // Submit at least one per round, because records can be lost during an election.
         for _ in 0..(applied + 50).saturating_sub(submitted).max(1) {
             node.submit(Record::LeasesOver { index: 0 });
@@ -244,7 +246,7 @@ fn snapshots_compact_the_log_and_a_lagging_node_catches_up() {
     // A log entry takes about 55 bytes, and the snapshot is as large as the map.
     let bytes_max = 20_000 + Wire::encode_to_vec((*map).clone()).len() as u64;
     let is_small = || fs::metadata(nodes.directory.join("n1/map")).unwrap().len() < bytes_max;
-    wait_until(PATIENCE, "the log is compacted", is_small);
+    wait_until(TIMEOUT, "the log is compacted", is_small);
     nodes.crash(0..3);
     nodes.start(1..3);
     let after = nodes.settled();
@@ -280,11 +282,11 @@ fn a_voter_with_an_unwritable_log_follows_the_map_and_votes_once_it_recovers() {
     let obstacle = nodes.directory.join("n1/map.new");
     fs::create_dir(&obstacle).unwrap();
     nodes.start([0]);
-    assert!(nodes.settled().obstacles.has_failed_log);
+    assert!(nodes.settled().blockers.has_failed_log);
 
     nodes.crash([2]);
-    let has_no_coordinator = || nodes.standings()[1].coordinator.is_none();
-    wait_until(promised(PATIENCE), "n2 has no quorum", has_no_coordinator);
+    let has_no_coordinator = || nodes.map_states()[1].coordinator.is_none();
+    wait_until(scaled(TIMEOUT), "n2 has no quorum", has_no_coordinator);
     holds_for(
         Duration::from_secs(3),
         "n1 does not vote",
@@ -328,15 +330,15 @@ fn diskless_nodes_rejoin_as_new_incarnations_without_an_operator() {
 fn a_dead_voter_is_replaced_by_a_learner_and_removed_after_max_absence() {
     let mut nodes = Nodes::new(6);
     for config in &mut nodes.configs {
-        config.max_absence = Some(promised(Duration::from_secs(1)));
+        config.max_absence = Some(scaled(Duration::from_secs(1)));
     }
     nodes.start(0..6);
     let before = nodes.settled();
     let is_voter = |config: &Config| before.voters.contains(&config.id);
     let voter = nodes.configs.iter().position(is_voter).unwrap();
     nodes.crash([voter]);
-    let is_removed = || nodes.standings()[0].map.members.len() == 5;
-    wait_until(promised(PATIENCE), "the dead node is removed", is_removed);
+    let is_removed = || nodes.map_states()[0].map.members.len() == 5;
+    wait_until(scaled(TIMEOUT), "the dead node is removed", is_removed);
     let after = nodes.settled();
     assert!(after.voters.iter().eq(after.map.members.keys()));
     assert!(after.map.awaits_leases.is_some());
@@ -385,9 +387,9 @@ fn a_seedless_node_that_lost_its_state_rejoins_its_cluster() {
     let moved = embedded_configs(1).remove(0);
     nodes.configs[0].peer_listen = moved.peer_listen;
     nodes.start([0]);
-    let has_map = || nodes.standings()[0].incarnation.is_some();
-    wait_until(PATIENCE, "n1 has bootstrapped its own map", has_map);
-    assert_ne!(nodes.standings()[0].map.cluster, before.map.cluster);
+    let has_map = || nodes.map_states()[0].incarnation.is_some();
+    wait_until(TIMEOUT, "n1 has bootstrapped its own map", has_map);
+    assert_ne!(nodes.map_states()[0].map.cluster, before.map.cluster);
 
     let mut bridge = embedded_configs(3).remove(2);
     bridge.seeds = vec![
@@ -401,7 +403,7 @@ fn a_seedless_node_that_lost_its_state_rejoins_its_cluster() {
     assert_eq!(after.map.cluster, before.map.cluster);
     assert_eq!(same_incarnations(&before, &after), [false, true]);
     assert_eq!(
-        (after.maps_given_up, nodes.standings()[1].maps_given_up),
+        (after.maps_abandoned, nodes.map_states()[1].maps_abandoned),
         (1, 0)
     );
 }
@@ -414,13 +416,13 @@ fn forced_removal_restores_quorum_on_the_last_node_even_after_a_restart() {
     nodes.crash([1, 0]);
     nodes.start([0]);
     let last = nodes.running[0].as_ref().unwrap();
-    let knows_both = || last.standing().map.members.len() == 2;
-    wait_until(PATIENCE, "n1 knows its members", knows_both);
-    wait_until(promised(PATIENCE), "n2 is removed", || {
-        if last.standing().coordinator.is_none() {
+    let knows_both = || last.map_state().map.members.len() == 2;
+    wait_until(TIMEOUT, "n1 knows its members", knows_both);
+    wait_until(scaled(TIMEOUT), "n2 is removed", || {
+        if last.map_state().coordinator.is_none() {
             last.force_removal([nodes.configs[1].id.clone()]);
         }
-        last.standing().map.members.len() == 1
+        last.map_state().map.members.len() == 1
     });
     assert_eq!(generation(&nodes.settled()), 2);
 }

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use ringpost_testkit::{Client, Cluster, PATIENCE, Signal, promised, wait_until};
+use ringpost_testkit::{Client, Cluster, Signal, TIMEOUT, scaled, wait_until};
 
 /// Longer than the time for which a node must be stable after its first incident.
 const STABLE_WITHIN: Duration = Duration::from_secs(60);
@@ -30,11 +30,11 @@ fn owns_none(cluster: &Cluster, users: &[String]) -> bool {
 }
 
 fn expect_handback(cluster: &Cluster, users: &[String]) {
-    wait_until(promised(STABLE_WITHIN), "n3 owns its users again", || {
+    wait_until(scaled(STABLE_WITHIN), "n3 owns its users again", || {
         users.iter().all(|user| cluster.owner(user) == 2)
     });
-    cluster.nodes[0].log_with("n3 is stable again");
-    cluster.wait_settled(promised(3 * PATIENCE));
+    cluster.nodes[0].wait_for_log("n3 is stable again");
+    cluster.wait_settled(scaled(3 * TIMEOUT));
     for user in users {
         let (mut reader, _) = Client::welcomed(&cluster.nodes[2].url(user));
         reader.expect_messages(&[&format!("before-{user}"), &format!("during-{user}")]);
@@ -45,7 +45,7 @@ fn expect_handback(cluster: &Cluster, users: &[String]) {
 fn a_slow_node_loses_its_partitions_until_it_is_stable() {
     let (mut cluster, users) = cluster_with_messages();
     wait_until(
-        promised(9 * PATIENCE),
+        scaled(9 * TIMEOUT),
         "n3 has handed off its partitions",
         || {
             // These sleeps inject the fault; they do not wait for anything.
@@ -56,7 +56,7 @@ fn a_slow_node_loses_its_partitions_until_it_is_stable() {
             owns_none(&cluster, &users)
         },
     );
-    cluster.nodes[0].log_with("n3 is slow: other nodes take over its partitions");
+    cluster.nodes[0].wait_for_log("n3 is slow: other nodes take over its partitions");
     assert_eq!(cluster.nodes[0].metric("ringpost_members_unsteady"), 1);
     let view = cluster.nodes[0].view().expect("the node responds").0;
     let warning = "n3 is slow, and gets its partitions back once it is stable";
@@ -73,11 +73,11 @@ fn a_node_loses_its_partitions_after_three_crashes_until_it_is_stable() {
         assert_eq!(cluster.nodes[0].metric("ringpost_members_unsteady"), 0);
         cluster.nodes[2].signal(Signal::Kill);
         cluster.nodes[2].start();
-        cluster.wait_agreed(promised(PATIENCE));
+        cluster.wait_agreed(scaled(TIMEOUT));
     }
-    cluster.nodes[0].log_with("n3 is flapping: other nodes take over its partitions");
+    cluster.nodes[0].wait_for_log("n3 is flapping: other nodes take over its partitions");
     cluster.nodes[2].wait_ready();
-    wait_until(promised(PATIENCE), "other nodes own n3's users", || {
+    wait_until(scaled(TIMEOUT), "other nodes own n3's users", || {
         owns_none(&cluster, &users)
     });
     store(&cluster, &users, "during");

@@ -1,7 +1,7 @@
 //! Zone-aware replica placement, the loss of a whole zone, and the warning about unbalanced zones.
 
 use ringpost_testkit::node::run;
-use ringpost_testkit::{Client, Cluster, Node, PATIENCE, Signal, promised, wait_until};
+use ringpost_testkit::{Client, Cluster, Node, Signal, TIMEOUT, scaled, wait_until};
 
 /// Starts one node per entry of `zones`. An empty name means no zone.
 fn cluster_in(zones: &[&str]) -> Cluster {
@@ -33,9 +33,9 @@ fn nothing_is_lost_when_a_whole_zone_fails() {
         node.signal(Signal::Kill);
     }
     for id in ["n1", "n2"] {
-        cluster.wait_down(id, promised(PATIENCE));
+        cluster.wait_down(id, scaled(TIMEOUT));
     }
-    cluster.wait_settled(promised(3 * PATIENCE));
+    cluster.wait_settled(scaled(3 * TIMEOUT));
     for user in &users {
         let (mut reader, _) = Client::welcomed(&cluster.nodes[cluster.owner(user)].url(user));
         reader.expect_messages(&[user]);
@@ -55,21 +55,21 @@ fn unbalanced_zones_cause_a_warning_until_a_restart_fixes_them() {
         ("a", "1 of 3 nodes have no --zone, such as n3"),
         ("c", "zone a has a total weight of 2, but zone b only 1"),
     ] {
-        cluster.nodes[0].log_with(warning);
+        cluster.nodes[0].wait_for_log(warning);
         assert!(status(&cluster.nodes[0]).contains(warning));
         let third = &mut cluster.nodes[2];
         third.signal(Signal::Kill);
         *third.args.last_mut().expect("the zone flag") = format!("--zone={zone}");
         third.start();
-        cluster.wait_settled(promised(3 * PATIENCE));
+        cluster.wait_settled(scaled(3 * TIMEOUT));
     }
-    cluster.nodes[0].log_with("the zones are even again");
+    cluster.nodes[0].wait_for_log("the zones are even again");
     let view = cluster.nodes[0].view().expect("the node responds").0;
     let zones = [0, 1, 2].map(|index| &view["members"][index]["zone"]);
     assert_eq!(zones, ["a", "b", "c"]);
     let text = status(&cluster.nodes[0]);
     assert!(text.contains("ZONE") && !text.contains("warning"), "{text}");
-    wait_until(PATIENCE, "the original owners are back", || {
+    wait_until(TIMEOUT, "the original owners are back", || {
         owners(&cluster) == before
     });
 }

@@ -1,4 +1,4 @@
-//! Headless Chromium with one page. Tests read the console of the page.
+//! Opens a page in headless Chromium and captures its console output.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write as _};
@@ -9,7 +9,7 @@ use std::thread;
 
 use ringpost_testkit::cluster::log_directory;
 
-/// Returns the path of Chromium if it is installed.
+/// Returns the path to Chromium, if it is installed.
 pub fn chromium() -> Option<PathBuf> {
     if let Ok(named) = std::env::var("RINGPOST_CHROMIUM") {
         return Some(PathBuf::from(named));
@@ -22,7 +22,7 @@ pub fn chromium() -> Option<PathBuf> {
     all.into_iter().find(|path| path.is_file())
 }
 
-/// An open page.
+/// A page that is open in its own Chromium process.
 pub struct Page {
     process: Child,
     log: PathBuf,
@@ -30,7 +30,7 @@ pub struct Page {
 }
 
 impl Page {
-    /// Serves these files at this IP address, and opens `index.html`.
+    /// Serves `files` on `ip` and opens `index.html`.
     pub fn open(chromium: &Path, ip: IpAddr, files: &[(&str, PathBuf)], query: &str) -> Self {
         let listener = TcpListener::bind((ip, 0)).expect("a free port");
         let at = listener.local_addr().expect("an address");
@@ -44,7 +44,7 @@ impl Page {
         thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
                 // The browser may close a connection at any time.
-                let _ = answer(stream, &files);
+                let _ = serve_file(stream, &files);
             }
         });
         let directory = log_directory();
@@ -55,7 +55,7 @@ impl Page {
             "--no-sandbox",
             "--disable-gpu",
             "--no-first-run",
-            // The test signs the certificates of nodes and proxies.
+            // The nodes and proxies use certificates issued by the test.
             "--ignore-certificate-errors",
         ]);
         command.args([
@@ -82,16 +82,16 @@ impl Page {
         }
     }
 
-    /// Returns the console messages of the page, one for each line.
+    /// Returns the page's console messages, one per line.
     pub fn printed(&self) -> String {
         let log = fs::read(&self.log).expect("the log file");
         let log = String::from_utf8_lossy(&log);
         let lines = log.lines().filter(|line| line.contains(":CONSOLE"));
-        let said = lines.filter_map(|line| {
+        let messages = lines.filter_map(|line| {
             let (_, rest) = line.split_once(" \"")?;
             Some(rest.rsplit_once("\", source:")?.0)
         });
-        said.collect::<Vec<_>>().join("\n")
+        messages.collect::<Vec<_>>().join("\n")
     }
 }
 
@@ -107,7 +107,7 @@ impl Drop for Page {
     }
 }
 
-fn answer(mut stream: TcpStream, files: &[(String, String)]) -> std::io::Result<()> {
+fn serve_file(mut stream: TcpStream, files: &[(String, String)]) -> std::io::Result<()> {
     let mut lines = BufReader::new(&stream).lines();
     let first = lines.next().transpose()?.unwrap_or_default();
     let target = first.split(' ').nth(1).unwrap_or_default();

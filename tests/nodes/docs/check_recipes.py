@@ -1,8 +1,10 @@
-"""Runs the code of docs/guides/recipes.md against a node, PostgreSQL, Garage, and a push service that decrypts what it gets.
+"""Tests the code in docs/guides/recipes.md.
+
+The recipes run against a node, PostgreSQL, Garage, and a mock Web Push service. Usage:
 
     DATABASE_URL=postgres://… RINGPOST_WS=…/node_modules/ws check_recipes.py RINGPOST IP [TEST…]
 
-The database must be empty. The node and Garage listen on IP, a loopback address.
+The database must be empty. The node and Garage listen on the loopback address IP.
 """
 
 import base64
@@ -31,16 +33,16 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 ROOT = Path(__file__).resolve().parents[3]
-PROGRAM, IP = sys.argv[1:3]
-PATIENCE_S = 60
+BINARY, IP = sys.argv[1:3]
+TIMEOUT_S = 60
 SECRET = secrets.token_hex(32)
-# What the node and the recipe have posted: events, and (path, headers, body) of pushes.
+# The webhook events posted by the node, and the (path, headers, body) of each push notification.
 events = []
 pushes = queue.Queue()
 
 
 class Receiver(BaseHTTPRequestHandler):
-    """The webhook's receiver at /events, and a push service at /STATUS/NAME."""
+    """Serves the webhook receiver at /events and a push service at /STATUS/NAME."""
 
     def do_POST(self):
         body = self.rfile.read(int(self.headers["Content-Length"]))
@@ -57,8 +59,8 @@ class Receiver(BaseHTTPRequestHandler):
         pass
 
 
-def until(what, condition):
-    deadline = time.monotonic() + PATIENCE_S
+def wait_until(what, condition):
+    deadline = time.monotonic() + TIMEOUT_S
     while not (result := condition()):
         assert time.monotonic() < deadline, f"timed out: {what}"
         time.sleep(0.05)
@@ -90,9 +92,9 @@ def start_garage():
     start(*command, "server")
 
     def garage(line, check=True):
-        return subprocess.run([*command, *line.split()], capture_output=True, text=True, check=check, timeout=PATIENCE_S)
+        return subprocess.run([*command, *line.split()], capture_output=True, text=True, check=check, timeout=TIMEOUT_S)
 
-    until("Garage starts", lambda: garage("status", check=False).returncode == 0)
+    wait_until("Garage starts", lambda: garage("status", check=False).returncode == 0)
     key = f"GK{secrets.token_hex(12)}"
     garage(f"layout assign --zone one --capacity 1G {garage('node id --quiet').stdout[:16]}")
     garage("layout apply --version 1")
@@ -106,17 +108,17 @@ def start_garage():
 def start_node():
     Path("secret").write_text(SECRET)
     Path("postgres-url").write_text(os.environ["DATABASE_URL"])
-    # The memory has only the last messages of a room, so that older hits come from the archive.
+    # Keep only a room's latest messages in memory, so that older search hits come from the archive.
     Path("access.toml").write_text('[[room]]\nname = "short:*"\nmessages = 5\n')
     flags = f"""
         --id n1 --listen {IP}:0 --peer-listen {IP}:0 --admin-listen {IP}:0 --access access.toml
         --jwt-secret-file secret --api-keys-file secret --postgres-url-file postgres-url --archive
         --webhook-secret-file secret --webhook-url {receiver_url}/events --webhook-events unread,changed --unread-after 1s
     """
-    ready = json.loads(start(PROGRAM, "serve", *flags.split(), stdout=subprocess.PIPE).stdout.readline())
+    ready = json.loads(start(BINARY, "serve", *flags.split(), stdout=subprocess.PIPE).stdout.readline())
     os.environ.update(CHAT_WS_URL=ready["url"], CHAT_API_URLS=f"http://{ready['admin']}", CHAT_API_KEY=SECRET)
-    until("the node is ready", lambda: requests.get(f"http://{ready['admin']}/readyz", timeout=PATIENCE_S).ok)
-    until("the archive's table", lambda: sql("SELECT to_regclass('ringpost_messages')")[0][0])
+    wait_until("the node is ready", lambda: requests.get(f"http://{ready['admin']}/readyz", timeout=TIMEOUT_S).ok)
+    wait_until("the archive table exists", lambda: sql("SELECT to_regclass('ringpost_messages')")[0][0])
 
 
 def setUpModule():
@@ -132,7 +134,8 @@ def setUpModule():
     receiver_url = f"http://{IP}:{receiver.server_port}"
     start_garage()
     start_node()
-    # One statement at a time, as psql runs them: `CONCURRENTLY` is refused among others.
+    # Run one statement at a time, as psql does: `CONCURRENTLY` is not allowed in a multi-statement
+    # query.
     for name in ("search.sql", "push.sql"):
         for statement in Path(name).read_text().split(";\n\n"):
             sql(statement)
@@ -150,7 +153,7 @@ def sql(statement, *parameters):
 
 
 def vapid(flag):
-    return subprocess.check_output([sys.executable, "-m", "py_vapid.main", flag], text=True, timeout=PATIENCE_S)
+    return subprocess.check_output([sys.executable, "-m", "py_vapid.main", flag], text=True, timeout=TIMEOUT_S)
 
 
 def token(user, secret=SECRET):
@@ -158,18 +161,18 @@ def token(user, secret=SECRET):
 
 
 def javascript(code, **values):
-    """Runs the body of an async function that has these values, and returns its result."""
+    """Runs `code` as the body of an async function with `values` in scope, and returns its result."""
     script = f"""
         const {{ {", ".join(values)} }} = {json.dumps(values)};
         console.log(JSON.stringify((await (async () => {{ {code} }})()) ?? null));
         process.exit();
     """
     command = ["node", "--input-type=module", "--eval", script]
-    return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=PATIENCE_S).stdout)
+    return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=TIMEOUT_S).stdout)
 
 
 def in_page(user, code, **values):
-    """Like `javascript`, with a `client` of this user."""
+    """Like `javascript`, but also provides a `client` that is connected as `user`."""
     connect = """
         const WebSocket = (await import("node:module")).createRequire(library)(process.env.RINGPOST_WS);
         const client = (await import(library)).connect({ url, token, WebSocket });
@@ -179,7 +182,7 @@ def in_page(user, code, **values):
 
 
 class InRoom(unittest.TestCase):
-    """Each test has users of its own, and a room of `ann` and `bob`."""
+    """Gives each test its own users, and a room whose members are `ann` and `bob`."""
 
     def setUp(self):
         unique = secrets.token_hex(4)
@@ -191,22 +194,22 @@ class InRoom(unittest.TestCase):
         chat.backend.update_members(room or self.room, add=users, **options)
 
     def send(self, body=None, room=None, **fields):
-        """Sends a message or a change of `ann`, and returns its id."""
+        """Sends a message or a change as `ann`, and returns its ID."""
         message = {"from": self.ann, "to": {"room": room or self.room}, "id": str(uuid.uuid4()), **fields}
         return chat.backend.send(message if body is None else {**message, "body": body})["id"]
 
     def event(self, **fields):
-        return until(fields, lambda: next((event for event in events if fields.items() <= event.items()), None))
+        return wait_until(fields, lambda: next((event for event in events if fields.items() <= event.items()), None))
 
-    def assertRefused(self, function, *arguments):
+    def assertRejected(self, function, *arguments):
         self.assertRaises(chat.Refused, function, *arguments)
 
 
 class Shared(InRoom):
-    def test_a_forged_token_is_refused(self):
-        self.assertRefused(chat.Reader, token(self.ann, secret=secrets.token_hex(32)))
+    def test_forged_token_is_rejected(self):
+        self.assertRejected(chat.Reader, token(self.ann, secret=secrets.token_hex(32)))
 
-    def test_a_room_that_moves_between_two_pages_is_listed(self):
+    def test_room_that_moves_between_pages_is_still_listed(self):
         others = [f"{self.room}-{number}" for number in range(2)]
         self.send("the oldest")
         for room in others:
@@ -234,37 +237,37 @@ class Files(InRoom):
         return upload["id"], in_page(self.ann, code, room=self.room, upload=upload, size=size)
 
     def download(self, user, author, id):
-        return requests.get(files.download_url(token(user), self.room, author, id), timeout=PATIENCE_S)
+        return requests.get(files.download_url(token(user), self.room, author, id), timeout=TIMEOUT_S)
 
-    def test_a_file_is_for_those_who_see_its_message_until_that_is_deleted(self):
+    def test_file_is_visible_to_readers_of_its_message_until_deleted(self):
         id, error = self.upload()
         self.assertIsNone(error)
         response = self.download(self.bob, self.ann, id)
         self.assertEqual(response.content, b"xxxxx")
         self.assertEqual(response.headers["Content-Disposition"], "attachment; filename*=UTF-8''M%C3%A4rz%20%221%22.html")
-        self.assertEqual(requests.get(response.url.split("?")[0], timeout=PATIENCE_S).status_code, 403)
+        self.assertEqual(requests.get(response.url.split("?")[0], timeout=TIMEOUT_S).status_code, 403)
 
-        self.assertRefused(self.download, self.eve, self.ann, id)
+        self.assertRejected(self.download, self.eve, self.ann, id)
         self.add(self.eve, history=False)
-        self.assertRefused(self.download, self.eve, self.ann, id)
+        self.assertRejected(self.download, self.eve, self.ann, id)
         self.send({"file": "mine"}, id=id, **{"from": self.eve})
         self.assertEqual(self.download(self.eve, self.eve, id).status_code, 404)
 
         url = files.download_url(token(self.bob), self.room, self.ann, id)
         self.send({"file": "renamed"}, type="edit", target=id)
         files.on_changed(self.event(type="changed", message_id=id, state="edited"))
-        self.assertEqual(requests.get(url, timeout=PATIENCE_S).status_code, 200)
+        self.assertEqual(requests.get(url, timeout=TIMEOUT_S).status_code, 200)
         self.send(type="delete", target=id)
-        self.assertRefused(self.download, self.bob, self.ann, id)
+        self.assertRejected(self.download, self.bob, self.ann, id)
         files.on_changed(self.event(type="changed", message_id=id, state="deleted"))
-        self.assertEqual(requests.get(url, timeout=PATIENCE_S).status_code, 404)
+        self.assertEqual(requests.get(url, timeout=TIMEOUT_S).status_code, 404)
 
-    def test_only_a_member_who_may_write_uploads(self):
+    def test_upload_requires_write_permission(self):
         self.add(self.bob, rights="r")
         for user in (self.bob, self.eve):
-            self.assertRefused(files.begin_upload, token(user), self.room)
+            self.assertRejected(files.begin_upload, token(user), self.room)
 
-    def test_the_store_refuses_a_large_file_and_no_message_is_sent(self):
+    def test_oversized_file_is_rejected_and_no_message_is_sent(self):
         with mock.patch.object(files, "FILE_BYTES_MAX", 1000):
             (fitting, _), (_, error) = self.upload(1000), self.upload(1001)
         # Garage may close the connection before the client has read the status, so the error varies.
@@ -274,12 +277,12 @@ class Files(InRoom):
 
 class Search(InRoom):
     def archived(self, id):
-        until("the archive has the message", lambda: sql("SELECT 1 FROM ringpost_messages WHERE id = %s", id))
+        wait_until("the archive has the message", lambda: sql("SELECT 1 FROM ringpost_messages WHERE id = %s", id))
 
     def found(self, user, words):
         return [hit["id"] for hit in search.search(token(user), words)]
 
-    def test_words_are_found_in_each_form_of_a_body_and_no_body_stops_the_archive(self):
+    def test_search_covers_every_body_format_and_no_body_blocks_the_archive(self):
         for body in ("parcel \0", "parcel \ud800", 7, [[], None], {"type": "parcel"}):
             self.send(body)
         bodies = ["Two\nparcels für you", {"text": "a parcel"}, [{"type": "tool-call"}, {"type": "text", "text": "Parcel!"}]]
@@ -300,7 +303,7 @@ class Search(InRoom):
         self.send(type="delete", target=after)
         self.assertEqual(self.found(self.bob, "plan"), [before])
 
-    def test_a_hit_that_only_the_archive_has_is_hidden_or_opens_among_its_neighbours(self):
+    def test_archived_hit_is_hidden_or_opens_in_context(self):
         room = f"short:{self.room}"
         self.add(self.ann, self.bob, room=room)
         ids = [self.send("needle" if number == 15 else "hay", room) for number in range(40)]
@@ -337,14 +340,14 @@ class Threads(InRoom):
         self.assertEqual((rooms[thread]["unread"], rooms[self.room]["unread"]), (1, 0))
         self.assertEqual(rooms[thread]["data"], {"parent": {"room": self.room, "from": self.ann, "id": self.root}})
         self.assertEqual(rooms[self.room]["last"]["reactions"], {"🧵": {"count": 1, "users": [self.bob]}})
-        self.assertRefused(threads.open_thread, token(self.bob), thread, self.bob, reply)
+        self.assertRejected(threads.open_thread, token(self.bob), thread, self.bob, reply)
 
-    def test_only_those_who_see_the_message_open_its_thread(self):
-        self.assertRefused(self.open, self.eve)
+    def test_opening_a_thread_requires_access_to_its_message(self):
+        self.assertRejected(self.open, self.eve)
         self.add(self.eve, history=False)
-        self.assertRefused(self.open, self.eve)
+        self.assertRejected(self.open, self.eve)
 
-    def test_the_rights_in_a_thread_follow_those_in_its_room(self):
+    def test_thread_permissions_follow_the_parent_room(self):
         self.add(self.bob, rights="r")
         thread = self.open(self.bob)
         self.assertEqual(chat.rights_of(self.bob, thread), "r")
@@ -367,7 +370,7 @@ class Threads(InRoom):
 
 
 class Browser:
-    """The keys of a subscription, at a push service that answers with this status."""
+    """A push subscription and its keys. The push service responds with `status`."""
 
     def __init__(self, status=201):
         self.key, self.auth = ec.generate_private_key(ec.SECP256R1()), secrets.token_bytes(16)
@@ -388,7 +391,7 @@ class Push(InRoom):
         return browser
 
     def pushed(self, id):
-        """Gives the recipe the event about a message, and returns what it has posted, by path."""
+        """Passes a message's `unread` event to the recipe, and returns its pushes by path."""
         push.on_unread(self.event(type="unread", user=self.bob, message_id=id))
         return {path: (headers, body) for path, headers, body in (pushes.get() for _ in range(pushes.qsize()))}
 
@@ -417,7 +420,7 @@ class Push(InRoom):
         shown = javascript(code, payload=browser.decrypt(body))
         self.assertEqual(shown, ["Küche", f"{self.ann} mentioned you: The server is on fire", self.room])
 
-    def test_an_answer_is_pushed_with_its_text_and_a_long_one_fits(self):
+    def test_streamed_response_is_pushed_and_truncated_to_fit(self):
         browser = self.subscribe()
         id = self.send([{"type": "reasoning", "text": "Hm."}], open=True)
         self.send(type="append", target=id, parts=[{"type": "text", "text": "It"}], text=" is " + "🚚" * 2000, done=True)
@@ -426,7 +429,7 @@ class Push(InRoom):
         self.assertLessEqual(len(body), 4096)
         self.assertEqual(browser.decrypt(body), {"title": "New message", "body": f"{self.ann}: It is {'🚚' * 134}", "room": self.room})
 
-    def test_a_failing_service_harms_no_other_and_an_ended_subscription_is_dropped(self):
+    def test_failing_service_is_isolated_and_expired_subscription_is_dropped(self):
         working, failing, ended = (self.subscribe(status) for status in (201, 500, 410))
         with self.assertLogs(level="WARNING"):
             self.assertCountEqual(self.pushed(self.send("one")), [working.path, failing.path, ended.path])
@@ -448,7 +451,7 @@ class Push(InRoom):
         """
         subscription = javascript(code, given=Browser().subscription)
         for endpoint in (receiver_url, "https://fcm.googleapis.com.example.com/a", "https://example.com/.push.apple.com/a"):
-            self.assertRefused(push.subscribe, token(self.eve), {**subscription, "endpoint": endpoint})
+            self.assertRejected(push.subscribe, token(self.eve), {**subscription, "endpoint": endpoint})
         hosts = ("fcm.googleapis.com", "updates.push.services.mozilla.com", "web.push.apple.com", "wns2-am3p.notify.windows.com")
         for host in hosts:
             push.subscribe(token(self.eve), {**subscription, "endpoint": f"https://{host}/a"})

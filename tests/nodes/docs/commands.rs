@@ -1,38 +1,38 @@
-//! Runs the commands of the documents in order.
+//! Runs the shell commands in the docs, in order, and checks their output.
 
 use std::fs;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use ringpost_testkit::http;
-use ringpost_testkit::wait::{PATIENCE, wait_until};
+use ringpost_testkit::wait::{TIMEOUT, wait_until};
 use ringpost_testkit::{Cluster, View};
 
 use super::markdown::{Block, read};
-use super::matching::shows;
+use super::matching::output_matches;
 use super::sandbox::{Running, Sandbox};
 
-/// Maximum time of a command. The command may start a compiler.
+/// Timeout for a single command, which may have to compile a program first.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// A command, and the output that the document shows.
+/// A command and its documented output.
 #[derive(Debug, PartialEq, Eq)]
 struct Step {
     command: String,
-    shown: String,
+    expected: String,
 }
 
-/// Returns the steps of a block. In a `console` block, a command begins after a `$`. The command continues on the next
-/// line after a `\` and inside quotes.
+/// Splits a block into steps. In a `console` block, each command starts with `$ `, and continues on
+/// the next line after a `\` or inside single quotes.
 fn steps(block: &Block) -> Vec<Step> {
     if block.language == "sh" {
         return vec![Step {
             command: block.text.clone(),
-            shown: String::new(),
+            expected: String::new(),
         }];
     }
     let mut steps: Vec<Step> = Vec::new();
-    let mut goes_on = false;
+    let mut continues = false;
     for line in block.text.lines() {
         let command = line.strip_prefix("$ ");
         match (command, steps.last_mut()) {
@@ -40,11 +40,11 @@ fn steps(block: &Block) -> Vec<Step> {
                 let command = format!("{command}\n");
                 steps.push(Step {
                     command,
-                    shown: String::new(),
+                    expected: String::new(),
                 });
             }
-            (None, Some(step)) if goes_on => step.command.extend([line, "\n"]),
-            (None, Some(step)) => step.shown.extend([line, "\n"]),
+            (None, Some(step)) if continues => step.command.extend([line, "\n"]),
+            (None, Some(step)) => step.expected.extend([line, "\n"]),
             (None, None) => panic!(
                 "{}, line {}: output before a command",
                 block.document, block.line
@@ -53,12 +53,12 @@ fn steps(block: &Block) -> Vec<Step> {
         let quotes = steps
             .last()
             .map_or(0, |step| step.command.matches('\'').count());
-        goes_on = (line.ends_with('\\') || quotes % 2 == 1) && (command.is_some() || goes_on);
+        continues = (line.ends_with('\\') || quotes % 2 == 1) && (command.is_some() || continues);
     }
     steps
 }
 
-/// Runs all blocks of these documents in one directory, except `no-test` blocks.
+/// Runs every block in the given pages, except those marked `no-test`, in one shared directory.
 fn run(names: &[&str], cluster: Cluster) {
     let mut sandbox = Sandbox::new(cluster);
     let mut started = Vec::new();
@@ -81,7 +81,7 @@ fn run(names: &[&str], cluster: Cluster) {
                     settle(&sandbox, &ids);
                     started.extend(ids);
                     if step.command.starts_with("kill ") {
-                        wait_for_its_end(&sandbox, &started);
+                        wait_for_killed_node(&sandbox, &started);
                     }
                 }
             }
@@ -90,48 +90,62 @@ fn run(names: &[&str], cluster: Cluster) {
 }
 
 fn run_step(sandbox: &mut Sandbox, block: &Block, step: &Step) {
-    let at = format!("{}, line {}: {}", block.document, block.line, step.command);
-    let shown = sandbox.localised(&step.shown);
+    let context = format!("{}, line {}: {}", block.document, block.line, step.command);
+    let expected = sandbox.localised(&step.expected);
     let mut running = sandbox.start(&step.command);
     if block.has("until-output") {
-        expect(&mut running, &at, |running| {
-            let over = running.status().is_some();
-            let there = shows(&running.output(), &shown);
-            assert!(there || !over, "{at} has ended:\n{}", running.output());
-            there
+        expect(&mut running, &context, |running| {
+            let has_exited = running.status().is_some();
+            let is_match = output_matches(&running.output(), &expected);
+            assert!(
+                is_match || !has_exited,
+                "{context} exited early:\n{}",
+                running.output()
+            );
+            is_match
         });
         sandbox.end(running);
         return;
     }
-    let by = Instant::now() + 3 * PATIENCE;
+    let deadline = Instant::now() + 3 * TIMEOUT;
     loop {
-        expect(&mut running, &at, |running| running.status().is_some());
+        expect(&mut running, &context, |running| running.status().is_some());
         let status = running.status().expect("an exit status");
-        assert!(status.success(), "{at} {status}:\n{}", running.output());
-        if shows(&running.output(), &shown) || !only_looks(&step.command) || Instant::now() > by {
+        assert!(
+            status.success(),
+            "{context} {status}:\n{}",
+            running.output()
+        );
+        if output_matches(&running.output(), &expected)
+            || !is_read_only(&step.command)
+            || Instant::now() > deadline
+        {
             break;
         }
         running = sandbox.start(&step.command);
     }
-    // Jobs in the background may print their output later.
-    expect(&mut running, &at, |running| {
-        shows(&running.output(), &shown)
+    // Background jobs may print their output later.
+    expect(&mut running, &context, |running| {
+        output_matches(&running.output(), &expected)
     });
 }
 
-/// Returns whether a command only shows a state. Such a command may be repeated until the output matches: a client that
-/// has just disconnected may still be listed, and a busy machine can make a node suspect for a moment.
-fn only_looks(command: &str) -> bool {
-    let changes = [" -d ", " -X "].iter().any(|flag| command.contains(flag));
-    command.starts_with("ringpost status ") || command.starts_with("curl ") && !changes
+/// Returns whether a command is read-only, and can therefore be retried until its output matches.
+///
+/// Retries are needed because a client that just disconnected may still be listed, and a busy
+/// machine can briefly make a node suspect.
+fn is_read_only(command: &str) -> bool {
+    let mutates = [" -d ", " -X "].iter().any(|flag| command.contains(flag));
+    command.starts_with("ringpost status ") || command.starts_with("curl ") && !mutates
 }
 
-fn expect(running: &mut Running, at: &str, mut condition: impl FnMut(&mut Running) -> bool) {
-    let over = ringpost_testkit::wait::within(COMMAND_TIMEOUT, || condition(running));
-    assert!(over.is_some(), "{at}:\n{}", running.output());
+fn expect(running: &mut Running, context: &str, mut condition: impl FnMut(&mut Running) -> bool) {
+    let result = ringpost_testkit::wait::within(COMMAND_TIMEOUT, || condition(running));
+    assert!(result.is_some(), "{context}:\n{}", running.output());
 }
 
-/// Replaces the job of a `kill` command by its process id, because each command runs in a shell of its own.
+/// Replaces the job spec in a `kill` command with a process ID, because each command runs in its
+/// own shell.
 fn with_pids(sandbox: &Sandbox, started: &[String], mut step: Step) -> Step {
     for (job, id) in (1..).zip(started) {
         let name = format!("%{job}\n");
@@ -143,7 +157,7 @@ fn with_pids(sandbox: &Sandbox, started: &[String], mut step: Step) -> Step {
     step
 }
 
-/// Returns the ids of the nodes that a command starts.
+/// Returns the IDs of the nodes that a command starts.
 fn ids_started(command: &str) -> Vec<String> {
     let lines = command
         .lines()
@@ -156,47 +170,49 @@ fn ids_started(command: &str) -> Vec<String> {
         .collect()
 }
 
-/// Waits until the started nodes have found each other, as a reader of the document would.
+/// Waits until newly started nodes have discovered each other, as a reader would.
 fn settle(sandbox: &Sandbox, ids: &[String]) {
     let number = |id: &String| {
         id.strip_prefix('n')
             .and_then(|number| number.parse::<usize>().ok())
     };
-    let together: Vec<usize> = ids.iter().filter_map(number).collect();
-    let what = "the nodes of the document see each other";
-    wait_until(3 * PATIENCE, what, || {
-        together.iter().all(|node| {
+    let numbers: Vec<usize> = ids.iter().filter_map(number).collect();
+    let what = "the page's nodes discover each other";
+    wait_until(3 * TIMEOUT, what, || {
+        numbers.iter().all(|node| {
             let node = &sandbox.cluster.nodes[node - 1];
-            let ready = http::get(node.admin, "/readyz").is_ok_and(|answer| answer.status == 200);
+            let ready =
+                http::get(node.admin, "/readyz").is_ok_and(|response| response.status == 200);
             let sees_all = |view: View| ids.iter().all(|id| view.state(id) == "alive");
             ready && view_of(sandbox, node.admin).is_some_and(sees_all)
         })
     });
-    // A node with another name has a cluster of its own, and the addresses of the fourth node.
-    if together.is_empty() && !ids.is_empty() {
-        wait_until(3 * PATIENCE, "the node of the document is ready", || {
+    // A node with any other name forms its own cluster, using the fourth node's addresses.
+    if numbers.is_empty() && !ids.is_empty() {
+        wait_until(3 * TIMEOUT, "the page's node is ready", || {
             let fourth = sandbox.cluster.nodes[3].admin;
-            http::get(fourth, "/readyz").is_ok_and(|answer| answer.status == 200)
+            http::get(fourth, "/readyz").is_ok_and(|response| response.status == 200)
         });
     }
 }
 
-/// Returns the cluster as a node sees it. If the document has made the file `api-keys`, the request shows its first key.
+/// Returns a node's view of the cluster. Authenticates with the first key in `api-keys` if the page
+/// has created that file.
 fn view_of(sandbox: &Sandbox, admin: SocketAddr) -> Option<View> {
     let keys = fs::read_to_string(sandbox.path("api-keys")).unwrap_or_default();
     let bearer = keys.lines().next().map(|key| format!("Bearer {key}"));
     let header = bearer.as_deref().map(|bearer| ("Authorization", bearer));
-    let answer = http::get_with(admin, "/v1/cluster", header.as_slice()).ok()?;
-    (answer.status == 200).then(|| View(answer.json()))
+    let response = http::get_with(admin, "/v1/cluster", header.as_slice()).ok()?;
+    (response.status == 200).then(|| View(response.json()))
 }
 
-/// Waits until the first node considers a killed node down. The document says that this takes a few seconds.
-fn wait_for_its_end(sandbox: &Sandbox, started: &[String]) {
+/// Waits until the first node marks a killed node as down, which the docs say takes a few seconds.
+fn wait_for_killed_node(sandbox: &Sandbox, started: &[String]) {
     let first = &sandbox.cluster.nodes[0];
     let gone = |id: &&String| id.starts_with('n') && sandbox.pid_of(id).is_none();
     wait_until(
-        3 * PATIENCE,
-        "the first node considers the killed node down",
+        3 * TIMEOUT,
+        "the first node marks the killed node as down",
         || {
             let mut gone = started.iter().filter(gone).peekable();
             gone.peek().is_some()
@@ -207,46 +223,47 @@ fn wait_for_its_end(sandbox: &Sandbox, started: &[String]) {
     );
 }
 
-/// Runs a document that starts its own nodes.
-fn run_from_nothing(name: &str) {
+/// Runs a page that starts its own nodes.
+fn run_standalone(name: &str) {
     run(&[name], Cluster::reserve(4));
 }
 
-/// Runs a runbook at the cluster that `docs/operations/overview.md` starts for practice.
-fn practise(runbook: &str) {
+/// Runs a runbook against the practice cluster from `docs/operations/overview.md`.
+fn run_runbook(runbook: &str) {
     run(
         &["docs/operations/overview.md", runbook],
         Cluster::reserve(4),
     );
 }
 
-/// Runs a document that expects three running nodes. Users must have the same owner in debug and release builds.
-fn run_at_three_nodes(name: &str) {
+/// Runs a page that expects three running nodes. The users in it must have the same owner in debug
+/// and release builds.
+fn run_with_three_nodes(name: &str) {
     run(&[name], Cluster::of(3, &[]));
 }
 
 #[test]
-fn the_commands_of_the_readme_work() {
-    run_from_nothing("README.md");
+fn readme_commands_work() {
+    run_standalone("README.md");
 }
 
 #[test]
-fn the_commands_of_the_start_guide_work() {
-    run_from_nothing("docs/getting-started/quickstart.md");
+fn quickstart_commands_work() {
+    run_standalone("docs/getting-started/quickstart.md");
 }
 
 #[test]
-fn the_commands_of_the_protocol_reference_work() {
-    run_at_three_nodes("docs/reference/client-protocol.md");
+fn protocol_reference_commands_work() {
+    run_with_three_nodes("docs/reference/client-protocol.md");
 }
 
 #[test]
-fn the_commands_of_the_client_guide_work() {
-    run_at_three_nodes("docs/guides/clients.md");
+fn client_guide_commands_work() {
+    run_with_three_nodes("docs/guides/clients.md");
 }
 
 #[test]
-fn the_runbooks_for_deploying_and_for_changing_a_key_work() {
+fn deploy_and_secret_rotation_runbooks_work() {
     let runbooks = [
         "docs/operations/deploy.md",
         "docs/operations/secret-rotation.md",
@@ -255,46 +272,46 @@ fn the_runbooks_for_deploying_and_for_changing_a_key_work() {
 }
 
 #[test]
-fn the_runbook_for_sizing_works() {
-    practise("docs/operations/sizing.md");
+fn sizing_runbook_works() {
+    run_runbook("docs/operations/sizing.md");
 }
 
 #[test]
-fn the_runbook_for_a_rolling_restart_works() {
-    practise("docs/operations/upgrade.md");
+fn upgrade_runbook_works() {
+    run_runbook("docs/operations/upgrade.md");
 }
 
 #[test]
-fn the_runbook_for_growing_and_shrinking_works() {
-    practise("docs/operations/scaling.md");
+fn scaling_runbook_works() {
+    run_runbook("docs/operations/scaling.md");
 }
 
 #[test]
-fn the_runbook_for_a_node_that_is_gone_works() {
-    practise("docs/operations/node-failure.md");
+fn node_failure_runbook_works() {
+    run_runbook("docs/operations/node-failure.md");
 }
 
 #[test]
-fn the_runbook_for_backups_works() {
-    practise("docs/operations/backup.md");
+fn backup_runbook_works() {
+    run_runbook("docs/operations/backup.md");
 }
 
 #[test]
-fn the_runbook_for_an_alert_works() {
-    practise("docs/operations/alert-response.md");
+fn alert_response_runbook_works() {
+    run_runbook("docs/operations/alert-response.md");
 }
 
 #[test]
-fn the_commands_of_the_backend_guide_work() {
+fn backend_guide_commands_work() {
     let mut cluster = Cluster::of(3, &[]);
-    // The guide needs two more sets of addresses: for a node of its own, and for its backend.
+    // The guide needs two more sets of addresses, for an extra node and for its backend.
     cluster.add();
     cluster.add();
     run(&["docs/guides/backends.md"], cluster);
 }
 
 #[test]
-fn the_commands_of_the_api_references_work() {
+fn api_reference_commands_work() {
     let references = [
         "docs/reference/http-api.md",
         "docs/reference/centrifugo-api.md",
@@ -303,17 +320,17 @@ fn the_commands_of_the_api_references_work() {
 }
 
 #[test]
-fn the_commands_of_the_guide_to_conversations_work() {
-    run_at_three_nodes("docs/guides/conversations.md");
+fn conversations_guide_commands_work() {
+    run_with_three_nodes("docs/guides/conversations.md");
 }
 
 #[test]
-fn the_commands_of_the_guide_to_conversations_in_centrifugos_clients_work() {
-    run_at_three_nodes("docs/guides/centrifugo-clients.md");
+fn centrifugo_client_guide_commands_work() {
+    run_with_three_nodes("docs/guides/centrifugo-clients.md");
 }
 
 #[test]
-fn the_commands_of_the_other_documents_work() {
+fn commands_in_other_pages_work() {
     for name in [
         "docs/guides/migrating.md",
         "docs/reference/configuration.md",
@@ -324,11 +341,11 @@ fn the_commands_of_the_other_documents_work() {
         "docs/reference/cli.md",
         "docs/operations/inspecting.md",
     ] {
-        run_at_three_nodes(name);
+        run_with_three_nodes(name);
     }
 }
 
 #[test]
-fn the_snippets_print_the_documented_output() {
-    run_at_three_nodes("docs/guides/other-languages.md");
+fn snippets_print_the_documented_output() {
+    run_with_three_nodes("docs/guides/other-languages.md");
 }

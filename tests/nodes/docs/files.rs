@@ -1,4 +1,4 @@
-//! The configuration files in the documents.
+//! Validates the configuration files shown in the docs.
 
 use std::fs;
 use std::path::Path;
@@ -34,10 +34,10 @@ fn every_toml_file_is_a_valid_configuration() {
                 command.arg("--config");
             }
             command.arg(&path);
-            let output = command.output().expect("the program starts");
+            let output = command.output().expect("the binary starts");
             let _ = fs::remove_file(&path);
-            let said = String::from_utf8_lossy(&output.stderr);
-            assert!(output.status.success(), "{}: {said}", document.name);
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.success(), "{}: {stderr}", document.name);
             checked += 1;
         }
     }

@@ -1,10 +1,10 @@
-//! Links to files and headings in the repository.
+//! Checks relative links to files and headings.
 
 use std::path::{Component, Path, PathBuf};
 
 use super::markdown::{Document, documents, read, root};
 
-/// Documents with links, in addition to [`documents`].
+/// Markdown files whose links are checked in addition to [`documents`].
 const OTHERS: [&str; 8] = [
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
@@ -16,17 +16,17 @@ const OTHERS: [&str; 8] = [
     "examples/support-desk/README.md",
 ];
 
-/// Returns the targets of all links `[…](…)` outside code.
+/// Returns the target of every `[text](target)` link outside code.
 fn targets(document: &Document) -> Vec<String> {
-    let mut inside = false;
+    let mut in_fence = false;
     let prose = document.text.lines().filter(|line| {
         let fence = line.trim_start().starts_with("```");
-        inside ^= fence;
-        !inside && !fence
+        in_fence ^= fence;
+        !in_fence && !fence
     });
     let mut found = Vec::new();
     for line in prose {
-        // Text between two backticks is code.
+        // Strip inline code spans.
         let text: String = line.split('`').step_by(2).collect::<Vec<_>>().join("`");
         let ends = text.match_indices("](");
         found.extend(ends.filter_map(|(at, _)| Some(text[at + 2..].split_once(')')?.0.to_owned())));
@@ -34,23 +34,23 @@ fn targets(document: &Document) -> Vec<String> {
     found
 }
 
-/// Resolves each `.` and `..` in a path.
-fn plain(path: &Path) -> PathBuf {
-    let mut plain = PathBuf::new();
+/// Resolves `.` and `..` components without touching the file system.
+fn normalize(path: &Path) -> PathBuf {
+    let mut normalized = PathBuf::new();
     for part in path.components() {
         match part {
             Component::ParentDir => {
-                plain.pop();
+                normalized.pop();
             }
             Component::CurDir => {}
-            other => plain.push(other),
+            other => normalized.push(other),
         }
     }
-    plain
+    normalized
 }
 
 #[test]
-fn every_link_leads_to_an_existing_file_and_heading() {
+fn every_link_points_to_an_existing_file_and_heading() {
     let mut broken = Vec::new();
     let others = OTHERS.iter().map(|name| read(name));
     for document in documents().into_iter().chain(others) {
@@ -62,12 +62,12 @@ fn every_link_leads_to_an_existing_file_and_heading() {
             let folder = Path::new(&document.name).parent().expect("a file path");
             let path = match file {
                 "" => PathBuf::from(&document.name),
-                file => plain(&folder.join(file)),
+                file => normalize(&folder.join(file)),
             };
-            let there = root().join(&path).exists();
-            let anchored =
+            let exists = root().join(&path).exists();
+            let has_anchor =
                 || anchor.is_empty() || read(&path.to_string_lossy()).anchors.contains(anchor);
-            if !there || !anchored() {
+            if !exists || !has_anchor() {
                 broken.push(format!("{}: {target}", document.name));
             }
         }
@@ -76,7 +76,7 @@ fn every_link_leads_to_an_existing_file_and_heading() {
 }
 
 #[test]
-fn the_landing_page_and_the_summary_link_to_every_page() {
+fn landing_page_and_summary_link_to_every_page() {
     let indexes = [read("docs/README.md"), read("docs/SUMMARY.md")];
     for document in documents() {
         if indexes.iter().any(|index| index.name == document.name) {

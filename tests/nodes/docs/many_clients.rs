@@ -1,11 +1,12 @@
-//! Many clients of several libraries. Each client keeps writing numbers to the next one, and prints the messages that
-//! it receives. The output shows lost, repeated and reordered messages, and how long a client was disconnected.
+//! A ring of clients built on several libraries. Each client keeps sending consecutive numbers to
+//! the next one, and prints what it receives. The output reveals lost, duplicated and reordered
+//! messages, and how long each client was disconnected.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
-use ringpost_testkit::wait::{PATIENCE, wait_until, within};
+use ringpost_testkit::wait::{TIMEOUT, wait_until, within};
 use ringpost_testkit::{http, skipped};
 use serde_json::{Value, json};
 
@@ -14,31 +15,32 @@ use super::markdown::{read, root};
 use super::sandbox::{Running, Sandbox};
 use super::snippets::signed;
 
-/// A client library, and the program that uses it.
+/// A client library and its test driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// The client for Python's `websockets` in `docs/guides/other-languages.md`.
+    /// The Python `websockets` client from `docs/guides/other-languages.md`.
     Websockets,
-    /// The client for Node's `ws` in `docs/guides/other-languages.md`.
+    /// The Node `ws` client from `docs/guides/other-languages.md`.
     Ws,
-    /// The JavaScript client in Node.
+    /// The JavaScript client, running in Node.
     Node,
-    /// The JavaScript client in Chromium. One page has all users.
+    /// The JavaScript client, running in Chromium with all users on one page.
     Chromium,
 }
 
 impl Kind {
-    /// Returns the path and the query of the client's URL.
+    /// Returns the path and query to append to the base URL.
     const fn path(self) -> &'static str {
         match self {
             Self::Websockets => "/ws",
-            // These clients stay on the node that the proxy chooses, like libraries that do not follow redirects.
+            // These clients stay on whichever node the proxy picks, like libraries that cannot
+            // follow redirects.
             Self::Ws => "/ws?redirect=never",
             Self::Node | Self::Chromium => "",
         }
     }
 
-    /// Returns the command without the URL and the users.
+    /// Returns the driver's command line, without the URL and user arguments.
     fn command(self) -> String {
         match self {
             Self::Websockets => "python snippet.py with_websockets.py".to_owned(),
@@ -51,7 +53,7 @@ impl Kind {
         }
     }
 
-    /// Returns whether the program can run here. Prints the reason if not.
+    /// Returns whether the driver's dependencies are installed, and reports a skip if not.
     pub fn can_run(self) -> bool {
         if self == Self::Chromium && chromium().is_none() {
             skipped("Chromium is not installed (RINGPOST_CHROMIUM)");
@@ -61,58 +63,59 @@ impl Kind {
     }
 }
 
-enum Program {
+enum Driver {
     Command(Running),
     Page(Page),
 }
 
-/// The parsed output of one client.
+/// One client's parsed output.
 #[derive(Debug, Default)]
-struct Life {
-    /// The node that the client is connected to.
+struct ClientLog {
+    /// The node that the client is currently connected to.
     node: Option<String>,
-    /// Time when the connection ended, in milliseconds since the Unix epoch.
+    /// When the connection was lost, in milliseconds since the Unix epoch.
     lost_at: Option<u64>,
-    breaks: usize,
-    longest_break: Duration,
-    /// Count of the numbers that the client has written. `None` until it has stopped.
+    disconnects: usize,
+    longest_outage: Duration,
+    /// Number of messages that the client sent, or `None` until it has stopped.
     sent: Option<u64>,
-    got: Vec<u64>,
-    /// Unexpected lines.
+    received: Vec<u64>,
+    /// Unexpected output lines.
     faults: Vec<String>,
 }
 
-impl Life {
-    fn read(&mut self, at: u64, text: &str, writer: &str) {
+impl ClientLog {
+    fn read(&mut self, at: u64, text: &str, sender: &str) {
         if let Some(node) = text.strip_prefix("welcome ") {
             self.node = Some(node.to_owned());
             if let Some(lost_at) = self.lost_at.take() {
                 let time = Duration::from_millis(at.saturating_sub(lost_at));
-                self.longest_break = self.longest_break.max(time);
+                self.longest_outage = self.longest_outage.max(time);
             }
         } else if text == "lost" {
             self.node = None;
             self.lost_at = Some(at);
-            self.breaks += 1;
+            self.disconnects += 1;
         } else if let Some(sent) = text.strip_prefix("sent ") {
             self.sent = sent.parse().ok();
-        } else if let Some(number) = text.strip_prefix(&format!("message from {writer}: ")) {
-            self.got.extend(number.parse::<u64>());
+        } else if let Some(number) = text.strip_prefix(&format!("message from {sender}: ")) {
+            self.received.extend(number.parse::<u64>());
         } else if !["receipt accepted", "message from backend: \"stop\""].contains(&text) {
             self.faults.push(text.to_owned());
         }
     }
 }
 
-/// The running clients. One more client, the intruder, sends requests that its token does not allow.
+/// The running clients. An extra client, the intruder, keeps sending requests that its token does
+/// not allow.
 pub struct ManyClients {
     kinds: Vec<Kind>,
     size: usize,
-    programs: Vec<Program>,
+    drivers: Vec<Driver>,
 }
 
 impl ManyClients {
-    /// Starts `each` clients of each kind, and waits until all of them have received a message.
+    /// Starts `each` clients of every kind, and waits until all of them have received a message.
     #[track_caller]
     pub fn start(sandbox: &mut Sandbox, url: &str, kinds: &[Kind], each: usize) -> Self {
         for name in [
@@ -123,7 +126,7 @@ impl ManyClients {
             "index.html",
         ] {
             let text = fs::read_to_string(root().join("tests/nodes/docs/many_clients").join(name));
-            sandbox.write(name, &text.expect("a program"));
+            sandbox.write(name, &text.expect("a driver"));
         }
         for block in read("docs/guides/other-languages.md").blocks {
             if let Some(file) = block.value("file").filter(|file| file.starts_with("with_")) {
@@ -132,19 +135,19 @@ impl ManyClients {
         }
         let secret =
             json!({"from": "backend", "to": {"room": "desk"}, "id": "s", "body": "secret"});
-        tell(sandbox, &[secret]);
+        send_from_backend(sandbox, &[secret]);
         let token = signed(json!({"sub": "intruder"}));
         let intruder = json!({"token": token, "victim": name(0), "room": "desk"});
         sandbox.write("intruder.json", &intruder.to_string());
         let size = kinds.len() * each;
-        let mut programs = Vec::new();
+        let mut drivers = Vec::new();
         for (index, &kind) in kinds.iter().enumerate() {
             let users = (index..size).step_by(kinds.len());
             let users: Vec<_> = users.map(|user| member(user, size)).collect();
             let file = format!("{kind:?}.json");
             sandbox.write(&file, &json!(users).to_string());
-            programs.push(if kind == Kind::Chromium {
-                Program::Page(open_page(sandbox, url, &file))
+            drivers.push(if kind == Kind::Chromium {
+                Driver::Page(open_page(sandbox, url, &file))
             } else {
                 let trust = "SSL_CERT_FILE=ca.pem NODE_EXTRA_CA_CERTS=ca.pem";
                 let command = format!(
@@ -152,31 +155,31 @@ impl ManyClients {
                     kind.command(),
                     kind.path()
                 );
-                Program::Command(sandbox.start(&command))
+                Driver::Command(sandbox.start(&command))
             });
         }
         let kinds = kinds.to_vec();
         let mut clients = Self {
             kinds,
             size,
-            programs,
+            drivers,
         };
-        wait_until(12 * PATIENCE, "every client has received a message", || {
-            clients.lives().0.iter().all(|life| !life.got.is_empty())
+        wait_until(12 * TIMEOUT, "every client has received a message", || {
+            clients.logs().0.iter().all(|log| !log.received.is_empty())
         });
         clients
     }
 
-    /// Returns the parsed output of all clients, and the lines of the intruder.
-    fn lives(&mut self) -> (Vec<Life>, BTreeSet<String>) {
-        let mut lives: Vec<_> = (0..self.size).map(|_| Life::default()).collect();
+    /// Returns each client's parsed output, and the intruder's distinct output lines.
+    fn logs(&mut self) -> (Vec<ClientLog>, BTreeSet<String>) {
+        let mut logs: Vec<_> = (0..self.size).map(|_| ClientLog::default()).collect();
         let mut intruder = BTreeSet::new();
-        for program in &mut self.programs {
-            let output = match program {
-                Program::Page(page) => page.printed(),
-                Program::Command(running) => {
+        for driver in &mut self.drivers {
+            let output = match driver {
+                Driver::Page(page) => page.printed(),
+                Driver::Command(running) => {
                     let output = running.output();
-                    assert!(running.status().is_none(), "a client has ended:\n{output}");
+                    assert!(running.status().is_none(), "a client exited:\n{output}");
                     output
                 }
             };
@@ -190,75 +193,76 @@ impl ManyClients {
                     .strip_prefix('u')
                     .and_then(|user| user.parse::<usize>().ok());
                 if let Some(user) = user {
-                    let writer = name((user + self.size - 1) % self.size);
-                    lives[user].read(at, text, &writer);
+                    let sender = name((user + self.size - 1) % self.size);
+                    logs[user].read(at, text, &sender);
                 } else {
                     intruder.insert(text.to_owned());
                 }
             }
         }
-        (lives, intruder)
+        (logs, intruder)
     }
 
-    /// Waits until all clients that follow redirects are connected to the owners of their users.
+    /// Waits until every client that follows redirects is connected to its user's owner.
     #[track_caller]
-    pub fn wait_home(&mut self, sandbox: &Sandbox) {
+    pub fn wait_until_on_owners(&mut self, sandbox: &Sandbox) {
         let kinds = self.kinds.clone();
-        let node = sandbox.cluster.running().next().expect("a node runs");
+        let node = sandbox.cluster.running().next().expect("a running node");
         let owners = (0..self.size).map(|user| {
-            let answer = node.get_admin(&format!("/v1/users/{}", name(user))).json();
-            answer["owner"].as_str().map(ToOwned::to_owned)
+            let response = node.get_admin(&format!("/v1/users/{}", name(user))).json();
+            response["owner"].as_str().map(ToOwned::to_owned)
         });
         let owners: Vec<_> = owners.collect();
         wait_until(
-            3 * PATIENCE,
-            "all clients are at the owners of their users",
+            3 * TIMEOUT,
+            "every client is connected to its user's owner",
             || {
-                let (lives, _) = self.lives();
-                let mut clients = lives.iter().zip(&owners).zip(kinds.iter().cycle());
-                clients.all(|((life, owner), kind)| life.node == *owner || *kind == Kind::Ws)
+                let (logs, _) = self.logs();
+                let mut clients = logs.iter().zip(&owners).zip(kinds.iter().cycle());
+                clients.all(|((log, owner), kind)| log.node == *owner || *kind == Kind::Ws)
             },
         );
     }
 
-    /// Stops the clients, waits until all messages have arrived, and checks the output.
+    /// Stops the clients, waits for all messages to arrive, and checks the output.
     #[track_caller]
-    pub fn finish(mut self, sandbox: &Sandbox, break_max: Duration) {
+    pub fn finish(mut self, sandbox: &Sandbox, outage_max: Duration) {
         let stop = |user| json!({"from": "backend", "to": {"user": name(user)}, "id": name(user), "body": "stop"});
-        tell(sandbox, &(0..self.size).map(stop).collect::<Vec<_>>());
+        send_from_backend(sandbox, &(0..self.size).map(stop).collect::<Vec<_>>());
         let size = self.size;
-        // The checks below report messages that are still missing.
-        let _ = within(3 * PATIENCE, || {
-            let (lives, _) = self.lives();
-            let has_come = |user: usize, sent| lives[(user + 1) % size].got.len() as u64 >= sent;
-            let mut users = lives.iter().enumerate();
-            users.all(|(user, life)| life.sent.is_some_and(|sent| has_come(user, sent)))
+        // On timeout, the checks below report which messages are missing.
+        let _ = within(3 * TIMEOUT, || {
+            let (logs, _) = self.logs();
+            let has_arrived =
+                |user: usize, sent| logs[(user + 1) % size].received.len() as u64 >= sent;
+            let mut users = logs.iter().enumerate();
+            users.all(|(user, log)| log.sent.is_some_and(|sent| has_arrived(user, sent)))
         });
-        let (lives, intruder) = self.lives();
+        let (logs, intruder) = self.logs();
         let mut faults = Vec::new();
-        for (user, life) in lives.iter().enumerate() {
-            faults.extend(life.faults.iter().map(|what| format!("u{user}: {what}")));
-            let sent: Vec<_> = (0..life.sent.unwrap_or_default()).collect();
-            let got = &lives[(user + 1) % size].got;
-            if sent.is_empty() || *got != sent {
+        for (user, log) in logs.iter().enumerate() {
+            faults.extend(log.faults.iter().map(|what| format!("u{user}: {what}")));
+            let sent: Vec<_> = (0..log.sent.unwrap_or_default()).collect();
+            let received = &logs[(user + 1) % size].received;
+            if sent.is_empty() || *received != sent {
                 faults.push(format!(
-                    "u{user} has sent {} messages, and these arrived: {got:?}",
+                    "u{user} sent {} messages, but these arrived: {received:?}",
                     sent.len()
                 ));
             }
-            if life.longest_break > break_max || life.node.is_none() {
-                faults.push(format!("u{user} was disconnected for too long: {life:?}"));
+            if log.longest_outage > outage_max || log.node.is_none() {
+                faults.push(format!("u{user} was disconnected for too long: {log:?}"));
             }
         }
-        let tries = ["join", "members", "online", "write", "shout", "broadcast"];
+        let attempts = ["join", "members", "online", "write", "shout", "broadcast"];
         let rejected = |what| intruder.contains(&format!("{what} not_allowed"));
-        let got = |text: &String| text.ends_with(" allowed") || text.starts_with("message");
-        if self.kinds.contains(&Kind::Node) && !tries.into_iter().all(rejected)
-            || intruder.iter().any(got)
+        let is_breach = |text: &String| text.ends_with(" allowed") || text.starts_with("message");
+        if self.kinds.contains(&Kind::Node) && !attempts.into_iter().all(rejected)
+            || intruder.iter().any(is_breach)
         {
             faults.push(format!("the intruder: {intruder:?}"));
         }
-        self.print(&lives);
+        self.print(&logs);
         assert!(
             faults.is_empty(),
             "{} faults:\n{}",
@@ -267,17 +271,19 @@ impl ManyClients {
         );
     }
 
-    fn print(&self, lives: &[Life]) {
+    fn print(&self, logs: &[ClientLog]) {
         for (index, kind) in self.kinds.iter().enumerate() {
-            let lives: Vec<_> = lives.iter().skip(index).step_by(self.kinds.len()).collect();
-            let got: usize = lives.iter().map(|life| life.got.len()).sum();
-            let breaks: usize = lives.iter().map(|life| life.breaks).sum();
-            let longest = lives
+            let logs: Vec<_> = logs.iter().skip(index).step_by(self.kinds.len()).collect();
+            let received: usize = logs.iter().map(|log| log.received.len()).sum();
+            let disconnects: usize = logs.iter().map(|log| log.disconnects).sum();
+            let longest = logs
                 .iter()
-                .map(|life| life.longest_break)
+                .map(|log| log.longest_outage)
                 .max()
                 .unwrap_or_default();
-            println!("{kind:?}: {got} messages, {breaks} disconnects, the longest {longest:?}");
+            println!(
+                "{kind:?}: {received} messages, {disconnects} disconnects, the longest {longest:?}"
+            );
         }
     }
 }
@@ -286,14 +292,14 @@ fn name(user: usize) -> String {
     format!("u{user}")
 }
 
-/// Returns a user with a token that allows messages only to the next user.
+/// Returns a client's settings, with a token that only allows sending to the next user.
 fn member(user: usize, size: usize) -> Value {
     let (user, to) = (name(user), name((user + 1) % size));
     let token = signed(json!({"sub": user, "users": {to.as_str(): "w"}}));
     json!({"user": user, "to": to, "token": token, "pause": 1})
 }
 
-/// Opens one page for all these users.
+/// Opens one browser page that runs every user listed in the file `users`.
 fn open_page(sandbox: &Sandbox, url: &str, users: &str) -> Page {
     let source = root().join("clients/js/src");
     let modules = fs::read_dir(&source).expect("a directory").flatten();
@@ -318,13 +324,13 @@ fn open_page(sandbox: &Sandbox, url: &str, users: &str) -> Page {
     )
 }
 
-/// Sends these messages through the backend API.
+/// Sends `messages` through the HTTP API.
 #[track_caller]
-fn tell(sandbox: &Sandbox, messages: &[Value]) {
-    let node = sandbox.cluster.running().next().expect("a node runs");
+fn send_from_backend(sandbox: &Sandbox, messages: &[Value]) {
+    let node = sandbox.cluster.running().next().expect("a running node");
     let body = json!(messages).to_string();
-    let answer = http::call(node.admin, ("POST", "/v1/send"), &[], body.as_bytes());
-    let receipts = answer.expect("an answer").json();
+    let response = http::call(node.admin, ("POST", "/v1/send"), &[], body.as_bytes());
+    let receipts = response.expect("a response").json();
     let receipts = receipts.as_array().expect("a list");
     let accepted = receipts
         .iter()

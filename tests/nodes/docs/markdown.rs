@@ -1,24 +1,24 @@
-//! Parses the documents into fenced blocks and headings.
+//! A minimal Markdown parser that extracts fenced code blocks and heading anchors.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// A document of the repository.
+/// A Markdown file in the repository.
 pub struct Document {
-    /// Path from the root of the repository, such as `docs/getting-started/quickstart.md`.
+    /// Path relative to the repository root, such as `docs/getting-started/quickstart.md`.
     pub name: String,
     pub text: String,
     pub blocks: Vec<Block>,
-    /// The anchors of all headings, without `#`.
+    /// The anchor of every heading, without the leading `#`.
     pub anchors: BTreeSet<String>,
 }
 
-/// A fenced block.
+/// A fenced code block.
 #[derive(Debug, Clone)]
 pub struct Block {
     pub document: String,
-    /// Line of the opening fence, from 1.
+    /// The 1-based line number of the opening fence.
     pub line: usize,
     pub language: String,
     words: Vec<String>,
@@ -26,18 +26,19 @@ pub struct Block {
 }
 
 impl Block {
-    /// Returns whether this word follows the language.
+    /// Returns whether the info string contains `word` after the language.
     pub fn has(&self, word: &str) -> bool {
         self.words.iter().any(|w| w == word)
     }
 
-    /// Returns the value of a word of the form `name=value`.
+    /// Returns the value of a `name=value` attribute in the info string.
     pub fn value(&self, name: &str) -> Option<&str> {
         let mut words = self.words.iter().filter_map(|word| word.split_once('='));
         words.find_map(|(n, value)| (n == name).then_some(value))
     }
 
-    /// Returns whether the block has no commands. It is then a drawing, an output or a list of messages.
+    /// Returns whether the block contains no commands, as with a diagram, sample output or a
+    /// message trace.
     pub fn looks_like_a_figure(&self) -> bool {
         let starts = ["ringpost ", "curl ", "cargo ", "$ "];
         !self
@@ -47,7 +48,7 @@ impl Block {
     }
 }
 
-/// Returns the root directory of the repository.
+/// Returns the repository root.
 pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
@@ -75,7 +76,7 @@ pub fn documents() -> Vec<Document> {
         .collect()
 }
 
-/// Reads a document.
+/// Reads and parses the file at `name`, relative to the repository root.
 pub fn read(name: &str) -> Document {
     let text = fs::read_to_string(root().join(name)).unwrap_or_else(|e| panic!("{name}: {e}"));
     let (mut blocks, mut anchors) = (Vec::new(), BTreeSet::new());
@@ -91,14 +92,14 @@ pub fn read(name: &str) -> Document {
                 block.text.push_str(line);
                 block.text.push('\n');
             }
-            (None, Some(info)) => open = Some(opened(name, index + 1, info)),
+            (None, Some(info)) => open = Some(open_block(name, index + 1, info)),
             (None, None) if line.starts_with('#') => {
                 anchor(&mut anchors, line.trim_start_matches('#').trim());
             }
             (None, None) => {}
         }
     }
-    assert!(open.is_none(), "{name}: a fence is not closed");
+    assert!(open.is_none(), "{name}: unclosed code fence");
     let name = name.to_owned();
     Document {
         name,
@@ -108,7 +109,7 @@ pub fn read(name: &str) -> Document {
     }
 }
 
-fn opened(document: &str, line: usize, info: &str) -> Block {
+fn open_block(document: &str, line: usize, info: &str) -> Block {
     let mut words = info.split_whitespace().map(ToOwned::to_owned);
     Block {
         document: document.to_owned(),
@@ -119,7 +120,8 @@ fn opened(document: &str, line: usize, info: &str) -> Block {
     }
 }
 
-/// Adds the anchor of a heading, as GitHub does: lower case, `-` for a space, no other marks, a number after a repeat.
+/// Adds a heading's anchor, following GitHub's rules: lowercase it, turn spaces into `-`, drop
+/// other punctuation, and number duplicates.
 fn anchor(anchors: &mut BTreeSet<String>, heading: &str) {
     let kept = |c: char| c.is_alphanumeric() || c == '-' || c == '_';
     let slug: String = heading
@@ -133,9 +135,9 @@ fn anchor(anchors: &mut BTreeSet<String>, heading: &str) {
             }
         })
         .collect();
-    let again = (1..).map(|number| format!("{slug}-{number}"));
+    let numbered = (1..).map(|number| format!("{slug}-{number}"));
     let free = std::iter::once(slug.clone())
-        .chain(again)
+        .chain(numbered)
         .find(|name| !anchors.contains(name));
     anchors.extend(free);
 }

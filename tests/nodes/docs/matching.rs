@@ -1,22 +1,22 @@
-//! Compares the output of a command with the output that a document shows.
+//! Compares a command's actual output with the output shown in the docs.
 
-/// Returns whether the output has all shown lines in order. Other lines may come between them. In a shown line, `…`
-/// matches any text. The number of spaces does not matter.
-pub fn shows(output: &str, shown: &str) -> bool {
+/// Returns whether `output` contains the lines of `expected` in order, possibly with other lines in
+/// between. A `…` in an expected line matches any text, and runs of whitespace are equivalent.
+pub fn output_matches(output: &str, expected: &str) -> bool {
     let mut lines = output.lines();
-    shown
+    expected
         .lines()
-        .map(squeezed)
+        .map(collapse_whitespace)
         .filter(|line| !line.is_empty())
-        .all(|line| lines.any(|there| fits(&squeezed(there), &line)))
+        .all(|line| lines.any(|actual| line_matches(&collapse_whitespace(actual), &line)))
 }
 
-fn squeezed(line: &str) -> String {
+fn collapse_whitespace(line: &str) -> String {
     line.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn fits(line: &str, shown: &str) -> bool {
-    let mut parts = shown.split('…');
+fn line_matches(line: &str, expected: &str) -> bool {
+    let mut parts = expected.split('…');
     let first = parts.next().unwrap_or_default();
     let Some(mut rest) = line.strip_prefix(first) else {
         return false;
@@ -35,22 +35,22 @@ fn fits(line: &str, shown: &str) -> bool {
 }
 
 #[test]
-fn an_output_matches_only_if_it_has_all_shown_lines_in_order() {
+fn output_must_contain_all_expected_lines_in_order() {
     let output = "started\nreceipt   \"m1\" accepted\nend";
-    for shown in [
+    for expected in [
         "started\nend\n",
         "receipt … accepted",
         "receipt \"…\" acc…\n\n",
         "…\nend",
     ] {
-        assert!(shows(output, shown), "{shown}");
+        assert!(output_matches(output, expected), "{expected}");
     }
-    for shown in [
+    for expected in [
         "end\nstarted",
         "receipt",
         "receipt … failed",
         "started…\nstarted",
     ] {
-        assert!(!shows(output, shown), "{shown}");
+        assert!(!output_matches(output, expected), "{expected}");
     }
 }

@@ -1,17 +1,20 @@
-//! Tests of the documentation: its commands and programs run, its links lead to existing targets, and its flags,
-//! defaults, codes and metrics exist.
+//! Documentation tests. They check that the commands and programs in the docs run, that links
+//! resolve, and that every flag, code and metric mentioned exists.
 //!
-//! The tests run `sh` and `console` blocks in the order of their document, against real nodes. Free ports replace 7001,
-//! 7101 and so on. A word after the language of a block changes this:
+//! The `sh` and `console` blocks on a page run in order against real nodes, with free ports
+//! substituted for 7001, 7101 and so on. Attributes after a block's language change how it is
+//! treated:
 //!
-//! - `file=NAME`: the block is a file for the commands after it.
-//! - `until-output`: the command does not end by itself. The test ends it after the output that the block shows.
-//! - `no-test`: the block is not run. At most [`NOT_RUN_MAX`] blocks may have this word.
+//! - `file=NAME`: the block is written to a file for later commands to use.
+//! - `until-output`: the command does not exit on its own, so it is killed once it has printed the
+//!   documented output.
+//! - `no-test`: the block is skipped. At most [`NOT_RUN_MAX`] blocks may be marked this way.
 //!
-//! `cargo test --doc` compiles the Rust blocks of documents that the library includes. `text` blocks are not run.
+//! Rust blocks are compiled by `cargo test --doc`, provided that `src/lib.rs` includes their page.
+//! `text` blocks are never run.
 //!
-//! The tests need `RINGPOST_PYTHON`, `node` with the packages of `clients/js`, `go`, `RINGPOST_CHROMIUM`, the proxies in
-//! `RINGPOST_PROXIES`, PostgreSQL, and `garage`.
+//! These tests require Python (`RINGPOST_PYTHON`), `node` with the dependencies of `clients/js`,
+//! `go`, Chromium (`RINGPOST_CHROMIUM`), the proxies (`RINGPOST_PROXIES`), PostgreSQL and `garage`.
 
 mod browser;
 mod commands;
@@ -31,7 +34,7 @@ mod tables;
 
 use markdown::{Block, documents, root};
 
-/// Maximum number of `no-test` blocks in all documents together.
+/// Maximum number of `no-test` blocks across all pages.
 const NOT_RUN_MAX: usize = 16;
 
 #[test]

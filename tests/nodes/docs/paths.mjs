@@ -1,5 +1,8 @@
-// paths.mjs TOKEN PATHS URL…: uses each of the paths below each URL as a client does. Fails if one does not work.
-// STREAM_ATTEMPTS says how often it opens an HTTP stream that the proxy cuts off.
+// Usage: paths.mjs TOKEN PATHS URL...
+//
+// Exercises each of the comma-separated PATHS under each URL the way a client would, and fails if
+// any of them does not work. STREAM_ATTEMPTS is the number of times to open an HTTP stream that the
+// proxy cuts off.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
@@ -10,7 +13,7 @@ const [token, paths, ...urls] = process.argv.slice(2);
 const headers = { Authorization: `Bearer ${token}` };
 const connect = JSON.stringify({ id: 1, connect: { token } });
 
-/** Returns the first message of a WebSocket. */
+/** Opens a WebSocket and returns its first message. */
 async function firstMessage(url, request) {
   const socket = new WebSocket(url, { headers });
   if (request) socket.on("open", () => socket.send(request));
@@ -19,10 +22,10 @@ async function firstMessage(url, request) {
   return JSON.parse(text);
 }
 
-/** A response has ended before the expected reply. */
+/** The response ended before the expected reply arrived. */
 class Ended extends Error {}
 
-/** Returns a function that waits for the reply with an id, in a response that does not end. */
+/** Returns a function that waits for the reply with a given ID in a streaming response. */
 function repliesOf(response) {
   assert.equal(response.status, 200);
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
@@ -39,10 +42,13 @@ function repliesOf(response) {
   };
 }
 
-/** Caddy ends a response that it cuts off, and Traefik closes the connection. */
+/** When a stream is cut off, Caddy ends the response and Traefik closes the connection. */
 const isCutOff = (error) => error instanceof Ended || error?.cause?.code === "UND_ERR_SOCKET";
 
-/** Opens an HTTP stream and uses its replies. Like a real client, it begins anew if the stream is cut off. */
+/**
+ * Opens an HTTP stream and passes its replies to `use`. Like a real client, it starts over if the
+ * stream is cut off.
+ */
 async function withStream(url, use) {
   for (let left = Number(process.env.STREAM_ATTEMPTS); ; left--) {
     let reply;
@@ -50,9 +56,10 @@ async function withStream(url, use) {
       reply = repliesOf(await fetch(url, { method: "POST", body: connect }));
       return await use(reply);
     } catch (error) {
-      // A command may be refused because its stream has just been cut off. Waiting for a reply that never comes shows that.
-      const ofStream = reply && (await Promise.race([reply(-1).catch((it) => it), setTimeout(2000)]));
-      if (left <= 1 || !(isCutOff(error) || isCutOff(ofStream))) throw error;
+      // A command can be rejected because its stream was just cut off. Detect that by waiting for a
+      // reply that will never come.
+      const streamError = reply && (await Promise.race([reply(-1).catch((it) => it), setTimeout(2000)]));
+      if (left <= 1 || !(isCutOff(error) || isCutOff(streamError))) throw error;
     }
   }
 }

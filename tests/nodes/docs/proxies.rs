@@ -1,5 +1,5 @@
-//! The configurations of `docs/operations/proxies.md` in real proxies. The tests change only the addresses, the ports and the
-//! directories in them.
+//! Runs the configurations from `docs/operations/proxies.md` in real proxies, changing only
+//! addresses, ports and directories.
 
 use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
@@ -8,26 +8,26 @@ use std::time::Duration;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 use ringpost_server::client_paths;
 use ringpost_testkit::cluster::free_addresses;
-use ringpost_testkit::wait::{PATIENCE, promised, wait_until, within};
+use ringpost_testkit::wait::{TIMEOUT, scaled, wait_until, within};
 use ringpost_testkit::{Cluster, Signal, skipped};
 use serde_json::json;
 
 use super::many_clients::{Kind, ManyClients};
 use super::markdown::{read, root};
 use super::sandbox::Sandbox;
-use super::snippets::{signed, taking_tokens};
+use super::snippets::{accepting_tokens, signed};
 
-/// Returns the maximum time that a client may be disconnected. A slow machine gets at most twice the time, because the
-/// tests must notice a proxy that avoids restarted nodes.
-fn break_max() -> Duration {
+/// Returns how long a client may stay disconnected. A slow machine gets at most twice as long, so
+/// that the tests still catch a proxy that keeps avoiding a restarted node.
+fn outage_max() -> Duration {
     let time = Duration::from_secs(4);
-    promised(time).min(2 * time)
+    scaled(time).min(2 * time)
 }
 
-/// The address from which proxies connect to the nodes, and most clients to the proxies.
+/// The source address of the proxies, and of most clients.
 const PROXY: &str = "127.0.0.1";
 
-/// The main configuration, which includes the file of the document.
+/// The top-level nginx configuration, which includes the documented file.
 const NGINX: &str = "
 daemon off;
 pid nginx.pid;
@@ -43,7 +43,8 @@ http {
     include ringpost.conf;
 }";
 
-/// The main configuration, which imports the file of the document. Caddy uses the CA and the directory of the test.
+/// The top-level Caddy configuration, which imports the documented file and makes Caddy use the
+/// test's CA and directory.
 const CADDY: &str = "
 {
 	admin off
@@ -62,12 +63,12 @@ const CADDY: &str = "
 }
 import Caddyfile";
 
-/// A proxy in the document.
+/// A proxy covered by the page.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Proxy {
     Nginx,
     Haproxy,
-    /// `HAProxy` in TCP mode. The nodes terminate TLS.
+    /// `HAProxy` in TCP mode, with TLS terminated by the nodes.
     HaproxyForTcp,
     Caddy,
     Traefik,
@@ -83,9 +84,11 @@ impl Proxy {
         }
     }
 
-    /// Returns how often a client may have to open an HTTP stream. Go's reverse proxy closes the body of a request when the
-    /// response begins. If it has not read the end of that body yet, it closes its connection to the node. On a busy machine
-    /// that cuts off a few streams in a hundred.
+    /// Returns how many attempts a client may need to open an HTTP stream.
+    ///
+    /// Go's reverse proxy closes the request body when the response starts. If it has not read that
+    /// body to the end yet, it also closes its connection to the node. On a busy machine, this cuts
+    /// off a few percent of streams.
     const fn stream_attempts(self) -> u32 {
         match self {
             Self::Caddy | Self::Traefik => 6,
@@ -93,7 +96,7 @@ impl Proxy {
         }
     }
 
-    /// Returns the arguments of the proxy, and the files that it needs in addition to those of the document.
+    /// Returns the proxy's arguments, and any files that it needs besides the documented ones.
     const fn arguments(self) -> (&'static str, &'static [(&'static str, &'static str)]) {
         match self {
             Self::Nginx => ("-p . -c main.conf -e stderr", &[("main.conf", NGINX)]),
@@ -107,18 +110,19 @@ impl Proxy {
         }
     }
 
-    /// Returns the path of the program. `.ci/run tools` unpacks it in `RINGPOST_PROXIES`, by default `target/proxies`.
+    /// Locates the proxy's executable. `.ci/run tools` unpacks the proxies into `target/proxies`,
+    /// and `RINGPOST_PROXIES` overrides that directory.
     fn program(self) -> Option<PathBuf> {
         let folder = folder();
         let own = ["usr/sbin", "usr/bin", "bin"].map(|name| folder.join(name));
         let path = std::env::var_os("PATH").unwrap_or_default();
-        // The PATH of some users does not have this directory.
+        // Non-root users may not have `/usr/sbin` in their `PATH`.
         let system = std::env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
-        let mut places = own
+        let mut candidates = own
             .into_iter()
             .chain(system)
-            .map(|sandbox| sandbox.join(self.name()));
-        places.find(|program| program.is_file())
+            .map(|directory| directory.join(self.name()));
+        candidates.find(|program| program.is_file())
     }
 }
 
@@ -128,21 +132,22 @@ fn folder() -> PathBuf {
 }
 
 /// Three nodes behind a proxy.
-struct Scene {
+struct Fixture {
     sandbox: Sandbox,
-    /// URL of the proxy.
+    /// The proxy's URL.
     url: String,
 }
 
-impl Scene {
-    /// Starts the nodes and the proxy. With `with_paths`, each node advertises a path of its own, otherwise all nodes
-    /// advertise the same URL. Returns `None` if the proxy is not installed.
+impl Fixture {
+    /// Starts the nodes and the proxy. If `with_paths` is set, each node advertises its own path,
+    /// and otherwise all nodes advertise the same URL. Returns `None` if the proxy is not
+    /// installed.
     fn start(proxy: Proxy, with_paths: bool) -> Option<Self> {
         let Some(program) = proxy.program() else {
             skipped(&format!("{} is missing (RINGPOST_PROXIES)", proxy.name()));
             return None;
         };
-        let mut sandbox = Sandbox::new(taking_tokens(Cluster::reserve(3)));
+        let mut sandbox = Sandbox::new(accepting_tokens(Cluster::reserve(3)));
         write_certificates(&sandbox);
         let [at, ..] = free_addresses(sandbox.cluster.ip);
         let url = format!("wss://{at}");
@@ -158,7 +163,7 @@ impl Scene {
             } else {
                 String::new()
             };
-            // By default, nodes do not limit clients on the same machine.
+            // Clients on the same machine are exempt from limits by default.
             let flags = format!(
                 "--advertise-url {url}{path} --trusted-proxies {PROXY} \
                  --exempt-networks 192.0.2.0/24 --handshake-rate 1 --handshake-burst 3"
@@ -169,57 +174,56 @@ impl Scene {
             }
         }
         sandbox.cluster.start_in_order(&[0, 1, 2]);
-        sandbox.cluster.wait_settled(3 * PATIENCE);
+        sandbox.cluster.wait_settled(3 * TIMEOUT);
         for block in read("docs/operations/proxies.md").blocks {
             if let Some(name) = block.value("file") {
-                sandbox.write(name, &localised(&block.text, &sandbox, at));
+                sandbox.write(name, &localized(&block.text, &sandbox, at));
             }
         }
         let (arguments, files) = proxy.arguments();
         for (name, text) in files {
             sandbox.write(name, &text.replace("IP", &sandbox.cluster.ip.to_string()));
         }
-        // `.ci/run tools` unpacks the libraries beside the program.
+        // `.ci/run tools` unpacks the shared libraries next to the executable.
         let libraries = format!(
             "LD_LIBRARY_PATH=$(echo '{}'/usr/lib/*-linux-*)",
             folder().display()
         );
         let command = format!("{libraries} exec '{}' {arguments}", program.display());
         let mut running = sandbox.start(&command);
-        wait_until(3 * PATIENCE, "the proxy listens", || {
+        wait_until(3 * TIMEOUT, "the proxy listens", || {
             let output = running.output();
-            assert!(running.status().is_none(), "the proxy has ended:\n{output}");
+            assert!(running.status().is_none(), "the proxy exited:\n{output}");
             TcpStream::connect(at).is_ok()
         });
         Some(Self { sandbox, url })
     }
 
-    /// Asserts that the nodes limit each client by its real address, even if the client sends `X-Forwarded-For`.
-    fn assert_names_clients(&mut self) {
+    /// Asserts that the nodes rate-limit each client by its real address, even if it spoofs
+    /// `X-Forwarded-For`.
+    fn assert_forwards_client_addresses(&mut self) {
         let url = self.url.replace("wss:", "https:");
-        let mut ask = |from: &str| {
+        let mut curl_from = |from: &str| {
             let curl = "curl -s --cacert ca.pem -o /dev/null -w '%{http_code} ' -H 'X-Forwarded-For: 192.0.2.7'";
             let mut running = self.sandbox.start(&format!(
                 "{curl} --interface {from} '{url}/locate?n=[1-30]' || true"
             ));
-            wait_until(3 * PATIENCE, "curl has ended", || {
-                running.status().is_some()
-            });
+            wait_until(3 * TIMEOUT, "curl exits", || running.status().is_some());
             running.output()
         };
-        // The requests have no token, so they get 401. Above the limit, they get 429 instead.
-        let [first, second] = ["127.0.0.5", "127.0.0.6"].map(&mut ask);
-        for answers in [first, second] {
+        // Without a token, the requests get 401 until they exceed the limit, and 429 after that.
+        let [first, second] = ["127.0.0.5", "127.0.0.6"].map(&mut curl_from);
+        for statuses in [first, second] {
             assert!(
-                answers.starts_with("401 ") && answers.contains("429 "),
-                "{answers}"
+                statuses.starts_with("401 ") && statuses.contains("429 "),
+                "{statuses}"
             );
         }
     }
 
-    /// Asserts that every path of clients works below each of these prefixes. The replies in responses without an end are
-    /// short, so they do not arrive if the proxy buffers them.
-    fn assert_passes_all_paths(&mut self, proxy: Proxy, prefixes: &[&str]) {
+    /// Asserts that every client-facing path works under each of `prefixes`. The replies in
+    /// streaming responses are short, so they never arrive if the proxy buffers them.
+    fn assert_forwards_all_paths(&mut self, proxy: Proxy, prefixes: &[&str]) {
         self.sandbox.write("paths.mjs", include_str!("paths.mjs"));
         let token = signed(json!({"sub": "walker", "users": {"*": "w"}}));
         let url = self.url.replace("wss:", "https:");
@@ -230,45 +234,41 @@ impl Scene {
             "STREAM_ATTEMPTS={attempts} NODE_EXTRA_CA_CERTS=ca.pem node paths.mjs {token} {paths} {urls}"
         );
         let mut running = self.sandbox.start(&command);
-        let has_ended = within(3 * PATIENCE, || running.status().is_some());
-        let works = has_ended.is_some() && running.status().is_some_and(|status| status.success());
-        assert!(
-            works,
-            "the last of these paths fails:\n{}",
-            running.output()
-        );
+        let exited = within(3 * TIMEOUT, || running.status().is_some());
+        let works = exited.is_some() && running.status().is_some_and(|status| status.success());
+        assert!(works, "the last path listed failed:\n{}", running.output());
     }
 
-    /// Drains a node and starts it again.
+    /// Drains and restarts a node.
     fn restart(&mut self, index: usize) {
         let cluster = &mut self.sandbox.cluster;
         cluster.nodes[index].signal(Signal::Terminate);
-        let status = cluster.nodes[index].wait_exit(4 * PATIENCE);
+        let status = cluster.nodes[index].wait_exit(4 * TIMEOUT);
         assert!(status.success(), "{status}");
         cluster.nodes[index].start();
-        cluster.wait_settled(3 * PATIENCE);
+        cluster.wait_settled(3 * TIMEOUT);
     }
 }
 
-/// Replaces the addresses and directories in a file of the document.
-fn localised(text: &str, sandbox: &Sandbox, at: SocketAddr) -> String {
+/// Substitutes the test's addresses and directories into a documented configuration file.
+fn localized(text: &str, sandbox: &Sandbox, at: SocketAddr) -> String {
     let mut text = text.replace("/etc/ssl/", "").replace("/etc/traefik/", "");
     for (number, node) in (1..).zip(&sandbox.cluster.nodes) {
         text = text.replace(&format!("10.0.0.{number}:7001"), &node.listen.to_string());
     }
-    // The addresses to listen on, for nginx, HAProxy, Caddy and Traefik.
-    for (shown, port) in [
+    // The listen addresses for nginx, HAProxy, Caddy and Traefik.
+    for (documented, port) in [
         ("listen 443 ", "443"),
         ("bind :443", ":443"),
         ("\nchat.example {", "chat.example"),
         ("\":443\"", ":443"),
     ] {
-        text = text.replace(shown, &shown.replace(port, &at.to_string()));
+        text = text.replace(documented, &documented.replace(port, &at.to_string()));
     }
     text
 }
 
-/// Writes the certificates and keys of a CA and of the proxy. Clients trust this CA.
+/// Writes certificates and keys for the proxy and for a CA that the clients trust.
 fn write_certificates(sandbox: &Sandbox) {
     let mut params = CertificateParams::default();
     params
@@ -290,31 +290,31 @@ fn write_certificates(sandbox: &Sandbox) {
     sandbox.write("chat.example.both.pem", &(certificate + &key));
 }
 
-/// Restarts a node while clients of three libraries use the proxy. One of the libraries does not follow redirects.
-/// Then uses every path of clients.
-fn serves(proxy: Proxy) {
+/// Restarts a node while clients built on three libraries, one of which cannot follow redirects,
+/// are connected through the proxy. Then exercises every client-facing path.
+fn assert_serves_clients(proxy: Proxy) {
     let kinds = [Kind::Websockets, Kind::Ws, Kind::Node];
     if !kinds.into_iter().all(Kind::can_run) {
         return;
     }
     let with_paths = proxy != Proxy::HaproxyForTcp;
-    let Some(mut scene) = Scene::start(proxy, with_paths) else {
+    let Some(mut fixture) = Fixture::start(proxy, with_paths) else {
         return;
     };
-    let mut clients = ManyClients::start(&mut scene.sandbox, &scene.url, &kinds, 3);
-    scene.restart(1);
+    let mut clients = ManyClients::start(&mut fixture.sandbox, &fixture.url, &kinds, 3);
+    fixture.restart(1);
     if with_paths {
-        clients.wait_home(&scene.sandbox);
+        clients.wait_until_on_owners(&fixture.sandbox);
     }
-    clients.finish(&scene.sandbox, break_max());
-    scene.assert_passes_all_paths(proxy, if with_paths { &["", "/n2"] } else { &[""] });
+    clients.finish(&fixture.sandbox, outage_max());
+    fixture.assert_forwards_all_paths(proxy, if with_paths { &["", "/n2"] } else { &[""] });
     if cfg!(target_os = "linux") {
-        scene.assert_names_clients();
+        fixture.assert_forwards_client_addresses();
     }
 }
 
 #[test]
-fn the_documented_command_for_a_node_behind_a_proxy_is_valid() {
+fn documented_command_for_a_node_behind_a_proxy_is_valid() {
     let mut sandbox = Sandbox::new(Cluster::reserve(1));
     for name in ["cluster-secret", "jwt-secret"] {
         sandbox.write(name, &"0123456789abcdef".repeat(4));
@@ -323,7 +323,7 @@ fn the_documented_command_for_a_node_behind_a_proxy_is_valid() {
     let command = blocks.iter().find(|block| block.language == "sh");
     let command = command.expect("a command").text.trim_end();
     let mut running = sandbox.start(&format!("{command} --check"));
-    wait_until(PATIENCE, "the configuration is checked", || {
+    wait_until(TIMEOUT, "the configuration is checked", || {
         running.status().is_some()
     });
     let status = running.status().expect("an exit status");
@@ -332,27 +332,27 @@ fn the_documented_command_for_a_node_behind_a_proxy_is_valid() {
 
 #[test]
 fn nginx_serves_clients_while_a_node_restarts() {
-    serves(Proxy::Nginx);
+    assert_serves_clients(Proxy::Nginx);
 }
 
 #[test]
 fn haproxy_serves_clients_while_a_node_restarts() {
-    serves(Proxy::Haproxy);
+    assert_serves_clients(Proxy::Haproxy);
 }
 
 #[test]
-fn haproxy_for_tcp_serves_clients_while_a_node_restarts() {
-    serves(Proxy::HaproxyForTcp);
+fn haproxy_in_tcp_mode_serves_clients_while_a_node_restarts() {
+    assert_serves_clients(Proxy::HaproxyForTcp);
 }
 
 #[test]
 fn caddy_serves_clients_while_a_node_restarts() {
-    serves(Proxy::Caddy);
+    assert_serves_clients(Proxy::Caddy);
 }
 
 #[test]
 fn traefik_serves_clients_while_a_node_restarts() {
-    serves(Proxy::Traefik);
+    assert_serves_clients(Proxy::Traefik);
 }
 
 #[test]
@@ -361,12 +361,12 @@ fn a_hundred_clients_behind_one_url_survive_a_rolling_restart() {
     if !kinds.into_iter().all(Kind::can_run) {
         return;
     }
-    let Some(mut scene) = Scene::start(Proxy::Nginx, false) else {
+    let Some(mut fixture) = Fixture::start(Proxy::Nginx, false) else {
         return;
     };
-    let clients = ManyClients::start(&mut scene.sandbox, &scene.url, &kinds, 25);
+    let clients = ManyClients::start(&mut fixture.sandbox, &fixture.url, &kinds, 25);
     for index in 0..3 {
-        scene.restart(index);
+        fixture.restart(index);
     }
-    clients.finish(&scene.sandbox, break_max());
+    clients.finish(&fixture.sandbox, outage_max());
 }

@@ -1,5 +1,5 @@
-//! The code of `docs/guides/recipes.md` works with a real node, database and object store. The checks are in
-//! `check_recipes.py`, which also starts the node and the object store.
+//! Runs the code in `docs/guides/recipes.md` against a real node, database and object store. The
+//! assertions are in `check_recipes.py`, which also starts the node and the object store.
 
 use std::process::Command;
 
@@ -12,7 +12,7 @@ use super::markdown::root;
 use super::sandbox::node_modules;
 
 #[test]
-fn files_search_threads_and_push_work_as_the_recipes_say() {
+fn file_search_thread_and_push_recipes_work() {
     let Some(python) = python_with("boto3") else {
         return;
     };
@@ -22,9 +22,9 @@ fn files_search_threads_and_push_work_as_the_recipes_say() {
     if Command::new("garage").arg("--version").output().is_err() {
         return skipped("Garage is not installed");
     }
-    // Gives the test its turn, and a loopback address of its own.
+    // No node is started here. This only acquires a cluster permit and a private loopback address.
     let cluster = Cluster::reserve(1);
-    let Some(database) = Postgres::beside(&cluster) else {
+    let Some(database) = Postgres::for_cluster(&cluster) else {
         return;
     };
     database.start();

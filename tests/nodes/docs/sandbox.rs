@@ -1,4 +1,5 @@
-//! The environment in which the commands of a document run: a directory, nodes with free ports, and interpreters.
+//! The environment that documented commands run in: a scratch directory, nodes on free ports, and
+//! interpreters.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -8,9 +9,9 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 use ringpost_testkit::Cluster;
 use ringpost_testkit::node::built_binary;
-use ringpost_testkit::{insisting, skipped};
+use ringpost_testkit::{is_skipping_forbidden, skipped};
 
-/// The directory of a document, with the processes that run in it.
+/// A scratch directory and the processes running in it, which are killed on drop.
 pub struct Sandbox {
     pub cluster: Cluster,
     directory: PathBuf,
@@ -18,19 +19,19 @@ pub struct Sandbox {
     outputs: usize,
 }
 
-/// A command that was started.
+/// A spawned command.
 pub struct Running {
     child: Child,
     output: PathBuf,
 }
 
 impl Running {
-    /// Returns the output so far, including that of child processes.
+    /// Returns the combined stdout and stderr so far, including that of child processes.
     pub fn output(&self) -> String {
         fs::read_to_string(&self.output).unwrap_or_default()
     }
 
-    /// Returns the exit status, or `None` while the command runs.
+    /// Returns the exit status, or `None` if the command is still running.
     pub fn status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().expect("the status is available")
     }
@@ -45,10 +46,11 @@ impl Sandbox {
         };
         link(Path::new(built_binary()), "bin/ringpost");
         if let Some(python) = python() {
-            // With a symbolic link, the interpreter would not find its virtual environment.
+            // Use a wrapper script, because Python would not find its virtual environment through a
+            // symlink.
             let script = format!("#!/bin/sh\nexec '{}' \"$@\"\n", python.display());
             for name in ["bin/python", "bin/python3"] {
-                write_program(&directory.join(name), &script);
+                write_script(&directory.join(name), &script);
             }
         }
         if let Some(modules) = node_modules() {
@@ -62,28 +64,28 @@ impl Sandbox {
         }
     }
 
-    /// Replaces the addresses in a text of the document by those of the cluster.
-    pub fn localised(&self, text: &str) -> String {
+    /// Replaces the documented addresses in `text` with the cluster's real ones.
+    pub fn localized(&self, text: &str) -> String {
         let mut text = text.to_owned();
         for (index, node) in (1..).zip(&self.cluster.nodes) {
             for (kind, address) in [(0, node.listen), (1, node.peer), (2, node.admin)] {
-                let shown = format!("127.0.0.1:{}", 7000 + 100 * kind + index);
-                text = text.replace(&shown, &address.to_string());
+                let documented = format!("127.0.0.1:{}", 7000 + 100 * kind + index);
+                text = text.replace(&documented, &address.to_string());
             }
         }
         text
     }
 
-    /// Writes a file of the document.
+    /// Writes a file into the sandbox, with addresses substituted.
     pub fn write(&self, name: &str, text: &str) {
-        fs::write(self.directory.join(name), self.localised(text)).expect("a writable file");
+        fs::write(self.directory.join(name), self.localized(text)).expect("a writable file");
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
         self.directory.join(name)
     }
 
-    /// Starts a command of the document.
+    /// Starts a shell command in the sandbox, with addresses substituted.
     pub fn start(&mut self, command: &str) -> Running {
         self.outputs += 1;
         let output = self.directory.join(format!("output-{}", self.outputs));
@@ -91,7 +93,7 @@ impl Sandbox {
         let mut bash = Command::new("bash");
         bash.args([
             "-c",
-            &format!("set -euo pipefail\n{}", self.localised(command)),
+            &format!("set -euo pipefail\n{}", self.localized(command)),
         ]);
         bash.current_dir(&self.directory).process_group(0);
         bash.stdin(Stdio::null());
@@ -112,14 +114,14 @@ impl Sandbox {
             "PATH",
             format!("{}:{before}", self.directory.join("bin").display()),
         );
-        // The addresses of the first node are the defaults. Flags override them.
+        // Default to the first node's addresses. Flags still override them.
         if let Some(first) = self.cluster.nodes.first() {
             command.env("RINGPOST_LISTEN", first.listen.to_string());
             command.env("RINGPOST_PEER_LISTEN", first.peer.to_string());
             command.env("RINGPOST_ADMIN_LISTEN", first.admin.to_string());
         }
         command.env("RUST_LOG", "info").env("PYTHONUNBUFFERED", "1");
-        // Debian packages Go libraries without modules.
+        // Debian's Go library packages predate modules.
         command
             .env("GO111MODULE", "off")
             .env("GOPATH", "/usr/share/gocode");
@@ -129,11 +131,12 @@ impl Sandbox {
         );
     }
 
-    /// Returns the process id of a node that a command has started.
+    /// Returns the process ID of the node `id`, if a command in this sandbox started it.
     pub fn pid_of(&self, id: &str) -> Option<u32> {
-        let ours = |pid: &u32| {
+        let is_match = |pid: &u32| {
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-            // The fields after the name are the state, the parent and the group.
+            // The fields after the command name are the state, the parent PID and the process
+            // group.
             let rest = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
             let group = rest
                 .split_whitespace()
@@ -146,30 +149,30 @@ impl Sandbox {
         };
         let processes = fs::read_dir("/proc").ok()?.filter_map(Result::ok);
         let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        pids.into_iter().find(ours)
+        pids.into_iter().find(is_match)
     }
 
-    /// Returns whether the programs of a command are installed. Prints the reason if not.
+    /// Returns whether the tools that `command` needs are installed, and reports a skip if not.
     pub fn can_run(command: &str) -> bool {
-        let words = |name: &str| command.split_whitespace().any(|word| word == name);
-        let missing = if words("python") || words("python3") {
+        let has_word = |name: &str| command.split_whitespace().any(|word| word == name);
+        let missing = if has_word("python") || has_word("python3") {
             python().is_none().then_some(
                 "no Python with websockets, aiohttp, cent, centrifuge and ringpost (RINGPOST_PYTHON)",
             )
-        } else if words("node") {
+        } else if has_word("node") {
             node_modules()
                 .is_none()
-                .then_some("no node with the packages ws and centrifuge (of clients/js)")
-        } else if words("go") {
+                .then_some("no node with the packages ws and centrifuge (from clients/js)")
+        } else if has_word("go") {
             (!has_go()).then_some("no go with gorilla/websocket")
-        } else if words("grpcurl") {
+        } else if has_word("grpcurl") {
             (!succeeds("grpcurl", &["-version"])).then_some("no grpcurl")
         } else {
             None
         };
         if let Some(missing) = missing {
-            // CI has no package of grpcurl to install.
-            if insisting() && missing.contains("grpcurl") {
+            // There is no grpcurl package for CI to install, so this skip is always allowed.
+            if is_skipping_forbidden() && missing.contains("grpcurl") {
                 println!("skipped: {missing}");
             } else {
                 skipped(missing);
@@ -181,7 +184,7 @@ impl Sandbox {
     /// Kills a command and its child processes.
     pub fn end(&mut self, mut running: Running) {
         let group = running.child.id();
-        end_group(group);
+        kill_group(group);
         self.groups.retain(|other| *other != group);
         let _ = running.child.wait();
     }
@@ -190,19 +193,19 @@ impl Sandbox {
 impl Drop for Sandbox {
     fn drop(&mut self) {
         for group in &self.groups {
-            end_group(*group);
+            kill_group(*group);
         }
     }
 }
 
-/// Kills the processes of a group that this process has created.
-fn end_group(group: u32) {
-    // The group may have ended already.
+/// Kills a process group created by this process.
+fn kill_group(group: u32) {
+    // The group may have exited already.
     let command = format!("kill -KILL -- -{group} 2>/dev/null");
     let _ = Command::new("bash").args(["-c", &command]).status();
 }
 
-fn write_program(path: &Path, text: &str) {
+fn write_script(path: &Path, text: &str) {
     use std::os::unix::fs::PermissionsExt as _;
     fs::write(path, text).expect("a writable file");
     fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect("the mode can be set");
@@ -217,14 +220,14 @@ fn succeeds(program: &str, arguments: &[&str]) -> bool {
     command.status().is_ok_and(|status| status.success())
 }
 
-/// Returns a Python interpreter with the libraries that the documents use.
+/// Returns a Python interpreter that has the libraries used in the docs.
 fn python() -> Option<PathBuf> {
     let python = std::env::var("RINGPOST_PYTHON").unwrap_or_else(|_| "python3".to_owned());
     let imports = "import websockets, aiohttp, cent, centrifuge, ringpost";
     succeeds(&python, &["-c", imports]).then(|| PathBuf::from(python))
 }
 
-/// Returns the directory with `ws` and `centrifuge` if `node` is installed.
+/// Returns the `node_modules` directory that contains `ws` and `centrifuge`, if Node is installed.
 pub fn node_modules() -> Option<PathBuf> {
     let modules = super::markdown::root().join("clients/js/node_modules");
     (modules.join("centrifuge").is_dir() && succeeds("node", &["--version"])).then_some(modules)

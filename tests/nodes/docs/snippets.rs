@@ -1,12 +1,13 @@
-//! The clients of `docs/guides/other-languages.md` follow the protocol, with and without tokens. They follow redirects, get receipts
-//! and send acks. After a crash of the owner, they resume from their position, and later return to the restarted owner.
+//! Checks that the clients in `docs/guides/other-languages.md` implement the protocol, with and
+//! without tokens. They must follow redirects, handle receipts, send acks, resume from their
+//! position after the owner crashes, and move back once it restarts.
 
 use std::fs;
 use std::time::Duration;
 
 use ringpost_testkit::client::Client;
 use ringpost_testkit::issuer;
-use ringpost_testkit::wait::{PATIENCE, wait_until, within};
+use ringpost_testkit::wait::{TIMEOUT, wait_until, within};
 use ringpost_testkit::{Cluster, Signal};
 use ringpost_testkit::{http, skipped};
 use serde_json::{Value, json};
@@ -16,7 +17,7 @@ use super::markdown::{read, root};
 use super::sandbox::Sandbox;
 use super::stub_server::{self, UNAUTHORIZED};
 
-/// Returns the output of a client so far. Panics if the client is a command that has ended.
+/// Returns a client's output so far. Panics if the client is a process that has exited.
 type Printed<'a> = dyn FnMut() -> String + 'a;
 
 const PROGRAMS: [&str; 4] = [
@@ -26,57 +27,58 @@ const PROGRAMS: [&str; 4] = [
     "go run with_gorilla.go",
 ];
 
-/// The secret that signs the tokens.
+/// The secret that test tokens are signed with.
 pub const SECRET: &str = "0123456789abcdef0123456789abcdef";
 
-/// Returns a token that allows messages to all users.
+/// Returns a token that allows sending to any user.
 fn token(user: &str) -> String {
     signed(json!({"sub": user, "users": {"*": "rw"}}))
 }
 
-/// Returns a token with these claims, which is valid for an hour.
+/// Signs a token with `claims` that is valid for an hour.
 pub fn signed(mut claims: Value) -> String {
     claims["exp"] = json!(issuer::now() + 3600);
     issuer::sign_with_secret(SECRET, &claims)
 }
 
-/// Starts nodes that accept the tokens of [`signed`].
+/// Starts a cluster that accepts tokens from [`signed`].
 fn with_tokens(nodes: usize) -> Cluster {
-    taking_tokens(Cluster::reserve(nodes)).started()
+    accepting_tokens(Cluster::reserve(nodes)).started()
 }
 
-/// Makes nodes accept the tokens of [`signed`] from their next start.
-pub fn taking_tokens(cluster: Cluster) -> Cluster {
+/// Configures `cluster` to accept tokens from [`signed`] the next time its nodes start.
+pub fn accepting_tokens(cluster: Cluster) -> Cluster {
     let file = cluster.directory.join("jwt-secret");
     fs::write(&file, SECRET).expect("a writable file");
     let file = file.to_str().expect("UTF-8").to_owned();
     cluster.with(&["--jwt-secret-file", &file])
 }
 
-/// Returns a user that this node owns. Looks up owners with tokens, because the nodes require them.
+/// Returns a user that is owned by the given node, on a cluster where lookups require a token.
 fn user_with_a_token(cluster: &Cluster, node: usize, prefix: &str) -> String {
     let owner = |user: &String| {
         let bearer = format!("Bearer {}", token(user));
         let headers = [("Authorization", bearer.as_str())];
-        let answer = http::get_with(cluster.nodes[0].listen, "/locate", &headers);
-        answer.expect("an answer").json()["node"].clone()
+        let response = http::get_with(cluster.nodes[0].listen, "/locate", &headers);
+        response.expect("a response").json()["node"].clone()
     };
     let mut names = (0..10_000).map(|number| format!("{prefix}{number}"));
     let found = names.find(|user| owner(user) == cluster.nodes[node].id.as_str());
     found.expect("each node owns users")
 }
 
-/// Three nodes and two users. The client connects to the first node. The second node owns the client's user, and the
-/// test kills it. The first node owns the friend, to whom the client writes.
-struct Scene {
+/// Three nodes and two users. The client under test connects to the first node and is redirected to
+/// the second, which owns its user and is later killed. It exchanges messages with a friend, who is
+/// owned by the first node.
+struct Fixture {
     sandbox: Sandbox,
     user: String,
     friend: String,
     tokens: bool,
 }
 
-impl Scene {
-    /// Starts nodes that need no tokens.
+impl Fixture {
+    /// Starts a cluster that does not require tokens.
     fn new() -> Self {
         let cluster = Cluster::of(3, &[]);
         let (user, friend) = (cluster.user_of(1, "alice"), cluster.user_of(0, "bob"));
@@ -105,7 +107,7 @@ impl Scene {
         }
     }
 
-    /// Returns the arguments of the client: the URL, the friend, and the token if the nodes need one.
+    /// Returns the client's arguments: the URL, the friend's ID, and a token if one is required.
     fn arguments(&self) -> String {
         let node = &self.sandbox.cluster.nodes[0];
         if self.tokens {
@@ -115,8 +117,8 @@ impl Scene {
         format!("'{}' {}", node.url(&self.user), self.friend)
     }
 
-    /// Returns the URL to which the friend connects.
-    fn url_of_friend(&self) -> String {
+    /// Returns the URL that the friend connects to.
+    fn friend_url(&self) -> String {
         let node = &self.sandbox.cluster.nodes[0];
         if self.tokens {
             return format!("ws://{}/ws?token={}", node.listen, token(&self.friend));
@@ -124,46 +126,46 @@ impl Scene {
         node.url(&self.friend)
     }
 
-    /// Sends a message to the client, and waits until the client has acknowledged it.
-    fn talk(&self, friend: &mut Client, id: &str) {
+    /// Sends a message to the client and waits until the client acknowledges it.
+    fn send_and_await_ack(&self, friend: &mut Client, id: &str) {
         let send = json!({"type": "send", "id": id, "to": {"user": self.user}, "body": id, "notify": true});
         friend.send_json(&send);
-        // The receipt and the delivery notice may arrive in any order. The notice of an earlier message may come again,
-        // because a crash can lose its ack.
+        // The receipt and the delivery notice can arrive in either order. An earlier message's
+        // notice may be sent again, because a crash can lose its ack.
         let (mut accepted, mut delivered) = (false, false);
         while !(accepted && delivered) {
-            // The client may still wait before its next attempt to connect.
-            let told = friend.recv_json(3 * PATIENCE);
-            accepted |= told["id"] == id && told["status"] == "accepted";
-            delivered |= told["id"] == id && told["type"] == "delivered";
-            assert_ne!(told["status"], "failed", "{told}");
+            // The client may still be backing off before it reconnects.
+            let frame = friend.recv_json(3 * TIMEOUT);
+            accepted |= frame["id"] == id && frame["status"] == "accepted";
+            delivered |= frame["id"] == id && frame["type"] == "delivered";
+            assert_ne!(frame["status"], "failed", "{frame}");
         }
     }
 
-    /// Checks the client before a crash of its node, during the failure, and after the restart.
-    fn play(&mut self, printed: &mut Printed<'_>) {
-        let (mut friend, _) = Client::welcomed(&self.url_of_friend());
-        // A compiler or a browser may have to start first.
-        let greeting: Value = friend.recv_json(12 * PATIENCE);
+    /// Exercises the client before its node crashes, while the node is down, and after it restarts.
+    fn run_crash_scenario(&mut self, printed: &mut Printed<'_>) {
+        let (mut friend, _) = Client::welcomed(&self.friend_url());
+        // Allow time for a compiler or browser to start.
+        let greeting: Value = friend.recv_json(12 * TIMEOUT);
         assert_eq!(greeting["type"], "message", "{greeting}");
         assert_eq!(greeting["body"], "good morning", "{greeting}");
         assert_eq!(greeting["from"], self.user.as_str(), "{greeting}");
         wait_for(printed, "welcome n2", 1);
         wait_for(printed, "receipt accepted", 1);
-        self.talk(&mut friend, "one");
+        self.send_and_await_ack(&mut friend, "one");
         wait_for(printed, &line(&self.friend, "one"), 1);
 
         let cluster = &mut self.sandbox.cluster;
         cluster.nodes[1].signal(Signal::Kill);
-        cluster.wait_down("n2", 3 * PATIENCE);
-        self.talk(&mut friend, "two");
+        cluster.wait_down("n2", 3 * TIMEOUT);
+        self.send_and_await_ack(&mut friend, "two");
         wait_for(printed, &line(&self.friend, "two"), 1);
 
         let cluster = &mut self.sandbox.cluster;
         cluster.nodes[1].start();
-        cluster.wait_settled(3 * PATIENCE);
+        cluster.wait_settled(3 * TIMEOUT);
         wait_for(printed, "welcome n2", 2);
-        self.talk(&mut friend, "three");
+        self.send_and_await_ack(&mut friend, "three");
         wait_for(printed, &line(&self.friend, "three"), 1);
         let output = printed();
         for line in ["one", "two", "three"].map(|body| line(&self.friend, body)) {
@@ -178,96 +180,96 @@ fn line(from: &str, body: &str) -> String {
 }
 
 fn count(output: &str, line: &str) -> usize {
-    output.lines().filter(|there| *there == line).count()
+    output.lines().filter(|actual| *actual == line).count()
 }
 
 #[track_caller]
 fn wait_for(printed: &mut Printed<'_>, line: &str, times: usize) {
-    wait_longer_for(3 * PATIENCE, printed, line, times);
+    wait_with_timeout(3 * TIMEOUT, printed, line, times);
 }
 
-/// Waits for the first line. A compiler or a browser may have to start before.
+/// Waits for a client's first line of output, allowing time for a compiler or browser to start.
 #[track_caller]
 fn wait_for_start(printed: &mut Printed<'_>, line: &str) {
-    wait_longer_for(12 * PATIENCE, printed, line, 1);
+    wait_with_timeout(12 * TIMEOUT, printed, line, 1);
 }
 
 #[track_caller]
-fn wait_longer_for(deadline: Duration, printed: &mut Printed<'_>, line: &str, times: usize) {
-    let there = within(deadline, || count(&printed(), line) >= times);
+fn wait_with_timeout(timeout: Duration, printed: &mut Printed<'_>, line: &str, times: usize) {
+    let result = within(timeout, || count(&printed(), line) >= times);
     assert!(
-        there.is_some(),
-        "`{line}` is not {times} times in:\n{}",
+        result.is_some(),
+        "expected `{line}` {times} times in:\n{}",
         printed()
     );
 }
 
-/// Runs [`Scene::play`] with the client that this command starts.
-fn survives_a_crash(command: &str, scene: fn() -> Scene) {
+/// Runs [`Fixture::run_crash_scenario`] against the client that `command` starts.
+fn assert_survives_a_crash(command: &str, fixture: fn() -> Fixture) {
     if !Sandbox::can_run(command) {
         return;
     }
-    let mut scene = scene();
-    let line = format!("{command} {}", scene.arguments());
-    let mut running = scene.sandbox.start(&line);
-    scene.play(&mut || {
+    let mut fixture = fixture();
+    let line = format!("{command} {}", fixture.arguments());
+    let mut running = fixture.sandbox.start(&line);
+    fixture.run_crash_scenario(&mut || {
         assert!(
             running.status().is_none(),
-            "the client has ended:\n{}",
+            "the client exited:\n{}",
             running.output()
         );
         running.output()
     });
-    scene.sandbox.end(running);
+    fixture.sandbox.end(running);
 }
 
 #[test]
-fn a_client_without_a_token_survives_a_crash() {
-    survives_a_crash("python with_websockets.py", Scene::new);
+fn client_without_a_token_survives_a_crash() {
+    assert_survives_a_crash("python with_websockets.py", Fixture::new);
 }
 
 #[test]
-fn the_websockets_client_survives_a_crash() {
-    survives_a_crash("python with_websockets.py", Scene::with_tokens);
+fn websockets_client_survives_a_crash() {
+    assert_survives_a_crash("python with_websockets.py", Fixture::with_tokens);
 }
 
 #[test]
-fn the_aiohttp_client_survives_a_crash() {
-    survives_a_crash("python with_aiohttp.py", Scene::with_tokens);
+fn aiohttp_client_survives_a_crash() {
+    assert_survives_a_crash("python with_aiohttp.py", Fixture::with_tokens);
 }
 
 #[test]
-fn the_ws_client_survives_a_crash() {
-    survives_a_crash("node with_ws.mjs", Scene::with_tokens);
+fn ws_client_survives_a_crash() {
+    assert_survives_a_crash("node with_ws.mjs", Fixture::with_tokens);
 }
 
 #[test]
-fn the_gorilla_client_survives_a_crash() {
-    survives_a_crash("go run with_gorilla.go", Scene::with_tokens);
+fn gorilla_client_survives_a_crash() {
+    assert_survives_a_crash("go run with_gorilla.go", Fixture::with_tokens);
 }
 
 #[test]
-fn the_browser_client_survives_a_crash() {
+fn browser_client_survives_a_crash() {
     let Some(chromium) = browser::chromium() else {
         return skipped("Chromium is not installed (RINGPOST_CHROMIUM)");
     };
-    let mut scene = Scene::with_tokens();
-    let token = token(&scene.user);
-    let query = format!("?user={}&to={}&token={token}", scene.user, scene.friend);
-    let files = ["index.html", "page.js"].map(|name| (name, scene.sandbox.path(name)));
-    let page = browser::Page::open(&chromium, scene.sandbox.cluster.ip, &files, &query);
-    scene.play(&mut || page.printed());
+    let mut fixture = Fixture::with_tokens();
+    let token = token(&fixture.user);
+    let query = format!("?user={}&to={}&token={token}", fixture.user, fixture.friend);
+    let files = ["index.html", "page.js"].map(|name| (name, fixture.sandbox.path(name)));
+    let page = browser::Page::open(&chromium, fixture.sandbox.cluster.ip, &files, &query);
+    fixture.run_crash_scenario(&mut || page.printed());
 }
 
 #[test]
-fn clients_give_up_after_a_rejection() {
-    let mut scene = Scene::new();
-    let nobody = scene.sandbox.cluster.nodes[0].url("");
+fn clients_exit_after_a_permanent_rejection() {
+    let mut fixture = Fixture::new();
+    let nobody = fixture.sandbox.cluster.nodes[0].url("");
     for command in PROGRAMS {
         if Sandbox::can_run(command) {
-            let mut running = scene.sandbox.start(&format!("{command} '{nobody}' bob"));
-            let what = format!("{command} gives up");
-            wait_until(12 * PATIENCE, &what, || running.status().is_some());
+            let mut running = fixture.sandbox.start(&format!("{command} '{nobody}' bob"));
+            let what = format!("{command} exits");
+            wait_until(12 * TIMEOUT, &what, || running.status().is_some());
             let status = running.status().expect("an exit status");
             assert!(!status.success(), "{command}: {}", running.output());
         }
@@ -275,39 +277,42 @@ fn clients_give_up_after_a_rejection() {
 }
 
 #[test]
-fn clients_retry_after_a_broken_handshake_and_after_an_expired_ticket() {
-    let mut scene = Scene::new();
-    let node = scene.sandbox.cluster.nodes[1].url(&scene.user);
+fn clients_retry_after_a_broken_handshake_or_an_expired_ticket() {
+    let mut fixture = Fixture::new();
+    let node = fixture.sandbox.cluster.nodes[1].url(&fixture.user);
     let owner = format!(
         "HTTP/1.1 307 Temporary Redirect\r\nLocation: {}\r\n",
         node.trim_start_matches("ws:")
     );
     for command in PROGRAMS {
         if Sandbox::can_run(command) {
-            let stub = stub_server::open(scene.sandbox.cluster.ip, &["", UNAUTHORIZED, &owner]);
-            let line = format!("{command} 'ws://{stub}/ws' {}", scene.friend);
-            let mut running = scene.sandbox.start(&line);
+            let stub = stub_server::open(fixture.sandbox.cluster.ip, &["", UNAUTHORIZED, &owner]);
+            let line = format!("{command} 'ws://{stub}/ws' {}", fixture.friend);
+            let mut running = fixture.sandbox.start(&line);
             wait_for_start(&mut || running.output(), "welcome n2");
             assert!(running.status().is_none(), "{}", running.output());
-            scene.sandbox.end(running);
+            fixture.sandbox.end(running);
         }
     }
 }
 
 #[test]
-fn the_browser_client_asks_for_a_new_url_after_an_expired_ticket() {
+fn browser_client_requests_a_new_url_after_an_expired_ticket() {
     let Some(chromium) = browser::chromium() else {
         return skipped("Chromium is not installed (RINGPOST_CHROMIUM)");
     };
-    let scene = Scene::of(with_tokens(1), "alice".into(), "bob".into(), true);
-    let (node, sandbox) = (&scene.sandbox.cluster.nodes[0], &scene.sandbox);
-    let located = |proof: &str| {
-        let url = json!({"url": format!("ws://{}/ws?hop=1&{proof}", node.listen)});
+    let fixture = Fixture::of(with_tokens(1), "alice".into(), "bob".into(), true);
+    let (node, sandbox) = (&fixture.sandbox.cluster.nodes[0], &fixture.sandbox);
+    let located = |credential: &str| {
+        let url = json!({"url": format!("ws://{}/ws?hop=1&{credential}", node.listen)});
         format!("HTTP/1.1 200 OK\r\nAccess-Control-Allow-Origin: *\r\n\r\n{url}")
     };
     let good = format!("token={}", token("alice"));
-    let answers = [located("ticket=late"), located(&good)];
-    let stub = stub_server::open(sandbox.cluster.ip, &answers.each_ref().map(String::as_str));
+    let responses = [located("ticket=late"), located(&good)];
+    let stub = stub_server::open(
+        sandbox.cluster.ip,
+        &responses.each_ref().map(String::as_str),
+    );
     let page = fs::read_to_string(sandbox.path("page.js")).expect("a page");
     let page = page.replace(&node.listen.to_string(), &stub.to_string());
     sandbox.write("page.js", &page);
@@ -317,14 +322,14 @@ fn the_browser_client_asks_for_a_new_url_after_an_expired_ticket() {
 }
 
 #[test]
-fn the_document_has_all_snippets() {
+fn guide_contains_all_snippets() {
     let document = read("docs/guides/other-languages.md");
     let files: Vec<_> = document
         .blocks
         .iter()
         .filter_map(|block| block.value("file"))
         .collect();
-    let wanted = [
+    let expected = [
         "with_websockets.py",
         "with_aiohttp.py",
         "with_ws.mjs",
@@ -332,5 +337,5 @@ fn the_document_has_all_snippets() {
         "index.html",
         "page.js",
     ];
-    assert_eq!(files, wanted, "{}", root().display());
+    assert_eq!(files, expected, "{}", root().display());
 }

@@ -1,8 +1,8 @@
-//! The web page of `docs/getting-started/quickstart.md` in a browser.
+//! Opens the web page from `docs/getting-started/quickstart.md` in a browser.
 
 use std::fs;
 
-use ringpost_testkit::wait::{PATIENCE, wait_until};
+use ringpost_testkit::wait::{TIMEOUT, wait_until};
 use ringpost_testkit::{Cluster, http, node, skipped};
 use serde_json::Value;
 
@@ -11,7 +11,7 @@ use super::markdown::{read, root};
 use super::sandbox::Sandbox;
 
 #[test]
-fn the_page_of_the_start_guide_connects_and_gets_messages() {
+fn quickstart_page_connects_and_receives_messages() {
     let Some(chromium) = browser::chromium() else {
         return skipped("Chromium is not installed (RINGPOST_CHROMIUM)");
     };
@@ -47,18 +47,18 @@ fn the_page_of_the_start_guide_connects_and_gets_messages() {
         "alice",
         "hi",
     ];
-    let (said, done) = node::run(&line);
-    assert!(done, "{said}");
+    let (output, succeeded) = node::run(&line);
+    assert!(succeeded, "{output}");
     let _page = Page::open(&chromium, sandbox.cluster.ip, &files, "?user=alice");
     let acked = || {
-        let user = http::get(node.admin, "/v1/users/alice").map(|answer| answer.json());
+        let user = http::get(node.admin, "/v1/users/alice").map(|response| response.json());
         user.is_ok_and(|user: Value| user["inbox"]["acked"].as_u64() > Some(0))
     };
-    wait_until(3 * PATIENCE, "the page has acknowledged the message", acked);
+    wait_until(3 * TIMEOUT, "the page has acknowledged the message", acked);
 }
 
 #[test]
-fn no_guide_serves_the_folder_that_has_its_secrets() {
+fn no_guide_serves_the_directory_that_holds_its_secrets() {
     for guide in [
         "docs/getting-started/quickstart.md",
         "docs/guides/other-languages.md",

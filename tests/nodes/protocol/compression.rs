@@ -76,7 +76,7 @@ fn large_messages_are_compressed_for_clients_that_support_it() {
     });
     let accepted = members
         .each_ref()
-        .map(|member| member.response_field(&EXTENSION.to_lowercase()));
+        .map(|member| member.response_header(&EXTENSION.to_lowercase()));
     assert!(accepted[0].is_some_and(|header| header.contains("server_no_context_takeover")));
     assert_eq!(accepted[3], None);
     let body = "a line that repeats itself. ".repeat(200);

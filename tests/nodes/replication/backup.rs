@@ -13,7 +13,7 @@ use ringpost_protocol::wire::Wire as _;
 use ringpost_testkit::node::{built_binary, runner_with_late_clock};
 use ringpost_testkit::process::lines;
 use ringpost_testkit::{
-    Client, Cluster, Killed, Node, PATIENCE, Position, Signal, http, promised, wait_until,
+    Client, Cluster, KillOnDrop, Node, Position, Signal, TIMEOUT, http, scaled, wait_until,
 };
 use serde_json::{Value, json};
 
@@ -71,9 +71,9 @@ fn restore(node: &Node, file: &Path) -> Finished {
 fn paused_after(
     word: &str,
     mut command: Command,
-) -> (Killed, impl Iterator<Item = String> + use<>) {
+) -> (KillOnDrop, impl Iterator<Item = String> + use<>) {
     let child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
-    let mut child = Killed(child.expect("the binary starts"));
+    let mut child = KillOnDrop(child.expect("the binary starts"));
     let mut lines = lines(child.0.stderr.take().expect("a pipe"));
     let first = lines
         .find(|line| line.contains(word))
@@ -83,7 +83,7 @@ fn paused_after(
     (child, lines)
 }
 
-fn signal(process: &Killed, name: &str) {
+fn signal(process: &KillOnDrop, name: &str) {
     let command = format!("kill {name} {}", process.0.id());
     let status = Command::new("sh").args(["-c", &command]).status();
     assert!(status.expect("the shell starts").success());
@@ -194,7 +194,7 @@ fn a_three_node_backup_restores_acks_rooms_and_removals_into_one_or_four_nodes()
     let (mut client, _) = Client::welcomed(&node.url("bob"));
     let messages = client.expect_messages(&["m0", "m1", "m2", "m3"]);
     client.ack(&messages[1]);
-    wait_until(PATIENCE, "the ack has arrived", || {
+    wait_until(TIMEOUT, "the ack has arrived", || {
         node.call_admin("GET", "/v1/users/bob", "")["inbox"]["waiting"] == 2
     });
     let streams = ["users/bob", "users/cy", "rooms/lobby"];
@@ -289,7 +289,7 @@ fn a_0_2_0_backup_restores_acks_members_changes_and_removals() {
         json!([["ann", "rw"], ["cy", "rw"], ["dee", "r"]])
     );
     // Cy has read the first message, and deleted messages do not count as unread.
-    wait_until(PATIENCE, "the room is in Cy's room list", || {
+    wait_until(TIMEOUT, "the room is in Cy's room list", || {
         table(&get("users/cy/rooms")["rooms"], &["room", "unread"]) == json!([["ticket", 2]])
     });
     let again = backup(node, &cluster.directory.join("again")).succeeded();
@@ -398,7 +398,7 @@ fn a_backup_survives_an_owner_crash_but_fails_without_a_quorum() {
     );
 
     old.nodes[1].start();
-    old.wait_settled(promised(3 * PATIENCE));
+    old.wait_settled(scaled(3 * TIMEOUT));
     let good = fs::read(dir.file()).expect("the file exists");
     old.nodes[1].signal(Signal::Kill);
     old.nodes[2].signal(Signal::Kill);
@@ -417,18 +417,18 @@ fn a_backup_survives_an_owner_crash_but_fails_without_a_quorum() {
 }
 
 /// Starts a node that will not become ready.
-fn start_without_waiting(node: &Node) -> Killed {
+fn start_without_waiting(node: &Node) -> KillOnDrop {
     let child = node
         .command()
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn();
-    Killed(child.expect("the binary starts"))
+    KillOnDrop(child.expect("the binary starts"))
 }
 
 #[track_caller]
 fn wait_not_ready(node: &Node, reason: &str) {
-    wait_until(promised(3 * PATIENCE), reason, || {
+    wait_until(scaled(3 * TIMEOUT), reason, || {
         let ready = http::call(node.admin, ("GET", "/readyz"), &[], b"");
         ready.is_ok_and(|response| response.text().contains(reason))
     });
@@ -468,7 +468,7 @@ fn backing_up_the_last_survivor_requires_allow_incomplete_even_after_a_restart()
         .collect();
     send(&old.nodes[0], "shop", &users, 2, 1);
     old.nodes[0].call_admin("DELETE", "/v1/users/u0/messages", "");
-    old.wait_settled(promised(3 * PATIENCE));
+    old.wait_settled(scaled(3 * TIMEOUT));
     let before = content(&old.nodes[0]);
     old.nodes[1].signal(Signal::Kill);
     old.nodes[2].signal(Signal::Kill);
@@ -504,9 +504,9 @@ fn a_node_with_a_failed_disk_is_backed_up_from_memory() {
     let node = &old.nodes[0];
     let (mut alice, _) = Client::welcomed(&node.url("alice"));
     alice.store_accepted("bob", "before", "1");
-    ringpost_testkit::node::remove_in_use(&old.directory.join(&node.id));
+    ringpost_testkit::node::remove_live_data_dir(&old.directory.join(&node.id));
     alice.send_stored("bob", "during", "2");
-    wait_until(PATIENCE, "the node is not ready", || {
+    wait_until(TIMEOUT, "the node is not ready", || {
         node.get_admin("/readyz").status == 503
     });
     backup(node, &dir.file()).succeeded();

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use ringpost_testkit::cluster::free_addresses;
-use ringpost_testkit::{Client, Cluster, Node, PATIENCE, Position, Signal, http, wait_until};
+use ringpost_testkit::{Client, Cluster, Node, Position, Signal, TIMEOUT, http, wait_until};
 
 /// Reserves a single-node cluster with a data directory. Returns the cluster and that directory.
 fn node_with_disk(sync: &str) -> (Cluster, PathBuf) {
@@ -31,7 +31,7 @@ fn connect(node: &Node, user: &str) -> Client {
 #[track_caller]
 fn stop(node: &mut Node) {
     node.signal(Signal::Terminate);
-    node.wait_exit(PATIENCE);
+    node.wait_exit(TIMEOUT);
 }
 
 /// Kills and restarts a node, and asserts that bob then receives these messages.
@@ -75,7 +75,7 @@ fn messages_and_acks_survive_a_crash() {
     for signal in [Signal::Kill, Signal::Terminate, Signal::Kill] {
         node.signal(signal);
         if matches!(signal, Signal::Terminate) {
-            node.wait_exit(PATIENCE);
+            node.wait_exit(TIMEOUT);
         }
         node.start();
         let url = node.url("bob") + &Position::of(&seen).query();
@@ -132,10 +132,10 @@ fn entries_before_a_corrupt_one_are_recovered() {
     fs::write(&journal, bytes).expect("a writable file");
     node.start();
     node.wait_ready();
-    node.log_with("the data directory is damaged");
-    node.log_with(&journal.display().to_string());
+    node.wait_for_log("the data directory is damaged");
+    node.wait_for_log(&journal.display().to_string());
     assert_eq!(node.metric("ringpost_disk_errors_total"), 1);
-    wait_until(PATIENCE, "the file is set aside", || {
+    wait_until(TIMEOUT, "the file is set aside", || {
         files(&directory, "damaged").len() == 1
     });
     let mut bob = connect(node, "bob");
@@ -149,14 +149,14 @@ fn a_deleted_directory_is_reported_and_rewritten_once_recreated() {
     let node = &mut cluster.nodes[0];
     let mut alice = connect(node, "alice");
     alice.store_accepted("bob", "before", "1");
-    ringpost_testkit::node::remove_in_use(&directory);
+    ringpost_testkit::node::remove_live_data_dir(&directory);
     alice.send_stored("bob", "during", "2");
-    wait_until(PATIENCE, "the node reports the error", || {
+    wait_until(TIMEOUT, "the node reports the error", || {
         node.get_admin("/readyz").status == 503 && node.metric("ringpost_disk_errors_total") > 0
     });
-    node.log_with("its file was deleted");
+    node.wait_for_log("its file was deleted");
     fs::create_dir(&directory).expect("a new directory");
-    let receipt = alice.find(2 * PATIENCE, |reply| reply["id"] == "during");
+    let receipt = alice.find(2 * TIMEOUT, |reply| reply["id"] == "during");
     let receipt = receipt.expect("a receipt arrives");
     assert_eq!(receipt["status"], "accepted", "{receipt}");
     assert_survives_crash(node, &["before", "during"]);
@@ -178,7 +178,7 @@ fn with_immediate_sync_a_full_disk_makes_the_node_unready() {
     let mut alice = connect(node, "alice");
     let body = format!("\"{}\"", "x".repeat(50_000));
     let mut accepted = 0;
-    wait_until(PATIENCE, "the disk is full", || {
+    wait_until(TIMEOUT, "the disk is full", || {
         if node.metric("ringpost_disk_errors_total") > 0 {
             return true;
         }
@@ -187,7 +187,7 @@ fn with_immediate_sync_a_full_disk_makes_the_node_unready() {
         accepted += 1;
         false
     });
-    wait_until(PATIENCE, "the node reports the error", || {
+    wait_until(TIMEOUT, "the node reports the error", || {
         let ready = node.get_admin("/readyz");
         let text = String::from_utf8_lossy(&ready.body).into_owned();
         ready.status == 503 && text.contains("the data directory cannot be written")
@@ -202,7 +202,7 @@ fn with_delayed_sync_a_full_disk_does_not_block_sends() {
     let mut alice = connect(node, "alice");
     let body = format!("\"{}\"", "x".repeat(50_000));
     let mut count = 0;
-    wait_until(PATIENCE, "the disk is full", || {
+    wait_until(TIMEOUT, "the disk is full", || {
         count += 1;
         alice.store_accepted(&format!("user{count}"), &count.to_string(), &body);
         node.metric("ringpost_disk_errors_total") > 0
@@ -314,7 +314,7 @@ fn contains_text(directory: &Path, text: &str) -> bool {
 #[test]
 fn compacting_via_one_node_erases_removed_text_from_all_disks() {
     let cluster = Cluster::reserve(3).with_disks("always").started();
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     let node = &cluster.nodes[0];
     let (mut alice, _) = Client::welcomed(&node.url(&cluster.user_of(0, "alice")));
     let bob = cluster.user_of(1, "bob");
@@ -381,7 +381,7 @@ fn a_single_node_with_an_unwritable_raft_log_starts_and_serves_once_it_recovers(
     stop(node);
     limit_files(node, "-S -f 0");
     node.start();
-    wait_until(2 * PATIENCE, "the node reports the disk failure", || {
+    wait_until(2 * TIMEOUT, "the node reports the disk failure", || {
         node.get_admin("/readyz")
             .text()
             .contains("the data directory cannot be written")
@@ -391,7 +391,7 @@ fn a_single_node_with_an_unwritable_raft_log_starts_and_serves_once_it_recovers(
     let mut prlimit = std::process::Command::new("prlimit");
     prlimit.args(["--fsize=unlimited:", "--pid", &node.pid().to_string()]);
     assert!(prlimit.status().expect("prlimit is installed").success());
-    node.log_with("the data directory has recovered");
+    node.wait_for_log("the data directory has recovered");
     node.wait_ready();
     connect(node, "alice").store_accepted("bob", "after", "2");
     stop(node);

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use ringpost_testkit::node::{run, runner_with_late_clock};
-use ringpost_testkit::{Cluster, Node, PATIENCE, wait_until};
+use ringpost_testkit::{Cluster, Node, TIMEOUT, wait_until};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -45,7 +45,7 @@ impl Recording {
     /// list is rebuilt shortly after the rooms are restored.
     fn wait_for_responses(&self, node: &Node, ignored: &[&str]) {
         for (path, recorded) in &self.answers {
-            wait_until(PATIENCE, &format!("{path} returns {recorded}"), || {
+            wait_until(TIMEOUT, &format!("{path} returns {recorded}"), || {
                 let found = node.get_admin(&format!("/v1/{path}")).json();
                 includes(&found, recorded, ignored)
             });

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ringpost_testkit::client::outcome;
 use ringpost_testkit::{
-    Client, Cluster, Node, PATIENCE, Position, Signal, http, promised, wait_until,
+    Client, Cluster, Node, Position, Signal, TIMEOUT, http, scaled, wait_until,
 };
 use serde_json::{Value, json};
 
@@ -17,7 +17,7 @@ const LONG_TIMEOUT: [&str; 2] = ["--request-timeout", "9s"];
 /// Deadline for a cluster to settle. It covers the 15 s that unclean recovery waits for old leases
 /// to expire.
 fn settle_timeout() -> Duration {
-    promised(3 * PATIENCE)
+    scaled(3 * TIMEOUT)
 }
 
 fn with_disks(count: usize, sync: &str) -> Cluster {
@@ -107,7 +107,7 @@ fn an_isolated_node_is_unready_and_accepts_nothing_until_the_others_return() {
     }
     cluster.nodes[0].wait_cut_off();
     assert_eq!(cluster.nodes[0].metric("ringpost_members_absent"), 2);
-    assert_eq!(bob.read_to_close(2 * PATIENCE).1, Some(1013));
+    assert_eq!(bob.read_to_close(2 * TIMEOUT).1, Some(1013));
     let (mut bob, welcome) = Client::welcomed(&url);
     assert!(welcome["recovered"].is_null(), "{welcome}");
     assert_eq!(outcome(&bob.store(&user, "alone", "2")), "unreachable");
@@ -142,7 +142,7 @@ fn drained_nodes_do_not_count_until_they_return() {
     let mut cluster = Cluster::of(3, &LONG_TIMEOUT);
     let min_copies = |cluster: &Cluster| cluster.nodes[0].metric("ringpost_min_copies");
     drain(&mut cluster, 2);
-    wait_until(PATIENCE, "only two nodes are counted", || {
+    wait_until(TIMEOUT, "only two nodes are counted", || {
         min_copies(&cluster) == 1
     });
     restart(&mut cluster, &[2]);
@@ -250,7 +250,7 @@ fn a_corrupt_map_is_reported_and_fetched_from_peers() {
     std::fs::write(cluster.directory.join("n1/map"), "damaged").expect("the file is writable");
     restart(&mut cluster, &[0]);
     let node = &cluster.nodes[0];
-    node.log_with("the partition map in the data directory is damaged");
+    node.wait_for_log("the partition map in the data directory is damaged");
     assert_eq!(node.metric("ringpost_disk_errors_total"), 1);
     assert_eq!(resume_all(node, &positions, &[]), USERS);
 }
@@ -295,7 +295,7 @@ fn a_node_with_a_failed_disk_hands_off_and_keeps_serving_sessions_until_it_recov
     kill(&mut cluster, &[0, 1, 2]);
     cluster.nodes[0].start();
     wait_until(
-        PATIENCE,
+        TIMEOUT,
         "the node has loaded its replicas from disk",
         || cluster.nodes[0].metric("ringpost_streams_held") > 0,
     );

@@ -1,23 +1,23 @@
-//! The HTTP responses of the dashboard. `tests/pages` tests the dashboard in a browser.
+//! The dashboard's HTTP responses. `tests/pages` covers its behavior in a browser.
 
 use std::io::{ErrorKind, Write as _};
 use std::net::TcpStream;
 
-use ringpost_testkit::{Cluster, PATIENCE, http, wait_until};
+use ringpost_testkit::{Cluster, TIMEOUT, http, wait_until};
 
-/// The number of admin connections is limited, and health probes need them too.
+/// Admin connections are limited, so a stalled client could otherwise lock out health probes.
 #[test]
-fn a_client_that_does_not_read_its_responses_is_disconnected() {
+fn client_that_never_reads_responses_is_disconnected() {
     let cluster = Cluster::of(1, &[]);
     let mut stream = TcpStream::connect(cluster.nodes[0].admin).expect("a connection");
     stream.set_nonblocking(true).expect("a non-blocking socket");
-    let ask = b"GET /dashboard/style.css HTTP/1.1\r\nHost: localhost\r\n\r\n";
-    let asks = ask.repeat(1024);
+    let request = b"GET /dashboard/style.css HTTP/1.1\r\nHost: localhost\r\n\r\n";
+    let requests = request.repeat(1024);
     let (mut at, mut is_full) = (0, false);
-    wait_until(3 * PATIENCE, "the connection is closed", || {
-        match stream.write(&asks[at..]) {
+    wait_until(3 * TIMEOUT, "the connection is closed", || {
+        match stream.write(&requests[at..]) {
             Ok(written) => {
-                at = (at + written) % ask.len();
+                at = (at + written) % request.len();
                 false
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
@@ -31,7 +31,7 @@ fn a_client_that_does_not_read_its_responses_is_disconnected() {
 }
 
 #[test]
-fn the_page_needs_no_key_but_its_data_does() {
+fn dashboard_needs_no_key_but_its_data_does() {
     let keys = std::env::temp_dir().join(format!("ringpost-dashboard-{}", std::process::id()));
     std::fs::write(&keys, "0123456789abcdef0123456789abcdef\n").expect("a file");
     let flags = ["--api-keys-file", keys.to_str().expect("UTF-8")];
@@ -57,11 +57,11 @@ fn the_page_needs_no_key_but_its_data_does() {
 }
 
 #[test]
-fn a_node_on_loopback_rejects_the_host_name_of_a_web_site() {
+fn loopback_admin_port_rejects_foreign_host_headers() {
     let cluster = Cluster::of(1, &[]);
     for (host, status) in [("evil.example", 403), ("localhost:80", 200)] {
         let head = format!("GET /v1/cluster HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-        let answer = http::exchange(cluster.nodes[0].admin, head.as_bytes()).expect("an answer");
-        assert_eq!(answer.status, status, "{host}");
+        let response = http::exchange(cluster.nodes[0].admin, head.as_bytes()).expect("a response");
+        assert_eq!(response.status, status, "{host}");
     }
 }

@@ -1,17 +1,17 @@
-//! An operator finds out what has happened, through a node that had no part in it.
+//! The inspection commands, run against a node that was not involved in the activity they report.
 
 use std::process::{Command, Stdio};
 
 use ringpost_testkit::node::{self, built_binary};
 use ringpost_testkit::process::{first_line, lines};
 use ringpost_testkit::{
-    Client, Cluster, Handshake, Killed, Node, PATIENCE, Signal, http, wait_until,
+    Client, Cluster, Handshake, KillOnDrop, Node, Signal, TIMEOUT, http, wait_until,
 };
 use serde_json::{Value, json};
 
-/// A running `ringpost tail --json`.
+/// A running `ringpost tail --json` process.
 struct Tail {
-    _process: Killed,
+    _process: KillOnDrop,
     lines: Box<dyn Iterator<Item = String>>,
     seen: Vec<Value>,
 }
@@ -26,9 +26,9 @@ impl Tail {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn();
-        let mut process = Killed(started.expect("the program starts"));
-        let said = first_line(process.0.stderr.take().expect("a pipe"));
-        assert!(said.contains("following"), "{said}");
+        let mut process = KillOnDrop(started.expect("the binary starts"));
+        let banner = first_line(process.0.stderr.take().expect("a pipe"));
+        assert!(banner.contains("following"), "{banner}");
         Self {
             lines: Box::new(lines(process.0.stdout.take().expect("a pipe"))),
             _process: process,
@@ -36,10 +36,15 @@ impl Tail {
         }
     }
 
-    /// Waits for an event with these fields. Those of different nodes come in any order.
+    /// Waits for an event that contains `fields`. Events from different nodes can arrive in any
+    /// order.
     #[track_caller]
     fn expect(&mut self, fields: &Value) {
-        while !self.seen.iter().any(|activity| has(activity, fields)) {
+        while !self
+            .seen
+            .iter()
+            .any(|activity| has_fields(activity, fields))
+        {
             let line = self.lines.next();
             let line = line.unwrap_or_else(|| panic!("no {fields} in {:#?}", self.seen));
             self.seen.push(serde_json::from_str(&line).expect("JSON"));
@@ -47,7 +52,7 @@ impl Tail {
     }
 }
 
-fn has(object: &Value, fields: &Value) -> bool {
+fn has_fields(object: &Value, fields: &Value) -> bool {
     let mut fields = fields.as_object().expect("fields").iter();
     fields.all(|(name, value)| object[name] == *value)
 }
@@ -60,7 +65,7 @@ fn ringpost(node: &Node, args: &[&str]) -> String {
 }
 
 #[track_caller]
-fn assert_words(text: &str, words: &[&str]) {
+fn assert_contains_all(text: &str, words: &[&str]) {
     for word in words {
         assert!(text.contains(word), "no {word:?} in\n{text}");
     }
@@ -71,23 +76,24 @@ fn send(client: &mut Client, to: &Value, id: &str) -> Value {
 }
 
 #[test]
-fn a_tail_shows_the_whole_way_of_a_users_messages_and_what_it_may_have_missed() {
+fn tail_traces_a_users_messages_end_to_end_and_reports_gaps() {
     let mut cluster = Cluster::of(3, &["--max-inbox-messages", "1"]);
     let (alice, bob) = (cluster.user_of(0, "alice"), cluster.user_of(1, "bob"));
     let mut tail = Tail::open(&cluster.nodes[2], &["--user", &bob]);
     let mut with_bodies = Tail::open(&cluster.nodes[2], &["--user", &alice, "--bodies"]);
-    let (mut alices, _) = Client::welcomed(&cluster.nodes[0].url(&alice));
+    let (mut alice_client, _) = Client::welcomed(&cluster.nodes[0].url(&alice));
     let to = json!({"user": bob});
-    send(&mut alices, &json!({"user": "carol"}), "other");
+    send(&mut alice_client, &json!({"user": "carol"}), "other");
     for id in ["m1", "m2", "other"] {
-        send(&mut alices, &to, id);
+        send(&mut alice_client, &to, id);
     }
-    alices.deliver(&bob, "typing", "1");
-    let (mut bobs, welcome) = Client::welcomed(&cluster.nodes[1].url(&bob));
-    let message = bobs.expect("message");
+    alice_client.deliver(&bob, "typing", "1");
+    let (mut bob_client, welcome) = Client::welcomed(&cluster.nodes[1].url(&bob));
+    let message = bob_client.expect("message");
     let (epoch, offset) = (message["epoch"].as_str().unwrap(), &message["offset"]);
-    bobs.send_json(&json!({"type": "ack", "stream": "inbox", "epoch": epoch, "offset": offset}));
-    bobs.close();
+    bob_client
+        .send_json(&json!({"type": "ack", "stream": "inbox", "epoch": epoch, "offset": offset}));
+    bob_client.close();
     let position = format!("{epoch}:{offset}");
     for fields in [
         json!({"event": "accepted", "node": "n1", "id": "m1", "from": alice, "to": to}),
@@ -112,48 +118,48 @@ fn a_tail_shows_the_whole_way_of_a_users_messages_and_what_it_may_have_missed() 
 
     cluster.nodes[0].signal(Signal::Kill);
     tail.expect(&json!({"event": "gap", "node": "n1"}));
-    cluster.wait_down("n1", PATIENCE);
-    assert_words(
+    cluster.wait_down("n1", TIMEOUT);
+    assert_contains_all(
         &ringpost(&cluster.nodes[2], &["user", &bob]),
-        &["no answer of n1"],
+        &["no response from n1"],
     );
 }
 
 #[test]
-fn one_command_says_afterwards_why_a_user_has_not_got_a_message() {
+fn user_command_explains_why_a_message_was_not_delivered() {
     let cluster = Cluster::of(3, &["--max-inbox-messages", "1"]);
     let (alice, bob) = (cluster.user_of(0, "alice"), cluster.user_of(1, "bob"));
     let node = &cluster.nodes[2];
     node.call_admin("PUT", &format!("/v1/rooms/ticket/members/{bob}"), "{}");
     let handshake = Handshake::to(&cluster.nodes[1].url(&bob)).header("User-Agent", "Phone/7");
-    let mut bobs = handshake.connect_following();
-    bobs.request(&json!({"type": "join", "id": "j", "room": "lobby"}));
-    assert_words(
+    let mut bob_client = handshake.connect_following();
+    bob_client.request(&json!({"type": "join", "id": "j", "room": "lobby"}));
+    assert_contains_all(
         &ringpost(node, &["user", &bob]),
         &["online", "127.", "Phone/7", "ringpost", "lobby", "ticket"],
     );
 
     node.call_admin("DELETE", &format!("/v1/users/{bob}/sessions"), "");
-    bobs.read_to_close(PATIENCE);
-    drop(bobs);
-    let (mut alices, _) = Client::welcomed(&cluster.nodes[0].url(&alice));
+    bob_client.read_to_close(TIMEOUT);
+    drop(bob_client);
+    let (mut alice_client, _) = Client::welcomed(&cluster.nodes[0].url(&alice));
     for id in ["m1", "m2", "m3"] {
-        send(&mut alices, &json!({"user": bob}), id);
+        send(&mut alice_client, &json!({"user": bob}), id);
     }
-    let mut shown = String::new();
-    wait_until(PATIENCE, "the close is shown", || {
-        shown = ringpost(node, &["user", &bob]);
-        shown.contains("offline") && shown.contains("code=4510 - disconnected by a backend")
+    let mut output = String::new();
+    wait_until(TIMEOUT, "the close is shown", || {
+        output = ringpost(node, &["user", &bob]);
+        output.contains("offline") && output.contains("code=4510 - disconnected by a backend")
     });
-    assert_words(&shown, &["1 waiting", "id=m3", "count=2 code=inbox_full"]);
+    assert_contains_all(&output, &["1 waiting", "id=m3", "count=2 code=inbox_full"]);
     assert!(!ringpost(node, &["user", &bob, "--json"]).contains("private"));
 
     node.call_admin("DELETE", &format!("/v1/users/{bob}"), "");
-    assert_words(&ringpost(node, &["user", &bob]), &["closes: none"]);
+    assert_contains_all(&ringpost(node, &["user", &bob]), &["disconnects: none"]);
 }
 
 #[test]
-fn the_rooms_of_all_nodes_are_listed_once_with_the_busiest_first() {
+fn rooms_from_all_nodes_are_listed_once_busiest_first() {
     let mut cluster = Cluster::of(3, &[]);
     let (rooms, node) = (
         [0, 1, 2].map(|index| cluster.user_of(index, "chat")),
@@ -173,17 +179,17 @@ fn the_rooms_of_all_nodes_are_listed_once_with_the_busiest_first() {
         let rooms = list["rooms"].as_array().unwrap().iter();
         rooms.map(|room| room["room"].clone()).collect()
     };
-    wait_until(PATIENCE, "all rooms are listed", || {
+    wait_until(TIMEOUT, "all rooms are listed", || {
         names(&node.get_admin("/v1/rooms").json())
             == json!([rooms[1], rooms[2], rooms[0], "empty", "ticket"])
     });
-    let shown = ringpost(node, &["rooms", "--prefix", "chat", "--limit", "2"]);
-    assert_words(&shown, &[&rooms[1], "2 of 3 rooms"]);
-    assert_words(
+    let output = ringpost(node, &["rooms", "--prefix", "chat", "--limit", "2"]);
+    assert_contains_all(&output, &[&rooms[1], "2 of 3 rooms"]);
+    assert_contains_all(
         &ringpost(node, &["room", &rooms[1]]),
         &["n2", "3 stored, 3 in the last minute", "bob"],
     );
-    assert_words(&ringpost(node, &["room", "ticket"]), &["carol"]);
+    assert_contains_all(&ringpost(node, &["room", "ticket"]), &["carol"]);
 
     cluster.nodes[1].signal(Signal::Kill);
     let list = cluster.nodes[0].get_admin("/v1/rooms").json();
@@ -191,7 +197,7 @@ fn the_rooms_of_all_nodes_are_listed_once_with_the_busiest_first() {
 }
 
 #[test]
-fn the_settings_have_no_secrets_and_the_log_of_all_nodes_changes_at_run_time() {
+fn config_hides_secrets_and_the_log_filter_changes_on_all_nodes_at_runtime() {
     let cluster = Cluster::reserve(2);
     let file = cluster.directory.join("signing");
     std::fs::write(&file, "hunter2+0123456789abcdef").unwrap();
@@ -206,17 +212,17 @@ fn the_settings_have_no_secrets_and_the_log_of_all_nodes_changes_at_run_time() {
     let config = node.get_admin("/v1/config").json();
     assert!(!config.to_string().contains("hunter2"), "{config}");
     assert!(
-        has(&config["settings"], &json!({"id": "n1", "weight": 1})),
+        has_fields(&config["settings"], &json!({"id": "n1", "weight": 1})),
         "{config}"
     );
     assert!(
-        has(
+        has_fields(
             &config["others"]["n2"],
             &json!({"id": "n2", "weight": null})
         ),
         "{config}"
     );
-    assert_words(
+    assert_contains_all(
         &ringpost(node, &["config"]),
         &["webhook_url", "http://127.0.0.1:1/…"],
     );
@@ -235,7 +241,7 @@ fn the_settings_have_no_secrets_and_the_log_of_all_nodes_changes_at_run_time() {
     alice.deliver("nobody", "unlogged", "1");
     assert_eq!(set("ringpost::refusals=debug"), 200);
     alice.deliver("nobody", "named-in-the-log", "1");
-    assert!(!other.log_with("named-in-the-log").contains("unlogged"));
+    assert!(!other.wait_for_log("named-in-the-log").contains("unlogged"));
     assert_eq!(set(""), 200);
     assert_eq!(node.get_admin("/v1/config").json(), config);
 }

@@ -1,10 +1,11 @@
-//! Lines of the log name the peer, the partition or the user that they are about, once.
+//! Log lines identify the peer, partition or user that they concern, exactly once.
 
 use ringpost_testkit::client::Client;
 use ringpost_testkit::{Cluster, Node, http};
 use serde_json::{Value, json};
 
-/// Starts two nodes: n1 logs text, and n2 JSON. `filter` is their `RUST_LOG`; empty for the default.
+/// Starts two nodes, of which n1 logs text and n2 logs JSON. `filter` sets `RUST_LOG`, or is empty
+/// for the default.
 fn text_and_json(filter: &str) -> Cluster {
     let mut cluster = Cluster::reserve(2);
     for (node, format) in cluster.nodes.iter_mut().zip(["text", "json"]) {
@@ -17,11 +18,11 @@ fn text_and_json(filter: &str) -> Cluster {
     cluster.started()
 }
 
-/// Waits for a line with these words, and returns it.
+/// Waits for a log line that contains `words`, and returns it.
 fn line_with(node: &Node, words: &str) -> String {
-    let log = node.log_with(words);
+    let log = node.wait_for_log(words);
     let line = log.lines().find(|line| line.contains(words));
-    line.expect("the log has the words").to_owned()
+    line.expect("a matching line").to_owned()
 }
 
 fn json_with(node: &Node, words: &str) -> Value {
@@ -29,7 +30,7 @@ fn json_with(node: &Node, words: &str) -> Value {
 }
 
 #[test]
-fn the_lines_of_a_link_name_the_peer() {
+fn link_logs_identify_the_peer() {
     for filter in ["", "ringpost_server::peer=info"] {
         let cluster = text_and_json(filter);
         let text = line_with(&cluster.nodes[0], "link is up");
@@ -45,7 +46,7 @@ fn the_lines_of_a_link_name_the_peer() {
 }
 
 #[test]
-fn the_lines_of_a_partition_name_it() {
+fn partition_logs_identify_the_partition() {
     let cluster = text_and_json("ringpost_messaging::subsystem=debug");
     let headers = [(
         "traceparent",
@@ -60,7 +61,7 @@ fn the_lines_of_a_partition_name_it() {
             &headers,
             message.as_bytes(),
         );
-        assert_eq!(sent.expect("an answer").status, 200);
+        assert_eq!(sent.expect("a response").status, 200);
     }
     let text = line_with(&cluster.nodes[0], "traced message");
     assert!(text.contains("partition{node=n1 partition="), "{text}");
@@ -71,7 +72,7 @@ fn the_lines_of_a_partition_name_it() {
 }
 
 #[test]
-fn the_lines_of_a_session_name_the_user() {
+fn session_logs_identify_the_user() {
     let cluster = text_and_json("ringpost_server::frontend=debug");
     for node in &cluster.nodes {
         let url = format!("{}&redirect=never", node.url("alice"));

@@ -259,7 +259,7 @@ impl Run {
             let view = &process.view;
             for member in &view.members {
                 let is_expected = nodes.iter().any(|node| id_of(*node) == member.id);
-                if [member.unstable.is_some(), view.stands_aside(member)] != [is_expected; 2] {
+                if [member.unstable.is_some(), view.is_excluded(member)] != [is_expected; 2] {
                     return Err(format!("{} sees {member:?}", view.me));
                 }
             }

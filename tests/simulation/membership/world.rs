@@ -379,7 +379,7 @@ impl World {
                 exchange,
                 sent,
             } => {
-                let response = process.membership.exchange_asked(local_now, exchange);
+                let response = process.membership.handle_exchange(local_now, exchange);
                 if process.has_exited {
                     // Its server has shut down, so no response is sent.
                     return;
@@ -392,7 +392,7 @@ impl World {
             }
             Event::Response { response, sent } => {
                 if now.abs_diff(sent) <= RESPONSE_TIMEOUT {
-                    let input = Input::ExchangeAnswered(response);
+                    let input = Input::ExchangeResponse(response);
                     process.membership.handle(local_now, input);
                 }
             }

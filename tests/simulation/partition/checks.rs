@@ -26,11 +26,11 @@ impl World {
         let (end, empty) = (ledger.history.end(), History::default());
         let mut histories: Vec<&History> = Vec::new();
         let mut compared = Vec::new();
-        for named in &map.entries.of(partition).named {
-            let machine = machine_of(&named.node);
-            let is_current = map.members.get(&named.node).is_some_and(|member| {
+        for listed in &map.entries.of(partition).listed {
+            let machine = machine_of(&listed.node);
+            let is_current = map.members.get(&listed.node).is_some_and(|member| {
                 let mut tokens = self.disks[machine].tokens.iter();
-                member.incarnation == named.incarnation
+                member.incarnation == listed.incarnation
                     && tokens.any(|own| own.token == member.token)
             });
             let Some(node) = self.cluster.nodes[machine].as_ref().filter(|_| is_current) else {
@@ -43,12 +43,12 @@ impl World {
             );
             assert!(
                 ledger.history.is_prefix_of(history),
-                "a listed replica is missing committed operations: {partition:?} {named:?} {extent:?} of {:?}",
+                "a listed replica is missing committed operations: {partition:?} {listed:?} {extent:?} of {:?}",
                 ledger.history
             );
             assert!(
-                extent.is_none_or(|extent| extent.tail <= named.first),
-                "a listed replica has a gap: {partition:?} {named:?} {extent:?}"
+                extent.is_none_or(|extent| extent.tail <= listed.first),
+                "a listed replica has a gap: {partition:?} {listed:?} {extent:?}"
             );
             for other in &histories {
                 assert!(
@@ -64,7 +64,7 @@ impl World {
                 assert_eq!(
                     Data::of(replica),
                     ledger.data,
-                    "replica differs from the ledger: {partition:?} {named:?}"
+                    "replica differs from the ledger: {partition:?} {listed:?}"
                 );
                 compared.push(machine);
             }
@@ -97,13 +97,13 @@ impl World {
             self.count("losses");
         } else if new.epoch != old.epoch {
             assert_eq!(
-                new.named, old.named,
+                new.listed, old.listed,
                 "an election changed the listed replicas"
             );
             self.count("elections");
-        } else if new.named == old.named {
+        } else if new.listed == old.listed {
             self.count("rejected proposals");
-        } else if was_rebuilding && old.has_past {
+        } else if was_rebuilding && old.has_history {
             self.count("rebuilt without a loss");
         } else if new.temp_replicas().next().is_some() {
             self.count("entries with a temporary replica");
@@ -117,7 +117,7 @@ impl World {
         for node in nodes() {
             let sees_all = nodes().all(|other| node.sees(other.process))
                 && node.rumors.iter().filter(|rumor| !rumor.is_down).count() == nodes().count();
-            let is_up_to_date = sees_all && node.standing.map.stamp == map.stamp;
+            let is_up_to_date = sees_all && node.map_state.map.stamp == map.stamp;
             if !is_up_to_date || !node.has_majority(now) || node.phase != Phase::Running {
                 return Some(format!("{} is not an up-to-date member", node.id));
             }
@@ -157,7 +157,7 @@ impl World {
             }
             let end = self.ledgers[partition.get()].history.end();
             let is_busy = |replica: &PartitionLog| {
-                replica.end() != end || replica.kept_after(0).count() > KEPT_MAX
+                replica.end() != end || replica.retained_after(0).count() > KEPT_MAX
             };
             if slot.is_active || slot.state.replica().is_some_and(is_busy) {
                 return Some(format!("is still busy on {id}"));
@@ -199,13 +199,13 @@ impl World {
                 );
             }
             let entry = self.agreed.map().entries.of(partition);
-            let named: BTreeSet<_> = entry
-                .named
+            let listed: BTreeSet<_> = entry
+                .listed
                 .iter()
                 .map(|replica| replica.incarnation)
                 .collect();
             assert!(
-                named.len() == replicas.len() && entry.former.is_empty(),
+                listed.len() == replicas.len() && entry.former.is_empty(),
                 "leftovers in {entry:?}"
             );
         }

@@ -191,7 +191,7 @@ impl World {
     pub fn read(&mut self, machine: usize, partition: PartitionId, number: usize) -> Option<bool> {
         let (now, node, key) = (self.cluster.now, self.cluster.node(machine), stream(number));
         let (ledger, state) = (&self.ledgers[partition.get()], node.of(partition));
-        let is_up_to_date = node.standing.map.stamp >= ledger.loss_stamp;
+        let is_up_to_date = node.map_state.map.stamp >= ledger.loss_stamp;
         if !self.cluster.is_responsive(machine) || !node.has_majority(now) || !is_up_to_date {
             return None;
         }
@@ -232,7 +232,7 @@ impl World {
             );
         }
         (reader.position, reader.era) = (replica.history().position(committed), ledger.era);
-        let is_known = replica.history().knows(position);
+        let is_known = replica.history().contains(position);
         self.count(match is_recovered {
             true => "reads: recovered",
             false if era != ledger.era => "reads: not recovered, after a loss",
@@ -263,7 +263,7 @@ impl World {
         let Some((replica, committed)) = state.served().filter(|_| can_accept) else {
             return self.wait(machine, partition, waiter(Claim::Nothing), 0, Outcome::Busy);
         };
-        let was_stale = node.standing.map.stamp < ledger.loss_stamp
+        let was_stale = node.map_state.map.stamp < ledger.loss_stamp
             || state.entry().epoch < ledger.epoch
             || committed < ledger.history.end();
         let current = |through| waiter(Claim::Current { was_stale, through });
@@ -373,15 +373,15 @@ impl World {
         let policy = RetentionPolicy {
             ids_ms: if is_quiet { 5000 } else { 1 << 40 },
             low_watermarks_ms: MESSAGE_TTL_MS,
-            marks_ms: TOMBSTONE_TTL_MS,
+            tombstones_ms: TOMBSTONE_TTL_MS,
             longest_ms: MESSAGE_TTL_MS,
             shortest_ms: TOMBSTONE_TTL_MS,
             node_bytes_max: usize::MAX,
             partitions: PARTITIONS.count().into(),
         };
         let limits = StreamLimits {
-            waiting_max: usize::MAX,
-            waiting_bytes_max: usize::MAX,
+            unread_max: usize::MAX,
+            unread_bytes_max: usize::MAX,
             read_max: usize::MAX,
             read_bytes_max: usize::MAX,
             age_max_ms: MESSAGE_TTL_MS,
@@ -422,7 +422,7 @@ impl World {
         let (node, ledger) = (self.cluster.node(machine), &self.ledgers[partition.get()]);
         // The ledger discards its history at a loss, so it cannot vouch for an owner whose map
         // predates the loss. `Ledger::commit` checks that such an owner commits nothing new.
-        let is_before_loss = node.standing.map.stamp < ledger.loss_stamp;
+        let is_before_loss = node.map_state.map.stamp < ledger.loss_stamp;
         let is_committed = |offset| is_before_loss || offset <= ledger.history.end();
         let name = match waiter.claim {
             Claim::Nothing => return,
@@ -472,18 +472,18 @@ impl World {
     fn max_replica_count(&self, owner: usize, partition: PartitionId, key: MessageKey) -> usize {
         let node = self.cluster.node(owner);
         let entry = node.of(partition).entry();
-        let named = node
+        let listed = node
             .placement
             .incarnations
             .iter()
-            .filter(|member| entry.names(member.incarnation));
-        let running = named.filter_map(|member| self.cluster.find(member.process));
+            .filter(|member| entry.lists(member.incarnation));
+        let running = listed.filter_map(|member| self.cluster.find(member.process));
         let copies =
             running.filter_map(|machine| self.cluster.node(machine).of(partition).replica());
         // Only count replicas in this epoch, because a later owner may have reset the others.
         let without_message = copies.filter(|replica| {
             replica.history().position(0).epoch == entry.epoch && replica.accepted(&key).is_none()
         });
-        entry.named.len() - without_message.count()
+        entry.listed.len() - without_message.count()
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use ringpost::id::NodeId;
 use ringpost_chat::{Millis, Process};
 use ringpost_cluster::ring::view::View;
-use ringpost_testkit::agreed::Surroundings;
+use ringpost_testkit::agreed::Environment;
 
 use super::node::{Node, Rumor, machine_of, view_of};
 
@@ -120,7 +120,7 @@ impl Cluster {
     }
 }
 
-impl Surroundings for Cluster {
+impl Environment for Cluster {
     fn is_awake(&self, node: &NodeId) -> bool {
         self.is_responsive(machine_of(node))
     }

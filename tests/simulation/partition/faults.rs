@@ -7,7 +7,7 @@ use ringpost::config::MinCopies;
 use ringpost_chat::Millis;
 use ringpost_cluster::map::Removal;
 use ringpost_cluster::ring::PartitionId;
-use ringpost_testkit::agreed::News;
+use ringpost_testkit::agreed::ConsensusEvent;
 
 use super::disks::{StopMode, Storage};
 use super::node::{Phase, machine_of, node_id};
@@ -119,10 +119,10 @@ impl World {
     /// Picks a machine, preferring those that hold a listed replica.
     fn victim(&mut self) -> usize {
         let partition = PartitionId(u16::from(self.rng.one_in(3)));
-        let named = self.agreed.map().entries.of(partition).named.iter();
-        let named: Vec<usize> = named.map(|replica| machine_of(&replica.node)).collect();
-        let named = self.rng.pick(&named).filter(|_| !self.rng.one_in(4));
-        named.unwrap_or_else(|| self.rng.index(self.setup.machines))
+        let listed = self.agreed.map().entries.of(partition).listed.iter();
+        let listed: Vec<usize> = listed.map(|replica| machine_of(&replica.node)).collect();
+        let listed = self.rng.pick(&listed).filter(|_| !self.rng.one_in(4));
+        listed.unwrap_or_else(|| self.rng.index(self.setup.machines))
     }
 
     /// Picks a fault duration. The longest outlast both a lease and the wait for leases to expire.
@@ -164,11 +164,11 @@ impl World {
     }
 
     /// Occasionally follows a Raft event with a fault on the coordinator or on a likely replica.
-    pub fn maybe_fail_after(&mut self, news: &News) {
+    pub fn maybe_fail_after(&mut self, news: &ConsensusEvent) {
         let machine = match news {
-            News::Elected(node) | News::Decided(node) => machine_of(node),
-            News::Applied { change: None, .. } => return,
-            News::Applied { .. } | News::Founded { .. } => self.victim(),
+            ConsensusEvent::Elected(node) | ConsensusEvent::Decided(node) => machine_of(node),
+            ConsensusEvent::Applied { change: None, .. } => return,
+            ConsensusEvent::Applied { .. } | ConsensusEvent::Bootstrapped { .. } => self.victim(),
         };
         self.maybe_fail_node(machine);
     }
@@ -214,7 +214,7 @@ impl World {
         let record = self
             .agreed
             .map()
-            .removal(&node_id(machine), Removal::Ordered);
+            .removal(&node_id(machine), Removal::Operator);
         if let (Some(record), Some(coordinator)) = (record, self.agreed.coordinator()) {
             self.submit(machine_of(coordinator), record);
         }

@@ -88,7 +88,7 @@ impl Data {
         }
         let value = replica.keyed(&stream(0), &register());
         let value = value.map(|Versioned { value, .. }| value.clone());
-        data.register = value.filter(|value| !value.is_mark());
+        data.register = value.filter(|value| !value.is_tombstone());
         data
     }
 }
@@ -174,7 +174,9 @@ impl Ledger {
             Effect::Drop { stream, through } => {
                 self.data.messages[*stream].retain(|offset, _| offset > through);
             }
-            Effect::Set(value) => self.data.register = (!value.is_mark()).then(|| value.clone()),
+            Effect::Set(value) => {
+                self.data.register = (!value.is_tombstone()).then(|| value.clone())
+            }
             Effect::Nothing => {}
         }
     }

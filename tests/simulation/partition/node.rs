@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use ringpost::id::{Generation, NodeId};
 use ringpost_chat::{Budget, Journal, Millis, Offset, Process, Retention, Version};
-use ringpost_cluster::map::{DirectoryId, Incarnation, Standing};
+use ringpost_cluster::map::{DirectoryId, Incarnation, MapState};
 use ringpost_cluster::ring::view::{Intent, LazyRing, Member, MemberState, View};
 use ringpost_cluster::ring::{PartitionId, Partitions, Seed};
 use ringpost_replication::{
@@ -120,7 +120,7 @@ pub struct Placement {
 impl Placement {
     pub fn new(node: &Node, setup: &Setup) -> Self {
         let (replicas, min_copies) = (setup.replicas, setup.min_copies);
-        let (map, voters) = (&node.standing.map, &node.standing.voters);
+        let (map, voters) = (&node.map_state.map, &node.map_state.voters);
         let live = || node.rumors.iter().filter(|rumor| !rumor.is_down);
         let incarnations = map.members.iter().map(|(id, member)| {
             let process = Process::new(id, member.process);
@@ -133,7 +133,7 @@ impl Placement {
                 is_live,
                 intent: seen.map_or(Intent::Stay, Member::intent),
                 has_disk: member.has_disk,
-                had_copies: member.had_copies,
+                had_replicas: member.had_replicas,
             }
         });
         let incarnations: Vec<IncarnationStatus> = incarnations.collect();
@@ -143,7 +143,7 @@ impl Placement {
                 .any(|member| member.is_live && member.process == *process)
         };
         let preference = |partition| {
-            let on_ring = node.view.home(partition);
+            let on_ring = node.view.preference_indexes(partition);
             let on_ring = on_ring.map(|place| node.rumors[place].process);
             let mut order: Vec<Process> = on_ring.filter(has_joined).collect();
             if !order.is_empty() {
@@ -156,7 +156,7 @@ impl Placement {
         let staying = map.members.values().filter(|member| !member.is_leaving);
         Self {
             map: map.stamp.map.name,
-            me: node.standing.incarnation,
+            me: node.map_state.incarnation,
             missing: map
                 .missing
                 .iter()
@@ -167,7 +167,7 @@ impl Placement {
             sees_majority: 2 * voters.iter().filter(is_live).count() > voters.len(),
             awaits_leases: map.awaits_leases.is_some(),
             replicas,
-            min_copies: min_copies.in_force(staying.count(), replicas),
+            min_copies: min_copies.effective(staying.count(), replicas),
             repair_after_ms: setup.repair_after_ms,
         }
     }
@@ -237,7 +237,7 @@ pub struct Node {
     /// When each machine last responded to a probe.
     pub last_seen: BTreeMap<usize, Millis>,
     pub view: Arc<View>,
-    pub standing: Standing,
+    pub map_state: MapState,
     pub placement: Placement,
     /// The quorum status that was last reported to the partitions.
     pub had_majority: bool,
@@ -280,7 +280,7 @@ impl Node {
             view: Arc::new(view_of(machine, &rumors)),
             rumors,
             last_seen: BTreeMap::new(),
-            standing: Standing::default(),
+            map_state: MapState::default(),
             placement: Placement::default(),
             had_majority: false,
             open_requests: 0,
@@ -293,7 +293,7 @@ impl Node {
     }
 
     pub fn has_majority(&self, now: Millis) -> bool {
-        let has_lease = u128::from(now) < self.standing.lease_until.as_millis();
+        let has_lease = u128::from(now) < self.map_state.lease_until.as_millis();
         self.placement.me.is_some() && self.placement.sees_majority && has_lease
     }
 

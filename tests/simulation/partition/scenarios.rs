@@ -29,7 +29,7 @@ fn ring(machines: impl IntoIterator<Item = usize>) -> Vec<usize> {
     };
     let rumors: Vec<Rumor> = machines.into_iter().map(rumor).collect();
     let view = view_of(0, &rumors);
-    view.home(PARTITION)
+    view.preference_indexes(PARTITION)
         .map(|place| rumors[place].machine)
         .collect()
 }
@@ -497,7 +497,7 @@ fn owner_proposes_again_after_a_rejection() {
     world.expect(|world| incarnation(world) != gone);
     world.held.proposals = None;
     world.expect(|world| world.entry().version > before.version);
-    assert_eq!(world.entry().named, before.named);
+    assert_eq!(world.entry().listed, before.listed);
 
     world.expect(|world| !world.in_sync().contains(&replica) && world.in_sync().len() == 2);
     assert_eq!(world.finish(), (vec![1], false));

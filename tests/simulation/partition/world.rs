@@ -11,7 +11,7 @@ use ringpost_chat::{Millis, Process};
 use ringpost_cluster::map::{EntryChange, EntryChanges, Record};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_replication::{Output, Partition, ReplicaMessage, Step};
-use ringpost_testkit::agreed::{Agreed, News, applicant};
+use ringpost_testkit::agreed::{ConsensusEvent, ConsensusModel, registration};
 
 use super::clients::{Reader, RequestId, Response, Sender, Waiter};
 use super::cluster::Cluster;
@@ -93,7 +93,7 @@ pub struct World {
     queue: BTreeMap<(Millis, u64), Event>,
     events: u64,
     pub cluster: Cluster,
-    pub agreed: Agreed,
+    pub agreed: ConsensusModel,
     pub disks: Vec<Disk>,
     pub ledgers: Vec<Ledger>,
     pub senders: Vec<Sender>,
@@ -112,7 +112,7 @@ impl World {
     pub fn new(setup: Setup, nodes: usize, mut rng: Rng, is_traced: bool) -> Self {
         let mut world = Self {
             setup,
-            agreed: Agreed::new(rng.next()),
+            agreed: ConsensusModel::new(rng.next()),
             rng,
             queue: BTreeMap::new(),
             events: 0,
@@ -246,15 +246,15 @@ impl World {
             disk.load(&mut node, now, self.setup.storage == Storage::Strict);
         }
         let directory = has_disk.then_some(disk.number.wrapping_add(machine as u64));
-        let mut applicant = applicant(&node.id, Generation(now), directory);
-        applicant.inherited = std::mem::take(&mut disk.tokens);
-        applicant.had_copies = node.slots.iter().any(|slot| slot.state.replica().is_some());
+        let mut registration = registration(&node.id, Generation(now), directory);
+        registration.inherited = std::mem::take(&mut disk.tokens);
+        registration.had_replicas = node.slots.iter().any(|slot| slot.state.replica().is_some());
         if self.has_faults && self.rng.one_in(6) {
             // With a new address, the node cannot prove that its previous process has stopped.
-            applicant.resources.peer = now.to_string().into();
+            registration.resources.peer = now.to_string().into();
         }
-        disk.tokens = applicant.tokens();
-        self.agreed.start(applicant, Duration::ZERO);
+        disk.tokens = registration.tokens();
+        self.agreed.start(registration, Duration::ZERO);
         self.log(|| format!("n{machine} STARTS as {:?}", node.process));
         let delay = self.rng.below(TICK_MS);
         self.after(delay, Event::Tick(node.process));
@@ -304,7 +304,7 @@ impl World {
         if phase == Phase::Draining {
             node.phase = Phase::Leaving;
             self.agreed
-                .applicant_mut(&node.id)
+                .registration_mut(&node.id)
                 .expect("the node is running")
                 .is_leaving = !node.restarts;
             return;
@@ -378,9 +378,9 @@ impl World {
         let time = Duration::from_millis(now);
         for news in self.agreed.step(time, unix_us(now), &self.cluster) {
             match &news {
-                News::Elected(node) => self.log(|| format!("{node} is the COORDINATOR")),
-                News::Decided(_) => {}
-                News::Applied {
+                ConsensusEvent::Elected(node) => self.log(|| format!("{node} is the COORDINATOR")),
+                ConsensusEvent::Decided(_) => {}
+                ConsensusEvent::Applied {
                     change,
                     before,
                     after,
@@ -397,7 +397,7 @@ impl World {
                         }
                     }
                 }
-                News::Founded { map, is_exact } => {
+                ConsensusEvent::Bootstrapped { map, is_exact } => {
                     self.log(|| format!("BOOTSTRAPPED {:?}, exact: {is_exact}", map.stamp));
                     if map.stamp.map.generation == 1 {
                         // No node remembers an earlier cluster, so the map cannot declare the loss
@@ -418,12 +418,15 @@ impl World {
         }
         for machine in self.cluster.running() {
             let node = self.cluster.node_mut(machine);
-            let standing = self.agreed.standing(&node.id).expect("the node is running");
-            let is_same = Arc::ptr_eq(&standing.map, &node.standing.map)
-                && standing.voters == node.standing.voters;
-            node.standing.lease_until = standing.lease_until;
+            let map_state = self
+                .agreed
+                .map_state(&node.id)
+                .expect("the node is running");
+            let is_same = Arc::ptr_eq(&map_state.map, &node.map_state.map)
+                && map_state.voters == node.map_state.voters;
+            node.map_state.lease_until = map_state.lease_until;
             if !is_same {
-                node.standing = standing.clone();
+                node.map_state = map_state.clone();
                 self.update(machine, true);
             }
         }
@@ -442,7 +445,7 @@ impl World {
         }
         members_changed |= node.had_majority != node.has_majority(now);
         node.had_majority = node.has_majority(now);
-        let map = Arc::clone(&node.standing.map);
+        let map = Arc::clone(&node.map_state.map);
         for partition in PARTITIONS.all() {
             let (old, entry) = (
                 self.cluster.node(machine).of(partition).entry(),
@@ -497,7 +500,7 @@ impl World {
         let is_needed = |partition| node.of(partition).is_needed(&node.members(now, partition));
         if node.phase == Phase::Leaving && !PARTITIONS.all().any(is_needed) {
             self.agreed
-                .applicant_mut(&node.id)
+                .registration_mut(&node.id)
                 .expect("the node is running")
                 .has_drained = !node.restarts;
             if self.agreed.has_left(&node.id) || node.restarts {
@@ -609,7 +612,7 @@ impl World {
             .served()
             .filter(|_| served(&slot.state) != before)
         {
-            self.ledgers[partition.get()].commit(node.standing.map.stamp, replica, committed);
+            self.ledgers[partition.get()].commit(node.map_state.map.stamp, replica, committed);
         }
         self.check_listed(partition);
         for output in outputs {

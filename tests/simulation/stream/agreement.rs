@@ -8,11 +8,11 @@ use std::time::Duration;
 use rand::RngExt as _;
 use ringpost::id::{NodeId, StreamKey};
 use ringpost_chat::{EpochId, Offset, PartitionLog};
-use ringpost_cluster::map::{EntryChangeKind, Incarnation, PartitionMap, ProposedCopy, Record};
+use ringpost_cluster::map::{EntryChangeKind, Incarnation, PartitionMap, ProposedReplica, Record};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::View;
 use ringpost_server::runtime::clock::Clock as _;
-use ringpost_testkit::agreed::{Agreed, News, Surroundings};
+use ringpost_testkit::agreed::{ConsensusEvent, ConsensusModel, Environment};
 
 use super::gossip::{machine_of, node_id};
 use super::ledger::Target;
@@ -33,13 +33,13 @@ pub struct Loss {
 /// The log runs on wall-clock time, because the zero point of a node's clock precedes the start of
 /// the simulation.
 pub struct Consensus {
-    pub log: Agreed,
+    pub log: ConsensusModel,
     losses: BTreeMap<PartitionId, Vec<Loss>>,
     /// Whether a generation was bootstrapped from an in-doubt map, which marks every partition as
     /// lost.
     was_in_doubt: bool,
     /// The replica sets that owners have proposed, by partition and entry version.
-    proposed: BTreeMap<(PartitionId, u64), Vec<ProposedCopy>>,
+    proposed: BTreeMap<(PartitionId, u64), Vec<ProposedReplica>>,
     /// The last time that any node's map had fewer than three members that were not leaving, or
     /// `u64::MAX` while that is still the case.
     pub small_until: u64,
@@ -49,7 +49,7 @@ pub struct Consensus {
 
 impl Consensus {
     pub fn new(scenario: &Scenario, seed: u64) -> Self {
-        let mut log = Agreed::new(seed);
+        let mut log = ConsensusModel::new(seed);
         log.min_members = scenario.nodes;
         log.max_absence = scenario.max_absence.map(Duration::from_micros);
         log.is_unreliable = scenario.has_unreliable_log;
@@ -77,7 +77,7 @@ impl Cluster<'_> {
     }
 }
 
-impl Surroundings for Cluster<'_> {
+impl Environment for Cluster<'_> {
     fn is_awake(&self, node: &NodeId) -> bool {
         !self.process(node).paused
     }
@@ -103,11 +103,11 @@ impl World {
             self.handle_consensus_event(event);
         }
         for pid in self.pids() {
-            self.apply_standing(pid);
+            self.apply_map_state(pid);
         }
         let is_small = self.processes().any(|process| {
-            let members = process.standing.map.members.values();
-            process.standing.incarnation.is_some()
+            let members = process.map_state.map.members.values();
+            process.map_state.incarnation.is_some()
                 && members.filter(|member| !member.is_leaving).count() < 3
         });
         let small_until = &mut self.consensus.small_until;
@@ -120,40 +120,42 @@ impl World {
         self.after(after, Event::StepConsensus);
     }
 
-    fn apply_standing(&mut self, pid: Pid) {
-        let standing = self.consensus.log.standing(&node_id(pid.machine));
-        let (Some(standing), Some(process)) = (standing, &mut self.machines[pid.machine].process)
+    fn apply_map_state(&mut self, pid: Pid) {
+        let map_state = self.consensus.log.map_state(&node_id(pid.machine));
+        let (Some(map_state), Some(process)) = (map_state, &mut self.machines[pid.machine].process)
         else {
             return;
         };
-        if process.paused || process.standing == *standing {
+        if process.paused || process.map_state == *map_state {
             return;
         }
-        if process.standing.map.stamp != standing.map.stamp {
-            let index = standing.map.stamp.index;
+        if process.map_state.map.stamp != map_state.map.stamp {
+            let index = map_state.map.stamp.index;
             self.trace.log(format_args!("{pid:?} applies map {index}"));
         }
-        process.standing = standing.clone();
-        process.router.apply_standing(standing.clone());
+        process.map_state = map_state.clone();
+        process.router.apply_map_state(map_state.clone());
         self.touch(pid);
     }
 
-    fn handle_consensus_event(&mut self, event: News) {
+    fn handle_consensus_event(&mut self, event: ConsensusEvent) {
         match event {
-            News::Elected(node) => self.trace.log(format_args!("== {node} is the coordinator")),
-            News::Decided(_) => {
+            ConsensusEvent::Elected(node) => {
+                self.trace.log(format_args!("== {node} is the coordinator"))
+            }
+            ConsensusEvent::Decided(_) => {
                 if let Some(restart) = self.consensus.crash_at_decision.take() {
                     self.crash_coordinator(restart);
                 }
             }
-            News::Founded { map, is_exact } => {
+            ConsensusEvent::Bootstrapped { map, is_exact } => {
                 self.trace.log(format_args!(
                     "== {:?} is bootstrapped, exact: {is_exact}",
                     map.stamp
                 ));
                 self.consensus.was_in_doubt |= !is_exact && map.stamp.map.generation > 1;
             }
-            News::Applied {
+            ConsensusEvent::Applied {
                 record,
                 change,
                 before,
@@ -194,7 +196,7 @@ impl World {
         };
         if let Record::Entries(changes) = &record {
             for change in &changes.all {
-                if let EntryChangeKind::Name(copies) = &change.kind {
+                if let EntryChangeKind::SetReplicas(copies) = &change.kind {
                     let key = (change.partition, change.version);
                     self.consensus.proposed.insert(key, copies.clone());
                 }
@@ -253,8 +255,8 @@ impl World {
         let incarnation = entry.owner?.incarnation;
         let owner = self
             .processes()
-            .find(|process| process.standing.incarnation == Some(incarnation))?;
-        owner.router.look_at(id, |partition| {
+            .find(|process| process.map_state.incarnation == Some(incarnation))?;
+        owner.router.inspect_partition(id, |partition| {
             let (replica, committed) = partition.served()?;
             (partition.entry().epoch == entry.epoch).then(|| inspect(owner, replica, committed))
         })
@@ -278,7 +280,7 @@ impl World {
             .processes()
             .filter(|process| !hit.contains(&process.pid));
         let others: BTreeMap<usize, Incarnation> = others
-            .filter_map(|process| Some((process.pid.machine, process.standing.incarnation?)))
+            .filter_map(|process| Some((process.pid.machine, process.map_state.incarnation?)))
             .collect();
         let votes = log
             .voters()
@@ -288,7 +290,7 @@ impl World {
             let entry = log.map().entries.of(id);
             let proposed = self.consensus.proposed.get(&(id, entry.version));
             let survives =
-                |replica: &ProposedCopy| replica.first == 0 && stays(replica.incarnation);
+                |replica: &ProposedReplica| replica.first == 0 && stays(replica.incarnation);
             entry.in_sync().any(|replica| stays(replica.incarnation))
                 && proposed.is_none_or(|copies| copies.iter().any(survives))
         };

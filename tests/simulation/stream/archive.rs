@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use ringpost::error::Outcome;
 use ringpost::id::StreamKey;
 use ringpost_chat::{
-    ArchivePage, Consumer, Coverage, MessageName, MessageRecord, PageQuery, SentMarks, Served,
-    Version,
+    ArchivePage, Consumer, Coverage, MessageName, MessageRecord, PageQuery, SenderTombstones,
+    Served, Version,
 };
 use ringpost_server::router::ArchiveRequest;
 
@@ -32,7 +32,7 @@ fn latest(stream: &StreamKey, count: usize) -> PageQuery {
 fn read_around(
     stream: &StreamKey,
     served: &Served<'_>,
-    sent: &SentMarks,
+    sent: &SenderTombstones,
     rows: &[MessageRecord],
     target: &MessageRecord,
 ) -> Vec<String> {
@@ -41,8 +41,8 @@ fn read_around(
         ..latest(stream, 5)
     };
     let mut page = ArchivePage::new(query, served);
-    if page.read_stream(served) != Coverage::Whole {
-        if page.sought_target().is_some() {
+    if page.read_stream(served) != Coverage::Complete {
+        if page.unresolved_target().is_some() {
             page.set_target(target);
         }
         page.read_stream(served);
@@ -65,7 +65,7 @@ fn read_around(
 fn page_around_mismatch(
     stream: &StreamKey,
     served: &Served<'_>,
-    sent: &SentMarks,
+    sent: &SenderTombstones,
     rows: &[MessageRecord],
 ) -> Option<String> {
     let all = read_pages(stream, served, sent, rows, 100_000);
@@ -84,7 +84,7 @@ fn page_around_mismatch(
 fn read_pages(
     stream: &StreamKey,
     served: &Served<'_>,
-    sent: &SentMarks,
+    sent: &SenderTombstones,
     rows: &[MessageRecord],
     count: usize,
 ) -> Vec<String> {
@@ -92,7 +92,7 @@ fn read_pages(
     let mut ids = Vec::new();
     loop {
         let mut page = ArchivePage::new(query.clone(), served);
-        if page.read_stream(served) != Coverage::Whole {
+        if page.read_stream(served) != Coverage::Complete {
             for row in rows {
                 page.offer(row.position, row);
             }
@@ -145,7 +145,9 @@ impl World {
             if target.is_ok() {
                 self.chat.record_amendment(stream, id);
             }
-            process.router.take_target(stream, lookup.change, target);
+            process
+                .router
+                .complete_lookup(stream, lookup.change, target);
         }
     }
 

@@ -472,7 +472,7 @@ impl World {
                 let reply = outcome.ok().and_then(|reply| reply.joined);
                 let reply = reply.expect("a join receipt has a position");
                 let joined = Joined {
-                    has_position: reply.beginning().is_some(),
+                    has_position: reply.start_position().is_some(),
                     starts_now: !resumes,
                 };
                 self.handle_join_outcome(client, room, Ok(joined));

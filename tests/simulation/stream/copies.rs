@@ -14,13 +14,13 @@ impl World {
         let mut violation = None;
         for (pid, owner) in &nodes {
             for id in owner.partitions() {
-                owner.look_at(id, |machine| {
+                owner.inspect_partition(id, |machine| {
                     let Some(replica) = machine.replica().filter(|_| machine.is_owner()) else {
                         return;
                     };
                     for (other, follower) in nodes.iter().filter(|(other, _)| other != pid) {
                         let difference =
-                            follower.look_at(id, |partition| difference(replica, partition.replica()?));
+                            follower.inspect_partition(id, |partition| difference(replica, partition.replica()?));
                         if let Some(difference) = difference {
                             violation.get_or_insert(format!(
                                 "{pid:?} and {other:?} have different replicas of {id:?}: {difference}"

@@ -146,7 +146,7 @@ impl World {
         let key = stream.key();
         let id = self.rings.partition(&key);
         let low_watermarks = self.processes().filter_map(|process| {
-            process.router.look_at(id, |partition| {
+            process.router.inspect_partition(id, |partition| {
                 Some(partition.replica()?.low_watermark(&key))
             })
         });
@@ -175,11 +175,11 @@ impl World {
             (waiting, owner.pid)
         });
         waiting.is_some_and(|(waiting, owner)| {
-            let promised = self
+            let pinned = self
                 .process(owner)
-                .map_or(0, |owner| owner.router.stats().memory().promised);
+                .map_or(0, |owner| owner.router.stats().memory().pinned);
             matches!(key, StreamKey::Inbox(_)) && waiting >= self.scenario.inbox_max
-                || promised > self.scenario.memory / 4 * 3
+                || pinned > self.scenario.memory / 4 * 3
         })
     }
 }

@@ -12,7 +12,7 @@ const REMAINING_NODES_MIN: usize = 2;
 
 /// Returns whether a node has joined both gossip and the map, and is not draining.
 fn is_active_member(process: &Process) -> bool {
-    process.joined && process.standing.incarnation.is_some() && !process.me().draining
+    process.joined && process.map_state.incarnation.is_some() && !process.me().draining
 }
 
 impl World {

@@ -249,8 +249,8 @@ impl World {
             }
             let response = match has_faults {
                 true if self.now < self.backends[consumer].down_until => Response::Unreachable,
-                true if self.rng.random_ratio(1, 30) => Response::Again(Duration::ZERO),
-                _ => Response::Taken,
+                true if self.rng.random_ratio(1, 30) => Response::Retry(Duration::ZERO),
+                _ => Response::Accepted,
             };
             // Without faults, a consumer responds quickly enough for several batches per tick.
             for _ in 0..if has_faults { 1 } else { 10 } {

@@ -9,12 +9,12 @@ use ringpost::config::{Config, Shares};
 use ringpost::error::CloseCode;
 use ringpost::id::{Generation, StreamKey};
 use ringpost_chat::{Journal, StreamLimits};
-use ringpost_cluster::map::Standing;
+use ringpost_cluster::map::MapState;
 use ringpost_messaging::auth::login::TicketKey;
 use ringpost_replication::PartitionConfig;
 use ringpost_server::ClientSide;
 use ringpost_server::router::{ArchiveRequest, PeerLink, Router, RouterConfig, TICK};
-use ringpost_testkit::agreed::applicant;
+use ringpost_testkit::agreed::registration;
 use tokio::sync::mpsc;
 
 use super::disks::Disk;
@@ -54,7 +54,7 @@ pub struct Process {
     pub is_syncing: bool,
     pub known: Known,
     /// The node's current view of the partition map.
-    pub standing: Standing,
+    pub map_state: MapState,
     /// Whether the node has joined a cluster through gossip, or started one of its own.
     pub joined: bool,
     /// Whether the process is paused. Its events queue up in `deferred`.
@@ -96,8 +96,8 @@ impl Process {
 }
 
 const LIMITS: StreamLimits = StreamLimits {
-    waiting_max: 1000,
-    waiting_bytes_max: 64 * 1024 * 1024,
+    unread_max: 1000,
+    unread_bytes_max: 64 * 1024 * 1024,
     read_max: 1000,
     read_bytes_max: 64 * 1024 * 1024,
     age_max_ms: 3_600_000,
@@ -129,18 +129,18 @@ fn config(scenario: &Scenario, pid: Pid) -> RouterConfig {
         feed: feed::config(scenario),
         min_copies: scenario.min_copies,
         rooms: StreamLimits {
-            waiting_max: if scenario.room_max < 1000 { 30 } else { 1000 },
+            unread_max: if scenario.room_max < 1000 { 30 } else { 1000 },
             read_max: scenario.room_max,
             ..LIMITS
         },
         conversations: StreamLimits {
-            waiting_max: if scenario.room_max < 1000 { 30 } else { 1000 },
+            unread_max: if scenario.room_max < 1000 { 30 } else { 1000 },
             read_max: scenario.room_max,
             ..LIMITS
         },
         room_members_max: 100,
         inboxes: StreamLimits {
-            waiting_max: scenario.inbox_max,
+            unread_max: scenario.inbox_max,
             read_max: scenario.inbox_max,
             ..LIMITS
         },
@@ -151,8 +151,8 @@ fn config(scenario: &Scenario, pid: Pid) -> RouterConfig {
         message_bytes_max: 64 * 1024,
         open_bytes_max: 512 * 1024,
         shares: Shares {
-            user_of_node: 100,
-            user_of_inbox: 100,
+            node_percent: 100,
+            inbox_percent: 100,
         },
     };
     // Fan out to one member at a time, so that other events can interleave.
@@ -182,15 +182,15 @@ impl World {
             .scenario
             .has_disks
             .then_some(machine.disk.number << 8 | number as u64);
-        let mut applicant = applicant(&node_id(number), Generation(me.generation), directory);
+        let mut registration = registration(&node_id(number), Generation(me.generation), directory);
         if self.scenario.has_disks {
             let opened = machine.disk.open(router);
-            (router, journal, applicant.had_copies) = (opened.0, Some(opened.1), opened.2);
-            applicant.inherited = std::mem::take(&mut machine.disk.tokens);
-            machine.disk.tokens = applicant.tokens();
+            (router, journal, registration.had_replicas) = (opened.0, Some(opened.1), opened.2);
+            registration.inherited = std::mem::take(&mut machine.disk.tokens);
+            machine.disk.tokens = registration.tokens();
         }
         let clock_zero = Duration::from_millis(router.wall_clock_at_zero());
-        self.consensus.log.start(applicant, clock_zero);
+        self.consensus.log.start(registration, clock_zero);
         let (router, archive_requests) = router.with_archive();
         let router = Arc::new(router);
         let client_side = tasks.run(|| ClientSide::start(Arc::clone(&router)));
@@ -204,7 +204,7 @@ impl World {
             archive_requests,
             is_syncing: false,
             known,
-            standing: Standing::default(),
+            map_state: MapState::default(),
             joined: false,
             paused: false,
             deferred: Vec::new(),
@@ -434,8 +434,8 @@ impl World {
         // Most nodes with disks expect to restart, as after SIGTERM. Every third machine leaves
         // permanently instead, as after `ringpost remove`.
         let restarts = self.rings.has_disks && !pid.machine.is_multiple_of(3);
-        if let Some(applicant) = self.consensus.log.applicant_mut(&node_id(pid.machine)) {
-            applicant.is_leaving = !restarts;
+        if let Some(registration) = self.consensus.log.registration_mut(&node_id(pid.machine)) {
+            registration.is_leaving = !restarts;
         }
         let Some(process) = self.process_mut(pid) else {
             return;
@@ -507,7 +507,7 @@ impl World {
         let (node, sessions) = (node_id(pid.machine), process.router.stats().session_count());
         // A node that was removed after `--max-absence` has nothing to hand off.
         let is_needed =
-            process.standing.map.members.contains_key(&node) && process.router.is_needed();
+            process.map_state.map.members.contains_key(&node) && process.router.is_needed();
         let (under_replicated, leaving) = (process.router.under_replicated(), process.me().leaving);
         let (restarts, is_done) = (process.me().restarts, sessions == 0 && !is_needed);
         if sessions > 0 {
@@ -515,8 +515,8 @@ impl World {
         } else if is_needed && under_replicated == 0 && !leaving {
             self.announce_drain(pid, true);
         }
-        if let Some(applicant) = self.consensus.log.applicant_mut(&node) {
-            applicant.has_drained = is_done && !restarts;
+        if let Some(registration) = self.consensus.log.registration_mut(&node) {
+            registration.has_drained = is_done && !restarts;
         }
         let log = &self.consensus.log;
         if !(log.has_left(&node) || (is_done && restarts)) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use ringpost::error::Outcome;
-use ringpost_chat::{Key, SentMark, Version};
+use ringpost_chat::{Key, SenderTombstone, Version};
 use ringpost_protocol::link::Request;
 use ringpost_protocol::link::{Remove, ReplyBody};
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
@@ -158,13 +158,13 @@ impl World {
             ..
         } = self.removals[index];
         let (stream, key) = scope.tombstone();
-        let (nodes, mark): (Vec<usize>, Option<SentMark>) = match (scope, version) {
+        let (nodes, mark): (Vec<usize>, Option<SenderTombstone>) = match (scope, version) {
             (Scope::SentBy(user), Some(version)) => {
                 let live = members.iter().filter(|(_, record)| !record.down);
-                let mark = SentMark {
+                let mark = SenderTombstone {
                     sender: user_id(user),
                     version,
-                    left_ms: self.process(via)?.router.sender_tombstones_ms(),
+                    remaining_ms: self.process(via)?.router.sender_tombstones_ms(),
                 };
                 (live.map(|(machine, _)| *machine).collect(), Some(mark))
             }

@@ -139,7 +139,7 @@ impl World {
         };
         let (node, reason) = (link.node.clone(), String::new());
         let input = match received {
-            Received::Upgrade | Received::Ping => Input::Heard,
+            Received::Upgrade | Received::Ping => Input::Activity,
             Received::Text(text) => Input::text(text),
             Received::Redirect(url) => Input::redirect(url),
             Received::Rejection {
@@ -195,7 +195,7 @@ impl World {
             .parse()
             .expect("there are fewer than ten machines");
         // After a redirect, the client authenticates with the ticket in the path instead.
-        let token = attempt.given.then(|| self.issue_token(client));
+        let token = attempt.is_configured.then(|| self.issue_token(client));
         let head = handshake(&host, &attempt.path, token.as_deref());
         let connection = self.connect(client, machine, head);
         self.observe_handshake(connection, &attempt.path);

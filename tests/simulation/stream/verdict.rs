@@ -115,8 +115,8 @@ impl World {
             let router = &self.process(pid)?.router;
             let view = router.topology().view.clone();
             for id in router.partitions() {
-                router.look_at(id, |machine| {
-                    let wanted = view.home(id).take(self.scenario.replicas);
+                router.inspect_partition(id, |machine| {
+                    let wanted = view.preference_indexes(id).take(self.scenario.replicas);
                     let mut places = wanted.map(|place| &view.members[place].id);
                     let place = places.position(|node| *node == node_id(pid.machine));
                     let is_valid = match place {
@@ -154,7 +154,7 @@ impl World {
             let has_replica = |process: &&Process| {
                 process
                     .router
-                    .look_at(id, |partition| partition.replica().is_some())
+                    .inspect_partition(id, |partition| partition.replica().is_some())
             };
             let zones: BTreeSet<_> = self.processes().filter(has_replica).map(zone).collect();
             let has_too_few_zones = zones.len() < all.len().min(self.scenario.replicas);

@@ -179,10 +179,10 @@ fn an_inbox_fits_one_message_and_a_node_fits_one_inbox() {
         config.inbox.bytes_max = 65535;
     });
     assert_rejected("max-user-node-share", "1 to 100", |config| {
-        config.inbox.shares.user_of_node = 0;
+        config.inbox.shares.node_percent = 0;
     });
     assert_rejected("max-user-inbox-share", "1 to 100", |config| {
-        config.inbox.shares.user_of_inbox = 101;
+        config.inbox.shares.inbox_percent = 101;
     });
     assert_rejected(
         "max-node-inbox-bytes",

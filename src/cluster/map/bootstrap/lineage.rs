@@ -25,13 +25,13 @@ pub struct Lineage {
     /// The cluster ID.
     pub cluster: u64,
     /// The node that bootstrapped the first generation.
-    pub founder: NodeId,
+    pub created_by: NodeId,
     /// The time of that bootstrap, in milliseconds since the Unix epoch.
-    pub founded_ms: u64,
+    pub created_ms: u64,
 }
 
 impl Lineage {
-    pub(super) fn first(name: u64, founder: NodeId, founded_ms: u64) -> Self {
+    pub(super) fn first(name: u64, created_by: NodeId, created_ms: u64) -> Self {
         Self {
             id: MapId {
                 generation: 1,
@@ -40,8 +40,8 @@ impl Lineage {
             ancestors: Vec::new(),
             is_exact: true,
             cluster: name,
-            founder,
-            founded_ms,
+            created_by,
+            created_ms,
         }
     }
 
@@ -103,11 +103,11 @@ pub(super) fn adopt_reason(own: &Report, other: &Report, unix_ms: u64) -> Option
         // A node without seeds that restarts bootstraps a new cluster before its old cluster can
         // reach it. The new cluster has a coordinator, while the old one may have lost its quorum
         // along with this node. The old cluster must still win, because it holds the messages.
-        let is_accidental = unix_ms < lineage.founded_ms.saturating_add(YOUNG_MS)
-            && opponent.lineage.founded_ms < lineage.founded_ms
-            && opponent.head.electorate.nodes().contains(&lineage.founder);
+        let is_accidental = unix_ms < lineage.created_ms.saturating_add(YOUNG_MS)
+            && opponent.lineage.created_ms < lineage.created_ms
+            && opponent.head.electorate.nodes().contains(&lineage.created_by);
         let (is_working, size) = (!report.is_stalled, map.head.electorate.nodes().len());
-        let age = Reverse(lineage.founded_ms);
+        let age = Reverse(lineage.created_ms);
         Some((!is_accidental, is_working, size, age, lineage.id))
     };
     let (their_rank, our_rank) = (rank(other, own)?, rank(own, other)?);

@@ -48,7 +48,7 @@ pub struct Plan {
 
 /// A plan, and the ballot that proposed it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Proposed {
+pub struct Proposal {
     pub ballot: Ballot,
     pub plan: Arc<Plan>,
 }
@@ -56,14 +56,14 @@ pub struct Proposed {
 /// A node's persistent state as a Paxos acceptor. It must be synced to disk before the node sends
 /// any response that depends on it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pledge {
+pub struct AcceptorState {
     pub voter: Voter,
     /// The node's current generation. Ballots decide its successor.
     pub lineage: Option<Lineage>,
     /// The highest ballot promised. After any promise, this voter never votes in its current
     /// generation again.
     pub promised: Option<Ballot>,
-    pub accepted: Option<Proposed>,
+    pub accepted: Option<Proposal>,
 }
 
 /// A node's description of its own bootstrap state.
@@ -78,7 +78,7 @@ pub struct Report {
     pub map: Option<KnownMap>,
     pub promised: Option<Ballot>,
     /// Whether the node is the coordinator and was recently acknowledged by a quorum.
-    pub leads: bool,
+    pub is_coordinator: bool,
     /// Whether a coordinator recently confirmed its quorum to the node.
     pub has_coordinator: bool,
     /// Whether the node has had no coordinator for longer than an election or a restart would
@@ -104,7 +104,7 @@ pub struct KnownMap {
 
 /// A bootstrap request. Both the request and its response can be lost.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Question {
+pub enum BootstrapRequest {
     /// Exchanges reports: the receiver responds with its own.
     Hello(Report),
     /// Requests the receiver's committed map, which the sender intends to adopt.
@@ -116,15 +116,15 @@ pub enum Question {
         ballot: Ballot,
     },
     /// Paxos phase 2.
-    Accept(Proposed),
+    Accept(Proposal),
     /// Starts the new generation. Sent once every node that promised the ballot has accepted its
     /// plan.
-    Begin(Ballot),
+    Start(Ballot),
 }
 
 /// The response to a [`BootstrapRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum BootstrapResponse {
     /// The response to `Hello`. It also rejects any other request, in which case the report shows
     /// why.
     Report(Report),
@@ -135,7 +135,7 @@ pub enum Answer {
     },
     Promise(Promise),
     Accepted(Ballot),
-    Begun(Ballot),
+    Started(Ballot),
 }
 
 /// A node's promise to accept no lower ballot, and to stop voting in its current generation.
@@ -148,5 +148,5 @@ pub struct Promise {
     pub tokens: Vec<DirectoryToken>,
     /// The state after the node's entire log, including records that may not be committed.
     pub log: Option<MapSnapshot>,
-    pub accepted: Option<Proposed>,
+    pub accepted: Option<Proposal>,
 }

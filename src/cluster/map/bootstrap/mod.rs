@@ -29,8 +29,8 @@ use rand::{RngExt as _, SeedableRng as _};
 use self::lineage::adopt_reason;
 pub use self::lineage::{ANCESTORS_MAX, AdoptReason, Lineage};
 pub use self::messages::{
-    Answer, Ballot, Head, KnownMap, LogPosition, MapSnapshot, Plan, Pledge, Promise, Proposed,
-    Question, Report,
+    BootstrapResponse, Ballot, Head, KnownMap, LogPosition, MapSnapshot, Plan, AcceptorState, Promise, Proposal,
+    BootstrapRequest, Report,
 };
 use ringpost_base::id::{Generation, NodeId};
 
@@ -94,7 +94,7 @@ pub struct Environment<'a> {
     pub seeds: &'a [Option<NodeId>],
     pub log: &'a dyn Log,
     /// Whether Raft considers this node the leader. [`Report`] applies a stricter test.
-    pub leads: bool,
+    pub is_coordinator: bool,
     pub has_coordinator: bool,
     /// On the coordinator, the live nodes that are not requesting leases. They may have a different
     /// map, or none.
@@ -106,7 +106,7 @@ pub struct Environment<'a> {
 pub enum Output {
     Send {
         node: NodeId,
-        request: Question,
+        request: BootstrapRequest,
     },
     /// Replace this node's log with `snapshot`.
     Adopt {
@@ -136,7 +136,7 @@ struct OwnBallot {
 enum Phase {
     Prepare,
     Accept,
-    Begin,
+    Start,
 }
 
 /// A peer's most recent report, and when it arrived.
@@ -149,7 +149,7 @@ struct LastReport {
 /// The bootstrap state machine of one node, which acts as both Paxos proposer and acceptor.
 #[derive(Debug)]
 pub struct Bootstrap {
-    acceptor: Pledge,
+    acceptor: AcceptorState,
     min_members: usize,
     rng: StdRng,
     outputs: Vec<Output>,
@@ -178,7 +178,7 @@ pub struct Bootstrap {
 impl Bootstrap {
     /// Creates the state machine from the acceptor state in the data directory, or from a blank
     /// one. `seed` seeds the random number generator.
-    pub fn new(now: Duration, acceptor: Pledge, min_members: usize, seed: u64) -> Self {
+    pub fn new(now: Duration, acceptor: AcceptorState, min_members: usize, seed: u64) -> Self {
         Self {
             acceptor,
             min_members,
@@ -201,7 +201,7 @@ impl Bootstrap {
     }
 
     /// Returns the state that the driver must persist.
-    pub fn acceptor(&self) -> &Pledge {
+    pub fn acceptor(&self) -> &AcceptorState {
         &self.acceptor
     }
 
@@ -213,7 +213,7 @@ impl Bootstrap {
     /// Returns the peer that most recently claimed to be the coordinator of this node's generation.
     pub fn coordinator(&self) -> Option<&NodeId> {
         self.same_generation()
-            .filter(|peer| peer.report.leads)
+            .filter(|peer| peer.report.is_coordinator)
             .max_by_key(|peer| peer.at)
             .map(|peer| &peer.report.voter.node)
     }
@@ -311,12 +311,12 @@ impl Bootstrap {
     /// Returns true if this node is the coordinator and can still reach a quorum. Raft is slow to
     /// notice that voters have promised a ballot or been replaced, whereas their reports show it
     /// immediately.
-    fn leads(&self, env: &Environment) -> bool {
+    fn is_coordinator(&self, env: &Environment) -> bool {
         let may_vote = |voter: &Voter| {
             let report = self.reports.get(&voter.node).map(|peer| &peer.report);
             report.is_none_or(|report| report.voter == *voter && report.promised.is_none())
         };
-        env.leads
+        env.is_coordinator
             && env
                 .log
                 .head()
@@ -337,13 +337,13 @@ impl Bootstrap {
             awaits_nodes: map.is_none() && (lacks_members || !env.seeds.iter().all(is_present)),
             map: map.map(|(lineage, head)| KnownMap { lineage, head }),
             promised: self.acceptor.promised,
-            leads: self.leads(env),
+            is_coordinator: self.is_coordinator(env),
             has_coordinator: env.has_coordinator,
             is_stalled: !env.has_coordinator && env.now >= self.settled_at + STRAGGLER_TIMEOUT,
         }
     }
 
-    fn send(&mut self, node: NodeId, request: Question) {
+    fn send(&mut self, node: NodeId, request: BootstrapRequest) {
         self.outputs.push(Output::Send { node, request });
     }
 
@@ -351,29 +351,29 @@ impl Bootstrap {
 
     /// Returns true if handling `request` will produce a promise. The log must be frozen before
     /// such a request is handled.
-    pub fn will_promise(&self, env: &Environment, request: &Question) -> bool {
-        let Question::Prepare { parent, ballot } = request else {
+    pub fn will_promise(&self, env: &Environment, request: &BootstrapRequest) -> bool {
+        let BootstrapRequest::Prepare { parent, ballot } = request else {
             return false;
         };
-        *parent == self.map_id() && self.acceptor.promised < Some(*ballot) && !self.leads(env)
+        *parent == self.map_id() && self.acceptor.promised < Some(*ballot) && !self.is_coordinator(env)
     }
 
     /// Handles a request from a peer or from this node itself.
-    pub fn handle_request(&mut self, env: &Environment, request: Question) -> Answer {
+    pub fn handle_request(&mut self, env: &Environment, request: BootstrapRequest) -> BootstrapResponse {
         let will_promise = self.will_promise(env, &request);
         match request {
-            Question::Hello(report) => self.handle_report(env, report),
-            Question::Fetch => {
+            BootstrapRequest::Hello(report) => self.handle_report(env, report),
+            BootstrapRequest::Fetch => {
                 if let Some(committed) = env.log.committed() {
                     let report = self.report(env);
-                    return Answer::Map { report, committed };
+                    return BootstrapResponse::Map { report, committed };
                 }
             }
-            Question::Prepare { ballot, .. } if will_promise => {
+            BootstrapRequest::Prepare { ballot, .. } if will_promise => {
                 self.acceptor.promised = Some(ballot);
                 self.promised_at = env.now;
                 self.back_off(env.now);
-                return Answer::Promise(Promise {
+                return BootstrapResponse::Promise(Promise {
                     ballot,
                     voter: self.acceptor.voter.clone(),
                     process: env.process,
@@ -382,35 +382,35 @@ impl Bootstrap {
                     accepted: self.acceptor.accepted.clone(),
                 });
             }
-            Question::Accept(proposed) if self.acceptor.promised == Some(proposed.ballot) => {
+            BootstrapRequest::Accept(proposed) if self.acceptor.promised == Some(proposed.ballot) => {
                 let ballot = proposed.ballot;
                 self.acceptor.accepted = Some(proposed);
                 self.back_off(env.now);
-                return Answer::Accepted(ballot);
+                return BootstrapResponse::Accepted(ballot);
             }
-            Question::Begin(ballot) => {
+            BootstrapRequest::Start(ballot) => {
                 let accepted = self
                     .acceptor
                     .accepted
                     .take_if(|accepted| accepted.ballot == ballot);
-                if let Some(Proposed { plan, .. }) = accepted {
+                if let Some(Proposal { plan, .. }) = accepted {
                     let reason = match self.acceptor.lineage {
                         None => AdoptReason::First,
                         Some(_) => AdoptReason::Descendant,
                     };
                     let Plan { lineage, first } = Plan::clone(&plan);
                     self.adopt(env, lineage, first, reason);
-                    return Answer::Begun(ballot);
+                    return BootstrapResponse::Started(ballot);
                 }
             }
-            Question::Prepare { .. } | Question::Accept(_) => {}
+            BootstrapRequest::Prepare { .. } | BootstrapRequest::Accept(_) => {}
         }
         self.rejection(env)
     }
 
     /// Returns a response that rejects a request and promises nothing.
-    pub fn rejection(&self, env: &Environment) -> Answer {
-        Answer::Report(self.report(env))
+    pub fn rejection(&self, env: &Environment) -> BootstrapResponse {
+        BootstrapResponse::Report(self.report(env))
     }
 
     /// Prevents this node from starting a ballot for a randomized interval. See [`BALLOT_BACKOFF`].
@@ -436,17 +436,17 @@ impl Bootstrap {
         let is_fetching = self.fetched_at.is_some_and(|at| now < at + FETCH_TIMEOUT);
         if !is_fetching && adopt_reason(&self.report(env), &report, env.unix_ms).is_some() {
             self.fetched_at = Some(now);
-            self.send(node.clone(), Question::Fetch);
+            self.send(node.clone(), BootstrapRequest::Fetch);
         }
         // If this node promised a ballot but its generation turns out to be working, it rejoins as
         // a new voter. It waits first, because the coordinator may not have noticed yet that the
         // promise cost it the quorum.
-        let is_working = report.leads && now >= self.promised_at + ELECTION_GRACE;
+        let is_working = report.is_coordinator && now >= self.promised_at + ELECTION_GRACE;
         if is_working && self.acceptor.promised.is_some() && report.map_id() == self.map_id() {
             self.become_new_voter(env.unix_ms);
         }
         let is_preempted = |attempt: &mut OwnBallot| {
-            attempt.phase != Phase::Begin && report.promised > Some(attempt.ballot)
+            attempt.phase != Phase::Start && report.promised > Some(attempt.ballot)
         };
         if report.map_id() == self.map_id() && self.attempt.take_if(is_preempted).is_some() {
             self.back_off(now);
@@ -477,15 +477,15 @@ impl Bootstrap {
         self.forced.clear();
         self.bootstrap_until = env.now;
         self.attempt
-            .take_if(|attempt| attempt.phase != Phase::Begin);
+            .take_if(|attempt| attempt.phase != Phase::Start);
         self.outputs.push(Output::Adopt { snapshot, reason });
     }
 
     /// Handles the response from `node` to one of this node's requests.
-    pub fn handle_response(&mut self, env: &Environment, node: &NodeId, response: Answer) {
+    pub fn handle_response(&mut self, env: &Environment, node: &NodeId, response: BootstrapResponse) {
         match response {
-            Answer::Report(report) => self.handle_report(env, report),
-            Answer::Map { report, committed } => {
+            BootstrapResponse::Report(report) => self.handle_report(env, report),
+            BootstrapResponse::Map { report, committed } => {
                 self.fetched_at = None;
                 // Check again, because either node may have changed since the request was sent.
                 let reason = adopt_reason(&self.report(env), &report, env.unix_ms);
@@ -497,7 +497,7 @@ impl Bootstrap {
                     self.reports.insert(node.clone(), LastReport { report, at });
                 }
             }
-            Answer::Promise(promise) => {
+            BootstrapResponse::Promise(promise) => {
                 if let Some(attempt) = &mut self.attempt
                     && attempt.phase == Phase::Prepare
                     && attempt.ballot == promise.ballot
@@ -506,8 +506,8 @@ impl Bootstrap {
                     attempt.promises.push(promise);
                 }
             }
-            Answer::Accepted(ballot) => self.record_ack(node, ballot, Phase::Accept),
-            Answer::Begun(ballot) => self.record_ack(node, ballot, Phase::Begin),
+            BootstrapResponse::Accepted(ballot) => self.record_ack(node, ballot, Phase::Accept),
+            BootstrapResponse::Started(ballot) => self.record_ack(node, ballot, Phase::Start),
         }
     }
 
@@ -614,7 +614,7 @@ impl Bootstrap {
                 .is_none_or(|at| env.now >= *at + interval);
             if is_due && env.live.binary_search(&node).is_ok() {
                 self.hello_sent_at.insert(node.clone(), env.now);
-                self.send(node, Question::Hello(self.report(env)));
+                self.send(node, BootstrapRequest::Hello(self.report(env)));
             }
         }
     }
@@ -640,7 +640,7 @@ impl Bootstrap {
                 .map(|peer| &peer.report)
                 .chain([&own])
         };
-        if all_reports().any(|report| report.leads) {
+        if all_reports().any(|report| report.is_coordinator) {
             return Participation::TooFew;
         }
         let participants = self.participants(&own);
@@ -749,12 +749,12 @@ impl Bootstrap {
             promises: Vec::new(),
             deadline: now + PHASE_TIMEOUT,
         };
-        self.start_phase(now, &mut attempt, &Question::Prepare { parent, ballot });
+        self.start_phase(now, &mut attempt, &BootstrapRequest::Prepare { parent, ballot });
         self.attempt = Some(attempt);
     }
 
     /// Starts a phase by sending `request` to every pending node.
-    fn start_phase(&mut self, now: Duration, attempt: &mut OwnBallot, request: &Question) {
+    fn start_phase(&mut self, now: Duration, attempt: &mut OwnBallot, request: &BootstrapRequest) {
         attempt.deadline = now + PHASE_TIMEOUT;
         for node in &attempt.pending {
             self.send(node.clone(), request.clone());
@@ -766,7 +766,7 @@ impl Bootstrap {
     fn advance(&mut self, env: &Environment, mut attempt: OwnBallot) -> Option<OwnBallot> {
         let (now, ballot) = (env.now, attempt.ballot);
         let is_complete = attempt.pending.is_empty();
-        if attempt.phase == Phase::Begin {
+        if attempt.phase == Phase::Start {
             let has_started = |voter: &Voter| !attempt.pending.contains(&voter.node);
             let electorate = env.log.head().map(|head| head.electorate);
             if has_started(&self.acceptor.voter) && electorate?.has_majority(has_started) {
@@ -794,14 +794,14 @@ impl Bootstrap {
                 };
                 let plan = quorum::plan(&proposer, &attempt.promises)?;
                 attempt.phase = Phase::Accept;
-                Question::Accept(Proposed { ballot, plan })
+                BootstrapRequest::Accept(Proposal { ballot, plan })
             }
             // Unlike in standard Paxos, every node that promised must accept, not just a majority.
             Phase::Accept if is_complete => {
-                attempt.phase = Phase::Begin;
-                Question::Begin(ballot)
+                attempt.phase = Phase::Start;
+                BootstrapRequest::Start(ballot)
             }
-            Phase::Accept | Phase::Begin => return None,
+            Phase::Accept | Phase::Start => return None,
         };
         attempt.pending = attempt
             .promises

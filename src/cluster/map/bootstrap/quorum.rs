@@ -188,7 +188,7 @@ pub(super) fn plan(proposer: &Proposer, promises: &[Promise]) -> Option<Arc<Plan
             return None;
         }
         let lineage = parent.child(name, participants.is_exact(electorate));
-        let mut map = best.map.refounded(lineage.id, lineage.is_exact);
+        let mut map = best.map.next_generation(lineage.id, lineage.is_exact);
         for (node, member) in &mut map.members {
             if let Some(tag) = participants.restored_voter(electorate, node, member) {
                 // From now on, the map treats this snapshot as the member's directory.
@@ -199,7 +199,7 @@ pub(super) fn plan(proposer: &Proposer, promises: &[Promise]) -> Option<Arc<Plan
             let member = map.members.get(node);
             let has_returned =
                 member.is_some_and(|member| participants.has_directory(node, member));
-            for record in map.loss_acceptances(node, has_returned, proposer.unix_ms) {
+            for record in map.accept_loss_records(node, has_returned, proposer.unix_ms) {
                 map.apply(&record);
             }
         }
@@ -209,7 +209,7 @@ pub(super) fn plan(proposer: &Proposer, promises: &[Promise]) -> Option<Arc<Plan
             return None;
         }
         let mut lineage = Lineage::first(name, proposer.node.clone(), proposer.unix_ms);
-        let mut map = PartitionMap::founded(name);
+        let mut map = PartitionMap::initial(name);
         if let Some(cluster) = proposer.cluster {
             lineage.cluster = cluster;
             map.cluster = cluster;

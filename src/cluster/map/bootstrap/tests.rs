@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom as _;
 
 use super::*;
 use crate::map::fixture::{node, process};
-use crate::map::{Applicant, Coverage, Record, Token, tokens_with};
+use crate::map::{Registration, Coverage, Record, Token, tokens_with};
 
 const STEP: Duration = Duration::from_millis(50);
 const SECOND: Duration = Duration::from_secs(1);
@@ -46,14 +46,14 @@ struct TestNode {
     is_running: bool,
     /// The node's side of a network partition. Only nodes on the same side can communicate.
     side: u8,
-    leads: bool,
+    is_coordinator: bool,
     has_coordinator: bool,
     merges: usize,
 }
 
 enum Content {
-    Request(Question),
-    Response(Answer),
+    Request(BootstrapRequest),
+    Response(BootstrapResponse),
 }
 
 struct Message {
@@ -96,7 +96,7 @@ impl World {
             tokens: Vec::new(),
             is_running: false,
             side: 0,
-            leads: false,
+            is_coordinator: false,
             has_coordinator: false,
             merges: 0,
         };
@@ -159,7 +159,7 @@ impl World {
         node.bootstrap = Bootstrap::new(self.now, acceptor, 1, self.rng.random());
         node.process = Generation(unix_ms);
         node.is_running = true;
-        node.leads = false;
+        node.is_coordinator = false;
         node.has_coordinator = false;
         // Responses to the old process are lost with its connections.
         let is_response = |message: &Message| matches!(message.content, Content::Response(_));
@@ -201,9 +201,9 @@ impl World {
             live: &live,
             seeds: &node.seeds,
             log: &node.log,
-            leads: node.leads,
+            is_coordinator: node.is_coordinator,
             has_coordinator: node.has_coordinator,
-            without_lease: if node.leads { &live } else { &[] },
+            without_lease: if node.is_coordinator { &live } else { &[] },
         };
         let result = act(&mut node.bootstrap, &env);
         for output in node.bootstrap.take_outputs() {
@@ -235,7 +235,7 @@ impl World {
         if reason == AdoptReason::Merge {
             node.merges += 1;
         }
-        node.leads = false;
+        node.is_coordinator = false;
         node.has_coordinator = false;
         node.log.committed = Some(snapshot.clone());
         node.log.latest = Some(snapshot);
@@ -244,7 +244,7 @@ impl World {
     /// Appends one record to every generation that has a quorum on either side of the partition.
     fn run_raft(&mut self) {
         for node in &mut self.nodes {
-            node.leads = false;
+            node.is_coordinator = false;
             node.has_coordinator = false;
         }
         for (id, history) in &mut self.generations {
@@ -263,7 +263,7 @@ impl World {
                 if !is_majority(&nodes) {
                     continue;
                 }
-                nodes[0].leads = true;
+                nodes[0].is_coordinator = true;
                 for node in &mut nodes {
                     node.has_coordinator = true;
                 }
@@ -272,7 +272,7 @@ impl World {
                 let joining = nodes.choose(&mut self.rng).unwrap();
                 let mut join = process(joining.id.as_str(), 1);
                 if let Some(own) = joining.tokens.last() {
-                    join = Applicant {
+                    join = Registration {
                         token: own.token,
                         has_disk: true,
                         ..join
@@ -388,9 +388,9 @@ impl World {
     }
 }
 
-fn blank(node: NodeId, since: u64, tag: u64) -> Pledge {
+fn blank(node: NodeId, since: u64, tag: u64) -> AcceptorState {
     let since = Generation(since);
-    Pledge {
+    AcceptorState {
         voter: Voter { node, since, tag },
         lineage: None,
         promised: None,

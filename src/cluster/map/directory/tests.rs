@@ -1,24 +1,24 @@
 use super::*;
 use crate::map::fixture::submit;
 use crate::map::fixture::{map_of, node, process, step};
-use crate::map::{Applicant, EntryChangeKind, MapId, PartitionMap, ProposedCopy, Record, Removal};
+use crate::map::{Registration, EntryChangeKind, MapId, PartitionMap, ProposedReplica, Record, Removal};
 use crate::ring::PartitionId;
 
 const PARTITION: PartitionId = PartitionId(0);
 
 /// Returns a process of node `b` on an empty directory.
-fn on_empty(start: u64) -> Applicant {
-    let mut applicant = process("b", start);
-    applicant.has_disk = true;
-    applicant.resources.directory = Some(start);
-    applicant
+fn on_empty(start: u64) -> Registration {
+    let mut registration = process("b", start);
+    registration.has_disk = true;
+    registration.resources.directory = Some(start);
+    registration
 }
 
 /// Returns a process of node `b` on a directory that holds the given `coverage` of the `earlier`
 /// process's data.
-fn after(earlier: &Applicant, coverage: Coverage, start: u64) -> Applicant {
+fn after(earlier: &Registration, coverage: Coverage, start: u64) -> Registration {
     let token = earlier.token;
-    Applicant {
+    Registration {
         inherited: vec![DirectoryToken { token, coverage }],
         ..on_empty(start)
     }
@@ -92,12 +92,12 @@ fn a_missing_directory_is_dropped_once_its_replica_is_replaced() {
             .members
             .values()
             .map(|member| member.incarnation)
-            .map(|incarnation| ProposedCopy {
+            .map(|incarnation| ProposedReplica {
                 incarnation,
                 first: 0,
             })
             .collect();
-        change(map, EntryChangeKind::Name(replicas));
+        change(map, EntryChangeKind::SetReplicas(replicas));
     };
     let mut map = with_last_replica();
     list_all_members(&mut map);
@@ -112,7 +112,7 @@ fn a_missing_directory_is_dropped_once_its_replica_is_replaced() {
 fn an_abandoned_directory_cannot_rejoin_but_its_node_can() {
     let mut map = with_last_replica();
     step(&mut map, &on_empty(2)).unwrap();
-    let records: Vec<Record> = map.loss_acceptances(&node("b"), true, 5);
+    let records: Vec<Record> = map.accept_loss_records(&node("b"), true, 5);
     assert_eq!(records.len(), 1);
     assert!(map.apply(&records[0]).is_some() && map.apply(&records[0]).is_none());
     assert!(allows_loss(&map) && on_empty(2).incarnation(&map).is_some());
@@ -129,7 +129,7 @@ fn an_in_doubt_map_waits_for_every_directory() {
     elect(&mut map, "a");
     change(&mut map, EntryChangeKind::Rebuilt { is_loss: false });
     step(&mut map, &on_empty(1)).unwrap();
-    let mut map = map.refounded(
+    let mut map = map.next_generation(
         MapId {
             generation: 2,
             name: 9,

@@ -2,10 +2,10 @@ use ringpost_base::id::Generation;
 
 use super::*;
 use crate::epoch::Offset;
-use crate::map::fixture::{begun, elect, submit};
+use crate::map::fixture::{initialized, elect, submit};
 use crate::map::fixture::{map_of, node, process, step};
 use crate::map::tests::view;
-use crate::map::{Applicant, ProposedCopy, Removal};
+use crate::map::{Registration, ProposedReplica, Removal};
 use crate::ring::view::{Disk, DiskState, Member};
 
 const ALL: [&str; 4] = ["a", "b", "c", "d"];
@@ -21,14 +21,14 @@ impl Cluster {
     /// Creates a cluster in which the entry lists `a`, and `other` from offset `first`.
     fn with_follower(other: &str, first: Offset) -> Self {
         let view = view(&ALL);
-        let is_in_order = |partition: &PartitionId| view.home(*partition).eq(0..ALL.len());
+        let is_in_order = |partition: &PartitionId| view.preference_indexes(*partition).eq(0..ALL.len());
         let partition = view.partitions.all().find(is_in_order).unwrap();
-        let mut map = begun(&view);
-        let replicas = [("a", 0), (other, first)].map(|(name, first)| ProposedCopy {
+        let mut map = initialized(&view);
+        let replicas = [("a", 0), (other, first)].map(|(name, first)| ProposedReplica {
             incarnation: map.members[name].incarnation,
             first,
         });
-        let kind = EntryChangeKind::Name(replicas.into());
+        let kind = EntryChangeKind::SetReplicas(replicas.into());
         let change = map.entries.of(partition).change(partition, kind);
         submit(&mut map, vec![change]).unwrap();
         Self {
@@ -55,7 +55,7 @@ impl Cluster {
     }
 
     fn remove(&mut self, name: &str) {
-        let removal = self.map.removal(&node(name), Removal::Ordered).unwrap();
+        let removal = self.map.removal(&node(name), Removal::Operator).unwrap();
         self.map.apply(&removal).unwrap();
     }
 
@@ -78,7 +78,7 @@ fn a_new_partition_initially_waits_for_its_preferred_node() {
     let (map, view) = (map_of(&["a", "b"]), view(&["a", "b", "c"]));
     for awaits_joins in [true, false] {
         let expected = view.partitions.all().filter_map(|partition| {
-            let (rank, member) = view.home(partition).enumerate().find_map(|(rank, index)| {
+            let (rank, member) = view.preference_indexes(partition).enumerate().find_map(|(rank, index)| {
                 Some((rank, map.members.get(&view.members[index].id)?))
             })?;
             let kind = EntryChangeKind::Elect(member.incarnation);
@@ -132,7 +132,7 @@ fn a_restarted_owner_is_reelected_once_it_joins() {
     cluster.kill("b");
     cluster.update_member("a", |member| member.generation = Generation(2));
     assert_eq!(cluster.elect(), None);
-    let restarted = Applicant {
+    let restarted = Registration {
         inherited: process("a", 1).tokens(),
         ..process("a", 2)
     };

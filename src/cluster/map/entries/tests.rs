@@ -1,4 +1,4 @@
-use super::EntryChangeKind::{Elect, HandOver, Name, Rebuilt};
+use super::EntryChangeKind::{Elect, HandOver, SetReplicas, Rebuilt};
 use super::*;
 use crate::map::fixture::submit;
 use crate::map::fixture::{map_of, node, process, step};
@@ -52,20 +52,20 @@ impl Cluster {
     }
 
     fn proposal(&self, replicas: &[(&str, Offset)]) -> EntryChangeKind {
-        let replica = |&(name, first): &(&str, Offset)| ProposedCopy {
+        let replica = |&(name, first): &(&str, Offset)| ProposedReplica {
             incarnation: self.incarnation(name),
             first,
         };
-        Name(replicas.iter().map(replica).collect())
+        SetReplicas(replicas.iter().map(replica).collect())
     }
 
     fn set_replicas(&mut self, replicas: &[(&str, Offset)]) -> bool {
         self.change(self.proposal(replicas))
     }
 
-    fn named(&self) -> Vec<(&str, Offset)> {
+    fn listed(&self) -> Vec<(&str, Offset)> {
         self.entry()
-            .named
+            .listed
             .iter()
             .map(|replica| (replica.node.as_str(), replica.first))
             .collect()
@@ -77,7 +77,7 @@ impl Cluster {
     }
 
     fn remove(&mut self, name: &str) {
-        let removal = self.0.removal(&node(name), Removal::Ordered).unwrap();
+        let removal = self.0.removal(&node(name), Removal::Operator).unwrap();
         self.0.apply(&removal).unwrap();
     }
 
@@ -105,7 +105,7 @@ fn an_election_starts_an_epoch_and_keeps_the_listed_replicas() {
         .apply(&Record::Entries(EntryChanges { unix_us, all }));
     let (entry, index) = (cluster.entry(), cluster.0.stamp.index);
     let epoch = EpochId {
-        began_us: unix_us,
+        started_us: unix_us,
         ..EpochId::numbered(2)
     };
     let owner = Owner {
@@ -114,7 +114,7 @@ fn an_election_starts_an_epoch_and_keeps_the_listed_replicas() {
     };
     assert_eq!((entry.epoch, entry.owner), (epoch, Some(owner)));
     assert_eq!([entry.elected, cluster.0.entries.last_election], [index; 2]);
-    assert_eq!(cluster.named(), [("a", 0), ("b", 0)]);
+    assert_eq!(cluster.listed(), [("a", 0), ("b", 0)]);
     assert!(cluster.set_replicas(&[("b", 0), ("c", 0)]));
     assert_eq!(cluster.0.entries.last_election, index);
     assert_eq!(**cluster.0.entries.of(PartitionId(2)), Entry::default());
@@ -136,7 +136,7 @@ fn only_the_first_of_two_concurrent_changes_applies() {
         let entry = cluster.entry().clone();
         let is_elected = entry.owner.unwrap().incarnation == cluster.incarnation("b");
         assert_eq!(
-            [is_elected, entry.names(cluster.incarnation("b"))],
+            [is_elected, entry.lists(cluster.incarnation("b"))],
             [is_election_first; 2]
         );
         assert_eq!(submit(&mut cluster.0, changes.to_vec()), None);
@@ -149,7 +149,7 @@ fn a_change_for_another_epoch_with_the_same_version_is_ignored() {
     let mut cluster = Cluster::with_replicas(&[("a", 0), ("b", 0)]);
     let entry = cluster.entry().clone();
     let mut change = entry.change(PARTITION, Elect(cluster.incarnation("b")));
-    change.epoch.began_us += 1;
+    change.epoch.started_us += 1;
     submit(&mut cluster.0, vec![change]);
     assert_eq!(*cluster.entry(), entry);
 }
@@ -206,7 +206,7 @@ fn a_lossless_rebuild_requires_a_surviving_temp_replica() {
         }
         cluster.elect("c");
         assert_eq!(cluster.rebuild(false), is_rebuilt, "{first} {is_gone}");
-        assert_eq!(cluster.named() == [("c", 0)], is_rebuilt);
+        assert_eq!(cluster.listed() == [("c", 0)], is_rebuilt);
         assert_eq!(cluster.entry().loss, None);
     }
 }
@@ -222,7 +222,7 @@ fn unclean_recovery_waits_until_in_sync_replicas_are_gone_and_leases_expire() {
         cluster.end_leases();
     }
     assert!(cluster.rebuild(true));
-    assert_eq!(cluster.named(), [("c", 0)]);
+    assert_eq!(cluster.listed(), [("c", 0)]);
     let epoch = cluster.entry().epoch;
     cluster.elect("c");
     assert_eq!(cluster.entry().loss, Some(epoch));
@@ -233,11 +233,11 @@ fn an_exact_bootstrap_ends_the_epoch_and_keeps_the_listed_replicas() {
     let mut cluster = Cluster::with_replicas(&[("a", 0), ("b", 0)]);
     let old = cluster.entry().clone();
     let late = old.change(PARTITION, Elect(cluster.incarnation("b")));
-    cluster.0 = cluster.0.refounded(NEXT_GENERATION, true);
+    cluster.0 = cluster.0.next_generation(NEXT_GENERATION, true);
     assert_eq!(submit(&mut cluster.0, vec![late]), None);
     assert_eq!(
-        (cluster.entry().owner, &cluster.entry().named),
-        (None, &old.named)
+        (cluster.entry().owner, &cluster.entry().listed),
+        (None, &old.listed)
     );
     cluster.elect("a");
     assert!(cluster.entry().epoch.generation == 2 && cluster.entry().epoch > old.epoch);
@@ -247,8 +247,8 @@ fn an_exact_bootstrap_ends_the_epoch_and_keeps_the_listed_replicas() {
 fn an_in_doubt_map_lists_no_replicas_and_requires_unclean_recovery() {
     let mut cluster = Cluster::with_replicas(&[("a", 0), ("b", 0)]);
     cluster.set_replicas(&[("a", 0), ("c", 7)]);
-    cluster.0 = cluster.0.refounded(NEXT_GENERATION, false);
-    assert_eq!(cluster.named(), []);
+    cluster.0 = cluster.0.next_generation(NEXT_GENERATION, false);
+    assert_eq!(cluster.listed(), []);
     assert_eq!(cluster.former(), ["a", "b", "c"].map(node));
     cluster.elect("a");
     assert!(!cluster.rebuild(false) && !cluster.rebuild(true));

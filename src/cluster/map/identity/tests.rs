@@ -8,7 +8,7 @@ fn identity(cluster: u64, names: &[u64]) -> ClusterIdentity {
     let generations = (1..).zip(names);
     ClusterIdentity {
         cluster,
-        founded_ms: cluster,
+        created_ms: cluster,
         generations: generations
             .map(|(generation, &name)| MapId { generation, name })
             .collect(),
@@ -73,7 +73,7 @@ fn only_peers_with_the_same_id_and_history_are_admitted() {
 fn a_new_node_joins_a_cluster_only_if_its_seeds_agree_on_one() {
     let mut filter = PeerFilter::new(true);
     let (first, second) = (identity(1, &[1]), identity(2, &[2]));
-    let result = meet(&mut filter, "b", &second, Relation::Stranger);
+    let result = meet(&mut filter, "b", &second, Relation::Unknown);
     assert_eq!(result, Err(Rejection::NotJoined));
     assert!(meet(&mut filter, "c", &first, Relation::Seed).is_err());
     filter.join_seeds(NOW + SEED_WINDOW);
@@ -110,7 +110,7 @@ fn a_cluster_dissolves_only_into_a_durable_seed_and_never_with_data_on_disk() {
         (cluster(2, "disk"), cluster(1, "data"), false),
     ] {
         let mut filter = filter(&own);
-        assert!(meet(&mut filter, "b", &seed, Relation::Stranger).is_err());
+        assert!(meet(&mut filter, "b", &seed, Relation::Unknown).is_err());
         assert_eq!(filter.take_dissolve_target(), None);
         assert!(meet(&mut filter, "b", &seed, Relation::Seed).is_err());
         let target = filter.take_dissolve_target();

@@ -75,12 +75,12 @@ pub struct Lease {
     /// When the permission expires unless it is renewed.
     pub ends_at: Option<Instant>,
     /// When to send the next renewal callback.
-    pub ask_at: Option<Instant>,
+    pub renew_at: Option<Instant>,
     /// The backend allowed the subscription, and the session's claims have not changed since that
     /// callback.
     pub is_confirmed: bool,
     /// A renewal callback is queued or in flight, so another must not be started.
-    pub is_asking: bool,
+    pub is_renewing: bool,
 }
 
 impl Leased {
@@ -110,11 +110,11 @@ impl Lease {
 
     /// Creates the lease for an approval received from the backend at `received_at`. `term` is the
     /// response's `for_ms`. If it is zero, the lease never expires.
-    pub fn from_approval(answered_at: Instant, term: Duration, now: Instant) -> Self {
-        let until = answered_at.checked_add(term).filter(|_| !term.is_zero());
+    pub fn from_approval(received_at: Instant, term: Duration, now: Instant) -> Self {
+        let until = received_at.checked_add(term).filter(|_| !term.is_zero());
         let lease = Self {
             ends_at: until,
-            ask_at: until.map(|_| answered_at + renewal_delay(term)),
+            renew_at: until.map(|_| received_at + renewal_delay(term)),
             is_confirmed: true,
             ..Self::default()
         };
@@ -132,7 +132,7 @@ impl Lease {
             return old;
         }
         Self {
-            is_asking: old.is_asking,
+            is_renewing: old.is_renewing,
             ..self.with_renewal_window(now)
         }
     }
@@ -143,7 +143,7 @@ impl Lease {
     /// to wait for other rooms in the same request.
     fn with_renewal_window(self, now: Instant) -> Self {
         let earliest_end = self
-            .ask_at
+            .renew_at
             .and_then(|at| at.max(now).checked_add(RESPONSE_TIME_MIN));
         Self {
             ends_at: self.ends_at.max(earliest_end),
@@ -163,7 +163,7 @@ impl Lease {
     pub fn allowed(self) -> Self {
         let has_own_end = matches!(self.basis, Basis::SubscriptionToken | Basis::Backend);
         Self {
-            is_asking: self.is_asking,
+            is_renewing: self.is_renewing,
             ..Self::new(self.basis, self.ends_at.filter(|_| has_own_end))
         }
     }
@@ -171,7 +171,7 @@ impl Lease {
     /// Returns the lease after a [`Change`], when only membership allows the subscription. New
     /// rules do not affect a lease that the backend has confirmed.
     #[must_use]
-    pub fn of_member(self, change: Change) -> Self {
+    pub fn allowed_by_membership(self, change: Change) -> Self {
         if self.is_confirmed && change == Change::Rules {
             return self;
         }
@@ -200,7 +200,7 @@ impl Lease {
         }
         Self {
             ends_at: self.ends_at.into_iter().chain([now + CONFIRM_TIME]).min(),
-            ask_at: Some(now),
+            renew_at: Some(now),
             is_confirmed: false,
             ..self
         }
@@ -211,16 +211,16 @@ impl Lease {
     #[must_use]
     pub fn unanswered(self, now: Instant) -> Self {
         Self {
-            ask_at: Some(now + RENEWAL_INTERVAL_MIN),
-            is_asking: false,
+            renew_at: Some(now + RENEWAL_INTERVAL_MIN),
+            is_renewing: false,
             ..self
         }
     }
 
     /// Returns the time of the lease's expiry or next renewal, whichever is earlier.
     pub fn due_at(&self) -> Option<Instant> {
-        let ask_at = self.ask_at.filter(|_| !self.is_asking);
-        self.ends_at.into_iter().chain(ask_at).min()
+        let renew_at = self.renew_at.filter(|_| !self.is_renewing);
+        self.ends_at.into_iter().chain(renew_at).min()
     }
 }
 
@@ -248,7 +248,7 @@ mod tests {
             (1, 1_000, 3_000),
         ] {
             let lease = Lease::from_approval(now, ms(term), now);
-            assert_eq!(lease.ask_at, Some(now + ms(renews)), "{term}");
+            assert_eq!(lease.renew_at, Some(now + ms(renews)), "{term}");
             assert_eq!(lease.ends_at, Some(now + ms(ends)), "{term}");
         }
         assert_eq!(Lease::from_approval(now, ms(0), now).due_at(), None);
@@ -282,7 +282,7 @@ mod tests {
         let now = Instant::now();
         let new = Lease::from_approval(now, ms(1000), now);
         let old = Lease {
-            is_asking: true,
+            is_renewing: true,
             ..new
         };
         assert_eq!(new.replacing(old, now).due_at(), new.ends_at);
@@ -303,7 +303,9 @@ mod tests {
         let endless = Lease::from_approval(start, ms(0), start);
         let mut lease = endless.pending_confirmation(Change::Token, start);
         for later in (1..4).map(|seconds| start + ms(1000 * seconds)) {
-            lease = lease.unanswered(later).pending_confirmation(Change::Token, later);
+            lease = lease
+                .unanswered(later)
+                .pending_confirmation(Change::Token, later);
             lease = lease.pending_confirmation(Change::Rules, later);
             assert_eq!(lease.ends_at, Some(start + CONFIRM_TIME));
         }

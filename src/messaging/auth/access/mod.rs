@@ -27,7 +27,7 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::Value;
 
 pub use self::lease::{Basis, Change, Lease, Leased};
-pub use self::moderation::{AnswerError, Check, CheckAnswer};
+pub use self::moderation::{Check, ModerationResponse, ModerationResponseError};
 
 use ringpost_base::config::{InboxConfig, NOTHING_PUBLIC, millis, parse_duration};
 use ringpost_base::error::{ErrorCode, Rejection};
@@ -92,7 +92,7 @@ pub enum Action<'a> {
 pub enum AccessVerdict {
     Allowed,
     Rejected,
-    /// The rules delegate the decision to the backend. The caller must send it a [`Question`].
+    /// The rules delegate the decision to the backend. The caller must send it a [`Callback`].
     AskBackend,
 }
 
@@ -212,13 +212,19 @@ impl Access {
         let permissions = grant
             .as_ref()
             .and_then(|grant| subject.permissions(grant.is_room));
-        let is_granted = |(permissions, Grant { name, is_write, .. }): (&Permissions, Grant<'_>)| {
-            permissions.valid.iter().any(|permission| {
-                let is_sufficient = if is_write { permission.write } else { permission.read };
-                is_sufficient && pattern::matches(&permission.pattern, name, Some(subject))
-            })
-        };
-        let has_permission = source == Source::Token && permissions.zip(grant).is_some_and(is_granted);
+        let is_granted =
+            |(permissions, Grant { name, is_write, .. }): (&Permissions, Grant<'_>)| {
+                permissions.valid.iter().any(|permission| {
+                    let is_sufficient = if is_write {
+                        permission.write
+                    } else {
+                        permission.read
+                    };
+                    is_sufficient && pattern::matches(&permission.pattern, name, Some(subject))
+                })
+            };
+        let has_permission =
+            source == Source::Token && permissions.zip(grant).is_some_and(is_granted);
         let verdict = match source {
             Source::Public => AccessVerdict::Allowed,
             _ if is_anonymous => AccessVerdict::Rejected,
@@ -300,7 +306,7 @@ impl Access {
     /// Returns the condition that the room's owner must verify for a send that `decision` allowed.
     /// `is_member` indicates whether the decision took a membership into account.
     pub fn send_condition(&self, decision: &Decision<'_>, is_member: bool) -> SendCondition {
-        if decision.rests_on_membership() {
+        if decision.depends_on_membership() {
             SendCondition::Writer
         } else if is_member && self.rejects_readers(decision) {
             SendCondition::NotReader
@@ -328,7 +334,7 @@ impl Access {
 
 impl Decision<'_> {
     /// Returns whether the action is allowed only because the user is a member.
-    pub fn rests_on_membership(&self) -> bool {
+    pub fn depends_on_membership(&self) -> bool {
         self.membership_effect == MembershipEffect::Allowed
     }
 
@@ -803,7 +809,10 @@ impl Rules {
             let name = &rule.name;
             return Some(MatchedRule { name, key, source });
         }
-        let rule = self.room.iter().find(|rule| covers_room(&rule.name, grant.name, Some(subject)))?;
+        let rule = self
+            .room
+            .iter()
+            .find(|rule| covers_room(&rule.name, grant.name, Some(subject)))?;
         let own = match action {
             Action::History { .. } => rule.history,
             Action::RoomPresence { .. } => rule.presence,
@@ -903,7 +912,7 @@ const CACHE_ENTRIES_MAX: usize = 100_000;
 /// A request to the backend at `--access-url`. Identical authorization callbacks share a cached
 /// response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Question {
+pub struct Callback {
     pub user: UserId,
     /// The JSON request body.
     pub body: Bytes,
@@ -913,7 +922,7 @@ pub struct Question {
 
 /// The backend's response to an authorization callback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-pub struct Answer {
+pub struct AuthorizationResponse {
     pub allow: bool,
     /// How long the decision is valid and may be cached, in milliseconds.
     #[serde(default)]
@@ -978,7 +987,7 @@ enum RecipientJson<'a> {
     Everyone,
 }
 
-impl Question {
+impl Callback {
     /// Creates an authorization callback for `subject` and `action`.
     pub fn new(subject: &Subject<'_>, action: &Action<'_>) -> Self {
         Self::with_data(subject, action, None)
@@ -1007,7 +1016,7 @@ impl Question {
     }
 
     /// Creates a moderation callback for a message, edit or reaction. The backend returns a
-    /// [`CheckAnswer`].
+    /// [`ModerationResponse`].
     pub fn check(subject: &Subject<'_>, send: &SendRequest<'_>) -> Self {
         let author = match &send.meta.kind {
             SendKind::React { author, .. } => {
@@ -1086,13 +1095,13 @@ fn unanswered(action: &dyn fmt::Display) -> Rejection {
 
 /// An authorization response, with the times at which it was requested and received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Answered {
-    pub response: Answer,
-    pub asked_at: Instant,
-    pub answered_at: Instant,
+pub struct TimedResponse {
+    pub response: AuthorizationResponse,
+    pub requested_at: Instant,
+    pub received_at: Instant,
 }
 
-impl Answered {
+impl TimedResponse {
     fn term(&self) -> Duration {
         Duration::from_millis(self.response.for_ms)
     }
@@ -1101,19 +1110,19 @@ impl Answered {
     pub fn lease(&self, now: Instant) -> Option<Lease> {
         self.response
             .allow
-            .then(|| Lease::from_approval(self.answered_at, self.term(), now))
+            .then(|| Lease::from_approval(self.received_at, self.term(), now))
     }
 
     /// Returns whether the response is recent enough to renew a lease.
     pub fn is_fresh(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.answered_at) < lease::renewal_delay(self.term())
+        now.saturating_duration_since(self.received_at) < lease::renewal_delay(self.term())
     }
 }
 
 /// A cache of authorization responses, keyed by the SHA-256 digest of the callback body.
 #[derive(Debug, Default)]
-pub struct Answers {
-    by_digest: Map<[u8; 32], Answered>,
+pub struct ResponseCache {
+    by_digest: Map<[u8; 32], TimedResponse>,
     /// For each user, responses to callbacks sent at or before this time are invalid. Using the
     /// request time also invalidates responses that are still in flight.
     invalidated_at: Map<UserId, Instant>,
@@ -1121,23 +1130,23 @@ pub struct Answers {
     all_invalidated_at: Option<Instant>,
 }
 
-impl Answers {
+impl ResponseCache {
     /// Returns the cached response to a callback, unless it has expired or been invalidated.
-    pub fn get(&self, now: Instant, callback: &Question) -> Option<Answered> {
+    pub fn get(&self, now: Instant, callback: &Callback) -> Option<TimedResponse> {
         let cached = self.by_digest.get(&callback.digest())?;
         let invalidated_at = self.invalidated_at.get(&callback.user).copied();
-        let is_valid = Some(cached.asked_at) > invalidated_at.max(self.all_invalidated_at)
-            && now.saturating_duration_since(cached.answered_at) < cached.term();
+        let is_valid = Some(cached.requested_at) > invalidated_at.max(self.all_invalidated_at)
+            && now.saturating_duration_since(cached.received_at) < cached.term();
         is_valid.then_some(*cached)
     }
 
     /// Caches a response for its `for_ms`. It replaces an earlier response even if it has no
     /// `for_ms` itself.
-    pub fn insert(&mut self, callback: &Question, timed: Answered) {
+    pub fn insert(&mut self, callback: &Callback, timed: TimedResponse) {
         let digest = callback.digest();
         match self.by_digest.get_mut(&digest) {
             // Responses can arrive out of order. The response to the later request wins.
-            Some(cached) if cached.asked_at <= timed.asked_at => *cached = timed,
+            Some(cached) if cached.requested_at <= timed.requested_at => *cached = timed,
             None if !timed.term().is_zero() => {
                 if self.by_digest.len() >= CACHE_ENTRIES_MAX {
                     self.by_digest.clear();

@@ -19,7 +19,7 @@ pub enum Check {
 
 /// The backend's decision about a message or edit.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CheckAnswer {
+pub enum ModerationResponse {
     /// Send it unchanged.
     Allow,
     /// Send it with this body instead. The body has been validated as JSON.
@@ -35,7 +35,7 @@ pub enum CheckAnswer {
 ///
 /// This error is logged, so it never includes any part of the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum AnswerError {
+pub enum ModerationResponseError {
     /// The response is not JSON, or a field is missing or has the wrong type.
     #[error("\"allow\" must be true or false")]
     Malformed,
@@ -59,11 +59,11 @@ fn present<'de, D: Deserializer<'de>>(field: D) -> Result<Option<&'de RawValue>,
     Deserialize::deserialize(field).map(Some)
 }
 
-impl CheckAnswer {
+impl ModerationResponse {
     /// Parses the body of the backend's response. Unknown fields are ignored.
-    pub fn parse(json: &[u8]) -> Result<Self, AnswerError> {
+    pub fn parse(json: &[u8]) -> Result<Self, ModerationResponseError> {
         let response: ResponseJson<'_> =
-            serde_json::from_slice(json).map_err(|_| AnswerError::Malformed)?;
+            serde_json::from_slice(json).map_err(|_| ModerationResponseError::Malformed)?;
         Ok(match (response.allow, response.body) {
             (true, None) => Self::Allow,
             (true, Some(body)) => Self::Replace(check_body(body.get())?.to_owned()),
@@ -84,21 +84,31 @@ mod tests {
 
     #[test]
     fn only_an_approval_without_a_body_keeps_the_original() {
-        let replace = |body: &str| Ok(CheckAnswer::Replace(body.to_owned()));
-        let reject = |reason| Ok(CheckAnswer::Reject { reason });
+        let replace = |body: &str| Ok(ModerationResponse::Replace(body.to_owned()));
+        let reject = |reason| Ok(ModerationResponse::Reject { reason });
         let long_reason = format!(r#"{{"allow":false,"reason":"{}"}}"#, "é".repeat(501));
         let long_number = format!(r#"{{"allow":true,"body":{}}}"#, "1".repeat(1001));
         for (json, expected) in [
-            (r#"{"allow":true,"for_ms":5}"#, Ok(CheckAnswer::Allow)),
+            (
+                r#"{"allow":true,"for_ms":5}"#,
+                Ok(ModerationResponse::Allow),
+            ),
             (r#"{"allow":true,"body": [1.0, 2] }"#, replace("[1.0, 2]")),
             (r#"{"allow":true,"body":null}"#, replace("null")),
             (r#"{"allow":false,"body":1,"reason":5}"#, reject(None)),
             (&long_reason, reject(Some("é".repeat(500)))),
             (&long_number, Err(BodyError::LongNumber.into())),
-            (r#"{"allow":"yes"}"#, Err(AnswerError::Malformed)),
-            ("{}", Err(AnswerError::Malformed)),
+            (
+                r#"{"allow":"yes"}"#,
+                Err(ModerationResponseError::Malformed),
+            ),
+            ("{}", Err(ModerationResponseError::Malformed)),
         ] {
-            assert_eq!(CheckAnswer::parse(json.as_bytes()), expected, "{json}");
+            assert_eq!(
+                ModerationResponse::parse(json.as_bytes()),
+                expected,
+                "{json}"
+            );
         }
     }
 }

@@ -4,28 +4,28 @@ use serde_json::json;
 use super::*;
 use crate::auth::login::SessionClaims;
 
-fn callback(action: &Action<'_>) -> Question {
+fn callback(action: &Action<'_>) -> Callback {
     let claims = json!({"sub": "alice", "team": "red"});
     let claims = SessionClaims::new(claims.as_object().unwrap());
     let user = UserId::new("alice").unwrap();
     let subject = Subject::new(&user, Some(&claims));
-    Question::new(&subject, action)
+    Callback::new(&subject, action)
 }
 
-fn parse_response(text: &str) -> Answer {
+fn parse_response(text: &str) -> AuthorizationResponse {
     serde_json::from_str(text).unwrap()
 }
 
 /// Returns a response that was requested and received at the same instant.
-fn timed(at: Instant, text: &str) -> Answered {
-    Answered {
+fn timed(at: Instant, text: &str) -> TimedResponse {
+    TimedResponse {
         response: parse_response(text),
-        asked_at: at,
-        answered_at: at,
+        requested_at: at,
+        received_at: at,
     }
 }
 
-fn allows(cache: &Answers, now: Instant, callback: &Question) -> Option<bool> {
+fn allows(cache: &ResponseCache, now: Instant, callback: &Callback) -> Option<bool> {
     cache.get(now, callback).map(|cached| cached.response.allow)
 }
 
@@ -75,7 +75,7 @@ fn caches_responses_per_callback_until_they_expire() {
     );
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
-    let mut cache = Answers::default();
+    let mut cache = ResponseCache::default();
     cache.insert(&request, timed(at(5), r#"{"allow":true}"#));
     assert_eq!(allows(&cache, at(5), &request), None);
     let no = r#"{"allow":false,"for_ms":10,"more":1}"#;
@@ -84,16 +84,19 @@ fn caches_responses_per_callback_until_they_expire() {
     assert_eq!(allows(&cache, at(15), &request), None);
     assert_eq!(allows(&cache, at(5), &other_request), None);
     for bad in ["", "{}", r#"{"allow":1}"#, r#"{"allow":true,"for_ms":-1}"#] {
-        assert!(serde_json::from_str::<Answer>(bad).is_err(), "{bad}");
+        assert!(
+            serde_json::from_str::<AuthorizationResponse>(bad).is_err(),
+            "{bad}"
+        );
     }
 }
 
 #[test]
 fn the_cache_is_bounded() {
-    let (mut cache, now) = (Answers::default(), Instant::now());
+    let (mut cache, now) = (ResponseCache::default(), Instant::now());
     let good = timed(now, r#"{"allow":true,"for_ms":1000}"#);
     for number in 0..CACHE_ENTRIES_MAX + 10 {
-        let callback = Question {
+        let callback = Callback {
             user: UserId::new("alice").unwrap(),
             body: number.to_string().into(),
             action: String::new(),
@@ -109,13 +112,13 @@ fn a_denial_or_disconnect_invalidates_the_cached_response() {
     let request = callback(&Action::Join(&RoomName::new("a").unwrap()));
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
-    let (mut cache, yes) = (Answers::default(), r#"{"allow":true,"for_ms":1000}"#);
+    let (mut cache, yes) = (ResponseCache::default(), r#"{"allow":true,"for_ms":1000}"#);
     cache.insert(&request, timed(at(0), yes));
     cache.insert(&request, timed(at(1), r#"{"allow":false}"#));
     assert_eq!(allows(&cache, at(2), &request), None);
     // This response is still in flight when the user's sessions are closed.
-    let late = Answered {
-        answered_at: at(5),
+    let late = TimedResponse {
+        received_at: at(5),
         ..timed(at(3), yes)
     };
     cache.invalidate(at(4), &request.user);

@@ -108,7 +108,7 @@ impl LoginDetails<'_> {
 }
 
 /// The backend's response to a login callback.
-pub struct LoginAnswer {
+pub struct LoginResponse {
     pub allow: bool,
     /// The client's claims, in the same format as in a token. Without `sub`, the client is
     /// anonymous.
@@ -117,7 +117,7 @@ pub struct LoginAnswer {
     pub data: Option<Box<str>>,
 }
 
-impl LoginAnswer {
+impl LoginResponse {
     /// Parses the body of the backend's response.
     pub fn parse(body: &[u8]) -> Result<Self, serde_json::Error> {
         #[derive(Deserialize)]
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn a_response_requires_allow_and_object_claims() {
-        let response = LoginAnswer::parse(br#"{"allow":true,"claims":null,"data":[1]}"#).unwrap();
+        let response = LoginResponse::parse(br#"{"allow":true,"claims":null,"data":[1]}"#).unwrap();
         assert!(response.allow && response.claims.is_empty());
         assert_eq!(response.data.as_deref(), Some("[1]"));
         for invalid in [
@@ -200,7 +200,10 @@ mod tests {
             r#"{"allow":true,"claims":"a"}"#,
             "",
         ] {
-            assert!(LoginAnswer::parse(invalid.as_bytes()).is_err(), "{invalid}");
+            assert!(
+                LoginResponse::parse(invalid.as_bytes()).is_err(),
+                "{invalid}"
+            );
         }
     }
 }

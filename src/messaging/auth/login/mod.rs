@@ -19,7 +19,7 @@ use ringpost_base::id::UserId;
 use ringpost_base::util::json::parse_object;
 use serde_json::Value;
 
-pub use backend::{LoginAnswer, LoginDetails, LoginHeaders};
+pub use backend::{LoginDetails, LoginHeaders, LoginResponse};
 pub use key::KeyError;
 pub use key::{KeySet, MissingKey};
 pub use options::{INFO_BYTES_MAX, OptionError, Overrides, SubscriptionOptions};
@@ -76,7 +76,12 @@ pub struct PermissionEntry {
 impl SessionClaims {
     /// Parses the permissions in `claims`, and stores the full set as JSON.
     pub fn new(claims: &Claims) -> Self {
-        let permissions = |name| claims.get(name).map(Permissions::from_claim).unwrap_or_default();
+        let permissions = |name| {
+            claims
+                .get(name)
+                .map(Permissions::from_claim)
+                .unwrap_or_default()
+        };
         let json = serde_json::to_string(claims).expect("claims serialize to JSON");
         let (json, rooms, users) = (json.into(), permissions("rooms"), permissions("users"));
         let (info, subs_error) = (options::info(claims), options::subs(claims).err());
@@ -113,7 +118,7 @@ impl SessionClaims {
 
     /// Returns whether both tokens list the same channels in `channels` and `subs`, and have the
     /// same claim errors.
-    pub fn has_channels_of(&self, other: &Self) -> bool {
+    pub fn has_same_channels(&self, other: &Self) -> bool {
         self.channels == other.channels
             && self.has_malformed_channels == other.has_malformed_channels
             && self.option_error == other.option_error
@@ -132,7 +137,7 @@ impl SessionClaims {
 
     /// Returns whether both tokens have the same claims, ignoring those that change with every
     /// token.
-    pub fn says_the_same_as(&self, other: &Self) -> bool {
+    pub fn is_equivalent_to(&self, other: &Self) -> bool {
         let stable_claims = |claims: &Self| {
             let mut claims = claims.to_map();
             claims.retain(|name, _| !PER_TOKEN_CLAIMS.contains(&name.as_str()));
@@ -252,7 +257,7 @@ mod tests {
     #[test]
     fn compares_channels_by_name_only() {
         let first = session_claims(&json!({"channels": ["b", "a"]}));
-        let is_same = |claims| session_claims(&claims).has_channels_of(&first);
+        let is_same = |claims| session_claims(&claims).has_same_channels(&first);
         assert!(is_same(
             json!({"channels": ["a"], "subs": {"b": {"data": 1}}})
         ));
@@ -266,7 +271,7 @@ mod tests {
         let first = session_claims(&json!({"sub": "a", "exp": 1, "jti": "x", "rooms": {"a": "r"}}));
         let later = session_claims(&json!({"sub": "a", "exp": 2, "iat": 1, "rooms": {"a": "r"}}));
         let fewer = session_claims(&json!({"sub": "a", "exp": 2, "rooms": {}}));
-        assert!(first.says_the_same_as(&later));
-        assert!(!later.says_the_same_as(&fewer));
+        assert!(first.is_equivalent_to(&later));
+        assert!(!later.is_equivalent_to(&fewer));
     }
 }

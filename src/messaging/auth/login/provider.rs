@@ -92,7 +92,11 @@ impl Issuer {
     /// If `accepted` is not empty, the document's issuer must be in it, regardless of the URL,
     /// because a node may reach the provider under a different name than users do. Otherwise, the
     /// issuer must correspond to `url` (section 4.3).
-    pub fn from_discovery(body: &[u8], url: &str, accepted: &[String]) -> Result<Self, DocumentError> {
+    pub fn from_discovery(
+        body: &[u8],
+        url: &str,
+        accepted: &[String],
+    ) -> Result<Self, DocumentError> {
         let document = parse_value(body).unwrap_or_default();
         let (Some(name), Some(keys_url)) =
             (document["issuer"].as_str(), document["jwks_uri"].as_str())

@@ -83,7 +83,7 @@ impl TicketKey {
         ends_at: u64,
         nonce: u128,
     ) -> Option<String> {
-        if !principal.fits_into_ticket() {
+        if !principal.fits_in_ticket() {
             return None;
         }
         let claims = principal.claims.as_ref();
@@ -148,7 +148,7 @@ impl TicketKey {
 
 impl Principal {
     /// Returns whether the claims are small enough to fit in a URL.
-    pub fn fits_into_ticket(&self) -> bool {
+    pub fn fits_in_ticket(&self) -> bool {
         self.claims
             .as_ref()
             .is_none_or(|claims| claims.json.len() <= CLAIMS_BYTES_MAX)

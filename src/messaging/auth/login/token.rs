@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ringpost_base::config::{UserTrust, millis};
+use ringpost_base::config::{UserAuthConfig, millis};
 use ringpost_base::id::{ANONYMOUS_PREFIX, BACKEND_USER, UserId};
 use ringpost_base::util::json::parse_object;
 use serde::Deserialize;
@@ -137,9 +137,7 @@ pub enum TokenError {
     User(String),
     #[error("the token has no user ID (sub)")]
     NoUser,
-    #[error(
-        "the user ID {BACKEND_USER} and IDs that start with {ANONYMOUS_PREFIX} are reserved"
-    )]
+    #[error("the user ID {BACKEND_USER} and IDs that start with {ANONYMOUS_PREFIX} are reserved")]
     Reserved,
     #[error(transparent)]
     Option(#[from] OptionError),
@@ -207,7 +205,11 @@ impl Keyring {
     ///
     /// This matters when a client wakes up with an old token whose key has been retired. The client
     /// is told that the token has expired, which prompts it to get a new one.
-    pub fn check_unverified(token: &str, trust: &UserTrust, now: u64) -> Result<(), TokenError> {
+    pub fn check_unverified(
+        token: &str,
+        trust: &UserAuthConfig,
+        now: u64,
+    ) -> Result<(), TokenError> {
         let claims = Unverified::parse(token)?.claims()?;
         check_audience_and_issuer(&claims, trust)?;
         expiry(&claims, trust, now).map(drop)
@@ -218,10 +220,10 @@ impl Keyring {
     pub fn verify(
         &self,
         token: &str,
-        trust: &UserTrust,
+        trust: &UserAuthConfig,
         now: u64,
     ) -> Result<ConnectionToken, TokenError> {
-        self.check_signature(token)?.of_connection(trust, now)
+        self.check_signature(token)?.validate_connection(trust, now)
     }
 
     /// Checks that the token was signed by a key that is valid for its issuer. Each key is tried at
@@ -266,9 +268,9 @@ impl Keyring {
 impl SignedClaims {
     /// Validates the claims as a connection token, against the configured audiences and issuers.
     /// `now` is in Unix milliseconds.
-    pub fn of_connection(
+    pub fn validate_connection(
         &self,
-        trust: &UserTrust,
+        trust: &UserAuthConfig,
         now: u64,
     ) -> Result<ConnectionToken, TokenError> {
         let Self(claims) = self;
@@ -287,11 +289,11 @@ impl SignedClaims {
 
     /// Validates the claims as a subscription token for `user` and `channel`. `user` is `None` for
     /// an anonymous client, whose token must not specify a user either.
-    pub fn of_subscription(
+    pub fn validate_subscription(
         &self,
         user: Option<&UserId>,
         channel: &str,
-        trust: &UserTrust,
+        trust: &UserAuthConfig,
         now: u64,
     ) -> Result<SubscriptionToken, TokenError> {
         let Self(claims) = self;
@@ -340,7 +342,8 @@ impl<'a> Unverified<'a> {
     /// Returns whether to try `key` for this token. A key without an ID is tried for every token,
     /// and a token without a `kid` is tried with every key.
     fn matches_key(&self, key: &Key) -> bool {
-        key.supports(self.algorithm) && (key.id.is_none() || self.kid.is_none() || key.id == self.kid)
+        key.supports(self.algorithm)
+            && (key.id.is_none() || self.kid.is_none() || key.id == self.kid)
     }
 
     fn claims(&self) -> Result<Claims, TokenError> {
@@ -357,7 +360,7 @@ fn issuer_of(claims: &Claims) -> Option<&str> {
 }
 
 /// Checks the `aud` and `iss` claims against the configured values.
-fn check_audience_and_issuer(claims: &Claims, trust: &UserTrust) -> Result<(), TokenError> {
+fn check_audience_and_issuer(claims: &Claims, trust: &UserAuthConfig) -> Result<(), TokenError> {
     // Cognito access tokens have no `aud`, and identify the application in `client_id` instead.
     let audience = claims.get("aud").or_else(|| claims.get("client_id"));
     if !is_accepted(audience, &trust.audiences) {
@@ -373,7 +376,11 @@ fn check_audience_and_issuer(claims: &Claims, trust: &UserTrust) -> Result<(), T
 impl ConnectionToken {
     /// Builds a token from trusted claims, and validates their timestamps. `now` is in Unix
     /// milliseconds.
-    pub fn from_claims(claims: &Claims, trust: &UserTrust, now: u64) -> Result<Self, TokenError> {
+    pub fn from_claims(
+        claims: &Claims,
+        trust: &UserAuthConfig,
+        now: u64,
+    ) -> Result<Self, TokenError> {
         let expires_at = expiry(claims, trust, now)?;
         Ok(Self {
             user: user_of(claims)?,
@@ -399,7 +406,7 @@ impl ConnectionToken {
 ///
 /// If the token has `expire_at`, that is the expiry (0 means never), and `exp` only limits how long
 /// the token can be presented. Otherwise, `exp` serves both purposes.
-fn expiry(claims: &Claims, trust: &UserTrust, now: u64) -> Result<Option<u64>, TokenError> {
+fn expiry(claims: &Claims, trust: &UserAuthConfig, now: u64) -> Result<Option<u64>, TokenError> {
     let leeway = millis(trust.leeway);
     // A token that is accepted only because of the leeway expires when the leeway ends. Any other
     // token expires at its stated time.

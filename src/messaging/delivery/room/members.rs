@@ -218,14 +218,14 @@ impl<H: Clone, J, R> Room<H, J, R> {
     /// listener.
     ///
     /// `is_welcomed` is `false` if the client has not received anything yet, and so only needs
-    /// messages from now on. `has_own_right` is `true` if the session has a subscription that does
+    /// messages from now on. `has_independent_access` is `true` if the session has a subscription that does
     /// not depend on the membership.
     pub fn apply_check(
         &mut self,
         fetch: &Fetch,
         member_check: Option<MemberCheck>,
         is_welcomed: bool,
-        has_own_right: bool,
+        has_independent_access: bool,
     ) -> Option<CheckResult> {
         let id = fetch.session;
         let listener = self
@@ -270,7 +270,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
                     result.notice = notice.filter(|_| is_welcomed);
                     let start = if is_welcomed { start } else { now };
                     result.start = Some(start);
-                    listener.begin_at(start, has_own_right);
+                    listener.begin_at(start, has_independent_access);
                 }
             }
         }
@@ -358,17 +358,18 @@ impl<H, J> Listener<H, J> {
     }
 
     /// Starts a membership at `start`.
-    fn begin_at(&mut self, start: Position, has_own_right: bool) {
+    fn begin_at(&mut self, start: Position, has_independent_access: bool) {
         let Some(member) = &mut self.member else {
             return;
         };
         match &mut self.stage {
-            Stage::Joining { .. } if has_own_right && member.start.is_some() => {}
+            Stage::Joining { .. } if has_independent_access && member.start.is_some() => {}
             Stage::Joining { .. } => member.start = Some(start),
             // A subscriber with its own permission keeps its position, and no listener moves
             // backward.
             Stage::CatchingUp { at }
-                if !has_own_right && (at.epoch != start.epoch || at.offset < start.offset) =>
+                if !has_independent_access
+                    && (at.epoch != start.epoch || at.offset < start.offset) =>
             {
                 *at = start;
                 member.start = None;

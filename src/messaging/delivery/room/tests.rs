@@ -17,7 +17,7 @@ struct Ticket {
 }
 
 impl Ticket {
-    fn let_in(&self, outcome: Option<Start>) -> bool {
+    fn try_complete(&self, outcome: Option<Start>) -> bool {
         if outcome.is_some() {
             self.outcome.set(outcome);
         }
@@ -52,7 +52,7 @@ fn join(room: &mut TestRoom, number: u64, name: &str, since: Option<Resume>) -> 
 /// Advances all listeners that are not live, and returns their fetches.
 fn advance<H: Clone>(room: &mut Room<H, Ticket>, live: Position) -> Vec<Fetch> {
     let waiting: Vec<_> = room.waiting().collect();
-    let advance = |id| room.advance(id, live, |_, _| true, Ticket::let_in);
+    let advance = |id| room.advance(id, live, |_, _| true, Ticket::try_complete);
     waiting.into_iter().filter_map(advance).collect()
 }
 
@@ -92,7 +92,7 @@ fn apply_page(
     page: &StreamHistory,
     live: Position,
 ) -> Option<(char, bool)> {
-    room.apply_page(fetch, Some(page), Some(live), Ticket::let_in)
+    room.apply_page(fetch, Some(page), Some(live), Ticket::try_complete)
 }
 
 /// Posts a message at `offset`, and returns the listeners that receive it.
@@ -127,7 +127,7 @@ fn catches_up_without_gaps_or_duplicates() {
     let first = fetch(&mut room, at(9));
     assert_eq!(first.from, Resume::After(at(2)));
     assert_eq!(advance(&mut room, at(9)), [], "one page at a time");
-    room.apply_page(&first, None, Some(at(9)), Ticket::let_in);
+    room.apply_page(&first, None, Some(at(9)), Ticket::try_complete);
     let again = fetch(&mut room, at(9));
     assert_eq!(again.from, first.from);
     let next = full_page(5);
@@ -294,7 +294,7 @@ fn catch_up_pauses_for_slow_reader() {
     join(&mut room, 1, "a", Some(Resume::After(at(0))));
     let first = fetch(&mut room, at(9));
     apply_page(&mut room, &first, &full_page(5), at(9));
-    let while_full = room.advance(SessionId(1), at(9), |_, _| false, Ticket::let_in);
+    let while_full = room.advance(SessionId(1), at(9), |_, _| false, Ticket::try_complete);
     assert_eq!(while_full, None);
     fetch(&mut room, at(9));
 }
@@ -303,7 +303,7 @@ fn catch_up_pauses_for_slow_reader() {
 fn join_with_position_waits_while_too_many_pages_are_in_flight() {
     let mut room = TestRoom::default();
     join(&mut room, 1, "a", Some(Resume::After(at(0))));
-    let waiting = room.advance(SessionId(1), at(9), |_, _| false, Ticket::let_in);
+    let waiting = room.advance(SessionId(1), at(9), |_, _| false, Ticket::try_complete);
     assert_eq!(waiting, None);
     fetch(&mut room, at(9));
 }
@@ -331,7 +331,7 @@ fn advances_a_single_listener() {
     let mut room = TestRoom::default();
     let tickets = [1, 2].map(|number| join(&mut room, number, "a", None));
     for _ in 0..2 {
-        room.advance(SessionId(2), at(1), |_, _| true, Ticket::let_in);
+        room.advance(SessionId(2), at(1), |_, _| true, Ticket::try_complete);
         let outcomes = tickets.each_ref().map(|ticket| ticket.outcome.get());
         assert_eq!(outcomes, [None, Some((at(1), None))]);
     }
@@ -508,7 +508,7 @@ proptest! {
                         let had = at(listeners[&number]);
                         assert_eq!(fetch.from, Resume::After(had));
                         let page = page(at(posted), false);
-                        room.apply_page(&fetch, Some(&page), Some(at(posted)), Ticket::let_in);
+                        room.apply_page(&fetch, Some(&page), Some(at(posted)), Ticket::try_complete);
                     }
                     listeners.insert(number, posted);
                 }

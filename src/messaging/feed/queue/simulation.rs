@@ -12,9 +12,9 @@ const GOOD: &str = "1";
 
 /// A receiver's response and its latency.
 type Behavior = (Response, Duration);
-const ACCEPTED: Behavior = (Response::Taken, STEP);
+const ACCEPTED: Behavior = (Response::Accepted, STEP);
 const REJECTED: Behavior = (Response::Rejected, STEP);
-const BUSY: Behavior = (Response::Again(Duration::ZERO), STEP);
+const BUSY: Behavior = (Response::Retry(Duration::ZERO), STEP);
 const TIMEOUT: Behavior = (Response::Rejected, Duration::from_secs(5));
 
 struct Request {
@@ -118,7 +118,7 @@ impl Node {
         let random = u32::try_from(xxh3_64(&self.seed.to_le_bytes()) >> 32).unwrap();
         let settled = queue.settle(self.now, request.response, &mut self.health, random);
         self.dropped += settled.dropped;
-        if request.response == Response::Taken {
+        if request.response == Response::Accepted {
             self.accepted.extend(request.events);
         }
         if settled.has_recovered {

@@ -74,7 +74,7 @@ fn settle(queue: &mut EventQueue<Event>, now: Instant, response: Response, rando
     queue.settle(now, response, &mut Health::default(), random)
 }
 
-const RETRY: Response = Response::Again(Duration::ZERO);
+const RETRY: Response = Response::Retry(Duration::ZERO);
 
 #[test]
 fn events_queued_during_request_go_in_next_batch() {
@@ -82,13 +82,13 @@ fn events_queued_during_request_go_in_next_batch() {
     let mut queue = filled(CONFIG, now, 2);
     assert_eq!(sent(&mut queue, now), [0, 1]);
     queue.push(now, connected(2));
-    let settled = settle(&mut queue, now, Response::Taken, 0);
+    let settled = settle(&mut queue, now, Response::Accepted, 0);
     assert_eq!(
-        (settled.sent, settled.dropped, settled.again),
+        (settled.sent, settled.dropped, settled.will_retry),
         (2, 0, false)
     );
     assert_eq!(sent(&mut queue, now), [2]);
-    settle(&mut queue, now, Response::Taken, 0);
+    settle(&mut queue, now, Response::Accepted, 0);
     assert_eq!(queue.next(now), Next::Nothing);
     assert_eq!(queue.len(), 0);
 }
@@ -100,7 +100,7 @@ fn unreachable_receiver_is_retried_with_exponential_backoff() {
     let mut waits = Vec::new();
     for _ in 0..8 {
         assert_eq!(sent(&mut queue, now), [0, 1, 2]);
-        assert!(settle(&mut queue, now, Response::Unreachable, u32::MAX).again);
+        assert!(settle(&mut queue, now, Response::Unreachable, u32::MAX).will_retry);
         let Next::Wait(until) = queue.next(now) else {
             panic!("expected the queue to back off");
         };
@@ -110,7 +110,7 @@ fn unreachable_receiver_is_retried_with_exponential_backoff() {
     assert_eq!(waits, [500, 1000, 2000, 4000, 8000, 16000, 30000, 30000]);
     // The receiver recovers.
     assert_eq!(sent(&mut queue, now).len(), 3);
-    settle(&mut queue, now, Response::Taken, 0);
+    settle(&mut queue, now, Response::Accepted, 0);
     queue.push(now, connected(3));
     assert_eq!(sent(&mut queue, now), [3]);
     settle(&mut queue, now, RETRY, 0);
@@ -119,7 +119,7 @@ fn unreachable_receiver_is_retried_with_exponential_backoff() {
 
 #[test]
 fn honors_retry_after_within_bounds() {
-    assert_eq!(Response::from_status(204, None), Response::Taken);
+    assert_eq!(Response::from_status(204, None), Response::Accepted);
     for status in [301, 307, 400, 401, 404, 410, 413] {
         assert_eq!(
             Response::from_status(status, Some("1")),
@@ -134,8 +134,8 @@ fn honors_retry_after_within_bounds() {
     assert_eq!(Response::from_status(500, None), Response::Rejected);
     assert_eq!(Response::from_status(500, Some("0")), RETRY);
     let seconds = |text| Response::from_status(503, Some(text));
-    assert_eq!(seconds("7"), Response::Again(Duration::from_secs(7)));
-    assert_eq!(seconds("86400"), Response::Again(RETRY_MAX));
+    assert_eq!(seconds("7"), Response::Retry(Duration::from_secs(7)));
+    assert_eq!(seconds("86400"), Response::Retry(RETRY_MAX));
     assert_eq!(seconds("Fri, 31 Dec 1999 23:59:59 GMT"), RETRY);
     let now = Instant::now();
     let mut queue = filled(CONFIG, now, 1);
@@ -153,11 +153,14 @@ fn failed_request_drops_only_expired_events() {
     // Even expired events get one attempt.
     assert_eq!(sent(&mut queue, later), [0, 1, 2]);
     let settled = settle(&mut queue, later, Response::Unreachable, 0);
-    assert_eq!((settled.sent, settled.dropped, settled.again), (0, 2, true));
+    assert_eq!(
+        (settled.sent, settled.dropped, settled.will_retry),
+        (0, 2, true)
+    );
     let later = later + Duration::from_secs(1);
     assert_eq!(sent(&mut queue, later), [2]);
     let settled = settle(&mut queue, later, Response::Unreachable, 0);
-    assert_eq!((settled.dropped, settled.again), (1, false));
+    assert_eq!((settled.dropped, settled.will_retry), (1, false));
     assert_eq!(queue.len(), 0);
     assert_eq!(queue.bytes, 0);
 }
@@ -223,7 +226,7 @@ fn full_queue_drops_new_events_until_batch_is_settled() {
         Pushed::Full,
         "the batch is in flight"
     );
-    settle(&mut queue, now, Response::Taken, 0);
+    settle(&mut queue, now, Response::Accepted, 0);
     assert_eq!(queue.push(now, connected(5)), Pushed::Queued);
     assert_eq!(sent(&mut queue, now), [5]);
 }
@@ -233,9 +236,9 @@ fn batch_is_bounded_but_allows_one_oversized_event() {
     let now = Instant::now();
     let mut queue = filled(CONFIG, now, 150);
     assert_eq!(sent(&mut queue, now).len(), CONFIG.batch_events_max);
-    settle(&mut queue, now, Response::Taken, 0);
+    settle(&mut queue, now, Response::Accepted, 0);
     assert_eq!(sent(&mut queue, now).len(), 50);
-    settle(&mut queue, now, Response::Taken, 0);
+    settle(&mut queue, now, Response::Accepted, 0);
     for (number, bytes) in [
         (0, CONFIG.batch_bytes_max * 2),
         (1, CONFIG.batch_bytes_max / 2),
@@ -245,7 +248,7 @@ fn batch_is_bounded_but_allows_one_oversized_event() {
     }
     for expected in [&[0][..], &[1, 2]] {
         assert_eq!(sent(&mut queue, now), expected);
-        settle(&mut queue, now, Response::Taken, 0);
+        settle(&mut queue, now, Response::Accepted, 0);
     }
 }
 
@@ -268,14 +271,14 @@ fn shutdown_skips_backoff_and_counts_dropped_events() {
     let now = Instant::now();
     let mut queue = filled(CONFIG, now, 2);
     sent(&mut queue, now);
-    settle(&mut queue, now, Response::Again(RETRY_MAX), 0);
+    settle(&mut queue, now, Response::Retry(RETRY_MAX), 0);
     assert!(matches!(queue.next(now), Next::Wait(_)));
-    queue.hurry();
+    queue.cancel_backoff();
     assert_eq!(sent(&mut queue, now), [0]);
-    assert_eq!(queue.give_up(), 2);
+    assert_eq!(queue.drop_all(), 2);
     // A response that arrives afterward is ignored.
     assert_eq!(
-        settle(&mut queue, now, Response::Taken, 0),
+        settle(&mut queue, now, Response::Accepted, 0),
         Settled::default()
     );
     assert_eq!(queue.len(), 0);
@@ -309,7 +312,7 @@ proptest! {
                     prop_assert!(!overtakes || queue.in_flight.unwrap().is_probe);
                     waiting.extend((!queued.is_in_flight).then_some(&queued.event.user));
                 }
-                let verdicts = [Response::Taken, Response::Rejected, RETRY, Response::Unreachable];
+                let verdicts = [Response::Accepted, Response::Rejected, RETRY, Response::Unreachable];
                 let settled = queue.settle(now, verdicts[usize::from(step) - 1], &mut health, random);
                 gone += settled.sent + settled.dropped;
             }

@@ -53,7 +53,10 @@ impl Stage {
         let recent_work = self.senders[sender].add(work::MESSAGE_US, self.now);
         if self.now < self.rejected_until[sender] {
             self.stats.rejected += 1;
-        } else if self.backlog.has_room(self.typical.share_of(recent_work)) {
+        } else if self
+            .backlog
+            .has_capacity(self.typical.limit_factor(recent_work))
+        {
             let in_flight = Arc::clone(&self.backlog).enter(1, self.now);
             self.waiting.push_back((self.now, in_flight));
         } else {

@@ -64,7 +64,10 @@ fn only_the_owner_confirms_a_session() {
 fn user_is_new_until_owner_confirms_a_session() {
     let mut clients = TestClients::default();
     let first = join(&mut clients, 1, "a", Profile::default());
-    assert_eq!(ack_all(&mut clients, first), ["n1: a Joined", "n2: a Joined"]);
+    assert_eq!(
+        ack_all(&mut clients, first),
+        ["n1: a Joined", "n2: a Joined"]
+    );
     let second = join(&mut clients, 2, "a", Profile::default());
     assert_eq!(
         ack_all(&mut clients, second),
@@ -148,7 +151,10 @@ fn sessions_with_info(report: &Report) -> Vec<u64> {
 fn full_report_lists_all_sessions_and_large_info_follows_in_parts() {
     let mut clients = with_large_infos();
     let first = clients.take_full_reports().remove(0);
-    assert_eq!((first.extent, first.members.len()), (ReportScope::Full, 200));
+    assert_eq!(
+        (first.extent, first.members.len()),
+        (ReportScope::Full, 200)
+    );
     let mut all = sessions_with_info(&first);
     assert!(all.contains(&1) && all.len() * 2048 <= REPORT_INFO_BYTES);
 

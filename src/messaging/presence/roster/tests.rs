@@ -266,9 +266,7 @@ fn apply_report(
     extent: ReportScope,
     members: &[(u64, PresenceState)],
 ) -> String {
-    let members = members
-        .iter()
-        .map(|(id, state)| client(*id, *state, None));
+    let members = members.iter().map(|(id, state)| client(*id, *state, None));
     let members = members.collect::<Vec<_>>();
     format_changes(&rosters.update(NOW, &lobby(), false, &peer(by), extent, &members))
 }
@@ -337,7 +335,10 @@ fn former_holder_drops_clients_silently() {
         ReportScope::Changes,
         &[(1, PresenceState::Joined)],
     );
-    assert_eq!(apply_report(&mut rosters, "n1", ReportScope::Released, &[]), "");
+    assert_eq!(
+        apply_report(&mut rosters, "n1", ReportScope::Released, &[]),
+        ""
+    );
     assert_eq!(rosters.clients(&lobby(), 0), Clients::default());
 }
 
@@ -355,7 +356,14 @@ fn bounds_lists_omits_hidden_clients_and_counts_followers() {
         .zip(members)
         .map(|(id, profile)| client(id, PresenceState::Joined, profile));
     let members = members.collect::<Vec<_>>();
-    rosters.update(NOW, &lobby(), false, &peer("n1"), ReportScope::Changes, &members);
+    rosters.update(
+        NOW,
+        &lobby(),
+        false,
+        &peer("n1"),
+        ReportScope::Changes,
+        &members,
+    );
     // A report without profiles leaves the existing ones unchanged.
     apply_report(
         &mut rosters,
@@ -436,7 +444,14 @@ fn client_with_deferred_info_counts_immediately_but_is_announced_later() {
         };
         let mut member = client(id, PresenceState::Joined, Some(profile));
         member.client.infos_follow = info.is_none();
-        format_changes(&rosters.update(NOW, &lobby(), false, &peer("n1"), ReportScope::Full, &[member]))
+        format_changes(&rosters.update(
+            NOW,
+            &lobby(),
+            false,
+            &peer("n1"),
+            ReportScope::Full,
+            &[member],
+        ))
     };
     assert_eq!(report(&mut rosters, 1, None), "+a");
     assert_eq!(rosters.clients(&lobby(), 0).clients, 1);
@@ -457,7 +472,14 @@ fn listing_skips_users_with_only_hidden_clients() {
             ..ProfileFields::default()
         };
         let members = [client(1, PresenceState::Joined, Some(profile))];
-        rosters.update(NOW, &lobby(), false, &peer("n1"), ReportScope::Changes, &members);
+        rosters.update(
+            NOW,
+            &lobby(),
+            false,
+            &peer("n1"),
+            ReportScope::Changes,
+            &members,
+        );
         assert_eq!(rosters.by_room[&lobby()].listed.is_empty(), is_hidden);
         assert_eq!(rosters.clients(&lobby(), 0).users, u64::from(!is_hidden));
     }

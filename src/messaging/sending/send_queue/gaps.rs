@@ -201,7 +201,9 @@ impl<S: SenderHandle> Gaps<S> {
         mut failed: FailedPart,
     ) {
         let is_backend = session.is_none();
-        if is_backend && self.backends.gaps >= BACKEND_GAPS_MAX && !self.by_message.contains_key(&gap_key)
+        if is_backend
+            && self.backends.gaps >= BACKEND_GAPS_MAX
+            && !self.by_message.contains_key(&gap_key)
         {
             return;
         }

@@ -66,7 +66,11 @@ fn sent(send_queues: &mut SendQueues<char>) -> Vec<Attempt> {
 }
 
 /// Runs a tick and returns the resulting attempts.
-fn retried(send_queues: &mut SendQueues<char>, now: Duration, owners_changed: bool) -> Vec<Attempt> {
+fn retried(
+    send_queues: &mut SendQueues<char>,
+    now: Duration,
+    owners_changed: bool,
+) -> Vec<Attempt> {
     assert!(expired(send_queues, now, owners_changed).is_empty());
     sent(send_queues)
 }
@@ -147,7 +151,10 @@ fn batches_messages_that_are_queued_together() {
     };
     let outcomes_by_id = settled(&mut send_queues, at(1), &all[0].1, Outcome::Done, &body);
     let expected = [("1", outcomes[0]), ("2", outcomes[1]), ("4", outcomes[3])];
-    assert_eq!(outcomes_by_id, expected.map(|(id, outcome)| (id.to_owned(), outcome)));
+    assert_eq!(
+        outcomes_by_id,
+        expected.map(|(id, outcome)| (id.to_owned(), outcome))
+    );
     // A retry contains only consecutive messages, because it is identified by a range of sequence
     // numbers.
     complete(&mut send_queues, at(1), &next[0], Outcome::OutOfOrder);
@@ -239,9 +246,15 @@ fn tracks_the_sender_of_each_message() {
     let attempt_ids = [push("1", 's'), push("1", 't'), push("2", 'u')];
     let senders = attempt_ids.map(|attempt_id| {
         let mut sender = None;
-        send_queues.handle_response(at(1), &attempt_id, Outcome::Done, &ReplyBody::None, |item, _| {
-            sender = Some(item.sender);
-        });
+        send_queues.handle_response(
+            at(1),
+            &attempt_id,
+            Outcome::Done,
+            &ReplyBody::None,
+            |item, _| {
+                sender = Some(item.sender);
+            },
+        );
         sender.unwrap()
     });
     assert_eq!(senders, ['s', 't', 'u']);
@@ -292,7 +305,10 @@ fn settles_a_message_accepted_in_an_earlier_attempt() {
     let mut send_queues = SendQueues::default();
     let first = push(&mut send_queues, "1").unwrap();
     let second = push(&mut send_queues, "2").unwrap();
-    assert_eq!(complete(&mut send_queues, at(1), &first, Outcome::Busy), None);
+    assert_eq!(
+        complete(&mut send_queues, at(1), &first, Outcome::Busy),
+        None
+    );
     let retry = retried(&mut send_queues, at(60), false);
     let late = complete(&mut send_queues, at(61), &second, Outcome::Done);
     assert_eq!(late.as_deref(), Some("2"));
@@ -402,7 +418,11 @@ fn holds_new_messages_during_backoff() {
     assert_eq!(ids(std::slice::from_ref(&second)), ["2", "3"]);
     complete(&mut send_queues, at(61), &second, Outcome::Busy);
     assert_eq!(sent(&mut send_queues), []);
-    assert_eq!(push(&mut send_queues, "4"), None, "the queue is backing off");
+    assert_eq!(
+        push(&mut send_queues, "4"),
+        None,
+        "the queue is backing off"
+    );
     assert_eq!(retried(&mut send_queues, at(62), false), []);
     assert_eq!(ids(&retried(&mut send_queues, at(120), false)), ["2"]);
 }
@@ -429,7 +449,13 @@ fn response_handling_scales_linearly_with_queue_length() {
             .collect();
         let started_at = Instant::now();
         for (_, attempt_id) in &attempts {
-            send_queues.handle_response(at(1), attempt_id, Outcome::Busy, &ReplyBody::None, |_, _| ());
+            send_queues.handle_response(
+                at(1),
+                attempt_id,
+                Outcome::Busy,
+                &ReplyBody::None,
+                |_, _| (),
+            );
         }
         started_at.elapsed()
     };

@@ -5,7 +5,7 @@
 
 use ringpost_chat::Position;
 
-use super::position::position_of;
+use super::position::parse_position;
 use crate::client::{Messages, PAGE_MESSAGES_MAX, Page, StoredMessage};
 
 /// The reason that a `history` command failed. Retrying will not help.
@@ -48,7 +48,7 @@ impl HistoryReader {
             None => (!is_reversed).then_some(Position::START),
             Some((_, 0)) if is_reversed => return Err(HistoryError::BeforeStart),
             Some((epoch, offset)) => {
-                Some(position_of(epoch, offset).ok_or(HistoryError::Unrecoverable)?)
+                Some(parse_position(epoch, offset).ok_or(HistoryError::Unrecoverable)?)
             }
         };
         Ok(Self {

@@ -6,7 +6,7 @@ use ringpost_chat::{OFFSET_END, Position, Resume};
 ///
 /// Returns `None` if the offset is out of range, or if the epoch was not issued by a Ringpost node
 /// (for example, because it came from Centrifugo).
-pub fn position_of(epoch: &str, offset: u64) -> Option<Position> {
+pub fn parse_position(epoch: &str, offset: u64) -> Option<Position> {
     match epoch {
         _ if offset >= OFFSET_END => None,
         "" => Some(Position::in_any_epoch(offset)),

@@ -13,7 +13,7 @@ use crate::client::tags::RESERVED_PREFIX;
 ///
 /// A user's message is tagged with its `id`. A publication from the Centrifugo server API carries
 /// only the backend's tags, unless it has been changed.
-pub fn tags_of(message: &Message<'_>) -> BTreeMap<String, String> {
+pub fn publication_tags(message: &Message<'_>) -> BTreeMap<String, String> {
     let Message { id, from, meta, .. } = *message;
     let kind = meta.change.map(|change| match change.kind {
         ChangeKind::Append => "appended",
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     fn tags(meta: Meta<'_>) -> Value {
-        json!(tags_of(&Message {
+        json!(publication_tags(&Message {
             position: None,
             id: "own",
             from: "bob",

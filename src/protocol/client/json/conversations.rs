@@ -13,7 +13,8 @@ use super::objects::{CheckedJson, MessageObject, PositionFields, PrefsFields};
 use super::schemas;
 use crate::client::body::check_body;
 use crate::client::conversation::{
-    Conversation, Conversations, MemberOptions, MemberPage, MemberUpdate, RoomCursor, name_of,
+    Conversation, Conversations, MemberOptions, MemberPage, MemberUpdate, RoomCursor,
+    permissions_name,
 };
 use crate::client::request::{bad, checked_user};
 
@@ -58,7 +59,7 @@ impl<'a> MemberList<'a> {
     pub fn new(room: &'a RoomName, page: &'a MemberPage) -> Self {
         let members = page.members.iter().map(|member| MemberObject {
             user: member.user.as_str(),
-            permissions: name_of(member.permissions),
+            permissions: permissions_name(member.permissions),
             read: member.read.into(),
             data: CheckedJson(member.data.as_str()),
         });
@@ -138,7 +139,7 @@ impl Serialize for RoomObject<'_> {
         let stream = StreamKey::Room(conversation.room.clone());
         let room = UserRoom {
             room: conversation.room.as_str(),
-            permissions: name_of(conversation.permissions),
+            permissions: permissions_name(conversation.permissions),
             unread: conversation.unread,
             mentions: conversation.mentions,
             data: CheckedJson(conversation.data.as_str()),
@@ -222,10 +223,10 @@ fn data_field(fields: &Fields<'_>) -> Result<Option<Data>, Rejection> {
 /// keys.
 fn data(json: &str, what: &str) -> Result<Data, Rejection> {
     const PATCH_BYTES_MAX: usize = 32 * 1024;
-    let data = Data::parse(check_body(json)?).ok_or_else(|| bad(format!("{what} must be a JSON object")))?;
+    let data = Data::parse(check_body(json)?)
+        .ok_or_else(|| bad(format!("{what} must be a JSON object")))?;
     if data.size() > PATCH_BYTES_MAX {
-        let message =
-            "room data is limited to 8 KiB, and member data and preferences to 1 KiB";
+        let message = "room data is limited to 8 KiB, and member data and preferences to 1 KiB";
         return Err(Rejection::new(ErrorCode::TooLarge, message));
     }
     Ok(data)
@@ -244,7 +245,7 @@ fn options(fields: &Fields<'_>) -> Result<MemberOptions, Rejection> {
         let name = fields.string("rights")?;
         let permissions = [Permissions::ReadWrite, Permissions::Read]
             .into_iter()
-            .find(|permissions| name_of(*permissions) == name)
+            .find(|permissions| permissions_name(*permissions) == name)
             .ok_or_else(|| bad("`rights` must be \"rw\" or \"r\""))?;
         options.permissions = Some(permissions);
     }

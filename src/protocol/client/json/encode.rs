@@ -81,7 +81,7 @@ fn reply(reply: &Reply) -> Bytes {
         }
         Reply::Failed { id, rejection }
         | Reply::TokenExpired { id, rejection }
-        | Reply::TurnedOff { id, rejection }
+        | Reply::Disabled { id, rejection }
         | Reply::OverLimit { id, rejection } => {
             let error = rejection.into();
             receipt(id.as_str(), Status::Failed { error })

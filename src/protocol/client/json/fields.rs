@@ -74,7 +74,8 @@ impl<'a> Fields<'a> {
 
     /// Returns the raw JSON of a required field.
     pub fn required(&self, name: &str) -> Result<&'a str, Rejection> {
-        self.get(name)?.ok_or_else(|| bad(format!("`{name}` is missing")))
+        self.get(name)?
+            .ok_or_else(|| bad(format!("`{name}` is missing")))
     }
 
     /// Returns the value of a required string field.

@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 pub use self::encode::encode;
 pub use self::parse::parse;
-pub(crate) use self::parse::{BackendMessage, parse_of_backend};
+pub(crate) use self::parse::{BackendMessage, parse_backend_message};
 pub use self::parse::{backend_fields, parse_prefs, parse_react, parse_read, parse_rooms};
 use super::codec::{Abort, ClientProtocol, Decoded, Input};
 use super::message::RawMessage;

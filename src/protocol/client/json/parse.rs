@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 
 use super::conversations::prefs_patch;
 use super::fields::{Fields, Text, as_string};
-use crate::client::body::within_limits;
+use crate::client::body::check_body_limits;
 use crate::client::conversation::{
     ENTRIES_MAX, MembersQuery, NAMED_ROOMS_MAX, NOT_A_CURSOR, RoomCursor, RoomSelection, RoomsQuery,
 };
@@ -19,7 +19,7 @@ use crate::client::mentions::MentionList;
 use crate::client::message::Recipient;
 use crate::client::page::{PAGE_MESSAGES_MAX, Page};
 use crate::client::request::{
-    Call, InvalidRequest, Join, JoinRoom, INVALID_APPEND, Qos, REQUEST_ID_BYTES_MAX, Request,
+    Call, INVALID_APPEND, InvalidRequest, Join, JoinRoom, Qos, REQUEST_ID_BYTES_MAX, Request,
     RequestLimits, SendKind, SendMeta, SendRequest, bad, check_qos, checked_around, checked_method,
     checked_position, checked_reaction, checked_room, checked_target, checked_timeout,
     checked_user, is_request_id,
@@ -45,12 +45,18 @@ pub fn parse_rooms<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Reje
 
 /// Like [`parse_rooms`], but for `read`.
 pub fn parse_read<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Rejection> {
-    read(id, &parse_object(text).map_err(|invalid| invalid.rejection)?)
+    read(
+        id,
+        &parse_object(text).map_err(|invalid| invalid.rejection)?,
+    )
 }
 
 /// Like [`parse_rooms`], but for `prefs`.
 pub fn parse_prefs<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Rejection> {
-    prefs(id, &parse_object(text).map_err(|invalid| invalid.rejection)?)
+    prefs(
+        id,
+        &parse_object(text).map_err(|invalid| invalid.rejection)?,
+    )
 }
 
 /// Like [`parse_rooms`], but for `react`. For consistency with the other embedded requests, `room`
@@ -128,7 +134,7 @@ pub(crate) struct BackendMessage<'a> {
 
 /// Parses a backend message, which is a send or a change that names its sender in `from`. `type`
 /// defaults to `send`. Unknown fields are rejected.
-pub(crate) fn parse_of_backend(text: &str) -> BackendMessage<'_> {
+pub(crate) fn parse_backend_message(text: &str) -> BackendMessage<'_> {
     let mut users = None;
     let message = parse_object(text).and_then(|fields| {
         let to = fields
@@ -281,7 +287,8 @@ fn reaction(fields: &Fields<'_>) -> Result<(SendKind, String), Rejection> {
 }
 
 fn mentions(list: &str) -> Result<MentionList, Rejection> {
-    let names = serde_json::from_str::<Vec<Text<'_>>>(list).map_err(|_| bad("`mentions` must be a list of strings"))?;
+    let names = serde_json::from_str::<Vec<Text<'_>>>(list)
+        .map_err(|_| bad("`mentions` must be a list of strings"))?;
     let users = names.iter().map(|name| checked_user(&name.0));
     MentionList::new(&users.collect::<Result<Vec<_>, _>>()?)
 }
@@ -316,7 +323,7 @@ fn send_to<'a>(
     to: Recipient,
 ) -> Result<SendRequest<'a>, Rejection> {
     let (kind, body) = content(kind, fields)?;
-    within_limits(&body)?;
+    check_body_limits(&body)?;
     let qos = match fields.get("qos")? {
         None => Qos::default_for(&to),
         Some("0") => Qos::AtMostOnce,
@@ -351,7 +358,7 @@ fn send_to<'a>(
 fn call<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Rejection> {
     let method = checked_method(fields.string("method")?)?;
     let id = id(fields)?;
-    let body = within_limits(fields.get("body")?.unwrap_or("null"))?.into();
+    let body = check_body_limits(fields.get("body")?.unwrap_or("null"))?.into();
     Ok(Request::Call(Call { id, method, body }))
 }
 
@@ -382,7 +389,8 @@ fn join<'a>(fields: &Fields<'a>, rooms_max: usize) -> Result<Join<'a>, Rejection
         let reason = "`rooms` excludes `room` and `since`: each entry has its own `since`";
         return Err(bad(reason));
     }
-    let list = serde_json::from_str::<Vec<&RawValue>>(list).map_err(|_| bad("`rooms` must be a list"))?;
+    let list =
+        serde_json::from_str::<Vec<&RawValue>>(list).map_err(|_| bad("`rooms` must be a list"))?;
     if list.len() > rooms_max {
         return Err(too_many("rooms", rooms_max));
     }
@@ -547,7 +555,8 @@ fn presence<'a>(fields: &Fields<'a>, users_max: usize) -> Result<Request<'a>, Re
             })
         }
         (Some(users), None) => {
-            let names = serde_json::from_str::<Vec<Text<'_>>>(users).map_err(|_| bad("`users` must be a list of strings"))?;
+            let names = serde_json::from_str::<Vec<Text<'_>>>(users)
+                .map_err(|_| bad("`users` must be a list of strings"))?;
             if names.len() > users_max {
                 return Err(too_many("users", users_max));
             }

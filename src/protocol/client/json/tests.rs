@@ -104,13 +104,13 @@ fn parses_a_send_without_altering_its_body() {
 #[test]
 fn only_backends_can_set_the_sender() {
     let text = r#"{"from":"sh\u006fp","to":{"user":"bob"},"id":"m1","body":1,"notify":true}"#;
-    let (from, send) = parse_of_backend(text).message.unwrap();
+    let (from, send) = parse_backend_message(text).message.unwrap();
     assert_eq!((from.as_str(), send.to), ("shop", inbox("bob")));
     assert!(send.notify);
     let text = r#"{"type":"send","from":1,"x":2,"x":3,"to":{"user":"bob"},"id":"m1","body":1}"#;
     assert!(matches!(read(text), Ok(Request::Send(_))));
     let text = r#"{"from":"a","from":"b","to":{"user":"bob"},"id":"m1","body":1}"#;
-    let duplicate = parse_of_backend(text).message.unwrap_err();
+    let duplicate = parse_backend_message(text).message.unwrap_err();
     assert_eq!(
         (duplicate.id.as_deref(), duplicate.rejection.code),
         (Some("m1"), ErrorCode::BadRequest)
@@ -367,7 +367,10 @@ fn an_invalid_ack_is_rejected() {
     assert_all_rejected("ack", ErrorCode::BadRequest, &fields);
     let long = "e".repeat(65);
     assert_eq!(rejected_without_id(&ack(&long, "1")), ErrorCode::BadRequest);
-    assert_eq!(rejected_without_id(&ack("0", "true")), ErrorCode::BadRequest);
+    assert_eq!(
+        rejected_without_id(&ack("0", "true")),
+        ErrorCode::BadRequest
+    );
 }
 
 #[test]
@@ -412,8 +415,14 @@ fn depth_limit_matches_what_serde_json_can_parse() {
     let message = format!("[{message}]");
     assert!(serde_json::from_str::<serde_json::Value>(&message).is_err());
     let too_deep = nested(BODY_DEPTH_MAX + 1);
-    assert_eq!(rejected_with_id(&too_deep), ("a".to_owned(), ErrorCode::BadRequest));
-    assert_eq!(rejected_with_id(&nested(1_000_000)).1, ErrorCode::BadRequest);
+    assert_eq!(
+        rejected_with_id(&too_deep),
+        ("a".to_owned(), ErrorCode::BadRequest)
+    );
+    assert_eq!(
+        rejected_with_id(&nested(1_000_000)).1,
+        ErrorCode::BadRequest
+    );
 }
 
 #[test]
@@ -474,9 +483,9 @@ proptest! {
 
     #[test]
     fn ack_positions_round_trip(
-        generation in 1_u32.., number in 1_u32.., began_us in any::<u64>(), offset in 0..OFFSET_END,
+        generation in 1_u32.., number in 1_u32.., started_us in any::<u64>(), offset in 0..OFFSET_END,
     ) {
-        let epoch = EpochId { generation, number, began_us };
+        let epoch = EpochId { generation, number, started_us };
         let text = ack(&epoch.to_string(), &offset.to_string());
         let position = Some(Position { epoch, offset });
         prop_assert_eq!(read(&text), Ok(Request::Ack { position }));
@@ -647,7 +656,7 @@ fn user(name: &str) -> UserId {
 /// Encodes `outgoing` and returns the frame payloads, one per line.
 fn text(outgoing: impl Into<Outgoing>) -> String {
     let frames = encode(&outgoing.into());
-    let texts = frame::each(&frames).map(|bytes| String::from_utf8_lossy(frame::parts(bytes).1));
+    let texts = frame::split(&frames).map(|bytes| String::from_utf8_lossy(frame::parts(bytes).1));
     texts.collect::<Vec<_>>().join("\n")
 }
 
@@ -677,7 +686,7 @@ const AT: Position = Position {
     epoch: EpochId {
         generation: 1,
         number: 10,
-        began_us: 1_732_350_000_123_456,
+        started_us: 1_732_350_000_123_456,
     },
     offset: 12,
 };
@@ -693,7 +702,10 @@ fn assert_texts<T: Into<Outgoing>>(cases: impl IntoIterator<Item = (T, &'static 
     for (outgoing, expected) in cases {
         let outgoing = outgoing.into();
         let (estimate, size) = (outgoing.size(), encode(&outgoing).len());
-        assert_eq!(text(outgoing), expected.replace("POSITION", &position_fields));
+        assert_eq!(
+            text(outgoing),
+            expected.replace("POSITION", &position_fields)
+        );
         assert!(
             estimate.abs_diff(size) <= 48.max(size / 4),
             "{estimate} for {size} bytes: {expected}"
@@ -793,7 +805,7 @@ fn encodes_receipts_in_the_documented_format() {
                 id: id(),
                 room: None,
                 expires_at: Some(5),
-                has_other_channels: true,
+                channels_changed: true,
             },
             r#"{"type":"receipt","id":"m\n1","status":"accepted"}"#,
         ),
@@ -1055,7 +1067,8 @@ fn odd_json() -> impl Strategy<Value = String> {
             .prop_map(|(a, name, b, json)| format!("{a}{name}{b}:{json}"));
         prop_oneof![
             prop::collection::vec(spaced, 1..4).prop_map(|items| format!("[{}]", items.join(","))),
-            prop::collection::vec(member, 1..4).prop_map(|items| format!("{{{}}}", items.join(","))),
+            prop::collection::vec(member, 1..4)
+                .prop_map(|items| format!("{{{}}}", items.join(","))),
         ]
     })
 }
@@ -1108,7 +1121,10 @@ fn every_parser_rejects_numbers_over_1000_digits() {
         let from_backend = format!(r#"{{"id":"a","from":"a","to":{{"user":"b"}},"body":{body}}}"#);
         assert_eq!(read(&send(&body)).is_ok(), is_valid);
         assert_eq!(read(&call).is_ok(), is_valid);
-        assert_eq!(parse_of_backend(&from_backend).message.is_ok(), is_valid);
+        assert_eq!(
+            parse_backend_message(&from_backend).message.is_ok(),
+            is_valid
+        );
         assert_eq!(check_body(&body).is_ok(), is_valid);
     }
 }

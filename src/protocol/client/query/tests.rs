@@ -154,7 +154,7 @@ fn mid_session_redirect_query_drops_the_position() {
         ),
         ("user=ë&epoch=e&offset=1&z=+&hop", "user=%C3%AB&z=+&hop=1"),
     ] {
-        assert_eq!(Query::onward_later(raw), onward, "{raw}");
+        assert_eq!(Query::onward_without_position(raw), onward, "{raw}");
     }
 }
 
@@ -162,7 +162,7 @@ proptest! {
     #[test]
     fn arbitrary_queries_never_panic(raw in any::<String>()) {
         let _ = Query::parse(&raw);
-        for onward in [Query::onward(&raw), Query::onward_later(&raw)] {
+        for onward in [Query::onward(&raw), Query::onward_without_position(&raw)] {
             prop_assert!(onward.bytes().all(|byte| byte.is_ascii_graphic()));
         }
     }
@@ -193,7 +193,7 @@ proptest! {
         prop_assert_eq!(expected.user.as_ref().map(UserId::as_str), Some(&*name));
         let later = Query { resume: Resume::Unread, ..expected.clone() };
         prop_assert_eq!(Query::parse(&onward), Ok(expected));
-        prop_assert_eq!(Query::parse(&Query::onward_later(&raw)), Ok(later));
+        prop_assert_eq!(Query::parse(&Query::onward_without_position(&raw)), Ok(later));
         prop_assert_eq!(Query::onward(&onward), onward);
     }
 

@@ -135,7 +135,10 @@ fn compress(frame: &[u8]) -> Option<Bytes> {
         // Output that fills the buffer may be truncated, and would not be smaller anyway.
         (flushed == Ok(Status::Ok) && size < payload.len()).then_some(size)
     })?;
-    let mut compressed = Vec::from(encoder::frame(opcode?, &bytes[..compressed_len - TRAILER.len()]));
+    let mut compressed = Vec::from(encoder::frame(
+        opcode?,
+        &bytes[..compressed_len - TRAILER.len()],
+    ));
     compressed[0] |= COMPRESSED;
     Some(compressed.into())
 }
@@ -225,7 +228,7 @@ mod tests {
     /// Decodes and inflates a frame as if a client had sent it.
     fn read(frame: &Bytes, bytes_max: usize) -> Result<Event, Violation> {
         let masked = frame::masked(frame, [1, 2, 3, 4]);
-        let mut decoder = Decoder::of_client(true);
+        let mut decoder = Decoder::new(true);
         let (mut events, violation) = decode_chunks(&mut decoder, &LIMITS, masked.chunks(97));
         assert_eq!((events.len(), violation), (1, None));
         match events.remove(0) {
@@ -277,7 +280,10 @@ mod tests {
         let in_time = message.inflate(100, || false);
         assert_eq!(in_time, Ok(Event::Text("a".repeat(100).into())));
         let late = message.inflate(100, || true);
-        assert_eq!(late, Err(Violation::protocol("decompression took too long")));
+        assert_eq!(
+            late,
+            Err(Violation::protocol("decompression took too long"))
+        );
     }
 
     #[test]

@@ -33,7 +33,7 @@ fn append(bytes: &mut Vec<u8>, opcode: OpCode, write: impl FnOnce(&mut Vec<u8>))
 }
 
 /// Iterates over the frames in a buffer of consecutive unmasked frames.
-pub fn each(mut frames: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub fn split(mut frames: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let head = head_size(frames.first_chunk::<2>()?);
         let length = frames.get(if head == 2 { 1..2 } else { 2..head })?;

@@ -22,7 +22,7 @@ impl FrameLimits {
     /// A message may have 1,024 fragments, or as many as it takes to send the largest message in
     /// 64-byte fragments if that is more. Without this limit, a client could send empty fragments
     /// forever.
-    pub fn for_messages_of(message_bytes_max: usize) -> Self {
+    pub fn for_message_size(message_bytes_max: usize) -> Self {
         Self {
             message_bytes_max,
             fragments_max: (message_bytes_max / 64).max(1024),

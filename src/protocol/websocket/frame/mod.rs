@@ -25,7 +25,9 @@ pub use ringpost_base::error::close_code_is_valid;
 pub use self::deflate::{Compressor, Deflate};
 #[cfg(test)]
 pub use self::encoder::masked;
-pub use self::encoder::{append_binary, append_text, binary, close, each, parts, ping, pong, text};
+pub use self::encoder::{
+    append_binary, append_text, binary, close, parts, ping, pong, split, text,
+};
 pub use self::event::{Deflated, Event, Events, FrameLimits, Violation};
 pub use self::header::{CLOSE_REASON_BYTES_MAX, CONTROL_BYTES_MAX, HEAD_BYTES_MAX};
 
@@ -71,7 +73,7 @@ struct PartialMessage {
 
 impl Decoder {
     /// Creates a decoder. Set `accepts_deflate` if compression was negotiated.
-    pub fn of_client(accepts_deflate: bool) -> Self {
+    pub fn new(accepts_deflate: bool) -> Self {
         Self {
             accepts_deflate,
             ..Self::default()

@@ -151,7 +151,7 @@ proptest! {
             stream.extend(masked(0x88, [9, 8, 7, 6], &payload));
             expected.push(Event::Close(Some((code, reason))));
         }
-        let mut decoder = Decoder::of_client(false);
+        let mut decoder = Decoder::new(false);
         let (events, violation) =
             decode_chunks(&mut decoder, &LIMITS, chunks(&stream, &cuts));
         prop_assert_eq!(violation, None);
@@ -165,9 +165,9 @@ proptest! {
         cuts in vec(any::<Index>(), 0..20),
     ) {
         let limits = FrameLimits { message_bytes_max: 250, fragments_max: 3 };
-        let unchunked = decode_chunks(&mut Decoder::of_client(false), &limits, [&stream[..]]);
-        let cut = decode_chunks(&mut Decoder::of_client(false), &limits, chunks(&stream, &cuts));
-        let bytewise = decode_chunks(&mut Decoder::of_client(false), &limits, stream.chunks(1));
+        let unchunked = decode_chunks(&mut Decoder::new(false), &limits, [&stream[..]]);
+        let cut = decode_chunks(&mut Decoder::new(false), &limits, chunks(&stream, &cuts));
+        let bytewise = decode_chunks(&mut Decoder::new(false), &limits, stream.chunks(1));
         prop_assert_eq!(&unchunked, &cut);
         prop_assert_eq!(&unchunked, &bytewise);
         for event in &unchunked.0 {

@@ -65,8 +65,8 @@ pub fn decode_chunks<'a>(
 
 /// Decodes a stream both in one call and byte by byte, and asserts that the results match.
 fn decode_with(limits: &FrameLimits, stream: &[u8]) -> Result<Vec<Event>, CloseCode> {
-    let whole = decode_chunks(&mut Decoder::of_client(false), limits, [stream]);
-    let bytewise = decode_chunks(&mut Decoder::of_client(false), limits, stream.chunks(1));
+    let whole = decode_chunks(&mut Decoder::new(false), limits, [stream]);
+    let bytewise = decode_chunks(&mut Decoder::new(false), limits, stream.chunks(1));
     assert_eq!(whole, bytewise);
     match whole {
         (_, Some(violation)) => {
@@ -97,7 +97,7 @@ fn decoder_is_small_and_frees_memory_between_messages() {
     assert!(size_of::<Decoder>() <= 120, "{}", size_of::<Decoder>());
     let stream = [frame(0x01, b"ab"), frame(0x89, b"ping"), frame(0x80, b"cd")].concat();
     for size in 1..stream.len() {
-        let mut decoder = Decoder::of_client(false);
+        let mut decoder = Decoder::new(false);
         for (index, chunk) in stream.chunks(size).enumerate() {
             assert_eq!(decoder.is_idle(), index == 0);
             decode_chunks(&mut decoder, &LIMITS, [chunk]);
@@ -198,10 +198,20 @@ fn non_minimal_lengths_are_rejected() {
 
 #[test]
 fn lengths_with_the_top_bit_set_are_rejected() {
-    let header_with_length = |length: u64| [&[0x82, MASKED_64][..], &length.to_be_bytes(), &MASK].concat();
-    assert_eq!(decode_with(&LIMITS, &header_with_length(1 << 63)), Err(Protocol));
-    assert_eq!(decode_with(&LIMITS, &header_with_length(u64::MAX)), Err(Protocol));
-    assert_eq!(decode_with(&LIMITS, &header_with_length((1 << 63) - 1)), Err(TooBig));
+    let header_with_length =
+        |length: u64| [&[0x82, MASKED_64][..], &length.to_be_bytes(), &MASK].concat();
+    assert_eq!(
+        decode_with(&LIMITS, &header_with_length(1 << 63)),
+        Err(Protocol)
+    );
+    assert_eq!(
+        decode_with(&LIMITS, &header_with_length(u64::MAX)),
+        Err(Protocol)
+    );
+    assert_eq!(
+        decode_with(&LIMITS, &header_with_length((1 << 63) - 1)),
+        Err(TooBig)
+    );
     let unlimited = FrameLimits {
         message_bytes_max: usize::MAX,
         fragments_max: usize::MAX,
@@ -269,7 +279,7 @@ fn only_valid_close_codes_are_accepted() {
             || (1007..=1014).contains(&code)
             || (3000..=4999).contains(&code);
         let mut stream = frame(0x88, &code.to_be_bytes());
-        let events = Decoder::of_client(false).decode(&LIMITS, &mut stream);
+        let events = Decoder::new(false).decode(&LIMITS, &mut stream);
         let outcome = events
             .into_iter()
             .map(|event| event.map_err(|violation| violation.code));
@@ -422,7 +432,7 @@ fn a_header_alone_reserves_almost_no_memory() {
         let mut header = vec![first, MASKED_64];
         header.extend((1_u64 << 30).to_be_bytes());
         header.extend(MASK);
-        let mut decoder = Decoder::of_client(false);
+        let mut decoder = Decoder::new(false);
         decode_chunks(&mut decoder, &limits, [&header[..]]);
         decode_chunks(&mut decoder, &limits, [&b"x"[..]]);
         assert!(heap_bytes(&decoder) <= 16 * 1024);
@@ -434,7 +444,7 @@ fn a_header_alone_reserves_almost_no_memory() {
 
 #[test]
 fn small_fragments_reserve_at_most_twice_their_size() {
-    let mut decoder = Decoder::of_client(false);
+    let mut decoder = Decoder::new(false);
     decode_chunks(&mut decoder, &LIMITS, [&frame(0x01, b"a")[..]]);
     for count in 2..=64 {
         decode_chunks(&mut decoder, &LIMITS, [&frame(0x00, b"a")[..]]);
@@ -461,13 +471,13 @@ fn first_limits_apply_only_to_the_first_message() {
     let mut stream = [frame(0x89, b""), frame(0x81, b"abc"), frame(0x81, b"abc")].concat();
     // The second message is rejected based on its header alone.
     stream.pop();
-    let events = Decoder::of_client(false).decode_with_first(&LIMITS, &later, &mut stream);
+    let events = Decoder::new(false).decode_with_first(&LIMITS, &later, &mut stream);
     assert_eq!(events[1], Ok(text("abc")));
     assert!(matches!(events[2..], [Err(_)]), "{events:?}");
 }
 
 #[test]
 fn fragment_limit_scales_with_the_size_limit() {
-    let fragments = |bytes| FrameLimits::for_messages_of(bytes).fragments_max;
+    let fragments = |bytes| FrameLimits::for_message_size(bytes).fragments_max;
     assert_eq!([100, 65_536, 1 << 20].map(fragments), [1024, 1024, 16_384]);
 }

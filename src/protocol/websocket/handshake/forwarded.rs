@@ -25,7 +25,9 @@ pub fn client(proxies: &[IpNet], from: SocketAddr, headers: &HeaderMap) -> Socke
             break;
         }
         // Stop if the proxy wrote something other than an address, such as "unknown".
-        let Some(caller) = parse_address(entry) else { break };
+        let Some(caller) = parse_address(entry) else {
+            break;
+        };
         client = caller;
     }
     client

@@ -44,11 +44,11 @@ impl Upgrade {
     }
 }
 
-/// The delay that [`headers_of`] puts in `Retry-After`.
+/// The delay that [`error_headers`] puts in `Retry-After`.
 pub const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Returns the headers that accompany an error response with this status.
-pub fn headers_of(status: u16) -> &'static [(&'static str, &'static str)] {
+pub fn error_headers(status: u16) -> &'static [(&'static str, &'static str)] {
     match status {
         401 => &[("www-authenticate", "Bearer")],
         405 => &[("allow", "GET")],
@@ -143,7 +143,7 @@ pub fn token<'a>(
 
 /// Accepts the client's first valid permessage-deflate offer (RFC 7692, section 7.1). Returns the
 /// negotiated parameters and the `Sec-WebSocket-Extensions` value for the response.
-pub fn agree_compression(headers: &HeaderMap) -> Option<(Deflate, String)> {
+pub fn negotiate_compression(headers: &HeaderMap) -> Option<(Deflate, String)> {
     tokens(headers, &SEC_WEBSOCKET_EXTENSIONS).find_map(accept_deflate)
 }
 
@@ -172,7 +172,8 @@ fn accept_deflate(offer: &str) -> Option<(Deflate, String)> {
     let size = window
         .map(|bits| format!("; server_max_window_bits={bits}"))
         .unwrap_or_default();
-    let response = format!("{DEFLATE}; server_no_context_takeover; client_no_context_takeover{size}");
+    let response =
+        format!("{DEFLATE}; server_no_context_takeover; client_no_context_takeover{size}");
     let window_bits = window.unwrap_or(Deflate::WINDOW_BITS_MAX);
     Some((Deflate { window_bits }, response))
 }

@@ -86,7 +86,8 @@ impl FromStr for AllowedOrigin {
         let origin: Origin = text.replacen("://*.", "://", 1).parse()?;
         let host = &*origin.host;
         let (prefix, last_label) = host.rsplit_once('.').unwrap_or(("", host));
-        let is_address = host.starts_with('[') || last_label.bytes().all(|byte| byte.is_ascii_digit());
+        let is_address =
+            host.starts_with('[') || last_label.bytes().all(|byte| byte.is_ascii_digit());
         let is_domain = !is_address && prefix.split('.').all(|label| !label.is_empty());
         if subdomains && !is_domain && host != "localhost" {
             return Err(InvalidOrigin);

@@ -101,7 +101,7 @@ fn each_handshake_error_has_its_status() {
         let with: Vec<_> = values.iter().map(|value| (name, *value)).collect();
         let rejection = check(&[name], &with).unwrap_err();
         assert_eq!(rejection.status, status, "{name} {values:?}");
-        let has = |field: &(&str, &str)| headers_of(rejection.status).contains(field);
+        let has = |field: &(&str, &str)| error_headers(rejection.status).contains(field);
         assert_eq!(has(&("sec-websocket-version", "13")), status == 426);
         assert_eq!(has(&("upgrade", "websocket")), status == 426);
     }
@@ -114,7 +114,7 @@ fn other_methods_and_http_1_0_are_rejected() {
         let other = head(method, Version::HTTP_11, fields(&[], &[]));
         let rejection = check_upgrade(&other, &[SUBPROTOCOL_JSON]).unwrap_err();
         assert_eq!(rejection.status, 405);
-        assert_eq!(headers_of(rejection.status), [("allow", "GET")]);
+        assert_eq!(error_headers(rejection.status), [("allow", "GET")]);
     }
     let old = head(Method::GET, Version::HTTP_10, fields(&[], &[]));
     assert_eq!(
@@ -220,7 +220,7 @@ fn negotiate(lines: &[&'static str]) -> Option<(u8, String)> {
     for line in lines {
         headers.append(SEC_WEBSOCKET_EXTENSIONS, HeaderValue::from_static(line));
     }
-    let (deflate, response) = agree_compression(&headers)?;
+    let (deflate, response) = negotiate_compression(&headers)?;
     let rest = response
         .strip_prefix("permessage-deflate; server_no_context_takeover; client_no_context_takeover");
     Some((deflate.window_bits, rest.expect(&response).to_owned()))

@@ -6,8 +6,8 @@ use ringpost_base::id::{Generation, NodeId};
 use ringpost_chat::{EpochId, Process};
 use ringpost_cluster::map::{
     Coverage, DirectoryId, DirectoryToken, Entry, EntryChange, EntryChangeKind, EntryChanges,
-    ExclusiveResources, FormerReplica, Incarnation, Join, NamedCopy, Owner, PartitionMap,
-    ProposedCopy, Record, Removal, Token,
+    ExclusiveResources, FormerReplica, Incarnation, Join, ListedReplica, Owner, PartitionMap,
+    ProposedReplica, Record, Removal, Token,
 };
 use ringpost_cluster::ring::PartitionId;
 
@@ -36,8 +36,8 @@ fn join() -> Record {
             directory: Some(9),
         },
         has_disk: true,
-        had_copies: true,
-        seen: PartitionMap::founded(7).stamp,
+        had_replicas: true,
+        seen: PartitionMap::initial(7).stamp,
     })
 }
 
@@ -51,7 +51,7 @@ fn entry() -> Entry {
             incarnation,
             process: Process::new(&node(), Generation(9)),
         }),
-        named: vec![NamedCopy {
+        listed: vec![ListedReplica {
             node: node(),
             incarnation,
             directory: DirectoryId(8),
@@ -61,7 +61,7 @@ fn entry() -> Entry {
             node: node(),
             directory: DirectoryId(10),
         }],
-        has_past: true,
+        has_history: true,
         loss: Some(EpochId::numbered(2)),
     }
 }
@@ -71,7 +71,7 @@ fn entry_changes() -> Vec<EntryChange> {
     let kinds = [
         EntryChangeKind::Elect(incarnation),
         EntryChangeKind::HandOver(incarnation),
-        EntryChangeKind::Name(vec![ProposedCopy {
+        EntryChangeKind::SetReplicas(vec![ProposedReplica {
             incarnation,
             first: 513,
         }]),
@@ -83,7 +83,7 @@ fn entry_changes() -> Vec<EntryChange> {
 }
 
 pub(crate) fn map_records() -> Vec<Record> {
-    let removals = [Removal::Drained, Removal::Absent, Removal::Ordered];
+    let removals = [Removal::Drained, Removal::Absent, Removal::Operator];
     let removals = removals.map(|reason| Record::Remove {
         node: node(),
         version: 300,
@@ -116,7 +116,7 @@ pub(crate) fn map_records() -> Vec<Record> {
 }
 
 pub(crate) fn partition_map() -> PartitionMap {
-    let mut map = PartitionMap::founded(7);
+    let mut map = PartitionMap::initial(7);
     for record in map_records() {
         map.apply(&record);
     }

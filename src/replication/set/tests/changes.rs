@@ -235,7 +235,7 @@ fn a_long_open_message_is_not_copied_on_every_append() {
 #[test]
 fn appends_to_unread_messages_respect_inbox_limits() {
     let mut node = Node::new();
-    node.world.config.inboxes.waiting_bytes_max = 100;
+    node.world.config.inboxes.unread_bytes_max = 100;
     let (inbox, text) = (
         StreamKey::from(&UserId::new("bob").unwrap()),
         format!("\"{:60}\"", ""),
@@ -265,7 +265,7 @@ fn delete_frees_the_text_immediately_and_its_tombstone_expires() {
     );
     let (author, _) = open("m", "1").charge();
     assert_eq!(node.replica().tombstone_count(), 1);
-    assert!(node.world.budget.usage_of(author).promised > 0);
+    assert!(node.world.budget.usage_of(author).pinned > 0);
     node.advance(2200);
     assert!(node.replica().stream(&room()).is_none() && node.replica().tombstone_count() == 0);
     assert_eq!(node.world.budget.usage_of(author).total(), 0);
@@ -456,7 +456,7 @@ fn restore_counts_finished_open_messages_as_unread_but_not_own_messages() {
 fn restore_keeps_later_messages_read_when_an_old_open_message_has_ended() {
     let mut chat = Chat::new();
     let config = &mut chat.0.world.config;
-    (config.rooms.waiting_max, config.conversations.read_max) = (1000, 1000);
+    (config.rooms.unread_max, config.conversations.read_max) = (1000, 1000);
     chat.send(open("m", r#""a""#));
     for number in 0..256 {
         let last = chat.post("ann", &number.to_string());
@@ -554,7 +554,7 @@ fn deduplicates_messages_while_stored_and_changes_within_the_window() {
     for others in [0, 40] {
         let (mut node, ann) = (Node::new(), UserId::new("ann").unwrap());
         (
-            node.world.config.rooms.waiting_max,
+            node.world.config.rooms.unread_max,
             node.world.config.rooms.ids_max,
         ) = (100, 100);
         let message = |id: &str| Message::new(&ann, id, "1", 0, false);
@@ -620,9 +620,9 @@ fn delete_and_its_tombstone_cover_all_messages_with_a_reused_id() {
     assert_eq!(node.replica().messages(&room()).count(), 2);
     assert!(!format!("{:?}", node.replica()).contains("secret"));
     let tombstone = node.replica().keyed_entries(None).next().unwrap();
-    let saved = SavedStream::of_entry(tombstone.stream, tombstone.key, tombstone.state);
+    let saved = SavedStream::from_entry(tombstone.stream, tombstone.key, tombstone.state);
     let (operations, _) = other
-        .restore_operations(saved, 0, 1, &SentMarks::default())
+        .restore_operations(saved, 0, 1, &SenderTombstones::default())
         .unwrap();
     for operation in &operations {
         other.apply(1, operation);
@@ -638,16 +638,16 @@ fn delete_and_its_tombstone_cover_all_messages_with_a_reused_id() {
 fn appends_to_unread_backend_messages_count_toward_the_inbox_quota() {
     for (bytes, count, fitting) in [(1, 30, 20), (30_000, 3, 2)] {
         let mut node = Node::new();
-        node.world.config.inboxes.waiting_max = 40;
-        node.world.config.inboxes.waiting_bytes_max = 128 * 1024;
+        node.world.config.inboxes.unread_max = 40;
+        node.world.config.inboxes.unread_bytes_max = 128 * 1024;
         node.world.config.inboxes.ids_max = 1000;
-        node.world.config.shares.user_of_inbox = 50;
+        node.world.config.shares.inbox_percent = 50;
         let inbox = StreamKey::Inbox(UserId::new("bob").unwrap());
         let body = format!("{:?}", "a".repeat(bytes));
         let mut outcomes = Vec::new();
         for number in 0..count {
             let mut message = open(&format!("m{number}"), &body);
-            message.mark_of_backend();
+            message.set_from_backend();
             assert_eq!(node.send(&inbox, &[message]), [Outcome::Done]);
         }
         for number in 0..count {

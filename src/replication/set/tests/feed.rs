@@ -220,7 +220,7 @@ impl Node {
         };
         let served = self.set.served(&self.world.context(), &room()).unwrap();
         let mut page = ArchivePage::new(query, &served);
-        if page.read_stream(&served) == Coverage::Whole {
+        if page.read_stream(&served) == Coverage::Complete {
             return page;
         }
         page.search_feed(&served);
@@ -290,14 +290,14 @@ fn removing_a_sender_redacts_text_held_only_by_the_feed() {
     let mut node = Node::new(&MESSAGE_EVENTS);
     node.append(&room(), Message::new(&user("eve"), "spam", "1", 0, false));
     let _ = ["a", "b", "c"].map(|id| node.send(&room(), id));
-    let tombstone = SentMark {
+    let tombstone = SenderTombstone {
         sender: user("eve"),
         version: node.world.context().clock().next(),
-        left_ms: 1,
+        remaining_ms: 1,
     };
     node.world.sent.add(0, &tombstone);
     node.set.remove_sent(&node.world.context());
-    node.world.sent = SentMarks::default();
+    node.world.sent = SenderTombstones::default();
     assert_eq!(
         node.take_webhooks(&room())[..2],
         ["message spam null", "message a 1"]
@@ -385,7 +385,7 @@ fn the_latest_page_skips_the_archive_after_an_edited_message_is_dropped() {
     node.send(&room(), "4");
     let mut page = node.page(None, 2, 0);
     let served = node.set.served(&node.world.context(), &room()).unwrap();
-    assert_eq!(page.read_stream(&served), Coverage::Whole);
+    assert_eq!(page.read_stream(&served), Coverage::Complete);
 }
 
 #[test]

@@ -14,9 +14,9 @@ fn room(number: usize) -> RoomName {
 }
 
 /// Returns the memory in a user's share that cannot be evicted.
-fn promised(budget: &Budget, user: &str) -> usize {
+fn pinned(budget: &Budget, user: &str) -> usize {
     let (author, _) = Message::new(&UserId::new(user).unwrap(), "1", "1", 0, false).charge();
-    budget.usage_of(author).promised
+    budget.usage_of(author).pinned
 }
 
 /// Returns an open message with the id `m` that a backend sends in the name of `ann`.
@@ -26,7 +26,7 @@ fn backend_message_as_ann() -> Message {
         ..Meta::default()
     };
     let mut message = Message::joined("ann", "m", meta, r#""""#, 0, false);
-    message.mark_of_backend();
+    message.set_from_backend();
     message
 }
 
@@ -74,7 +74,7 @@ impl Node {
         let (id, body) = (self.sent.to_string(), "1".repeat(bytes));
         let mut message = Message::new(&UserId::new(from).unwrap(), &id, &body, 0, false);
         if from == "shop" {
-            message.mark_of_backend();
+            message.set_from_backend();
         }
         self.deliver(number, message)
     }
@@ -137,7 +137,7 @@ impl Node {
                     partition,
                     through: history.position(offset),
                     user: plan.user.clone(),
-                    of_conversations: true,
+                    for_conversations: true,
                 };
                 self.set.evict(&ctx, &eviction, |_| true);
             }
@@ -191,7 +191,7 @@ fn last_messages_are_limited_by_quota_and_do_not_evict_other_users() {
     node.evict();
     let after = node.world.budget.usage();
     assert!(after.history >= before.history, "{before:?} {after:?}");
-    assert!(after.promised - before.promised <= BUDGET / 10);
+    assert!(after.pinned - before.pinned <= BUDGET / 10);
     assert_eq!(outcome, Outcome::OverNodeShare);
     // Otherwise two users could fill a node, if one takes over the last words of the other.
     assert_eq!(node.send("ann", 50, 8000), Outcome::OverNodeShare);
@@ -200,27 +200,27 @@ fn last_messages_are_limited_by_quota_and_do_not_evict_other_users() {
 
 #[test]
 fn changes_to_last_messages_respect_the_quota_regardless_of_origin() {
-    for (kind, is_of_backend) in [(Edit, false), (Append, false), (Edit, true), (Append, true)] {
+    for (kind, is_from_backend) in [(Edit, false), (Append, false), (Edit, true), (Append, true)] {
         let mut node = Node::new();
         for number in 0..20 {
             let mut message = backend_message_as_ann();
-            if !is_of_backend {
+            if !is_from_backend {
                 message = Message::joined("ann", "m", message.meta_and_body().0, "\"\"", 0, false);
             }
             assert_eq!(node.deliver(number, message), Outcome::Done);
         }
-        let before = node.world.budget.usage().promised;
+        let before = node.world.budget.usage().pinned;
         let rejection = (0..20).find_map(|number| {
             let change = node.change(kind, "m", 8000);
             let outcome = node.deliver(number, change);
             node.compact();
             Some(outcome).filter(|outcome| *outcome != Outcome::Done)
         });
-        let (case, budget) = ((kind, is_of_backend), &node.world.budget);
+        let (case, budget) = ((kind, is_from_backend), &node.world.budget);
         assert_eq!(rejection, Some(Outcome::OverNodeShare), "{case:?}");
-        assert!(budget.usage().promised - before <= BUDGET / 10, "{case:?}");
+        assert!(budget.usage().pinned - before <= BUDGET / 10, "{case:?}");
         drop(node.set);
-        assert_eq!(promised(budget, "ann"), 0, "{case:?}");
+        assert_eq!(pinned(budget, "ann"), 0, "{case:?}");
     }
 }
 
@@ -229,12 +229,12 @@ fn backend_messages_are_exempt_from_the_quota_until_the_user_edits_them() {
     let mut node = Node::new();
     node.deliver(0, backend_message_as_ann());
     let mut append = node.change(Append, "m", 50_000);
-    append.mark_of_backend();
+    append.set_from_backend();
     for change in [append, node.change(Cancel, "m", 0)] {
         assert_eq!(node.deliver(0, change), Outcome::Done);
         node.compact();
     }
-    assert!(promised(&node.world.budget, "ann") < 100);
+    assert!(pinned(&node.world.budget, "ann") < 100);
 }
 
 #[test]
@@ -242,7 +242,7 @@ fn appending_to_a_backend_message_charges_its_full_size_to_the_user() {
     let mut node = Node::new();
     node.deliver(0, backend_message_as_ann());
     let mut append = node.change(Append, "m", 50_000);
-    append.mark_of_backend();
+    append.set_from_backend();
     assert_eq!(node.deliver(0, append), Outcome::Done);
     node.fill("ann", 1);
     assert_eq!(node.send("bob", 1, 10), Outcome::Done);
@@ -270,7 +270,7 @@ fn a_user_far_over_quota_can_still_free_memory() {
     (0..4).for_each(|number| assert_eq!(node.send("ann", number, 8000), Outcome::Done));
     let replicas = || node.set.replicas().map(|(_, replica)| replica.duplicate());
     let _others: Vec<_> = replicas().chain(replicas()).chain(replicas()).collect();
-    assert!(promised(&node.world.budget, "ann") > 3 * BUDGET / 10);
+    assert!(pinned(&node.world.budget, "ann") > 3 * BUDGET / 10);
     assert_eq!(node.send("ann", 4, 10), Outcome::OverNodeShare);
     assert_eq!(node.send("ann", 0, 8000), Outcome::OverNodeShare);
     assert_eq!(node.send("ann", 0, 10), Outcome::Done);
@@ -287,7 +287,7 @@ fn last_messages_in_2000_conversations_use_little_of_the_default_quota() {
     for number in 0..2000 {
         assert_eq!(node.send("agent", number, 500), Outcome::Done);
     }
-    assert!(promised(&node.world.budget, "agent") < bytes_max / 10 / 40);
+    assert!(pinned(&node.world.budget, "agent") < bytes_max / 10 / 40);
 }
 
 #[test]

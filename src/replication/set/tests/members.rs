@@ -257,12 +257,12 @@ fn eviction_takes_conversation_history_last_and_keeps_the_last_message() {
         [500, 5000].map(|bytes| survey_for(&node, bytes)),
         [(1, 0), (1, 1)]
     );
-    for (of_conversations, left) in [(false, 3), (true, 1)] {
+    for (for_conversations, left) in [(false, 3), (true, 1)] {
         let eviction = Eviction {
             partition: node.partition(),
             through: node.replica().history().position(node.replica().end()),
             user: None,
-            of_conversations,
+            for_conversations,
         };
         node.set.evict(&node.world.context(), &eviction, |_| true);
         assert_eq!(node.replica().messages(&stream()).count(), left);
@@ -327,7 +327,7 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes() {
             .unwrap();
     }
     node.settle();
-    let each = node.world.budget.usage().promised / 1000;
+    let each = node.world.budget.usage().pinned / 1000;
     assert!(
         (2 * size_of::<(Key, Version, Value, Offset)>() * 11 / 10..=250).contains(&each),
         "{each}"
@@ -398,7 +398,7 @@ fn a_restored_room_is_not_a_conversation_if_its_members_were_removed() {
         version: after[member].keyed[0].state.version,
         value: Value::Removed,
     };
-    let erased = vec![SavedStream::of_entry(stream(), Key::Members, tombstone)];
+    let erased = vec![SavedStream::from_entry(stream(), Key::Members, tombstone)];
     assert!(!is_conversation_after(
         [before.clone(), erased, before].concat()
     ));
@@ -431,7 +431,7 @@ fn plain_history_is_still_evicted_first_after_a_conversation_eviction() {
         partition: node.partition(),
         through: node.replica().history().position(through),
         user: None,
-        of_conversations: true,
+        for_conversations: true,
     };
     node.set.evict(&node.world.context(), &eviction, |_| true);
     node.send(&StreamKey::Room(RoomName::new("plain").unwrap()), "bob", 3);
@@ -520,7 +520,7 @@ fn a_mention_counts_exactly_once_while_its_message_is_being_dropped() {
         through,
     };
     for operation in replica
-        .keep_mentions_operations(&drop)
+        .preserve_mentions_operations(&drop)
         .iter()
         .chain([&drop])
     {
@@ -562,10 +562,10 @@ fn erasing_a_large_room_uses_constant_memory_and_removes_members_in_batches() {
     }
     // One member is pending already.
     node.update(&["user-7"], &[]).unwrap();
-    let (before, end) = (node.world.budget.usage().promised, node.replica().end());
+    let (before, end) = (node.world.budget.usage().pinned, node.replica().end());
     let ctx = node.world.context();
     node.set.erase_room(&ctx, &room(), None, |_, _| ()).unwrap();
-    assert!(node.world.budget.usage().promised < before + 1000);
+    assert!(node.world.budget.usage().pinned < before + 1000);
     let conversation = node.set.conversation(&ctx, &room()).unwrap();
     assert_eq!(
         (conversation.count(), conversation.changes(end, Offset::MAX)),

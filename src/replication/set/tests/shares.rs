@@ -58,7 +58,7 @@ impl Node {
         };
         let config = &mut world.config;
         (config.inboxes, config.rooms, config.conversations) = (limits, limits, limits);
-        config.shares.user_of_inbox = 50;
+        config.shares.inbox_percent = 50;
         let mut set = world.partitions();
         set.opened.clear();
         Self { world, set }
@@ -202,17 +202,17 @@ fn changes_to_archived_messages_count_toward_the_quota_until_removed() {
         let mut outcomes = changes.map(|change| node.amend(&lobby, change));
         let rejection = outcomes.find(|outcome| *outcome != Outcome::Done);
         assert_eq!(rejection, Some(Outcome::OverNodeShare), "{kind:?}");
-        let promised = node.world.budget.usage().promised;
-        assert!((90_000..130_000).contains(&promised), "{promised}");
+        let pinned = node.world.budget.usage().pinned;
+        assert!((90_000..130_000).contains(&pinned), "{pinned}");
 
         let mut from_backend = change(Delete, "other", "null");
-        from_backend.mark_of_backend();
+        from_backend.set_from_backend();
         assert_eq!(node.amend(&lobby, from_backend), Outcome::Done);
 
-        let tombstone = SentMark {
+        let tombstone = SenderTombstone {
             sender: user("eve"),
             version: Version(u64::MAX / 2),
-            left_ms: 1_000_000,
+            remaining_ms: 1_000_000,
         };
         node.world.sent.add(0, &tombstone);
         node.set.remove_sent(&node.world.context());
@@ -220,7 +220,7 @@ fn changes_to_archived_messages_count_toward_the_quota_until_removed() {
         node.advance(60);
         let (eve, _) = open("m", "1").charge();
         assert_eq!(node.world.budget.usage_of(eve).total(), 0);
-        assert!(node.world.budget.usage().promised < 1000);
+        assert!(node.world.budget.usage().pinned < 1000);
     }
 }
 
@@ -231,7 +231,7 @@ fn deleting_backend_messages_counts_toward_the_users_quota() {
     let mut outcomes = (0..2000).map(|number| {
         let (id, body) = (number.to_string(), text(0));
         let mut message = open(&id, &body);
-        message.mark_of_backend();
+        message.set_from_backend();
         node.accept(&lobby, message);
         node.send(&lobby, change(Delete, &id, "null"))
     });
@@ -250,7 +250,7 @@ fn limits_the_amendments_per_user_in_a_stream() {
     }
     let mut edit = change(Edit, "more", "2");
     assert_eq!(node.amend(&lobby, edit.clone()), Outcome::RateLimited);
-    edit.mark_of_backend();
+    edit.set_from_backend();
     assert_eq!(node.amend(&lobby, edit), Outcome::Done);
     let delete = change(Delete, "other", "null");
     assert_eq!(node.amend(&lobby, delete), Outcome::Done);

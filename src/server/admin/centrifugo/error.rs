@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::fmt::Display;
 
 use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_protocol::client::centrifugo::{HistoryError, UNRECOVERABLE_POSITION, number_of};
+use ringpost_protocol::client::centrifugo::{HistoryError, UNRECOVERABLE_POSITION, error_number};
 use serde::Serialize;
 
 /// The reason a command failed.
@@ -62,7 +62,7 @@ impl ApiError {
 
 impl From<Rejection> for ApiError {
     fn from(rejection: Rejection) -> Self {
-        let code = number_of(rejection.code);
+        let code = error_number(rejection.code);
         let known = [
             Self::LIMIT_EXCEEDED,
             Self::BAD_REQUEST,

@@ -8,9 +8,9 @@ use futures_util::{FutureExt as _, StreamExt as _, stream};
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{BACKEND_USER, StreamKey, UserId};
 use ringpost_base::util::trace::TraceContext;
-use ringpost_protocol::api::sessions::{NamePattern, Selection, SessionAction, SessionOrder};
+use ringpost_protocol::api::sessions::{NamePattern, Selection, SessionAction, SessionCommand};
 use ringpost_protocol::api::user::Removal;
-use ringpost_protocol::client::centrifugo::{HistoryReader, stream_of};
+use ringpost_protocol::client::centrifugo::{HistoryReader, parse_channel};
 use ringpost_protocol::client::presence::LIST_BYTES_MAX;
 use ringpost_protocol::client::{Receipt, Recipient, SendRequest};
 use serde::Serialize;
@@ -241,7 +241,7 @@ impl<'a> Call<'a> {
         action: SessionAction,
     ) -> MethodResult {
         if let Some(sessions) = sessions {
-            let command = SessionOrder { sessions, action };
+            let command = SessionCommand { sessions, action };
             match self.service.run_session_command(&command).await {
                 Ok(_) => {}
                 Err(ErrorCode::TooLarge) => {
@@ -338,7 +338,7 @@ impl<'a> Call<'a> {
     /// Maps a channel name to its stream. Fails if the access rules do not list a room's namespace.
     fn stream(&self, channel: Option<&str>) -> Result<StreamKey, ApiError> {
         let channel = non_empty(channel).ok_or(ApiError::BAD_REQUEST)?;
-        let stream = stream_of(channel)?;
+        let stream = parse_channel(channel)?;
         let rules = &self.admin.router.config.access;
         if stream.is_room() && !rules.load().knows_channel(channel) {
             return Err(ApiError::UNKNOWN_CHANNEL);

@@ -17,7 +17,7 @@ use ringpost_messaging::auth::login::INFO_BYTES_MAX;
 use ringpost_protocol::api::sessions::{
     CustomClose, REASON_BYTES_MAX, SPARED_MAX, Selection, SessionAction, Subscription,
 };
-use ringpost_protocol::client::centrifugo::position_of;
+use ringpost_protocol::client::centrifugo::parse_position;
 use ringpost_protocol::client::presence::JoinPresence;
 use ringpost_protocol::client::{
     BodyError, Byline, Qos, Recipient, SendMeta, SendRequest, Tags, check_body, checked_user,
@@ -417,7 +417,7 @@ impl Subscribe<'_> {
             expires_at,
             data: payload(self.data, self.b64data.as_deref(), bytes_max)?.map(Into::into),
             presence: JoinPresence {
-                asks: false,
+                wants_join_leave: false,
                 push: value(overrides.force_push_join_leave),
                 room_info: info.map(Into::into),
                 is_hidden: value(overrides.presence) == Some(false),
@@ -541,7 +541,7 @@ impl StreamPosition {
     /// Returns the position, or `None` if Ringpost could not have issued it.
     pub fn position(&self) -> Option<Position> {
         let (epoch, offset) = self.epoch_and_offset();
-        position_of(epoch, offset)
+        parse_position(epoch, offset)
     }
 }
 

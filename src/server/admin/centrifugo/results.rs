@@ -6,7 +6,7 @@ use ringpost_base::id::{NodeId, SessionId};
 use ringpost_chat::Position;
 use ringpost_protocol::api::sessions::NodeReport;
 use ringpost_protocol::client::Message;
-use ringpost_protocol::client::centrifugo::tags_of;
+use ringpost_protocol::client::centrifugo::publication_tags;
 use ringpost_protocol::client::presence::ClientEntry;
 use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
@@ -124,7 +124,7 @@ impl<'a> From<Message<'a>> for Publication<'a> {
             tags: if meta.tags.is_empty() && meta.state.is_none() && meta.change.is_none() {
                 BTreeMap::new()
             } else {
-                tags_of(&message)
+                publication_tags(&message)
             },
         }
     }

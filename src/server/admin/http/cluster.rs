@@ -148,7 +148,7 @@ struct Partitions<'a> {
 impl<'a> Partitions<'a> {
     fn new(topology: &'a Topology) -> Self {
         let counts = topology.availability();
-        let entries = topology.standing.map.entries.all.iter();
+        let entries = topology.map_state.map.entries.all.iter();
         let by_name = |counts: &'a BTreeMap<NodeId, usize>| -> BTreeMap<&'a str, usize> {
             counts
                 .iter()
@@ -159,7 +159,7 @@ impl<'a> Partitions<'a> {
             total: counts.total,
             unavailable: counts.unavailable,
             at_risk: entries
-                .filter(|entry| entry.has_past && !topology.has_present_replica(entry))
+                .filter(|entry| entry.has_history && !topology.has_present_replica(entry))
                 .count(),
             waiting_for: by_name(&counts.waiting_for),
             copying: by_name(&counts.copying),
@@ -225,8 +225,8 @@ enum Liveness {
 
 /// Returns the cluster ID in hex, or `None` until the node has a partition map.
 pub(super) fn cluster_id(topology: &Topology) -> Option<String> {
-    let standing = &topology.standing;
-    (!standing.voters.is_empty()).then(|| format!("{:016x}", standing.map.cluster))
+    let map_state = &topology.map_state;
+    (!map_state.voters.is_empty()).then(|| format!("{:016x}", map_state.map.cluster))
 }
 
 /// Retrieve the cluster status
@@ -272,8 +272,8 @@ pub(super) async fn cluster(State(admin): AdminState) -> Response {
     let (sessions, guests) = (router.stats().session_count(), router.stats().guest_count());
     let uneven_zones = topology.view.uneven_zones();
     let unstable = topology.view.members.iter().filter_map(|member| {
-        let reason = member.unstable.filter(|_| member.takes_copies())?.name();
-        let effect = if topology.view.stands_aside(member) {
+        let reason = member.unstable.filter(|_| member.accepts_replicas())?.name();
+        let effect = if topology.view.is_excluded(member) {
             "gets its partitions back once it is stable"
         } else {
             "keeps its partitions because too few other nodes are stable"
@@ -281,8 +281,8 @@ pub(super) async fn cluster(State(admin): AdminState) -> Response {
         Some(format!("{} is {reason}, and {effect}", member.id))
     });
     let warnings = uneven_zones.iter().map(ToString::to_string).chain(unstable);
-    let standing = &topology.standing;
-    let expected: BTreeSet<_> = standing
+    let map_state = &topology.map_state;
+    let expected: BTreeSet<_> = map_state
         .map
         .members
         .keys()
@@ -296,18 +296,18 @@ pub(super) async fn cluster(State(admin): AdminState) -> Response {
         let conflicts = filter.conflicts(router.clock().since_start());
         (conflicts.map(Into::into).collect(), filter.is_forced_out())
     };
-    let losses = standing.map.losses.iter().map(|loss| AcceptedLoss {
+    let losses = map_state.map.losses.iter().map(|loss| AcceptedLoss {
         node: loss.node.as_str(),
         ts: loss.unix_ms,
         partitions: loss.partitions,
     });
-    let obstacles = &standing.obstacles;
+    let blockers = &map_state.blockers;
     json(&Cluster {
         node: topology.view.me.as_str(),
         cluster_id: cluster_id(&topology),
-        bootstrap: obstacles.awaits_bootstrap().then_some(AwaitedNodes {
-            missing_seeds: &obstacles.missing_seeds,
-            missing_members: obstacles.missing_members,
+        bootstrap: blockers.awaits_bootstrap().then_some(AwaitedNodes {
+            missing_seeds: &blockers.missing_seeds,
+            missing_members: blockers.missing_members,
         }),
         missing_directories: topology
             .missing_directories()
@@ -320,8 +320,8 @@ pub(super) async fn cluster(State(admin): AdminState) -> Response {
         digest: topology.view.ring.digest.to_string(),
         sessions,
         guests,
-        coordinator: standing.coordinator.as_ref().map(NodeId::as_str),
-        voters: standing.voters.iter().map(NodeId::as_str).collect(),
+        coordinator: map_state.coordinator.as_ref().map(NodeId::as_str),
+        voters: map_state.voters.iter().map(NodeId::as_str).collect(),
         majority: router.cluster.has_majority(),
         absent: absent.map(NodeId::as_str).collect(),
         partitions: Partitions::new(&topology),

@@ -106,9 +106,9 @@ impl<'a> NodeRemoval<'a> {
     /// Builds the report for `node`. If `accepts_loss` is set and a running node has missing data
     /// directories, the report describes those directories instead.
     fn new(topology: &Topology, node: &'a NodeId, accepts_loss: bool) -> Self {
-        let map = &topology.standing.map;
+        let map = &topology.map_state.map;
         let member = map.members.get(node);
-        let is_missing = accepts_loss && map.missing_of(node).next().is_some();
+        let is_missing = accepts_loss && map.missing_directories(node).next().is_some();
         let mut report = Self {
             member: node.as_str(),
             state: match (member, topology.view.member(node)) {
@@ -125,7 +125,7 @@ impl<'a> NodeRemoval<'a> {
         };
         let member = member.filter(|_| !is_missing || !topology.is_present(node));
         let removed: Vec<_> = map
-            .missing_of(node)
+            .missing_directories(node)
             .filter(|_| is_missing)
             .chain(member)
             .collect();
@@ -144,7 +144,7 @@ impl<'a> NodeRemoval<'a> {
             let others_live: Vec<bool> = others
                 .map(|replica| topology.is_present(&replica.node))
                 .collect();
-            if entry.names(member.incarnation) || others_live.is_empty() {
+            if entry.lists(member.incarnation) || others_live.is_empty() {
                 report.copies += 1;
             }
             if others_live.is_empty() {
@@ -211,8 +211,8 @@ pub(super) async fn remove_node(
     let accepts_loss = query.accept_loss == Some(Flag(true)) || is_forced;
     let is_dry_run = query.dry_run == Some(Flag(true));
     let topology = Arc::clone(&admin.router.topology());
-    let map = &topology.standing.map;
-    if topology.standing.voters.is_empty() {
+    let map = &topology.map_state.map;
+    if topology.map_state.voters.is_empty() {
         let message = "this node has no partition map yet: try another, or again in a second";
         return Err(Fault::new(ErrorCode::Unreachable, message));
     }
@@ -237,7 +237,7 @@ pub(super) async fn remove_node(
                  members first",
             ));
         }
-        RemovalState::Live if !map.goes_on_without(&node) => {
+        RemovalState::Live if !map.continues_without(&node) => {
             return Err(conflict(
                 "no other member would remain to take over its replicas",
             ));
@@ -259,12 +259,12 @@ pub(super) async fn remove_node(
         }
         RemovalState::Absent if accepts_loss => {
             let unix_ms = admin.router.unix_ms();
-            for record in map.loss_acceptances(&node, topology.is_running(&node), unix_ms) {
+            for record in map.accept_loss_records(&node, topology.is_running(&node), unix_ms) {
                 admin.map.write(record);
             }
         }
         RemovalState::Absent => {
-            if let Some(record) = map.removal(&node, Removal::Ordered) {
+            if let Some(record) = map.removal(&node, Removal::Operator) {
                 admin.map.write(record);
             }
         }

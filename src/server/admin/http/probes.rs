@@ -45,7 +45,7 @@ pub(super) async fn healthz(State(admin): AdminState) -> Response {
 )]
 pub(super) async fn readyz(State(admin): AdminState) -> Response {
     match admin.readiness.why_not_ready() {
-        None if admin.readiness.is_alone_in_spite_of_seeds() => text(200, READY_BUT_ALONE),
+        None if admin.readiness.is_alone_despite_seeds() => text(200, READY_BUT_ALONE),
         None => text(200, "ready\n"),
         Some(reason) => text(503, format!("{reason}\n")),
     }

@@ -1,7 +1,7 @@
 //! `POST /v1/send`, the endpoint that backends use to send messages.
 
 use axum::extract::{Request, State};
-use ringpost_protocol::api::order::{Order, parse};
+use ringpost_protocol::api::order::{Submission, parse};
 use ringpost_protocol::api::reply;
 use ringpost_protocol::api::status::set_retry_after;
 
@@ -74,14 +74,14 @@ pub(super) async fn send(State(admin): AdminState, request: Request) -> HandlerR
     let trace = trace_context(request.headers());
     let body = admin.read_body(request.into_body()).await?;
     Ok(match parse(&body, admin.message_bytes_max)? {
-        Order::One(item) => {
+        Submission::One(item) => {
             let (id, receipt) = admin.send_one(item, trace).await;
             let body = reply::receipt(id.as_deref(), &receipt);
             let mut response = encoded_json(reply::status(&receipt), body);
             set_retry_after(&mut response, receipt.retry_after());
             response
         }
-        Order::Many(items) => {
+        Submission::Many(items) => {
             encoded_json(200, reply::receipts(&admin.send_all(items, trace).await))
         }
     })

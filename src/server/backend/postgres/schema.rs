@@ -9,7 +9,7 @@ use tokio_postgres::types::Type;
 
 use super::connection::{Connection, DatabaseError, Session, begin, literal};
 use super::failures::FailureReporter;
-use crate::credentials::{PostgresLogin, Reloaded};
+use crate::credentials::{PostgresLogin, Reloadable};
 use crate::router::Router;
 
 /// Each migration runs once per schema, in this order. A released migration never changes, and a
@@ -46,7 +46,7 @@ const SCHEMAS: &str = "
 
 /// A node's handle to the database. Schema names are stored as quoted SQL identifiers.
 pub(crate) struct Database {
-    login: Arc<Reloaded<PostgresLogin>>,
+    login: Arc<Reloadable<PostgresLogin>>,
     router: Arc<Router>,
     /// The schema in use. The node sticks with it for as long as it contains the tables, even if
     /// the `search_path` changes.
@@ -58,7 +58,7 @@ pub(crate) struct Database {
 
 impl Database {
     /// Creates the handle without connecting.
-    pub fn new(login: Arc<Reloaded<PostgresLogin>>, router: Arc<Router>) -> Self {
+    pub fn new(login: Arc<Reloadable<PostgresLogin>>, router: Arc<Router>) -> Self {
         Self {
             login,
             failures: FailureReporter::new(&router),

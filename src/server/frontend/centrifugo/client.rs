@@ -14,7 +14,7 @@ use ringpost_base::error::{CloseCode, ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::util::hidden::Hidden;
 use ringpost_messaging::auth::access::Access;
-use ringpost_protocol::client::centrifugo::stream_of;
+use ringpost_protocol::client::centrifugo::parse_channel;
 use ringpost_protocol::client::json::objects::{CheckedJson, Object};
 use ringpost_protocol::client::{
     Abort, ClientProtocol, Close, Decoded, Event, Input, InvalidRequest, Join, JoinRoom, Outgoing,
@@ -289,7 +289,7 @@ impl Client {
         let since = self.subscriptions.subscribe(&name, key, &command)?;
         let mut room = JoinRoom::new(name.clone(), since);
         room.data = data;
-        room.presence.asks = command.join_leave;
+        room.presence.wants_join_leave = command.join_leave;
         let id = key.request_id();
         let request = if command.token.is_empty() {
             // Use a list join, because only its reply can carry the missed messages.
@@ -302,7 +302,7 @@ impl Client {
     }
 
     fn unsubscribe(&mut self, key: CommandKey, channel: &str) -> Translated {
-        let StreamKey::Room(room) = stream_of(channel)? else {
+        let StreamKey::Room(room) = parse_channel(channel)? else {
             return Err(not_allowed("a client is always subscribed to its own user"));
         };
         self.subscriptions.unsubscribe(&room);
@@ -436,7 +436,7 @@ impl Client {
             (
                 Method::Refresh,
                 Reply::Renewed {
-                    has_other_channels: true,
+                    channels_changed: true,
                     ..
                 },
             ) => {

@@ -9,11 +9,11 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_protocol::client::centrifugo::stream_of;
+use ringpost_protocol::client::centrifugo::parse_channel;
 use ringpost_protocol::client::json::{parse_prefs, parse_react, parse_read, parse_rooms};
 use ringpost_protocol::client::{
     BodyError, Byline, Call, JOIN_DATA_BYTES_MAX, Qos, REQUEST_ID_BYTES_MAX, Recipient, Request,
-    SendMeta, SendRequest, check_body, checked_method, within_limits,
+    SendMeta, SendRequest, check_body, checked_method, check_body_limits,
 };
 
 use super::errors::{CommandError, bad_request, not_allowed};
@@ -85,7 +85,7 @@ pub(super) fn room_or_own_inbox(
     channel: &str,
     user: &UserId,
 ) -> Result<Option<RoomName>, CommandError> {
-    match stream_of(channel)? {
+    match parse_channel(channel)? {
         StreamKey::Room(room) => Ok(Some(room)),
         StreamKey::Inbox(owner) if owner == *user => Ok(None),
         StreamKey::Inbox(_) => Err(not_allowed("the channel is another user's inbox")),
@@ -135,7 +135,7 @@ pub(super) fn publish(
     let body = published_body(command.data, format)?;
     let send = SendRequest {
         id: ids.for_command(key.command_id()).into(),
-        to: Recipient::Stream(stream_of(&command.channel)?),
+        to: Recipient::Stream(parse_channel(&command.channel)?),
         body,
         qos: Qos::AtLeastOnce,
         notify: false,
@@ -180,8 +180,8 @@ pub(super) fn rpc(key: CommandKey, command: RpcRequest, ids: &mut MessageIds) ->
 pub(super) fn presence(key: CommandKey, channel: &str) -> Translated {
     let request = Request::Clients {
         id: key.request_id(),
-        stream: stream_of(channel)?,
-        lists: true,
+        stream: parse_channel(channel)?,
+        with_entries: true,
     };
     Ok((request, Method::Other))
 }
@@ -190,8 +190,8 @@ pub(super) fn presence(key: CommandKey, channel: &str) -> Translated {
 pub(super) fn presence_stats(key: CommandKey, channel: &str) -> Translated {
     let request = Request::Clients {
         id: key.request_id(),
-        stream: stream_of(channel)?,
-        lists: false,
+        stream: parse_channel(channel)?,
+        with_entries: false,
     };
     Ok((request, Method::PresenceStats))
 }
@@ -218,6 +218,6 @@ fn published_body(data: Bytes, format: Format) -> Result<Cow<'static, str>, Comm
         return json_body(&data);
     }
     let text = String::from_utf8(data.into()).map_err(|_| Rejection::from(BodyError::NotJson))?;
-    within_limits(&text).map_err(Rejection::from)?;
+    check_body_limits(&text).map_err(Rejection::from)?;
     Ok(text.into())
 }

@@ -12,7 +12,7 @@ use ringpost_messaging::auth::login::{
     LoginDetails, LoginHeaders, OptionError, Principal, TokenError,
 };
 use ringpost_protocol::client::JoinRoom;
-use ringpost_protocol::client::centrifugo::{channel_of, stream_of};
+use ringpost_protocol::client::centrifugo::{channel_name, parse_channel};
 use ringpost_protocol::websocket::frame::FrameLimits;
 
 use super::client::{Client, NewClient};
@@ -290,7 +290,7 @@ pub(super) fn token_rooms(
     }
     let mut rooms = Vec::new();
     for name in &claims.channels {
-        match stream_of(name).map_err(|_| ClaimError::Name)? {
+        match parse_channel(name).map_err(|_| ClaimError::Name)? {
             StreamKey::Room(room) => rooms.push(room),
             StreamKey::Inbox(user) if user == principal.user => {}
             StreamKey::Inbox(_) => return Err(ClaimError::OtherInbox),
@@ -317,7 +317,7 @@ pub(super) fn conversation_positions(
     let positions = connect
         .subs
         .iter()
-        .filter_map(|(channel, subscription)| match stream_of(channel) {
+        .filter_map(|(channel, subscription)| match parse_channel(channel) {
             Ok(StreamKey::Room(room)) if !token_rooms.contains(&room) => {
                 Some((room, recovers_from(subscription)?))
             }
@@ -328,5 +328,5 @@ pub(super) fn conversation_positions(
 
 /// Returns the position from which the client wants to resume its inbox, if it sent one.
 fn inbox_position(connect: &ConnectRequest, user: &UserId) -> Option<Resume> {
-    recovers_from(connect.subs.get(&channel_of(&StreamKey::from(user)))?)
+    recovers_from(connect.subs.get(&channel_name(&StreamKey::from(user)))?)
 }

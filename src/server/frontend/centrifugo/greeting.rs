@@ -6,7 +6,7 @@
 
 use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_messaging::auth::login::SubscriptionOptions;
-use ringpost_protocol::client::centrifugo::channel_of;
+use ringpost_protocol::client::centrifugo::channel_name;
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::client::{JoinRoom, Welcome};
 
@@ -74,7 +74,7 @@ impl Greeting {
         if !welcome.user.is_anonymous() {
             // List the inbox even if it has no position, because the SDKs drop transient messages
             // for channels that are not listed.
-            let inbox = channel_of(&StreamKey::from(&welcome.user));
+            let inbox = channel_name(&StreamKey::from(&welcome.user));
             result
                 .subs
                 .insert(inbox, inbox_start.map(subscribed).unwrap_or_default());

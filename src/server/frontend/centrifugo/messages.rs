@@ -5,7 +5,7 @@ use bytes::Bytes;
 use ringpost_base::error::ErrorCode;
 use ringpost_base::id::{RoomName, SessionId, StreamKey};
 use ringpost_chat::Position;
-use ringpost_protocol::client::centrifugo::{channel_of, number_of, tags_of};
+use ringpost_protocol::client::centrifugo::{channel_name, error_number, publication_tags};
 use ringpost_protocol::client::json::objects::{self, Object, ReactionFields};
 use ringpost_protocol::client::presence::{ClientChanges, ClientEntry, Clients};
 use ringpost_protocol::client::room::Start;
@@ -85,7 +85,7 @@ pub(super) fn failed(id: u32, code: u32, message: &str, temporary: bool) -> Repl
 
 /// Builds an error reply from a Ringpost error code.
 pub(super) fn rejected(id: u32, code: ErrorCode, message: &str) -> Reply {
-    failed(id, number_of(code), message, code.retry())
+    failed(id, error_number(code), message, code.retry())
 }
 
 /// Builds the error reply for an expired token.
@@ -102,7 +102,7 @@ pub(super) fn delivered(message: Message<'_>) -> Reply {
             push.message = Some(proto::Message { data });
         });
     };
-    push_with(channel_of(stream), |push| {
+    push_with(channel_name(stream), |push| {
         push.r#pub = Some(publication(message));
     })
 }
@@ -119,7 +119,7 @@ pub(super) fn publication(message: Message<'_>) -> proto::Publication {
         ),
         info: (!meta.is_unsigned).then(sender),
         offset: message.position.map_or(0, |at| at.offset),
-        tags: tags_of(&message),
+        tags: publication_tags(&message),
         time: message.ts_ms.try_into().unwrap_or(i64::MAX),
     }
 }
@@ -174,7 +174,7 @@ fn entry_info(client: &ClientEntry) -> proto::ClientInfo {
 pub(super) fn joins_or_leaves(changes: &ClientChanges) -> impl Iterator<Item = Reply> {
     changes.clients.iter().map(|client| {
         let info = Some(entry_info(client));
-        push_with(channel_of(&changes.stream), |push| {
+        push_with(channel_name(&changes.stream), |push| {
             let field = if changes.joined {
                 &mut push.join
             } else {
@@ -234,7 +234,7 @@ pub(super) fn repositioned(stream: &StreamKey, position: Position, recoverable: 
         positioned: true,
         data: Bytes::new(),
     };
-    let channel = channel_of(stream);
+    let channel = channel_name(stream);
     [
         unsubscribed(&channel, INSUFFICIENT_STATE, NEW_POSITION),
         push_with(channel, |push| push.subscribe = Some(subscribe)),

@@ -10,7 +10,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use ringpost_base::id::RoomName;
 use ringpost_chat::{Position, Resume};
 use ringpost_protocol::client::StoredMessage;
-use ringpost_protocol::client::centrifugo::position_of;
+use ringpost_protocol::client::centrifugo::parse_position;
 
 use super::format::Format;
 use super::proto::SubscribeRequest;
@@ -26,7 +26,7 @@ pub(super) fn recovers_from(command: &SubscribeRequest) -> Option<Resume> {
     if !command.recover {
         return None;
     }
-    let position = position_of(&command.epoch, command.offset);
+    let position = parse_position(&command.epoch, command.offset);
     Some(position.map_or(Resume::Unknown, Resume::After))
 }
 

@@ -1,7 +1,7 @@
 //! Translates the session replies that do not affect the client's state.
 
 use ringpost_base::error::ErrorCode;
-use ringpost_protocol::client::centrifugo::number_of;
+use ringpost_protocol::client::centrifugo::error_number;
 use ringpost_protocol::client::json::conversations::RoomList;
 use ringpost_protocol::client::json::objects::Status;
 use ringpost_protocol::client::{Receipt, Reply};
@@ -28,7 +28,7 @@ pub(super) fn translate(id: u32, method: &Method, reply: &Reply) -> proto::Reply
             (_, code) => rejected(id, code, &rejection.message),
         },
         Reply::OverLimit { rejection, .. } => rejected(id, ErrorCode::TooLarge, &rejection.message),
-        Reply::TurnedOff { rejection, .. } => {
+        Reply::Disabled { rejection, .. } => {
             rejected(id, ErrorCode::Unsupported, &rejection.message)
         }
         Reply::CallFailed { rejection, .. } => {
@@ -36,7 +36,7 @@ pub(super) fn translate(id: u32, method: &Method, reply: &Reply) -> proto::Reply
             let is_temporary = rejection.code.retry() && rejection.code != ErrorCode::Unknown;
             failed(
                 id,
-                number_of(rejection.code),
+                error_number(rejection.code),
                 &rejection.message,
                 is_temporary,
             )

@@ -59,7 +59,7 @@ fn epoch(round: u32) -> String {
 
 fn alice(claims: &Value) -> Principal {
     Principal {
-        is_of_backend: false,
+        is_from_backend: false,
         user: user("alice"),
         expires_at: None,
         claims: Some(Arc::new(SessionClaims::new(claims.as_object().unwrap()))),
@@ -214,7 +214,7 @@ fn replies(buffers: &[Bytes]) -> Vec<Value> {
             let lines = buffer.split(|byte| *byte == b'\n');
             texts.extend(lines.filter_map(|line| line.strip_prefix(b"data: ")));
         } else {
-            texts.extend(frame::each(buffer).map(|frame| frame::parts(frame).1));
+            texts.extend(frame::split(buffer).map(|frame| frame::parts(frame).1));
         }
     }
     let parse = |text| serde_json::from_slice(text).unwrap();
@@ -675,7 +675,7 @@ fn session_leaves_the_room_if_resubscribing_is_rejected() {
         joined(3, &[("a", Some(ErrorCode::NotAllowed))]),
     );
     let leave = client.take_own_request().unwrap();
-    assert!(matches!(leave, Request::Leave { .. }) && leave.is_free());
+    assert!(matches!(leave, Request::Leave { .. }) && leave.is_rate_exempt());
 }
 
 #[test]
@@ -1023,7 +1023,7 @@ fn renewed() -> Reply {
         id: "3".into(),
         room: Some(room("a")),
         expires_at: Some(NOW_MS + 60_000),
-        has_other_channels: false,
+        channels_changed: false,
     }
 }
 

@@ -163,7 +163,7 @@ impl Drain {
             is_live: member.state != MemberState::Down,
             was_live: self.live_at_start.contains(&member.id),
             // A member with a failed disk cannot take over either, so treat it as draining.
-            is_draining: member.draining || member.rejects_copies(),
+            is_draining: member.draining || member.rejects_replicas(),
         };
         let peers: Vec<Peer> = others.map(peer).collect();
         let mut successor_seen_at = locked(&self.successor_seen_at);
@@ -177,7 +177,7 @@ impl Drain {
     /// shutting down, and each node expects the others to return.
     pub fn cluster_continues(&self) -> bool {
         let topology = self.router.topology();
-        topology.view.members.iter().any(Member::takes_copies)
+        topology.view.members.iter().any(Member::accepts_replicas)
     }
 
     /// Returns whether the handoff is complete, or no node is left to hand off to.

@@ -5,12 +5,12 @@ use ringpost_base::error::CloseCode;
 use ringpost_base::id::{NodeId, UserId};
 
 use super::Drain;
-use crate::router::tests::{doubtful, is_leaving, session, view};
+use crate::router::tests::{with_silent_peer, is_leaving, session, view};
 use crate::router::{Router, Session};
 
 /// Returns a node that has left the ring, with 100 sessions whose users another node owns.
 fn draining() -> (Arc<Router>, Drain, Vec<Arc<Session>>) {
-    let router = Arc::new(doubtful().0);
+    let router = Arc::new(with_silent_peer().0);
     let current = view(&["n1", "n2"]);
     let mut members = current.members.clone();
     members[0].draining = true;

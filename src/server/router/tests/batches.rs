@@ -8,17 +8,17 @@ use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
 use ringpost_protocol::link::{ReplyBody, Reply, Request};
 use ringpost_protocol::link::{Contents, Envelope};
 
-use super::counting::{link, message, user_elsewhere};
-use super::{doubtful, session, user_of, written};
+use super::counting::{link, message, remote_user};
+use super::{with_silent_peer, session, local_user, written};
 use crate::router::{Batches, PeerLink, Router, Session};
 
 /// Returns a node, its connected link, a user owned by the peer, and a session for a local user.
 fn linked() -> (Router, Arc<PeerLink>, UserId, Arc<Session>) {
-    let (router, _) = doubtful();
+    let (router, _) = with_silent_peer();
     let link = link(&router);
     link.lock().connected();
-    let remote = user_elsewhere(&router);
-    let sender = session(&router, &user_of(&router));
+    let remote = remote_user(&router);
+    let sender = session(&router, &local_user(&router));
     (router, link, remote, sender)
 }
 
@@ -44,10 +44,10 @@ fn messages(envelope: &Envelope) -> Vec<client::Message<'_>> {
 
 #[test]
 fn batched_messages_travel_together_in_order() {
-    let (router, _) = doubtful();
+    let (router, _) = with_silent_peer();
     let link = link(&router);
     link.lock().connected();
-    let (local, remote) = (user_of(&router), user_elsewhere(&router));
+    let (local, remote) = (local_user(&router), remote_user(&router));
     let sender = session(&router, &local);
     sender.outbox().open(None);
     send_all(&router, &sender, [&local, &remote], &["a", "b", "c"]);

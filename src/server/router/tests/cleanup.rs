@@ -8,7 +8,7 @@ use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost_protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
 use ringpost_protocol::link::Request;
 
-use super::{ask_as, bootstrap, later, session, starting_with};
+use super::{request_from, bootstrap, run_for, session, standalone_node};
 use crate::router::Router;
 
 /// Prefix of every name in these tests.
@@ -80,9 +80,9 @@ fn visit(router: &Router, number: usize) {
 
 #[test]
 fn drops_all_state_for_departed_users_and_rooms() {
-    let (router, clock) = starting_with(1 << 20);
+    let (router, clock) = standalone_node(1 << 20);
     bootstrap(&router);
-    later(&router, &clock, Duration::from_millis(250));
+    run_for(&router, &clock, Duration::from_millis(250));
     for number in 0..20 {
         visit(&router, number);
     }
@@ -114,11 +114,11 @@ fn drops_all_state_for_departed_users_and_rooms() {
 
 #[test]
 fn drops_subscriptions_of_a_peer_that_reconnects() {
-    let (router, clock) = starting_with(1 << 20);
+    let (router, clock) = standalone_node(1 << 20);
     bootstrap(&router);
-    later(&router, &clock, Duration::from_millis(250));
+    run_for(&router, &clock, Duration::from_millis(250));
     let (peer, friend) = (NodeId::new("n2").unwrap(), UserId::new(PREFIX).unwrap());
-    let (outcome, _) = ask_as(
+    let (outcome, _) = request_from(
         &router,
         "n2",
         Request::Watch {

@@ -18,11 +18,11 @@ use ringpost_protocol::client::{Shared, TransientMessages};
 use ringpost_protocol::link::Contents;
 use ringpost_protocol::link::{ReplyBody, Envelope, Reply, Request};
 
-use super::{ManualClock, doubtful, doubtful_with, later, session, user_of, view};
+use super::{ManualClock, with_silent_peer, with_silent_peer_queue, run_for, session, local_user, view};
 use crate::router::{PeerLink, Router};
 
 /// Returns a user that the peer owns.
-pub(super) fn user_elsewhere(router: &Router) -> UserId {
+pub(super) fn remote_user(router: &Router) -> UserId {
     let users = (0..100).map(|n| UserId::new(&format!("u{n}")).unwrap());
     let mut remote = users.filter(|user| !router.topology().is_mine(user.as_str()));
     remote.next().unwrap()
@@ -47,7 +47,7 @@ pub(super) fn link(router: &Router) -> Arc<PeerLink> {
 
 /// Returns a node with a connected link whose queue holds only one message.
 fn with_tiny_queue() -> (Router, Arc<ManualClock>, Arc<PeerLink>) {
-    let (router, clock) = doubtful_with(1);
+    let (router, clock) = with_silent_peer_queue(1);
     let link = link(&router);
     // Like `link_connected`, but without registering guests.
     link.lock().connected();
@@ -68,15 +68,15 @@ fn forward_counts(router: &Router) -> (u64, u64, u64) {
 #[test]
 fn a_stored_message_is_forwarded_once_but_each_rejection_is_counted() {
     let (router, clock, _link) = with_tiny_queue();
-    let sender = session(&router, &user_of(&router));
-    let to = StreamKey::from(&user_elsewhere(&router));
+    let sender = session(&router, &local_user(&router));
+    let to = StreamKey::from(&remote_user(&router));
     for id in ["m1", "m2"] {
         let send = message(id, Recipient::Stream(to.clone()), Qos::AtLeastOnce);
         router.send(&sender, &send);
     }
     assert_eq!(forward_counts(&router), (1, 5, 1));
     for _ in 0..10 {
-        later(&router, &clock, Duration::from_millis(100));
+        run_for(&router, &clock, Duration::from_millis(100));
     }
     let (messages, bytes, full) = forward_counts(&router);
     assert_eq!((messages, bytes), (1, 5));
@@ -86,8 +86,8 @@ fn a_stored_message_is_forwarded_once_but_each_rejection_is_counted() {
 #[test]
 fn a_qos_0_message_rejected_by_a_full_queue_does_not_count_as_forwarded() {
     let (router, _, _link) = with_tiny_queue();
-    let sender = session(&router, &user_of(&router));
-    let to = StreamKey::from(&user_elsewhere(&router));
+    let sender = session(&router, &local_user(&router));
+    let to = StreamKey::from(&remote_user(&router));
     for id in ["m1", "m2", "m3"] {
         let send = message(id, Recipient::Stream(to.clone()), Qos::AtMostOnce);
         router.send(&sender, &send);
@@ -97,8 +97,8 @@ fn a_qos_0_message_rejected_by_a_full_queue_does_not_count_as_forwarded() {
 
 #[test]
 fn a_message_to_everyone_is_not_queued_for_a_disconnected_node() {
-    let (router, _) = doubtful();
-    let from = user_of(&router);
+    let (router, _) = with_silent_peer();
+    let from = local_user(&router);
     router.broadcast(&from, "m1", Meta::default(), "12345");
     assert_eq!(forward_counts(&router), (0, 0, 0));
     link(&router).lock().connected();
@@ -108,10 +108,10 @@ fn a_message_to_everyone_is_not_queued_for_a_disconnected_node() {
 
 #[test]
 fn a_delivery_notice_does_not_count_as_a_message() {
-    let (router, _) = doubtful();
+    let (router, _) = with_silent_peer();
     link(&router).lock().connected();
-    let local = user_of(&router);
-    let remote = user_elsewhere(&router);
+    let local = local_user(&router);
+    let remote = remote_user(&router);
     let here = session(&router, &local);
     here.outbox().open(None);
     let route = |to: &UserId, body_bytes| {
@@ -142,11 +142,11 @@ fn a_delivery_notice_does_not_count_as_a_message() {
 
 #[test]
 fn full_window_is_counted_once_until_the_next_reply() {
-    let (router, _) = doubtful();
+    let (router, _) = with_silent_peer();
     let link = link(&router);
     link.lock().connected();
-    let sender = session(&router, &user_of(&router));
-    let to = StreamKey::from(&user_elsewhere(&router));
+    let sender = session(&router, &local_user(&router));
+    let to = StreamKey::from(&remote_user(&router));
     let full = || router.counters().peer_window_full.get();
     for n in 0..10 {
         let id = format!("m{n}");
@@ -177,13 +177,13 @@ fn full_window_is_counted_once_until_the_next_reply() {
 // The durations are whole seconds.
 #[allow(clippy::float_cmp)]
 fn histograms_record_durations_by_path() {
-    let (router, clock) = doubtful();
+    let (router, clock) = with_silent_peer();
     let link = link(&router);
     link.lock().connected();
-    let local = user_of(&router);
+    let local = local_user(&router);
     let sender = session(&router, &local);
     sender.outbox().open(None);
-    let to = StreamKey::from(&user_elsewhere(&router));
+    let to = StreamKey::from(&remote_user(&router));
     for (id, qos) in [("kept", Qos::AtLeastOnce), ("passing", Qos::AtMostOnce)] {
         router.send(&sender, &message(id, Recipient::Stream(to.clone()), qos));
     }
@@ -243,7 +243,7 @@ fn histograms_record_durations_by_path() {
 
 #[test]
 fn suspicion_is_counted_again_only_after_the_member_recovers() {
-    let (router, _) = doubtful();
+    let (router, _) = with_silent_peer();
     let publish = |state| {
         let known = view(&["n1", "n2", "n3"]);
         let members = known.members.iter().map(|member| Member {

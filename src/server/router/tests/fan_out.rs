@@ -5,16 +5,16 @@ use std::time::Duration;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
 
-use super::{bootstrap, later, session, starting_with};
+use super::{bootstrap, run_for, session, standalone_node};
 
 const LISTENERS: u64 = 500;
 const TURN_MAX: u64 = 100;
 
 #[test]
 fn large_rooms_fan_out_in_small_turns() {
-    let (router, clock) = starting_with(1 << 20);
+    let (router, clock) = standalone_node(1 << 20);
     bootstrap(&router);
-    later(&router, &clock, Duration::from_millis(250));
+    run_for(&router, &clock, Duration::from_millis(250));
     let room = RoomName::new("lobby").unwrap();
     let join = |number| {
         let listener = session(&router, &UserId::new(&format!("u{number}")).unwrap());

@@ -12,7 +12,7 @@ use ringpost_protocol::client::{Event, Join, JoinRoom, Outgoing};
 use ringpost_protocol::link::{ClientReport, ReportScope, MemberReport, PresenceState, Request};
 
 use super::counting::link;
-use super::{ask_as, doubtful_with, bootstrap, later, session, starting_with};
+use super::{request_from, with_silent_peer_queue, bootstrap, run_for, session, standalone_node};
 use crate::router::{Recovery, Router, SessionConfig};
 
 fn user(name: &str) -> UserId {
@@ -40,7 +40,7 @@ fn report_mass_join(router: &Router, room: &RoomName, has_follower: bool) {
     });
     let members: Vec<_> = members.collect();
     let (room, extent) = (room.clone(), ReportScope::Changes);
-    ask_as(
+    request_from(
         router,
         "n2",
         Request::Members {
@@ -53,7 +53,7 @@ fn report_mass_join(router: &Router, room: &RoomName, has_follower: bool) {
 
 #[test]
 fn announcements_never_fill_a_link_and_the_gap_is_reported_later() {
-    let (router, clock) = doubtful_with(64 * 1024);
+    let (router, clock) = with_silent_peer_queue(64 * 1024);
     let link = link(&router);
     link.lock().connected();
     let mut rooms = (0..100).map(|n| RoomName::new(&format!("r{n}")).unwrap());
@@ -90,9 +90,9 @@ fn announcements_never_fill_a_link_and_the_gap_is_reported_later() {
 
 #[test]
 fn too_many_changes_in_a_tick_report_a_gap_to_followers() {
-    let (router, clock) = starting_with(1 << 20);
+    let (router, clock) = standalone_node(1 << 20);
     bootstrap(&router);
-    later(&router, &clock, Duration::from_millis(250));
+    run_for(&router, &clock, Duration::from_millis(250));
     let follower = router.open(SessionConfig {
         principal: Principal::without_token(user("alice")),
         onward: "".into(),
@@ -106,7 +106,7 @@ fn too_many_changes_in_a_tick_report_a_gap_to_followers() {
     });
     let room = RoomName::new("lobby").unwrap();
     let mut join = JoinRoom::new(room.clone(), None);
-    join.presence.asks = true;
+    join.presence.wants_join_leave = true;
     let join = Join::list("j".into(), vec![join]);
     router.join_next(&mut router.begin_join(&follower, join, false).unwrap());
     router.tick();
@@ -132,7 +132,7 @@ fn too_many_changes_in_a_tick_report_a_gap_to_followers() {
 
 #[test]
 fn token_without_info_keeps_the_session_info() {
-    let (router, _) = starting_with(1 << 20);
+    let (router, _) = standalone_node(1 << 20);
     let alice = session(&router, &user("alice"));
     alice.set_info("1".into());
     alice

@@ -7,12 +7,12 @@ use ringpost_protocol::client::{Qos, Recipient};
 
 use super::counting::message;
 use super::two_nodes::Pair;
-use crate::router::pace::RESTING_TICK_MS;
+use crate::router::pace::IDLE_TICK_MS;
 use crate::router::{Router, TICK};
 
 const SECOND: Duration = Duration::from_secs(1);
 const TICKS_PER_SECOND: u128 = SECOND.as_millis() / TICK.as_millis();
-const IDLE_TICKS_PER_SECOND: u128 = 1000 / RESTING_TICK_MS as u128;
+const IDLE_TICKS_PER_SECOND: u128 = 1000 / IDLE_TICK_MS as u128;
 
 fn shard_ticks(router: &Router) -> Vec<u128> {
     router.shards.each().map(|shard| shard.ticks).collect()

@@ -6,12 +6,12 @@ use std::time::Duration;
 use ringpost_base::id::Generation;
 use ringpost_cluster::ring::view::{Member, MemberState};
 
-use super::{doubtful, view};
+use super::{with_silent_peer, view};
 
 /// Marks `n2` as down in one view and applies `change` in the next. Returns whether `n2` is then
 /// reported as dead.
 fn is_reported(change: impl FnOnce(&mut Member)) -> bool {
-    let (router, _clock) = doubtful();
+    let (router, _clock) = with_silent_peer();
     let known = view(&["n1", "n2"]);
     let mut members = known.members.clone();
     members[1].state = MemberState::Down;

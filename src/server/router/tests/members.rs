@@ -28,10 +28,10 @@ use ringpost_replication::MemberUpdate;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
-use super::counting::{message, user_elsewhere};
+use super::counting::{message, remote_user};
 use super::slow_readers::read;
 use super::two_nodes::Pair;
-use super::{INTERRUPTION, ask_self, session, written};
+use super::{INTERRUPTION, request_self, session, written};
 use crate::router::continuation::Continuation;
 use crate::router::replies::ReplyTo;
 use crate::router::{MemberStatus, Recovery, Router, Session, SessionConfig};
@@ -53,7 +53,7 @@ struct Chat {
 }
 
 fn nobody() -> Continuation {
-    Continuation::NOBODY
+    Continuation::DISCARD
 }
 
 impl Chat {
@@ -232,7 +232,7 @@ impl Chat {
 
     /// Runs for one second, and returns the message IDs and `member` events that a session
     /// received.
-    fn heard(&mut self, session: &Session) -> (Vec<u32>, Vec<bool>) {
+    fn received(&mut self, session: &Session) -> (Vec<u32>, Vec<bool>) {
         self.pair.run(SECOND);
         let frames = read(session);
         let of = |kind: &'static str| frames.iter().filter(move |frame| frame["type"] == kind);
@@ -265,7 +265,7 @@ fn member_receives_each_message_after_the_welcome_once() {
     }
     let welcomed = chat.sent;
     chat.talk(20);
-    let (ids, events) = chat.heard(&session);
+    let (ids, events) = chat.received(&session);
     assert!(before < ids[0] && ids[0] <= welcomed + 1, "{ids:?}");
     assert_eq!(ids, (ids[0]..=chat.sent).collect::<Vec<_>>());
     assert!(events.is_empty());
@@ -293,7 +293,7 @@ fn added_member_receives_each_message_once_across_join_and_leave() {
     node.leave(&session, &chat.room);
     chat.talk(10);
     assert_eq!(
-        chat.heard(&session),
+        chat.received(&session),
         ((6..=chat.sent).collect(), vec![true])
     );
 }
@@ -315,7 +315,7 @@ fn open_session_learns_of_an_older_membership_indexed_late() {
     let session = chat.connect();
     assert_eq!(session.member_status(&chat.room), MemberStatus::NoMember);
     chat.index_and_announce(&change);
-    assert_eq!(chat.heard(&session).1, [true]);
+    assert_eq!(chat.received(&session).1, [true]);
 }
 
 #[test]
@@ -433,7 +433,7 @@ fn removed_member_receives_no_later_messages_at_any_latency() {
         chat.pair.latency = 2;
         chat.pair.run(20 * SECOND);
         chat.talk(3);
-        let (ids, events) = chat.heard(&session);
+        let (ids, events) = chat.received(&session);
         assert!(ids.iter().all(|id| *id <= last), "{latency}: {ids:?}");
         assert_eq!(events, [false], "{latency}");
         assert!(
@@ -453,7 +453,7 @@ fn no_transient_message_overtakes_a_removal() {
     chat.add(false);
     let session = chat.connect();
     chat.send(Qos::AtMostOnce);
-    assert_eq!(chat.heard(&session).0, [chat.sent]);
+    assert_eq!(chat.received(&session).0, [chat.sent]);
     // This message is still being delivered when the removal commits, so the removal waits for the
     // next delivery.
     chat.talk(1);
@@ -461,7 +461,7 @@ fn no_transient_message_overtakes_a_removal() {
     chat.remove();
     chat.pair.run(6 * MOMENT);
     chat.send(Qos::AtMostOnce);
-    assert_eq!(chat.heard(&session), (vec![stored], vec![false]));
+    assert_eq!(chat.received(&session), (vec![stored], vec![false]));
 }
 
 #[test]
@@ -473,7 +473,7 @@ fn readded_member_receives_nothing_sent_while_removed() {
     chat.talk(2);
     let last = chat.sent;
     chat.add(false);
-    let (ids, events) = chat.heard(&session);
+    let (ids, events) = chat.received(&session);
     assert_eq!(ids, (last + 1..=chat.sent).collect::<Vec<_>>());
     assert_eq!(events, [false, true]);
 }
@@ -503,7 +503,7 @@ fn only_actual_permission_changes_notify_and_only_the_affected_user() {
         });
         chat.talk(1);
         let expected = (vec![chat.sent], vec![true; events]);
-        assert_eq!(chat.heard(&session), expected, "{user:?} {permissions:?}");
+        assert_eq!(chat.received(&session), expected, "{user:?} {permissions:?}");
     }
 }
 
@@ -554,7 +554,7 @@ fn quiet_room_announces_new_members_after_changes_to_other_rooms_expire() {
     chat.room = own;
     chat.pair.run(6 * SECOND);
     chat.write(&update);
-    assert_eq!(chat.heard(&session).1, [true]);
+    assert_eq!(chat.received(&session).1, [true]);
 }
 
 #[test]
@@ -752,7 +752,7 @@ fn check_revokes_a_join_based_on_an_ended_membership() {
         permissions: Some(Permissions::Read),
         version: ringpost_chat::Version::default(),
     };
-    ask_self(&node, Request::Announce(Box::new(announcement)));
+    request_self(&node, Request::Announce(Box::new(announcement)));
     let join = Join::list("j".into(), vec![JoinRoom::new(chat.room.clone(), None)]);
     let mut joining = node.begin_join(&unconfirmed, join, false).unwrap();
     chat.lease(&unconfirmed, Basis::Membership, false);
@@ -790,7 +790,7 @@ fn explicitly_joined_conversation_counts_as_a_room_with_its_own_permission() {
     let enter =
         |max| session.change_subscriptions(|all| all.enter(std::slice::from_ref(&chat.room), max));
     assert!(!enter(0) && session.has_joined_as_member(&chat.room));
-    assert!(enter(1) && session.has_own_right(&chat.room));
+    assert!(enter(1) && session.has_independent_access(&chat.room));
     assert_eq!(session.subscriptions(Subscriptions::count).rooms, 1);
 }
 
@@ -822,7 +822,7 @@ fn events_omit_other_users_when_presence_is_disabled() {
             ..MemberUpdate::default()
         });
         chat.remove();
-        assert_eq!(chat.heard(&session).1, events, "{presence}");
+        assert_eq!(chat.received(&session).1, events, "{presence}");
     }
 }
 
@@ -846,10 +846,10 @@ fn rule_change_during_room_discovery_applies_to_the_session() {
     chat.pair.nodes[1].with_shard(&chat.key(), |shard, ctx| {
         shard
             .rooms
-            .take_hint(ctx, &session, &chat.room, hint, None);
+            .handle_hint(ctx, &session, &chat.room, hint, None);
     });
     chat.talk(30);
-    assert_eq!(chat.heard(&session), (vec![], vec![true]));
+    assert_eq!(chat.received(&session), (vec![], vec![true]));
 }
 
 #[test]
@@ -943,7 +943,7 @@ fn late_delivery_does_not_leak_edits_to_a_removed_member() {
     chat.pair.nodes[0].send(&chat.pair.sender, &edit);
     chat.pair.run(20 * MOMENT);
     chat.pair.rejects = |_| false;
-    assert_eq!(chat.heard(&session), (vec![chat.sent - 1], vec![false]));
+    assert_eq!(chat.received(&session), (vec![chat.sent - 1], vec![false]));
 }
 
 #[test]
@@ -1011,7 +1011,7 @@ fn cut_off_node_does_not_leave_with_the_only_replica_of_a_removal() {
 fn room_list_reports_unavailable_rooms_and_returns_the_rest() {
     let mut chat = Chat::new();
     let node = Arc::clone(&chat.pair.nodes[0]);
-    let far = RoomName::new(user_elsewhere(&node).as_str()).unwrap();
+    let far = RoomName::new(remote_user(&node).as_str()).unwrap();
     let update = MemberUpdate {
         add: vec![chat.user.clone()],
         ..MemberUpdate::default()
@@ -1145,7 +1145,7 @@ fn one_member_is_limited_to_a_quota_of_listeners() {
     for (percent, admitted) in [(25, 2), (5, 1)] {
         let mut chat = Chat::with_rooms(10, |node| {
             node.config.node.room.member_listeners_max = 100;
-            node.config.streams.shares.user_of_node = percent;
+            node.config.streams.shares.node_percent = percent;
         });
         let (node, other) = (Arc::clone(&chat.pair.nodes[0]), chat.pair.users[1].clone());
         chat.index(&other);
@@ -1164,7 +1164,7 @@ fn one_member_is_limited_to_a_quota_of_listeners() {
         assert!(is_open(&open(&other)));
 
         for room in sessions[0].all_rooms().iter().take(4) {
-            node.vacate(&sessions[0], room);
+            node.remove_from_room(&sessions[0], room);
         }
         assert_eq!(node.stats().member_listener_count(), admitted * 10 + 1 - 4);
         node.close(&sessions[0]);

@@ -98,20 +98,20 @@ impl Clock for ManualClock {
 }
 
 /// Returns a node that has one peer, from which it has not received anything yet.
-pub(crate) fn doubtful() -> (Router, Arc<ManualClock>) {
-    doubtful_with(1 << 20)
+pub(crate) fn with_silent_peer() -> (Router, Arc<ManualClock>) {
+    with_silent_peer_queue(1 << 20)
 }
 
-/// Like [`doubtful`], with a size limit on the queue to the peer.
-fn doubtful_with(queue_bytes_max: usize) -> (Router, Arc<ManualClock>) {
-    let (router, clock) = starting_with(queue_bytes_max);
+/// Like [`with_silent_peer`], with a size limit on the queue to the peer.
+fn with_silent_peer_queue(queue_bytes_max: usize) -> (Router, Arc<ManualClock>) {
+    let (router, clock) = standalone_node(queue_bytes_max);
     router.apply_view(view(&["n1", "n2"]));
     bootstrap(&router);
     (router, clock)
 }
 
 /// Returns a node with no peers.
-fn starting_with(queue_bytes_max: usize) -> (Router, Arc<ManualClock>) {
+fn standalone_node(queue_bytes_max: usize) -> (Router, Arc<ManualClock>) {
     let clock = Arc::new(ManualClock::new());
     let router = node(&view(&["n1"]), queue_bytes_max, &clock);
     (router, clock)
@@ -139,24 +139,24 @@ pub(crate) fn bootstrap(router: &Router) {
     router.cluster.bootstrap();
     let view = Arc::clone(&router.topology().view);
     publish(fixture::elected(&view), &[router]);
-    agree(&[router]);
+    commit_proposals(&[router]);
 }
 
 /// Publishes a partition map to `nodes`.
 fn publish(map: PartitionMap, nodes: &[&Router]) {
     let map = Arc::new(map);
     for node in nodes {
-        node.apply_standing(fixture::standing(&map, node.me()));
+        node.apply_map_state(fixture::map_state(&map, node.me()));
     }
 }
 
 /// Returns a node's current partition map.
 fn map_of(router: &Router) -> PartitionMap {
-    PartitionMap::clone(&router.topology().standing.map)
+    PartitionMap::clone(&router.topology().map_state.map)
 }
 
 /// Applies the proposals of `nodes`, which must share a map, and publishes the result to them.
-fn agree(nodes: &[&Router]) {
+fn commit_proposals(nodes: &[&Router]) {
     for record in nodes
         .iter()
         .filter_map(|node| node.cluster.take_proposals())
@@ -168,18 +168,18 @@ fn agree(nodes: &[&Router]) {
 }
 
 /// Advances the clock in steps, ticking after each one.
-fn later(router: &Router, clock: &ManualClock, by: Duration) {
+fn run_for(router: &Router, clock: &ManualClock, by: Duration) {
     let steps = by.as_millis().div_ceil(250).max(1);
     for _ in 0..steps {
         clock.advance(by / u32::try_from(steps).unwrap());
         // A single tick only handles some of the partitions.
         (0..5).for_each(|_| router.tick());
-        agree(&[router]);
+        commit_proposals(&[router]);
     }
 }
 
 /// Returns a user that this node owns.
-fn user_of(router: &Router) -> UserId {
+fn local_user(router: &Router) -> UserId {
     let users = (0..100).map(|n| UserId::new(&format!("u{n}")).unwrap());
     let mut mine = users.filter(|user| router.topology().is_mine(user.as_str()));
     mine.next().unwrap()
@@ -219,7 +219,7 @@ pub(crate) fn is_leaving(router: &Router, session: &Session) -> bool {
 }
 
 /// Sends a request as `peer`, and returns the immediate response, if any.
-fn ask_as(router: &Router, peer: &str, request: Request) -> Option<(Outcome, ReplyBody)> {
+fn request_from(router: &Router, peer: &str, request: Request) -> Option<(Outcome, ReplyBody)> {
     let (node, replies) = (NodeId::new(peer).unwrap(), Arc::default());
     let generation = Generation(1);
     router.peer_requests(&PeerId { node, generation }, [(1, request)], &replies);
@@ -230,6 +230,6 @@ fn ask_as(router: &Router, peer: &str, request: Request) -> Option<(Outcome, Rep
 }
 
 /// Starts a request from a node to itself.
-fn ask_self(router: &Router, request: Request) -> oneshot::Receiver<(Outcome, ReplyBody)> {
+fn request_self(router: &Router, request: Request) -> oneshot::Receiver<(Outcome, ReplyBody)> {
     router.request_and_wait(router.me(), request, router.deadline())
 }

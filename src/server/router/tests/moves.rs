@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use ringpost_base::id::{NodeId, UserId};
 
-use super::{doubtful, is_leaving, session, view};
+use super::{with_silent_peer, is_leaving, session, view};
 use crate::router::guests::GUEST_TIME;
 
 #[test]
 fn a_guest_stays_if_its_owner_shares_a_url_with_another_node() {
     for (shared, stays) in [(true, true), (false, false)] {
-        let (router, clock) = doubtful();
+        let (router, clock) = with_silent_peer();
         let known = view(&["n1", "n2", "n3"]);
         let mut members = known.members.clone();
         if shared {

@@ -8,13 +8,13 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use ringpost_chat::{EpochId, Position, Resume, StreamHistory};
 use ringpost_messaging::presence::Query;
-use ringpost_protocol::api::sessions::SessionOrder;
+use ringpost_protocol::api::sessions::SessionCommand;
 use ringpost_protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
 use ringpost_protocol::link::{ReplyBody, PeerQuery, Registration, Reply, Request};
 
-use super::counting::{link, user_elsewhere};
+use super::counting::{link, remote_user};
 use super::two_nodes::Pair;
-use super::{ask_as, ask_self, doubtful, doubtful_with, later, session, user_of, view, written};
+use super::{request_from, request_self, with_silent_peer, with_silent_peer_queue, run_for, session, local_user, view, written};
 use crate::router::Router;
 
 fn other() -> NodeId {
@@ -24,7 +24,7 @@ fn other() -> NodeId {
 /// Asks a user's owner whether the user is online.
 fn ask_online(router: &Router, user: &UserId) -> (Outcome, ReplyBody) {
     let query = PeerQuery::Online(vec![user.clone()]);
-    let mut response = ask_self(router, Request::Query(query));
+    let mut response = request_self(router, Request::Query(query));
     response.try_recv().unwrap()
 }
 
@@ -47,7 +47,7 @@ fn registered(
         is_admitted: false,
         leaving_ms: 0,
     };
-    ask_as(router, "n2", Request::Register(registration)).unwrap()
+    request_from(router, "n2", Request::Register(registration)).unwrap()
 }
 
 fn at(offset: u64) -> Position {
@@ -57,14 +57,14 @@ fn at(offset: u64) -> Position {
 
 #[test]
 fn new_owner_reports_no_user_offline_until_it_knows_all_sessions() {
-    let (router, _) = doubtful();
-    let user = user_of(&router);
+    let (router, _) = with_silent_peer();
+    let user = local_user(&router);
     let reply_to = session(&router, &user);
     reply_to.outbox().open(None);
     router.query_presence(Query::online(&reply_to, "p", vec![user.clone()]), None);
     let reply = written(&reply_to);
     assert!(reply.contains(r#""code":"unreachable""#), "{reply}");
-    let sessions = ask_self(&router, Request::Query(PeerQuery::Sessions(user.clone()))).try_recv();
+    let sessions = request_self(&router, Request::Query(PeerQuery::Sessions(user.clone()))).try_recv();
     assert_eq!(sessions, Ok((Outcome::NotOwner, ReplyBody::None)));
     let online = ask_online(&router, &user);
     assert_eq!(online, (Outcome::NotOwner, ReplyBody::None));
@@ -92,8 +92,8 @@ fn owner_reports_no_user_offline_after_proposing_a_handoff() {
 #[test]
 fn new_owner_tracks_a_session_admitted_while_its_inbox_was_unavailable() {
     for is_admitted in [false, true] {
-        let (router, _) = doubtful();
-        let key = StreamKey::from(&user_of(&router));
+        let (router, _) = with_silent_peer();
+        let key = StreamKey::from(&local_user(&router));
         let registration = Registration {
             key: key.clone(),
             session: SessionId(1),
@@ -104,15 +104,15 @@ fn new_owner_tracks_a_session_admitted_while_its_inbox_was_unavailable() {
             is_admitted,
             leaving_ms: 0,
         };
-        ask_as(&router, "n2", Request::Register(registration));
+        request_from(&router, "n2", Request::Register(registration));
         assert_eq!(router.stats().guest_count(), usize::from(is_admitted));
     }
 }
 
 #[test]
 fn a_new_owner_limits_sessions_once_it_knows_all_of_them() {
-    let (router, clock) = doubtful();
-    let user = user_of(&router);
+    let (router, clock) = with_silent_peer();
+    let user = local_user(&router);
     let sessions = [session(&router, &user), session(&router, &user)];
     assert!(sessions.iter().all(|session| session.outbox().is_held()));
     router.tick();
@@ -121,7 +121,7 @@ fn a_new_owner_limits_sessions_once_it_knows_all_of_them() {
     let (outcome, _) = registered(&router, &user, 1 << 40, false, None);
     assert_eq!(outcome, Outcome::Done);
     // The peer never responds, so this node stops waiting for it.
-    later(&router, &clock, Duration::from_secs(10));
+    run_for(&router, &clock, Duration::from_secs(10));
     for session in &sessions {
         let rejected = written(session);
         assert!(rejected.contains("as many sessions"), "{rejected}");
@@ -131,8 +131,8 @@ fn a_new_owner_limits_sessions_once_it_knows_all_of_them() {
 
 #[test]
 fn new_owner_is_ready_once_peers_register_after_its_election() {
-    let (router, _) = doubtful();
-    let (user, own) = (user_of(&router), router.topology().routing());
+    let (router, _) = with_silent_peer();
+    let (user, own) = (local_user(&router), router.topology().routing());
     let (mut earlier, mut from_another_map) = (own, own);
     earlier.owners.index -= 1;
     from_another_map.owners.map.name += 1;
@@ -150,8 +150,8 @@ fn new_owner_is_ready_once_peers_register_after_its_election() {
 
 #[test]
 fn sessions_registered_by_a_down_node_are_removed() {
-    let (router, _) = doubtful();
-    let (user, peer) = (user_of(&router), link(&router).member.clone());
+    let (router, _) = with_silent_peer();
+    let (user, peer) = (local_user(&router), link(&router).member.clone());
     router.apply_view(view(&["n1"]));
     let registration = Registration {
         key: StreamKey::from(&user),
@@ -175,8 +175,8 @@ fn sessions_registered_by_a_down_node_are_removed() {
 
 #[test]
 fn registration_report_follows_the_registrations() {
-    let (router, _) = doubtful();
-    let _guest = session(&router, &user_elsewhere(&router));
+    let (router, _) = with_silent_peer();
+    let _guest = session(&router, &remote_user(&router));
     let link = link(&router);
     router.link_connected(&link);
     let sent = link.take_batch(usize::MAX, usize::MAX).into_iter();
@@ -193,10 +193,10 @@ fn registration_report_follows_the_registrations() {
 
 #[test]
 fn a_qos_0_message_waits_until_all_readers_are_known() {
-    let (mut router, clock) = doubtful();
+    let (mut router, clock) = with_silent_peer();
     // Make messages stop waiting for the readers before the owner does.
     router.config.node.limits.request_timeout = Duration::from_secs(2);
-    let user = user_of(&router);
+    let user = local_user(&router);
     let sender = session(&router, &UserId::new("sender").unwrap());
     sender.outbox().open(None);
     let send = |id: &str| {
@@ -212,11 +212,11 @@ fn a_qos_0_message_waits_until_all_readers_are_known() {
         router.send(&sender, &send);
     };
     send("m1");
-    later(&router, &clock, Duration::from_millis(100));
+    run_for(&router, &clock, Duration::from_millis(100));
     assert_eq!(written(&sender), "");
     let reader = session(&router, &user);
     reader.outbox().open(None);
-    later(&router, &clock, Duration::from_millis(100));
+    run_for(&router, &clock, Duration::from_millis(100));
     let (receipt, message) = (written(&sender), written(&reader));
     assert!(receipt.contains(r#""status":"sent""#), "{receipt}");
     assert!(message.contains(r#""id":"m1""#), "{message}");
@@ -224,7 +224,7 @@ fn a_qos_0_message_waits_until_all_readers_are_known() {
     send("m2");
     assert_eq!(written(&sender), "");
     // The peer never responds.
-    later(&router, &clock, Duration::from_secs(10));
+    run_for(&router, &clock, Duration::from_secs(10));
     let receipt = written(&sender);
     assert!(receipt.contains(r#""code":"unreachable""#), "{receipt}");
     send("m3");
@@ -234,8 +234,8 @@ fn a_qos_0_message_waits_until_all_readers_are_known() {
 
 #[test]
 fn a_user_is_not_reported_as_gone_before_all_sessions_are_known() {
-    let (router, clock) = doubtful();
-    let user = user_of(&router);
+    let (router, clock) = with_silent_peer();
+    let user = local_user(&router);
     let inbox = StreamKey::from(&user);
     let watcher = session(&router, &UserId::new("watcher").unwrap());
     watcher.outbox().open(None);
@@ -244,7 +244,7 @@ fn a_user_is_not_reported_as_gone_before_all_sessions_are_known() {
         .unwrap();
     registered(&router, &user, 1 << 40, false, None);
     let changes = |time| {
-        later(&router, &clock, Duration::from_millis(time));
+        run_for(&router, &clock, Duration::from_millis(time));
         written(&watcher)
     };
     let online = changes(100);
@@ -259,8 +259,8 @@ fn a_user_is_not_reported_as_gone_before_all_sessions_are_known() {
 
 #[test]
 fn a_guest_accepted_by_the_previous_owner_counts_before_its_stream_is_served() {
-    let (router, clock) = doubtful();
-    let user = user_of(&router);
+    let (router, clock) = with_silent_peer();
+    let user = local_user(&router);
     let inbox = StreamKey::from(&user);
     let registered = |session, new| registered(&router, &user, session, new, Some(Resume::Unread));
     let busy = (Outcome::Busy, ReplyBody::None);
@@ -282,7 +282,7 @@ fn a_guest_accepted_by_the_previous_owner_counts_before_its_stream_is_served() {
         assert_eq!(registered(1 << 40, false), busy);
         assert_eq!(guests(), [1 << 40]);
     }
-    later(&router, &clock, Duration::from_secs(10));
+    run_for(&router, &clock, Duration::from_secs(10));
     let online = ask_online(&router, &user);
     assert_eq!(online, (Outcome::Done, ReplyBody::Online(vec![true])));
     let one_more = session(&router, &user);
@@ -292,14 +292,14 @@ fn a_guest_accepted_by_the_previous_owner_counts_before_its_stream_is_served() {
 
 #[test]
 fn failed_fetch_is_retried_on_the_next_tick_only() {
-    let (router, clock) = doubtful();
+    let (router, clock) = with_silent_peer();
     let topology = router.topology();
     let link = topology.links().next().unwrap();
     link.lock().connected();
     let rooms = (0..100).map(|n| RoomName::new(&format!("r{n}")).unwrap());
     let mut remote = rooms.filter(|room| !topology.is_mine(room.as_str()));
     let room = remote.next().unwrap();
-    let user = user_of(&router);
+    let user = local_user(&router);
     for id in ["j1", "j2"] {
         let member = session(&router, &user);
         let since = Some(Resume::After(at(1)));
@@ -384,14 +384,14 @@ fn failed_fetch_is_retried_on_the_next_tick_only() {
 
 #[test]
 fn missed_commands_are_retained_until_all_are_acknowledged() {
-    let (router, _) = doubtful_with(100);
+    let (router, _) = with_silent_peer_queue(100);
     router.apply_view(view(&["n1"]));
     // Only the first request fits in the queue.
     for user in ["a", "b", "c"] {
         let user = UserId::new(user).unwrap();
         router
             .cluster
-            .remember_order(&SessionOrder::disconnect(user));
+            .retain_command(&SessionCommand::disconnect(user));
     }
     router.apply_view(view(&["n1", "n2"]));
     let topology = router.topology();

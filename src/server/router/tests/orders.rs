@@ -5,25 +5,25 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_protocol::api::sessions::{CustomClose, Selection, SessionAction, SessionOrder};
+use ringpost_protocol::api::sessions::{CustomClose, Selection, SessionAction, SessionCommand};
 use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
 use ringpost_protocol::link::{ReplyBody, Request};
 
-use super::{ask_self, doubtful, session};
+use super::{request_self, with_silent_peer, session};
 use crate::service::BackendService;
-use crate::session::{Orders, Permissions};
+use crate::session::{SessionCommands, Permissions};
 
 fn bob() -> UserId {
     UserId::new("bob").unwrap()
 }
 
-fn close(code: u16) -> SessionOrder {
+fn close(code: u16) -> SessionCommand {
     let close = CustomClose {
         code,
         other_code: code,
         reason: "banned".into(),
     };
-    SessionOrder {
+    SessionCommand {
         sessions: Selection::of(Some(bob())),
         action: SessionAction::Close(Some(close)),
     }
@@ -31,14 +31,14 @@ fn close(code: u16) -> SessionOrder {
 
 #[test]
 fn commands_for_anonymous_clients_are_bounded_and_do_not_block_others() {
-    let router = Arc::new(doubtful().0);
-    let _executor = Orders::start(
+    let router = Arc::new(with_silent_peer().0);
+    let _executor = SessionCommands::start(
         &router,
         Arc::new(Permissions::new(Arc::clone(&router))),
         None,
     );
-    let submit = |command| ask_self(&router, Request::SessionCommand(Box::new(command)));
-    let for_anonymous = SessionOrder {
+    let submit = |command| request_self(&router, Request::SessionCommand(Box::new(command)));
+    let for_anonymous = SessionCommand {
         sessions: Selection::of(None),
         ..close(4501)
     };
@@ -53,7 +53,7 @@ fn commands_for_anonymous_clients_are_bounded_and_do_not_block_others() {
 
 #[tokio::test]
 async fn paced_messages_leave_capacity_for_others() {
-    let service = BackendService::new(Arc::new(doubtful().0));
+    let service = BackendService::new(Arc::new(with_silent_peer().0));
     let (from, body) = (bob(), format!("\"{}\"", "x".repeat(1 << 20)));
     let message = |number: usize| SendRequest {
         id: "id".into(),
@@ -81,11 +81,11 @@ async fn paced_messages_leave_capacity_for_others() {
 
 #[test]
 fn unsubscribe_invalidates_only_joins_of_its_room() {
-    let (router, _) = doubtful();
+    let (router, _) = with_silent_peer();
     let session = session(&router, &bob());
     let rooms = ["a", "b"].map(|name| RoomName::new(name).unwrap());
     let may_enter = |rooms| session.unless_unsubscribed(rooms, || ()).is_some();
-    session.set_awaited(rooms.clone());
+    session.set_pending_joins(rooms.clone());
     session.note_unsubscribe(Some(&RoomName::new("other").unwrap()));
     assert!(may_enter(&rooms[..]));
     session.note_unsubscribe(Some(&rooms[0]));

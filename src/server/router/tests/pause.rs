@@ -14,7 +14,7 @@ use ringpost_protocol::client::{Qos, Receipt, Recipient, SendMeta, SendRequest};
 use tokio::sync::oneshot;
 
 use super::two_nodes::Pair;
-use super::{ManualClock, starting_with};
+use super::{ManualClock, standalone_node};
 use crate::router::pause::BEAT;
 use crate::router::{DELAY_MAX, Router};
 use crate::service::BackendService;
@@ -42,7 +42,7 @@ fn run(pair: &mut Pair, time: Duration) {
 }
 
 fn running() -> (Arc<Router>, Arc<ManualClock>) {
-    let (router, clock) = starting_with(1 << 20);
+    let (router, clock) = standalone_node(1 << 20);
     router.cluster.bootstrap();
     router.pause_detector.beat();
     (Arc::new(router), clock)
@@ -54,14 +54,14 @@ fn requests_are_stale_until_the_backlog_of_a_pause_is_read() {
     let before = router.since_start();
     stall(&clock, DELAY_MAX);
     assert!(
-        router.pause_detector.has_just_woken(),
+        router.pause_detector.has_just_resumed(),
         "before the overdue beat"
     );
     beat_for(&router, &clock, SECOND / 2);
     let in_backlog = router.since_start();
-    assert!(router.pause_detector.has_just_woken());
+    assert!(router.pause_detector.has_just_resumed());
     beat_for(&router, &clock, SECOND);
-    assert!(!router.pause_detector.has_just_woken());
+    assert!(!router.pause_detector.has_just_resumed());
     assert!(router.pause_detector.is_stale(before) && router.pause_detector.is_stale(in_backlog));
     assert_eq!(router.counters().standstills.get(), 1);
 }
@@ -91,7 +91,7 @@ fn late_beats_are_not_a_pause() {
 fn detects_a_pause_from_the_wall_clock_alone() {
     let (router, clock) = running();
     clock.advance_wall_clock(60_000);
-    assert!(router.pause_detector.has_just_woken());
+    assert!(router.pause_detector.has_just_resumed());
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn pause_drops_pending_messages_from_backends_but_not_from_the_application() {
         meta: SendMeta::default(),
     };
     let mut backend_receipt = service.send(&from, &message("1"), None);
-    let mut application_receipt = service.send_for_program(&from, &message("2"));
+    let mut application_receipt = service.send_for_application(&from, &message("2"));
     assert!(backend_receipt.try_recv().is_err(), "the message is still pending");
     stall(&pair.clock, DELAY_MAX);
     run(&mut pair, 5 * SECOND);

@@ -13,13 +13,13 @@ use ringpost_protocol::client::{
     Event, Join, JoinRoom, Outgoing, Qos, Recipient, Reply, SendMeta, SendRequest,
 };
 
-use super::{ManualClock, bootstrap, later, session, starting_with};
+use super::{ManualClock, bootstrap, run_for, session, standalone_node};
 use crate::router::{Batches, PACED_BYTES, Recovery, Router, Session, SessionConfig};
 
 fn started() -> (Router, Arc<ManualClock>) {
-    let (router, clock) = starting_with(1 << 20);
+    let (router, clock) = standalone_node(1 << 20);
     bootstrap(&router);
-    later(&router, &clock, Duration::from_millis(250));
+    run_for(&router, &clock, Duration::from_millis(250));
     (router, clock)
 }
 
@@ -84,7 +84,7 @@ fn unknown_position_replays_only_unread_inbox_messages() {
         router.enqueue(&bob, &send, &mut batches);
     }
     router.flush(&bob, &mut batches);
-    later(&router, &clock, Duration::from_millis(250));
+    run_for(&router, &clock, Duration::from_millis(250));
     router.ack(&first, messages(&first)[0].1);
     router.close(&first);
     let epoch = EpochId::numbered(78);
@@ -93,7 +93,7 @@ fn unknown_position_replays_only_unread_inbox_messages() {
         "alice",
         Resume::After(Position { epoch, offset: 1 }),
     );
-    later(&router, &clock, Duration::from_millis(250));
+    run_for(&router, &clock, Duration::from_millis(250));
     let ids: Vec<_> = messages(&second).into_iter().map(|(id, _)| id).collect();
     assert_eq!(ids, ["unread"]);
 }
@@ -163,33 +163,33 @@ fn join_errors(session: &Session) -> Vec<Option<ErrorCode>> {
 
 #[test]
 fn only_token_rooms_are_joined_while_the_outbox_is_full() {
-    for (is_claimed, expected) in [(true, &[None, None][..]), (false, &[])] {
+    for (is_token_join, expected) in [(true, &[None, None][..]), (false, &[])] {
         let (router, clock) = started();
         let alice = open(&router, "alice", Resume::Unread);
         let (id, body) = ("r".into(), "1".repeat(PACED_BYTES).into());
         alice.push_paced(Reply::Result { id, body }.into());
         let mut joining = router
-            .begin_join(&alice, recovering_join(), is_claimed)
+            .begin_join(&alice, recovering_join(), is_token_join)
             .unwrap();
         while router.join_next(&mut joining) {}
-        later(&router, &clock, Duration::from_millis(250));
+        run_for(&router, &clock, Duration::from_millis(250));
         assert_eq!(join_errors(&alice), expected);
     }
 }
 
 #[test]
 fn token_room_lost_before_the_reply_has_a_retryable_error() {
-    for (is_claimed, first) in [(true, Some(ErrorCode::Unreachable)), (false, None)] {
+    for (is_token_join, first) in [(true, Some(ErrorCode::Unreachable)), (false, None)] {
         let (router, clock) = started();
         let alice = open(&router, "alice", Resume::Unread);
         let mut joining = router
-            .begin_join(&alice, recovering_join(), is_claimed)
+            .begin_join(&alice, recovering_join(), is_token_join)
             .unwrap();
         router.join_next(&mut joining);
-        later(&router, &clock, Duration::from_millis(250));
+        run_for(&router, &clock, Duration::from_millis(250));
         assert!(router.leave(&alice, &RoomName::new("a").unwrap()));
         router.join_next(&mut joining);
-        later(&router, &clock, Duration::from_millis(250));
+        run_for(&router, &clock, Duration::from_millis(250));
         assert_eq!(join_errors(&alice), [first, None]);
     }
 }

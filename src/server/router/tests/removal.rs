@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{StreamKey, UserId};
-use ringpost_chat::{SentMark, Version};
+use ringpost_chat::{SenderTombstone, Version};
 use ringpost_messaging::subsystem::{Caller, Response};
 use ringpost_protocol::api::user::Removal;
 use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
 use ringpost_protocol::link::{ReplyBody, Remove, Request};
 use tokio::sync::oneshot;
 
-use super::{ask_as, ask_self, bootstrap, session, starting_with};
+use super::{request_from, request_self, bootstrap, session, standalone_node};
 use crate::router::Router;
 use crate::router::removal::RemovalPart;
 use crate::router::replies::ReplyTo;
@@ -39,8 +39,8 @@ const INBOXES: u64 = 100;
 
 /// Stores one sender's message in each of [`INBOXES`] inboxes and runs the first step of their
 /// removal. Returns the node, the tombstone, and the number of messages removed so far.
-fn after_the_first_step() -> (Router, SentMark, u64) {
-    let (mut router, _) = starting_with(1 << 20);
+fn after_the_first_step() -> (Router, SenderTombstone, u64) {
+    let (mut router, _) = standalone_node(1 << 20);
     bootstrap(&router);
     let spammer = UserId::new("spammer").unwrap();
     let sender = session(&router, &spammer);
@@ -60,17 +60,17 @@ fn after_the_first_step() -> (Router, SentMark, u64) {
     router.removals.clock =
         NodeClock::start(Arc::new(SteppingClock(SystemClock.now(), AtomicU64::new(0))));
     let version = Version::at_ms(router.unix_ms() + 1);
-    let mark = SentMark {
+    let mark = SenderTombstone {
         sender: spammer,
         version,
-        left_ms: router.sender_tombstones_ms(),
+        remaining_ms: router.sender_tombstones_ms(),
     };
     let search = Remove::Search {
         mark: mark.clone(),
         from: 0,
         spares_newer: false,
     };
-    let first = ask_self(
+    let first = request_self(
         &router,
         Request::Remove {
             remove: search,
@@ -109,7 +109,7 @@ fn node_finishes_an_abandoned_search() {
 #[test]
 fn node_finishes_an_open_search_when_a_peer_sends_its_tombstone() {
     let (router, mark, _) = after_the_first_step();
-    ask_as(&router, "n2", Request::SentMarks(vec![mark]));
+    request_from(&router, "n2", Request::SenderTombstones(vec![mark]));
     assert_eq!(router.stats().stream_counts().held, 0);
 }
 

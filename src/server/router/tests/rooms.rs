@@ -17,8 +17,8 @@ use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client::JoinRoom;
 use tokio::sync::oneshot;
 
-use super::{doubtful, session, starting_with, user_of, view};
-use crate::router::JoinAnswer;
+use super::{with_silent_peer, session, standalone_node, local_user, view};
+use crate::router::JoinReplyTo;
 use crate::router::sessions::ROOM_BYTES;
 use crate::router::{Router, Session};
 use crate::session::Permissions;
@@ -37,7 +37,7 @@ fn join_for_handler(
 /// Adds rooms to a session's subscriptions without joining them.
 fn enter(router: &Router, session: &Arc<Session>, rooms: &[RoomName]) -> Result<(), Rejection> {
     let joins = rooms.iter().map(|room| JoinRoom::new(room.clone(), None));
-    let answer = JoinAnswer::Program(oneshot::channel().0);
+    let answer = JoinReplyTo::Program(oneshot::channel().0);
     router.enter(session, joins.collect(), answer).map(drop)
 }
 
@@ -82,9 +82,9 @@ fn with_shard_blocked<T: std::marker::Send>(
 
 #[test]
 fn a_leave_during_a_join_wins() {
-    let (router, _) = doubtful();
+    let (router, _) = with_silent_peer();
     let router = Arc::new(router);
-    let (alice, room) = (session(&router, &user_of(&router)), lobby());
+    let (alice, room) = (session(&router, &local_user(&router)), lobby());
     let join = || join_for_handler(&router, &alice, &room).unwrap();
     let mut joined = with_shard_blocked(&router, &alice, &room, join, true, || {
         assert!(alice.leave(&room));
@@ -95,9 +95,9 @@ fn a_leave_during_a_join_wins() {
 
 #[test]
 fn a_join_during_a_leave_wins() {
-    let (router, _) = doubtful();
+    let (router, _) = with_silent_peer();
     let router = Arc::new(router);
-    let (alice, room) = (session(&router, &user_of(&router)), lobby());
+    let (alice, room) = (session(&router, &local_user(&router)), lobby());
     let _joined = join_for_handler(&router, &alice, &room).unwrap();
     let leave = || router.leave(&alice, &room);
     let was_there = with_shard_blocked(&router, &alice, &room, leave, false, || {
@@ -111,9 +111,9 @@ fn a_join_during_a_leave_wins() {
 
 #[test]
 fn closing_session_leaves_despite_a_concurrent_join() {
-    let (router, _) = doubtful();
+    let (router, _) = with_silent_peer();
     let router = Arc::new(router);
-    let (alice, room) = (session(&router, &user_of(&router)), lobby());
+    let (alice, room) = (session(&router, &local_user(&router)), lobby());
     let _joined = join_for_handler(&router, &alice, &room).unwrap();
     let close = || router.close(&alice);
     with_shard_blocked(&router, &alice, &room, close, false, || {
@@ -127,7 +127,7 @@ fn closing_session_leaves_despite_a_concurrent_join() {
 
 #[test]
 fn node_drops_its_users_from_a_roster_it_no_longer_holds() {
-    let (router, _) = starting_with(1 << 20);
+    let (router, _) = standalone_node(1 << 20);
     let router = Arc::new(router);
     let all = view(&["n1", "n2", "n3", "n4", "n5"]);
     let mut rooms = (0..100).map(|n| RoomName::new(&format!("r{n}")).unwrap());
@@ -136,7 +136,7 @@ fn node_drops_its_users_from_a_roster_it_no_longer_holds() {
         replicas.all(|member| member.id != *router.me())
     };
     let room = rooms.find(is_remote).unwrap();
-    let alice = session(&router, &user_of(&router));
+    let alice = session(&router, &local_user(&router));
     let _joined = join_for_handler(&router, &alice, &room).unwrap();
     router.apply_view(all);
     assert!(router.leave(&alice, &room));
@@ -151,11 +151,11 @@ fn node_drops_its_users_from_a_roster_it_no_longer_holds() {
 
 #[test]
 fn room_limit_spans_all_sessions_of_a_user() {
-    let (mut router, _) = doubtful();
+    let (mut router, _) = with_silent_peer();
     router.config.node.limits.sessions_per_user_max = 3;
     router.config.node.room.per_session_max = 2;
     router.config.streams.node_bytes_max = 3 * ROOM_BYTES;
-    let user = user_of(&router);
+    let user = local_user(&router);
     let [first, second] = [(); 2].map(|()| session(&router, &user));
     let room = |number: usize| RoomName::new(&format!("r{number}")).unwrap();
     let enter = |session: &Arc<Session>, number| enter(&router, session, &[room(number)]);
@@ -179,10 +179,10 @@ fn room_limit_spans_all_sessions_of_a_user() {
 
 #[test]
 fn presence_subscriptions_and_rooms_share_one_quota() {
-    let (mut router, _) = doubtful();
+    let (mut router, _) = with_silent_peer();
     router.config.node.room.per_session_max = 2;
     router.config.streams.node_bytes_max = 1502 * ROOM_BYTES;
-    let user = user_of(&router);
+    let user = local_user(&router);
     let [first, second] = [(); 2].map(|()| session(&router, &user));
     let rooms: Vec<_> = (0..1000)
         .map(|n| RoomName::new(&format!("r{n}")).unwrap())
@@ -215,10 +215,10 @@ impl Wake for JoinWaker {
 
 #[test]
 fn session_can_rejoin_immediately_after_a_join_times_out() {
-    let (router, clock) = doubtful();
+    let (router, clock) = with_silent_peer();
     let router = Arc::new(router);
     let room = remote_room(&router);
-    let alice = session(&router, &user_of(&router));
+    let alice = session(&router, &local_user(&router));
     let mut joined = join_for_handler(&router, &alice, &room).unwrap();
     let join_waker = Arc::new(JoinWaker {
         session: Arc::clone(&alice),
@@ -240,10 +240,10 @@ fn session_can_rejoin_immediately_after_a_join_times_out() {
 
 #[test]
 fn concurrent_joins_share_the_first_deadline() {
-    let (router, clock) = doubtful();
+    let (router, clock) = with_silent_peer();
     let router = Arc::new(router);
     let room = remote_room(&router);
-    let alice = session(&router, &user_of(&router));
+    let alice = session(&router, &local_user(&router));
     let join = || join_for_handler(&router, &alice, &room).unwrap();
     let timeout = router.config.node.limits.request_timeout;
     let mut joined = vec![join()];
@@ -260,12 +260,12 @@ fn concurrent_joins_share_the_first_deadline() {
 
 #[test]
 fn join_merged_with_a_multi_room_join_delivers_nothing_before_its_reply() {
-    let (router, _) = doubtful();
-    let alice = session(&router, &user_of(&router));
+    let (router, _) = with_silent_peer();
+    let alice = session(&router, &local_user(&router));
     let begin = |rooms: &[&str]| {
         let rooms = rooms.iter().map(|name| RoomName::new(name).unwrap());
         let joins = rooms.map(|room| JoinRoom::new(room, None)).collect();
-        let answer = JoinAnswer::Program(oneshot::channel().0);
+        let answer = JoinReplyTo::Program(oneshot::channel().0);
         router.enter(&alice, joins, answer).unwrap()
     };
     let (mut list, mut single) = (begin(&["a", "b"]), begin(&["a"]));
@@ -273,7 +273,7 @@ fn join_merged_with_a_multi_room_join_delivers_nothing_before_its_reply() {
     let mut again = single.next_room().unwrap().1;
     again.take_over(first_room);
     let joined = Some((Position::START, None));
-    assert!(!again.let_in(joined));
-    assert!(other_room.let_in(joined));
-    assert!(again.let_in(None));
+    assert!(!again.try_complete(joined));
+    assert!(other_room.try_complete(joined));
+    assert!(again.try_complete(None));
 }

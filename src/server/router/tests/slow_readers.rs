@@ -13,7 +13,7 @@ use ringpost_protocol::client::{Join, JoinRoom, Page, Qos, Recipient, SendMeta, 
 use ringpost_protocol::websocket::frame;
 use serde_json::Value;
 
-use super::{ManualClock, bootstrap, later, session, starting_with};
+use super::{ManualClock, bootstrap, run_for, session, standalone_node};
 use crate::router::{Router, Session};
 
 const OUTBOX_BYTES: usize = 128 * 1024;
@@ -43,7 +43,7 @@ pub(super) fn read(session: &Session) -> Vec<Value> {
             .into_outgoing()
             .map(|outgoing| json::encode(&outgoing))
         {
-            let texts = frame::each(&frames).map(|bytes| frame::parts(bytes).1);
+            let texts = frame::split(&frames).map(|bytes| frame::parts(bytes).1);
             replies.extend(texts.map(|text| {
                 serde_json::from_slice::<Value>(text)
                     .unwrap_or_else(|_| panic!("invalid JSON: {}", text.escape_ascii()))
@@ -55,10 +55,10 @@ pub(super) fn read(session: &Session) -> Vec<Value> {
 
 impl Node {
     fn new() -> Self {
-        let (mut router, clock) = starting_with(1 << 20);
+        let (mut router, clock) = standalone_node(1 << 20);
         router.config.node.limits.outbound_bytes_max = OUTBOX_BYTES;
         bootstrap(&router);
-        later(&router, &clock, Duration::from_millis(250));
+        run_for(&router, &clock, Duration::from_millis(250));
         let [sender, reader] =
             ["sender", "reader"].map(|name| session(&router, &UserId::new(name).unwrap()));
         let node = Self {
@@ -115,7 +115,7 @@ impl Node {
     fn catch_up(&self) -> Vec<Value> {
         let mut all = read(&self.reader);
         loop {
-            later(&self.router, &self.clock, Duration::from_millis(100));
+            run_for(&self.router, &self.clock, Duration::from_millis(100));
             let more = read(&self.reader);
             if more.is_empty() {
                 return all;
@@ -244,7 +244,7 @@ fn user_over_budget_catches_up_later() {
     node.reader.charge(u32::MAX);
     node.join(&node.reader, Some(Resume::Unknown));
     assert!(node.catch_up().is_empty());
-    later(&node.router, &node.clock, Duration::from_secs(6));
+    run_for(&node.router, &node.clock, Duration::from_secs(6));
     assert_eq!(node.catch_up().len(), 4);
 }
 
@@ -303,7 +303,7 @@ fn replay_progresses_while_the_user_stays_in_debt() {
     let mut got = 0;
     for _ in 0..80 {
         node.reader.charge(u32::MAX);
-        later(&node.router, &node.clock, Duration::from_millis(250));
+        run_for(&node.router, &node.clock, Duration::from_millis(250));
         got += messages(&read(&node.reader));
     }
     assert_eq!(got, 20);
@@ -335,9 +335,9 @@ fn rooms_and_inbox_take_turns_when_the_outbox_drains() {
     node.join_all(&node.reader, std::slice::from_ref(&quiet), None);
     node.send(90, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     node.send(1, &Recipient::from(&quiet), Qos::AtLeastOnce);
-    node.sender.free("0");
+    node.sender.release_id("0");
     node.send(1, &node.reader.user().into(), Qos::AtLeastOnce);
-    later(&node.router, &node.clock, Duration::from_millis(50));
+    run_for(&node.router, &node.clock, Duration::from_millis(50));
     let got = drain(&node);
     assert_eq!(messages(&got), 92);
     assert_eq!(
@@ -382,11 +382,11 @@ fn lagging_listeners_share_a_page_budget_per_tick() {
 fn handler_messages_are_dropped_for_a_slow_reader() {
     let node = Node::new();
     let body = format!("\"{}\"", "x".repeat(BODY_BYTES));
-    let say = |_: &usize| {
+    let send_to_session = |_: &usize| {
         node.router
-            .say(&node.reader, node.sender.user(), "m", &body)
+            .send_to_session(&node.reader, node.sender.user(), "m", &body)
     };
-    let taken = (0..50).filter(say).count();
+    let taken = (0..50).filter(send_to_session).count();
     assert!(taken < 50 && !node.reader.outbox().is_closing());
     assert_eq!(read(&node.reader).len(), taken);
 }

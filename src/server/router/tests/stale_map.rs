@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringpost_base::error::Outcome;
-use ringpost_cluster::map::{PartitionMap, Standing, fixture};
+use ringpost_cluster::map::{PartitionMap, MapState, fixture};
 use ringpost_messaging::presence::Query;
 use ringpost_protocol::client::{Qos, Recipient};
 use ringpost_protocol::link::{ReplyBody, PeerQuery, Request};
 
 use super::counting::message;
 use super::two_nodes::Pair;
-use super::{ask_self, map_of, publish, session, view_of, written};
+use super::{request_self, map_of, publish, session, view_of, written};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -27,9 +27,9 @@ fn diverged(first_has_map: bool) -> Pair {
         maps[0] = PartitionMap::default();
     }
     for (node, map) in pair.nodes.iter().zip(maps) {
-        node.apply_standing(Standing {
+        node.apply_map_state(MapState {
             lease_until: Duration::ZERO,
-            ..fixture::standing(&Arc::new(map), node.me())
+            ..fixture::map_state(&Arc::new(map), node.me())
         });
     }
     pair
@@ -71,7 +71,7 @@ fn node_reports_no_user_offline_while_fetching_newer_owners() {
     for _ in 0..24 {
         pair.run(SECOND / 2);
         let query = PeerQuery::Online(vec![pair.users[0].clone()]);
-        let response = ask_self(&pair.nodes[0], Request::Query(query)).try_recv();
+        let response = request_self(&pair.nodes[0], Request::Query(query)).try_recv();
         assert_eq!(response, Ok((Outcome::NotOwner, ReplyBody::None)));
     }
     pair.drops = |_| false;

@@ -15,7 +15,7 @@ use ringpost_protocol::client::{Qos, Recipient};
 use ringpost_protocol::link::{ReplyBody, Append, Reply, Request};
 
 use super::counting::{link, message};
-use super::{ManualClock, agree, node, publish, session, view_of};
+use super::{ManualClock, commit_proposals, node, publish, session, view_of};
 use crate::router::TICK;
 use crate::router::continuation::Continuation;
 use crate::router::{ReplyQueue, Router, Session};
@@ -111,7 +111,7 @@ impl Pair {
             self.steps += 1;
             self.clock.advance(STEP);
             let nodes = self.nodes.each_ref().map(Arc::as_ref);
-            agree(&nodes[usize::from(self.is_first_stale)..]);
+            commit_proposals(&nodes[usize::from(self.is_first_stale)..]);
             for index in 0..2 {
                 if self.steps.is_multiple_of(5) {
                     self.nodes[index].tick();
@@ -272,7 +272,7 @@ fn link_sender_is_woken_by_a_request_and_when_the_window_opens() {
             condition: SendCondition::Always,
             trace: None,
         };
-        let (origin, deadline) = (Continuation::NOBODY, pair.clock.now() + wait);
+        let (origin, deadline) = (Continuation::DISCARD, pair.clock.now() + wait);
         link.push(Request::Append(append), Some(origin), deadline)
             .unwrap();
     };

@@ -8,7 +8,7 @@ use ringpost_base::error::Rejection;
 use ringpost_base::error::{CloseCode, ErrorCode};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{Position, Resume, SendCondition};
-use ringpost_cluster::map::Standing;
+use ringpost_cluster::map::MapState;
 use ringpost_messaging::auth::login::Principal;
 use ringpost_messaging::conversations::Call;
 use ringpost_messaging::subsystem::Caller;
@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 
 use super::counting::message;
 use super::slow_readers::read;
-use super::{ManualClock, bootstrap, later, map_of, publish, session, starting_with};
+use super::{ManualClock, bootstrap, run_for, map_of, publish, session, standalone_node};
 use crate::router::{Recovery, Router, Session, SessionConfig};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -32,21 +32,21 @@ struct Node {
 
 impl Node {
     fn new() -> Self {
-        let (router, clock) = starting_with(1 << 20);
+        let (router, clock) = standalone_node(1 << 20);
         bootstrap(&router);
-        later(&router, &clock, SECOND);
+        run_for(&router, &clock, SECOND);
         Self { router, clock }
     }
 
     fn run(&self, time: Duration) {
-        later(&self.router, &self.clock, time);
+        run_for(&self.router, &self.clock, time);
     }
 
     fn lose_majority(&self) {
-        let standing = self.router.topology().standing.clone();
-        self.router.apply_standing(Standing {
+        let map_state = self.router.topology().map_state.clone();
+        self.router.apply_map_state(MapState {
             lease_until: Duration::ZERO,
-            ..standing
+            ..map_state
         });
         self.run(4 * SECOND);
         assert!(self.router.cluster.is_cut_off());
@@ -232,11 +232,11 @@ fn each_room_reports_its_gap_if_it_recovers_right_after_the_receipt() {
 /// were in their rooms all along.
 #[test]
 fn starting_node_does_not_know_its_readers_before_it_finds_its_cluster() {
-    let (router, clock) = starting_with(1 << 20);
+    let (router, clock) = standalone_node(1 << 20);
     let inbox = StreamKey::from(&UserId::new("ann").unwrap());
     router.with_shard(&inbox, |shard, ctx| shard.streams.update(ctx, true));
     let knows_readers = || router.with_shard(&inbox, |_, ctx| ctx.may_serve(&inbox));
-    later(&router, &clock, SECOND);
+    run_for(&router, &clock, SECOND);
     assert!(!knows_readers());
     router.cluster.bootstrap();
     router.tick();

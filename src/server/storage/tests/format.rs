@@ -31,7 +31,7 @@ fn operations() -> Vec<Operation> {
         let (id, body) = (format!("m{number}"), format!("\"text {number}\""));
         let mut message = Message::new(&alice, &id, &body, 5 * number, number == 3);
         if number == 4 {
-            message.mark_of_backend();
+            message.set_from_backend();
         }
         Operation::Append {
             reactions: ringpost_chat::Reactions::default(),
@@ -72,10 +72,10 @@ fn operations() -> Vec<Operation> {
             stream: inbox(),
             offsets: vec![2],
         },
-        Operation::ForgetIds(1),
-        Operation::ForgetLowWatermarks(2),
-        Operation::ForgetMarks(6),
-        Operation::ForgetEpochs(1),
+        Operation::ExpireIds(1),
+        Operation::ExpireLowWatermarks(2),
+        Operation::ExpireTombstones(6),
+        Operation::ExpireEpochs(1),
         Operation::Age {
             by_ms: 60_000,
             longest_ms: 600_000,
@@ -138,7 +138,7 @@ fn round_trips_a_data_directory() {
     let read = replay.finish();
     assert!(read.keys().eq(expected.keys()));
     let state = |log: &PartitionLog| {
-        let kept: Vec<_> = log.kept_after(0).cloned().collect();
+        let kept: Vec<_> = log.retained_after(0).cloned().collect();
         (log.extent.clone(), kept, content(log))
     };
     for (partition, replicas) in &read {

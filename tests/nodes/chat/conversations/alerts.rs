@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use super::calls::{ok, pluck, send};
 use super::chat::{add_members, entry, expect_accepted, messages, post, request_outcome, try_post};
 use super::sessions::{event, session_at};
-use crate::messaging::webhooks::hooked;
 use crate::messaging::webhooks::receiver::Receiver;
+use crate::messaging::webhooks::start_with_webhook;
 
 /// Returns the user's unread and mention counts for the room, and the total across all rooms.
 #[track_caller]
@@ -145,7 +145,7 @@ fn pushes_respect_alerts_and_skip_silent_messages() {
     let cluster = Cluster::reserve(2);
     let receiver = Receiver::start(SocketAddr::new(cluster.ip, 0), |_| 204);
     let flags = ["--webhook-events=unread,message", "--unread-after=1s"];
-    let cluster = hooked(cluster, receiver.address, &flags);
+    let cluster = start_with_webhook(cluster, receiver.address, &flags);
     let node = &cluster.nodes[0];
     // Each user is named after their `alerts` value.
     let users = ["all", "mentions", "none"];

@@ -1,6 +1,6 @@
 //! The membership endpoints, the per-user room index, room and member lists, and read positions.
 
-use ringpost_testkit::{Client, Cluster, Node, PATIENCE, Response, Signal, http, wait_until};
+use ringpost_testkit::{Client, Cluster, Node, Response, Signal, TIMEOUT, http, wait_until};
 use serde_json::{Value, json};
 
 pub(super) fn call(node: &Node, method: &str, target: &str, body: &Value) -> Response {
@@ -67,13 +67,13 @@ fn members_of(node: &Node, room: &str) -> Value {
 pub(super) fn send_request(client: &mut Client, mut request: Value) -> Value {
     request["id"] = "q".into();
     client.send_json(&request);
-    client.reply_to("q", PATIENCE)
+    client.reply_to("q", TIMEOUT)
 }
 
 #[test]
 fn members_list_their_rooms_and_advance_their_read_positions() {
     let cluster = Cluster::of(3, &[]);
-    cluster.wait_settled(4 * PATIENCE);
+    cluster.wait_settled(4 * TIMEOUT);
     let [one, two, three] = &cluster.nodes[..] else {
         unreachable!()
     };
@@ -161,7 +161,7 @@ fn members_list_their_rooms_and_advance_their_read_positions() {
 fn a_change_that_exceeds_a_limit_is_rejected_atomically() {
     let limits = ["--max-rooms-per-user", "1", "--max-room-members", "1000"];
     let cluster = Cluster::of(2, &limits);
-    cluster.wait_settled(4 * PATIENCE);
+    cluster.wait_settled(4 * TIMEOUT);
     let node = &cluster.nodes[0];
     let users: Vec<_> = (0..1000).map(|number| format!("user{number}")).collect();
     assert_eq!(
@@ -191,7 +191,7 @@ fn a_change_that_exceeds_a_limit_is_rejected_atomically() {
 #[test]
 fn an_addition_delayed_by_a_paused_owner_does_not_undo_a_later_removal() {
     let mut cluster = Cluster::of(3, &["--request-timeout", "1s"]);
-    cluster.wait_settled(4 * PATIENCE);
+    cluster.wait_settled(4 * TIMEOUT);
     let room = cluster.user_of(2, "room");
     // The user's owner must be responsive, or the addition is never sent to the room's owner.
     let user = cluster.user_of(0, "user");
@@ -199,10 +199,10 @@ fn an_addition_delayed_by_a_paused_owner_does_not_undo_a_later_removal() {
     let succeeds = |node: &Node, method| call(node, method, &member, &Value::Null).status == 200;
     cluster.nodes[2].signal(Signal::Stop);
     for method in ["PUT", "DELETE"] {
-        wait_until(8 * PATIENCE, method, || succeeds(&cluster.nodes[0], method));
+        wait_until(8 * TIMEOUT, method, || succeeds(&cluster.nodes[0], method));
     }
     cluster.nodes[2].signal(Signal::Continue);
-    cluster.wait_settled(8 * PATIENCE);
+    cluster.wait_settled(8 * TIMEOUT);
     for node in &cluster.nodes {
         assert_eq!(
             (members_of(node, &room), rooms_of(node, &user)),
@@ -214,7 +214,7 @@ fn an_addition_delayed_by_a_paused_owner_does_not_undo_a_later_removal() {
 #[test]
 fn a_lost_index_is_rebuilt_from_the_rooms() {
     let mut cluster = Cluster::of(3, &["--replicas", "1"]);
-    cluster.wait_settled(4 * PATIENCE);
+    cluster.wait_settled(4 * TIMEOUT);
     let (room, user) = (cluster.user_of(0, "room"), cluster.user_of(2, "user"));
     ok_no_body(
         &cluster.nodes[0],
@@ -224,7 +224,7 @@ fn a_lost_index_is_rebuilt_from_the_rooms() {
     cluster.nodes[2].signal(Signal::Kill);
     // The partition is unavailable until the node that held its only replica returns, empty.
     cluster.nodes[2].start();
-    wait_until(8 * PATIENCE, "the index has the room again", || {
+    wait_until(8 * TIMEOUT, "the index has the room again", || {
         let list = call(
             &cluster.nodes[1],
             "GET",
@@ -238,7 +238,7 @@ fn a_lost_index_is_rebuilt_from_the_rooms() {
 #[test]
 fn a_removal_reaches_the_index_even_if_its_request_failed() {
     let mut cluster = Cluster::of(3, &["--request-timeout", "1s", "--max-rooms-per-user", "1"]);
-    cluster.wait_settled(4 * PATIENCE);
+    cluster.wait_settled(4 * TIMEOUT);
     let (room, user) = (cluster.user_of(0, "room"), cluster.user_of(2, "user"));
     ok_no_body(
         &cluster.nodes[0],
@@ -253,7 +253,7 @@ fn a_removal_reaches_the_index_even_if_its_request_failed() {
         &format!("rooms/{room}/members/{user}"),
         &Value::Null,
     );
-    wait_until(8 * PATIENCE, "the user has a free slot again", || {
+    wait_until(8 * TIMEOUT, "the user has a free slot again", || {
         let other = format!("rooms/other/members/{user}");
         call(&cluster.nodes[1], "PUT", &other, &Value::Null).status == 200
     });

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use ringpost_testkit::client::outcome;
-use ringpost_testkit::stored::{Position, RECEIPT};
-use ringpost_testkit::{Client, Cluster, PATIENCE, Signal, holds_for, http, wait_until};
+use ringpost_testkit::stored::{Position, RECEIPT_TIMEOUT};
+use ringpost_testkit::{Client, Cluster, Signal, TIMEOUT, holds_for, http, wait_until};
 use serde_json::{Value, json};
 
 fn connect(cluster: &Cluster, index: usize, user: &str, query: &str) -> Client {
@@ -19,12 +19,12 @@ fn connect(cluster: &Cluster, index: usize, user: &str, query: &str) -> Client {
 fn request_outcome(client: &mut Client, to: &Value, mut request: Value) -> String {
     request["to"] = to.clone();
     client.send_json(&request);
-    outcome(&client.reply_to(request["id"].as_str().expect("an ID"), RECEIPT))
+    outcome(&client.reply_to(request["id"].as_str().expect("an ID"), RECEIPT_TIMEOUT))
 }
 
 /// Returns the next message or change.
 fn next(client: &mut Client) -> Value {
-    let found = client.find(PATIENCE, |message| message.get("stream").is_some());
+    let found = client.find(TIMEOUT, |message| message.get("stream").is_some());
     found.expect("a message or a change")
 }
 
@@ -120,7 +120,7 @@ fn room_and_inbox_readers_get_every_change_and_history_has_the_result() {
                 request["since"] = json!({"epoch": "0", "offset": 0});
             }
             bob.send_json(&request);
-            let page = bob.reply_to("h", RECEIPT);
+            let page = bob.reply_to("h", RECEIPT_TIMEOUT);
             assert_eq!(
                 (&page["messages"], &page["top"]["offset"]),
                 (&json!([message]), &changed["offset"])
@@ -230,11 +230,11 @@ fn a_session_with_too_many_failed_appends_is_closed() {
     for first in (0..2048).step_by(128) {
         (first..first + 128).for_each(|id| ann.send_json(&append(id)));
         for _ in 0..128 {
-            assert_eq!(outcome(&ann.find(PATIENCE, |_| true).unwrap()), "not_found");
+            assert_eq!(outcome(&ann.find(TIMEOUT, |_| true).unwrap()), "not_found");
         }
     }
     ann.send_json(&append(2048));
-    assert_eq!(ann.read_to_close(PATIENCE).1, Some(4429));
+    assert_eq!(ann.read_to_close(TIMEOUT).1, Some(4429));
 }
 
 #[test]
@@ -251,7 +251,7 @@ fn an_append_over_the_rate_or_size_limit_leaves_no_gap() {
     let rejected = (0..300).step_by(30).find_map(|first| {
         (first..first + 30).for_each(|id| ann.send_json(&append(id, "w")));
         let receipts: Vec<_> = (0..30)
-            .filter_map(|_| ann.find(PATIENCE, |_| true))
+            .filter_map(|_| ann.find(TIMEOUT, |_| true))
             .collect();
         let rejected = receipts
             .iter()
@@ -266,7 +266,7 @@ fn an_append_over_the_rate_or_size_limit_leaves_no_gap() {
     holds_for(Duration::from_millis(100), "a later append fails", || {
         word(999) == "rate_limited"
     });
-    wait_until(PATIENCE, "the retry is accepted", || {
+    wait_until(TIMEOUT, "the retry is accepted", || {
         word(rejected) == "accepted"
     });
 
@@ -364,7 +364,7 @@ fn the_closed_error_distinguishes_timeout_from_cancellation() {
         0,
         r#""id":"slow","body":"","open":true,"timeout_s":1"#,
     );
-    let timed_out = ann.find(PATIENCE, |frame| frame["message"]["state"] == "timed_out");
+    let timed_out = ann.find(TIMEOUT, |frame| frame["message"]["state"] == "timed_out");
     assert_eq!(timed_out.expect("a change")["message"]["id"], "slow");
     // Try both nodes, so that one of them has to forward the request to the owner.
     for (index, (target, state)) in [("stopped", "cancelled"), ("slow", "timed_out")]
@@ -405,7 +405,7 @@ fn an_open_message_holds_512_kib_and_the_room_list_truncates_it() {
         ann.send_json(&json!({"type": "history", "id": id, "stream": "room:r"}));
     }
     for _ in ids {
-        let page = ann.find(PATIENCE, |frame| frame["type"] == "history");
+        let page = ann.find(TIMEOUT, |frame| frame["type"] == "history");
         assert!(page.expect("a page")["messages"][0]["body"] == full_body);
     }
     let reply = ann.request(&json!({"type": "rooms", "id": "q"}));

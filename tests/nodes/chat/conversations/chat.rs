@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ringpost_testkit::client::outcome;
-use ringpost_testkit::{Client, Node, PATIENCE};
+use ringpost_testkit::{Client, Node, TIMEOUT};
 use serde_json::{Value, json};
 
 use super::calls::{call, ok, ok_no_body};
@@ -88,7 +88,7 @@ pub fn messages(node: &Node) -> Value {
 pub fn frames_so_far(node: &Node, client: &mut Client) -> Vec<Value> {
     let marker = with_defaults(json!({"body": "marker", "silent": true}));
     post(node, "marker", marker.clone());
-    let frames = std::iter::repeat_with(|| client.recv_json(PATIENCE));
+    let frames = std::iter::repeat_with(|| client.recv_json(TIMEOUT));
     let before = frames.take_while(|frame| frame["id"] != marker["id"]);
     before.filter(|frame| frame["from"] != "marker").collect()
 }

@@ -1,7 +1,7 @@
 //! Room data, member data, and per-member preferences.
 
 use ringpost_testkit::client::outcome;
-use ringpost_testkit::{Client, Cluster, Node, PATIENCE, http};
+use ringpost_testkit::{Client, Cluster, Node, TIMEOUT, http};
 use serde_json::{Value, json};
 
 use super::calls::{call, ok, ok_no_body, pluck};
@@ -160,7 +160,7 @@ fn prefs_are_ordered_private_and_removed_with_the_membership() {
         let texts: Vec<_> = ids.iter().map(|id| draft(id).to_string()).collect();
         session.send_texts(&texts);
         for id in &ids {
-            assert_eq!(outcome(&session.reply_to(id, PATIENCE)), "accepted");
+            assert_eq!(outcome(&session.reply_to(id, TIMEOUT)), "accepted");
         }
         assert_eq!(entry(one, "ann")["prefs"]["data"]["draft"], ids[29]);
     }

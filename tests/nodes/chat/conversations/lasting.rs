@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use ringpost_testkit::node::built_binary;
-use ringpost_testkit::{Cluster, Node, PATIENCE, Signal, wait_until};
+use ringpost_testkit::{Cluster, Node, Signal, TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
 use super::calls::{ok, ok_no_body, pluck};
@@ -29,7 +29,7 @@ fn content(node: &Node) -> Value {
         .map(|message| json!([message["body"], message["state"]]))
         .collect();
     let mut list = Value::Null;
-    wait_until(PATIENCE, "bob's index has the room", || {
+    wait_until(TIMEOUT, "bob's index has the room", || {
         list = node.call_admin("GET", "/v1/users/bob/rooms", "");
         list["rooms"][0]["room"] == "r"
     });
@@ -160,7 +160,7 @@ fn fill_room(node: &Node) -> Value {
 /// Asserts that the room has everything from [`fill_room`], with or without eve's data.
 #[track_caller]
 fn assert_filled(node: &Node, has_eve: bool) {
-    wait_until(PATIENCE, "bob's index has the room", || {
+    wait_until(TIMEOUT, "bob's index has the room", || {
         ok_no_body(node, "GET", "users/bob/rooms")["rooms"][0]["room"] == "r"
     });
     let entry = entry(node, "bob");
@@ -229,7 +229,7 @@ fn data_prefs_and_reactions_survive_failover() {
     let mut bob = session_at(&cluster.nodes[other], "bob");
     cluster.nodes[owner].signal(Signal::Kill);
     assert_eq!(reply(&mut bob, undone)["duplicate"], true);
-    cluster.wait_settled(4 * PATIENCE);
+    cluster.wait_settled(4 * TIMEOUT);
     assert_filled(&cluster.nodes[other], true);
 }
 

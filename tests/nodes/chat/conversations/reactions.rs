@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use ringpost_testkit::client::outcome;
-use ringpost_testkit::{Client, Cluster, PATIENCE, backend, wait_until};
+use ringpost_testkit::{Client, Cluster, TIMEOUT, backend, wait_until};
 use serde_json::{Value, json};
 
 use super::calls::{ok, ok_no_body, pluck};
@@ -12,15 +12,15 @@ use super::chat::{
     request_outcome, try_post, with_defaults,
 };
 use super::sessions::{event, session_at};
-use crate::messaging::webhooks::hooked;
 use crate::messaging::webhooks::receiver::Receiver;
+use crate::messaging::webhooks::start_with_webhook;
 
 #[test]
 fn readers_and_the_feed_get_each_reaction_once_without_the_body() {
     let cluster = Cluster::reserve(2);
     let receiver = Receiver::start(SocketAddr::new(cluster.ip, 0), |_| 204);
     let flags = ["--webhook-events=reacted,changed"];
-    let cluster = hooked(cluster, receiver.address, &flags);
+    let cluster = start_with_webhook(cluster, receiver.address, &flags);
     let (one, two) = (&cluster.nodes[0], &cluster.nodes[1]);
     add_members(one, &["ann", "bob"]);
     let mut sessions = [session_at(one, "ann"), session_at(two, "bob")];
@@ -248,7 +248,7 @@ fn reactions_and_prefs_count_toward_the_users_quota_until_removed() {
     for id in &ids[4..14] {
         post(node, "ann", json!({"type": "delete", "target": id}));
     }
-    wait_until(PATIENCE, "the deletes have freed quota", || {
+    wait_until(TIMEOUT, "the deletes have freed quota", || {
         request_outcome(&mut eve, prefs.clone()) == "accepted"
     });
     let count = react_to_all(&mut eve, &ids[70..90], true);

@@ -5,7 +5,7 @@ use std::thread;
 
 use ringpost_testkit::client::outcome;
 use ringpost_testkit::issuer::{Issuer, KeyFile, now};
-use ringpost_testkit::{Client, Cluster, Node, PATIENCE, Signal, wait_until};
+use ringpost_testkit::{Client, Cluster, Node, Signal, TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
 use super::calls::{ok, ok_no_body, send, send_request};
@@ -17,7 +17,7 @@ pub(super) fn session_at(node: &Node, user: &str) -> Client {
 /// Reads messages up to the one with ID `end`, and returns the IDs before it.
 #[track_caller]
 fn ids_until_end(client: &mut Client) -> Vec<String> {
-    let next = || client.find(3 * PATIENCE, |message| message["type"] == "message");
+    let next = || client.find(3 * TIMEOUT, |message| message["type"] == "message");
     let messages = std::iter::repeat_with(next).map(|message| message.expect("a message"));
     let ids = messages.map(|message| message["id"].as_str().expect("an ID").to_owned());
     ids.take_while(|id| id != "end").collect()
@@ -25,7 +25,7 @@ fn ids_until_end(client: &mut Client) -> Vec<String> {
 
 #[track_caller]
 pub(super) fn event(client: &mut Client, kind: &str) -> Value {
-    let found = client.find(6 * PATIENCE, |message| message["type"] == kind);
+    let found = client.find(6 * TIMEOUT, |message| message["type"] == kind);
     found.unwrap_or_else(|| panic!("no {kind}"))
 }
 
@@ -44,7 +44,7 @@ fn assert_no_message(node: &Node, user: &str, client: &mut Client) {
 #[test]
 fn no_message_is_lost_between_a_welcome_or_addition_and_the_subscription() {
     let cluster = Cluster::of(3, &[]);
-    cluster.wait_settled(4 * PATIENCE);
+    cluster.wait_settled(4 * TIMEOUT);
     let (backend, room) = (&cluster.nodes[0], cluster.user_of(0, "room"));
     let (started, stop) = (AtomicU64::new(0), AtomicBool::new(false));
     let mut sessions = Vec::new();
@@ -90,7 +90,7 @@ fn membership_grants_access_and_its_changes_are_events() {
     let keys = KeyFile::of(&[&issuer]);
     let cluster = Cluster::reserve(2).with(&["--jwt-keys", keys.name()]);
     let cluster = cluster.with_rules(rules).started();
-    cluster.wait_settled(4 * PATIENCE);
+    cluster.wait_settled(4 * TIMEOUT);
     let (node, room) = (&cluster.nodes[0], "room".to_owned());
     let without_claims = |node: &Node, user| {
         let token = issuer.sign(&json!({"sub": user, "exp": now() + 600}));
@@ -159,7 +159,7 @@ fn change_members_while_away(
     away: impl FnOnce(&mut Cluster),
     back: impl FnOnce(&mut Cluster),
 ) {
-    cluster.wait_settled(4 * PATIENCE);
+    cluster.wait_settled(4 * TIMEOUT);
     let room = cluster.user_of(0, "room");
     let users = cluster.users_of(2, "user", 3);
     let [removed, kept, new] = &users[..] else {
@@ -176,13 +176,13 @@ fn change_members_while_away(
     away(cluster);
     if sessions == Sessions::Reconnect {
         for (client, user) in clients.iter_mut().zip(&users) {
-            assert_eq!(client.read_to_close(2 * PATIENCE).1, Some(1013));
+            assert_eq!(client.read_to_close(2 * TIMEOUT).1, Some(1013));
             *client = session_at(&cluster.nodes[2], user);
         }
     }
     let (node, id) = (&cluster.nodes[0], &cluster.nodes[2].id);
     wait_until(
-        6 * PATIENCE,
+        6 * TIMEOUT,
         "the other nodes have taken it off the ring",
         || {
             cluster.nodes[..2]
@@ -198,7 +198,7 @@ fn change_members_while_away(
     );
     send(node, "shop", &room, "after");
     back(cluster);
-    cluster.wait_settled(8 * PATIENCE);
+    cluster.wait_settled(8 * TIMEOUT);
     let node = &cluster.nodes[0];
     send(node, "shop", &room, "end");
     for client in &mut clients[1..] {
@@ -206,7 +206,7 @@ fn change_members_while_away(
     }
     if sessions == Sessions::StayOpen {
         let is_own = |event: &Value| event["type"] == "member" && event["user"] == **removed;
-        let removal = clients[0].find(3 * PATIENCE, is_own);
+        let removal = clients[0].find(3 * TIMEOUT, is_own);
         assert_eq!(removal.expect("the event")["member"], false);
     }
     assert_no_message(node, removed, &mut clients[0]);
@@ -247,7 +247,7 @@ fn many_sessions_of_one_member_subscribe_list_and_unsubscribe_hundreds_of_rooms(
     }
     let mut sessions: Vec<_> = (0..60).map(|_| session_at(node, "busy")).collect();
     let listeners = || node.metric("ringpost_member_listeners");
-    wait_until(PATIENCE, "all sessions are subscribed", || {
+    wait_until(TIMEOUT, "all sessions are subscribed", || {
         listeners() == 60 * 300
     });
     for session in &mut sessions {
@@ -257,7 +257,7 @@ fn many_sessions_of_one_member_subscribe_list_and_unsubscribe_hundreds_of_rooms(
         assert!(event(session, "rooms")["rooms"][0].is_object());
     }
     drop(sessions);
-    wait_until(PATIENCE, "all sessions are unsubscribed", || {
+    wait_until(TIMEOUT, "all sessions are unsubscribed", || {
         listeners() == 0
     });
 }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use ringpost_testkit::stored::RECEIPT;
-use ringpost_testkit::{Cluster, PATIENCE, Position, Signal, wait_until};
+use ringpost_testkit::stored::RECEIPT_TIMEOUT;
+use ringpost_testkit::{Cluster, Position, Signal, TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
 use super::session_at;
@@ -11,7 +11,7 @@ use super::session_at;
 /// Waits until new sessions without a position start after this message.
 #[track_caller]
 fn wait_acked(cluster: &Cluster, user: &str, message: &Value) {
-    wait_until(PATIENCE, "the ack has reached the owner", || {
+    wait_until(TIMEOUT, "the ack has reached the owner", || {
         let (_, welcome) = session_at(cluster, 0, user, "");
         Position::of(&welcome).covers(&Position::of(message))
     });
@@ -111,7 +111,7 @@ fn notify_reports_delivery_to_all_of_the_senders_sessions() {
         let (notified, quiet) = (format!("notified{round}"), format!("quiet{round}"));
         let body = json!({"type":"send","id":notified,"to":{"user":bob},"notify":true,"body":1});
         alice_sessions[round].send_json(&body);
-        let receipt = alice_sessions[round].reply_to(&notified, RECEIPT);
+        let receipt = alice_sessions[round].reply_to(&notified, RECEIPT_TIMEOUT);
         assert_eq!(receipt["status"], "accepted", "{receipt}");
         alice_sessions[round].store_accepted(&bob, &quiet, "2");
         for session in &mut alice_sessions {
@@ -122,7 +122,7 @@ fn notify_reports_delivery_to_all_of_the_senders_sessions() {
         assert!(messages[0].get("notify").is_none(), "{}", messages[0]);
         bob_session.ack(&messages[1]);
         for session in &mut alice_sessions {
-            let delivered = session.text(PATIENCE).expect("a message arrives");
+            let delivered = session.text(TIMEOUT).expect("a message arrives");
             let expected = format!(r#"{{"type":"delivered","id":"{notified}","user":"{bob}"}}"#);
             assert_eq!(delivered, expected);
         }
@@ -151,7 +151,7 @@ fn an_ack_survives_failover() {
     // The follower applies operations in order, so this receipt implies that it has the ack.
     alice.store_accepted(&bob, "m4", "1");
     cluster.nodes[1].signal(Signal::Kill);
-    cluster.wait_down("n2", PATIENCE);
+    cluster.wait_down("n2", TIMEOUT);
     let (mut fresh, _) = session_at(&cluster, 0, &bob, "");
     fresh.expect_messages(&["m3", "m4"]);
     fresh.assert_quiet_and_alive();

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use ringpost_testkit::client::outcome;
-use ringpost_testkit::stored::RECEIPT;
-use ringpost_testkit::{Client, Cluster, PATIENCE, Position, Signal, promised, wait_until};
+use ringpost_testkit::stored::RECEIPT_TIMEOUT;
+use ringpost_testkit::{Client, Cluster, Position, Signal, TIMEOUT, scaled, wait_until};
 use serde_json::json;
 
 use super::session_at;
@@ -52,7 +52,7 @@ fn a_full_inbox_rejects_a_burst_without_delay() {
         alice.send_stored(&bob, &format!("m{number}"), &number.to_string());
     }
     for number in 0..200 {
-        let receipt = alice.reply_to(&format!("m{number}"), RECEIPT);
+        let receipt = alice.reply_to(&format!("m{number}"), RECEIPT_TIMEOUT);
         let expected = if number < 10 {
             "accepted"
         } else {
@@ -61,7 +61,7 @@ fn a_full_inbox_rejects_a_burst_without_delay() {
         assert_eq!(outcome(&receipt), expected, "{receipt}");
     }
     let elapsed = started_at.elapsed();
-    assert!(elapsed < promised(Duration::from_secs(2)), "{elapsed:?}");
+    assert!(elapsed < scaled(Duration::from_secs(2)), "{elapsed:?}");
     let (mut bob_session, _) = session_at(&cluster, 1, &bob, "");
     for number in 0..10 {
         assert_eq!(bob_session.expect("message")["body"], number);
@@ -84,7 +84,7 @@ fn an_inbox_at_its_byte_limit_rejects_sends_until_some_are_acked() {
     let (mut bob_session, _) = session_at(&cluster, 0, &bob, "");
     let messages = bob_session.expect_messages(&["m1", "m2", "m3", "small"]);
     bob_session.ack(&messages[0]);
-    wait_until(PATIENCE, "the ack frees space in the inbox", || {
+    wait_until(TIMEOUT, "the ack frees space in the inbox", || {
         outcome(&alice.store(&bob, "over", &body)) == "accepted"
     });
     bob_session.expect_messages(&["over"]);
@@ -104,7 +104,7 @@ fn unacked_messages_expire_and_the_next_reader_is_not_recovered() {
     let dropped = || cluster.nodes[1].metric("ringpost_expired_total");
     let early = dropped();
     assert!(early == 0 || stored.elapsed() >= Duration::from_secs(5));
-    wait_until(2 * PATIENCE, "all three messages have expired", || {
+    wait_until(2 * TIMEOUT, "all three messages have expired", || {
         dropped() == 3
     });
     assert_eq!(
@@ -148,7 +148,7 @@ fn a_slow_reader_gets_all_messages_of_a_full_inbox_in_order() {
         );
     }
     for number in 0..1_000 {
-        let receipt = alice.reply_to(&format!("m{number}"), RECEIPT);
+        let receipt = alice.reply_to(&format!("m{number}"), RECEIPT_TIMEOUT);
         assert_eq!(outcome(&receipt), "accepted", "{receipt}");
     }
     for index in 0..2 {
@@ -158,7 +158,7 @@ fn a_slow_reader_gets_all_messages_of_a_full_inbox_in_order() {
                 // Stop reading until the socket buffers and the session's queue are full.
                 let sent = || cluster.nodes[index].metric("ringpost_messages_out_total");
                 let mut before = None;
-                wait_until(PATIENCE, "the node has stopped sending", || {
+                wait_until(TIMEOUT, "the node has stopped sending", || {
                     let now = sent();
                     before.replace(now) == Some(now)
                 });
@@ -228,7 +228,7 @@ fn assert_backpressure_while_owner_is_down(flags: &[&str], bytes: usize) {
         alice.send_stored(&bob, &format!("m{number}"), &body);
     }
     alice.send_text(r#"{"type":"ping","id":"behind"}"#);
-    let reply = alice.find(RECEIPT, |m| m["type"] == "pong" || m["id"] == "m0");
+    let reply = alice.find(RECEIPT_TIMEOUT, |m| m["type"] == "pong" || m["id"] == "m0");
     let reply = reply.expect("a pong or a receipt arrives");
     assert_eq!(reply["type"], "receipt", "{reply}");
     let (mut bob_session, _) = Client::welcomed(&cluster.nodes[2].url(&bob));
@@ -237,6 +237,6 @@ fn assert_backpressure_while_owner_is_down(flags: &[&str], bytes: usize) {
         bob_session.expect_messages(&[&format!("m{number}")]);
     }
     alice
-        .find(RECEIPT, |m| m["type"] == "pong")
+        .find(RECEIPT_TIMEOUT, |m| m["type"] == "pong")
         .expect("a pong arrives");
 }

@@ -2,8 +2,8 @@
 //! rule allows it.
 
 use ringpost_testkit::client::outcome;
-use ringpost_testkit::stored::{Position, RECEIPT};
-use ringpost_testkit::{Client, Cluster, Node, PATIENCE, wait_until};
+use ringpost_testkit::stored::{Position, RECEIPT_TIMEOUT};
+use ringpost_testkit::{Client, Cluster, Node, TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
 use super::{send_all, session_at};
@@ -26,7 +26,7 @@ fn stored(client: &mut Client, stream: &str) -> Vec<String> {
             request["before"] = json!({"epoch":epoch,"offset":offset});
         }
         client.send_json(&request);
-        let page = client.reply_to("h", RECEIPT);
+        let page = client.reply_to("h", RECEIPT_TIMEOUT);
         let messages = page["messages"].as_array().expect("a page has messages");
         ids.splice(0..0, messages.iter().map(id_of));
         if page["more"] != true {
@@ -42,7 +42,7 @@ fn id_of(message: &Value) -> String {
 }
 
 fn wait_within_budget(node: &Node) {
-    wait_until(PATIENCE, "the node is within its budget", || {
+    wait_until(TIMEOUT, "the node is within its budget", || {
         node.metric("ringpost_inbox_bytes") <= BUDGET
     });
 }
@@ -117,8 +117,8 @@ fn idle_rooms_are_evicted_after_their_owner_leaves() {
     );
     fill(&cluster.nodes[0], &old);
     cluster.nodes[1].signal(ringpost_testkit::node::Signal::Terminate);
-    cluster.nodes[1].wait_exit(RECEIPT);
-    cluster.wait_settled(RECEIPT);
+    cluster.nodes[1].wait_exit(RECEIPT_TIMEOUT);
+    cluster.wait_settled(RECEIPT_TIMEOUT);
     fill(&cluster.nodes[0], &new);
     let (mut alice, _) = session_at(&cluster, 0, "alice", "");
     for room in &old {
@@ -144,7 +144,7 @@ fn a_sender_over_quota_evicts_only_their_own_history() {
         deliver(&mut eve, &number.to_string(), &body);
     }
     let mut ids = Vec::new();
-    wait_until(PATIENCE, "eve is within her quota", || {
+    wait_until(TIMEOUT, "eve is within her quota", || {
         ids = stored(&mut reader, "inbox");
         ids.len() <= 21
     });
@@ -167,7 +167,7 @@ fn a_rule_lets_a_full_inbox_drop_its_oldest_messages() {
         eve.send_stored(&sensor, id, "1");
     }
     for id in &ids {
-        assert_eq!(outcome(&eve.reply_to(id, RECEIPT)), "accepted");
+        assert_eq!(outcome(&eve.reply_to(id, RECEIPT_TIMEOUT)), "accepted");
     }
     assert_eq!(cluster.nodes[1].metric("ringpost_unread_dropped_total"), 80);
     // Eve's quota is 20 messages, and only her own were dropped.

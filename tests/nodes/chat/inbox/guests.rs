@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ringpost_testkit::{Cluster, PATIENCE, Position, Signal, wait_until, within};
+use ringpost_testkit::{Cluster, Position, Signal, TIMEOUT, wait_until, within};
 
 use super::session_at;
 
@@ -15,7 +15,7 @@ fn a_guest_gets_all_messages_after_its_node_was_declared_down() {
     alice.store_accepted(&bob, "before", "1");
     guest.expect_messages(&["before"]);
     cluster.nodes[2].signal(Signal::Stop);
-    wait_until(PATIENCE, "the other nodes consider n3 down", || {
+    wait_until(TIMEOUT, "the other nodes consider n3 down", || {
         let views = [0, 1].map(|index| cluster.nodes[index].view());
         views
             .iter()
@@ -23,7 +23,7 @@ fn a_guest_gets_all_messages_after_its_node_was_declared_down() {
     });
     alice.store_accepted(&bob, "meanwhile", "1");
     cluster.nodes[2].signal(Signal::Continue);
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     alice.store_accepted(&bob, "after", "1");
     guest.expect_messages(&["meanwhile", "after"]);
     guest.assert_quiet_and_alive();
@@ -51,7 +51,7 @@ fn a_guest_that_missed_messages_is_closed_and_not_recovered() {
     cluster.nodes[0].signal(Signal::Continue);
     // The gap may go unnoticed until the next message.
     alice.store_accepted(&bob, "more", "1");
-    let (texts, code) = guest.read_to_close(PATIENCE);
+    let (texts, code) = guest.read_to_close(TIMEOUT);
     assert_eq!(code, Some(1012), "{texts:?}");
     let mut position = Position::of(&welcome);
     for text in &texts {
@@ -94,7 +94,7 @@ fn the_owner_does_not_resend_to_a_slow_guest() {
     let deliveries = || cluster.nodes[1].metric("ringpost_deliveries_total");
     let batches_max = 4;
     wait_until(
-        3 * PATIENCE,
+        3 * TIMEOUT,
         "the owner sends the guest at most a few batches in 2 s",
         || {
             let before = deliveries();

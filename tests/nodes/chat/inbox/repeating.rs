@@ -1,7 +1,7 @@
 //! Deduplication of retries: on the same node, on other nodes, and after a failover.
 
 use ringpost_testkit::client::outcome;
-use ringpost_testkit::{Client, Cluster, PATIENCE, Signal};
+use ringpost_testkit::{Client, Cluster, Signal, TIMEOUT};
 use serde_json::Value;
 
 use super::session_at;
@@ -57,7 +57,7 @@ fn a_retry_is_deduplicated_after_failover_or_handoff() {
         online.expect_messages(&["m1", "m2"]);
         cluster.nodes[1].signal(signal);
         if signal == Signal::Terminate {
-            cluster.nodes[1].wait_exit(PATIENCE);
+            cluster.nodes[1].wait_exit(TIMEOUT);
         }
         // The receipts are delayed until the failover completes.
         for id in ["m2", "m1"] {

@@ -1,6 +1,6 @@
 //! Resuming an inbox from a position, on any node.
 
-use ringpost_testkit::{Client, Cluster, PATIENCE, Position, Signal, wait_until};
+use ringpost_testkit::{Client, Cluster, Position, Signal, TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
 use super::session_at;
@@ -68,7 +68,7 @@ fn a_client_that_has_received_nothing_yet_resumes_from_its_welcome() {
         client.assert_quiet_and_alive();
         drop(client);
         let mut position = Position::of(&welcome);
-        wait_until(PATIENCE, "the ack has reached the owner", || {
+        wait_until(TIMEOUT, "the ack has reached the owner", || {
             position = Position::of(&session_at(&cluster, index, &bob, "").1);
             position.covers(&Position::of(&message))
         });
@@ -189,7 +189,7 @@ fn a_client_that_returns_after_all_its_messages_have_expired_is_not_recovered() 
     let (client, welcome) = session_at(&cluster, 0, &bob, "");
     drop(client);
     alice.store_accepted(&bob, "m1", "1");
-    wait_until(3 * PATIENCE, "all nodes have dropped the inbox", || {
+    wait_until(3 * TIMEOUT, "all nodes have dropped the inbox", || {
         let mut nodes = cluster.nodes.iter();
         nodes.all(|node| node.metric("ringpost_streams_held") == 0)
     });
@@ -217,13 +217,13 @@ fn a_client_whose_messages_have_expired_stays_connected_when_its_owner_drains() 
         offset: 0,
         ..Position::of(&message)
     };
-    wait_until(3 * PATIENCE, "the message has expired", || {
+    wait_until(3 * TIMEOUT, "the message has expired", || {
         session_at(&cluster, 0, &bob, &before.query()).1["recovered"] == false
     });
     cluster.nodes[2].signal(Signal::Terminate);
-    cluster.nodes[2].wait_exit(PATIENCE);
+    cluster.nodes[2].wait_exit(TIMEOUT);
     alice.store_accepted(&bob, "m2", "2");
-    let next = reader.find(PATIENCE, |message| message["id"] == "m2");
+    let next = reader.find(TIMEOUT, |message| message["id"] == "m2");
     assert!(next.is_some(), "the reader was disconnected");
     let query = Position::of(&message).query();
     let (mut client, welcome) = session_at(&cluster, 0, &bob, &query);

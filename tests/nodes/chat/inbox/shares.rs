@@ -1,8 +1,8 @@
 //! Memory accounting for stored messages, and per-sender quotas.
 
 use ringpost_testkit::client::outcome;
-use ringpost_testkit::stored::RECEIPT;
-use ringpost_testkit::{Cluster, PATIENCE, wait_until};
+use ringpost_testkit::stored::RECEIPT_TIMEOUT;
+use ringpost_testkit::{Cluster, TIMEOUT, wait_until};
 use serde_json::json;
 
 use super::{send_all, session_at};
@@ -15,7 +15,7 @@ fn a_sender_is_limited_to_its_memory_quota_and_others_can_still_send() {
     for number in 0..100 {
         greedy.send_stored(&format!("nobody{number}"), &format!("m{number}"), &body);
     }
-    let receipts = (0..100).map(|number| greedy.reply_to(&format!("m{number}"), RECEIPT));
+    let receipts = (0..100).map(|number| greedy.reply_to(&format!("m{number}"), RECEIPT_TIMEOUT));
     let rejected: Vec<_> = receipts.filter(|r| outcome(r) != "accepted").collect();
     assert!((50..95).contains(&rejected.len()), "{}", rejected.len());
     for receipt in &rejected {
@@ -37,7 +37,7 @@ fn a_sender_is_limited_to_its_memory_quota_and_others_can_still_send() {
         rejected.len() as u64
     );
     assert_eq!(metric("ringpost_messages_inbox_full_total"), 0);
-    let log = cluster.nodes[0].log_with("share of a node's memory");
+    let log = cluster.nodes[0].wait_for_log("share of a node's memory");
     let names_sender =
         |line: &str| line.contains("share of a node's memory") && line.contains("greedy");
     assert!(log.lines().any(names_sender), "{log}");
@@ -78,7 +78,7 @@ fn one_sender_can_fill_half_of_an_inbox_and_backends_can_send_to_a_full_one() {
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let messages = bob_session.expect_messages(&names);
     bob_session.ack(&messages[19]);
-    wait_until(PATIENCE, "eve can send again", || {
+    wait_until(TIMEOUT, "eve can send again", || {
         outcome(&eve.store(&bob, "again", "1")) == "accepted"
     });
 }
@@ -92,7 +92,7 @@ fn one_sender_can_queue_500_messages_for_an_offline_user() {
         alice.send_stored(&bob, &format!("m{number}"), "1");
     }
     for number in 0..500 {
-        let receipt = alice.reply_to(&format!("m{number}"), RECEIPT);
+        let receipt = alice.reply_to(&format!("m{number}"), RECEIPT_TIMEOUT);
         assert_eq!(outcome(&receipt), "accepted", "{receipt}");
     }
 }

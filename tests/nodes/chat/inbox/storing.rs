@@ -1,7 +1,7 @@
 //! Which messages are stored, on how many replicas, and that their bodies are preserved exactly.
 
 use ringpost_testkit::client::outcome;
-use ringpost_testkit::{Client, Cluster, PATIENCE, Position, Signal, wait_until};
+use ringpost_testkit::{Client, Cluster, Position, Signal, TIMEOUT, wait_until};
 use serde_json::Value;
 
 use super::session_at;
@@ -13,12 +13,12 @@ fn a_message_is_stored_unless_its_qos_is_0() {
     let mut alice = Client::welcomed(&cluster.nodes[0].url("alice")).0;
     let mut devices = [0, 1].map(|index| session_at(&cluster, index, &bob, "").0);
     alice.send_stored(&bob, "kept", "[1, 2]");
-    let receipt = alice.text(PATIENCE).expect("a receipt arrives");
+    let receipt = alice.text(TIMEOUT).expect("a receipt arrives");
     let expected = r#"{"type":"receipt","id":"kept","status":"accepted","copies":2}"#;
     assert_eq!(receipt, expected);
     let mut seen = Vec::new();
     for device in &mut devices {
-        let text = device.text(PATIENCE).expect("a message arrives");
+        let text = device.text(TIMEOUT).expect("a message arrives");
         let message: Value = serde_json::from_str(&text).expect("valid JSON");
         let Position { epoch, offset } = Position::of(&message);
         assert!((1..=64).contains(&epoch.len()), "{text}");
@@ -65,7 +65,7 @@ fn messages_for_an_offline_user_are_kept_until_acked() {
         // The pong proves that this node has read the ack, but not that the owner has it yet.
         first.assert_quiet_and_alive();
         first.close();
-        wait_until(PATIENCE, "the ack has reached the owner", || {
+        wait_until(TIMEOUT, "the ack has reached the owner", || {
             let (_, welcome) = session_at(&cluster, at, &bob, "");
             Position::of(&welcome).offset == Position::of(&messages[1]).offset
         });
@@ -83,14 +83,14 @@ fn a_receipt_reports_the_replica_count() {
             .with_seeds(2)
             .with(&["--replicas", "3", "--min-copies", "2"]);
     cluster.start_in_order(&[0, 1]);
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     let (mut alice, _) = session_at(&cluster, 0, "alice", "");
     assert_eq!(alice.store_accepted("bob", "m1", "1"), 2);
     cluster.start_in_order(&[2]);
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     assert_eq!(alice.store_accepted("bob", "m2", "1"), 3);
     cluster.nodes[2].signal(Signal::Kill);
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     assert_eq!(alice.store_accepted("bob", "m3", "1"), 2);
     let (mut bob, _) = session_at(&cluster, 1, "bob", "");
     bob.expect_messages(&["m1", "m2", "m3"]);
@@ -106,16 +106,16 @@ fn an_in_flight_message_is_not_accepted_if_too_few_nodes_remain() {
     // The follower is paused: its connections stay open, but it acknowledges nothing.
     cluster.nodes[1].signal(Signal::Stop);
     alice.send_stored(&bob, "m2", "1");
-    cluster.wait_down("n2", PATIENCE);
+    cluster.wait_down("n2", TIMEOUT);
     let (mut bob_session, _) = session_at(&cluster, 0, &bob, "");
     bob_session.expect_messages(&["m1", "m2"]);
-    let receipt = alice.reply_to("m2", PATIENCE);
+    let receipt = alice.reply_to("m2", TIMEOUT);
     assert_eq!(outcome(&receipt), "unknown", "{receipt}");
     let rejected = alice.store(&bob, "m3", "1");
     assert_eq!(outcome(&rejected), "unreachable", "{rejected}");
     assert_eq!(rejected["error"]["retry"], true, "{rejected}");
     cluster.nodes[1].signal(Signal::Continue);
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     let again = alice.store(&bob, "m2", "1");
     assert_eq!(again["copies"], 3, "{again}");
     bob_session.assert_quiet_and_alive();
@@ -132,7 +132,7 @@ fn a_draining_node_keeps_its_replicas_until_its_clients_have_moved() {
     let (mut carol_session, _) = Client::welcomed(&cluster.nodes[1].url(&carol));
     cluster.nodes[1].signal(Signal::Terminate);
     carol_session.expect("redirect");
-    wait_until(PATIENCE, "every partition is fully replicated", || {
+    wait_until(TIMEOUT, "every partition is fully replicated", || {
         let view = cluster.nodes[0].view().expect("the node responds");
         let members = view.0["members"].as_array().expect("`members` is an array");
         members.iter().all(|member| member["under_replicated"] == 0)
@@ -140,7 +140,7 @@ fn a_draining_node_keeps_its_replicas_until_its_clients_have_moved() {
     assert_eq!(alice.store_accepted(&bob, "m2", "1"), 2);
     cluster.nodes[0].signal(Signal::Kill);
     cluster.nodes[0].start();
-    cluster.nodes[1].wait_exit(3 * PATIENCE);
+    cluster.nodes[1].wait_exit(3 * TIMEOUT);
     let (mut bob_session, _) = session_at(&cluster, 0, &bob, "");
     bob_session.expect_messages(&["m1", "m2"]);
 }
@@ -156,11 +156,11 @@ fn one_of_two_nodes_stores_nothing_alone_and_backfills_the_restarted_peer() {
     let (mut alice, _) = session_at(&cluster, 0, "alice", "");
     assert_eq!(outcome(&alice.store(&bob, "alone", "1")), "unreachable");
     cluster.nodes[1].start();
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     assert_eq!(alice.store_accepted(&bob, "m2", "1"), 2);
     cluster.nodes[0].signal(Signal::Kill);
     cluster.nodes[0].start();
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     let (mut bob_session, _) = session_at(&cluster, 1, &bob, "");
     bob_session.expect_messages(&["m1", "m2"]);
 }
@@ -189,7 +189,7 @@ fn bodies_are_preserved_byte_for_byte_across_replicas_and_failover() {
     let read_all = |cluster: &Cluster, index: usize| {
         let (mut client, _) = session_at(cluster, index, &bob, "");
         for body in bodies {
-            let text = client.text(PATIENCE).expect("a message arrives");
+            let text = client.text(TIMEOUT).expect("a message arrives");
             let expected = format!("\"body\":{body},\"ts\":");
             assert!(text.contains(&expected), "{body} was changed: {text}");
         }
@@ -197,7 +197,7 @@ fn bodies_are_preserved_byte_for_byte_across_replicas_and_failover() {
     read_all(&cluster, 1);
     read_all(&cluster, 2);
     cluster.nodes[1].signal(Signal::Kill);
-    cluster.wait_down("n2", PATIENCE);
+    cluster.wait_down("n2", TIMEOUT);
     read_all(&cluster, 0);
     read_all(&cluster, 2);
 }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use ringpost_testkit::client::outcome;
-use ringpost_testkit::stored::RECEIPT;
-use ringpost_testkit::{Cluster, PATIENCE, Position, Signal, http, wait_until};
+use ringpost_testkit::stored::RECEIPT_TIMEOUT;
+use ringpost_testkit::{Cluster, Position, Signal, TIMEOUT, http, wait_until};
 use serde_json::{Value, json};
 
 use super::{
@@ -44,7 +44,7 @@ fn a_join_is_not_recovered_after_the_only_message_of_the_room_expired() {
     let start = join(&mut client, "lobby");
     leave(&mut client, "lobby");
     send(&mut session_at(&cluster, 1, "eve"), "lobby", "m1");
-    wait_until(3 * PATIENCE, "no node has the message", || {
+    wait_until(3 * TIMEOUT, "no node has the message", || {
         let mut nodes = cluster.nodes.iter();
         nodes.all(|node| node.metric("ringpost_streams_held") == 0)
     });
@@ -106,13 +106,13 @@ fn a_full_room_drops_old_messages_and_accepts_new_ones() {
         }
         // After delivery, the room keeps only the last three messages.
         let mut late = session_at(&cluster, 2, "late");
-        wait_until(PATIENCE, "only the last three messages are left", || {
+        wait_until(TIMEOUT, "only the last three messages are left", || {
             let recovered = join_since(&mut late, &room, &beginning()).1;
             leave(&mut late, &room);
             let mut ids = Vec::new();
             late.send_json(&json!({"type":"ping","id":"end"}));
             loop {
-                let next = late.find(PATIENCE, |m| m["type"] == "message" || m["id"] == "end");
+                let next = late.find(TIMEOUT, |m| m["type"] == "message" || m["id"] == "end");
                 let next = next.expect("a message or the pong");
                 if next["type"] == "pong" {
                     break;
@@ -135,7 +135,7 @@ fn new_ids_over_the_dedupe_limit_are_rejected_immediately_but_retries_are_not() 
             send(&mut sender, &room, id);
         }
         sender.send_json(&to_room(&room, "d", &json!(1)));
-        let receipt = sender.reply_to("d", PATIENCE);
+        let receipt = sender.reply_to("d", TIMEOUT);
         assert_eq!(receipt["error"]["code"], "rate_limited", "{receipt}");
         assert_eq!(receipt["error"]["retry"], true, "{receipt}");
         send(&mut sender, &room, "c");
@@ -145,7 +145,7 @@ fn new_ids_over_the_dedupe_limit_are_rejected_immediately_but_retries_are_not() 
             sender.send_json(&to_room(&room, id, &json!(1)));
         }
         for id in &ids {
-            let receipt = sender.reply_to(id, PATIENCE);
+            let receipt = sender.reply_to(id, TIMEOUT);
             assert_eq!(receipt["error"]["code"], "rate_limited", "{receipt}");
         }
     }
@@ -168,7 +168,7 @@ fn a_room_accepts_messages_again_after_a_paused_node_is_removed() {
         sender.send_json(&to_room(&room, id, &body));
     }
     for id in &ids {
-        assert_eq!(outcome(&sender.reply_to(id, RECEIPT)), "accepted");
+        assert_eq!(outcome(&sender.reply_to(id, RECEIPT_TIMEOUT)), "accepted");
     }
     cluster.nodes[1].signal(Signal::Kill);
 }

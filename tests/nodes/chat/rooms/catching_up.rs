@@ -3,8 +3,8 @@
 use std::thread;
 
 use ringpost_testkit::client::outcome;
-use ringpost_testkit::stored::RECEIPT;
-use ringpost_testkit::{Client, Cluster, PATIENCE, Position, Signal, wait_until};
+use ringpost_testkit::stored::RECEIPT_TIMEOUT;
+use ringpost_testkit::{Client, Cluster, Position, Signal, TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
 use super::{
@@ -161,7 +161,7 @@ fn a_member_catches_up_over_many_pages_while_others_send() {
         let (before, meanwhile) = ids.split_at(BEFORE);
         let await_receipts = |sender: &mut Client, ids: &[String]| {
             for id in ids {
-                assert_eq!(outcome(&sender.reply_to(id, RECEIPT)), "accepted");
+                assert_eq!(outcome(&sender.reply_to(id, RECEIPT_TIMEOUT)), "accepted");
             }
         };
         for batch in before.chunks(40) {
@@ -220,7 +220,7 @@ fn a_member_that_catches_up_too_slowly_gets_an_error_for_missed_messages() {
         let mut accepted = |number: usize| {
             let id = format!("{owner}-{number}");
             sender.send_json(&to_room(&room, &id, &body));
-            assert_eq!(outcome(&sender.reply_to(&id, RECEIPT)), "accepted");
+            assert_eq!(outcome(&sender.reply_to(&id, RECEIPT_TIMEOUT)), "accepted");
         };
         (0..STORED).for_each(&mut accepted);
         // After joining, the slow member does not read until new messages have displaced the ones
@@ -230,15 +230,15 @@ fn a_member_that_catches_up_too_slowly_gets_an_error_for_missed_messages() {
         request["id"] = json!("join");
         slow.send_json(&request);
         let mut member = session_at(&cluster, 1, "bob");
-        wait_until(PATIENCE, "the slow member has joined", || {
+        wait_until(TIMEOUT, "the slow member has joined", || {
             super::present(&mut member, &room) == ["ann"]
         });
-        assert_eq!(slow.reply_to("join", PATIENCE)["recovered"], true);
+        assert_eq!(slow.reply_to("join", TIMEOUT)["recovered"], true);
         (STORED..ALL).for_each(&mut accepted);
         let mut next = 0;
         let mut gap_reported = false;
         while next < ALL {
-            let frame = slow.find(PATIENCE, |m| m["type"] == "message" || m["type"] == "error");
+            let frame = slow.find(TIMEOUT, |m| m["type"] == "message" || m["type"] == "error");
             let frame = frame.expect("the remaining messages");
             if frame["type"] == "error" {
                 assert_eq!(frame["room"], room.as_str(), "{frame}");
@@ -267,9 +267,9 @@ fn page(client: &mut Client, room: &str, page: &Value) -> (Vec<String>, bool) {
     let page = page.as_object().expect("an object").clone();
     request.as_object_mut().expect("an object").extend(page);
     let mut reply = Value::Null;
-    wait_until(PATIENCE, "the owner returns the history", || {
+    wait_until(TIMEOUT, "the owner returns the history", || {
         client.send_json(&request);
-        reply = client.reply_to("h", PATIENCE);
+        reply = client.reply_to("h", TIMEOUT);
         // The request may fail if the owner changes meanwhile.
         reply["error"]["retry"] != true
     });
@@ -320,7 +320,7 @@ fn history_can_be_paged_on_any_node_and_after_a_crash() {
     };
     (0..3).for_each(|index| read_all(&cluster, index));
     cluster.nodes[1].signal(Signal::Kill);
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     read_all(&cluster, 0);
     let url = format!(
         "/v1/rooms/{room}/messages?limit=2&before={}:{}",

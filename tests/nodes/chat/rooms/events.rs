@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use ringpost_testkit::{Client, Cluster, promised};
+use ringpost_testkit::{Client, Cluster, scaled};
 use serde_json::{Value, json};
 
 use super::{assert_no_message, join, leave, session_at};
@@ -51,7 +51,7 @@ fn a_user_with_two_devices_causes_one_joined_and_one_left_event() {
             expect_event(watcher, "left", &room, "bob");
         }
         assert!(
-            requested_at.elapsed() < promised(GRACE_PERIOD),
+            requested_at.elapsed() < scaled(GRACE_PERIOD),
             "a `leave` request takes effect immediately"
         );
         let closed_at = Instant::now();

@@ -1,7 +1,7 @@
 //! Broadcasts: messages addressed to `everyone`.
 
 use ringpost_testkit::client::outcome;
-use ringpost_testkit::stored::RECEIPT;
+use ringpost_testkit::stored::RECEIPT_TIMEOUT;
 use ringpost_testkit::{Client, Cluster, http};
 use serde_json::{Value, json};
 
@@ -36,7 +36,7 @@ fn only_backends_may_broadcast_by_default() {
     let cluster = Cluster::of(3, &[]);
     let mut sessions = sessions(&cluster);
     sessions[0].send_json(&to_everyone("m1"));
-    let receipt = sessions[0].reply_to("m1", RECEIPT);
+    let receipt = sessions[0].reply_to("m1", RECEIPT_TIMEOUT);
     assert_eq!(outcome(&receipt), "not_allowed", "{receipt}");
     for node in &cluster.nodes {
         let id = format!("backend-{}", node.id);
@@ -59,7 +59,7 @@ fn clients_that_may_broadcast_reach_every_session_from_any_node() {
         let from = ["ann", "bob", "cyd"][index];
         let id = format!("m{index}");
         sessions[index].send_json(&to_everyone(&id));
-        let receipt = sessions[index].reply_to(&id, RECEIPT);
+        let receipt = sessions[index].reply_to(&id, RECEIPT_TIMEOUT);
         assert_eq!(outcome(&receipt), "sent", "{receipt}");
         expect_everywhere(&mut sessions, from, &id);
     }
@@ -67,7 +67,7 @@ fn clients_that_may_broadcast_reach_every_session_from_any_node() {
     stored["qos"] = json!(1);
     sessions[0].send_json(&stored);
     assert_eq!(
-        outcome(&sessions[0].reply_to("kept", RECEIPT)),
+        outcome(&sessions[0].reply_to("kept", RECEIPT_TIMEOUT)),
         "bad_request"
     );
 }

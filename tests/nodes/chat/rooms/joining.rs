@@ -1,7 +1,7 @@
 //! Joining one or many rooms, and the per-session room limit.
 
 use ringpost_testkit::client::outcome;
-use ringpost_testkit::{Client, Cluster, PATIENCE, Position};
+use ringpost_testkit::{Client, Cluster, Position, TIMEOUT};
 use serde_json::{Value, json};
 
 use super::{
@@ -210,7 +210,7 @@ fn pipelined_joins_of_the_same_room_both_succeed() {
         let join = |id| json!({"type":"join","id":id,"room":room}).to_string();
         client.send_texts(&[join("1"), join("2")]);
         for id in ["1", "2"] {
-            assert_eq!(outcome(&client.reply_to(id, PATIENCE)), "joined");
+            assert_eq!(outcome(&client.reply_to(id, TIMEOUT)), "joined");
         }
         send(&mut client, &room, "m");
         expect_messages(&mut client, &["m".to_owned()]);

@@ -13,8 +13,8 @@ mod surviving;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ringpost_testkit::client::outcome;
-use ringpost_testkit::stored::RECEIPT;
-use ringpost_testkit::{Client, Cluster, PATIENCE, Position};
+use ringpost_testkit::stored::RECEIPT_TIMEOUT;
+use ringpost_testkit::{Client, Cluster, Position, TIMEOUT};
 use serde_json::{Value, json};
 
 /// Returns the position before the first message of a stream.
@@ -42,7 +42,7 @@ fn send_request(client: &mut Client, mut request: Value) -> Value {
     let id = format!("request{}", REQUESTS.fetch_add(1, Ordering::Relaxed));
     request["id"] = json!(id);
     client.send_json(&request);
-    client.reply_to(&id, RECEIPT)
+    client.reply_to(&id, RECEIPT_TIMEOUT)
 }
 
 /// Joins a room without a position. Returns the position at which delivery starts.
@@ -86,14 +86,14 @@ fn to_room(room: &str, id: &str, body: &Value) -> Value {
 #[track_caller]
 fn send(client: &mut Client, room: &str, id: &str) {
     client.send_json(&to_room(room, id, &json!(1)));
-    let receipt = client.reply_to(id, RECEIPT);
+    let receipt = client.reply_to(id, RECEIPT_TIMEOUT);
     assert_eq!(outcome(&receipt), "accepted", "{receipt}");
 }
 
 /// Returns the next message. Keeps other frames for later calls.
 #[track_caller]
 fn message(client: &mut Client) -> Value {
-    let message = client.find(PATIENCE, |m| m["type"] == "message");
+    let message = client.find(TIMEOUT, |m| m["type"] == "message");
     message.unwrap_or_else(|| panic!("{}: no message", client.url))
 }
 
@@ -139,6 +139,6 @@ fn present(client: &mut Client, room: &str) -> Vec<String> {
 #[track_caller]
 fn assert_no_message(client: &mut Client) {
     client.send_json(&json!({"type":"ping","id":"alive?"}));
-    let next = client.find(PATIENCE, |m| m["type"] == "message" || m["id"] == "alive?");
+    let next = client.find(TIMEOUT, |m| m["type"] == "message" || m["id"] == "alive?");
     assert_eq!(next.expect("a pong")["type"], "pong");
 }

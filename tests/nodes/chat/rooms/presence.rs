@@ -1,7 +1,7 @@
 //! Listing the users present in a room.
 
-use ringpost_testkit::stored::RECEIPT;
-use ringpost_testkit::{Cluster, PATIENCE, wait_until};
+use ringpost_testkit::stored::RECEIPT_TIMEOUT;
+use ringpost_testkit::{Cluster, TIMEOUT, wait_until};
 use serde_json::json;
 
 use super::{join, leave, present, send_request, session_at};
@@ -30,11 +30,11 @@ fn every_node_lists_exactly_the_users_in_a_room() {
         assert_present(&["ann", "bob", "cyd"]);
         leave(&mut members[2], &room);
         let mut observer = session_at(&cluster, 0, "eve");
-        wait_until(PATIENCE, "Ann has left", || {
+        wait_until(TIMEOUT, "Ann has left", || {
             present(&mut observer, &room) == ["bob", "cyd"]
         });
         members.clear();
-        wait_until(PATIENCE, "all users have left", || {
+        wait_until(TIMEOUT, "all users have left", || {
             present(&mut observer, &room).is_empty()
         });
     }
@@ -55,7 +55,7 @@ fn the_users_of_a_large_room_are_listed_in_pages() {
         member.send_json(&json!({"type":"join","id":"join","room":room}));
     }
     for member in &mut members {
-        let receipt = member.reply_to("join", RECEIPT);
+        let receipt = member.reply_to("join", RECEIPT_TIMEOUT);
         assert_eq!(receipt["status"], "joined", "{receipt}");
     }
     for index in 0..3 {

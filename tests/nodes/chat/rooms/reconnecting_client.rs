@@ -9,7 +9,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use ringpost_testkit::frames::TEXT;
-use ringpost_testkit::{Client, Event, Handshake, PATIENCE, Position, within};
+use ringpost_testkit::{Client, Event, Handshake, Position, TIMEOUT, within};
 use serde_json::{Value, json};
 
 use super::{beginning, join_request, to_room};
@@ -113,7 +113,7 @@ impl ReconnectingClients {
                 .all(|member| locked(member).joins > 0)
         };
         assert!(
-            within(PATIENCE, all_joined).is_some(),
+            within(TIMEOUT, all_joined).is_some(),
             "not all members have joined"
         );
         for number in 0..senders {
@@ -256,7 +256,7 @@ impl Shared {
                 Err(_) => return None,
             }
         };
-        match next(&mut client, PATIENCE) {
+        match next(&mut client, TIMEOUT) {
             Some(Some(welcome)) if welcome["type"] == "welcome" => Some(client),
             _ => None,
         }

@@ -1,8 +1,8 @@
 //! Sending to rooms: ordering, transient messages, echo and deduplication.
 
 use ringpost_testkit::client::outcome;
-use ringpost_testkit::stored::RECEIPT;
-use ringpost_testkit::{Client, Cluster, PATIENCE, wait_until};
+use ringpost_testkit::stored::RECEIPT_TIMEOUT;
+use ringpost_testkit::{Client, Cluster, TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
 use super::{
@@ -39,7 +39,8 @@ fn all_members_get_all_messages_in_the_same_order() {
         }
         for (number, sender) in members.iter_mut().chain(&mut outsiders).enumerate() {
             for round in 0..8 {
-                let receipt = sender.reply_to(&format!("{number}-{round}-{owner}"), RECEIPT);
+                let receipt =
+                    sender.reply_to(&format!("{number}-{round}-{owner}"), RECEIPT_TIMEOUT);
                 assert_eq!(outcome(&receipt), "accepted", "{receipt}");
                 assert_eq!(receipt["copies"], 2, "{receipt}");
             }
@@ -84,12 +85,12 @@ fn transient_messages_reach_only_current_members() {
         };
         // An empty room accepts the message too.
         eve.send_json(&transient("alone"));
-        assert_eq!(outcome(&eve.reply_to("alone", RECEIPT)), "sent");
+        assert_eq!(outcome(&eve.reply_to("alone", RECEIPT_TIMEOUT)), "sent");
         let mut members = members(&cluster, &room);
         let ids = ["a", "b", "c"].map(|id| format!("{id}{owner}"));
         for id in &ids {
             eve.send_json(&transient(id));
-            assert_eq!(outcome(&eve.reply_to(id, RECEIPT)), "sent");
+            assert_eq!(outcome(&eve.reply_to(id, RECEIPT_TIMEOUT)), "sent");
         }
         for member in &mut members {
             for message in expect_messages(member, &ids) {
@@ -128,7 +129,7 @@ fn with_echo_off_all_sessions_except_the_sender_get_the_message() {
             message["qos"] = json!(qos);
             message["echo"] = json!(echo);
             sender.send_json(&message);
-            let outcome = outcome(&sender.reply_to(id, RECEIPT));
+            let outcome = outcome(&sender.reply_to(id, RECEIPT_TIMEOUT));
             assert_eq!(outcome, ["sent", "accepted"][qos]);
         }
         expect_messages(&mut sender, &ids[1..]);
@@ -155,7 +156,7 @@ fn a_user_who_has_left_gets_no_messages_and_may_still_send() {
             for remaining in (0..5).filter(|member| *member != index && *member != 3) {
                 let is_expected = |m: &Value| m["id"].as_str().is_some_and(|i| i.starts_with(&id));
                 for _ in 0..2 {
-                    let found = members[remaining].find(PATIENCE, |m| m["type"] == "message");
+                    let found = members[remaining].find(TIMEOUT, |m| m["type"] == "message");
                     assert!(found.as_ref().is_some_and(is_expected), "{found:?}");
                 }
             }
@@ -179,7 +180,7 @@ fn a_retry_is_deduplicated_on_any_node() {
     for index in 0..3 {
         let mut ann = session_at(&cluster, index, "ann");
         ann.send_json(&to_room(&room, "m1", &json!(1)));
-        let receipt = ann.reply_to("m1", RECEIPT);
+        let receipt = ann.reply_to("m1", RECEIPT_TIMEOUT);
         assert_eq!(outcome(&receipt), "accepted", "{receipt}");
         assert_eq!(
             receipt["duplicate"].as_bool(),
@@ -191,7 +192,7 @@ fn a_retry_is_deduplicated_on_any_node() {
     let mut ann = session_at(&cluster, 0, "ann");
     ann.store_accepted(&room, "m2", "1");
     ann.send_json(&to_room(&room, "m2", &json!(1)));
-    assert_eq!(outcome(&ann.reply_to("m2", RECEIPT)), "id_reused");
+    assert_eq!(outcome(&ann.reply_to("m2", RECEIPT_TIMEOUT)), "id_reused");
     send(&mut ann, &room, "m3");
     expect_messages(&mut member, &["m1", "m3"]);
     assert_no_message(&mut member);
@@ -225,7 +226,7 @@ fn a_message_is_sent_once_per_node_with_members() {
             }
         }
         // The counter may lag slightly behind the delivery.
-        wait_until(PATIENCE, "all messages are counted", || {
+        wait_until(TIMEOUT, "all messages are counted", || {
             count(name) - before >= 10 * 2
         });
         assert_eq!(count(name) - before, 10 * 2, "qos {qos}");

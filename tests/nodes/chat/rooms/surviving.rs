@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use ringpost_testkit::{Client, Cluster, PATIENCE, Signal, promised, wait_until};
+use ringpost_testkit::{Client, Cluster, Signal, TIMEOUT, scaled, wait_until};
 
 use super::reconnecting_client::ReconnectingClients;
 use super::{assert_no_message, join, message, present, send, session_at};
@@ -38,7 +38,7 @@ fn nothing_is_lost_when_the_owner_is_killed_under_load() {
         cluster.nodes[index].signal(Signal::Kill);
         clients.wait_for_more(100);
         cluster.nodes[index].start();
-        cluster.wait_settled(promised(REPAIR_TIMEOUT));
+        cluster.wait_settled(scaled(REPAIR_TIMEOUT));
     }
     clients.wait_for_more(100);
     clients.finish();
@@ -53,11 +53,11 @@ fn reconnecting_members_lose_nothing_in_a_rolling_restart() {
     for index in 0..3 {
         clients.wait_for_more(50);
         cluster.nodes[index].signal(Signal::Terminate);
-        let status = cluster.nodes[index].wait_exit(promised(DRAIN_TIMEOUT));
+        let status = cluster.nodes[index].wait_exit(scaled(DRAIN_TIMEOUT));
         assert_eq!(status.code(), Some(0));
         clients.wait_for_more(20);
         cluster.nodes[index].start();
-        cluster.wait_settled(promised(REPAIR_TIMEOUT));
+        cluster.wait_settled(scaled(REPAIR_TIMEOUT));
     }
     clients.wait_for_more(50);
     clients.finish();
@@ -84,7 +84,7 @@ fn users_on_a_killed_node_leave_the_room_whichever_node_owned_it() {
         for watcher in &mut watchers {
             let mut left: Vec<_> = (0..2)
                 .map(|_| {
-                    let event = watcher.find(2 * PATIENCE, |m| m["type"] == "left");
+                    let event = watcher.find(2 * TIMEOUT, |m| m["type"] == "left");
                     let event = event.unwrap_or_else(|| panic!("{room}: no `left` event"));
                     event["user"].as_str().expect("a user").to_owned()
                 })
@@ -93,7 +93,7 @@ fn users_on_a_killed_node_leave_the_room_whichever_node_owned_it() {
             assert_eq!(left, ["ann", "cyd"]);
         }
         let after = killed.elapsed();
-        assert!(after < promised(LEAVE_TIMEOUT), "{after:?}");
+        assert!(after < scaled(LEAVE_TIMEOUT), "{after:?}");
         for watcher in &mut watchers {
             assert_eq!(present(watcher, &room), ["bob", "dan", "w0", "w2"]);
             let event = watcher.find(Duration::from_millis(1), |m| m["type"] == "left");
@@ -118,13 +118,13 @@ fn users_on_a_quickly_restarted_node_leave_their_rooms() {
         join(&mut ann, &room);
         cluster.nodes[1].signal(Signal::Kill);
         cluster.nodes[1].start();
-        cluster.wait_settled(promised(REPAIR_TIMEOUT));
-        wait_until(2 * PATIENCE, "Ann is no longer in the room", || {
+        cluster.wait_settled(scaled(REPAIR_TIMEOUT));
+        wait_until(2 * TIMEOUT, "Ann is no longer in the room", || {
             present(&mut watcher, &room) == ["watcher"]
         });
         // A restarted owner does not know that Ann was in the room, so it sends no event.
         if owner == 0 {
-            let event = watcher.find(2 * PATIENCE, |m| m["type"] == "left");
+            let event = watcher.find(2 * TIMEOUT, |m| m["type"] == "left");
             assert_eq!(event.expect("Ann has left")["user"], "ann");
         }
         assert_no_message(&mut watcher);
@@ -147,14 +147,14 @@ fn a_new_owner_recovers_room_presence_without_sending_events() {
     // none.
     for (member, later) in members.iter_mut().zip([2, 1, 0, 0]) {
         for _ in 0..later * rooms.len() {
-            let event = member.find(PATIENCE, |m| m["type"] == "joined");
+            let event = member.find(TIMEOUT, |m| m["type"] == "joined");
             assert!(event.is_some(), "a `joined` event is missing");
         }
         assert_no_message(member);
     }
     let joining = cluster.add();
     cluster.nodes[joining].start();
-    cluster.wait_settled(promised(REPAIR_TIMEOUT));
+    cluster.wait_settled(scaled(REPAIR_TIMEOUT));
     let moved: Vec<_> = rooms
         .iter()
         .filter(|room| cluster.owner(room) == joining)
@@ -164,7 +164,7 @@ fn a_new_owner_recovers_room_presence_without_sending_events() {
         for index in 0..4 {
             let mut observer = session_at(&cluster, index, "eve");
             // A node may report its users to the new owner shortly after the cluster has settled.
-            wait_until(PATIENCE, "the owner knows all users", || {
+            wait_until(TIMEOUT, "the owner knows all users", || {
                 present(&mut observer, room) == ["ann", "bob", "cyd"]
             });
         }
@@ -175,7 +175,7 @@ fn a_new_owner_recovers_room_presence_without_sending_events() {
     for member in &mut members {
         let mut received = BTreeSet::new();
         for _ in &rooms {
-            let next = member.find(PATIENCE, |m| {
+            let next = member.find(TIMEOUT, |m| {
                 m["type"] == "message" || m["type"] == "left" || m["type"] == "joined"
             });
             let next = next.expect("a message");
@@ -189,7 +189,7 @@ fn a_new_owner_recovers_room_presence_without_sending_events() {
     let ann = members.remove(0);
     drop(ann);
     for room in &rooms {
-        let event = members[1].find(2 * PATIENCE, |m| m["type"] == "left" && m["room"] == **room);
+        let event = members[1].find(2 * TIMEOUT, |m| m["type"] == "left" && m["room"] == **room);
         assert_eq!(event.expect("Ann has left")["user"], "ann");
         assert_eq!(present(&mut members[1], room), ["bob", "cyd"], "{room}");
     }

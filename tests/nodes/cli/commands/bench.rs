@@ -5,8 +5,8 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ringpost_testkit::process::{Killed, lines};
-use ringpost_testkit::{Cluster, PATIENCE, promised, turn, wait_until};
+use ringpost_testkit::process::{KillOnDrop, lines};
+use ringpost_testkit::{Cluster, TIMEOUT, cluster_permit, scaled, wait_until};
 use serde_json::{Value, json};
 
 use super::bench_node::{Action, Node, message, node};
@@ -118,7 +118,7 @@ fn an_open_loop_holds_its_rate() {
     );
     assert_eq!(sent + not_sent, 1000, "{report}");
     let late = Duration::from_millis(2) * u32::try_from(not_sent).unwrap();
-    assert!(late < promised(Duration::from_millis(200)), "{report}");
+    assert!(late < scaled(Duration::from_millis(200)), "{report}");
     assert!(number(&report, "/latency_us/send_lag/count") > 0);
 }
 
@@ -158,7 +158,7 @@ fn broadcasts_reach_all_receivers() {
 
 #[test]
 fn room_messages_that_miss_some_members_count_as_lost() {
-    let _turn = turn();
+    let _permit = cluster_permit();
     let node = node(|request| match request["type"].as_str() {
         Some("join") => Action::Join,
         _ => Action::Deliver(vec![message(request)]),
@@ -240,7 +240,7 @@ fn an_unreachable_target_is_reported_with_exit_code_1() {
 
 #[test]
 fn failures_are_counted_by_code() {
-    let _turn = turn();
+    let _permit = cluster_permit();
     let (code, report, error) = run_against(&node(|_| Action::Fail("inbox_full")), "1s");
     assert!(code == 1 && error.contains("inbox_full"), "{error}");
     let failed = number(&report, "/total/failed");
@@ -251,7 +251,7 @@ fn failures_are_counted_by_code() {
 
 #[test]
 fn the_text_report_includes_the_command_and_the_seed() {
-    let _turn = turn();
+    let _permit = cluster_permit();
     let Node { address, .. } = node(|send| Action::Deliver(vec![message(send)]));
     for (flags, names) in [
         (
@@ -271,7 +271,7 @@ fn the_text_report_includes_the_command_and_the_seed() {
 
 #[test]
 fn accepted_messages_that_never_arrive_count_as_lost() {
-    let _turn = turn();
+    let _permit = cluster_permit();
     let drop_every_other = |send: &Value| {
         let odd = sequence_number(send).as_u64().unwrap() % 2 == 1;
         Action::Deliver(if odd { vec![] } else { vec![message(send)] })
@@ -285,7 +285,7 @@ fn accepted_messages_that_never_arrive_count_as_lost() {
 
 #[test]
 fn duplicated_and_reordered_messages_are_counted() {
-    let _turn = turn();
+    let _permit = cluster_permit();
     let twice = |send: &Value| Action::Deliver(vec![message(send), message(send)]);
     let (code, report, _) = run_against(&node(twice), "2s");
     let repeated = number(&report, "/total/repeated");
@@ -311,7 +311,7 @@ fn duplicated_and_reordered_messages_are_counted() {
 
 #[test]
 fn in_flight_messages_are_resent_with_the_same_ids_after_a_reconnect() {
-    let _turn = turn();
+    let _permit = cluster_permit();
     let sends = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&sends);
     let disconnect_once = move |send: &Value| {
@@ -337,7 +337,7 @@ fn in_flight_messages_are_resent_with_the_same_ids_after_a_reconnect() {
 
 #[test]
 fn a_redirected_sender_reconnects_and_loses_nothing() {
-    let _turn = turn();
+    let _permit = cluster_permit();
     let mut ids = HashSet::new();
     let redirect_once = move |send: &Value| {
         // A sender may resend a message after a redirect. Deduplicate it, as a real node would.
@@ -364,7 +364,7 @@ fn a_redirected_sender_reconnects_and_loses_nothing() {
 
 #[test]
 fn a_receiver_sends_acks_and_resumes_from_its_position() {
-    let _turn = turn();
+    let _permit = cluster_permit();
     let acks = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&acks);
     let (mut offset, mut moved) = (0, false);
@@ -410,7 +410,7 @@ fn a_receiver_sends_acks_and_resumes_from_its_position() {
 #[cfg(unix)]
 #[test]
 fn an_interrupted_benchmark_prints_its_report() {
-    let _turn = turn();
+    let _permit = cluster_permit();
     let Node { address, .. } = node(|send| Action::Deliver(vec![message(send)]));
     let line = format!(
         "bench --node {address} --senders 1 --receivers 1 --warmup 0 --duration 1h --progress \
@@ -418,7 +418,7 @@ fn an_interrupted_benchmark_prints_its_report() {
     );
     let mut command = ringpost(&line);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut bench = Killed(command.spawn().unwrap());
+    let mut bench = KillOnDrop(command.spawn().unwrap());
     let mut stderr = lines(bench.0.stderr.take().unwrap());
     let report = lines(bench.0.stdout.take().unwrap());
     // On a busy machine, nothing may be delivered in the first second.
@@ -435,7 +435,7 @@ fn an_interrupted_benchmark_prints_its_report() {
             .success()
     );
     let mut status = None;
-    wait_until(3 * PATIENCE, "the benchmark has exited", || {
+    wait_until(3 * TIMEOUT, "the benchmark has exited", || {
         status = bench.0.try_wait().unwrap();
         status.is_some()
     });

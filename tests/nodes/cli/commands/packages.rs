@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use ringpost_testkit::{PATIENCE, skipped, wait_until};
+use ringpost_testkit::{TIMEOUT, skipped, wait_until};
 
 use super::serving::Serving;
 use super::{output, ringpost};
@@ -154,7 +154,7 @@ fn health_reports_liveness_and_readiness() {
         output(&mut ringpost(&line))
     };
     assert_eq!(health(""), (0, "ok\n".to_owned(), String::new()));
-    wait_until(PATIENCE, "the node is ready", || health("--ready").0 == 0);
+    wait_until(TIMEOUT, "the node is ready", || health("--ready").0 == 0);
 
     // The client port serves health checks too.
     let url = node.ready["url"].as_str().unwrap();

@@ -5,8 +5,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use ringpost_testkit::node::Signal;
-use ringpost_testkit::process::Killed;
-use ringpost_testkit::{Client, Cluster, PATIENCE, holds_for, http, promised, wait_until};
+use ringpost_testkit::process::KillOnDrop;
+use ringpost_testkit::{Client, Cluster, TIMEOUT, holds_for, http, scaled, wait_until};
 use serde_json::json;
 
 use super::{output, ringpost};
@@ -19,8 +19,8 @@ fn run_on_first(cluster: &Cluster, line: &str) -> (i32, String, String) {
 
 fn settled_cluster(count: usize, args: &[&str]) -> Cluster {
     let cluster = Cluster::of(count, args);
-    cluster.wait_settled(promised(PATIENCE));
-    wait_until(promised(PATIENCE), "all nodes are voters", || {
+    cluster.wait_settled(scaled(TIMEOUT));
+    wait_until(scaled(TIMEOUT), "all nodes are voters", || {
         let view = cluster.nodes[0].view().unwrap().0;
         view["voters"].as_array().unwrap().len() == count
     });
@@ -32,7 +32,7 @@ fn kill(cluster: &mut Cluster, indexes: &[usize]) {
         cluster.nodes[*index].signal(Signal::Kill);
     }
     for index in indexes {
-        cluster.wait_down(&cluster.nodes[*index].id, promised(2 * PATIENCE));
+        cluster.wait_down(&cluster.nodes[*index].id, scaled(2 * TIMEOUT));
     }
 }
 
@@ -47,7 +47,7 @@ fn a_live_member_hands_off_its_replicas_and_exits() {
         out.starts_with("n3 is live") && out.ends_with("n3 has been removed\n"),
         "{out}"
     );
-    assert!(cluster.nodes[2].wait_exit(promised(PATIENCE)).success());
+    assert!(cluster.nodes[2].wait_exit(scaled(TIMEOUT)).success());
 
     let first = &cluster.nodes[0];
     let page = first.call_admin("GET", &format!("/v1/users/{user}/messages?limit=5"), "");
@@ -58,7 +58,7 @@ fn a_live_member_hands_off_its_replicas_and_exits() {
         status.contains("a two-node cluster") && !status.contains("absent"),
         "{status}"
     );
-    first.log_with("a cluster of two");
+    first.wait_for_log("a cluster of two");
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn and_higher_removes_nodes_stopped_by_a_scale_down() {
     cluster.nodes[0].post_numbered(&json!({"user": user}), 0..3);
     for node in cluster.nodes[3..].iter_mut().rev() {
         node.signal(Signal::Terminate);
-        assert!(node.wait_exit(promised(3 * PATIENCE)).success());
+        assert!(node.wait_exit(scaled(3 * TIMEOUT)).success());
     }
     let (code, out, error) = run_on_first(&cluster, "remove --and-higher n4");
     assert_eq!(code, 0, "{out}{error}");
@@ -92,11 +92,11 @@ fn and_higher_keeps_waiting_if_the_queried_node_exits() {
         "remove --and-higher n3 --node http://{}",
         cluster.nodes[2].admin
     );
-    let mut command = Killed(ringpost(&line).stdout(Stdio::piped()).spawn().unwrap());
+    let mut command = KillOnDrop(ringpost(&line).stdout(Stdio::piped()).spawn().unwrap());
     let mut out = BufReader::new(command.0.stdout.take().unwrap()).lines();
     assert!(out.next().unwrap().unwrap().starts_with("n3 is live"));
     cluster.nodes[2].signal(Signal::Terminate);
-    assert!(cluster.nodes[2].wait_exit(promised(3 * PATIENCE)).success());
+    assert!(cluster.nodes[2].wait_exit(scaled(3 * TIMEOUT)).success());
     holds_for(
         Duration::from_secs(2),
         "the command waits for another node",
@@ -114,7 +114,7 @@ fn one_signal_does_not_interrupt_a_removed_members_drain() {
     let response = http::call(cluster.nodes[0].admin, target, &[], b"").unwrap();
     assert_eq!(response.status, 202, "{}", response.text());
     cluster.nodes[2].signal(Signal::Terminate);
-    assert!(cluster.nodes[2].wait_exit(promised(2 * PATIENCE)).success());
+    assert!(cluster.nodes[2].wait_exit(scaled(2 * TIMEOUT)).success());
 }
 
 #[test]
@@ -140,7 +140,7 @@ fn removing_the_only_replicas_requires_accept_loss() {
     assert_eq!(code, 0, "{out}{error}");
     // The partitions resume once n3's lease is certain to have expired.
     wait_until(
-        ringpost_cluster::map::LEASES_OVER + promised(PATIENCE),
+        ringpost_cluster::map::LEASES_OVER + scaled(TIMEOUT),
         "all partitions are available",
         || cluster.nodes[0].metric("ringpost_partitions_unavailable") == 0,
     );
@@ -158,7 +158,7 @@ fn status_suggests_a_forced_removal_that_restores_the_quorum() {
 
     let (code, out, error) = run_on_first(&cluster, "remove --force n2 n3");
     assert_eq!(code, 0, "{out}{error}");
-    wait_until(promised(PATIENCE), "n1 has a quorum on its own", || {
+    wait_until(scaled(TIMEOUT), "n1 has a quorum on its own", || {
         let view = cluster.nodes[0].view().unwrap().0;
         view["majority"] == true && view["voters"] == json!(["n1"]) && view["absent"] == json!([])
     });

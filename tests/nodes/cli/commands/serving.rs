@@ -3,14 +3,14 @@
 use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 
-use ringpost_testkit::process::{Killed, first_line};
-use ringpost_testkit::{Cluster, PATIENCE, wait_until};
+use ringpost_testkit::process::{KillOnDrop, first_line};
+use ringpost_testkit::{Cluster, TIMEOUT, wait_until};
 
 use super::{output, ringpost};
 
 /// A running `ringpost serve` process. Killed on drop.
 pub struct Serving {
-    process: Killed,
+    process: KillOnDrop,
     pub ready: serde_json::Value,
 }
 
@@ -29,7 +29,7 @@ impl Serving {
 
     fn run(command: &mut Command) -> Self {
         let child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
-        let mut process = Killed(child.unwrap());
+        let mut process = KillOnDrop(child.unwrap());
         let ready = first_line(process.0.stdout.take().unwrap());
         Self {
             process,
@@ -39,7 +39,7 @@ impl Serving {
 
     fn exit_code(&mut self) -> Option<i32> {
         let mut status = None;
-        wait_until(2 * PATIENCE, "the node has exited", || {
+        wait_until(2 * TIMEOUT, "the node has exited", || {
             status = self.process.0.try_wait().unwrap();
             status.is_some()
         });
@@ -97,10 +97,10 @@ fn a_node_survives_closed_stdout_and_stderr() {
         .unwrap();
     drop((child.stdout.take(), child.stderr.take()));
     let mut node = Serving {
-        process: Killed(child),
+        process: KillOnDrop(child),
         ready: serde_json::Value::Null,
     };
-    wait_until(2 * PATIENCE, "the node is listening", || {
+    wait_until(2 * TIMEOUT, "the node is listening", || {
         assert!(
             node.process.0.try_wait().unwrap().is_none(),
             "the node exited"
@@ -143,7 +143,7 @@ fn notifies_systemd_when_waiting_ready_and_draining() {
     let name = format!("ringpost-notify-{}", std::process::id());
     let path = std::env::temp_dir().join(name);
     let socket = UnixDatagram::bind(&path).unwrap();
-    socket.set_read_timeout(Some(2 * PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(2 * TIMEOUT)).unwrap();
     // This seed accepts connections but never responds. A real node replaces it below.
     let seed = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = seed.local_addr().unwrap();

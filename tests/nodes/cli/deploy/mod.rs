@@ -16,7 +16,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use ringpost_testkit::{Client, Cluster, Node, PATIENCE, Signal, promised, wait_until};
+use ringpost_testkit::{Client, Cluster, Node, Signal, TIMEOUT, scaled, wait_until};
 
 /// Long enough to serve as either a cluster secret or an API key.
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
@@ -109,7 +109,7 @@ fn assert_backup_round_trips(jobs: &[Vec<String>; 2], node: &str, keys: &str, vo
         // Each node forms its own cluster.
         at.seeds = at.peer.to_string();
         at.start();
-        wait_until(PATIENCE, "the node is ready", || {
+        wait_until(TIMEOUT, "the node is ready", || {
             at.get_admin("/readyz").status == 200
         });
         before(at);
@@ -170,7 +170,7 @@ fn assert_job_completes_scale_down(
         cluster.nodes[index].signal(Signal::Terminate);
         assert!(
             cluster.nodes[index]
-                .wait_exit(promised(3 * PATIENCE))
+                .wait_exit(scaled(3 * TIMEOUT))
                 .success()
         );
         send_to_all(&cluster.nodes[(index + 1) % ids.len()]);
@@ -186,7 +186,7 @@ fn assert_job_completes_scale_down(
     );
     // Like a real job's pod, start only after the signals have arrived. The second run simulates a
     // later upgrade that keeps the same node count.
-    wait_until(promised(PATIENCE), "the surplus nodes are draining", || {
+    wait_until(scaled(TIMEOUT), "the surplus nodes are draining", || {
         let view = cluster.nodes[0].view().unwrap();
         !ids[staying..].iter().any(|id| view.on_ring(id))
     });
@@ -201,9 +201,9 @@ fn assert_job_completes_scale_down(
         assert!(output.status.success(), "{job:?}: {output:?}");
     }
     for surplus in &mut cluster.nodes[staying..] {
-        assert!(surplus.wait_exit(promised(PATIENCE)).success());
+        assert!(surplus.wait_exit(scaled(TIMEOUT)).success());
     }
-    cluster.wait_settled(promised(3 * PATIENCE));
+    cluster.wait_settled(scaled(3 * TIMEOUT));
     let first = &cluster.nodes[0];
     assert_eq!(first.view().unwrap().0["absent"], serde_json::json!([]));
     for user in 0..USERS {

@@ -3,7 +3,7 @@
 use ringpost::client::{Client, http};
 use ringpost::{Config, Node};
 use ringpost_testkit::cluster::embedded_configs;
-use ringpost_testkit::{Turn, turn};
+use ringpost_testkit::{ClusterPermit, cluster_permit};
 use serde_json::Value;
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -16,7 +16,7 @@ pub struct Cluster {
     nodes: Vec<Option<Node>>,
     _lock: MutexGuard<'static, ()>,
     /// Counts this cluster toward the limit shared with other tests.
-    _turn: Turn,
+    _permit: ClusterPermit,
 }
 
 impl Cluster {
@@ -30,7 +30,7 @@ impl Cluster {
         let mut cluster = Self {
             nodes: Vec::new(),
             _lock: CLUSTER_LOCK.lock().await,
-            _turn: tokio::task::spawn_blocking(turn).await.unwrap(),
+            _permit: tokio::task::spawn_blocking(cluster_permit).await.unwrap(),
         };
         for mut config in embedded_configs(3) {
             // Tests send as fast as possible, so lift the rate limit.

@@ -5,14 +5,14 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use ringpost_testkit::client::{outcome, send_text};
-use ringpost_testkit::namespaces::Way;
+use ringpost_testkit::namespaces::Direction;
 use ringpost_testkit::network::{Fault, Network};
-use ringpost_testkit::stored::RECEIPT;
-use ringpost_testkit::{Client, Cluster, PATIENCE, Signal, promised, wait_until};
+use ringpost_testkit::stored::RECEIPT_TIMEOUT;
+use ringpost_testkit::{Client, Cluster, Signal, TIMEOUT, scaled, wait_until};
 use serde_json::json;
 
 /// Both directions between n1 and n2.
-const BOTH_DIRECTIONS: [Way; 2] = [(0, 1), (1, 0)];
+const BOTH_DIRECTIONS: [Direction; 2] = [(0, 1), (1, 0)];
 /// The default `--request-timeout`, before it is scaled for slow machines.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -22,7 +22,7 @@ fn reserve(count: usize) -> (Cluster, Network) {
     let secret = cluster.directory.join("secret");
     fs::write(&secret, "0123456789abcdef0123456789abcdef").expect("the directory is writable");
     let secret = secret.to_str().expect("the path is UTF-8");
-    let timeout = format!("--request-timeout={}", promised(REQUEST_TIMEOUT).as_secs());
+    let timeout = format!("--request-timeout={}", scaled(REQUEST_TIMEOUT).as_secs());
     let mut cluster = cluster.with(&["--cluster-secret-file", secret, &timeout]);
     let network = Network::between(&mut cluster);
     (cluster, network)
@@ -42,13 +42,13 @@ fn started(count: usize) -> (Cluster, Network) {
 fn wait_relayed(cluster: &Cluster, expected: &[u64]) {
     let others = cluster.running().count() as u64 - 1;
     let what = format!("the relayed links are {expected:?}");
-    wait_until(promised(3 * PATIENCE), &what, || {
+    wait_until(scaled(3 * TIMEOUT), &what, || {
         cluster.running().zip(expected).all(|(node, relayed)| {
             node.metric("ringpost_links_connected") == others
                 && node.metric("ringpost_links_relayed") == *relayed
         })
     });
-    cluster.wait_settled(promised(3 * PATIENCE));
+    cluster.wait_settled(scaled(3 * TIMEOUT));
 }
 
 /// A user connected to the node that owns it.
@@ -71,7 +71,7 @@ impl User {
         // With its framing, this is larger than one tunnel chunk.
         let body = json!("x".repeat(60_000)).to_string();
         self.client.send_stored(&other.name, id, &body);
-        let receipt = self.client.reply_to(id, promised(RECEIPT));
+        let receipt = self.client.reply_to(id, scaled(RECEIPT_TIMEOUT));
         assert_eq!(outcome(&receipt), "accepted", "{receipt}");
         assert_eq!(receipt["copies"], 2, "{receipt}");
         let stored = other.client.expect_messages(&[id]).remove(0);
@@ -81,7 +81,7 @@ impl User {
         other.client.expect_messages(&[&transient]);
         let query = json!({"type":"presence","id":"p","users":[other.name]});
         self.client.send_json(&query);
-        let reply = self.client.reply_to("p", RECEIPT);
+        let reply = self.client.reply_to("p", RECEIPT_TIMEOUT);
         assert_eq!(reply["online"][&other.name], true, "{reply}");
     }
 }
@@ -112,7 +112,7 @@ fn messages_are_relayed_as_soon_as_a_link_breaks() {
         wait_relayed(&cluster, &[0, 0, 0]);
     }
     assert!(cluster.nodes[2].metric("ringpost_tunnel_bytes_total") > 3 * 60_000);
-    let log = cluster.nodes[0].log_with("link is direct again");
+    let log = cluster.nodes[0].wait_for_log("link is direct again");
     assert!(log.contains("link is relayed") && log.contains("relay=n3"));
     assert_no_node_was_down(&cluster);
 }
@@ -144,7 +144,7 @@ fn a_node_joins_even_if_one_member_is_unreachable() {
 /// interruption of the link shows up: each must get a receipt and arrive once, in order.
 #[track_caller]
 fn stream_until(from: &mut User, to: &mut User, is_done: impl Fn() -> bool) {
-    let deadline = Instant::now() + promised(3 * PATIENCE);
+    let deadline = Instant::now() + scaled(3 * TIMEOUT);
     let send = |from: &mut User, round: usize| {
         let ids: Vec<String> = (0..50).map(|number| format!("{round}-{number}")).collect();
         let texts = ids.iter().map(|id| send_text(&to.name, id, "1"));
@@ -161,7 +161,11 @@ fn stream_until(from: &mut User, to: &mut User, is_done: impl Fn() -> bool) {
             send(from, round)
         };
         for id in &in_flight {
-            assert_eq!(outcome(&from.client.reply_to(id, RECEIPT)), "sent", "{id}");
+            assert_eq!(
+                outcome(&from.client.reply_to(id, RECEIPT_TIMEOUT)),
+                "sent",
+                "{id}"
+            );
             to.client.expect_messages(&[id]);
         }
         in_flight = next;
@@ -182,7 +186,7 @@ fn a_link_switches_relays_and_returns_to_the_direct_route_without_interruption()
         let lines = log.lines().filter(|line| line.contains("peer=n2}"));
         lines.filter(|line| line.contains(needle)).count()
     };
-    let log = cluster.nodes[0].log_with("link is relayed");
+    let log = cluster.nodes[0].wait_for_log("link is relayed");
     let last = log.lines().rfind(|line| line.contains("link is relayed"));
     let is_n4 = last.is_some_and(|line| line.contains("relay=n4"));
     let relay = if is_n4 { 3 } else { 2 };
@@ -191,10 +195,10 @@ fn a_link_switches_relays_and_returns_to_the_direct_route_without_interruption()
     // An open session keeps the relay draining for a while.
     let _session = User::connect(&cluster, relay);
     cluster.nodes[relay].signal(Signal::Terminate);
-    wait_until(PATIENCE, "the link has another relay", || {
+    wait_until(TIMEOUT, "the link has another relay", || {
         count(&cluster, "is relayed") > relayed_before
     });
-    cluster.nodes[relay].wait_exit(promised(4 * PATIENCE));
+    cluster.nodes[relay].wait_exit(scaled(4 * TIMEOUT));
     wait_relayed(&cluster, &[1, 0, 0]);
 
     let direct_before = count(&cluster, "is direct again");

@@ -1,6 +1,6 @@
 //! Peer authentication with CA-signed certificates.
 
-use ringpost_testkit::{Cluster, Node, PATIENCE, wait_until};
+use ringpost_testkit::{Cluster, Node, TIMEOUT, wait_until};
 use tonic::{Code, Status};
 
 use super::files::{Ca, CertifiedKey, peer_file, set_certificate, write};
@@ -21,7 +21,7 @@ fn cluster_and_outsider(count: usize, ca: &Ca) -> Cluster {
     }
     let members: Vec<usize> = (0..count).collect();
     cluster.start_in_order(&members);
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     cluster
 }
 
@@ -67,7 +67,7 @@ fn a_node_with_a_certificate_from_another_ca_cannot_join() {
     // The outsider trusts our CA, so only its own certificate is at fault.
     set_certificate(&mut cluster, 2, &ours, &theirs);
     cluster.nodes[2].start();
-    wait_until(PATIENCE, "n1 rejects the new node", || {
+    wait_until(TIMEOUT, "n1 rejects the new node", || {
         cluster.nodes[0].metric("ringpost_peer_tls_errors_total") > 0
     });
     assert_apart(&cluster, 2);
@@ -93,7 +93,7 @@ fn a_certificate_is_valid_only_for_its_own_node() {
         let as_itself = peer_calls(node, &ca, &n2, &Caller::new("n2"), "n2").await;
         assert_eq!(codes(&as_itself), [Code::Ok; 3]);
     });
-    wait_until(PATIENCE, "n2 is a member", || members(node).len() == 2);
+    wait_until(TIMEOUT, "n2 is a member", || members(node).len() == 2);
     assert!(node.metric("ringpost_peers_refused_total") >= 5);
 }
 
@@ -139,7 +139,7 @@ fn a_link_is_rejected_if_the_wrong_node_responds() {
             .await
             .expect("the node accepts the exchange");
     });
-    wait_until(PATIENCE, "n1 rejects the link", || {
+    wait_until(TIMEOUT, "n1 rejects the link", || {
         n1.log_text().contains("but expected n9")
     });
     assert_eq!(

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ringpost_testkit::{Cluster, Node, PATIENCE, http, wait_until, within};
+use ringpost_testkit::{Cluster, Node, TIMEOUT, http, wait_until, within};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpSocket;
 
@@ -19,7 +19,7 @@ const FLOOD_BYTES: usize = 32 * 1024 * 1024;
 /// Maximum duration of a flood.
 const FLOOD_TIME: Duration = Duration::from_secs(3);
 /// Maximum response time for other clients during a flood.
-const RESPONSE_TIME_MAX: Duration = PATIENCE;
+const RESPONSE_TIME_MAX: Duration = TIMEOUT;
 
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
@@ -118,7 +118,7 @@ fn is_timeout(error: &std::io::Error) -> bool {
 fn attack(node: &Node, address: SocketAddr, (name, next): Flood) -> usize {
     let before = node.resident_kib();
     let read_timeout = if must_close(name) {
-        PATIENCE
+        TIMEOUT
     } else {
         Duration::from_millis(100)
     };
@@ -159,7 +159,7 @@ fn the_peer_and_admin_ports_survive_frame_floods() {
             }
         }
     }
-    cluster.wait_agreed(PATIENCE);
+    cluster.wait_agreed(TIMEOUT);
 }
 
 /// Opens idle connections from 127.66.6.7.
@@ -182,21 +182,21 @@ fn unfinished_handshakes_do_not_prevent_a_node_from_joining() {
         set_secrets(&mut cluster, index, &[secret("ours")]);
     }
     cluster.start_in_order(&[0, 1]);
-    cluster.wait_agreed(PATIENCE);
+    cluster.wait_agreed(TIMEOUT);
     let before = cluster.nodes[0].resident_kib();
     let runtime = peer::runtime();
     let open = runtime.block_on(open_idle(1000, cluster.nodes[0].peer));
     cluster.nodes[2].start();
-    cluster.wait_agreed(PATIENCE);
+    cluster.wait_agreed(TIMEOUT);
     // The new node may have joined via n2 while n1 is still working through its accept queue.
-    wait_until(PATIENCE, "n1 has rejected most of the connections", || {
+    wait_until(TIMEOUT, "n1 has rejected most of the connections", || {
         cluster.nodes[0].metric("ringpost_peers_refused_total") >= 900
     });
     let growth = cluster.nodes[0].resident_kib().saturating_sub(before);
     assert!(growth < GROWTH_KIB_MAX, "{growth} KiB of growth");
     runtime.block_on(async {
         for mut stream in open {
-            let closed = tokio::time::timeout(PATIENCE, stream.read(&mut [0])).await;
+            let closed = tokio::time::timeout(TIMEOUT, stream.read(&mut [0])).await;
             assert!(closed.is_ok(), "n1 did not close a connection");
         }
     });
@@ -208,7 +208,7 @@ fn the_peer_port_closes_connections_that_are_not_http2() {
     let node = &cluster.nodes[0];
     let mut stream = TcpStream::connect(node.peer).expect("the node listens");
     stream
-        .set_read_timeout(Some(PATIENCE))
+        .set_read_timeout(Some(TIMEOUT))
         .expect("a valid timeout");
     stream
         .write_all(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
@@ -233,12 +233,12 @@ fn the_admin_port_limits_connections_and_recovers() {
     let read = last.read(&mut [0]);
     assert!(read.as_ref().is_ok_and(|count| *count == 0) || read.is_err_and(|e| !is_timeout(&e)));
     drop(open);
-    let recovered = within(PATIENCE, || {
+    let recovered = within(TIMEOUT, || {
         http::get(node.admin, "/healthz").is_ok_and(|response| response.status == 200)
     });
     assert!(recovered.is_some());
     // The node notices the closed connections one at a time, so it may still reject this request.
-    wait_until(PATIENCE, "the rejected connections are counted", || {
+    wait_until(TIMEOUT, "the rejected connections are counted", || {
         let Ok(metrics) = http::get(node.admin, "/metrics") else {
             return false;
         };

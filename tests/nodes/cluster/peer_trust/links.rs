@@ -20,7 +20,7 @@ use ringpost_cluster::ring::view::Member;
 use ringpost_protocol::link::{PeerQuery, Reply, ReplyBody, Request};
 use ringpost_protocol::wire::proto::peer_client::PeerClient;
 use ringpost_protocol::wire::{Replies, Requests, Wire as _, proto};
-use ringpost_testkit::{Cluster, Node, PATIENCE, Signal};
+use ringpost_testkit::{Cluster, Node, Signal, TIMEOUT};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tonic::{Code, Streaming};
@@ -44,7 +44,7 @@ fn a_link_is_an_ordinary_grpc_call() {
     let batch = Requests::new(vec![(7, query)]).into_proto();
     let replies = peer::runtime().block_on(async {
         let mut link = call(&cluster.nodes[0], vec![batch]).await;
-        tokio::time::timeout(PATIENCE, link.message()).await
+        tokio::time::timeout(TIMEOUT, link.message()).await
     });
     let replies = replies
         .expect("the node responds")
@@ -71,7 +71,7 @@ fn a_link_closes_when_the_same_peer_opens_another() {
         let mut first = call(&cluster.nodes[0], Vec::new()).await;
         let _second = call(&cluster.nodes[0], Vec::new()).await;
         let closed = async { while let Ok(Some(_)) = first.message().await {} };
-        let closed = tokio::time::timeout(PATIENCE, closed).await;
+        let closed = tokio::time::timeout(TIMEOUT, closed).await;
         closed.expect("the first link closes");
     });
 }
@@ -153,7 +153,7 @@ fn invalid(batches: usize) -> impl Iterator<Item = proto::RequestBatch> {
 async fn await_replies(link: &mut Streaming<proto::ReplyBatch>, batches: usize) {
     let mut received = 0;
     while received < batches * 1000 {
-        let batch = tokio::time::timeout(PATIENCE, link.message()).await;
+        let batch = tokio::time::timeout(TIMEOUT, link.message()).await;
         let batch = batch
             .expect("the node responds")
             .expect("the call stays open");
@@ -202,7 +202,7 @@ fn a_flood_of_invalid_requests_gets_replies_without_flooding_the_log() {
     let cluster = Cluster::of(1, &[]);
     let node = &cluster.nodes[0];
     flood(node, 500);
-    let log = node.log_with("an invalid request");
+    let log = node.wait_for_log("an invalid request");
     let warnings = log.matches("an invalid request").count();
     assert!((1..100).contains(&warnings), "{warnings} warnings");
 }
@@ -233,9 +233,9 @@ fn a_peer_that_does_not_read_replies_gets_backpressure() {
 #[test]
 fn a_link_to_a_silent_peer_closes_while_it_is_still_a_member() {
     let mut cluster = Cluster::of(2, &["--suspicion-timeout", "10m"]);
-    cluster.nodes[0].log_with("link is up");
+    cluster.nodes[0].wait_for_log("link is up");
     cluster.nodes[1].signal(Signal::Stop);
-    let log = cluster.nodes[0].log_with("link is down");
+    let log = cluster.nodes[0].wait_for_log("link is down");
     assert!(!log.contains("n2 is down"), "{log}");
 }
 
@@ -281,7 +281,7 @@ fn a_node_redials_after_a_status_with_invalid_details() {
             let joined = client.exchange(Caller::new(id).exchange_with(member, Vec::new()));
             joined.await.expect("the node accepts the member");
             for _ in 0..3 {
-                let call = tokio::time::timeout(PATIENCE, called.recv()).await;
+                let call = tokio::time::timeout(TIMEOUT, called.recv()).await;
                 call.expect("the node opens a link");
             }
         }
@@ -304,7 +304,7 @@ fn a_peer_that_ignores_pings_stays_connected_until_it_goes_silent() {
         stream.write_all(FILLER).expect("the connection is open");
     }
     stream
-        .set_read_timeout(Some(PATIENCE))
+        .set_read_timeout(Some(TIMEOUT))
         .expect("a valid timeout");
     let closed = stream.read_to_end(&mut Vec::new());
     closed.expect("the node closes the connection");

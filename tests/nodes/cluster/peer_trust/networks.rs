@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use ringpost::id::Generation;
 use ringpost_cluster::ring::view::Member;
 use ringpost_testkit::node::partitions;
-use ringpost_testkit::{Cluster, PATIENCE, wait_until};
+use ringpost_testkit::{Cluster, TIMEOUT, wait_until};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpSocket;
 use tonic::Code;
@@ -43,12 +43,12 @@ fn a_connection_from_another_network_is_closed_immediately() {
         socket.bind(from).expect("a loopback address");
         let mut stream = socket.connect(node.peer).await.expect("the node listens");
         let read = stream.read_u8();
-        tokio::time::timeout(PATIENCE, read).await
+        tokio::time::timeout(TIMEOUT, read).await
     });
     assert!(read.expect("the node closes the connection").is_err());
     assert_eq!(node.metric("ringpost_peers_refused_total"), 1);
     // Make sure that the address caused the close, rather than a timeout.
-    node.log_with("it is not in --peer-networks");
+    node.wait_for_log("it is not in --peer-networks");
 }
 
 #[test]
@@ -61,16 +61,16 @@ fn a_node_with_an_address_in_another_network_cannot_join() {
         .set_ip(FOREIGN_IP.parse().expect("a valid address"));
     outsider.args.clear();
     cluster.start_in_order(&[0, 1, id]);
-    wait_until(PATIENCE, "n1 rejects the record of n3", || {
+    wait_until(TIMEOUT, "n1 rejects the record of n3", || {
         cluster.nodes[0].metric("ringpost_records_refused_total") > 0
     });
     for node in &cluster.nodes[..2] {
-        wait_until(PATIENCE, "n1 and n2 are the only members", || {
+        wait_until(TIMEOUT, "n1 and n2 are the only members", || {
             members(node) == ["n1", "n2"]
         });
     }
     // The counter is incremented before the reason is logged.
-    wait_until(PATIENCE, "the node logs the reason", || {
+    wait_until(TIMEOUT, "the node logs the reason", || {
         let log = cluster.nodes[0].log_text();
         log.contains("is not in --peer-networks")
     });
@@ -85,11 +85,11 @@ fn a_seed_that_resolves_to_another_network_is_not_dialed() {
     "localhost:9".clone_into(&mut node.seeds);
     node.start();
     let node = &cluster.nodes[0];
-    wait_until(PATIENCE, "the node rejects the seed", || {
+    wait_until(TIMEOUT, "the node rejects the seed", || {
         node.metric("ringpost_peers_refused_total") > 0
     });
     // The counter is incremented before the reason is logged.
-    wait_until(PATIENCE, "the node logs the reason", || {
+    wait_until(TIMEOUT, "the node logs the reason", || {
         node.log_text().contains("not dialed")
     });
 }
@@ -124,7 +124,7 @@ fn invalid_records_are_dropped_and_valid_ones_are_used() {
         client.exchange(exchange).await.expect("the node responds");
     });
     // The node may respond before it publishes the new view.
-    wait_until(PATIENCE, "the valid records are members", || {
+    wait_until(TIMEOUT, "the valid records are members", || {
         members(node) == ["good", "n1", "n9"]
     });
     assert_eq!(node.metric("ringpost_records_refused_total"), 9);
@@ -151,7 +151,7 @@ fn a_partition_count_mismatch_is_rejected_and_reports_both_counts() {
     let count = partitions().count();
     let expected = format!("node \"n9\" has 8192 partitions, but expected {count}");
     assert_eq!(rejected.message(), expected);
-    wait_until(PATIENCE, "the node logs the rejection", || {
+    wait_until(TIMEOUT, "the node logs the rejection", || {
         node.log_text().contains("8192")
     });
 }

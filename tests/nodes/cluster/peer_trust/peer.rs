@@ -16,7 +16,7 @@ use ringpost_protocol::wire::proto::links_client::LinksClient;
 use ringpost_protocol::wire::proto::peer_client::PeerClient;
 use ringpost_protocol::wire::{GossipCodec, PROTOCOL_VERSION, proto};
 use ringpost_testkit::node::partitions;
-use ringpost_testkit::{Node, PATIENCE};
+use ringpost_testkit::{Node, TIMEOUT};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -105,7 +105,7 @@ pub async fn connect(node: &Node, tls: Option<TlsConnector>) -> Result<Channel, 
 fn endpoint(node: &Node) -> Endpoint {
     let endpoint = Endpoint::from_shared(format!("http://{}", node.peer));
     // Without a timeout, a request hangs if the node closes the connection just before it is sent.
-    endpoint.expect("a valid address").timeout(PATIENCE)
+    endpoint.expect("a valid address").timeout(TIMEOUT)
 }
 
 pub fn tls(ca: &Ca, own: Option<&CertifiedKey>) -> TlsConnector {
@@ -215,7 +215,7 @@ impl Caller {
         proto::MemberList {
             caller: Some(self.0.clone()),
             ..proto::MemberList::from(Exchange {
-                opinion: ringpost_cluster::membership::Opinion::default(),
+                feedback: ringpost_cluster::membership::HealthFeedback::default(),
                 from: record(from),
                 digest: 0,
                 members: others.into_iter().map(record).collect(),

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use ringpost_testkit::{Cluster, Node, PATIENCE, promised, wait_until};
+use ringpost_testkit::{Cluster, Node, TIMEOUT, scaled, wait_until};
 
 use super::assert_apart;
 use super::files::{Ca, peer_file, secret, secret_file, set_certificate, set_secrets, write};
@@ -15,7 +15,7 @@ fn reconnect_time() -> Duration {
     if cfg!(debug_assertions) {
         slow
     } else {
-        promised(Duration::from_secs(3)).min(slow)
+        scaled(Duration::from_secs(3)).min(slow)
     }
 }
 
@@ -29,12 +29,12 @@ fn rewrite(node: &Node, file: &Path, text: &str) {
     let before = reloads();
     write(file, text);
     let what = format!("{} has read {}", node.id, file.display());
-    wait_until(PATIENCE, &what, || reloads() > before);
+    wait_until(TIMEOUT, &what, || reloads() > before);
 }
 
 #[track_caller]
 fn assert_fully_connected(cluster: &Cluster) {
-    cluster.wait_agreed(PATIENCE);
+    cluster.wait_agreed(TIMEOUT);
     let what = "every node has both links";
     wait_until(reconnect_time(), what, || {
         cluster
@@ -45,20 +45,16 @@ fn assert_fully_connected(cluster: &Cluster) {
 
 #[track_caller]
 fn assert_rotation_was_seamless(cluster: &Cluster, traffic: Traffic) {
-    wait_until(PATIENCE, "every node has reconnected its links", || {
+    wait_until(TIMEOUT, "every node has reconnected its links", || {
         let links = |node: &Node| node.log_text().matches("link is up").count();
         cluster.running().all(|node| links(node) >= 4)
     });
     // A node closes old connections shortly after it reloads the file.
-    wait_until(
-        PATIENCE,
-        "every node has closed its old connections",
-        || {
-            let line = "was removed; closing all peer connections";
-            let has_closed = |node: &Node| node.log_text().contains(line);
-            cluster.running().all(has_closed)
-        },
-    );
+    wait_until(TIMEOUT, "every node has closed its old connections", || {
+        let line = "was removed; closing all peer connections";
+        let has_closed = |node: &Node| node.log_text().contains(line);
+        cluster.running().all(has_closed)
+    });
     assert_fully_connected(cluster);
     traffic.wait_for_progress();
     let (sent, longest) = traffic.finish();
@@ -74,7 +70,7 @@ fn the_secret_can_be_rotated_node_by_node_under_traffic() {
         set_secrets(&mut cluster, index, std::slice::from_ref(&old));
     }
     cluster.start_in_order(&[0, 1, 2]);
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     let traffic = Traffic::start(&cluster, 0, 1);
     for step in [
         format!("{old}\n{new}\n"),
@@ -90,7 +86,7 @@ fn the_secret_can_be_rotated_node_by_node_under_traffic() {
     assert_rotation_was_seamless(&cluster, traffic);
     set_secrets(&mut cluster, 3, std::slice::from_ref(&old));
     cluster.nodes[3].start();
-    wait_until(PATIENCE, "the old secret is rejected", || {
+    wait_until(TIMEOUT, "the old secret is rejected", || {
         cluster.nodes[3].metric("ringpost_peer_tls_errors_total") > 0
     });
     assert_apart(&cluster, 3);
@@ -124,7 +120,7 @@ fn the_ca_can_be_rotated_file_by_file_under_traffic() {
         );
         assert_eq!(node.metric("ringpost_key_reload_errors_total"), 1);
         let unusable = || node.metric("ringpost_key_files_unusable");
-        wait_until(PATIENCE, "the node reports an unusable file", || {
+        wait_until(TIMEOUT, "the node reports an unusable file", || {
             unusable() == 1
         });
         traffic.wait_for_progress();
@@ -152,10 +148,10 @@ fn an_invalid_secret_is_ignored_and_not_logged() {
         1
     );
     // The counter is incremented before the reason is logged.
-    wait_until(PATIENCE, "the node logs the reason", || {
+    wait_until(TIMEOUT, "the node logs the reason", || {
         cluster.nodes[0].log_text().contains("fewer than 32")
     });
     let log = cluster.nodes[0].log_text();
     assert!(!log.contains("too-short"), "{log}");
-    cluster.wait_agreed(PATIENCE);
+    cluster.wait_agreed(TIMEOUT);
 }

@@ -3,7 +3,7 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use ringpost_testkit::{Cluster, PATIENCE, wait_until};
+use ringpost_testkit::{Cluster, TIMEOUT, wait_until};
 use tonic::Status;
 
 use super::files::{secret, set_secrets};
@@ -24,7 +24,7 @@ fn cluster_and_outsider(count: usize) -> Cluster {
     }
     let members: Vec<usize> = (0..count).collect();
     cluster.start_in_order(&members);
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     cluster
 }
 
@@ -60,13 +60,13 @@ fn a_node_with_a_different_secret_cannot_join() {
     let mut cluster = cluster_and_outsider(2);
     set_secrets(&mut cluster, 2, &[secret("theirs")]);
     cluster.nodes[2].start();
-    wait_until(PATIENCE, "both nodes have failed to connect", || {
+    wait_until(TIMEOUT, "both nodes have failed to connect", || {
         let failed = |index: usize| cluster.nodes[index].metric("ringpost_peer_tls_errors_total");
         failed(0) > 0 && failed(2) > 0
     });
     assert_apart(&cluster, 2);
     for index in [0, 2] {
-        let log = cluster.nodes[index].log_with("the cluster secrets of the two nodes differ");
+        let log = cluster.nodes[index].wait_for_log("the cluster secrets of the two nodes differ");
         assert!(!log.contains(&secret("ours")), "{log}");
     }
 }
@@ -75,12 +75,12 @@ fn a_node_with_a_different_secret_cannot_join() {
 fn a_node_without_a_secret_cannot_join() {
     let mut cluster = cluster_and_outsider(2);
     cluster.nodes[2].start();
-    wait_until(PATIENCE, "n1 rejects the new node", || {
+    wait_until(TIMEOUT, "n1 rejects the new node", || {
         cluster.nodes[0].metric("ringpost_peer_tls_errors_total") > 0
     });
     assert_apart(&cluster, 2);
-    cluster.nodes[0].log_with("it has no cluster secret");
-    let log = cluster.nodes[2].log_with("it has a cluster secret");
+    cluster.nodes[0].wait_for_log("it has no cluster secret");
+    let log = cluster.nodes[2].wait_for_log("it has a cluster secret");
     assert!(!log.contains("n1\""), "{log}");
 }
 
@@ -89,12 +89,12 @@ fn a_node_with_a_secret_and_one_without_reject_each_other() {
     let mut cluster = Cluster::reserve(2);
     set_secrets(&mut cluster, 0, &[secret("ours")]);
     cluster.start_in_order(&[0, 1]);
-    wait_until(PATIENCE, "the nodes reject each other", || {
+    wait_until(TIMEOUT, "the nodes reject each other", || {
         cluster.nodes[0].metric("ringpost_peer_tls_errors_total") > 0
             && cluster.nodes[1].metric("ringpost_peers_refused_total") > 0
     });
     assert_apart(&cluster, 1);
-    cluster.nodes[1].log_with("it speaks TLS");
+    cluster.nodes[1].wait_for_log("it speaks TLS");
 }
 
 #[test]
@@ -106,13 +106,13 @@ fn a_tls_peer_port_does_not_serve_plaintext_grpc() {
         // The client can hang if the node closes the connection before the client has sent
         // anything.
         let response = client.exchange(Caller::new("n9").exchange("n9"));
-        let response = tokio::time::timeout(PATIENCE, response).await;
+        let response = tokio::time::timeout(TIMEOUT, response).await;
         response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")))
     });
     assert!(rejected.is_err(), "the node responded without TLS");
     let mut stream = TcpStream::connect(node.peer).expect("the node listens");
     stream
-        .set_read_timeout(Some(PATIENCE))
+        .set_read_timeout(Some(TIMEOUT))
         .expect("a valid timeout");
     stream
         .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use ringpost_testkit::{Cluster, Node, PATIENCE, wait_until};
+use ringpost_testkit::{Cluster, Node, TIMEOUT, wait_until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpSocket;
 use tokio::runtime::Runtime;
@@ -41,7 +41,7 @@ fn occupy(node: &Node, addresses: u8, greeting: &'static [u8]) -> Runtime {
     for host in (1..=addresses).cycle().take(ATTACKERS) {
         runtime.spawn(hold([127, 0, 0, host], node.peer, greeting));
     }
-    wait_until(PATIENCE, "the peer port is full", || {
+    wait_until(TIMEOUT, "the peer port is full", || {
         node.metric("ringpost_peers_refused_total") > 0
     });
     runtime

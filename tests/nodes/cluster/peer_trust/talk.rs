@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use ringpost_testkit::{Client, Cluster, PATIENCE, wait_until};
+use ringpost_testkit::{Client, Cluster, TIMEOUT, wait_until};
 
 /// Delay between messages, which keeps the writer well below the session rate limit.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -72,7 +72,7 @@ impl Traffic {
     #[track_caller]
     pub fn wait_for_progress(&self) {
         let before = self.sent.load(Ordering::Relaxed);
-        wait_until(PATIENCE, "another message is accepted", || {
+        wait_until(TIMEOUT, "another message is accepted", || {
             self.sent.load(Ordering::Relaxed) > before + 1
         });
     }
@@ -84,7 +84,7 @@ impl Traffic {
         self.stop_writer.store(true, Ordering::Relaxed);
         let longest = self.writer.join().expect("the writer gets all receipts");
         let sent = self.sent.load(Ordering::Relaxed);
-        wait_until(PATIENCE, "all messages are read", || {
+        wait_until(TIMEOUT, "all messages are read", || {
             self.read.load(Ordering::Relaxed) == sent
         });
         self.stop_reader.store(true, Ordering::Relaxed);

@@ -1,19 +1,20 @@
-// Runs the `ws` client of docs/guides/other-languages.md for many users. Each user keeps writing to another one.
+// Runs the `ws` client from docs/guides/other-languages.md for many users, each of whom keeps
+// sending messages to another.
 //
-// The arguments and the output are those of snippet.py.
+// See snippet.py for the arguments and the output format.
 
 import { readFileSync, writeFileSync } from "node:fs";
 
-// Ends this process if the test has died.
+// Exit eventually even if the test dies without killing this process.
 setTimeout(() => process.exit(1), 600_000).unref();
 const [clientFile, url, usersFile] = process.argv.slice(2);
 const program = readFileSync(clientFile, "utf8").split("\nconst [url,")[0];
-// Changes the client: its console becomes a parameter, and `ws` becomes public, to notice the end of a connection.
+// Patch the client: inject its console, and make `ws` public so that disconnects can be observed.
 const changed = program.replaceAll("#", "").replace("class Client", "export const clientWith = (console) => class");
 writeFileSync("changed.mjs", changed);
 const { clientWith } = await import(`${process.cwd()}/changed.mjs`);
 
-async function live({ user, to, token, pause }) {
+async function runUser({ user, to, token, pause }) {
   let isStopped = false;
   const log = (...words) => {
     const text = words.join(" ");
@@ -37,4 +38,4 @@ async function live({ user, to, token, pause }) {
   log("sent", sent);
 }
 
-JSON.parse(readFileSync(usersFile, "utf8")).forEach(live);
+JSON.parse(readFileSync(usersFile, "utf8")).forEach(runUser);

@@ -1,9 +1,10 @@
-"""Runs the `websockets` client of docs/guides/other-languages.md for many users. Each user keeps writing to another one.
+"""Runs the `websockets` client from docs/guides/other-languages.md for many users.
 
-Arguments: file of the client, URL, file with the users.
+Usage: snippet.py CLIENT_FILE URL USERS_FILE
 
-Output: "TIME USER TEXT", with the time in milliseconds. TEXT is a line of the client, "lost" when a connection ends, or
-"sent COUNT" at the end.
+Each user keeps sending messages to another. Output lines have the form "TIME USER TEXT", with TIME
+in milliseconds. TEXT is a line printed by the client, "lost" after a disconnect, or "sent COUNT"
+once the user has stopped.
 """
 
 import asyncio
@@ -12,29 +13,29 @@ import signal
 import sys
 import time
 
-# Ends this process if the test has died.
+# Exit eventually even if the test dies without killing this process.
 signal.alarm(600)
 client_file, url, users_file = sys.argv[1:4]
 with open(client_file) as file:
-    PROGRAM = file.read().split("\nasync def main(")[0]
+    SOURCE = file.read().split("\nasync def main(")[0]
 
 
-async def live(user, to, token, pause):
+async def run_user(user, to, token, pause):
     is_stopped = False
 
-    def say(*words, **_):
+    def log(*words, **_):
         nonlocal is_stopped
         text = " ".join(map(str, words))
         print(round(time.time() * 1000), user, text, flush=True)
         is_stopped |= text.endswith(': "stop"')
 
-    names = {"print": say}
-    exec(PROGRAM, names)
+    names = {"print": log}
+    exec(SOURCE, names)
 
     class Client(names["Client"]):
         def __setattr__(self, name, value):
             if name == "ws" and value is None and getattr(self, "ws", None):
-                say("lost")
+                log("lost")
             super().__setattr__(name, value)
 
     client = Client(url, token)
@@ -44,14 +45,14 @@ async def live(user, to, token, pause):
         await client.send(to, sent)
         sent += 1
         await asyncio.sleep(pause)
-    say("sent", sent)
+    log("sent", sent)
     await running
 
 
 async def main():
     with open(users_file) as file:
         users = json.load(file)
-    await asyncio.gather(*(live(**user) for user in users))
+    await asyncio.gather(*(run_user(**user) for user in users))
 
 
 asyncio.run(main())

@@ -1,16 +1,17 @@
-//! Sessions that cause much work within the message rate are slowed down, and other sessions are served in time.
+//! Per-user CPU budgets: a session that stays within the message rate but causes expensive work is
+//! throttled, so that other sessions are still served promptly.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ringpost_testkit::{Client, Cluster, Node, PATIENCE, Signal, frames, promised, wait_until};
+use ringpost_testkit::{Client, Cluster, Node, Signal, TIMEOUT, frames, scaled, wait_until};
 use serde_json::json;
 
-use super::RATE;
+use super::DEFAULT_RATE;
 
-/// Returns a `join` of this many rooms.
+/// Builds a `join` request for `rooms` rooms.
 fn join(id: &str, rooms: usize) -> String {
     let rooms: Vec<_> = (0..rooms)
         .map(|n| json!({"room": format!("r{n}")}))
@@ -18,12 +19,12 @@ fn join(id: &str, rooms: usize) -> String {
     json!({"type": "join", "id": id, "rooms": rooms}).to_string()
 }
 
-/// A session that sends the same bytes again and again until this value is dropped.
+/// A session that sends the same bytes in a loop until dropped.
 struct Flood(Option<(TcpStream, thread::JoinHandle<()>)>);
 
 impl Flood {
     fn new(node: &Node, user: &str, bytes: Vec<u8>, pause: Duration) -> Self {
-        let stream = super::connect_from(super::ELSEWHERE, node.listen);
+        let stream = super::connect_from(super::OTHER_ADDRESS, node.listen);
         let mut writer = stream.try_clone().unwrap();
         let head = super::handshake(node, &format!("user={user}"));
         writer.write_all(head.as_bytes()).unwrap();
@@ -32,37 +33,38 @@ impl Flood {
             let mut buffer = vec![0; 1 << 16];
             while reader.read(&mut buffer).is_ok_and(|count| count > 0) {}
         });
-        let writing = thread::spawn(move || {
+        let writer_thread = thread::spawn(move || {
             while writer.write_all(&bytes).is_ok() {
                 thread::sleep(pause);
             }
         });
-        Self(Some((stream, writing)))
+        Self(Some((stream, writer_thread)))
     }
 }
 
 impl Drop for Flood {
     fn drop(&mut self) {
-        if let Some((stream, writing)) = self.0.take() {
+        if let Some((stream, writer_thread)) = self.0.take() {
             let _ = stream.shutdown(std::net::Shutdown::Both);
-            let _ = writing.join();
+            let _ = writer_thread.join();
         }
     }
 }
 
-/// Asserts that other sessions are served in time during floods, and that the floods stay within
-/// their user's CPU budget.
+/// Floods a node with `bytes`, and asserts that the flooding user stays within the CPU budget while
+/// other sessions are served promptly.
 fn assert_others_are_served(bytes: &[u8], pause: Duration) {
-    let cluster = Cluster::of(1, &RATE);
+    let cluster = Cluster::of(1, &DEFAULT_RATE);
     let node = &cluster.nodes[0];
     let (mut anna, _) = Client::welcomed(&node.url("anna"));
     let (mut ben, _) = Client::welcomed(&node.url("ben"));
     let floods: Vec<_> = (0..6)
         .map(|_| Flood::new(node, "busy", bytes.to_vec(), pause))
         .collect();
-    let slowed = || node.metric("ringpost_reads_put_off_total") > 0;
-    wait_until(PATIENCE, "the floods are slowed down", slowed);
-    // Scheduling and timers are not charged, so the node uses somewhat more than the budget.
+    let is_throttled = || node.metric("ringpost_reads_put_off_total") > 0;
+    wait_until(TIMEOUT, "the floods are throttled", is_throttled);
+    // Scheduling and timers are not charged to the user, so the node uses somewhat more CPU than
+    // the budget allows.
     let (start, cpu_before) = (Instant::now(), node.cpu_time());
     thread::sleep(Duration::from_secs(2));
     let load = node
@@ -70,7 +72,7 @@ fn assert_others_are_served(bytes: &[u8], pause: Duration) {
         .saturating_sub(cpu_before)
         .div_duration_f64(start.elapsed());
     assert!(load < 0.25, "{load:.2} of a core");
-    let mut took: Vec<_> = (0..50)
+    let mut latencies: Vec<_> = (0..50)
         .map(|n| {
             let sent = Instant::now();
             assert_eq!(anna.deliver("ben", &format!("m{n}"), "1"), "sent");
@@ -78,22 +80,22 @@ fn assert_others_are_served(bytes: &[u8], pause: Duration) {
             sent.elapsed()
         })
         .collect();
-    took.sort();
-    let median = took[took.len() / 2];
-    // Without a limit for the work of one turn, each message takes seconds.
-    assert!(median < promised(Duration::from_millis(100)), "{took:?}");
+    latencies.sort();
+    let median = latencies[latencies.len() / 2];
+    // Without a cap on the work per turn, each delivery would take seconds.
+    assert!(median < scaled(Duration::from_millis(100)), "{latencies:?}");
     assert_eq!(node.get("/healthz").status, 200);
     drop(floods);
 }
 
 #[test]
-fn others_are_served_while_a_user_joins_long_lists_of_rooms_again_and_again() {
+fn flood_of_large_joins_does_not_starve_other_users() {
     let list = frames::encode(true, frames::TEXT, join("j", 1000).as_bytes());
     assert_others_are_served(&list, Duration::from_millis(5));
 }
 
 #[test]
-fn others_are_served_while_a_user_sends_fragments_without_pause() {
+fn flood_of_fragments_does_not_starve_other_users() {
     let mut ping = frames::encode(false, frames::TEXT, b"{");
     ping.extend(frames::encode(false, frames::CONTINUATION, b" ").repeat(1000));
     let end = br#""type":"ping","id":"x"}"#;
@@ -101,7 +103,8 @@ fn others_are_served_while_a_user_sends_fragments_without_pause() {
     assert_others_are_served(&ping, Duration::ZERO);
 }
 
-/// Returns an object with about 60 KB of short fields, which is slow to parse, after `first` fields.
+/// Builds a JSON object that is slow to parse: the fields in `first`, followed by about 60 KB of
+/// short fields.
 fn many_fields(first: &str) -> String {
     let fields: Vec<_> = (0..6000)
         .map(|number| format!(r#""f{number}":0"#))
@@ -114,54 +117,52 @@ fn text_frame(text: &str) -> Vec<u8> {
 }
 
 #[test]
-fn others_are_served_while_a_user_sends_large_pings() {
+fn flood_of_large_pings_does_not_starve_other_users() {
     let ping = many_fields(r#""type":"ping""#);
     assert_others_are_served(&text_frame(&ping), Duration::ZERO);
 }
 
 #[test]
-fn others_are_served_while_a_user_sends_large_requests_that_are_rejected() {
+fn flood_of_large_invalid_requests_does_not_starve_other_users() {
     let unknown = many_fields(r#""type":"unknown","id":"x""#);
     assert_others_are_served(&text_frame(&unknown), Duration::from_millis(5));
 }
 
 #[test]
-fn others_are_served_while_a_user_floods_control_frames() {
+fn flood_of_control_frames_does_not_starve_other_users() {
     let pongs = frames::encode(true, frames::PONG, b"").repeat(10_000);
     assert_others_are_served(&pongs, Duration::ZERO);
 }
 
 #[test]
-fn a_user_over_the_budget_is_delayed_but_neither_rejected_nor_taken_for_dead() {
+fn user_over_budget_is_throttled_but_not_rejected_or_timed_out() {
     let heartbeat = ["--heartbeat-interval", "1s", "--heartbeat-timeout", "500ms"];
-    let cluster = Cluster::reserve(1).with(&RATE).with(&heartbeat).started();
+    let cluster = Cluster::reserve(1)
+        .with(&DEFAULT_RATE)
+        .with(&heartbeat)
+        .started();
     let node = &cluster.nodes[0];
     let _flood = Flood::new(node, "anna", text_frame(&join("j", 1000)), Duration::ZERO);
     let (mut anna, _) = Client::welcomed(&node.url("anna"));
     let start = Instant::now();
-    wait_until(
-        3 * PATIENCE,
-        "several heartbeats pass during pauses",
-        || {
-            anna.send_text(&join("j", 1000));
-            let receipt = anna.expect("receipt");
-            let rooms = receipt["rooms"].as_array().expect("a list of rooms");
-            assert!(rooms.len() == 1000 && rooms.iter().all(|room| room["error"].is_null()));
-            node.metric("ringpost_reads_put_off_total") > 10
-                && start.elapsed() > Duration::from_secs(3)
-        },
-    );
+    wait_until(3 * TIMEOUT, "throttling spans several heartbeats", || {
+        anna.send_text(&join("j", 1000));
+        let receipt = anna.expect("receipt");
+        let rooms = receipt["rooms"].as_array().expect("a list of rooms");
+        assert!(rooms.len() == 1000 && rooms.iter().all(|room| room["error"].is_null()));
+        node.metric("ringpost_reads_put_off_total") > 10 && start.elapsed() > Duration::from_secs(3)
+    });
     anna.assert_quiet_and_alive();
     assert_eq!(node.metric("ringpost_rate_limited_total"), 0);
 }
 
 #[test]
-fn pauses_of_the_process_are_not_charged_to_the_user_whose_request_they_interrupt() {
-    let mut cluster = Cluster::of(1, &RATE);
+fn process_pauses_are_not_charged_to_the_interrupted_user() {
+    let mut cluster = Cluster::of(1, &DEFAULT_RATE);
     let node = &mut cluster.nodes[0];
     let (mut anna, _) = Client::welcomed(&node.url("anna"));
     for round in 0..8 {
-        // The join keeps the node busy for long enough that the signal often lands in it.
+        // The join keeps the node busy long enough that the signal often interrupts it.
         anna.send_text(&join("j", 1000));
         thread::sleep(Duration::from_micros(300 * round));
         node.signal(Signal::Stop);
@@ -187,8 +188,9 @@ fn reading_open_messages_with_thousands_of_fields_is_as_cheap_as_copying_them() 
                 format!(r#"{{{head},"type":"append","id":"+{id}","target":"{id}","text":"x"}}"#);
             node.call_admin("POST", "/v1/send", &format!("[{open},{append}]"));
         }
-        // A new session gets only its replies. Parsing the pages here would take so long that the
-        // node's idle time would dominate the measurement.
+        // Use a new session, which receives nothing but its own replies. The pages are not parsed
+        // here, because that would take so long that the node's idle CPU usage would dominate the
+        // measurement.
         let (mut mallory, _) = Client::welcomed(&node.url("mallory"));
         let before = node.cpu_time();
         for room in (0..ROOMS).cycle().take(500) {
@@ -196,7 +198,7 @@ fn reading_open_messages_with_thousands_of_fields_is_as_cheap_as_copying_them() 
             assert_eq!(list["rooms"][0]["last"]["body"][0]["text"], "x");
             let stream = format!("room:r{room}");
             mallory.send_json(&json!({"type": "history", "id": "h", "stream": stream, "limit": 1}));
-            let page = mallory.text(PATIENCE).expect("a page");
+            let page = mallory.text(TIMEOUT).expect("a page");
             assert!(page.len() > 50_000 && page.contains(r#"{"text":"x","#));
         }
         node.cpu_time().saturating_sub(before)
@@ -205,5 +207,5 @@ fn reading_open_messages_with_thousands_of_fields_is_as_cheap_as_copying_them() 
     let plain = cpu_time_of_reads(&plain, "plain");
     let hostile = cpu_time_of_reads(&many_fields(r#""text":"""#), "hostile");
     let slack = Duration::from_millis(50);
-    assert!(hostile < 2 * plain + slack, "{hostile:?} against {plain:?}");
+    assert!(hostile < 2 * plain + slack, "{hostile:?} vs. {plain:?}");
 }

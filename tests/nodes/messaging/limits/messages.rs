@@ -1,10 +1,10 @@
-//! The message rate of a session.
+//! Per-session message rate limits.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
 
 use ringpost_testkit::client::send_text;
-use ringpost_testkit::{Client, Cluster, PATIENCE, wait_until};
+use ringpost_testkit::{Client, Cluster, TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
 const FLAGS: [&str; 4] = ["--message-rate", "1", "--message-burst", "20"];
@@ -17,20 +17,20 @@ fn receipt(text: &str) -> Value {
 fn messages_above_the_rate_are_rejected_and_not_delivered() {
     let cluster = Cluster::of(2, &["--message-rate", "10", "--message-burst", "20"]);
     let bob = cluster.user_of(1, "bob");
-    let (mut bobs, _) = Client::welcomed(&cluster.nodes[1].url(&bob));
+    let (mut bob_client, _) = Client::welcomed(&cluster.nodes[1].url(&bob));
     let alice = cluster.user_of(0, "alice");
-    let (mut alices, _) = Client::welcomed(&cluster.nodes[0].url(&alice));
+    let (mut alice_client, _) = Client::welcomed(&cluster.nodes[0].url(&alice));
     let send = |id: usize| {
         json!({"type": "send", "id": format!("m{id}"), "to": {"user": bob}, "body": id}).to_string()
     };
     let start = Instant::now();
     for id in 0..40 {
-        alices.send_text(&send(id));
+        alice_client.send_text(&send(id));
     }
     let mut accepted = Vec::new();
     let mut rejected = 0;
     for _ in 0..40 {
-        let receipt = alices.expect("receipt");
+        let receipt = alice_client.expect("receipt");
         let id = receipt["id"].as_str().unwrap().to_owned();
         if receipt["status"] == "accepted" {
             accepted.push(id);
@@ -45,28 +45,28 @@ fn messages_above_the_rate_are_rejected_and_not_delivered() {
     let node = &cluster.nodes[0];
     assert_eq!(node.metric("ringpost_rate_limited_total"), rejected);
     assert_eq!(node.metric("ringpost_sessions_over_rate_total"), 0);
-    // The accepted messages arrive in order, and the refused ones do not.
+    // Only the accepted messages are delivered, in order.
     for id in &accepted {
-        assert_eq!(bobs.expect("message")["id"], id.as_str());
+        assert_eq!(bob_client.expect("message")["id"], id.as_str());
     }
-    bobs.assert_quiet_and_alive();
-    // Pings, acks and other sessions are not limited.
+    bob_client.assert_quiet_and_alive();
+    // Pings, acks and other sessions are unaffected.
     for _ in 0..50 {
-        alices.assert_quiet_and_alive();
-        alices.send_text(r#"{"type":"ack","stream":"inbox","epoch":"x","offset":1}"#);
+        alice_client.assert_quiet_and_alive();
+        alice_client.send_text(r#"{"type":"ack","stream":"inbox","epoch":"x","offset":1}"#);
     }
-    let (mut others, _) = Client::welcomed(&cluster.nodes[0].url(&alice));
-    assert_eq!(others.deliver(&bob, "another", "1"), "sent");
-    bobs.expect("message");
-    // The id of a refused message can be used again.
-    wait_until(PATIENCE, "alice can send again", || {
-        alices.deliver(&bob, "m39", "39") == "sent"
+    let (mut second_session, _) = Client::welcomed(&cluster.nodes[0].url(&alice));
+    assert_eq!(second_session.deliver(&bob, "another", "1"), "sent");
+    bob_client.expect("message");
+    // A rejected message's ID can be reused.
+    wait_until(TIMEOUT, "alice can send again", || {
+        alice_client.deliver(&bob, "m39", "39") == "sent"
     });
-    assert_eq!(bobs.expect("message")["id"], "m39");
+    assert_eq!(bob_client.expect("message")["id"], "m39");
 }
 
 #[test]
-fn all_requests_except_acks_and_pings_count_towards_the_message_rate() {
+fn all_requests_except_acks_and_pings_count_toward_the_rate() {
     let cluster = Cluster::of(1, &FLAGS);
     let node = &cluster.nodes[0];
     for (message, kind) in [
@@ -80,8 +80,8 @@ fn all_requests_except_acks_and_pings_count_towards_the_message_rate() {
         for _ in 0..30 {
             client.send_text(message);
         }
-        let answers: Vec<_> = (0..30).map(|_| client.recv_json(PATIENCE)).collect();
-        let last = &answers[29];
+        let replies: Vec<_> = (0..30).map(|_| client.recv_json(TIMEOUT)).collect();
+        let last = &replies[29];
         assert_eq!(last["type"], kind, "{message}: {last}");
         let error = last.get("error").unwrap_or(last);
         assert_eq!(error["code"], "rate_limited", "{message}: {last}");
@@ -93,49 +93,52 @@ fn all_requests_except_acks_and_pings_count_towards_the_message_rate() {
 }
 
 #[test]
-fn each_rejected_message_of_one_write_is_answered() {
+fn replies_to_every_rejected_message_in_a_single_write() {
     let limits = ["--message-rate", "100", "--message-burst", "500"];
     let cluster = Cluster::of(
         1,
         &[&limits[..], &["--max-outbound-bytes", "80000"]].concat(),
     );
     let (mut client, _) = Client::welcomed(&cluster.nodes[0].url("a"));
-    let mut send_at_once = |count: usize| {
+    let mut send_batch = |count: usize| {
         let ids: BTreeSet<_> = (0..count).map(|id| id.to_string()).collect();
         let texts: Vec<_> = ids.iter().map(|id| send_text("nobody", id, "1")).collect();
         client.send_texts(&texts);
         let receipts: Vec<_> = (0..count).map(|_| client.expect("receipt")).collect();
-        let answered = receipts
+        let receipt_ids = receipts
             .iter()
             .map(|receipt| receipt["id"].as_str().unwrap().to_owned());
-        assert_eq!(answered.collect::<BTreeSet<_>>(), ids);
+        assert_eq!(receipt_ids.collect::<BTreeSet<_>>(), ids);
         let is_rejected = |receipt: &&Value| receipt["error"]["code"] == "rate_limited";
         receipts.iter().filter(is_rejected).count()
     };
-    send_at_once(500);
-    // The answers are larger than the queue. So the node has to pause between the requests, also if it accepts the first.
-    assert!(send_at_once(900) > 0);
+    send_batch(500);
+    // The replies exceed the outbound queue, so the node has to pause between requests, even if it
+    // accepts the first one.
+    assert!(send_batch(900) > 0);
 }
 
 #[test]
-fn a_rejected_message_ends_a_row_of_invalid_ones() {
+fn rate_limited_message_resets_the_invalid_message_count() {
     let cluster = Cluster::of(1, &FLAGS);
     let (mut client, _) = Client::welcomed(&cluster.nodes[0].url("a"));
     let valid = || send_text("nobody", "x", "1");
     client.send_texts(&vec![valid(); 25]);
-    (0..25).for_each(|_| drop(client.expect("receipt")));
+    for _ in 0..25 {
+        client.expect("receipt");
+    }
     for text in [vec!["x".to_owned(); 9], vec![valid()], vec!["x".to_owned()]].concat() {
         client.send_text(&text);
-        // So each text is a read of its own.
-        client.recv_json(PATIENCE);
+        // Wait for the reply, so that the node reads each message separately.
+        client.recv_json(TIMEOUT);
     }
     client.send_text(r#"{"type":"ping","id":"open?"}"#);
-    let pong = client.find(PATIENCE, |reply| reply["id"] == "open?");
-    assert!(pong.is_some(), "the session is closed");
+    let pong = client.find(TIMEOUT, |reply| reply["id"] == "open?");
+    assert!(pong.is_some(), "the session was closed");
 }
 
 #[test]
-fn a_client_far_above_the_rate_is_closed_with_4429_and_others_are_served() {
+fn client_far_above_the_rate_is_closed_with_4429() {
     let cluster = Cluster::of(1, &FLAGS);
     let node = &cluster.nodes[0];
     let (mut other, _) = Client::welcomed(&node.url("b"));
@@ -149,7 +152,7 @@ fn a_client_far_above_the_rate_is_closed_with_4429_and_others_are_served() {
             break;
         }
     }
-    let (texts, code) = client.read_to_close(PATIENCE);
+    let (texts, code) = client.read_to_close(TIMEOUT);
     assert_eq!(code, Some(4429), "{texts:?}");
     let failed = texts
         .iter()
@@ -162,7 +165,7 @@ fn a_client_far_above_the_rate_is_closed_with_4429_and_others_are_served() {
     }
     other.assert_quiet_and_alive();
     assert_eq!(node.metric("ringpost_sessions_over_rate_total"), 1);
-    // The client may reconnect, and its new session has the whole burst.
+    // The client can reconnect, and the new session starts with a full burst.
     let (mut client, _) = Client::welcomed(&node.url("a"));
     assert_eq!(client.deliver("b", "again", "1"), "sent");
     other.expect("message");

@@ -1,4 +1,5 @@
-//! A node with more work than it can do refuses some of it at once, and says when to try again.
+//! Load shedding: an overloaded node rejects some requests immediately and tells their senders when
+//! to retry.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,15 +7,16 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ringpost_testkit::network::Network;
-use ringpost_testkit::stored::{RECEIPT, stored_text};
-use ringpost_testkit::{Client, Cluster, Node, PATIENCE, Signal, http, promised, wait_until};
+use ringpost_testkit::stored::{RECEIPT_TIMEOUT, stored_text};
+use ringpost_testkit::{Client, Cluster, Node, Signal, TIMEOUT, http, scaled, wait_until};
 use serde_json::{Value, json};
 
-/// Messages of a greedy sender without a receipt, for each of which it sends another.
+/// Number of messages that a greedy sender keeps in flight.
 const WINDOW: usize = 900;
 const JSON: [(&str, &str); 1] = [("Content-Type", "application/json")];
 
-/// Reserves two nodes for which any wait is overload. It takes some intervals to notice that, in which a flood must fill no inbox.
+/// Reserves two nodes that treat almost any queueing delay as overload. Detection takes several
+/// intervals, so the inbox limits are raised to keep a flood from filling an inbox first.
 fn impatient_cluster() -> Cluster {
     let flags = [
         ["--overload-delay", "1ms"],
@@ -25,14 +27,15 @@ fn impatient_cluster() -> Cluster {
     Cluster::reserve(2).with(flags.as_flattened())
 }
 
-/// Starts such nodes on a network that makes each stored message late. On loopback, a fast machine finishes some messages of a
-/// flood within a millisecond, and so sees no overload.
+/// Starts an [`impatient_cluster`] with enough network latency to delay every stored message. On
+/// plain loopback, a fast machine completes some messages within a millisecond and never detects
+/// overload.
 fn slow_cluster() -> (Cluster, Network) {
     let mut cluster = impatient_cluster();
     let network = Network::between(&mut cluster);
     network.set_latency(Duration::from_millis(10));
     network.start(&mut cluster, &[0, 1]);
-    cluster.wait_settled(promised(PATIENCE));
+    cluster.wait_settled(scaled(TIMEOUT));
     (cluster, network)
 }
 
@@ -40,32 +43,36 @@ fn session_at(node: &Node, user: &str) -> Client {
     Client::welcomed(&format!("{}&redirect=never", node.url(user))).0
 }
 
-/// Keeps [`WINDOW`] messages to a user under way, until `is_enough` says so of a receipt. Returns the receipts of all, by their numbers.
-fn flood(client: &mut Client, to: &str, is_enough: impl Fn(&Value) -> bool) -> Vec<Value> {
+/// Keeps [`WINDOW`] messages to the user `to` in flight until a receipt satisfies `should_stop`.
+/// Returns all receipts, indexed by message number.
+fn flood(client: &mut Client, to: &str, should_stop: impl Fn(&Value) -> bool) -> Vec<Value> {
     let text = |number: usize| stored_text(to, &number.to_string(), "1");
-    flood_with(client, text, is_enough)
+    flood_with(client, text, should_stop)
 }
 
-/// Like [`flood`]. `text` makes the request whose id is a number.
+/// Like [`flood`], but `text` builds each request. It must use its argument as the request ID.
 fn flood_with(
     client: &mut Client,
     text: impl Fn(usize) -> String,
-    is_enough: impl Fn(&Value) -> bool,
+    should_stop: impl Fn(&Value) -> bool,
 ) -> Vec<Value> {
     client.send_texts(&(0..WINDOW).map(&text).collect::<Vec<_>>());
-    let (mut receipts, mut unanswered) = (vec![Value::Null; WINDOW], WINDOW);
-    let (mut goes_on, began) = (true, Instant::now());
-    while unanswered > 0 {
-        let receipt = client.recv_json(RECEIPT);
-        goes_on &= !is_enough(&receipt);
-        assert!(began.elapsed() < 3 * RECEIPT, "the flood never ends");
+    let (mut receipts, mut in_flight) = (vec![Value::Null; WINDOW], WINDOW);
+    let (mut is_sending, started_at) = (true, Instant::now());
+    while in_flight > 0 {
+        let receipt = client.recv_json(RECEIPT_TIMEOUT);
+        is_sending &= !should_stop(&receipt);
+        assert!(
+            started_at.elapsed() < 3 * RECEIPT_TIMEOUT,
+            "the flood never ends"
+        );
         let number: usize = receipt["id"].as_str().unwrap().parse().unwrap();
         receipts[number] = receipt;
-        if goes_on {
+        if is_sending {
             client.send_text(&text(receipts.len()));
             receipts.push(Value::Null);
         } else {
-            unanswered -= 1;
+            in_flight -= 1;
         }
     }
     receipts
@@ -83,7 +90,7 @@ fn assert_is_overload(receipt: &Value) {
 }
 
 #[test]
-fn a_rejected_message_is_not_stored_and_no_later_one_overtakes_its_repeat() {
+fn shed_message_is_not_stored_and_later_ones_do_not_overtake_its_retry() {
     let (cluster, _network) = slow_cluster();
     let (node, to) = (&cluster.nodes[0], cluster.user_of(1, "reader"));
     let mut greedy = session_at(node, "greedy");
@@ -92,7 +99,7 @@ fn a_rejected_message_is_not_stored_and_no_later_one_overtakes_its_repeat() {
     receipts[first..].iter().for_each(assert_is_overload);
     let rejected = (receipts.len() - first) as u64;
     assert_eq!(node.metric("ringpost_requests_shed_total"), rejected);
-    node.log_with("those of the busiest senders are refused");
+    node.wait_for_log("shedding load from the busiest senders");
 
     greedy.store_accepted(&to, &first.to_string(), "1");
     greedy.store_accepted(&to, "last", "1");
@@ -103,18 +110,18 @@ fn a_rejected_message_is_not_stored_and_no_later_one_overtakes_its_repeat() {
 }
 
 #[test]
-fn a_client_that_does_not_repeat_a_rejected_message_may_send_others_later() {
+fn client_that_never_retries_a_shed_message_can_send_others_later() {
     let (cluster, _network) = slow_cluster();
     let (mut greedy, to) = (session_at(&cluster.nodes[0], "greedy"), "reader");
     let count = flood(&mut greedy, to, is_rejection).len();
     let mut numbers = count..;
-    wait_until(PATIENCE, "a new message is accepted", || {
+    wait_until(TIMEOUT, "a new message is accepted", || {
         !is_rejection(&greedy.store(to, &numbers.next().unwrap().to_string(), "1"))
     });
 }
 
 #[test]
-fn a_flood_with_qos_0_is_rejected_in_part_and_then_accepted_again() {
+fn qos_0_flood_is_partly_shed_and_then_accepted_again() {
     let cluster = impatient_cluster().started();
     let to = cluster.user_of(1, "absent");
     let text = |number: usize| {
@@ -123,15 +130,16 @@ fn a_flood_with_qos_0_is_rejected_in_part_and_then_accepted_again() {
     };
     let is_shed = |receipt: &Value| receipt["error"]["code"] == "rate_limited";
     let was_shed = AtomicBool::new(false);
-    let is_enough = |receipt: &Value| was_shed.fetch_or(is_shed(receipt), Ordering::Relaxed);
-    // One session cannot make a round of the node's threads long, because it is read only a little at a time.
+    let should_stop = |receipt: &Value| was_shed.fetch_or(is_shed(receipt), Ordering::Relaxed);
+    // A single session cannot delay the node's event loop, because the node reads only a little
+    // from it at a time.
     let mut sessions: Vec<_> = (0..32)
         .map(|number| session_at(&cluster.nodes[0], &format!("greedy{number}")))
         .collect();
     thread::scope(|scope| {
         for session in &mut sessions {
             scope.spawn(|| {
-                let receipts = flood_with(session, text, is_enough);
+                let receipts = flood_with(session, text, should_stop);
                 receipts
                     .iter()
                     .filter(|receipt| is_shed(receipt))
@@ -140,50 +148,50 @@ fn a_flood_with_qos_0_is_rejected_in_part_and_then_accepted_again() {
         }
     });
     let greedy = &mut sessions[0];
-    wait_until(PATIENCE, "a message reaches its owner again", || {
+    wait_until(TIMEOUT, "a message reaches its owner again", || {
         greedy.send_text(&text(0));
-        greedy.recv_json(RECEIPT)["error"]["code"] == "offline"
+        greedy.recv_json(RECEIPT_TIMEOUT)["error"]["code"] == "offline"
     });
 }
 
 #[test]
-fn a_quiet_user_and_a_quiet_backend_are_served_while_greedy_users_are_rejected() {
+fn quiet_users_and_backends_are_served_while_greedy_users_are_shed() {
     let (cluster, _network) = slow_cluster();
     let (node, to) = (&cluster.nodes[0], &cluster.user_of(1, "reader"));
     let shed = || node.metric("ringpost_requests_shed_total");
-    let is_over = &AtomicBool::new(false);
+    let is_done = &AtomicBool::new(false);
     thread::scope(|scope| {
         for number in 0..4 {
             let mut greedy = session_at(node, &format!("greedy{number}"));
-            scope.spawn(move || flood(&mut greedy, to, |_| is_over.load(Ordering::Relaxed)));
+            scope.spawn(move || flood(&mut greedy, to, |_| is_done.load(Ordering::Relaxed)));
         }
         let mut quiet = session_at(node, "quiet");
-        wait_until(RECEIPT, "greedy users are refused", || shed() > 0);
-        // It is answered when the messages that came before the first refusal are finished.
-        wait_until(RECEIPT, "the first backlog is gone", || {
+        wait_until(RECEIPT_TIMEOUT, "greedy users are shed", || shed() > 0);
+        // This succeeds once the messages admitted before the first rejection have completed.
+        wait_until(RECEIPT_TIMEOUT, "the initial backlog clears", || {
             !is_rejection(&quiet.store(to, "first", "1"))
         });
         let (mut rejected, shed_before, mut numbers) = (BTreeSet::new(), shed(), 0..);
         while shed() < shed_before + 10 * WINDOW as u64 {
             let id = format!("q{}", numbers.next().unwrap());
             let message = json!({"from": "shop", "to": {"user": to}, "id": id, "body": 1});
-            let of_backend = http::call(
+            let backend_response = http::call(
                 node.admin,
                 ("POST", "/v1/send"),
                 &JSON,
                 message.to_string().as_bytes(),
             );
-            if is_rejection(&quiet.store(to, &id, "1")) || of_backend.unwrap().status != 200 {
+            if is_rejection(&quiet.store(to, &id, "1")) || backend_response.unwrap().status != 200 {
                 rejected.insert(id);
             }
         }
-        is_over.store(true, Ordering::Relaxed);
+        is_done.store(true, Ordering::Relaxed);
         assert_eq!(rejected, BTreeSet::new());
     });
 }
 
 #[test]
-fn no_message_of_a_batch_of_centrifugo_overtakes_one_that_was_rejected() {
+fn centrifugo_batch_preserves_order_after_a_shed_message() {
     let (cluster, _network) = slow_cluster();
     let (node, to) = (&cluster.nodes[0], &cluster.user_of(1, "reader"));
     let publish = json!({"publish": {"channel": format!("#{to}"), "data": 1}});
@@ -192,30 +200,30 @@ fn no_message_of_a_batch_of_centrifugo_overtakes_one_that_was_rejected() {
     let mut commands = vec![json!({"broadcast": {"channels": channels, "data": 1}})];
     commands.resize(100, publish);
     let batch = json!({"commands": commands}).to_string();
-    let is_over = &AtomicBool::new(false);
+    let is_done = &AtomicBool::new(false);
     let mut rejected = Vec::new();
     thread::scope(|scope| {
         for number in 0..4 {
             let mut greedy = session_at(node, &format!("greedy{number}"));
-            scope.spawn(move || flood(&mut greedy, to, |_| is_over.load(Ordering::Relaxed)));
+            scope.spawn(move || flood(&mut greedy, to, |_| is_done.load(Ordering::Relaxed)));
         }
-        node.log_with("those of the busiest senders are refused");
-        wait_until(RECEIPT, "a message of a batch is refused", || {
-            let answer = http::call(node.admin, ("POST", "/api/batch"), &JSON, batch.as_bytes());
-            let answer = answer.unwrap().json();
-            let codes = answer["replies"].as_array().unwrap().iter();
+        node.wait_for_log("shedding load from the busiest senders");
+        wait_until(RECEIPT_TIMEOUT, "a message in the batch is shed", || {
+            let response = http::call(node.admin, ("POST", "/api/batch"), &JSON, batch.as_bytes());
+            let response = response.unwrap().json();
+            let codes = response["replies"].as_array().unwrap().iter();
             let codes = codes.map(|reply| reply["error"]["code"].as_u64());
             rejected = codes.skip_while(Option::is_none).collect();
             !rejected.is_empty()
         });
-        is_over.store(true, Ordering::Relaxed);
+        is_done.store(true, Ordering::Relaxed);
     });
-    // "Too many requests".
+    // 111 is Centrifugo's "too many requests".
     assert_eq!(BTreeSet::from_iter(rejected), [Some(111)].into());
 }
 
 #[test]
-fn logins_that_would_wait_too_long_are_told_to_come_again() {
+fn logins_that_would_queue_too_long_are_told_to_retry() {
     let flags = [
         ["--overload-delay", "400ms"],
         ["--threads", "1"],
@@ -223,27 +231,29 @@ fn logins_that_would_wait_too_long_are_told_to_come_again() {
     ];
     let mut cluster = Cluster::of(2, flags.as_flattened());
     let users = cluster.users_of(1, "user", 200);
-    // No login of its users ends now.
+    // Pause the users' owner, so that none of their logins can complete.
     cluster.nodes[1].signal(Signal::Stop);
     let node = &cluster.nodes[0];
     let handshakes = users.iter().map(|user| {
-        let mut stream = super::connect_from(super::ELSEWHERE, node.listen);
+        let mut stream = super::connect_from(super::OTHER_ADDRESS, node.listen);
         let head = super::handshake(node, &format!("user={user}&redirect=never"));
         std::io::Write::write_all(&mut stream, head.as_bytes()).unwrap();
         stream
     });
     let mut streams: Vec<_> = handshakes.collect();
-    let answers = streams
+    let responses = streams
         .iter_mut()
         .map(|stream| http::read_response(stream).unwrap().0);
-    let rejected: Vec<_> = answers.filter(|answer| answer.status != 101).collect();
+    let rejected: Vec<_> = responses
+        .filter(|response| response.status != 101)
+        .collect();
     assert!(
         (1..=200 - 8).contains(&rejected.len()),
         "{}",
         rejected.len()
     );
-    for answer in &rejected {
-        super::assert_says_when(answer, 503);
+    for response in &rejected {
+        super::assert_retry_after(response, 503);
     }
     let counted = node.metric("ringpost_requests_shed_total");
     assert_eq!(counted, rejected.len() as u64);

@@ -1,99 +1,98 @@
-//! Limits for the rate of handshakes of one address, and of lookups at a node.
+//! Rate limits on handshakes (per address) and on `/locate` requests (per node).
 
 use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr, TcpStream};
 use std::time::Instant;
 
-use ringpost_testkit::{Client, Cluster, Node, PATIENCE, http, wait_until};
+use ringpost_testkit::{Client, Cluster, Node, TIMEOUT, http, wait_until};
 
 use super::{
-    BOUNDED, ask_from, assert_says_when, assert_served_elsewhere, handshake, is_told_in_frames,
+    LIMIT_LOOPBACK, assert_retry_after, assert_serves_other_address, handshake,
+    is_rejected_by_frame, request_from,
 };
 
-const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-/// Makes this many handshakes, one after the other, and returns their statuses. 0 is a connection without an answer.
+/// Performs `count` handshakes in sequence and returns their statuses. A status of 0 means that the
+/// connection closed without a response.
 fn statuses(node: &Node, count: usize) -> Vec<u16> {
-    let ask = |_| ask_from(HERE, node, &handshake(node, "user=a"));
-    let status = |asked: Option<(_, http::Response)>| asked.map_or(0, |(_, answer)| answer.status);
-    (0..count).map(ask).map(status).collect()
+    let connect = |_| request_from(LOCALHOST, node, &handshake(node, "user=a"));
+    let status =
+        |result: Option<(_, http::Response)>| result.map_or(0, |(_, response)| response.status);
+    (0..count).map(connect).map(status).collect()
 }
 
 #[test]
-fn after_a_burst_an_address_can_make_a_limited_number_of_handshakes_a_second() {
+fn handshakes_are_rate_limited_per_address_after_a_burst() {
     let flags = ["--handshake-rate", "1", "--handshake-burst", "5"];
-    let cluster = Cluster::of(1, &[&flags, &BOUNDED[..]].concat());
+    let cluster = Cluster::of(1, &[&flags, &LIMIT_LOOPBACK[..]].concat());
     let node = &cluster.nodes[0];
     let start = Instant::now();
-    let before: Vec<_> = statuses(node, 30);
+    let results: Vec<_> = statuses(node, 30);
     let seconds = usize::try_from(start.elapsed().as_secs()).unwrap() + 1;
-    let of = |status| {
-        before
-            .iter()
-            .filter(|answered| **answered == status)
-            .count()
-    };
-    assert_eq!(before[..5], [101; 5], "{before:?}");
-    assert!(of(101) <= 5 + seconds, "{before:?}");
-    assert!(of(429) >= 3, "{before:?}");
-    // Every handshake needs an answer: a proxy would consider a silent node dead.
-    assert_eq!(of(101) + of(429), 30, "{before:?}");
+    let count_of = |status| results.iter().filter(|actual| **actual == status).count();
+    assert_eq!(results[..5], [101; 5], "{results:?}");
+    assert!(count_of(101) <= 5 + seconds, "{results:?}");
+    assert!(count_of(429) >= 3, "{results:?}");
+    // Every handshake must get a response, or a proxy would mark the node as down.
+    assert_eq!(count_of(101) + count_of(429), 30, "{results:?}");
     let over = node.metric("ringpost_handshakes_over_rate_total");
-    assert_eq!(usize::try_from(over).unwrap(), of(429));
-    let log = node.log_with("--handshake-rate = 1");
-    let named = |line: &&str| line.contains("--handshake-rate = 1") && line.contains("127.0.0.1");
-    assert_eq!(log.lines().filter(named).count(), 1, "{log}");
-    assert_served_elsewhere(node);
-    wait_until(PATIENCE, "another handshake passes after a second", || {
+    assert_eq!(usize::try_from(over).unwrap(), count_of(429));
+    let log = node.wait_for_log("--handshake-rate = 1");
+    let mentions_limit =
+        |line: &&str| line.contains("--handshake-rate = 1") && line.contains("127.0.0.1");
+    assert_eq!(log.lines().filter(mentions_limit).count(), 1, "{log}");
+    assert_serves_other_address(node);
+    wait_until(TIMEOUT, "another handshake succeeds after a second", || {
         statuses(node, 1) == [101]
     });
 }
 
 #[test]
-fn a_rejected_handshake_or_lookup_says_when_to_try_again() {
+fn rejected_handshakes_and_lookups_set_retry_after() {
     let flags = ["--handshake-rate", "1", "--handshake-burst", "20"];
-    let cluster = Cluster::of(1, &[&flags, &BOUNDED[..]].concat());
+    let cluster = Cluster::of(1, &[&flags, &LIMIT_LOOPBACK[..]].concat());
     let node = &cluster.nodes[0];
-    // Use one connection, because new connections have a limit of their own.
+    // Reuse one connection, because new connections are limited separately.
     let mut stream = TcpStream::connect(node.listen).unwrap();
     let request = format!(
         "GET /locate?user=a HTTP/1.1\r\nHost: {}\r\n\r\n",
         node.listen
     );
-    let mut answered = 0;
+    let mut succeeded = 0;
     let rejection = loop {
         stream.write_all(request.as_bytes()).unwrap();
-        let (answer, _) = http::read_response(&mut stream).unwrap();
-        if answer.status != 200 {
-            break answer;
+        let (response, _) = http::read_response(&mut stream).unwrap();
+        if response.status != 200 {
+            break response;
         }
-        answered += 1;
-        assert!(answered < 40, "lookups are not limited");
+        succeeded += 1;
+        assert!(succeeded < 40, "lookups are not limited");
     };
     assert!(
-        answered >= 20,
-        "only {answered} lookups of the burst passed"
+        succeeded >= 20,
+        "only {succeeded} lookups in the burst succeeded"
     );
-    assert_says_when(&rejection, 429);
+    assert_retry_after(&rejection, 429);
     assert_eq!(rejection.header("cache-control"), Some("no-store"));
-    // One more handshake may be allowed by now.
+    // The limiter may have refilled enough for one more handshake.
     let rejection = (0..5).find_map(|_| Client::connect(&node.url("a")).err());
     let rejection = rejection.expect("the address is over the rate");
-    assert_says_when(&rejection, 429);
-    let told = (0..5).any(|_| is_told_in_frames(node, "rate_limited"));
-    assert!(told, "no handshake was refused");
-    assert_served_elsewhere(node);
+    assert_retry_after(&rejection, 429);
+    let was_rejected = (0..5).any(|_| is_rejected_by_frame(node, "rate_limited"));
+    assert!(was_rejected, "no handshake was rejected");
+    assert_serves_other_address(node);
 }
 
 #[test]
-fn a_node_answers_a_limited_number_of_lookups_a_second() {
+fn lookups_are_rate_limited_per_node() {
     let cluster = Cluster::of(1, &["--locate-rate", "5"]);
     let node = &cluster.nodes[0];
-    let answers: Vec<_> = (0..50).map(|_| node.get("/locate?user=a")).collect();
-    assert!(answers[..5].iter().all(|answer| answer.status == 200));
-    let rejected: Vec<_> = answers
+    let responses: Vec<_> = (0..50).map(|_| node.get("/locate?user=a")).collect();
+    assert!(responses[..5].iter().all(|response| response.status == 200));
+    let rejected: Vec<_> = responses
         .iter()
-        .filter(|answer| answer.status == 429)
+        .filter(|response| response.status == 429)
         .collect();
     assert!(!rejected.is_empty());
     assert_eq!(rejected[0].header("retry-after"), Some("1"));

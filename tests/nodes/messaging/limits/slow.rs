@@ -1,17 +1,17 @@
-//! Clients that send their handshake slowly, or do not read answers.
+//! Clients that send their handshake slowly (Slowloris), or never read their responses.
 
 use std::io::{ErrorKind, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use ringpost_testkit::{Client, Cluster, PATIENCE, holds_for, http, wait_until};
+use ringpost_testkit::{Client, Cluster, TIMEOUT, holds_for, http, wait_until};
 
 use super::handshake;
 
 const CLIENTS: usize = 500;
 
 #[test]
-fn slow_handshakes_are_dropped_in_time_and_need_little_memory() {
+fn slow_handshakes_time_out_and_use_little_memory() {
     rlimit::increase_nofile_limit(u64::MAX).unwrap();
     let cluster = Cluster::of(1, &["--handshake-timeout", "3s"]);
     let node = &cluster.nodes[0];
@@ -19,41 +19,41 @@ fn slow_handshakes_are_dropped_in_time_and_need_little_memory() {
     let resident = node.resident_kib();
     let start = Instant::now();
     let mut slow: Vec<_> = (0..CLIENTS)
-        .map(|_| TcpStream::connect(node.listen).expect("the node listens"))
+        .map(|_| TcpStream::connect(node.listen).expect("the node is listening"))
         .collect();
     let connected = start.elapsed();
     let head = handshake(node, "user=slow");
     let mut bytes = head.bytes();
-    let mut grown = 0;
-    // Send byte by byte until the node has closed all connections.
+    let mut growth = 0;
+    // Send one byte at a time until the node has closed every connection.
     while let Some(byte) = bytes.next()
         && !slow.is_empty()
     {
         slow.retain_mut(|stream| stream.write_all(&[byte]).is_ok());
-        grown = grown.max(node.resident_kib().saturating_sub(resident));
+        growth = growth.max(node.resident_kib().saturating_sub(resident));
         let sent = Instant::now();
         holds_for(Duration::from_millis(200), "others are served", || {
             client.assert_quiet_and_alive();
             true
         });
-        assert!(sent.elapsed() < PATIENCE, "the other client had to wait");
+        assert!(sent.elapsed() < TIMEOUT, "the other client had to wait");
     }
-    let took = start.elapsed();
+    let elapsed = start.elapsed();
     assert!(slow.is_empty(), "{} connections are still open", slow.len());
-    assert!(took > Duration::from_secs(2), "{took:?}");
-    assert!(took < connected + Duration::from_secs(20), "{took:?}");
-    println!("{grown} KiB more resident with {CLIENTS} slow handshakes");
-    let each = grown / CLIENTS;
-    assert!(each < 32, "{each} KiB each");
+    assert!(elapsed > Duration::from_secs(2), "{elapsed:?}");
+    assert!(elapsed < connected + Duration::from_secs(20), "{elapsed:?}");
+    println!("RSS grew by {growth} KiB with {CLIENTS} slow handshakes");
+    let per_client = growth / CLIENTS;
+    assert!(per_client < 32, "{per_client} KiB each");
     let counted = || node.metric("ringpost_handshakes_refused_total");
-    wait_until(PATIENCE, "all refused handshakes are counted", || {
+    wait_until(TIMEOUT, "all rejected handshakes are counted", || {
         counted() >= CLIENTS as u64
     });
     client.assert_quiet_and_alive();
 }
 
 #[test]
-fn a_client_that_sends_requests_but_reads_no_answers_is_dropped() {
+fn client_that_never_reads_responses_is_disconnected() {
     let flags = ["--handshake-timeout", "1s", "--locate-rate", "1000000"];
     let cluster = Cluster::of(1, &flags);
     let node = &cluster.nodes[0];
@@ -75,23 +75,23 @@ fn a_client_that_sends_requests_but_reads_no_answers_is_dropped() {
             "the node never stopped reading"
         );
     }
-    // Detect the end by writing, because reading would free space for more answers.
+    // Detect the close by writing, because reading would make room for more responses.
     stream.set_nonblocking(true).unwrap();
     wait_until(
         Duration::from_secs(20),
         "the node closes the connection",
         || {
-            let taken = stream.write(b"x");
-            taken.is_err_and(|error| error.kind() != ErrorKind::WouldBlock)
+            let written = stream.write(b"x");
+            written.is_err_and(|error| error.kind() != ErrorKind::WouldBlock)
         },
     );
-    let grown = node.resident_kib().saturating_sub(resident);
-    assert!(grown < 16 * 1024, "{grown} KiB");
+    let growth = node.resident_kib().saturating_sub(resident);
+    assert!(growth < 16 * 1024, "{growth} KiB");
     assert_eq!(node.get("/locate?user=a").status, 200);
 }
 
 #[test]
-fn a_request_with_too_many_or_too_long_header_fields_is_rejected_and_counted() {
+fn oversized_request_headers_are_rejected_and_counted() {
     let cluster = Cluster::of(1, &[]);
     let node = &cluster.nodes[0];
     let good = handshake(node, "user=a");
@@ -103,10 +103,10 @@ fn a_request_with_too_many_or_too_long_header_fields_is_rejected_and_counted() {
     .into_iter()
     .enumerate()
     {
-        let answer = http::exchange(node.listen, request.as_bytes()).unwrap();
-        assert_eq!(answer.status, 431);
+        let response = http::exchange(node.listen, request.as_bytes()).unwrap();
+        assert_eq!(response.status, 431);
         let counted = || node.metric("ringpost_handshakes_refused_total");
-        wait_until(PATIENCE, "the refusal is counted", || {
+        wait_until(TIMEOUT, "the rejection is counted", || {
             counted() == number as u64 + 1
         });
     }

@@ -1,33 +1,34 @@
-//! Delivery of messages to the sessions of a user.
+//! Message delivery to a user's sessions.
 
 use ringpost_testkit::client::{outcome, send_text};
-use ringpost_testkit::{Client, Cluster, PATIENCE};
+use ringpost_testkit::{Client, Cluster, TIMEOUT};
 use serde_json::{Value, json};
 
-use super::{RECEIPT, session_at};
+use super::{RECEIPT_TIMEOUT, session_at};
 
-/// Asserts that the text is compact JSON with these keys in this order, and without the absent ones.
+/// Asserts that `text` is compact JSON that contains `keys` in order, and none of the keys in
+/// `absent`.
 #[track_caller]
 fn assert_keys(text: &str, keys: &[&str], absent: &[&str]) {
     let mut from = 0;
     for key in keys {
         let key = format!("\"{key}\":");
         let at = text[from..].find(&key);
-        from += at.unwrap_or_else(|| panic!("{key} is missing or in another place: {text}"));
+        from += at.unwrap_or_else(|| panic!("{key} is missing or out of order: {text}"));
     }
     assert!(text.starts_with("{\"type\":\""), "{text}");
     let value: Value = serde_json::from_str(text).expect("valid JSON");
     assert_eq!(value.to_string().len(), text.len(), "not compact: {text}");
     for key in absent {
-        assert!(value.get(key).is_none(), "{key} is not absent: {text}");
+        assert!(value.get(key).is_none(), "unexpected {key}: {text}");
     }
 }
 
 #[test]
-fn the_first_message_is_a_welcome_with_all_fields() {
+fn first_message_is_a_complete_welcome() {
     let cluster = Cluster::of(2, &[]);
     let mut client = Client::connect_following(&cluster.nodes[0].url("alice"));
-    let text = client.text(PATIENCE).expect("a message arrives");
+    let text = client.text(TIMEOUT).expect("a message arrives");
     let keys = [
         "type",
         "user",
@@ -52,7 +53,7 @@ fn the_first_message_is_a_welcome_with_all_fields() {
 }
 
 #[test]
-fn messages_are_delivered_between_users_of_every_pair_of_nodes() {
+fn delivers_between_every_pair_of_nodes() {
     let cluster = Cluster::of(3, &[]);
     let mut users: Vec<_> = (0..3)
         .map(|index| {
@@ -69,7 +70,7 @@ fn messages_are_delivered_between_users_of_every_pair_of_nodes() {
             assert_eq!(sender.deliver(&recipient, &id, "[1, 2]"), "sent");
             let name = users[from].0.clone();
             let client = &mut users[to].1;
-            let text = client.text(PATIENCE).expect("a message arrives");
+            let text = client.text(TIMEOUT).expect("a message arrives");
             let parsed: Value = serde_json::from_str(&text).expect("valid JSON");
             assert_eq!(parsed["type"], "message");
             assert_eq!(parsed["stream"], "inbox");
@@ -93,7 +94,7 @@ fn messages_are_delivered_between_users_of_every_pair_of_nodes() {
 }
 
 #[test]
-fn every_session_of_a_user_gets_each_message_once_at_any_node() {
+fn every_session_receives_each_message_once() {
     let cluster = Cluster::of(3, &[]);
     let bob = cluster.user_of(1, "bob");
     let mut sessions: Vec<_> = [0, 0, 1, 1, 2]
@@ -111,28 +112,28 @@ fn every_session_of_a_user_gets_each_message_once_at_any_node() {
 }
 
 #[test]
-fn a_guest_sends_and_gets_messages() {
+fn guest_session_sends_and_receives() {
     let cluster = Cluster::of(3, &[]);
     let (bob, alice) = (cluster.user_of(1, "bob"), cluster.user_of(2, "alice"));
-    let mut bobs = session_at(&cluster, 0, &bob);
+    let mut bob_client = session_at(&cluster, 0, &bob);
     for index in 0..3 {
-        let mut alices = session_at(&cluster, index, &alice);
-        assert_eq!(alices.deliver(&bob, "to-bob", "1"), "sent");
-        assert_eq!(bobs.expect("message")["from"], alice.as_str());
-        assert_eq!(bobs.deliver(&alice, "to-alice", "2"), "sent");
-        assert_eq!(alices.expect("message")["from"], bob.as_str());
-        alices.close();
+        let mut alice_client = session_at(&cluster, index, &alice);
+        assert_eq!(alice_client.deliver(&bob, "to-bob", "1"), "sent");
+        assert_eq!(bob_client.expect("message")["from"], alice.as_str());
+        assert_eq!(bob_client.deliver(&alice, "to-alice", "2"), "sent");
+        assert_eq!(alice_client.expect("message")["from"], bob.as_str());
+        alice_client.close();
     }
 }
 
 #[test]
-fn messages_of_one_sender_arrive_in_order() {
+fn messages_from_one_sender_arrive_in_order() {
     let cluster = Cluster::of(3, &[]);
     let (alice, bob) = (cluster.user_of(0, "alice"), cluster.user_of(1, "bob"));
-    let mut alices = Client::welcomed(&cluster.nodes[0].url(&alice)).0;
+    let mut alice_client = Client::welcomed(&cluster.nodes[0].url(&alice)).0;
     let (mut at_owner, mut guest) = (session_at(&cluster, 1, &bob), session_at(&cluster, 2, &bob));
     for number in 0..500 {
-        alices.send_to(&bob, &format!("m{number}"), &number.to_string());
+        alice_client.send_to(&bob, &format!("m{number}"), &number.to_string());
     }
     for client in [&mut at_owner, &mut guest] {
         for number in 0..500 {
@@ -140,17 +141,17 @@ fn messages_of_one_sender_arrive_in_order() {
         }
     }
     for number in 0..500 {
-        let receipt = alices.reply_to(&format!("m{number}"), RECEIPT);
+        let receipt = alice_client.reply_to(&format!("m{number}"), RECEIPT_TIMEOUT);
         assert_eq!(outcome(&receipt), "sent");
     }
-    alices.assert_quiet_and_alive();
+    alice_client.assert_quiet_and_alive();
 }
 
 #[test]
-fn a_body_is_delivered_byte_for_byte() {
+fn bodies_are_delivered_byte_for_byte() {
     let cluster = Cluster::of(3, &[]);
     let (alice, bob) = (cluster.user_of(0, "alice"), cluster.user_of(1, "bob"));
-    let mut alices = Client::welcomed(&cluster.nodes[0].url(&alice)).0;
+    let mut alice_client = Client::welcomed(&cluster.nodes[0].url(&alice)).0;
     let mut sessions = [
         session_at(&cluster, 1, &bob),
         session_at(&cluster, 2, &bob),
@@ -183,11 +184,11 @@ fn a_body_is_delivered_byte_for_byte() {
             ),
         ];
         for message in messages {
-            alices.send_text(&message);
-            let receipt = alices.reply_to("m", RECEIPT);
+            alice_client.send_text(&message);
+            let receipt = alice_client.reply_to("m", RECEIPT_TIMEOUT);
             assert_eq!(outcome(&receipt), "sent", "{body}");
             for session in &mut sessions {
-                let text = session.text(PATIENCE).expect("a message arrives");
+                let text = session.text(TIMEOUT).expect("a message arrives");
                 let expected = format!("\"body\":{body},\"ts\":");
                 assert!(text.contains(&expected), "{body} was changed: {text}");
             }

@@ -1,4 +1,5 @@
-//! Messages between clients on clusters of real processes, mostly with `qos` 0, and the outcomes that senders get.
+//! Client-to-client messaging, mostly with transient (`qos` 0) messages, and the receipts that
+//! senders get.
 
 mod delivering;
 mod failing;
@@ -10,13 +11,13 @@ use std::time::Duration;
 
 use ringpost_testkit::{Client, Cluster};
 
-/// Maximum time until a sender gets an outcome, even if nodes fail.
-const RECEIPT: Duration = Duration::from_secs(20);
+/// Upper bound on the wait for a receipt, even when nodes fail.
+const RECEIPT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Maximum time until the other nodes notice that a node is dead.
-const DETECTED: Duration = Duration::from_secs(5);
+/// Upper bound on the time it takes to detect a crashed node.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Opens a session at this node, even if another node owns the user.
+/// Opens a session on node `index`, even if another node owns the user.
 #[track_caller]
 fn session_at(cluster: &Cluster, index: usize, user: &str) -> Client {
     let url = format!("{}&redirect=never", cluster.nodes[index].url(user));

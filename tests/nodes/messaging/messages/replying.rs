@@ -1,15 +1,15 @@
-//! Replies to the requests of clients, and the close codes for invalid ones.
+//! Replies to client requests, and close codes for invalid ones.
 
 use ringpost_testkit::client::{outcome, send_text};
 use ringpost_testkit::frames::{BINARY, CONTINUATION, PING, TEXT};
 use ringpost_testkit::raw_ws::{ClientFrame, RawWs};
-use ringpost_testkit::{Client, Cluster, Event, PATIENCE};
+use ringpost_testkit::{Client, Cluster, Event, TIMEOUT};
 use serde_json::{Value, json};
 
-use super::RECEIPT;
+use super::RECEIPT_TIMEOUT;
 
 #[test]
-fn every_rejected_request_gets_one_reply_with_its_id_and_an_error_code() {
+fn rejected_requests_get_one_reply_with_their_id_and_an_error_code() {
     let cluster = Cluster::of(2, &[]);
     let (mut client, _) = Client::welcomed(&cluster.nodes[0].url("alice"));
     let to = json!({"user": "alice"});
@@ -71,18 +71,18 @@ fn every_rejected_request_gets_one_reply_with_its_id_and_an_error_code() {
         let id = format!("r{number}");
         request["id"] = json!(id);
         client.send_json(&request);
-        let reply = client.reply_to(&id, RECEIPT);
+        let reply = client.reply_to(&id, RECEIPT_TIMEOUT);
         assert_eq!(outcome(&reply), code, "{request}: {reply}");
         let retry = code == "offline";
         assert_eq!(reply["error"]["retry"], retry, "{request}: {reply}");
         client.assert_quiet_and_alive();
     }
-    let (unnamed, long) = (
+    let (without_id, long) = (
         json!({"type":"send","to":to,"qos":0,"body":1}),
         "i".repeat(65),
     );
     for id in [json!(null), json!(7), json!(""), json!(long)] {
-        let mut request = unnamed.clone();
+        let mut request = without_id.clone();
         request["id"] = id;
         client.send_json(&request);
         let error = client.expect("error");
@@ -95,16 +95,16 @@ fn every_rejected_request_gets_one_reply_with_its_id_and_an_error_code() {
     assert_eq!(client.expect("error")["code"], "bad_request");
     client.send_json(&ack(json!(1)));
     client.assert_quiet_and_alive();
-    let mut request = unnamed;
+    let mut request = without_id;
     request["id"] = json!("i".repeat(64));
-    request["colour"] = json!("unknown fields are ignored");
+    request["color"] = json!("unknown fields are ignored");
     client.send_json(&request);
     client.expect("message");
     assert_eq!(outcome(&client.expect("receipt")), "sent");
 }
 
 #[test]
-fn an_unknown_type_gets_an_error_and_the_connection_stays_open() {
+fn unknown_type_gets_an_error_without_closing_the_connection() {
     let cluster = Cluster::of(1, &[]);
     let (mut client, _) = Client::welcomed(&cluster.nodes[0].url("alice"));
     for _ in 0..20 {
@@ -115,26 +115,26 @@ fn an_unknown_type_gets_an_error_and_the_connection_stays_open() {
             "{error}"
         );
         client.send_text(r#"{"type":"dance","id":"d1"}"#);
-        let reply = client.recv_json(PATIENCE);
+        let reply = client.recv_json(TIMEOUT);
         assert_eq!(reply["id"], "d1", "{reply}");
     }
     client.assert_quiet_and_alive();
 }
 
 #[test]
-fn ping_is_answered_with_pong() {
+fn replies_to_ping_with_pong() {
     let cluster = Cluster::of(1, &[]);
     let (mut client, _) = Client::welcomed(&cluster.nodes[0].url("alice"));
     client.send_text(r#"{"type":"ping","id":"x"}"#);
     assert_eq!(
-        client.text(PATIENCE).as_deref(),
+        client.text(TIMEOUT).as_deref(),
         Some(r#"{"type":"pong","id":"x"}"#)
     );
     client.send_text(r#" { "type" : "ping" } "#);
-    assert_eq!(client.text(PATIENCE).as_deref(), Some(r#"{"type":"pong"}"#));
+    assert_eq!(client.text(TIMEOUT).as_deref(), Some(r#"{"type":"pong"}"#));
     client.send_frame(true, PING, b"protocol");
     assert_eq!(
-        client.event(PATIENCE),
+        client.event(TIMEOUT),
         Some(Event::Pong(b"protocol".to_vec()))
     );
 }
@@ -143,81 +143,81 @@ fn ping_is_answered_with_pong() {
 fn ten_invalid_messages_in_a_row_close_the_connection_with_4500() {
     let cluster = Cluster::of(1, &[]);
     let (mut client, _) = Client::welcomed(&cluster.nodes[0].url("alice"));
-    let wrong = [
+    let invalid = [
         (TEXT, "not JSON"),
         (TEXT, "[1]"),
         (TEXT, "{\"type\":"),
         (BINARY, "{}"),
     ];
-    let mut wrong = wrong.iter().cycle();
-    // Nine invalid messages and then a valid one do not close the connection.
+    let mut invalid = invalid.iter().cycle();
+    // Nine invalid messages followed by a valid one leave the connection open.
     for _ in 0..3 {
-        for (opcode, payload) in wrong.by_ref().take(9) {
+        for (opcode, payload) in invalid.by_ref().take(9) {
             client.send_frame(true, *opcode, payload.as_bytes());
             client.expect("error");
         }
         client.assert_quiet_and_alive();
     }
-    for (opcode, payload) in wrong.take(10) {
+    for (opcode, payload) in invalid.take(10) {
         client.send_frame(true, *opcode, payload.as_bytes());
     }
-    let (texts, code) = client.read_to_close(PATIENCE);
+    let (texts, code) = client.read_to_close(TIMEOUT);
     assert_eq!(code, Some(4500), "{texts:?}");
     assert!((9..=10).contains(&texts.len()), "{texts:?}");
 }
 
-/// Returns a `send` of exactly this many bytes.
-fn send_of(bytes: usize, user: &str) -> String {
+/// Builds a `send` request that is exactly `bytes` long.
+fn send_of_size(bytes: usize, user: &str) -> String {
     let empty = send_text(user, "big", "\"\"").len();
     send_text(user, "big", &format!("\"{}\"", "x".repeat(bytes - empty)))
 }
 
-fn send_in_pieces(client: &mut Client, text: &str, count: usize) {
-    let pieces: Vec<_> = text.as_bytes().chunks(text.len().div_ceil(count)).collect();
-    for (index, piece) in pieces.iter().enumerate() {
+fn send_fragmented(client: &mut Client, text: &str, count: usize) {
+    let fragments: Vec<_> = text.as_bytes().chunks(text.len().div_ceil(count)).collect();
+    for (index, fragment) in fragments.iter().enumerate() {
         let opcode = if index == 0 { TEXT } else { CONTINUATION };
-        // The server may have closed the connection after an earlier piece.
-        let _ = client.try_send_frame(index + 1 == pieces.len(), opcode, piece);
+        // The server may have closed the connection after an earlier fragment.
+        let _ = client.try_send_frame(index + 1 == fragments.len(), opcode, fragment);
     }
 }
 
 #[test]
-fn a_message_with_one_byte_more_than_the_limit_closes_the_connection_with_1009() {
+fn message_one_byte_over_the_limit_closes_the_connection_with_1009() {
     let cluster = Cluster::of(2, &[]);
     let (alice, bob) = (cluster.user_of(0, "alice"), cluster.user_of(1, "bob"));
-    let (mut bobs, welcome) = Client::welcomed(&cluster.nodes[1].url(&bob));
+    let (mut bob_client, welcome) = Client::welcomed(&cluster.nodes[1].url(&bob));
     let limit = welcome["max_message_bytes"]
         .as_u64()
         .expect("the limit is a number");
-    let limit = usize::try_from(limit).expect("the limit fits into `usize`");
-    let (passes, fails) = (send_of(limit, &bob), send_of(limit + 1, &bob));
-    for pieces in [1, 3] {
-        let mut alices = Client::welcomed(&cluster.nodes[0].url(&alice)).0;
-        send_in_pieces(&mut alices, &passes, pieces);
-        assert_eq!(outcome(&alices.expect("receipt")), "sent");
-        let message = bobs.expect("message");
+    let limit = usize::try_from(limit).expect("the limit fits in `usize`");
+    let (at_limit, over_limit) = (send_of_size(limit, &bob), send_of_size(limit + 1, &bob));
+    for fragments in [1, 3] {
+        let mut alice_client = Client::welcomed(&cluster.nodes[0].url(&alice)).0;
+        send_fragmented(&mut alice_client, &at_limit, fragments);
+        assert_eq!(outcome(&alice_client.expect("receipt")), "sent");
+        let message = bob_client.expect("message");
         assert!(
             message["body"]
                 .as_str()
                 .is_some_and(|b| b.len() > limit - 200)
         );
-        send_in_pieces(&mut alices, &fails, pieces);
-        let (texts, code) = alices.read_to_close(PATIENCE);
+        send_fragmented(&mut alice_client, &over_limit, fragments);
+        let (texts, code) = alice_client.read_to_close(TIMEOUT);
         assert_eq!((texts.len(), code), (0, Some(1009)), "{texts:?}");
     }
-    bobs.assert_quiet_and_alive();
+    bob_client.assert_quiet_and_alive();
 }
 
 #[test]
-fn a_qos_0_send_without_an_id_is_delivered_and_never_answered() {
+fn qos_0_send_without_an_id_is_delivered_without_a_receipt() {
     let cluster = Cluster::of(2, &[]);
     let (mut alice, _) = Client::welcomed(&cluster.nodes[0].url("alice"));
     for node in 0..2 {
         let (bob, away) = (cluster.user_of(node, "bob"), cluster.user_of(node, "away"));
-        let (mut bobs, _) = Client::welcomed(&cluster.nodes[node].url(&bob));
+        let (mut bob_client, _) = Client::welcomed(&cluster.nodes[node].url(&bob));
         for body in 1..3 {
             alice.send_json(&json!({"type":"send","to":{"user":bob},"qos":0,"body":body}));
-            let message = bobs.expect("message");
+            let message = bob_client.expect("message");
             assert_eq!(
                 (&message["body"], &message["from"]),
                 (&json!(body), &json!("alice"))
@@ -228,18 +228,18 @@ fn a_qos_0_send_without_an_id_is_delivered_and_never_answered() {
         alice.send_json(&json!({"type":"send","to":"everyone","qos":0,"body":1}));
         alice.assert_quiet_and_alive();
     }
-    for wrong in [
+    for invalid in [
         json!({"type":"send","to":{"user":"bob"},"body":1}),
         json!({"type":"send","to":{"user":"bob"},"qos":0}),
         json!({"type":"send","id":"","to":{"user":"bob"},"qos":0,"body":1}),
     ] {
-        alice.send_json(&wrong);
-        assert_eq!(alice.expect("error")["code"], "bad_request", "{wrong}");
+        alice.send_json(&invalid);
+        assert_eq!(alice.expect("error")["code"], "bad_request", "{invalid}");
     }
 }
 
 #[test]
-fn a_large_message_does_not_overtake_a_small_one_of_the_same_read() {
+fn large_message_does_not_overtake_a_small_one_in_the_same_read() {
     let cluster = Cluster::of(1, &[]);
     let address = cluster.nodes[0].listen.to_string();
     let mut client = RawWs::connect(&address, "/ws?user=alice").expect("the handshake succeeds");
@@ -253,7 +253,10 @@ fn a_large_message_does_not_overtake_a_small_one_of_the_same_read() {
         client.send_raw(&packet.concat()).expect("frames sent");
         let mut names = String::new();
         while names.len() < packet.len() {
-            let frame = client.read_frame().expect("a frame").expect("no end");
+            let frame = client
+                .read_frame()
+                .expect("a frame")
+                .expect("the connection is open");
             let reply: Value = serde_json::from_slice(&frame.payload).unwrap_or_default();
             if reply["type"] == "message" {
                 names.push_str(&reply["id"].as_str().expect("an id")[..1]);
@@ -264,11 +267,11 @@ fn a_large_message_does_not_overtake_a_small_one_of_the_same_read() {
 }
 
 #[test]
-fn a_message_sent_right_before_the_close_still_gets_its_receipt() {
+fn message_sent_right_before_the_close_still_gets_a_receipt() {
     let cluster = Cluster::of(1, &[]);
     let address = cluster.nodes[0].listen.to_string();
     let send = json!({"type":"send","id":"m","to":{"user":"alice"},"qos":0,"body":1}).to_string();
-    // After ten invalid messages the node closes the connection.
+    // The node closes the connection after ten invalid messages.
     for (end, count) in [
         (ClientFrame::close(1000, ""), 1),
         (ClientFrame::text("invalid"), 10),

@@ -1,8 +1,8 @@
-//! The presence of a room's members, for clients whose tokens give no rights.
+//! Presence of a room's members, for clients whose tokens grant no permissions.
 
 use ringpost_testkit::client::outcome;
 use ringpost_testkit::issuer::{Issuer, KeyFile, now};
-use ringpost_testkit::{Client, Cluster, PATIENCE, wait_until};
+use ringpost_testkit::{Client, Cluster, TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
 struct Chat {
@@ -19,7 +19,7 @@ impl Chat {
         let cluster = cluster.with_rules("").started();
         for (room, users) in rooms.as_object().expect("rooms by name") {
             for user in users.as_array().expect("a list of users") {
-                let user = user.as_str().expect("a user id");
+                let user = user.as_str().expect("a user ID");
                 let target = format!("/v1/rooms/{room}/members/{user}");
                 cluster.nodes[0].call_admin("PUT", &target, "{}");
             }
@@ -58,7 +58,7 @@ impl Chat {
         let reloads = || self.cluster.nodes[0].metric("ringpost_key_reloads_total");
         let before = reloads();
         self.cluster.write_rules(rules);
-        wait_until(PATIENCE, "the rules are in use", || reloads() > before);
+        wait_until(TIMEOUT, "the rules are reloaded", || reloads() > before);
     }
 }
 
@@ -66,29 +66,31 @@ fn members(client: &mut Client, room: &str, subscribe: bool) -> Value {
     client.request(&json!({"type": "presence", "id": "p", "room": room, "members": true, "subscribe": subscribe}))
 }
 
-/// Returns the users of the next so many subscriptions that end, sorted.
+/// Waits until `count` presence subscriptions are revoked, and returns their users in sorted order.
 #[track_caller]
-fn ended(client: &mut Client, count: usize) -> Vec<String> {
+fn revoked(client: &mut Client, count: usize) -> Vec<String> {
     let mut users = Vec::new();
     for _ in 0..count {
         let error = client
-            .find(PATIENCE, |event| event["type"] == "error")
+            .find(TIMEOUT, |event| event["type"] == "error")
             .expect("a subscription ends");
         assert_eq!(error["code"], "not_allowed", "{error}");
-        let user = error["presence"]["user"].as_str().expect("a user id");
+        let user = error["presence"]["user"].as_str().expect("a user ID");
         users.push(user.to_owned());
     }
     users.sort();
     users
 }
 
-/// Asserts that the next user of whom the client hears is this one.
+/// Asserts that the next presence event, ignoring those about `ann`, reports `user` as online.
 #[track_caller]
-fn hears_of(client: &mut Client, user: &str) {
-    let is_news = |event: &Value| {
+fn expect_online(client: &mut Client, user: &str) {
+    let is_relevant = |event: &Value| {
         event["type"] == "error" || event["type"] == "presence_change" && event["user"] != "ann"
     };
-    let event = client.find(PATIENCE, is_news).expect("a change comes");
+    let event = client
+        .find(TIMEOUT, is_relevant)
+        .expect("a presence change arrives");
     assert_eq!(
         (&event["user"], &event["online"]),
         (&json!(user), &json!(true)),
@@ -97,7 +99,7 @@ fn hears_of(client: &mut Client, user: &str) {
 }
 
 #[test]
-fn a_membership_is_the_right_and_outlasts_new_tokens_and_rules() {
+fn membership_grants_presence_access_across_token_and_rule_changes() {
     let large: Vec<_> = (0..100)
         .map(|n| format!("u{n}"))
         .chain(["ann".into()])
@@ -121,21 +123,21 @@ fn a_membership_is_the_right_and_outlasts_new_tokens_and_rules() {
 
     chat.renew(&mut ann, "ann", &json!({"nobody": "r"}));
     chat.reload("[[user]]\nname = \"cy\"\npresence = \"nobody\"");
-    assert_eq!(ended(&mut ann, 1), ["cy"]);
+    assert_eq!(revoked(&mut ann, 1), ["cy"]);
     let _online = ["cy", "bob"].map(|user| chat.connect(user));
-    hears_of(&mut ann, "bob");
+    expect_online(&mut ann, "bob");
     assert_eq!(
         members(&mut ann, "team", true)["online"],
         json!({"ann": true, "bob": true})
     );
 
     chat.reload("[[room]]\nname = \"team\"\njoin = \"token\"\npresence = \"nobody\"");
-    assert_eq!(ended(&mut ann, 2), ["ann", "bob"]);
+    assert_eq!(revoked(&mut ann, 2), ["ann", "bob"]);
     assert_eq!(outcome(&members(&mut ann, "team", true)), "not_allowed");
 }
 
 #[test]
-fn a_subscription_lasts_as_long_as_one_of_its_reasons() {
+fn subscription_lasts_while_any_of_its_grants_remains() {
     let chat = Chat::new(&json!({
         "a": ["ann", "both", "leaves", "named", "only"], "b": ["ann", "both"], "c": ["ann", "dropped", "both"],
     }));
@@ -148,16 +150,16 @@ fn a_subscription_lasts_as_long_as_one_of_its_reasons() {
     assert_eq!(ann.request(&by_name)["online"], json!({"named": false}));
     members(&mut ann, "c", false);
     chat.remove("a", "leaves");
-    assert_eq!(ended(&mut ann, 1), ["leaves"]);
+    assert_eq!(revoked(&mut ann, 1), ["leaves"]);
     chat.remove("a", "ann");
-    assert_eq!(ended(&mut ann, 1), ["only"]);
+    assert_eq!(revoked(&mut ann, 1), ["only"]);
 
     let _unwatched = ["dropped", "leaves", "only"].map(|user| chat.connect(user));
     let _watched = ["both", "named"].map(|user| {
         let client = chat.connect(user);
-        hears_of(&mut ann, user);
+        expect_online(&mut ann, user);
         client
     });
     chat.remove("b", "ann");
-    assert_eq!(ended(&mut ann, 2), ["ann", "both"]);
+    assert_eq!(revoked(&mut ann, 2), ["ann", "both"]);
 }

@@ -1,4 +1,4 @@
-//! Changes of presence, and the limit for the sessions of a user.
+//! Presence subscriptions and the per-user session limit.
 
 mod changes;
 mod limits;

@@ -1,4 +1,4 @@
-//! Access control: the claims of tokens, rules, and decisions of a backend.
+//! Authorization through token claims, access rules and backend callbacks.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use ringpost_testkit::client::Client;
 use ringpost_testkit::issuer::{Issuer, KeyFile, now};
-use ringpost_testkit::schema::assert_post_is_described;
-use ringpost_testkit::wait::{PATIENCE, promised, wait_until};
+use ringpost_testkit::schema::assert_matches_webhook_schema;
+use ringpost_testkit::wait::{TIMEOUT, scaled, wait_until};
 use ringpost_testkit::{Cluster, Signal};
 use serde_json::{Value, json};
 
 use super::{cluster, url, user_of, with_header};
 use crate::docs::markdown;
 
-/// Opens a session at a node. Its token has these claims and the user.
+/// Opens a session for `user` on the given node, with `claims` added to the token.
 pub(super) fn session(
     cluster: &Cluster,
     node: usize,
@@ -40,33 +40,35 @@ pub(super) fn token(issuer: &Issuer, user: &str, claims: &Value) -> String {
     issuer.sign(&all)
 }
 
-/// Sends a request with a unique id and returns the reply.
-pub(super) fn ask(client: &mut Client, mut request: Value) -> Value {
+/// Sends a request under a unique ID and returns the reply.
+pub(super) fn send_request(client: &mut Client, mut request: Value) -> Value {
     static IDS: std::sync::atomic::AtomicUsize = std::sync::atomic::AtomicUsize::new(0);
     let id = IDS.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
     request["id"] = id.to_string().into();
     client.send_json(&request);
-    client.reply_to(&id.to_string(), PATIENCE)
+    client.reply_to(&id.to_string(), TIMEOUT)
 }
 
 pub(super) fn join(client: &mut Client, room: &str) -> Value {
-    ask(client, json!({"type": "join", "room": room}))
+    send_request(client, json!({"type": "join", "room": room}))
 }
 
 fn send(client: &mut Client, to: &Value) -> Value {
-    ask(client, json!({"type": "send", "to": to, "body": "hi"}))
+    send_request(client, json!({"type": "send", "to": to, "body": "hi"}))
 }
 
 #[track_caller]
 pub(super) fn assert_rejected(reply: &Value, words: &str) {
     assert_eq!(reply["error"]["code"], "not_allowed", "{reply}");
     assert_eq!(reply["error"]["retry"], false, "{reply}");
-    let message = reply["error"]["message"].as_str().expect("a sentence");
+    let message = reply["error"]["message"]
+        .as_str()
+        .expect("an error message");
     assert!(message.contains(words), "{message}");
 }
 
 #[test]
-fn a_token_without_permissions_allows_nothing_and_errors_name_the_missing_right() {
+fn token_without_permissions_allows_nothing_and_errors_name_what_is_missing() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(1, &keys, &[]);
@@ -103,9 +105,9 @@ fn a_token_without_permissions_allows_nothing_and_errors_name_the_missing_right(
             r#""users":{"bob":"r"}"#,
         ),
     ] {
-        assert_rejected(&ask(&mut alice, request), words);
+        assert_rejected(&send_request(&mut alice, request), words);
     }
-    let joined = ask(
+    let joined = send_request(
         &mut alice,
         json!({"type": "join", "rooms": [{"room": "a"}, {"room": "b"}]}),
     );
@@ -115,7 +117,7 @@ fn a_token_without_permissions_allows_nothing_and_errors_name_the_missing_right(
 }
 
 #[test]
-fn a_redirect_preserves_the_permissions_of_the_token() {
+fn redirect_preserves_token_permissions() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(2, &keys, &[]);
@@ -139,7 +141,7 @@ fn a_redirect_preserves_the_permissions_of_the_token() {
 }
 
 #[test]
-fn a_client_whose_claims_do_not_fit_into_a_ticket_is_not_redirected() {
+fn client_is_not_redirected_if_its_claims_do_not_fit_in_a_ticket() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(2, &keys, &[]);
@@ -155,7 +157,7 @@ fn a_client_whose_claims_do_not_fit_into_a_ticket_is_not_redirected() {
 }
 
 #[test]
-fn a_new_token_changes_permissions_at_once_and_ends_joins_that_it_does_not_allow() {
+fn new_token_applies_immediately_and_revokes_disallowed_joins() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(2, &keys, &[]);
@@ -165,16 +167,17 @@ fn a_new_token_changes_permissions_at_once_and_ends_joins_that_it_does_not_allow
         assert_eq!(join(&mut alice, room)["status"], "joined");
     }
     let watch = json!({"type": "presence", "users": ["bob"], "subscribe": true});
-    assert_eq!(ask(&mut alice, watch)["online"]["bob"], false);
+    assert_eq!(send_request(&mut alice, watch)["online"]["bob"], false);
     assert_rejected(&join(&mut alice, "c"), "c");
     let after = token(&issuer, "alice", &json!({"rooms": {"b": "r", "c": "r"}}));
-    let renewed = ask(&mut alice, json!({"type": "auth", "token": after}));
+    let renewed = send_request(&mut alice, json!({"type": "auth", "token": after}));
     assert_eq!(renewed["status"], "accepted");
     assert_left(&mut alice, "alice", "a", "the token needs");
     let error = alice.expect("error");
     assert!(error["message"].to_string().contains("bob"), "{error}");
     assert_eq!(join(&mut alice, "c")["status"], "joined");
-    // Alice gets messages only from the rooms that are still allowed, and no presence of Bob.
+    // Alice now receives messages only from rooms that are still allowed, and no presence events
+    // for Bob.
     let mut bob = session(&cluster, 1, &issuer, "bob", &json!({"rooms": {"*": "w"}}));
     for room in ["a", "b"] {
         assert_eq!(send(&mut bob, &json!({"room": room}))["status"], "accepted");
@@ -183,11 +186,12 @@ fn a_new_token_changes_permissions_at_once_and_ends_joins_that_it_does_not_allow
     alice.assert_quiet_and_alive();
 }
 
-/// Checks that the client is told that it has left a room, and why. Only messages may come before.
+/// Asserts that the client is notified of its removal from `room`, with a reason that contains
+/// `words`. Skips any messages that arrive first.
 #[track_caller]
 pub(super) fn assert_left(client: &mut Client, user: &str, room: &str, words: &str) {
     let mut next = || {
-        let next = client.find(PATIENCE, |message| message["type"] != "message");
+        let next = client.find(TIMEOUT, |message| message["type"] != "message");
         next.expect("an event")
     };
     let (left, error) = (next(), next());
@@ -200,7 +204,7 @@ pub(super) fn assert_left(client: &mut Client, user: &str, room: &str, words: &s
 }
 
 #[test]
-fn rules_have_priority_over_tokens_and_are_reloaded() {
+fn rules_override_tokens_and_are_reloaded() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let rule =
@@ -220,42 +224,42 @@ fn rules_have_priority_over_tokens_and_are_reloaded() {
     assert_eq!(join(&mut alice, "lobby")["status"], "joined");
     assert_eq!(send(&mut alice, &lobby)["status"], "accepted");
     let watch = json!({"type": "presence", "room": "lobby", "subscribe": true});
-    assert_eq!(ask(&mut bob, watch)["count"], 1);
-    // The new rule ends Alice's membership and Bob's subscription.
+    assert_eq!(send_request(&mut bob, watch)["count"], 1);
+    // The new rule removes Alice from the room and cancels Bob's presence subscription.
     cluster.write_rules(&rule("nobody"));
     assert_left(&mut alice, "alice", "lobby", r#"join = \"nobody\""#);
-    let ended = bob.find(PATIENCE, |message| message["type"] == "error");
+    let ended = bob.find(TIMEOUT, |message| message["type"] == "error");
     let message = ended.expect("the subscription ends")["message"].to_string();
     assert!(message.contains("see who is in"), "{message}");
     assert_rejected(&join(&mut bob, "lobby"), r#"join = "nobody""#);
     cluster.write_rules("[[room]]");
     let errors = || cluster.nodes[0].metric("ringpost_key_reload_errors_total");
-    wait_until(PATIENCE, "the broken file is counted", || errors() == 1);
+    wait_until(TIMEOUT, "the broken file is counted", || errors() == 1);
     assert_rejected(&join(&mut bob, "lobby"), r#"join = "nobody""#);
 }
 
-/// The questions that a backend has received.
-pub type Asked = Arc<Mutex<Vec<Value>>>;
+/// The callbacks that a mock backend has received.
+pub type Callbacks = Arc<Mutex<Vec<Value>>>;
 
-/// Starts a backend that answers each question with `answer`, or not at all if that is empty. It runs until the test
-/// process ends.
+/// Starts a mock backend that runs until the test process exits. `respond` returns the response
+/// body for each callback, or an empty string to never respond.
 pub(super) fn backend(
-    answer: impl Fn(&Value) -> String + Send + Sync + 'static,
-) -> (SocketAddr, Asked) {
+    respond: impl Fn(&Value) -> String + Send + Sync + 'static,
+) -> (SocketAddr, Callbacks) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("the listener is bound");
-    let (asked, answer) = (Asked::default(), Arc::new(answer));
-    let questions = Arc::clone(&asked);
+    let (received, respond) = (Callbacks::default(), Arc::new(respond));
+    let callbacks = Arc::clone(&received);
     thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
-            let (asked, answer) = (Arc::clone(&asked), Arc::clone(&answer));
-            thread::spawn(move || while serve(&stream, &asked, &*answer).is_some() {});
+            let (received, respond) = (Arc::clone(&received), Arc::clone(&respond));
+            thread::spawn(move || while serve(&stream, &received, &*respond).is_some() {});
         }
     });
-    (address, questions)
+    (address, callbacks)
 }
 
-/// Starts a backend that allows everything after `delay`.
+/// Starts a mock backend that allows everything after `delay`.
 fn slow_backend(delay: Duration) -> SocketAddr {
     let (address, _) = backend(move |_| {
         thread::sleep(delay);
@@ -264,8 +268,12 @@ fn slow_backend(delay: Duration) -> SocketAddr {
     address
 }
 
-/// Answers one request. Returns `None` at the end of the connection.
-fn serve(mut stream: &TcpStream, asked: &Asked, answer: &dyn Fn(&Value) -> String) -> Option<()> {
+/// Handles one request. Returns `None` once the connection is closed.
+fn serve(
+    mut stream: &TcpStream,
+    received: &Callbacks,
+    respond: &dyn Fn(&Value) -> String,
+) -> Option<()> {
     let mut reader = BufReader::new(stream);
     let (mut length, mut is_signed) = (0, false);
     loop {
@@ -285,22 +293,25 @@ fn serve(mut stream: &TcpStream, asked: &Asked, answer: &dyn Fn(&Value) -> Strin
     assert!(is_signed);
     let mut body = vec![0; length];
     reader.read_exact(&mut body).ok()?;
-    let question = serde_json::from_slice(&body).expect("the body is JSON");
-    assert_post_is_described(&question);
-    let answer = answer(&question);
-    asked.lock().expect("no thread has panicked").push(question);
-    if !answer.is_empty() {
+    let callback = serde_json::from_slice(&body).expect("the body is JSON");
+    assert_matches_webhook_schema(&callback);
+    let response = respond(&callback);
+    received
+        .lock()
+        .expect("no thread has panicked")
+        .push(callback);
+    if !response.is_empty() {
         let head = format!(
             "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n",
-            answer.len()
+            response.len()
         );
-        stream.write_all((head + &answer).as_bytes()).ok()?;
+        stream.write_all((head + &response).as_bytes()).ok()?;
     }
     Some(())
 }
 
-/// Starts a node that asks a backend about every join.
-pub(super) fn asking(keys: &KeyFile, backend: SocketAddr, args: &[&str]) -> Cluster {
+/// Starts a node that makes an authorization callback for every join.
+pub(super) fn with_join_callbacks(keys: &KeyFile, backend: SocketAddr, args: &[&str]) -> Cluster {
     with_backend(
         "[[room]]\nname = \"*\"\njoin = \"backend\"",
         keys,
@@ -309,7 +320,7 @@ pub(super) fn asking(keys: &KeyFile, backend: SocketAddr, args: &[&str]) -> Clus
     )
 }
 
-/// Starts a node with rules that need a backend.
+/// Starts a node with the given rules, and sends its callbacks to `backend`.
 pub(super) fn with_backend(
     rules: &str,
     keys: &KeyFile,
@@ -326,28 +337,28 @@ fn start_with_backend(
     args: &[&str],
 ) -> Cluster {
     let secret = reserved.directory.join("secret");
-    std::fs::write(&secret, "whsec_SecretOfTheTestedBackend").expect("the file can be written");
+    std::fs::write(&secret, "whsec_SecretOfTheTestedBackend").expect("the file is writable");
     let secret = secret.to_str().expect("the path is UTF-8");
-    let ask_at = format!("http://{backend}/access");
+    let access_url = format!("http://{backend}/access");
     reserved
-        .with(&["--jwt-keys", keys.name(), "--access-url", &ask_at])
+        .with(&["--jwt-keys", keys.name(), "--access-url", &access_url])
         .with(&["--webhook-secret-file", secret])
         .with(args)
         .started()
 }
 
 #[test]
-fn no_rejection_is_final_while_the_memberships_of_the_user_are_unavailable() {
+fn denials_are_not_final_while_memberships_are_unavailable() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let (address, _) =
-        backend(|question| json!({"allow": question["room"] == "asked:yes"}).to_string());
+        backend(|callback| json!({"allow": callback["room"] == "asked:yes"}).to_string());
     let reserved =
         Cluster::reserve(2).with_rules("[[room]]\nname = \"asked:*\"\njoin = \"backend\"");
     let mut cluster = start_with_backend(reserved, &keys, address, &[]);
     let mut earlier = session(&cluster, 0, &issuer, "bob", &json!({}));
     cluster.nodes[1].signal(Signal::Stop);
-    assert_eq!(earlier.read_to_close(promised(3 * PATIENCE)).1, Some(1013));
+    assert_eq!(earlier.read_to_close(scaled(3 * TIMEOUT)).1, Some(1013));
     let mut alice = session(
         &cluster,
         0,
@@ -368,48 +379,49 @@ fn no_rejection_is_final_while_the_memberships_of_the_user_are_unavailable() {
 
     cluster.nodes[1].signal(Signal::Continue);
     for room in ["other", "asked:no"] {
-        wait_until(promised(3 * PATIENCE), "the refusal is final", || {
+        wait_until(scaled(3 * TIMEOUT), "the denial is final", || {
             join(&mut alice, room)["error"]["code"] == "not_allowed"
         });
     }
 }
 
 #[test]
-fn a_rule_may_leave_the_decision_to_a_backend_whose_answers_are_cached() {
+fn rule_can_delegate_to_a_backend_whose_responses_are_cached() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
-    let (address, asked) = backend(|question| match question["room"].as_str() {
+    let (address, received) = backend(|callback| match callback["room"].as_str() {
         Some(room) if room.starts_with("yes") => r#"{"allow":true,"for_ms":600000}"#.to_owned(),
         Some("no") => r#"{"allow":false}"#.to_owned(),
         Some("odd") => "yes".to_owned(),
         _ => String::new(),
     });
-    let cluster = asking(&keys, address, &["--access-timeout", "500ms"]);
+    let cluster = with_join_callbacks(&keys, address, &["--access-timeout", "500ms"]);
     let mut alice = session(&cluster, 0, &issuer, "alice", &json!({"team": "red"}));
-    let questions = || asked.lock().expect("no thread has panicked").clone();
+    let callbacks = || received.lock().expect("no thread has panicked").clone();
     for _ in 0..2 {
         assert_eq!(join(&mut alice, "yes")["status"], "joined");
     }
-    let [question] = &questions()[..] else {
-        panic!("the answer was not cached: {:?}", questions());
+    let [callback] = &callbacks()[..] else {
+        panic!("the response was not cached: {:?}", callbacks());
     };
-    assert_eq!(question["action"], "join");
+    assert_eq!(callback["action"], "join");
     assert_eq!(
-        (&question["user"], &question["room"]),
+        (&callback["user"], &callback["room"]),
         (&json!("alice"), &json!("yes"))
     );
-    assert_eq!(question["claims"]["team"], "red");
-    assert_rejected(&join(&mut alice, "no"), "the backend refuses it");
+    assert_eq!(callback["claims"]["team"], "red");
+    assert_rejected(&join(&mut alice, "no"), "the backend denied it");
     for room in ["odd", "silent"] {
         let reply = join(&mut alice, room);
         assert_eq!(reply["error"]["code"], "unreachable", "{reply}");
         assert_eq!(reply["error"]["retry"], true, "{reply}");
     }
-    // Each room of a list has its own result. After a timeout, the node does not ask about the remaining rooms.
+    // Each room in a batch has its own result. After a timeout, the node makes no callbacks for the
+    // remaining rooms.
     let mut rooms = vec![json!({"room": "no"}), json!({"room": "silent"})];
     rooms.extend((2..16).map(|at| json!({"room": format!("yes{at}")})));
     rooms.push(json!({"room": "later"}));
-    let joined = ask(&mut alice, json!({"type": "join", "rooms": rooms}));
+    let joined = send_request(&mut alice, json!({"type": "join", "rooms": rooms}));
     let codes = [0, 1, 2, 16].map(|at| joined["rooms"][at]["error"]["code"].clone());
     assert_eq!(
         codes,
@@ -421,9 +433,9 @@ fn a_rule_may_leave_the_decision_to_a_backend_whose_answers_are_cached() {
         ]
     );
     assert!(
-        questions()
+        callbacks()
             .iter()
-            .all(|question| question["room"] != "later")
+            .all(|callback| callback["room"] != "later")
     );
     assert_eq!(
         cluster.nodes[0].metric("ringpost_access_unanswered_total"),
@@ -432,20 +444,20 @@ fn a_rule_may_leave_the_decision_to_a_backend_whose_answers_are_cached() {
 }
 
 #[test]
-fn a_backend_answers_the_calls_of_clients() {
+fn backend_handles_client_calls() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
-    let (address, asked) = backend(|question| match question["method"].as_str() {
-        Some("price") => json!({"result": {"of": question["body"]}}).to_string(),
+    let (address, received) = backend(|callback| match callback["method"].as_str() {
+        Some("price") => json!({"result": {"of": callback["body"]}}).to_string(),
         Some("closed") => r#"{"error":"not today"}"#.to_owned(),
         Some("odd") => "{}".to_owned(),
         Some("nothing") => r#"{"result":null}"#.to_owned(),
         _ => String::new(),
     });
-    let cluster = asking(&keys, address, &["--access-timeout", "500ms"]);
+    let cluster = with_join_callbacks(&keys, address, &["--access-timeout", "500ms"]);
     let mut alice = session(&cluster, 0, &issuer, "alice", &json!({"team": "red"}));
     let mut call = |method| {
-        ask(
+        send_request(
             &mut alice,
             json!({"type": "call", "method": method, "body": 3}),
         )
@@ -461,7 +473,7 @@ fn a_backend_answers_the_calls_of_clients() {
         (&nothing["type"], &nothing["body"]),
         (&json!("result"), &json!(null))
     );
-    // The backend may have carried out the call.
+    // The outcome is unknown, because the backend may have executed the call.
     for method in ["silent", "odd"] {
         let error = &call(method)["error"];
         assert_eq!(
@@ -469,26 +481,23 @@ fn a_backend_answers_the_calls_of_clients() {
             (&json!("unknown"), &json!(false))
         );
     }
-    let question = asked.lock().expect("no thread has panicked")[0].clone();
-    let question = [
-        &question["action"],
-        &question["user"],
-        &question["claims"]["team"],
+    let callback = received.lock().expect("no thread has panicked")[0].clone();
+    let callback = [
+        &callback["action"],
+        &callback["user"],
+        &callback["claims"]["team"],
     ];
-    assert_eq!(question, [&json!("call"), &json!("alice"), &json!("red")]);
-    // Centrifugo's clients call the same methods.
+    assert_eq!(callback, [&json!("call"), &json!("alice"), &json!("red")]);
+    // Centrifugo clients can call the same methods.
     let url = format!("ws://{}/connection/websocket", cluster.nodes[0].listen);
     let mut client = Client::connect(&url).expect("101");
     let token = issuer.token("bob", 60);
     client.send_json(&json!({"id": 1, "connect": {"token": token}}));
-    client.recv_json(PATIENCE);
+    client.recv_json(TIMEOUT);
     client.send_json(&json!({"id": 2, "rpc": {"method": "price", "data": [1]}}));
-    assert_eq!(
-        client.recv_json(PATIENCE)["rpc"]["data"],
-        json!({"of": [1]})
-    );
+    assert_eq!(client.recv_json(TIMEOUT)["rpc"]["data"], json!({"of": [1]}));
     client.send_json(&json!({"id": 3, "rpc": {"method": "odd"}}));
-    let error = &client.recv_json(PATIENCE)["error"];
+    let error = &client.recv_json(TIMEOUT)["error"];
     assert_eq!(
         (&error["code"], &error["temporary"]),
         (&json!(100), &json!(null))
@@ -496,51 +505,51 @@ fn a_backend_answers_the_calls_of_clients() {
 }
 
 #[test]
-fn a_backend_is_asked_again_after_a_change_of_claims_until_it_answers() {
+fn reauthorizes_after_a_claim_change_until_the_backend_responds() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
-    // The first answer for the new team is invalid.
-    let (address, asked) = backend({
+    // The first response for the new team is malformed.
+    let (address, received) = backend({
         let blue = std::sync::atomic::AtomicUsize::new(0);
-        move |question| match question["claims"]["team"].as_str() {
+        move |callback| match callback["claims"]["team"].as_str() {
             Some("red") => r#"{"allow":true}"#.to_owned(),
             _ if blue.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == 0 => "?".to_owned(),
             _ => r#"{"allow":false}"#.to_owned(),
         }
     });
-    let cluster = asking(&keys, address, &["--heartbeat-interval", "500ms"]);
+    let cluster = with_join_callbacks(&keys, address, &["--heartbeat-interval", "500ms"]);
     let mut alice = session(&cluster, 0, &issuer, "alice", &json!({"team": "red"}));
     assert_eq!(join(&mut alice, "a")["status"], "joined");
     let mut renew = |more: &Value| {
         let token = token(&issuer, "alice", more);
-        let renewed = ask(&mut alice, json!({"type": "auth", "token": token}));
+        let renewed = send_request(&mut alice, json!({"type": "auth", "token": token}));
         assert_eq!(renewed["status"], "accepted");
     };
     renew(&json!({"team": "red", "jti": "another"}));
-    assert_eq!(asked.lock().expect("no thread has panicked").len(), 1);
+    assert_eq!(received.lock().expect("no thread has panicked").len(), 1);
     renew(&json!({"team": "blue"}));
-    assert_left(&mut alice, "alice", "a", "the backend refuses it");
-    assert_eq!(asked.lock().expect("no thread has panicked").len(), 3);
+    assert_left(&mut alice, "alice", "a", "the backend denied it");
+    assert_eq!(received.lock().expect("no thread has panicked").len(), 3);
 }
 
-/// Returns a request to join 16 rooms, which causes 16 questions at the same time.
+/// Builds a request to join 16 rooms, which triggers 16 concurrent callbacks.
 pub(super) fn join_16() -> Value {
     let rooms = (0..16).map(|room| json!({"room": format!("r{room}")}));
     json!({"type": "join", "id": "all", "rooms": rooms.collect::<Vec<_>>()})
 }
 
 #[test]
-fn a_backend_is_asked_about_many_rooms_of_a_list_at_the_same_time() {
+fn callbacks_for_a_batch_join_run_concurrently() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
-    let together = Barrier::new(16);
+    let barrier = Barrier::new(16);
     let (address, _) = backend(move |_| {
-        together.wait();
+        barrier.wait();
         r#"{"allow":true}"#.to_owned()
     });
-    let cluster = asking(&keys, address, &[]);
+    let cluster = with_join_callbacks(&keys, address, &[]);
     let mut alice = session(&cluster, 0, &issuer, "alice", &json!({}));
-    assert_all_joined(&ask(&mut alice, join_16()));
+    assert_all_joined(&send_request(&mut alice, join_16()));
 }
 
 #[track_caller]
@@ -551,67 +560,67 @@ fn assert_all_joined(reply: &Value) {
 }
 
 #[test]
-fn the_access_timeout_does_not_include_the_wait_for_other_questions() {
+fn access_timeout_excludes_queueing_time() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let address = slow_backend(Duration::from_millis(200));
-    // 480 questions, 64 at a time, take 1.5 s.
-    let cluster = asking(&keys, address, &["--access-timeout", "1s"]);
+    // 480 callbacks take 1.5 s at a concurrency of 64.
+    let cluster = with_join_callbacks(&keys, address, &["--access-timeout", "1s"]);
     let user = |user| session(&cluster, 0, &issuer, &format!("user{user}"), &json!({}));
     let mut clients: Vec<_> = (0..30).map(user).collect();
     for client in &mut clients {
         client.send_json(&join_16());
     }
     for client in &mut clients {
-        assert_all_joined(&client.reply_to("all", PATIENCE));
+        assert_all_joined(&client.reply_to("all", TIMEOUT));
     }
 }
 
 #[test]
-fn a_join_that_takes_the_backend_too_long_returns_the_answers_so_far() {
+fn slow_batch_join_returns_partial_results() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let address = slow_backend(Duration::from_millis(100));
-    // All answers together take 3 s, but the node waits only 2 s.
-    let cluster = asking(&keys, address, &["--access-timeout", "400ms"]);
+    // The callbacks take 3 s in total, but the node waits only 2 s.
+    let cluster = with_join_callbacks(&keys, address, &["--access-timeout", "400ms"]);
     let mut alice = session(&cluster, 0, &issuer, "alice", &json!({}));
     let rooms = (0..480).map(|room| json!({"room": format!("r{room}")}));
     let rooms = rooms.collect::<Vec<_>>();
-    let joined = ask(&mut alice, json!({"type": "join", "rooms": rooms}));
+    let joined = send_request(&mut alice, json!({"type": "join", "rooms": rooms}));
     assert!(joined["rooms"][0]["error"].is_null(), "{joined}");
     assert_eq!(joined["rooms"][479]["error"]["code"], "unreachable");
 }
 
 #[test]
-fn a_user_with_many_questions_does_not_block_others() {
+fn user_with_many_pending_callbacks_does_not_block_others() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
-    let (address, asked) = backend(|question| match question["user"].as_str() {
+    let (address, received) = backend(|callback| match callback["user"].as_str() {
         Some("bob") => r#"{"allow":true}"#.to_owned(),
         _ => String::new(),
     });
-    let cluster = asking(&keys, address, &["--access-timeout", "1m"]);
+    let cluster = with_join_callbacks(&keys, address, &["--access-timeout", "1m"]);
     let alice = |_| session(&cluster, 0, &issuer, "alice", &json!({}));
     let mut sessions: Vec<_> = (0..5).map(alice).collect();
     for session in &mut sessions {
         session.send_json(&join_16());
     }
-    let questions = || asked.lock().expect("no thread has panicked").len();
-    wait_until(PATIENCE, "16 questions arrive", || questions() >= 16);
+    let callbacks = || received.lock().expect("no thread has panicked").len();
+    wait_until(TIMEOUT, "16 callbacks arrive", || callbacks() >= 16);
     let mut bob = session(&cluster, 0, &issuer, "bob", &json!({}));
     assert_eq!(join(&mut bob, "a")["status"], "joined");
-    assert_eq!(questions(), 17);
+    assert_eq!(callbacks(), 17);
 }
 
 #[test]
-fn a_session_that_waits_for_the_backend_ends_when_its_token_expires() {
+fn session_waiting_on_the_backend_closes_when_its_token_expires() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let address = slow_backend(Duration::from_millis(100));
-    let cluster = asking(&keys, address, &["--jwt-leeway", "0s"]);
+    let cluster = with_join_callbacks(&keys, address, &["--jwt-leeway", "0s"]);
     let claims = json!({"exp": now() + 3});
     let mut alice = session(&cluster, 0, &issuer, "alice", &claims);
-    // The answers take 20 s in total.
+    // The callbacks take 20 s in total.
     let join = |room| json!({"type": "join", "id": "j", "room": format!("r{room}")}).to_string();
     alice.send_texts(&(0..200).map(join).collect::<Vec<_>>());
     let (_, code) = alice.read_to_close(Duration::from_secs(15));
@@ -619,7 +628,7 @@ fn a_session_that_waits_for_the_backend_ends_when_its_token_expires() {
 }
 
 #[test]
-fn the_rules_of_the_migration_guide_let_a_client_publish_only_to_its_own_personal_channel() {
+fn migration_guide_rules_restrict_clients_to_their_own_personal_channel() {
     let mut blocks = markdown::read("docs/guides/migrating.md")
         .blocks
         .into_iter();
@@ -632,13 +641,13 @@ fn the_rules_of_the_migration_guide_let_a_client_publish_only_to_its_own_persona
     let mut client = Client::connect(&url).expect("the handshake succeeds");
     client.send_json(&json!({"id": 1, "connect": {"token": token(&issuer, "42", &json!({}))}}));
     client
-        .find(PATIENCE, |reply| reply["id"] == 1)
+        .find(TIMEOUT, |reply| reply["id"] == 1)
         .expect("a reply");
 
     client.send_json(&json!({"id": 2, "publish": {"channel": "#43", "data": "theirs"}}));
-    let reply = client.find(PATIENCE, |reply| reply["id"] == 2);
+    let reply = client.find(TIMEOUT, |reply| reply["id"] == 2);
     assert_eq!(reply.expect("a reply")["error"]["code"], 103);
     client.send_json(&json!({"id": 3, "publish": {"channel": "#42", "data": "mine"}}));
-    let push = client.find(PATIENCE, |frame| frame["push"]["channel"] == "#42");
+    let push = client.find(TIMEOUT, |frame| frame["push"]["channel"] == "#42");
     assert_eq!(push.expect("a push")["push"]["pub"]["data"], "mine");
 }

@@ -1,4 +1,5 @@
-//! Tokens of every algorithm, with keys and signatures that `PyJWT` has made (`make_pyjwt.py`).
+//! Tokens signed with every supported algorithm. The fixtures come from `PyJWT`; see
+//! `make_pyjwt.py`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -18,12 +19,12 @@ fn file(content: &str) -> KeyFile {
     file
 }
 
-/// Asserts that the node accepts each token, but not its signature for another user.
-fn accepts_every_algorithm(cluster: &Cluster) {
+/// Asserts that the node accepts each token, and rejects it once its subject is altered.
+fn assert_accepts_every_algorithm(cluster: &Cluster) {
     let status = |token: &str| {
         let headers = [("Authorization", &*bearer(token))];
-        let answer = http::get_with(cluster.nodes[0].listen, "/locate", &headers);
-        answer.expect("an answer").status
+        let response = http::get_with(cluster.nodes[0].listen, "/locate", &headers);
+        response.expect("a response").status
     };
     let fixture = fixture();
     let tokens = fixture["tokens"].as_object().expect("tokens by algorithm");
@@ -38,15 +39,15 @@ fn accepts_every_algorithm(cluster: &Cluster) {
 }
 
 #[test]
-fn every_algorithm_works_with_keys_in_pem_and_a_secret() {
+fn every_algorithm_works_with_pem_keys_and_a_secret() {
     let fixture = fixture();
     let [keys, secret] =
-        ["pem", "secret"].map(|name| file(fixture[name].as_str().expect("a text")));
-    accepts_every_algorithm(&cluster(1, &keys, &["--jwt-secret-file", secret.name()]));
+        ["pem", "secret"].map(|name| file(fixture[name].as_str().expect("a string")));
+    assert_accepts_every_algorithm(&cluster(1, &keys, &["--jwt-secret-file", secret.name()]));
 }
 
 #[test]
 fn every_algorithm_works_with_a_jwks() {
     let keys = file(&fixture()["jwks"].to_string());
-    accepts_every_algorithm(&cluster(1, &keys, &[]));
+    assert_accepts_every_algorithm(&cluster(1, &keys, &[]));
 }

@@ -1,4 +1,4 @@
-//! Rights end on time, whatever the client and the backend do.
+//! Permissions expire on time, regardless of what the client or the backend does.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
@@ -8,19 +8,20 @@ use std::time::Duration;
 
 use ringpost_testkit::client::Client;
 use ringpost_testkit::issuer::{Issuer, KeyFile, now};
-use ringpost_testkit::wait::{PATIENCE, wait_until};
+use ringpost_testkit::wait::{TIMEOUT, wait_until};
 use ringpost_testkit::{Cluster, http};
 use serde_json::{Value, json};
 
 use super::access::{
-    ask, asking, assert_left, assert_rejected, backend, join, join_16, session, token,
+    assert_left, assert_rejected, backend, join, join_16, send_request, session, token,
+    with_join_callbacks,
 };
 use super::{bearer, cluster, url, with_header};
 
-/// With this, a session waits for a silent backend until the test is over.
+/// Flags that make a session wait on an unresponsive backend for the rest of the test.
 const NO_TIMEOUT: [&str; 4] = ["--access-timeout", "1m", "--jwt-leeway", "0s"];
 
-/// Connects in Centrifugo's protocol. Returns the client and the channels that it is subscribed to.
+/// Connects using the Centrifugo protocol. Returns the client and its server-side subscriptions.
 fn centrifuge(cluster: &Cluster, token: &str) -> (Client, Vec<String>) {
     let url = format!("ws://{}/connection/websocket", cluster.nodes[0].listen);
     let mut client = Client::connect(&url).expect("the handshake succeeds");
@@ -31,7 +32,7 @@ fn centrifuge(cluster: &Cluster, token: &str) -> (Client, Vec<String>) {
 
 fn command(client: &mut Client, command: &Value) -> Value {
     client.send_json(command);
-    let reply = client.find(PATIENCE, |message| message["id"] == command["id"]);
+    let reply = client.find(TIMEOUT, |message| message["id"] == command["id"]);
     reply.expect("a reply")
 }
 
@@ -40,9 +41,9 @@ fn subscribe(issuer: &Issuer, channel: &str, exp: i64) -> Value {
     json!({"id": 5, "subscribe": {"channel": channel, "token": token}})
 }
 
-/// Waits for the end of a subscription, and returns its channel and the code.
+/// Waits for an unsubscribe push, and returns its channel and code.
 fn unsubscribed(client: &mut Client) -> (Value, Value) {
-    let push = client.find(PATIENCE, |message| {
+    let push = client.find(TIMEOUT, |message| {
         message["push"]["unsubscribe"].is_object()
     });
     let push = &push.expect("a subscription ends")["push"];
@@ -54,20 +55,22 @@ fn members(cluster: &Cluster, room: &str) -> Value {
     room.json()["count"].clone()
 }
 
-/// Makes a session wait for a call that the backend never answers.
+/// Blocks a session on a call that the backend never responds to.
 fn keep_busy(client: &mut Client) {
     client.send_json(&json!({"type": "call", "id": "busy", "method": "silent", "body": 1}));
 }
 
-/// Runs `prepare` with an `exp` in the near future, and returns its result at that time. If the machine is too slow to
-/// finish before `exp`, it runs again with a later one, so `prepare` must not rely on a valid token.
+/// Calls `prepare` with an `exp` a few seconds away, waits until that time, and returns the result.
+///
+/// If `prepare` overruns `exp` on a slow machine, it is called again with a later one. It must
+/// therefore tolerate an expired token.
 fn at_expiry<T>(mut prepare: impl FnMut(i64) -> T) -> T {
     let in_time = [3, 9, 27].into_iter().find_map(|seconds| {
         let exp = now() + seconds;
         let prepared = prepare(exp);
         (now() < exp).then_some((prepared, exp))
     });
-    let (prepared, exp) = in_time.expect("the node answers within a token's life");
+    let (prepared, exp) = in_time.expect("the node responds before the token expires");
     wait_until(Duration::from_secs(60), "the token expires", || {
         now() >= exp
     });
@@ -75,24 +78,29 @@ fn at_expiry<T>(mut prepare: impl FnMut(i64) -> T) -> T {
 }
 
 #[test]
-fn a_subscription_token_opens_no_session_and_renews_none() {
+fn subscription_token_cannot_open_or_renew_a_session() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(1, &keys, &[]);
     let node = &cluster.nodes[0];
-    let of_channel = token(&issuer, "alice", &json!({"channel": "news"}));
-    let rejected = with_header(&url(node, ""), &of_channel).connect().err();
+    let subscription_token = token(&issuer, "alice", &json!({"channel": "news"}));
+    let rejected = with_header(&url(node, ""), &subscription_token)
+        .connect()
+        .err();
     assert_eq!(rejected.map(|response| response.status), Some(401));
-    let header = bearer(&of_channel);
+    let header = bearer(&subscription_token);
     let located = http::get_with(node.listen, "/locate", &[("Authorization", &header)]);
-    assert_eq!(located.expect("an answer").status, 401);
+    assert_eq!(located.expect("a response").status, 401);
     let mut alice = session(&cluster, 0, &issuer, "alice", &json!({}));
-    let renewed = ask(&mut alice, json!({"type": "auth", "token": of_channel}));
-    assert_rejected(&renewed, "the token of a subscription");
+    let renewed = send_request(
+        &mut alice,
+        json!({"type": "auth", "token": subscription_token}),
+    );
+    assert_rejected(&renewed, "a subscription token");
 }
 
 #[test]
-fn a_subscription_ends_with_its_token_although_an_unsubscribe_was_rejected() {
+fn subscription_expires_even_if_its_unsubscribe_was_rate_limited() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(1, &keys, &["--message-rate", "1", "--message-burst", "10"]);
@@ -102,21 +110,21 @@ fn a_subscription_ends_with_its_token_although_an_unsubscribe_was_rejected() {
         let leave = json!({"id": 6, "unsubscribe": {"channel": "paid"}});
         alice.send_text(&format!("{}{leave}", "{\"id\":2}\n".repeat(15)));
         let rejected = alice
-            .find(PATIENCE, |message| message["id"] == 6)
+            .find(TIMEOUT, |message| message["id"] == 6)
             .expect("a reply");
         (alice, subscribed, rejected)
     });
     assert!(subscribed["subscribe"].is_object(), "{subscribed}");
     assert_eq!(rejected["error"]["code"], 111);
-    let is_out = || members(&cluster, "paid") == 0;
-    wait_until(PATIENCE, "the subscription ends", is_out);
+    let is_empty = || members(&cluster, "paid") == 0;
+    wait_until(TIMEOUT, "the subscription ends", is_empty);
 }
 
 #[test]
-fn a_refreshed_subscription_outlives_its_first_token_while_others_end_in_a_busy_session() {
+fn only_refreshed_subscriptions_outlive_their_token_in_a_blocked_session() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
-    let cluster = asking(&keys, backend(|_| String::new()).0, &NO_TIMEOUT);
+    let cluster = with_join_callbacks(&keys, backend(|_| String::new()).0, &NO_TIMEOUT);
     let mut alice = at_expiry(|exp| {
         let (mut alice, _) = centrifuge(&cluster, &issuer.token("alice", 600));
         command(&mut alice, &subscribe(&issuer, "refreshed", exp));
@@ -131,33 +139,33 @@ fn a_refreshed_subscription_outlives_its_first_token_while_others_end_in_a_busy_
 }
 
 #[test]
-fn a_session_ends_with_its_token_while_one_answer_of_the_backend_is_missing() {
+fn session_expires_while_a_callback_is_pending() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
-    let cluster = asking(&keys, backend(|_| String::new()).0, &NO_TIMEOUT);
+    let cluster = with_join_callbacks(&keys, backend(|_| String::new()).0, &NO_TIMEOUT);
     let (mut alice, renewed) = at_expiry(|exp| {
         let mut alice = session(&cluster, 0, &issuer, "alice", &json!({}));
         let short = token(&issuer, "alice", &json!({"exp": exp}));
         alice.send_json(&json!({"type": "auth", "id": "short", "token": short}));
         keep_busy(&mut alice);
-        let renewed = alice.find(PATIENCE, |message| message["id"] == "short");
+        let renewed = alice.find(TIMEOUT, |message| message["id"] == "short");
         (alice, renewed)
     });
     assert_eq!(renewed.expect("a reply")["status"], "accepted");
-    assert_eq!(alice.read_to_close(PATIENCE).1, Some(4501));
+    assert_eq!(alice.read_to_close(TIMEOUT).1, Some(4501));
 }
 
 #[test]
-fn a_session_without_a_websocket_ends_with_its_token_while_it_waits_for_the_backend() {
+fn http_stream_session_expires_while_a_callback_is_pending() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
-    let cluster = asking(&keys, backend(|_| String::new()).0, &NO_TIMEOUT);
+    let cluster = with_join_callbacks(&keys, backend(|_| String::new()).0, &NO_TIMEOUT);
     let connect = json!({"id": 1, "connect": {"token": issuer.token("alice", 3)}});
     let body = format!("{connect}{}", json!({"id": 2, "rpc": {"method": "silent"}}));
     let head = "POST /connection/http_stream HTTP/1.1\r\nHost: a\r\nContent-Length";
-    let mut stream = TcpStream::connect(cluster.nodes[0].listen).expect("the node listens");
+    let mut stream = TcpStream::connect(cluster.nodes[0].listen).expect("the node is listening");
     stream
-        .set_read_timeout(Some(PATIENCE))
+        .set_read_timeout(Some(TIMEOUT))
         .expect("a valid timeout");
     write!(stream, "{head}: {}\r\n\r\n{body}", body.len()).expect("the node reads");
     let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
@@ -165,34 +173,34 @@ fn a_session_without_a_websocket_ends_with_its_token_while_it_waits_for_the_back
 }
 
 #[test]
-fn rules_decide_about_the_claim_channels_and_nobody_stops_subscription_tokens() {
+fn rules_apply_to_the_channels_claim_and_nobody_overrides_subscription_tokens() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
-    let (address, _) = backend(|question| match question["action"].as_str() {
+    let (address, _) = backend(|callback| match callback["action"].as_str() {
         Some("call") => String::new(),
-        _ => json!({"allow": question["room"] == "ask-yes"}).to_string(),
+        _ => json!({"allow": callback["room"] == "ask-yes"}).to_string(),
     });
-    let cluster = asking(&keys, address, &NO_TIMEOUT);
+    let cluster = with_join_callbacks(&keys, address, &NO_TIMEOUT);
     let rule = |name, join| format!("[[room]]\nname = \"{name}\"\njoin = \"{join}\"\n");
     cluster.write_rules(&(rule("shut*", "nobody") + &rule("ask*", "backend")));
     let reloads = || cluster.nodes[0].metric("ringpost_key_reloads_total");
-    wait_until(PATIENCE, "the rules are in use", || reloads() > 0);
+    wait_until(TIMEOUT, "the rules are reloaded", || reloads() > 0);
     let claims =
         json!({"channels": ["a", "b", "ask-no", "ask-yes", "shut"], "subs": {"shut2": {}}});
     let (mut alice, channels) = centrifuge(&cluster, &token(&issuer, "alice", &claims));
     assert_eq!(channels, ["#alice", "a", "ask-yes", "b"]);
     let rejected = command(&mut alice, &subscribe(&issuer, "shut", now() + 600));
     assert_eq!(rejected["error"]["code"], 103, "{rejected}");
-    // Channels that were refused are no change.
+    // Channels that were denied before do not count as a change.
     let same = json!({"id": 5, "refresh": {"token": token(&issuer, "alice", &claims)}});
     assert!(command(&mut alice, &same)["refresh"].is_object());
     let fewer = token(&issuer, "alice", &json!({"channels": ["a", "ask-yes"]}));
     alice.send_json(&json!({"id": 6, "refresh": {"token": fewer}}));
-    assert_eq!(alice.read_to_close(PATIENCE).1, Some(3010));
+    assert_eq!(alice.read_to_close(TIMEOUT).1, Some(3010));
     let (mut alice, channels) = centrifuge(&cluster, &fewer);
     assert_eq!(channels, ["#alice", "a", "ask-yes"]);
     command(&mut alice, &subscribe(&issuer, "paid", now() + 600));
-    // New rules count while the session waits.
+    // New rules take effect even while the session is blocked.
     alice.send_json(&json!({"id": 7, "rpc": {"method": "silent"}}));
     cluster.write_rules(&rule("*", "nobody"));
     let ended = [(); 3].map(|()| unsubscribed(&mut alice).0);
@@ -201,17 +209,18 @@ fn rules_decide_about_the_claim_channels_and_nobody_stops_subscription_tokens() 
     }
 }
 
-/// Starts a node whose backend allows Alice everything for `for_ms` while the flag is set, and then answers `later`.
-/// Calls and other users get no answer.
-fn allowing(
+/// Starts a node whose backend grants Alice everything for `for_ms` while the returned flag is set,
+/// and responds with `later` once it is cleared. The backend never responds to calls or to other
+/// users.
+fn start_with_revocable_grants(
     keys: &KeyFile,
     for_ms: u64,
     later: &'static str,
-) -> (Cluster, Arc<AtomicBool>, super::access::Asked) {
+) -> (Cluster, Arc<AtomicBool>, super::access::Callbacks) {
     let allows = Arc::new(AtomicBool::new(true));
     let flag = Arc::clone(&allows);
-    let (address, asked) = backend(move |question| {
-        if question["user"] != "alice" || question["action"] == "call" {
+    let (address, received) = backend(move |callback| {
+        if callback["user"] != "alice" || callback["action"] == "call" {
             String::new()
         } else if flag.load(Ordering::SeqCst) {
             json!({"allow": true, "for_ms": for_ms}).to_string()
@@ -219,29 +228,34 @@ fn allowing(
             later.to_owned()
         }
     });
-    (asking(keys, address, &NO_TIMEOUT), allows, asked)
+    (
+        with_join_callbacks(keys, address, &NO_TIMEOUT),
+        allows,
+        received,
+    )
 }
 
 #[test]
-fn a_right_is_renewed_until_the_backend_rejects_it_while_clients_take_all_its_turns() {
+fn grants_are_renewed_until_denied_even_when_callback_slots_are_exhausted() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
-    let (cluster, allows, asked) = allowing(&keys, 1000, r#"{"allow":false}"#);
+    let (cluster, allows, received) =
+        start_with_revocable_grants(&keys, 1000, r#"{"allow":false}"#);
     let mut alice = session(&cluster, 0, &issuer, "alice", &json!({}));
     assert_eq!(join(&mut alice, "a")["status"], "joined");
     let watch = json!({"type": "presence", "room": "b", "subscribe": true});
-    assert_eq!(ask(&mut alice, watch)["count"], 0);
+    assert_eq!(send_request(&mut alice, watch)["count"], 0);
     keep_busy(&mut alice);
     let _others = ["u1", "u2", "u3", "u4", "u5"].map(|user| {
         let mut other = session(&cluster, 0, &issuer, user, &json!({}));
         other.send_json(&join_16());
         other
     });
-    wait_until(PATIENCE, "the right is renewed three times", || {
-        let asked = asked.lock().expect("no thread has panicked");
-        asked
+    wait_until(TIMEOUT, "the grant is renewed three times", || {
+        let received = received.lock().expect("no thread has panicked");
+        received
             .iter()
-            .filter(|question| question["room"] == "a")
+            .filter(|callback| callback["room"] == "a")
             .count()
             > 3
     });
@@ -249,7 +263,7 @@ fn a_right_is_renewed_until_the_backend_rejects_it_while_clients_take_all_its_tu
     allows.store(false, Ordering::SeqCst);
     let errors = [(); 2].map(|()| {
         alice
-            .find(PATIENCE, |message| message["type"] == "error")
+            .find(TIMEOUT, |message| message["type"] == "error")
             .expect("an error")
     });
     assert!(
@@ -261,42 +275,43 @@ fn a_right_is_renewed_until_the_backend_rejects_it_while_clients_take_all_its_tu
         1
     );
     let watched = errors.iter().find(|error| error["room"].is_null());
-    assert_eq!(watched.expect("one")["presence"], json!({"room": "b"}));
-    wait_until(PATIENCE, "the room is empty", || {
-        members(&cluster, "a") == 0
-    });
+    assert_eq!(
+        watched.expect("a presence error")["presence"],
+        json!({"room": "b"})
+    );
+    wait_until(TIMEOUT, "the room is empty", || members(&cluster, "a") == 0);
 }
 
 #[test]
-fn new_tokens_of_other_users_hold_up_neither_renewals_nor_cached_answers() {
+fn other_users_token_changes_do_not_block_renewals_or_cached_responses() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
-    let (address, asked) = backend(|question| match question["claims"]["team"].as_str() {
+    let (address, received) = backend(|callback| match callback["claims"]["team"].as_str() {
         Some("silent") => String::new(),
-        Some("refused") => r#"{"allow":false,"for_ms":600000}"#.to_owned(),
+        Some("denied") => r#"{"allow":false,"for_ms":600000}"#.to_owned(),
         Some("renewed") => r#"{"allow":true,"for_ms":1000}"#.to_owned(),
         _ => r#"{"allow":true}"#.to_owned(),
     });
-    let cluster = asking(&keys, address, &NO_TIMEOUT);
+    let cluster = with_join_callbacks(&keys, address, &NO_TIMEOUT);
     let count = |team: &str| {
-        let asked = asked.lock().expect("no thread has panicked");
-        asked
+        let received = received.lock().expect("no thread has panicked");
+        received
             .iter()
-            .filter(|question| question["claims"]["team"] == team)
+            .filter(|callback| callback["claims"]["team"] == team)
             .count()
     };
     let auth = |client: &mut Client, user, claims: &Value| {
         let token = token(&issuer, user, claims);
-        ask(client, json!({"type": "auth", "token": token}));
+        send_request(client, json!({"type": "auth", "token": token}));
     };
-    let rejected = json!({"team": "refused", "exp": now() + 600});
+    let rejected = json!({"team": "denied", "exp": now() + 600});
     let mut bob = session(&cluster, 0, &issuer, "bob", &rejected);
-    assert_rejected(&join(&mut bob, "b"), "the backend refuses it");
+    assert_rejected(&join(&mut bob, "b"), "the backend denied it");
     auth(&mut bob, "bob", &json!({}));
     assert_eq!(join(&mut bob, "b")["status"], "joined");
     let mut others = ["u1", "u2", "u3", "u4", "u5", "u6"].map(|user| {
         let mut other = session(&cluster, 0, &issuer, user, &json!({}));
-        ask(&mut other, join_16());
+        send_request(&mut other, join_16());
         (user, other)
     });
     let mut alice = session(&cluster, 0, &issuer, "alice", &json!({"team": "renewed"}));
@@ -304,55 +319,57 @@ fn new_tokens_of_other_users_hold_up_neither_renewals_nor_cached_answers() {
     for (user, other) in &mut others {
         auth(other, user, &json!({"team": "silent"}));
     }
-    wait_until(PATIENCE, "64 turns are taken", || count("silent") == 64);
+    wait_until(TIMEOUT, "all 64 callback slots are in use", || {
+        count("silent") == 64
+    });
     let before = count("renewed");
     auth(&mut bob, "bob", &rejected);
-    assert_left(&mut bob, "bob", "b", "the backend refuses it");
-    wait_until(PATIENCE, "a right is renewed", || count("renewed") > before);
+    assert_left(&mut bob, "bob", "b", "the backend denied it");
+    wait_until(TIMEOUT, "a grant is renewed", || count("renewed") > before);
 }
 
 #[test]
-fn a_right_is_renewed_although_its_list_took_longer_than_its_time() {
+fn grant_is_renewed_even_if_it_expired_during_a_slow_batch_join() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
-    let (address, asked) = backend(|question| {
-        if question["room"] == "slow" {
+    let (address, received) = backend(|callback| {
+        if callback["room"] == "slow" {
             std::thread::sleep(Duration::from_millis(3200));
         }
         r#"{"allow":true,"for_ms":1}"#.to_owned()
     });
-    let cluster = asking(&keys, address, &NO_TIMEOUT);
+    let cluster = with_join_callbacks(&keys, address, &NO_TIMEOUT);
     let mut alice = session(&cluster, 0, &issuer, "alice", &json!({}));
     let rooms = json!([{"room": "a"}, {"room": "slow"}]);
-    ask(&mut alice, json!({"type": "join", "rooms": rooms}));
-    wait_until(PATIENCE, "the backend is asked again", || {
-        let asked = asked.lock().expect("no thread has panicked");
-        asked
+    send_request(&mut alice, json!({"type": "join", "rooms": rooms}));
+    wait_until(TIMEOUT, "the grant is renewed", || {
+        let received = received.lock().expect("no thread has panicked");
+        received
             .iter()
-            .filter(|question| question["room"] == "a")
+            .filter(|callback| callback["room"] == "a")
             .count()
             > 1
     });
 }
 
 #[test]
-fn connect_fails_temporarily_while_the_backend_cannot_decide_about_the_claim_channels() {
+fn connect_fails_temporarily_if_the_backend_cannot_authorize_claimed_channels() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
-    let cluster = asking(&keys, backend(|_| "?".to_owned()).0, &NO_TIMEOUT);
+    let cluster = with_join_callbacks(&keys, backend(|_| "?".to_owned()).0, &NO_TIMEOUT);
     let url = format!("ws://{}/connection/websocket", cluster.nodes[0].listen);
     let mut alice = Client::connect(&url).expect("the handshake succeeds");
     let token = token(&issuer, "alice", &json!({"channels": ["a"]}));
     let failed = command(&mut alice, &json!({"id": 1, "connect": {"token": token}}));
     assert_eq!(failed["error"]["temporary"], true, "{failed}");
-    assert_eq!(alice.read_to_close(PATIENCE).1, Some(1013));
+    assert_eq!(alice.read_to_close(TIMEOUT).1, Some(1013));
 }
 
 #[test]
-fn a_right_ends_if_the_backend_does_not_confirm_it() {
+fn grant_expires_unless_the_backend_renews_it() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
-    let (cluster, allows, _) = allowing(&keys, 1000, "");
+    let (cluster, allows, _) = start_with_revocable_grants(&keys, 1000, "");
     let mut alice = session(&cluster, 0, &issuer, "alice", &json!({}));
     assert_eq!(join(&mut alice, "a")["status"], "joined");
     allows.store(false, Ordering::SeqCst);
@@ -366,28 +383,29 @@ fn a_right_ends_if_the_backend_does_not_confirm_it() {
 }
 
 #[test]
-fn a_new_token_gets_no_right_from_an_answer_about_the_old_one() {
+fn new_token_does_not_reuse_responses_cached_for_the_old_one() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
-    let (cluster, allows, _) = allowing(&keys, 600_000, r#"{"allow":false}"#);
+    let (cluster, allows, _) = start_with_revocable_grants(&keys, 600_000, r#"{"allow":false}"#);
     let mut alice = session(&cluster, 0, &issuer, "alice", &json!({"team": "red"}));
     assert_eq!(join(&mut alice, "a")["status"], "joined");
     allows.store(false, Ordering::SeqCst);
     let blue = token(&issuer, "alice", &json!({"team": "blue"}));
-    ask(&mut alice, json!({"type": "auth", "token": blue}));
+    send_request(&mut alice, json!({"type": "auth", "token": blue}));
     keep_busy(&mut alice);
-    assert_left(&mut alice, "alice", "a", "the backend refuses it");
+    assert_left(&mut alice, "alice", "a", "the backend denied it");
 }
 
 #[test]
-fn closing_the_sessions_of_a_user_makes_every_node_forget_the_answers() {
+fn closing_a_users_sessions_evicts_cached_responses_on_every_node() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
-    let (mut cluster, allows, _) = allowing(&keys, 600_000, r#"{"allow":false}"#);
+    let (mut cluster, allows, _) =
+        start_with_revocable_grants(&keys, 600_000, r#"{"allow":false}"#);
     let second = cluster.add();
     cluster.nodes[second].start();
-    cluster.wait_settled(3 * PATIENCE);
-    // The same claims each time, because they are part of the question.
+    cluster.wait_settled(3 * TIMEOUT);
+    // Reuse the same claims, because they are part of the cache key.
     let claims = json!({"exp": now() + 600});
     let joins = |node| join(&mut session(&cluster, node, &issuer, "alice", &claims), "a");
     for node in 0..2 {
@@ -396,8 +414,8 @@ fn closing_the_sessions_of_a_user_makes_every_node_forget_the_answers() {
     allows.store(false, Ordering::SeqCst);
     let close = ("DELETE", "/v1/users/alice/sessions");
     let closed = http::call(cluster.nodes[0].admin, close, &[], b"");
-    assert_eq!(closed.expect("an answer").status, 200);
+    assert_eq!(closed.expect("a response").status, 200);
     for node in 0..2 {
-        assert_rejected(&joins(node), "the backend refuses it");
+        assert_rejected(&joins(node), "the backend denied it");
     }
 }

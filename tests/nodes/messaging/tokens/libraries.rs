@@ -1,12 +1,12 @@
-//! Client libraries that drop the `Authorization` header on a redirect still reach the user's owner.
+//! Client libraries that strip the `Authorization` header on a redirect can still reach the user's
+//! owner.
 
 use ringpost_testkit::issuer::{Issuer, KeyFile};
 use ringpost_testkit::python::Script;
 
-use super::cluster;
-use super::{url, user_of};
+use super::{cluster, url, user_of};
 
-fn reaches_the_owner_with_a_header(module: &str) {
+fn assert_reaches_the_owner(module: &str) {
     let Some(script) = Script::with(module) else {
         return;
     };
@@ -17,8 +17,14 @@ fn reaches_the_owner_with_a_header(module: &str) {
     let [sender, recipient] = &users;
     let token = |user: &str| issuer.token(user, 3600);
     for start in &cluster.nodes {
-        let at = url(start, "");
-        let result = script.run(&[&at, &at, recipient, &token(sender), &token(recipient)]);
+        let start_url = url(start, "");
+        let result = script.run(&[
+            &start_url,
+            &start_url,
+            recipient,
+            &token(sender),
+            &token(recipient),
+        ]);
         assert_eq!(result["nodes"], serde_json::json!(["n2", "n3"]), "{result}");
         assert_eq!(result["message"]["from"], sender.as_str(), "{result}");
         assert_eq!(result["receipt"]["status"], "sent", "{result}");
@@ -26,11 +32,11 @@ fn reaches_the_owner_with_a_header(module: &str) {
 }
 
 #[test]
-fn pythons_websockets_reaches_the_owner_with_a_header() {
-    reaches_the_owner_with_a_header("websockets");
+fn python_websockets_reaches_the_owner() {
+    assert_reaches_the_owner("websockets");
 }
 
 #[test]
-fn aiohttp_reaches_the_owner_with_a_header() {
-    reaches_the_owner_with_a_header("aiohttp");
+fn aiohttp_reaches_the_owner() {
+    assert_reaches_the_owner("aiohttp");
 }

@@ -1,4 +1,7 @@
-"""Prints pyjwt.json: keys, and a token of alice for each algorithm. Needs `pip install pyjwt cryptography`."""
+"""Prints pyjwt.json, which contains keys and one token for alice per signing algorithm.
+
+Requires `pip install pyjwt cryptography`.
+"""
 
 import json
 import secrets

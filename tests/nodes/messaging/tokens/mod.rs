@@ -1,4 +1,4 @@
-//! Authentication of users: tokens, tickets, expiry and changes of keys.
+//! User authentication: tokens, tickets, expiry and key rotation.
 
 mod access;
 mod algorithms;
@@ -18,7 +18,7 @@ use ringpost_testkit::client::{Client, Handshake};
 use ringpost_testkit::http;
 use ringpost_testkit::issuer::{Issuer, KeyFile};
 use ringpost_testkit::node::{Node, Signal, built_binary};
-use ringpost_testkit::wait::{PATIENCE, wait_until};
+use ringpost_testkit::wait::{TIMEOUT, wait_until};
 use serde_json::json;
 
 fn bearer(token: &str) -> String {
@@ -33,36 +33,36 @@ fn with_header(url: &str, token: &str) -> Handshake {
     Handshake::to(url).header("Authorization", &bearer(token))
 }
 
-/// Starts a cluster that accepts tokens of this issuer, without leeway.
+/// Starts a cluster that verifies tokens against `keys`, with no clock leeway.
 fn cluster(count: usize, keys: &KeyFile, args: &[&str]) -> Cluster {
-    let ours = ["--jwt-keys", keys.name(), "--jwt-leeway", "0s"];
-    Cluster::of(count, &[&ours, args].concat())
+    let flags = ["--jwt-keys", keys.name(), "--jwt-leeway", "0s"];
+    Cluster::of(count, &[&flags, args].concat())
 }
 
-/// Returns a user that this node owns.
+/// Returns a user that is owned by the given node.
 fn user_of(cluster: &Cluster, issuer: &Issuer, node: usize) -> String {
-    let wanted = &cluster.nodes[node].id;
+    let node_id = &cluster.nodes[node].id;
     let user = |number: usize| format!("user{number}");
     let located = |at: &Node, user: &str| {
         let header = bearer(&issuer.token(user, 60));
         let headers = [("Authorization", &*header)];
-        let answer = http::get_with(at.listen, "/locate", &headers);
-        answer.expect("an answer")
+        let response = http::get_with(at.listen, "/locate", &headers);
+        response.expect("a response")
     };
-    // Nodes exchange their ticket keys shortly after their links are up.
-    wait_until(PATIENCE, "every node has the keys of the others", || {
-        let is_sent = |at: &Node, number| located(at, &user(number)).status == 200;
+    // Nodes exchange ticket keys shortly after their links come up.
+    wait_until(TIMEOUT, "all nodes have exchanged ticket keys", || {
+        let can_locate = |at: &Node, number| located(at, &user(number)).status == 200;
         let mut nodes = cluster.nodes.iter();
-        nodes.all(|at| (0..30).all(|number| is_sent(at, number)))
+        nodes.all(|at| (0..30).all(|number| can_locate(at, number)))
     });
     (0..10_000)
         .map(user)
-        .find(|user| located(&cluster.nodes[0], user).json()["node"] == wanted.as_str())
+        .find(|user| located(&cluster.nodes[0], user).json()["node"] == node_id.as_str())
         .expect("every node owns some users")
 }
 
 #[test]
-fn a_token_is_accepted_in_the_header_the_subprotocol_and_the_query() {
+fn accepts_a_token_in_the_header_subprotocol_or_query() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(1, &keys, &[]);
@@ -83,7 +83,7 @@ fn a_token_is_accepted_in_the_header_the_subprotocol_and_the_query() {
     let user = client.expect("welcome");
     assert_eq!(
         user["user"], "bob",
-        "the header has priority over the subprotocol"
+        "the header takes precedence over the subprotocol"
     );
 }
 
@@ -93,19 +93,19 @@ fn invalid_tokens_are_rejected_with_a_status_or_a_close_code() {
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(1, &keys, &["--jwt-audience", "chat"]);
     let node = &cluster.nodes[0];
-    let far = issuer::now() + 60;
-    let good = issuer.sign(&json!({"sub": "alice", "aud": "chat", "exp": far}));
+    let exp = issuer::now() + 60;
+    let good = issuer.sign(&json!({"sub": "alice", "aud": "chat", "exp": exp}));
     assert!(with_header(&url(node, ""), &good).connect().is_ok());
-    let stranger = Issuer::new("k");
+    let impostor = Issuer::new("k");
     let bad = [
         ("", "no token"),
         ("x.y.z", "not a token"),
         (
-            &stranger.sign(&json!({"sub": "alice", "aud": "chat"})),
+            &impostor.sign(&json!({"sub": "alice", "aud": "chat"})),
             "signature",
         ),
         (
-            &issuer.sign(&json!({"sub": "alice", "aud": "chat", "exp": far - 61})),
+            &issuer.sign(&json!({"sub": "alice", "aud": "chat", "exp": exp - 61})),
             "expired",
         ),
         (&issuer.sign(&json!({"sub": "alice"})), "aud"),
@@ -128,12 +128,12 @@ fn invalid_tokens_are_rejected_with_a_status_or_a_close_code() {
             assert_eq!(rejected.header("www-authenticate"), Some("Bearer"));
             assert_eq!(rejected.header("cache-control"), Some("no-store"));
             assert!(rejected.text().contains(word), "{rejected:?}");
-            let shown = format!("{rejected:?}");
-            assert!(token.is_empty() || !shown.contains(token), "{shown}");
+            let dump = format!("{rejected:?}");
+            assert!(token.is_empty() || !dump.contains(token), "{dump}");
         }
         let framed = url(node, &format!("{query}&redirect=frame"));
         let mut client = Client::connect(&framed).unwrap_or_else(|r| panic!("{r:?}"));
-        let (texts, code) = client.read_to_close(PATIENCE);
+        let (texts, code) = client.read_to_close(TIMEOUT);
         assert_eq!(code, Some(4501), "{word}");
         assert!(texts[0].contains(r#""type":"error","code":"not_allowed""#));
     }
@@ -141,13 +141,13 @@ fn invalid_tokens_are_rejected_with_a_status_or_a_close_code() {
     assert_eq!(other.err().unwrap().status, 403);
     let framed = url(node, "user=bob&redirect=frame");
     let mut client = with_header(&framed, &good).connect().unwrap();
-    assert_eq!(client.read_to_close(PATIENCE).1, Some(4503));
-    // Each invalid token is refused three times, and the token of another user twice.
+    assert_eq!(client.read_to_close(TIMEOUT).1, Some(4503));
+    // Each invalid token was rejected three times, and the other user's token twice.
     assert_eq!(node.metric("ringpost_unauthorized_total"), 3 * 6 + 2);
 }
 
 #[test]
-fn a_redirect_has_a_ticket_that_is_valid_once_for_one_node_and_user() {
+fn redirect_ticket_is_valid_once_for_one_node_and_user() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(3, &keys, &[]);
@@ -155,26 +155,23 @@ fn a_redirect_has_a_ticket_that_is_valid_once_for_one_node_and_user() {
     let user = user_of(&cluster, &issuer, 1);
     let token = issuer.token(&user, 60);
     let redirected = || {
-        let asked = url(start, &format!("a=b&token={token}"));
-        let response = Handshake::to(&asked).connect().expect_err("a 307");
+        let start_url = url(start, &format!("a=b&token={token}"));
+        let response = Handshake::to(&start_url).connect().expect_err("a 307");
         assert_eq!(response.status, 307, "{response:?}");
         assert_eq!(response.header("cache-control"), Some("no-store"));
         let location = response
             .header("location")
             .expect("a 307 has a Location")
             .to_owned();
-        let shown = format!("{location}{}", response.text());
-        assert!(
-            !shown.contains(&token) && !shown.contains("token="),
-            "{shown}"
-        );
+        let dump = format!("{location}{}", response.text());
+        assert!(!dump.contains(&token) && !dump.contains("token="), "{dump}");
         format!("ws:{location}")
     };
     let to = redirected();
     assert!(to.starts_with(&format!("ws://{}/ws?a=b&hop=1&ticket=", owner.listen)));
     let mut client = Client::connect(&to).expect("the ticket is valid");
     assert_eq!(client.expect("welcome")["user"], user.as_str());
-    let again = Client::connect(&to).expect_err("the ticket is used up");
+    let again = Client::connect(&to).expect_err("the ticket was already used");
     assert_eq!(again.status, 401, "{again:?}");
     let elsewhere = redirected().replace(&owner.listen.to_string(), &third.listen.to_string());
     assert_eq!(Client::connect(&elsewhere).err().unwrap().status, 401);
@@ -184,7 +181,7 @@ fn a_redirect_has_a_ticket_that_is_valid_once_for_one_node_and_user() {
     let last = if forged.pop() == Some('A') { 'B' } else { 'A' };
     forged.push(last);
     assert_eq!(Client::connect(&forged).err().unwrap().status, 401);
-    // A ticket has priority over a token. The token alone still works.
+    // A ticket takes precedence over a token. The token on its own still works.
     let both = with_header(&to, &token).connect();
     assert_eq!(both.err().unwrap().status, 401);
     assert!(with_header(&url(owner, ""), &token).connect().is_ok());
@@ -206,12 +203,13 @@ fn behind_one_url_every_node_serves_every_user_and_a_drain_closes_sessions() {
     let mut guest = visit(&cluster.nodes[0]);
     visit(&cluster.nodes[1]);
     visit(&cluster.nodes[2]);
-    // A page may use its ticket at any node, because the load balancer selects the node.
+    // The ticket is valid on every node, because the load balancer chooses which one the client
+    // reaches.
     let header = bearer(&token);
     for node in &cluster.nodes {
         let headers = [("Authorization", &*header)];
         let located = http::get_with(cluster.nodes[0].listen, "/locate", &headers);
-        let located = located.expect("an answer").json()["url"].to_string();
+        let located = located.expect("a response").json()["url"].to_string();
         let located = located.trim_matches('"');
         let here = located.replace("127.0.0.1:9", &node.listen.to_string());
         let mut client = Client::connect(&here).expect("the ticket is valid");
@@ -219,16 +217,16 @@ fn behind_one_url_every_node_serves_every_user_and_a_drain_closes_sessions() {
         assert_eq!(
             Client::connect(&here).err().unwrap().status,
             401,
-            "the ticket is used up"
+            "the ticket was already used"
         );
     }
-    let log = cluster.nodes[0].log_with("same --advertise-url");
-    let said = log
+    let log = cluster.nodes[0].wait_for_log("same --advertise-url");
+    let warnings = log
         .lines()
         .filter(|line| line.contains("same --advertise-url"));
-    assert_eq!(said.count(), 1, "{log}");
+    assert_eq!(warnings.count(), 1, "{log}");
     cluster.nodes[0].signal(Signal::Terminate);
-    let (messages, code) = guest.read_to_close(3 * PATIENCE);
+    let (messages, code) = guest.read_to_close(3 * TIMEOUT);
     assert_eq!(code, Some(1012), "{messages:?}");
     assert!(
         messages.is_empty(),
@@ -237,34 +235,34 @@ fn behind_one_url_every_node_serves_every_user_and_a_drain_closes_sessions() {
 }
 
 #[test]
-fn a_draining_node_does_not_use_up_tickets() {
+fn draining_node_does_not_consume_tickets() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let mut cluster = cluster(2, &keys, &[]);
     let user = user_of(&cluster, &issuer, 1);
     let token = issuer.token(&user, 60);
-    let asked = url(&cluster.nodes[0], &format!("token={token}"));
-    let redirect = Handshake::to(&asked).connect().expect_err("a 307");
+    let start_url = url(&cluster.nodes[0], &format!("token={token}"));
+    let redirect = Handshake::to(&start_url).connect().expect_err("a 307");
     let to = format!(
         "ws:{}",
         redirect.header("location").expect("a 307 has a Location")
     );
-    // A session that does not move delays the end of the node.
+    // A session that ignores redirects keeps the draining node running.
     let stays = url(&cluster.nodes[1], "redirect=never");
     let mut stays = with_header(&stays, &token).connect().expect("101");
     stays.expect("welcome");
     cluster.nodes[1].signal(ringpost_testkit::Signal::Terminate);
-    wait_until(PATIENCE, "the node drains", || {
+    wait_until(TIMEOUT, "the node drains", || {
         cluster.nodes[1].get_admin("/readyz").status == 503
     });
     for _ in 0..2 {
-        let rejection = Client::connect(&to).expect_err("a draining node refuses the client");
+        let rejection = Client::connect(&to).expect_err("a draining node rejects the client");
         assert_eq!(rejection.status, 503, "{rejection:?}");
     }
 }
 
 #[test]
-fn a_page_gets_a_ticket_from_locate_or_from_the_redirect_message() {
+fn browser_gets_a_ticket_from_locate_or_the_redirect_message() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(2, &keys, &[]);
@@ -272,29 +270,29 @@ fn a_page_gets_a_ticket_from_locate_or_from_the_redirect_message() {
     for (node, at) in [(start, 0), (owner, 1)] {
         let user = user_of(&cluster, &issuer, at);
         let header = bearer(&issuer.token(&user, 60));
-        let answer = http::get_with(start.listen, "/locate", &[("Authorization", &header)]);
-        let answer = answer.expect("an answer").json();
-        assert_eq!(answer["node"], node.id.as_str());
-        let to = answer["url"].as_str().expect("a URL");
+        let response = http::get_with(start.listen, "/locate", &[("Authorization", &header)]);
+        let response = response.expect("a response").json();
+        assert_eq!(response["node"], node.id.as_str());
+        let to = response["url"].as_str().expect("a URL");
         assert!(Client::connect(to).is_ok(), "{to}");
         assert_eq!(Client::connect(to).err().unwrap().status, 401);
     }
     let user = user_of(&cluster, &issuer, 1);
     let offered = format!("ringpost.bearer.{}", issuer.token(&user, 60));
-    let mut page = Handshake::to(&url(start, "redirect=frame"))
+    let mut browser = Handshake::to(&url(start, "redirect=frame"))
         .header("Sec-WebSocket-Protocol", &offered)
         .connect()
         .expect("101");
-    let redirect = page.expect("redirect");
+    let redirect = browser.expect("redirect");
     let to = redirect["url"].as_str().expect("a URL");
     assert!(to.contains("&ticket="), "{to}");
-    assert_eq!(page.read_to_close(PATIENCE).1, Some(4307));
+    assert_eq!(browser.read_to_close(TIMEOUT).1, Some(4307));
     let (_client, welcome) = Client::welcomed(to);
     assert_eq!(welcome["user"], user.as_str());
 }
 
 #[test]
-fn a_client_that_is_told_to_move_gets_a_ticket() {
+fn drain_redirect_includes_a_ticket() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let mut cluster = cluster(2, &keys, &[]);
@@ -313,7 +311,7 @@ fn a_client_that_is_told_to_move_gets_a_ticket() {
 }
 
 #[test]
-fn the_expiry_of_a_token_is_announced_and_then_ends_the_session() {
+fn token_expiry_is_announced_and_then_closes_the_session() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(1, &keys, &["--token-warning", "1h"]);
@@ -325,15 +323,15 @@ fn the_expiry_of_a_token_is_announced_and_then_ends_the_session() {
     let warning = client.expect("token_expiring");
     let left = warning["in_ms"].as_u64().expect("a number");
     assert!((1..=8000).contains(&left), "{warning}");
-    let (texts, code) = client.read_to_close(2 * PATIENCE);
+    let (texts, code) = client.read_to_close(2 * TIMEOUT);
     assert_eq!(code, Some(4501));
-    assert_eq!(texts.len(), 1, "the warning comes only once: {texts:?}");
+    assert_eq!(texts.len(), 1, "the warning is sent only once: {texts:?}");
     assert!(texts[0].contains("expired"), "{texts:?}");
     assert_eq!(node.metric("ringpost_tokens_expired_total"), 1);
 }
 
 #[test]
-fn a_new_token_on_an_open_connection_keeps_the_session_open() {
+fn renewing_the_token_keeps_the_session_open() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(1, &keys, &["--token-warning", "1h"]);
@@ -343,9 +341,9 @@ fn a_new_token_on_an_open_connection_keeps_the_session_open() {
         .expect("the token is accepted");
     client.expect("welcome");
     client.expect("token_expiring");
-    let ask = |client: &mut Client, id: &str, token: &str| {
+    let renew = |client: &mut Client, id: &str, token: &str| {
         client.send_json(&json!({"type": "auth", "id": id, "token": token}));
-        client.reply_to(id, PATIENCE)
+        client.reply_to(id, TIMEOUT)
     };
     let bad = [
         issuer.token("bob", 60),
@@ -354,15 +352,15 @@ fn a_new_token_on_an_open_connection_keeps_the_session_open() {
         "x".to_owned(),
     ];
     for (number, token) in bad.iter().enumerate() {
-        let receipt = ask(&mut client, &format!("bad{number}"), token);
+        let receipt = renew(&mut client, &format!("bad{number}"), token);
         assert_eq!(receipt["error"]["code"], "not_allowed", "{receipt}");
     }
-    let receipt = ask(&mut client, "good", &issuer.token("alice", 16));
+    let receipt = renew(&mut client, "good", &issuer.token("alice", 16));
     assert_eq!(
         receipt,
         json!({"type": "receipt", "id": "good", "status": "accepted"})
     );
-    // The warning for the new token comes when the first token expires.
+    // The warning for the new token arrives when the first token expires.
     let warning = client.expect("token_expiring");
     assert!(warning["in_ms"].as_u64() > Some(8000), "{warning}");
     let (_, code) = client.read_to_close(Duration::from_secs(30));
@@ -375,30 +373,30 @@ fn changed_keys_are_reloaded_and_a_broken_file_is_ignored() {
     let keys = KeyFile::of(&[&old]);
     let cluster = cluster(1, &keys, &[]);
     let node = &cluster.nodes[0];
-    let is_taken = |issuer: &Issuer| {
+    let is_accepted = |issuer: &Issuer| {
         with_header(&url(node, ""), &issuer.token("alice", 60))
             .connect()
             .is_ok()
     };
-    assert!(is_taken(&old) && !is_taken(&new));
+    assert!(is_accepted(&old) && !is_accepted(&new));
     keys.write(&[&old, &new]);
-    wait_until(PATIENCE, "the new key is accepted", || is_taken(&new));
-    assert!(is_taken(&old));
+    wait_until(TIMEOUT, "the new key is accepted", || is_accepted(&new));
+    assert!(is_accepted(&old));
     keys.write_text("{\"keys\":[]}");
     let errors = || node.metric("ringpost_key_reload_errors_total");
-    wait_until(PATIENCE, "the broken file is counted", || errors() == 1);
-    assert!(is_taken(&old) && is_taken(&new));
+    wait_until(TIMEOUT, "the broken file is counted", || errors() == 1);
+    assert!(is_accepted(&old) && is_accepted(&new));
     keys.write(&[&new]);
-    wait_until(PATIENCE, "the old key is refused", || !is_taken(&old));
-    assert!(is_taken(&new));
-    // The node counts a reload after it uses the new keys.
-    wait_until(PATIENCE, "both changes are counted", || {
+    wait_until(TIMEOUT, "the old key is rejected", || !is_accepted(&old));
+    assert!(is_accepted(&new));
+    // The node counts a reload only after switching to the new keys.
+    wait_until(TIMEOUT, "both changes are counted", || {
         node.metric("ringpost_key_reloads_total") == 2
     });
 }
 
 #[test]
-fn the_command_sends_and_locates_with_a_token_from_the_environment() {
+fn cli_sends_and_locates_with_a_token_from_the_environment() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(2, &keys, &[]);
@@ -442,10 +440,10 @@ fn the_command_sends_and_locates_with_a_token_from_the_environment() {
 }
 
 #[test]
-fn a_node_with_insecure_users_accepts_no_tokens() {
+fn insecure_users_mode_does_not_accept_tokens() {
     let cluster = Cluster::of(1, &[]);
     let (mut client, _) = Client::welcomed(&cluster.nodes[0].url("alice"));
     client.send_json(&json!({"type": "auth", "id": "a", "token": "x"}));
-    let receipt = client.reply_to("a", PATIENCE);
+    let receipt = client.reply_to("a", TIMEOUT);
     assert_eq!(receipt["error"]["code"], "unsupported", "{receipt}");
 }

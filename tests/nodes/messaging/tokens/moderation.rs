@@ -1,17 +1,18 @@
-//! Rules with `check = "backend"`: the backend sees the messages of clients before they are accepted.
+//! Moderation callbacks: with `check = "backend"`, the backend reviews client messages before they
+//! are accepted.
 
 use std::thread;
 use std::time::Duration;
 
 use ringpost_testkit::issuer::{Issuer, KeyFile};
-use ringpost_testkit::{Client, Cluster, PATIENCE};
+use ringpost_testkit::{Client, Cluster, TIMEOUT};
 use serde_json::{Value, json};
 
-use super::access::{Asked, ask, assert_rejected, backend, session, with_backend};
+use super::access::{Callbacks, assert_rejected, backend, send_request, session, with_backend};
 
 const RULES: &str = r#"
 [[room]]
-name = "{user}ed" # has the options of `checked`, but not alice's rights there
+name = "{user}ed" # its options apply to `checked`, but it grants alice nothing there
 [[room]]
 name = "checked*"
 check = "backend"
@@ -28,17 +29,17 @@ check = "backend"
 check_transient = false
 "#;
 
-/// A node, its moderating backend, and a session of a member of the room `checked`.
+/// A node, its moderation backend, and a session for a member of the room `checked`.
 struct Moderated {
     cluster: Cluster,
     alice: Client,
-    asked: Asked,
+    received: Callbacks,
     _keys: KeyFile,
 }
 
 impl Moderated {
     fn start() -> Self {
-        let (address, asked) = backend(|question| match question["body"].as_str() {
+        let (address, received) = backend(|callback| match callback["body"].as_str() {
             Some("spam") => json!({"allow": false, "reason": "no spam"}).to_string(),
             Some("rude") => json!({"allow": true, "body": "***"}).to_string(),
             Some("huge") => json!({"allow": true, "body": "x".repeat(70_000)}).to_string(),
@@ -60,17 +61,18 @@ impl Moderated {
         Self {
             cluster,
             alice,
-            asked,
+            received,
             _keys: keys,
         }
     }
 
-    /// Makes a request, by default a `send` to the room `checked`, and returns the reply.
+    /// Sends a request and returns the reply. `fields` override the default, a `send` to the room
+    /// `checked`.
     fn request(&mut self, fields: &Value) -> Value {
-        ask(&mut self.alice, request(fields))
+        send_request(&mut self.alice, request(fields))
     }
 
-    /// Returns the bodies in the room `checked`.
+    /// Returns the message bodies stored in the room `checked`.
     fn stored(&self) -> Vec<Value> {
         let page = self.cluster.nodes[0]
             .get_admin("/v1/rooms/checked/messages")
@@ -82,8 +84,11 @@ impl Moderated {
             .collect()
     }
 
-    fn questions(&self) -> Vec<Value> {
-        self.asked.lock().expect("no thread has panicked").clone()
+    fn callbacks(&self) -> Vec<Value> {
+        self.received
+            .lock()
+            .expect("no thread has panicked")
+            .clone()
     }
 }
 
@@ -96,7 +101,7 @@ fn request(fields: &Value) -> Value {
 }
 
 #[test]
-fn the_backend_allows_rejects_or_replaces_messages_and_edits() {
+fn backend_can_allow_reject_or_replace_messages_and_edits() {
     let mut chat = Moderated::start();
     let first = chat.request(&json!({"body": "hello"}))["id"].clone();
     assert_rejected(&chat.request(&json!({"body": "spam"})), "no spam");
@@ -115,36 +120,36 @@ fn the_backend_allows_rejects_or_replaces_messages_and_edits() {
         "no spam",
     );
 
-    let mut questions = chat.questions();
-    assert_eq!(questions[0]["claims"].take()["sub"], "alice");
+    let mut callbacks = chat.callbacks();
+    assert_eq!(callbacks[0]["claims"].take()["sub"], "alice");
     let expected = json!({"action": "check", "user": "alice", "to": {"room": "checked"}, "id": first, "body": "hello", "claims": null});
-    assert_eq!(questions[0], expected);
-    assert_eq!(questions[4]["target"], first);
-    assert_eq!(questions[6]["to"], json!({"user": "child"}));
+    assert_eq!(callbacks[0], expected);
+    assert_eq!(callbacks[4]["target"], first);
+    assert_eq!(callbacks[6]["to"], json!({"user": "child"}));
     let node = &chat.cluster.nodes[0];
     assert_eq!(node.metric("ringpost_moderation_refused_total"), 3);
     assert_eq!(node.metric("ringpost_moderation_replaced_total"), 2);
 }
 
 #[test]
-fn a_message_without_a_valid_answer_fails_with_retry_and_the_others_keep_their_order() {
+fn failed_callback_is_retryable_and_other_messages_keep_their_order() {
     let mut chat = Moderated::start();
     let bodies = ["slow", "quick", "silence", "odd", "last"];
     chat.alice
         .send_texts(&bodies.map(|text| request(&json!({"id": text, "body": text})).to_string()));
     for id in ["silence", "odd"] {
-        let error = &chat.alice.reply_to(id, PATIENCE)["error"];
+        let error = &chat.alice.reply_to(id, TIMEOUT)["error"];
         assert!(
             error["code"] == "unreachable" && error["retry"] == true,
             "{error}"
         );
     }
-    chat.alice.reply_to("last", PATIENCE);
+    chat.alice.reply_to("last", TIMEOUT);
     assert_eq!(chat.stored(), ["slow", "quick", "last"]);
 }
 
 #[test]
-fn transient_messages_are_checked_like_stored_ones_unless_the_rule_leaves_them_out() {
+fn transient_messages_are_moderated_unless_the_rule_exempts_them() {
     let mut chat = Moderated::start();
     for to in [
         json!({"room": "checked"}),
@@ -153,42 +158,40 @@ fn transient_messages_are_checked_like_stored_ones_unless_the_rule_leaves_them_o
     ] {
         let reply = chat.request(&json!({"to": to, "body": "spam", "qos": 0}));
         assert_rejected(&reply, "no spam");
-        let question = chat.questions().pop().expect("a question");
-        assert_eq!((&question["to"], &question["qos"]), (&to, &json!(0)));
+        let callback = chat.callbacks().pop().expect("a callback");
+        assert_eq!((&callback["to"], &callback["qos"]), (&to, &json!(0)));
     }
-    // Without an id there is no receipt, so only a reader can tell what has passed.
+    // Messages without an ID get no receipt, so check what a subscriber receives instead.
     chat.alice.send_texts(
         &["spam", "rude"].map(|body| request(&json!({"body": body, "qos": 0})).to_string()),
     );
-    let message = chat
-        .alice
-        .find(PATIENCE, |frame| frame["type"] == "message");
+    let message = chat.alice.find(TIMEOUT, |frame| frame["type"] == "message");
     assert_eq!(message.expect("a message")["body"], "***");
 
     for to in [json!({"room": "typing"}), json!({"user": "teen"})] {
-        let asked = chat.questions().len();
+        let before = chat.callbacks().len();
         chat.request(&json!({"to": to, "body": "spam", "qos": 0}));
-        assert_eq!(chat.questions().len(), asked, "{to}");
+        assert_eq!(chat.callbacks().len(), before, "{to}");
         assert_rejected(&chat.request(&json!({"to": to, "body": "spam"})), "no spam");
     }
 }
 
 #[test]
-fn a_client_cannot_get_text_past_the_backend_by_appends() {
+fn appends_cannot_bypass_moderation() {
     let mut chat = Moderated::start();
     assert_rejected(
         &chat.request(&json!({"body": "", "open": true})),
-        "cannot grow",
+        "cannot be streamed",
     );
     let open = request(&json!({"from": "alice", "id": "m", "body": "sp", "open": true}));
     chat.cluster.nodes[0].call_admin("POST", "/v1/send", &open.to_string());
     let append = json!({"type": "append", "target": "m", "text": "am"});
-    assert_rejected(&chat.request(&append), "cannot grow");
+    assert_rejected(&chat.request(&append), "cannot be streamed");
     assert_eq!(chat.stored(), ["sp"]);
 }
 
 #[test]
-fn the_backend_sees_only_the_text_of_clients_that_may_send_to_a_moderated_stream() {
+fn only_authorized_client_text_for_moderated_streams_is_checked() {
     let mut chat = Moderated::start();
     let open = request(&json!({"from": "alice", "id": "m", "body": "spam", "open": true}));
     chat.cluster.nodes[0].call_admin("POST", "/v1/send", &open.to_string());
@@ -208,11 +211,11 @@ fn the_backend_sees_only_the_text_of_clients_that_may_send_to_a_moderated_stream
     ] {
         assert_eq!(chat.request(&fields)["status"], status, "{fields}");
     }
-    assert_eq!(chat.questions(), [] as [Value; 0]);
+    assert_eq!(chat.callbacks(), [] as [Value; 0]);
 }
 
 #[test]
-fn the_backend_sees_the_name_of_a_reaction_unless_it_is_taken_off() {
+fn reaction_names_are_moderated_when_added_but_not_when_removed() {
     let mut chat = Moderated::start();
     let message = json!({"from": "bob", "to": {"room": "checked"}, "id": "m", "body": 1});
     chat.cluster.nodes[0].call_admin("POST", "/v1/send", &message.to_string());
@@ -227,11 +230,11 @@ fn the_backend_sees_the_name_of_a_reaction_unless_it_is_taken_off() {
     let expected = json!({"***": {"count": 1, "users": ["alice"]}});
     assert_eq!(page["messages"][0]["reactions"], expected);
 
-    let fields = |question: &Value| {
-        json!(["action", "user", "author", "target", "reaction"].map(|field| &question[field]))
+    let fields = |callback: &Value| {
+        json!(["action", "user", "author", "target", "reaction"].map(|field| &callback[field]))
     };
-    let asked: Vec<_> = chat.questions().iter().map(fields).collect();
+    let actual: Vec<_> = chat.callbacks().iter().map(fields).collect();
     let expected =
         ["spam", "huge", "rude", "nice"].map(|name| json!(["check", "alice", "bob", "m", name]));
-    assert_eq!(asked, expected);
+    assert_eq!(actual, expected);
 }

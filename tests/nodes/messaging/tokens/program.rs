@@ -1,16 +1,16 @@
-//! The claims of tokens in a handler, also after a redirect.
+//! Token claims in an embedded node's handler.
 
 use std::sync::mpsc;
 
 use ringpost::{Config, Handler, Node, Session, async_trait};
 use ringpost_testkit::client::Handshake;
 use ringpost_testkit::issuer::{Issuer, KeyFile, now};
-use ringpost_testkit::wait::PATIENCE;
+use ringpost_testkit::wait::TIMEOUT;
 use serde_json::json;
 
 use crate::server::handlers::ring::Ring;
 
-/// Reports the role in the token of each session.
+/// Reports the `role` claim of each new session.
 struct Roles(mpsc::Sender<String>);
 
 #[async_trait]
@@ -24,7 +24,7 @@ impl Handler for Roles {
 }
 
 #[test]
-fn a_handler_sees_the_claims_of_the_token_also_after_a_redirect() {
+fn handler_sees_token_claims_even_after_a_redirect() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let (roles, seen) = mpsc::channel();
@@ -48,7 +48,7 @@ fn a_handler_sees_the_claims_of_the_token_also_after_a_redirect() {
             at_owner.connect().expect("the ticket is valid")
         });
         client.expect("welcome");
-        let role = seen.recv_timeout(PATIENCE).expect("the handler runs");
+        let role = seen.recv_timeout(TIMEOUT).expect("the handler runs");
         assert_eq!(role, r#"alice "admin""#);
     }
     assert_eq!(redirects, 1);

@@ -1,4 +1,4 @@
-//! An identity provider on loopback, whose answers a test sets.
+//! A mock identity provider on loopback, with responses scripted by the test.
 
 use std::collections::HashMap;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -9,7 +9,7 @@ use std::thread;
 use ringpost_testkit::issuer::Issuer;
 use serde_json::json;
 
-/// Listens until the test process ends.
+/// A mock identity provider that runs until the test process exits.
 pub struct Provider {
     address: SocketAddr,
     shared: Arc<Mutex<Shared>>,
@@ -17,8 +17,8 @@ pub struct Provider {
 
 #[derive(Default)]
 struct Shared {
-    /// Whole answers by their paths. A request for an empty one is never answered.
-    answers: HashMap<String, String>,
+    /// Raw HTTP responses by path. An empty response makes the request hang.
+    responses: HashMap<String, String>,
     requests: usize,
 }
 
@@ -27,11 +27,11 @@ impl Provider {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("the listener is bound");
         let shared = Arc::<Mutex<Shared>>::default();
-        let ours = Arc::clone(&shared);
+        let state = Arc::clone(&shared);
         thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
-                let ours = Arc::clone(&ours);
-                thread::spawn(move || serve(&ours, &stream));
+                let state = Arc::clone(&state);
+                thread::spawn(move || serve(&state, &stream));
             }
         });
         Self { address, shared }
@@ -41,8 +41,8 @@ impl Provider {
         format!("http://{}{path}", self.address)
     }
 
-    /// Answers with a status, which further lines of the head may follow.
-    pub fn answer(&self, path: &str, status: &str, body: &str) {
+    /// Sets the response for `path`. `status` may be followed by additional header lines.
+    pub fn respond(&self, path: &str, status: &str, body: &str) {
         let length = body.len();
         self.set(
             path,
@@ -50,14 +50,14 @@ impl Provider {
         );
     }
 
-    /// Publishes these keys at `/keys`.
+    /// Publishes the issuers' keys at `/keys`.
     pub fn publish(&self, issuers: &[&Issuer], max_age: u32) {
         let keys: Vec<_> = issuers.iter().map(|issuer| issuer.jwk()).collect();
         let status = format!("200 OK\r\nCache-Control: public, max-age={max_age}");
-        self.answer("/keys", &status, &json!({"keys": keys}).to_string());
+        self.respond("/keys", &status, &json!({"keys": keys}).to_string());
     }
 
-    /// Takes requests for `/keys`, and never answers them.
+    /// Makes requests for `/keys` hang.
     pub fn hang(&self) {
         self.set("/keys", String::new());
     }
@@ -66,28 +66,28 @@ impl Provider {
         self.shared.lock().expect("no thread has panicked").requests
     }
 
-    fn set(&self, path: &str, answer: String) {
+    fn set(&self, path: &str, response: String) {
         self.shared
             .lock()
             .expect("no thread has panicked")
-            .answers
-            .insert(path.to_owned(), answer);
+            .responses
+            .insert(path.to_owned(), response);
     }
 }
 
 fn serve(shared: &Mutex<Shared>, mut stream: &TcpStream) -> Option<()> {
     let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
-    let first = lines.next()?;
+    let request_line = lines.next()?;
     lines.find(String::is_empty)?;
-    let path = first.split([' ', '?']).nth(1)?;
-    let answer = {
+    let path = request_line.split([' ', '?']).nth(1)?;
+    let response = {
         let mut shared = shared.lock().expect("no thread has panicked");
         shared.requests += 1;
-        shared.answers.get(path).cloned()
+        shared.responses.get(path).cloned()
     };
-    let answer =
-        answer.unwrap_or_else(|| "HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n".into());
-    stream.write_all(answer.as_bytes()).ok()?;
-    // The node closes the connection.
+    let response =
+        response.unwrap_or_else(|| "HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n".into());
+    stream.write_all(response.as_bytes()).ok()?;
+    // Wait for the node to close the connection.
     lines.next().map(drop)
 }

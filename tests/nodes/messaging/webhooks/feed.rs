@@ -1,16 +1,19 @@
-//! The events about stored data: their fields, and what crashes and a full feed do to them.
+//! The event feed: event fields, durability across crashes, and overflow.
 
-use ringpost_testkit::{Cluster, Node, PATIENCE, Signal, wait_until};
+use ringpost_testkit::{Cluster, Node, Signal, TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
 use super::receiver::Receiver;
 use super::telling::field;
-use super::{DELIVERY, cluster_and_dead_receiver, cluster_and_receiver, hooked, session_at};
+use super::{
+    DELIVERY_TIMEOUT, cluster_and_dead_receiver, cluster_and_receiver, session_at,
+    start_with_webhook,
+};
 
 const ALL: &str = "--webhook-events=message,changed,member,read,removed";
 
 #[test]
-fn a_conversation_is_told_in_its_order() {
+fn conversation_events_are_reported_in_order() {
     let (cluster, receiver) = cluster_and_receiver(2, &[ALL], |_| 204);
     let (node, to) = (&cluster.nodes[0], json!({"room": "r"}));
     node.call_admin("PUT", "/v1/rooms/r/members/bob", "");
@@ -61,13 +64,13 @@ fn a_conversation_is_told_in_its_order() {
 }
 
 #[test]
-fn a_silent_user_is_reported_once_for_each_newer_message_although_the_owner_dies() {
+fn unread_is_reported_once_per_newer_message_across_a_failover() {
     let flags = ["--webhook-events=unread", "--unread-after=2s"];
     let (mut cluster, receiver) = cluster_and_receiver(3, &flags, |_| 204);
     let users = cluster.users_of(2, "u", 3);
     let (mut alice, _) = session_at(&cluster.nodes[0], "alice");
     let (_silent, _) = session_at(&cluster.nodes[0], &users[0]);
-    alice.store_accepted(&users[0], "told", "1");
+    alice.store_accepted(&users[0], "first", "1");
     receiver.wait_for(&users[0], 1);
     alice.store_accepted(&users[0], "more", "2");
     alice.store_accepted(&users[1], "due", "3");
@@ -82,15 +85,15 @@ fn a_silent_user_is_reported_once_for_each_newer_message_although_the_owner_dies
     receiver.wait_for(&users[2], 1);
     assert_eq!(
         field(&receiver.events_of(&users[0]), "message_id"),
-        ["told", "more"]
+        ["first", "more"]
     );
 }
 
 #[test]
-fn events_wait_on_disk_without_deleted_text_and_for_longer_than_other_webhooks() {
+fn events_persist_on_disk_without_deleted_text_and_outlast_the_retry_limit() {
     let cluster = Cluster::reserve(1).with_disks("always");
     let address = Receiver::start((cluster.ip, 0).into(), |_| 204).address;
-    let mut cluster = hooked(cluster, address, &[ALL, "--webhook-retry-for=1ms"]);
+    let mut cluster = start_with_webhook(cluster, address, &[ALL, "--webhook-retry-for=1ms"]);
     let (mut alice, _) = session_at(&cluster.nodes[0], "alice");
     alice.store_accepted("bob", "m1", "1");
     alice.store_accepted("bob", "m2", "2");
@@ -99,34 +102,34 @@ fn events_wait_on_disk_without_deleted_text_and_for_longer_than_other_webhooks()
     alice.store_accepted("bob", "m3", "3");
     cluster.nodes[0].signal(Signal::Kill);
     cluster.nodes[0].start();
-    wait_until(DELIVERY, "a request has failed", || {
+    wait_until(DELIVERY_TIMEOUT, "a request has failed", || {
         cluster.nodes[0].metric("ringpost_webhook_requests_retried_total") > 0
     });
-    assert!(cluster.nodes[0].reading("ringpost_feed_lag_seconds") > 0.0);
+    assert!(cluster.nodes[0].metric_f64("ringpost_feed_lag_seconds") > 0.0);
     let events = Receiver::start(address, |_| 204).wait_for("inbox:bob", 4);
-    let shown: Value = events
+    let summary: Value = events
         .iter()
         .map(|event| json!([event["message_id"], event["body"]]))
         .collect();
     assert_eq!(
-        shown,
+        summary,
         json!([["m1", null], ["m2", 2], ["m1", null], ["m3", 3]])
     );
 }
 
 #[test]
-fn beyond_its_share_the_feed_gives_up_the_oldest_events_and_says_how_many() {
+fn feed_over_quota_drops_the_oldest_events_and_reports_the_count() {
     let flags = [ALL, "--max-node-inbox-bytes=20000000", "--max-feed-share=1"];
     let (cluster, address) = cluster_and_dead_receiver(2, &flags);
     cluster.nodes[0].post_numbered(&json!({"room": "r"}), 0..3000);
-    wait_until(PATIENCE, "both copies keep to the share", || {
+    wait_until(TIMEOUT, "both replicas are within the quota", || {
         cluster
             .nodes
             .iter()
             .all(|node| node.metric("ringpost_feed_bytes") < 201_000)
     });
     let receiver = Receiver::start(address, |_| 204);
-    wait_until(DELIVERY, "the feed is empty", || {
+    wait_until(DELIVERY_TIMEOUT, "the feed is empty", || {
         cluster
             .nodes
             .iter()
@@ -143,7 +146,7 @@ fn beyond_its_share_the_feed_gives_up_the_oldest_events_and_says_how_many() {
 }
 
 #[test]
-fn a_flood_in_a_shared_room_leaves_the_events_of_others_in_both_copies() {
+fn flood_in_a_shared_room_does_not_evict_other_senders_events_on_either_replica() {
     let flags = [ALL, "--max-node-inbox-bytes=20000000", "--max-feed-share=1"];
     let (mut cluster, address) = cluster_and_dead_receiver(3, &flags);
     let send = |user: &str, count: usize, body: &str| {
@@ -155,33 +158,33 @@ fn a_flood_in_a_shared_room_leaves_the_events_of_others_in_both_copies() {
     };
     send("alice", 20, "hello");
     send("mallory", 40, &"x".repeat(20_000));
-    wait_until(PATIENCE, "both copies keep to the share", || {
+    wait_until(TIMEOUT, "both replicas are within the quota", || {
         cluster
             .nodes
             .iter()
             .all(|node| node.metric("ringpost_feed_bytes") < 201_000)
     });
-    let has_given_up = |node: &Node| node.metric("ringpost_feed_dropped_total") > 0;
+    let has_dropped = |node: &Node| node.metric("ringpost_feed_dropped_total") > 0;
     let owner = cluster
         .nodes
         .iter()
-        .position(has_given_up)
+        .position(has_dropped)
         .expect("an owner");
     cluster.nodes[owner].signal(Signal::Kill);
     let receiver = Receiver::start(address, |_| 204);
-    wait_until(DELIVERY, "the feed is empty", || {
+    wait_until(DELIVERY_TIMEOUT, "the feed is empty", || {
         cluster
             .running()
             .all(|node| node.metric("ringpost_feed_bytes") == 0)
     });
     let events = receiver.events_of("room:r");
-    let of_alice = events.iter().filter(|event| event["from"] == "alice");
-    assert_eq!(of_alice.count(), 20);
+    let from_alice = events.iter().filter(|event| event["from"] == "alice");
+    assert_eq!(from_alice.count(), 20);
     assert_eq!(events[0]["count"], 60 - (events.len() - 1));
 }
 
 #[test]
-fn an_unread_for_many_members_waits_once_and_comes_for_each_that_the_receiver_takes() {
+fn unread_for_many_members_is_stored_once_and_delivered_per_member() {
     let flags = ["--webhook-events=unread", "--unread-after=1s"];
     let (cluster, address) = cluster_and_dead_receiver(2, &flags);
     let (node, body) = (&cluster.nodes[0], "x".repeat(10_000));
@@ -194,12 +197,16 @@ fn an_unread_for_many_members_waits_once_and_comes_for_each_that_the_receiver_ta
     let message = json!({"from": "ann", "to": {"room": "r"}, "id": "m", "body": body});
     node.call_admin("POST", "/v1/send", &message.to_string());
     let feed_bytes = |node: &Node| node.metric("ringpost_feed_bytes");
-    wait_until(DELIVERY, "both copies have the text once", || {
-        cluster
-            .nodes
-            .iter()
-            .all(|node| (10_000..20_000).contains(&feed_bytes(node)))
-    });
+    wait_until(
+        DELIVERY_TIMEOUT,
+        "each replica stores the body once",
+        || {
+            cluster
+                .nodes
+                .iter()
+                .all(|node| (10_000..20_000).contains(&feed_bytes(node)))
+        },
+    );
     let receiver = Receiver::start(address, |request| {
         if request.body.contains(r#""user":"u130""#) {
             400
@@ -207,7 +214,7 @@ fn an_unread_for_many_members_waits_once_and_comes_for_each_that_the_receiver_ta
             204
         }
     });
-    wait_until(2 * DELIVERY, "the feed is empty", || {
+    wait_until(2 * DELIVERY_TIMEOUT, "the feed is empty", || {
         cluster.nodes.iter().all(|node| feed_bytes(node) == 0)
     });
     let (gaps, unread): (Vec<_>, Vec<_>) = receiver
@@ -215,8 +222,8 @@ fn an_unread_for_many_members_waits_once_and_comes_for_each_that_the_receiver_ta
         .into_iter()
         .partition(|event| event["type"] == "gap");
     assert_eq!((gaps.len(), &gaps[0]["count"]), (1, &json!(1)));
-    let taken: Vec<_> = members.iter().filter(|user| *user != "u130").collect();
-    assert_eq!(json!(field(&unread, "user")), json!(taken));
+    let accepted: Vec<_> = members.iter().filter(|user| *user != "u130").collect();
+    assert_eq!(json!(field(&unread, "user")), json!(accepted));
     assert!(unread.iter().all(|event| event["body"] == body));
     assert!(
         receiver

@@ -1,4 +1,4 @@
-//! A small HTTP server that records webhook requests and answers with the status that the test selects.
+//! A mock webhook receiver that records requests and responds with a status chosen by the test.
 
 use std::collections::HashSet;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -10,31 +10,31 @@ use std::thread::{self, JoinHandle};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::hmac;
-use ringpost_testkit::schema::assert_post_is_described;
+use ringpost_testkit::schema::assert_matches_webhook_schema;
 use ringpost_testkit::wait_until;
 use serde_json::Value;
 
-use super::{DELIVERY, SECRET};
+use super::{DELIVERY_TIMEOUT, SECRET};
 
-/// Stands for no answer at all.
-pub const SILENCE: u16 = 0;
-/// A successful status, whose response body does not end.
-pub const ENDLESS: u16 = 299;
+/// A pseudo-status that makes the receiver never respond.
+pub const NO_RESPONSE: u16 = 0;
+/// A success status that makes the receiver send a response body that never ends.
+pub const ENDLESS_BODY: u16 = 299;
 
-/// A received request.
+/// A recorded webhook request.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// Method, target and version.
+    /// The request line: method, target and HTTP version.
     pub line: String,
-    /// Names in lower case.
+    /// Header names are lowercased.
     pub headers: Vec<(String, String)>,
     pub body: String,
-    /// Status of the answer.
+    /// The status that the receiver responded with.
     pub status: u16,
 }
 
 impl Request {
-    /// Returns the value of a required header.
+    /// Returns a header's value. Panics if the header is missing.
     #[track_caller]
     pub fn header(&self, name: &str) -> &str {
         let mut headers = self.headers.iter().filter(|(known, _)| known == name);
@@ -42,17 +42,17 @@ impl Request {
         value.unwrap_or_else(|| panic!("no {name} in {self:?}"))
     }
 
-    /// Returns the events in the body.
+    /// Parses the events in the body, and validates them against the webhook schema.
     #[track_caller]
     pub fn events(&self) -> Vec<Value> {
         let body: Value = serde_json::from_str(&self.body).expect("the body is JSON");
-        assert_post_is_described(&body);
+        assert_matches_webhook_schema(&body);
         let events = body["events"].as_array().expect("a list of events");
         assert!(!events.is_empty(), "an empty request");
         events.clone()
     }
 
-    /// Verifies the signature as the documentation describes. Returns the time in the signature.
+    /// Verifies the signature using the documented procedure, and returns the signed timestamp.
     #[track_caller]
     pub fn verified(&self, secret: &str) -> u64 {
         let time = self.header("webhook-timestamp");
@@ -60,22 +60,22 @@ impl Request {
         let decode = |text| STANDARD.decode(text).expect("base64");
         let key = hmac::Key::new(hmac::HMAC_SHA256, &decode(secret));
         let signed = format!("{}.{time}.{}", self.header("webhook-id"), self.body);
-        let genuine = hmac::verify(&key, signed.as_bytes(), &decode(signature.expect("v1")));
-        assert!(genuine.is_ok(), "{self:?}");
+        let verification = hmac::verify(&key, signed.as_bytes(), &decode(signature.expect("v1")));
+        assert!(verification.is_ok(), "{self:?}");
         time.parse().expect("seconds")
     }
 }
 
-type Answer = dyn Fn(&Request) -> u16 + Send + Sync;
+type Responder = dyn Fn(&Request) -> u16 + Send + Sync;
 
 struct Shared {
-    answer: Box<Answer>,
+    respond: Box<Responder>,
     requests: Mutex<Vec<Request>>,
     connections: Mutex<Vec<TcpStream>>,
-    ended: AtomicBool,
+    is_stopped: AtomicBool,
 }
 
-/// Listens until dropped. The drop also ends all connections.
+/// A running receiver. Dropping it closes the listener and all connections.
 pub struct Receiver {
     pub address: SocketAddr,
     shared: Arc<Shared>,
@@ -85,26 +85,26 @@ pub struct Receiver {
 impl Receiver {
     pub fn start(
         address: SocketAddr,
-        answer: impl Fn(&Request) -> u16 + Send + Sync + 'static,
+        respond: impl Fn(&Request) -> u16 + Send + Sync + 'static,
     ) -> Self {
         let listener = TcpListener::bind(address).expect("the address is free");
         let address = listener.local_addr().expect("the listener is bound");
         let shared = Arc::new(Shared {
-            answer: Box::new(answer),
+            respond: Box::new(respond),
             requests: Mutex::default(),
             connections: Mutex::default(),
-            ended: AtomicBool::new(false),
+            is_stopped: AtomicBool::new(false),
         });
-        let ours = Arc::clone(&shared);
+        let state = Arc::clone(&shared);
         let thread = thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
-                if ours.ended.load(Ordering::SeqCst) {
+                if state.is_stopped.load(Ordering::SeqCst) {
                     return;
                 }
                 let clone = stream.try_clone().expect("the socket can be cloned");
-                lock(&ours.connections).push(clone);
-                let ours = Arc::clone(&ours);
-                thread::spawn(move || serve(&ours, &stream));
+                lock(&state.connections).push(clone);
+                let state = Arc::clone(&state);
+                thread::spawn(move || serve(&state, &stream));
             }
         });
         Self {
@@ -114,12 +114,12 @@ impl Receiver {
         }
     }
 
-    /// Returns all requests so far, with any status.
+    /// Returns all requests so far, regardless of their response status.
     pub fn requests(&self) -> Vec<Request> {
         lock(&self.shared.requests).clone()
     }
 
-    /// Stops, and returns the events of all requests whose answer may have reached a node.
+    /// Stops the receiver, and returns every event that a node may have seen acknowledged.
     #[cfg(feature = "postgres")]
     pub fn end(self) -> Vec<Value> {
         let shared = Arc::clone(&self.shared);
@@ -130,37 +130,41 @@ impl Receiver {
             .collect()
     }
 
-    /// Returns the number of connections so far.
+    /// Returns the number of connections accepted so far.
     pub fn connections(&self) -> usize {
         lock(&self.shared.connections).len()
     }
 
-    /// Returns the accepted events (answered with 2xx), in the order of their arrival.
+    /// Returns the events that were accepted with a 2xx status, in arrival order.
     pub fn events(&self) -> Vec<Value> {
         let requests = self.requests();
-        let taken = requests.iter().filter(|r| (200..300).contains(&r.status));
-        taken.flat_map(Request::events).collect()
+        let accepted = requests.iter().filter(|r| (200..300).contains(&r.status));
+        accepted.flat_map(Request::events).collect()
     }
 
-    /// Returns the accepted events of one user or stream, without repeats.
+    /// Returns the accepted events for one user or stream, without duplicates.
     pub fn events_of(&self, name: &str) -> Vec<Value> {
         let (all, mut seen) = (self.events().into_iter(), HashSet::new());
-        let own = all.filter(|event| event["user"] == name || event["stream"] == name);
-        own.filter(|event| seen.insert(event["id"].to_string()))
+        let matching = all.filter(|event| event["user"] == name || event["stream"] == name);
+        matching
+            .filter(|event| seen.insert(event["id"].to_string()))
             .collect()
     }
 
-    /// Waits until this many events of a user are accepted, and returns them. More events are a failure.
+    /// Waits for `count` accepted events for a user or stream, and returns them. Panics if there
+    /// are more.
     #[track_caller]
     pub fn wait_for(&self, user: &str, count: usize) -> Vec<Value> {
-        let what = format!("{count} events of {user} have come");
-        wait_until(DELIVERY, &what, || self.events_of(user).len() >= count);
+        let what = format!("{count} events arrive for {user}");
+        wait_until(DELIVERY_TIMEOUT, &what, || {
+            self.events_of(user).len() >= count
+        });
         let events = self.events_of(user);
         assert_eq!(events.len(), count, "{events:#?}");
         events
     }
 
-    /// Checks the signature of every request so far.
+    /// Verifies the signature of every request so far.
     #[track_caller]
     pub fn verify(&self) {
         for request in self.requests() {
@@ -171,8 +175,8 @@ impl Receiver {
 
 impl Drop for Receiver {
     fn drop(&mut self) {
-        self.shared.ended.store(true, Ordering::SeqCst);
-        // Wake up the thread, which waits for a connection.
+        self.shared.is_stopped.store(true, Ordering::SeqCst);
+        // Unblock the accept loop.
         let _ = TcpStream::connect(self.address);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -186,23 +190,22 @@ impl Drop for Receiver {
 fn serve(shared: &Shared, stream: &TcpStream) {
     let mut reader = BufReader::new(stream);
     while let Ok(Some(mut request)) = read(&mut reader) {
-        request.status = (shared.answer)(&request);
+        request.status = (shared.respond)(&request);
         let status = request.status;
         lock(&shared.requests).push(request);
-        if status == SILENCE {
+        if status == NO_RESPONSE {
             continue;
         }
-        let answer = format!("HTTP/1.1 {status} Said\r\nContent-Length: 2\r\n\r\nok");
-        let answer = match status {
-            204 => "HTTP/1.1 204 Said\r\n\r\n".to_owned(),
-            ENDLESS => {
-                let head = format!("HTTP/1.1 {status} Said\r\nTransfer-Encoding: chunked");
+        let response = match status {
+            204 => "HTTP/1.1 204 Mock\r\n\r\n".to_owned(),
+            ENDLESS_BODY => {
+                let head = format!("HTTP/1.1 {status} Mock\r\nTransfer-Encoding: chunked");
                 format!("{head}\r\n\r\n2\r\nok\r\n")
             }
-            _ => answer,
+            _ => format!("HTTP/1.1 {status} Mock\r\nContent-Length: 2\r\n\r\nok"),
         };
         let mut writer = stream;
-        if writer.write_all(answer.as_bytes()).is_err() {
+        if writer.write_all(response.as_bytes()).is_err() {
             return;
         }
     }
@@ -231,7 +234,7 @@ fn read(reader: &mut BufReader<&TcpStream>) -> io::Result<Option<Request>> {
         line: lines.remove(0),
         headers,
         body: String::new(),
-        status: SILENCE,
+        status: NO_RESPONSE,
     };
     let length = request.header("content-length").parse();
     let mut body = vec![0; length.expect("a number")];

@@ -1,6 +1,6 @@
 //! `DELETE /v1/users/{user}/sessions`, which closes a user's sessions on all nodes.
 
-use ringpost_testkit::{Cluster, PATIENCE, Signal, wait_until};
+use ringpost_testkit::{Cluster, Signal, TIMEOUT, wait_until};
 use serde_json::json;
 
 use super::{call, look_up, session_at};
@@ -17,9 +17,9 @@ fn a_users_sessions_are_closed_with_4510_on_all_nodes() {
         assert_eq!(response.status, 200, "{response:?}");
         assert_eq!(response.json(), json!({"user": bob, "closed": 4}));
         for mut session in sessions {
-            assert_eq!(session.read_to_close(PATIENCE).1, Some(4510));
+            assert_eq!(session.read_to_close(TIMEOUT).1, Some(4510));
         }
-        wait_until(PATIENCE, "bob is offline", || {
+        wait_until(TIMEOUT, "bob is offline", || {
             look_up(node, &bob)["online"] == false
         });
         let again = call(node, "DELETE", &target, "").json();
@@ -42,7 +42,7 @@ fn a_disconnect_works_right_after_the_owner_crashes() {
     let response = call(&cluster.nodes[2], "DELETE", &target, "");
     assert_eq!(response.status, 200, "{response:?}");
     assert_eq!(response.json(), json!({"user": bob, "closed": 1}));
-    assert_eq!(guest.read_to_close(PATIENCE).1, Some(4510));
+    assert_eq!(guest.read_to_close(TIMEOUT).1, Some(4510));
 }
 
 #[test]
@@ -55,14 +55,14 @@ fn a_node_declared_down_closes_the_sessions_when_it_returns() {
     let mut sessions = users.clone().map(|user| session_at(&cluster, 2, &user).0);
     let mut carol = session_at(&cluster, 2, &cluster.user_of(2, "carol")).0;
     cluster.nodes[2].signal(Signal::Stop);
-    cluster.wait_down("n3", 3 * PATIENCE);
+    cluster.wait_down("n3", 3 * TIMEOUT);
     for user in &users {
         let target = format!("/v1/users/{user}/sessions");
         let response = call(&cluster.nodes[0], "DELETE", &target, "");
         assert_eq!(response.status, 200, "{response:?}");
     }
     // A second crash before re-replication finishes would lose messages.
-    wait_until(3 * PATIENCE, "all streams are fully replicated", || {
+    wait_until(3 * TIMEOUT, "all streams are fully replicated", || {
         let mut live = cluster.running().filter(|node| node.id != "n3");
         live.all(|node| node.metric("ringpost_streams_under_replicated") == 0)
     });
@@ -70,15 +70,15 @@ fn a_node_declared_down_closes_the_sessions_when_it_returns() {
     cluster.nodes[0].signal(Signal::Kill);
     // n1 may have been the coordinator. If n3 resumed and could not get a lease, it would close all
     // its sessions.
-    wait_until(3 * PATIENCE, "a new coordinator is elected", || {
+    wait_until(3 * TIMEOUT, "a new coordinator is elected", || {
         let mut live = cluster.running().filter(|node| node.id != "n3");
         live.any(|node| node.metric("ringpost_is_coordinator") == 1)
     });
     cluster.nodes[2].signal(Signal::Continue);
     for session in &mut sessions {
-        assert_eq!(session.read_to_close(3 * PATIENCE).1, Some(4510));
+        assert_eq!(session.read_to_close(3 * TIMEOUT).1, Some(4510));
     }
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     carol.assert_quiet_and_alive();
     session_at(&cluster, 2, &users[0])
         .0
@@ -96,5 +96,5 @@ fn a_disconnect_returns_504_if_a_node_is_unresponsive() {
     cluster.nodes[1].signal(Signal::Continue);
     assert_eq!(response.status, 504, "{response:?}");
     assert_eq!(response.json()["error"]["code"], "unknown");
-    assert_eq!(session.read_to_close(PATIENCE).1, Some(4510));
+    assert_eq!(session.read_to_close(TIMEOUT).1, Some(4510));
 }

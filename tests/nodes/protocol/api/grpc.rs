@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use ringpost::api::api_client::ApiClient;
 use ringpost::api::{self, SendBatchRequest, SendRequest};
-use ringpost_testkit::{Cluster, Node, PATIENCE, Signal, wait_until, within};
+use ringpost_testkit::{Cluster, Node, Signal, TIMEOUT, wait_until, within};
 use serde_json::json;
 use tokio::runtime::Runtime;
 use tonic::Code;
@@ -66,7 +66,7 @@ fn grpc_sends_messages_and_returns_receipts_like_http() {
             assert_eq!(receipt.status(), api::Status::Sent);
         }
     });
-    let text = session.text(PATIENCE).expect("a message");
+    let text = session.text(TIMEOUT).expect("a message");
     assert!(text.contains("\"body\":{ \"n\" : 1.0 },"), "{text}");
     // A retry over HTTP is deduplicated against the gRPC send.
     let (_, receipt) = send(&cluster.nodes[0], &message("shop", &bob, "m2", &1.into()));
@@ -174,7 +174,7 @@ fn the_service_is_healthy_when_the_node_is_ready() {
         cluster.start_in_order(&[0]);
         // The node has not found its cluster yet.
         let node = &cluster.nodes[0];
-        let not_serving = within(PATIENCE, || all_report(node, ServingStatus::NotServing));
+        let not_serving = within(TIMEOUT, || all_report(node, ServingStatus::NotServing));
         let rejected = runtime.block_on(async {
             let mut client = ApiClient::new(channel(node).await);
             client.send(request("bob", "o1", "1")).await
@@ -189,7 +189,7 @@ fn the_service_is_healthy_when_the_node_is_ready() {
         cluster.nodes[0].signal(Signal::Kill);
     }
     cluster.start_in_order(&[1]);
-    wait_until(3 * PATIENCE, "the node is ready", || {
+    wait_until(3 * TIMEOUT, "the node is ready", || {
         all_report(&cluster.nodes[0], ServingStatus::Serving)
     });
 }
@@ -260,7 +260,7 @@ fn grpc_supports_parts_timeouts_mentions_silent_messages_and_reactions() {
     ] {
         assert_eq!(error_of(request.clone()).code, code, "{request:?}");
     }
-    let timed_out = bob.find(PATIENCE, |frame| frame["message"]["state"] == "timed_out");
+    let timed_out = bob.find(TIMEOUT, |frame| frame["message"]["state"] == "timed_out");
     assert_eq!(timed_out.expect("a change")["message"]["id"], "slow");
     let late = error_of(change("8", Type::Append, "slow", parts));
     assert_eq!([late.code, late.state], ["closed", "timed_out"]);

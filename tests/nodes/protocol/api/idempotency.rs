@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ringpost_testkit::node::runner_with_late_clock;
-use ringpost_testkit::{Cluster, Node, PATIENCE, Response, Signal, http, wait_until};
+use ringpost_testkit::{Cluster, Node, Response, Signal, TIMEOUT, http, wait_until};
 use serde_json::{Value, json};
 
 use super::{call, send};
@@ -83,7 +83,7 @@ fn a_retry_on_another_node_removes_nothing_newer_even_after_failover() {
     write(&cluster.nodes[0], "new");
     retry(&cluster.nodes[1]);
     cluster.nodes[0].signal(Signal::Kill);
-    cluster.wait_settled(6 * PATIENCE);
+    cluster.wait_settled(6 * TIMEOUT);
     retry(&cluster.nodes[2]);
     for (target, count) in &removals {
         assert_eq!(removed(&cluster.nodes[2], target, "second"), *count);
@@ -98,7 +98,7 @@ fn a_key_survives_a_restart_and_is_scoped_to_its_endpoint() {
     store(&cluster.nodes[0], "shop", &lobby, "new");
     cluster.nodes[0].signal(Signal::Kill);
     cluster.nodes[0].start();
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     let node = &cluster.nodes[0];
     for keys in [&[""][..], &["a", "b"], &["é"], &[&"k".repeat(256)]] {
         assert_eq!(delete(node, clear, keys).status, 400, "{keys:?}");
@@ -113,7 +113,7 @@ fn a_key_expires_after_the_dedupe_window() {
     let (node, clear) = (&cluster.nodes[0], "/v1/rooms/lobby/messages");
     assert_eq!(removed(node, clear, "k"), 0);
     store(node, "shop", &json!({"room": "lobby"}), "new");
-    wait_until(3 * PATIENCE, "the key has expired", || {
+    wait_until(3 * TIMEOUT, "the key has expired", || {
         removed(node, clear, "k") == 1
     });
 }

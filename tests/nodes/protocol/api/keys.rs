@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use ringpost::api::api_client::ApiClient;
 use ringpost_testkit::node::{self, built_binary};
 use ringpost_testkit::process::lines;
-use ringpost_testkit::{Cluster, Killed, Node, PATIENCE, Response, http, wait_until};
+use ringpost_testkit::{Cluster, KillOnDrop, Node, Response, TIMEOUT, http, wait_until};
 use serde_json::json;
 use tonic::Code;
 use tonic::metadata::MetadataValue;
@@ -27,7 +27,7 @@ fn node_with(keys: &str) -> (Cluster, PathBuf) {
     let args = ["--api-keys-file".to_owned(), file.display().to_string()];
     cluster.nodes[0].args.extend(args);
     cluster.start_in_order(&[0]);
-    wait_until(PATIENCE, "the node is ready", || {
+    wait_until(TIMEOUT, "the node is ready", || {
         cluster.nodes[0].get_admin("/readyz").status == 200
     });
     (cluster, file)
@@ -157,18 +157,18 @@ fn keys_are_rotated_without_a_restart() {
         |key: &str| call_with_auth(node, ("GET", "/v1/cluster"), &[&bearer(key)], "").status;
     assert_eq!((status(KEY), status(OTHER_KEY)), (200, 401));
     replace(&file, &format!("{KEY}\n{OTHER_KEY}\n"));
-    wait_until(PATIENCE, "both keys are accepted", || {
+    wait_until(TIMEOUT, "both keys are accepted", || {
         (status(KEY), status(OTHER_KEY)) == (200, 200)
     });
     replace(&file, "short");
     wait_until(
-        PATIENCE,
+        TIMEOUT,
         "the node has rejected the file with a short key",
         || counter(node, "key_reload_errors") == 1,
     );
     assert_eq!((status(KEY), status(OTHER_KEY)), (200, 200));
     replace(&file, OTHER_KEY);
-    wait_until(PATIENCE, "the old key is rejected", || {
+    wait_until(TIMEOUT, "the old key is rejected", || {
         (status(KEY), status(OTHER_KEY)) == (401, 200)
     });
 }
@@ -247,7 +247,7 @@ fn a_tail_ends_when_its_key_is_removed() {
         .arg("--api-key-file")
         .arg(&file)
         .stderr(Stdio::piped());
-    let mut tail = Killed(command.spawn().unwrap());
+    let mut tail = KillOnDrop(command.spawn().unwrap());
     let mut stderr = lines(tail.0.stderr.take().unwrap());
     assert!(stderr.next().unwrap().contains("following"));
     replace(&file, OTHER_KEY);

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use ringpost::api::api_client::ApiClient;
-use ringpost_testkit::{Cluster, Node, PATIENCE, Response, Signal, http, wait_until};
+use ringpost_testkit::{Cluster, Node, Response, Signal, TIMEOUT, http, wait_until};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
@@ -28,7 +28,7 @@ fn request(method: &str, target: &str, body: &str) -> String {
 fn connect_and_write(node: &Node, bytes: &str) -> TcpStream {
     let mut connection = TcpStream::connect(node.admin).expect("the node listens");
     connection
-        .set_read_timeout(Some(PATIENCE))
+        .set_read_timeout(Some(TIMEOUT))
         .expect("a valid timeout");
     connection
         .write_all(bytes.as_bytes())
@@ -90,7 +90,7 @@ fn writes_that_reach_a_paused_node_are_rejected_but_later_ones_succeed() {
     assert_eq!(node.metric("ringpost_api_stale_calls_total"), 7);
     assert_eq!(node.metric("ringpost_standstills_total"), 1);
 
-    wait_until(PATIENCE, "the node accepts writes again", || {
+    wait_until(TIMEOUT, "the node accepts writes again", || {
         send(node, &to_lobby("after")).0 == 200
     });
     slow.write_all(rest.as_bytes()).unwrap();

@@ -1,6 +1,6 @@
 //! Removing stored messages via the HTTP API.
 
-use ringpost_testkit::{Cluster, PATIENCE, Position, Signal, wait_until};
+use ringpost_testkit::{Cluster, Position, Signal, TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
 use super::{call, look_up, message, send, session_at};
@@ -49,7 +49,7 @@ fn only_clients_with_unread_messages_notice_a_cleared_inbox() {
     send_accepted(&cluster, &message("shop", &bob, "2", &json!(2)));
     let second = Position::of(&session.expect("message"));
     session.close();
-    wait_until(PATIENCE, "the user is offline", || {
+    wait_until(TIMEOUT, "the user is offline", || {
         look_up(&cluster.nodes[0], &bob)["online"] == false
     });
     let target = format!("/v1/users/{bob}/messages");
@@ -95,7 +95,7 @@ fn a_returning_node_does_not_resurrect_removed_messages() {
     assert_eq!(response.status, 200, "{response:?}");
     assert_eq!(response.json()["removed"], 3);
     cluster.nodes[2].signal(Signal::Continue);
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     for (owner, user) in users.iter().enumerate() {
         session_at(&cluster, owner, user).0.assert_quiet_and_alive();
     }

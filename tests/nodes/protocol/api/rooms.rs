@@ -1,6 +1,6 @@
 //! Sending to rooms, broadcasting, and listing a room's users via the HTTP API.
 
-use ringpost_testkit::{Client, Cluster, PATIENCE, wait_until};
+use ringpost_testkit::{Client, Cluster, TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
 use super::{call, send};
@@ -14,11 +14,11 @@ fn member(cluster: &Cluster, index: usize, user: &str) -> Client {
 
 fn join(client: &mut Client, room: &str) {
     client.send_json(&json!({"type":"join","id":"j","room":room}));
-    assert_eq!(client.reply_to("j", PATIENCE)["status"], "joined");
+    assert_eq!(client.reply_to("j", TIMEOUT)["status"], "joined");
 }
 
 fn next_message(client: &mut Client) -> Value {
-    let message = client.find(PATIENCE, |message| message["type"] == "message");
+    let message = client.find(TIMEOUT, |message| message["type"] == "message");
     message.expect("a message")
 }
 
@@ -100,7 +100,7 @@ fn every_node_lists_the_users_of_a_room_in_pages() {
     clients.remove(5).close();
     clients.remove(0).close();
     second.close();
-    wait_until(PATIENCE, "two users left", || room(1, "")["count"] == 4);
+    wait_until(TIMEOUT, "two users left", || room(1, "")["count"] == 4);
     let invalid = call(&cluster.nodes[0], "GET", "/v1/rooms/a%2Fb?limit=0", "");
     assert_eq!(
         (invalid.status, &invalid.json()["error"]["code"]),

@@ -1,6 +1,6 @@
 //! Sending to users via the HTTP API, and the resulting receipts.
 
-use ringpost_testkit::{Cluster, PATIENCE, Signal, http, wait_until};
+use ringpost_testkit::{Cluster, Signal, TIMEOUT, http, wait_until};
 use serde_json::{Value, json};
 
 use super::{call, message, send, session_at};
@@ -23,12 +23,12 @@ fn every_node_accepts_messages_for_any_user() {
             let sent = json!({"type":"receipt","id":transient,"status":"sent"});
             assert_eq!(send(node, &transient_message), (200, sent));
             for session in [&mut home, &mut guest] {
-                let first = session.find(PATIENCE, |m| m["id"] == stored.as_str());
+                let first = session.find(TIMEOUT, |m| m["id"] == stored.as_str());
                 let first = first.expect("the stored message");
                 assert_eq!(first["from"], "shop", "{first}");
                 assert_eq!(first["body"], json!([1, "é"]), "{first}");
                 assert!(first["offset"].is_u64(), "{first}");
-                let second = session.find(PATIENCE, |m| m["id"] == transient.as_str());
+                let second = session.find(TIMEOUT, |m| m["id"] == transient.as_str());
                 let second = second.expect("the transient message");
                 assert_eq!(second["body"], index, "{second}");
             }
@@ -45,7 +45,7 @@ fn a_body_arrives_byte_for_byte() {
     let text = format!(r#"{{"body": {body} ,"id":"1","to":{{"user":"{bob}"}},"from":"shop"}}"#);
     let response = call(&cluster.nodes[0], "POST", "/v1/send", &text);
     assert_eq!(response.status, 200, "{response:?}");
-    let text = session.text(PATIENCE).expect("a message");
+    let text = session.text(TIMEOUT).expect("a message");
     assert!(text.contains(&format!("\"body\":{body},")), "{text}");
 }
 
@@ -223,9 +223,9 @@ fn a_message_that_cannot_be_stored_in_time_gets_503_or_504() {
         (status, &receipt["error"]["code"]),
         (504, &json!("unknown"))
     );
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     // The first retries may time out, because the node has only just resumed.
-    wait_until(PATIENCE, "a retry is accepted", || {
+    wait_until(TIMEOUT, "a retry is accepted", || {
         send(&cluster.nodes[0], &payload).0 == 200
     });
 }
@@ -245,7 +245,7 @@ fn the_owner_logs_the_traceparent_of_a_message() {
         let (admin, body) = (cluster.nodes[0].admin, message.to_string());
         let response = http::call(admin, ("POST", "/v1/send"), &headers, body.as_bytes());
         assert_eq!(response.expect("a response").status, 200);
-        wait_until(PATIENCE, "the traceparent is logged", || {
+        wait_until(TIMEOUT, "the traceparent is logged", || {
             let log = cluster.nodes[1].log_text();
             let mut lines = log.lines();
             lines.any(|line| line.contains(parent) && line.contains(&format!("\"{id}\"")))

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use ringpost_testkit::{Cluster, PATIENCE, Signal, wait_until};
+use ringpost_testkit::{Cluster, Signal, TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
 use super::{call, look_up, message, send, session_at};
@@ -53,7 +53,7 @@ fn an_inbox_reports_its_position_and_unread_messages() {
         .expect("a last message");
     let ack = json!({"type": "ack", "stream": "inbox", "epoch": last["epoch"], "offset": 3});
     client.send_json(&ack);
-    wait_until(PATIENCE, "all messages are acknowledged", || {
+    wait_until(TIMEOUT, "all messages are acknowledged", || {
         let inbox = &look_up(&cluster.nodes[0], &bob)["inbox"];
         (&inbox["epoch"], &inbox["acked"], &inbox["waiting"])
             == (&last["epoch"], &json!(3), &json!(0))
@@ -98,7 +98,7 @@ fn every_node_lists_all_sessions_of_a_user() {
         client.close();
     }
     for node in &cluster.nodes {
-        wait_until(PATIENCE, "bob is offline", || {
+        wait_until(TIMEOUT, "bob is offline", || {
             node.get_admin(&brief).json() == offline
         });
     }
@@ -119,7 +119,7 @@ fn only_the_sessions_of_a_dead_node_disappear() {
     )];
     for node in [0, 2] {
         let node = &cluster.nodes[node];
-        wait_until(PATIENCE, "only the guest's session is left", || {
+        wait_until(TIMEOUT, "only the guest's session is left", || {
             let user = look_up(node, &bob);
             session_ids(&user) == only && user["sessions"][0]["since"] == since
         });

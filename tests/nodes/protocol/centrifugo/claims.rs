@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ringpost_testkit::Cluster;
-use ringpost_testkit::wait::{PATIENCE, wait_until};
+use ringpost_testkit::wait::{TIMEOUT, wait_until};
 use serde_json::json;
 
 use crate::docs::sandbox::Sandbox;
@@ -21,12 +21,12 @@ fn the_javascript_client_survives_a_key_provider_outage_and_honors_claims() {
     let address = sandbox.cluster.nodes[0].listen;
     let command = format!("node claims.mjs ws://{address}/connection/websocket '{SECRET}'");
     let mut running = sandbox.start(&command);
-    wait_until(3 * PATIENCE, "the client is rejected", || {
+    wait_until(3 * TIMEOUT, "the client is rejected", || {
         !running.output().is_empty()
     });
     let key = json!({"kty": "oct", "kid": "k", "k": URL_SAFE_NO_PAD.encode(SECRET)});
     provider.respond("/keys", "200 OK", &json!({"keys": [key]}).to_string());
-    wait_until(6 * PATIENCE, "the client has exited", || {
+    wait_until(6 * TIMEOUT, "the client has exited", || {
         running.status().is_some()
     });
     let output = running.output();

@@ -1,10 +1,10 @@
 //! Conversations as seen through the Centrifugo JavaScript and Python SDKs.
 
-use ringpost_testkit::wait::{PATIENCE, wait_until};
+use ringpost_testkit::wait::{TIMEOUT, wait_until};
 use ringpost_testkit::{Cluster, Signal};
 
 use crate::docs::sandbox::{Running, Sandbox};
-use crate::docs::snippets::{SECRET, taking_tokens};
+use crate::docs::snippets::{SECRET, accepting_tokens};
 
 /// Starts a scenario from `conversations.mjs` against the first node. Tokens grant no permissions
 /// by default.
@@ -12,7 +12,7 @@ fn start(cluster: Cluster, scenario: &str) -> Option<(Sandbox, Running)> {
     if !Sandbox::can_run("node conversations.mjs") {
         return None;
     }
-    let mut sandbox = Sandbox::new(taking_tokens(cluster).started());
+    let mut sandbox = Sandbox::new(accepting_tokens(cluster).started());
     sandbox.write("conversations.mjs", include_str!("conversations.mjs"));
     let running = sandbox.start(&format!(
         "node conversations.mjs 127.0.0.1:7001 127.0.0.1:7201 '{SECRET}' {scenario}"
@@ -22,7 +22,7 @@ fn start(cluster: Cluster, scenario: &str) -> Option<(Sandbox, Running)> {
 
 #[track_caller]
 fn output_of(mut running: Running) -> String {
-    wait_until(12 * PATIENCE, "the client has exited", || {
+    wait_until(12 * TIMEOUT, "the client has exited", || {
         running.status().is_some()
     });
     running.output()
@@ -86,7 +86,7 @@ fn a_thousand_conversations_are_recovered_even_while_an_owner_is_down() {
     let Some((mut sandbox, running)) = start(Cluster::reserve(3), "many") else {
         return;
     };
-    wait_until(12 * PATIENCE, "the client is away", || {
+    wait_until(12 * TIMEOUT, "the client is away", || {
         running.output().contains("away")
     });
     sandbox.cluster.nodes[2].signal(Signal::Kill);

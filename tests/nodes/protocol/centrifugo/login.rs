@@ -3,13 +3,13 @@
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use ringpost_testkit::wait::{PATIENCE, wait_until};
+use ringpost_testkit::wait::{TIMEOUT, wait_until};
 use serde_json::json;
 
 use crate::docs::markdown::root;
 use crate::docs::sandbox::Sandbox;
 use crate::docs::snippets::signed;
-use crate::messaging::tokens::logins::{by_cookie, logging_in};
+use crate::messaging::tokens::logins::{respond_by_cookie, start_with_logins};
 
 const ARGS: [&str; 3] = ["--anonymous", "--login-client-headers", "cookie"];
 
@@ -19,10 +19,10 @@ fn the_javascript_client_connects_by_cookie_and_anonymously() {
         return;
     }
     let has_failed = AtomicBool::new(false);
-    let (cluster, _) = logging_in(1, &ARGS, move |callback| {
+    let (cluster, _) = start_with_logins(1, &ARGS, move |callback| {
         // The first login callback gets an invalid response.
         if has_failed.swap(true, Ordering::Relaxed) {
-            by_cookie(callback)
+            respond_by_cookie(callback)
         } else {
             "an error page".to_owned()
         }
@@ -36,7 +36,7 @@ fn the_javascript_client_connects_by_cookie_and_anonymously() {
         signed(json!({"channel": "$news:1"})),
         signed(json!({"channel": "$news:1", "sub": "alice"})),
     ));
-    wait_until(6 * PATIENCE, "the client has exited", || {
+    wait_until(6 * TIMEOUT, "the client has exited", || {
         running.status().is_some()
     });
     let expected = r##"callback ["connect",{"cookie":"user=alice"},{"n":1},"app","2"]
@@ -56,14 +56,14 @@ fn the_python_client_reconnects_when_its_login_expires() {
     if !Sandbox::can_run("python login.py") {
         return;
     }
-    let mut sandbox = Sandbox::new(logging_in(1, &ARGS, by_cookie).0);
+    let mut sandbox = Sandbox::new(start_with_logins(1, &ARGS, respond_by_cookie).0);
     let script = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo/login.py"));
     sandbox.write("login.py", &script.expect("the script exists"));
     let mut running = sandbox.start(&format!(
         "python login.py {}",
         sandbox.cluster.nodes[0].listen
     ));
-    wait_until(6 * PATIENCE, "the client has exited", || {
+    wait_until(6 * TIMEOUT, "the client has exited", || {
         running.status().is_some()
     });
     assert_eq!(

@@ -11,13 +11,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
 use ringpost_testkit::issuer;
-use ringpost_testkit::wait::{PATIENCE, wait_until};
+use ringpost_testkit::wait::{TIMEOUT, wait_until};
 use ringpost_testkit::{Client, Cluster, Signal, http};
 use serde_json::json;
 
 use crate::docs::markdown::root;
 use crate::docs::sandbox::{Running, Sandbox};
-use crate::docs::snippets::{SECRET, signed, taking_tokens};
+use crate::docs::snippets::{SECRET, accepting_tokens, signed};
 
 /// Scheme and last path segment of a URL.
 const WEBSOCKET: (&str, &str) = ("ws", "websocket");
@@ -86,7 +86,7 @@ impl Traffic {
         if !Sandbox::can_run(command) {
             return None;
         }
-        let cluster = taking_tokens(Cluster::reserve(3)).with(&["--compression", "auto"]);
+        let cluster = accepting_tokens(Cluster::reserve(3)).with(&["--compression", "auto"]);
         let mut sandbox = Sandbox::new(cluster.started());
         let script = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo").join(file));
         sandbox.write(file, &script.expect("the script exists"));
@@ -113,7 +113,7 @@ impl Traffic {
             .users
             .each_ref()
             .map(|user| ClientOutput::parse(user).count());
-        wait_until(6 * PATIENCE, "both clients receive messages", || {
+        wait_until(6 * TIMEOUT, "both clients receive messages", || {
             let more = self.users.iter().zip(before);
             more.into_iter()
                 .all(|(user, before)| ClientOutput::parse(user).count() > before + 100)
@@ -128,7 +128,7 @@ impl Traffic {
         let admin = self.sandbox.cluster.nodes[0].admin;
         let response = http::call(admin, ("POST", "/v1/send"), &[], stop.as_bytes());
         assert_eq!(response.expect("a response").status, 200);
-        wait_until(3 * PATIENCE, "both clients have stopped writing", || {
+        wait_until(3 * TIMEOUT, "both clients have stopped writing", || {
             self.users
                 .iter_mut()
                 .all(|user| ClientOutput::parse(user).sent.len() == 2)
@@ -147,7 +147,7 @@ impl Traffic {
                 last(user, &inbox(user), 1 - user) && last(user, "talk", 0) && last(user, "talk", 1)
             })
         };
-        wait_until(PATIENCE, "all messages have arrived", is_complete);
+        wait_until(TIMEOUT, "all messages have arrived", is_complete);
         let outputs = parse_outputs();
         for (user, output) in outputs.iter().enumerate() {
             assert!(output.unexpected.is_empty(), "{:?}", output.unexpected);
@@ -192,10 +192,10 @@ fn survives_crashes_and_restarts(command: &str, file: &str, urls: [(&str, &str);
         let cluster = &mut traffic.sandbox.cluster;
         cluster.nodes[node].signal(signal);
         if signal == Signal::Terminate {
-            cluster.nodes[node].wait_exit(3 * PATIENCE);
+            cluster.nodes[node].wait_exit(3 * TIMEOUT);
         }
         cluster.nodes[node].start();
-        cluster.wait_settled(3 * PATIENCE);
+        cluster.wait_settled(3 * TIMEOUT);
         traffic.wait_for_more();
     }
     traffic.finish();
@@ -203,7 +203,7 @@ fn survives_crashes_and_restarts(command: &str, file: &str, urls: [(&str, &str);
 
 #[test]
 fn a_subscription_token_cannot_open_or_refresh_a_connection() {
-    let cluster = taking_tokens(Cluster::reserve(1)).started();
+    let cluster = accepting_tokens(Cluster::reserve(1)).started();
     let url = format!("ws://{}/connection/websocket", cluster.nodes[0].listen);
     let connect = |token: &str| {
         let mut client = Client::connect(&url).expect("the handshake succeeds");
@@ -211,20 +211,20 @@ fn a_subscription_token_cannot_open_or_refresh_a_connection() {
         client
     };
     let subscription = signed(json!({"sub": "alice", "channel": "a"}));
-    let (_, code) = connect(&subscription).read_to_close(PATIENCE);
+    let (_, code) = connect(&subscription).read_to_close(TIMEOUT);
     assert_eq!(code, Some(3500));
     let mut client = connect(&signed(json!({"sub": "alice"})));
-    let connected = client.recv_json(PATIENCE);
+    let connected = client.recv_json(TIMEOUT);
     assert_eq!(connected["connect"]["expires"], true, "{connected}");
     client.send_json(&json!({"id": 2, "refresh": {"token": subscription}}));
-    assert_eq!(client.recv_json(PATIENCE)["error"]["code"], 103);
+    assert_eq!(client.recv_json(TIMEOUT)["error"]["code"], 103);
     client.send_json(&json!({"id": 3, "refresh": {"token": signed(json!({"sub": "alice"}))}}));
-    assert_eq!(client.recv_json(PATIENCE)["refresh"]["expires"], true);
+    assert_eq!(client.recv_json(TIMEOUT)["refresh"]["expires"], true);
 }
 
 #[test]
 fn only_a_subscription_with_a_token_expires() {
-    let cluster = taking_tokens(Cluster::reserve(1)).started();
+    let cluster = accepting_tokens(Cluster::reserve(1)).started();
     let url = format!("ws://{}/connection/websocket", cluster.nodes[0].listen);
     let mut client = Client::connect(&url).expect("the handshake succeeds");
     let token = signed(json!({"sub": "alice", "rooms": {"a": "r"}}));
@@ -234,7 +234,7 @@ fn only_a_subscription_with_a_token_expires() {
     let unsubscribe = json!({"id": 3, "unsubscribe": {"channel": "a"}});
     let without_token = json!({"id": 4, "subscribe": {"channel": "a"}});
     let subscribed = |client: &mut Client, id: u32| loop {
-        let reply = client.recv_json(PATIENCE);
+        let reply = client.recv_json(TIMEOUT);
         if reply["id"] == id {
             assert!(reply["subscribe"].is_object(), "{reply}");
             break reply["subscribe"].clone();
@@ -284,7 +284,7 @@ fn the_javascript_client_can_do_what_its_tokens_allow() {
     if !Sandbox::can_run("node features.mjs") {
         return;
     }
-    let cluster = taking_tokens(Cluster::reserve(1)).started();
+    let cluster = accepting_tokens(Cluster::reserve(1)).started();
     let mut sandbox = Sandbox::new(cluster);
     let script = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo/features.mjs"));
     sandbox.write("features.mjs", &script.expect("the script exists"));
@@ -299,7 +299,7 @@ fn the_javascript_client_can_do_what_its_tokens_allow() {
         "node features.mjs ws://{address}/connection/websocket {} {expired} {subscription}",
         signed(permissions)
     ));
-    wait_until(6 * PATIENCE, "the client has exited", || {
+    wait_until(6 * TIMEOUT, "the client has exited", || {
         running.status().is_some()
     });
     let expected = r##"server-side ["#alice","news","team"]

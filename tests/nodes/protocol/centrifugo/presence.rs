@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use ringpost_testkit::wait::{PATIENCE, wait_until};
+use ringpost_testkit::wait::{TIMEOUT, wait_until};
 use ringpost_testkit::{Cluster, Signal};
 
 use crate::docs::markdown::root;
 use crate::docs::sandbox::{Running, Sandbox};
-use crate::docs::snippets::{SECRET, taking_tokens};
+use crate::docs::snippets::{SECRET, accepting_tokens};
 
 const RULES: &str = r#"
 [[room]]
@@ -36,7 +36,7 @@ fn start(scenario: &str) -> Option<(Sandbox, Running)> {
     if !Sandbox::can_run("node presence.mjs") {
         return None;
     }
-    let cluster = taking_tokens(Cluster::reserve(3)).with_rules(RULES);
+    let cluster = accepting_tokens(Cluster::reserve(3)).with_rules(RULES);
     let mut sandbox = Sandbox::new(cluster.started());
     let script = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo/presence.mjs"));
     sandbox.write("presence.mjs", &script.expect("the script exists"));
@@ -50,7 +50,7 @@ fn start(scenario: &str) -> Option<(Sandbox, Running)> {
 /// Asserts that a scenario prints `expected`, failing early on the first unexpected line.
 #[track_caller]
 fn assert_prints(mut running: Running, expected: &str) {
-    wait_until(3 * PATIENCE, "the client has exited", || {
+    wait_until(3 * TIMEOUT, "the client has exited", || {
         running.status().is_some() || !expected.starts_with(&running.output())
     });
     assert_eq!(running.output(), expected);
@@ -93,16 +93,16 @@ fn kill_and_restart(wait_for_detection: bool) {
     let Some((mut sandbox, running)) = start("owners") else {
         return;
     };
-    wait_until(3 * PATIENCE, "the clients have joined", || {
+    wait_until(3 * TIMEOUT, "the clients have joined", || {
         !running.output().is_empty()
     });
     let cluster = &mut sandbox.cluster;
     cluster.nodes[2].signal(Signal::Kill);
     if wait_for_detection {
-        cluster.wait_down("n3", PATIENCE);
+        cluster.wait_down("n3", TIMEOUT);
     }
     cluster.nodes[2].start();
-    cluster.wait_settled(3 * PATIENCE);
+    cluster.wait_settled(3 * TIMEOUT);
     sandbox.write("restarted", "");
     let expected = r#"ready
 present {"stays/s/S":16,"watcher/w":16}

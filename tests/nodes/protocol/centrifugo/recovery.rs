@@ -6,12 +6,12 @@ use std::net::Ipv4Addr;
 use ringpost_testkit::Cluster;
 use ringpost_testkit::cluster::free_addresses;
 use ringpost_testkit::issuer;
-use ringpost_testkit::wait::{PATIENCE, wait_until};
+use ringpost_testkit::wait::{TIMEOUT, wait_until};
 use serde_json::json;
 
 use crate::docs::markdown::root;
 use crate::docs::sandbox::Sandbox;
-use crate::docs::snippets::{SECRET, signed, taking_tokens};
+use crate::docs::snippets::{SECRET, accepting_tokens, signed};
 
 /// Runs a scenario from `recovery.mjs` against the first node, and checks its output.
 #[track_caller]
@@ -27,7 +27,7 @@ fn run_scenario(cluster: Cluster, scenario: &str, arguments: &[&str], expected: 
     let mut running = sandbox.start(&format!(
         "node recovery.mjs {scenario} {listen} {admin} {arguments}"
     ));
-    wait_until(6 * PATIENCE, "the client has exited", || {
+    wait_until(6 * TIMEOUT, "the client has exited", || {
         running.status().is_some()
     });
     assert_eq!(running.output(), expected);
@@ -80,7 +80,7 @@ fn the_sdk_fetches_a_new_token_after_refreshing_with_an_expired_one() {
         issuer::sign_with_secret(SECRET, &claims)
     };
     let tokens = [token(0, 600), token(600, 0)];
-    let cluster = taking_tokens(Cluster::reserve(1));
+    let cluster = accepting_tokens(Cluster::reserve(1));
     let arguments = tokens.each_ref().map(String::as_str);
     run_scenario(
         cluster,
@@ -93,7 +93,7 @@ fn the_sdk_fetches_a_new_token_after_refreshing_with_an_expired_one() {
 #[test]
 fn subscription_callbacks_run_concurrently_and_include_their_data() {
     let [backend, ..] = free_addresses(Ipv4Addr::LOCALHOST.into());
-    let cluster = taking_tokens(Cluster::reserve(1));
+    let cluster = accepting_tokens(Cluster::reserve(1));
     let secret = cluster.write_rules("").with_file_name("webhook-secret");
     fs::write(&secret, SECRET).expect("the directory is writable");
     let (url, secret) = (format!("http://{backend}/"), secret.display().to_string());

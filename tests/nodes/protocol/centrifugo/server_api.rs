@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};
 
 use ringpost_testkit::issuer;
-use ringpost_testkit::wait::{PATIENCE, wait_until};
+use ringpost_testkit::wait::{TIMEOUT, wait_until};
 use ringpost_testkit::{Client, Cluster, Node, Response, Signal, http};
 use serde_json::{Value, json};
 
 use crate::docs::markdown::root;
 use crate::docs::sandbox::Sandbox;
-use crate::docs::snippets::{signed, taking_tokens};
-use crate::messaging::tokens::logins::{by_cookie, logging_in};
+use crate::docs::snippets::{accepting_tokens, signed};
+use crate::messaging::tokens::logins::{respond_by_cookie, start_with_logins};
 
 const KEY: &str = "first-key-0123456789abcdef";
 
@@ -41,7 +41,7 @@ fn the_python_backend_library_and_client_sdk_work_together() {
     if !Sandbox::can_run("python server_api.py") {
         return;
     }
-    let cluster = taking_tokens(Cluster::reserve(3)).with_rules(r#"namespaces = ["chat"]"#);
+    let cluster = accepting_tokens(Cluster::reserve(3)).with_rules(r#"namespaces = ["chat"]"#);
     let mut sandbox = Sandbox::new(cluster.started());
     let urls = |url: fn(&Node) -> String| sandbox.cluster.nodes.iter().map(url).collect::<Vec<_>>();
     let setup = json!({
@@ -49,13 +49,13 @@ fn the_python_backend_library_and_client_sdk_work_together() {
         "clients": urls(|node| format!("ws://{}/connection/websocket", node.listen)),
         "tokens": {"ann": signed(json!({"sub": "ann"})), "bob": signed(json!({"sub": "bob"}))},
         "key": KEY,
-        "timeout": 3 * PATIENCE.as_secs(),
+        "timeout": 3 * TIMEOUT.as_secs(),
     });
     sandbox.write("setup.json", &setup.to_string());
     let script = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo/server_api.py"));
     sandbox.write("server_api.py", &script.expect("the script exists"));
     let mut running = sandbox.start("python server_api.py");
-    wait_until(12 * PATIENCE, "the script has exited", || {
+    wait_until(12 * TIMEOUT, "the script has exited", || {
         running.status().is_some()
     });
     assert!(
@@ -73,7 +73,7 @@ fn the_server_api_requires_a_key_and_honors_the_error_mode() {
     cluster = cluster.with(&["--api-keys-file", file.to_str().expect("UTF-8")]);
     cluster.start_in_order(&[0]);
     let node = &cluster.nodes[0];
-    wait_until(PATIENCE, "the node is ready", || {
+    wait_until(TIMEOUT, "the node is ready", || {
         node.get_admin("/readyz").status == 200
     });
     let (key, scheme) = (("X-API-Key", KEY), format!("apikey {KEY}"));
@@ -120,7 +120,7 @@ fn the_server_api_requires_a_key_and_honors_the_error_mode() {
 
 #[test]
 fn a_server_side_subscription_survives_a_token_refresh_but_still_expires() {
-    let cluster = taking_tokens(Cluster::reserve(1))
+    let cluster = accepting_tokens(Cluster::reserve(1))
         .with(&["--max-rooms-per-session", "2"])
         .started();
     let node = &cluster.nodes[0];
@@ -156,12 +156,12 @@ fn a_server_side_subscription_survives_a_token_refresh_but_still_expires() {
     assert_eq!(bob.expect("error")["code"], "not_allowed");
     bob.assert_quiet_and_alive();
     call(node, "disconnect", &json!({"user": "bob"}));
-    assert_eq!(bob.read_to_close(PATIENCE).1, Some(4510));
+    assert_eq!(bob.read_to_close(TIMEOUT).1, Some(4510));
 }
 
 #[test]
 fn an_empty_user_selects_only_anonymous_clients() {
-    let cluster = taking_tokens(Cluster::reserve(1))
+    let cluster = accepting_tokens(Cluster::reserve(1))
         .with(&["--anonymous"])
         .started();
     let node = &cluster.nodes[0];
@@ -172,7 +172,7 @@ fn an_empty_user_selects_only_anonymous_clients() {
     anonymous.expect("subscribed");
     anonymous.expect("message");
     call(node, "disconnect", &json!({"disconnect": {"code": 4000}}));
-    assert_eq!(anonymous.read_to_close(PATIENCE).1, Some(4000));
+    assert_eq!(anonymous.read_to_close(TIMEOUT).1, Some(4000));
     bob.assert_quiet_and_alive();
 }
 
@@ -192,11 +192,11 @@ fn a_node_declared_down_applies_only_the_unsubscribes_it_missed() {
         command(&cluster.nodes[0], method, room);
     }
     cluster.nodes[2].signal(Signal::Stop);
-    cluster.wait_down("n3", 3 * PATIENCE);
+    cluster.wait_down("n3", 3 * TIMEOUT);
     command(&cluster.nodes[0], "unsubscribe", "secret");
     cluster.nodes[2].signal(Signal::Continue);
     // Missed commands are replayed in order, so an error for the other room would come first.
-    let removed = bob.find(3 * PATIENCE, |message| message["code"] == "not_allowed");
+    let removed = bob.find(3 * TIMEOUT, |message| message["code"] == "not_allowed");
     assert_eq!(removed.expect("an error")["room"], "secret");
 }
 
@@ -204,7 +204,7 @@ fn a_node_declared_down_applies_only_the_unsubscribes_it_missed() {
 fn an_unsubscribe_cancels_a_join_that_is_awaiting_authorization() {
     let (barrier, is_first) = (Arc::new(Barrier::new(2)), AtomicBool::new(true));
     let backend_barrier = Arc::clone(&barrier);
-    let (cluster, _) = logging_in(1, &["--access-timeout", "30s"], move |_| {
+    let (cluster, _) = start_with_logins(1, &["--access-timeout", "30s"], move |_| {
         let allow = is_first.swap(false, Ordering::Relaxed);
         if allow {
             // The test sends its unsubscribe between these two waits.
@@ -223,12 +223,12 @@ fn an_unsubscribe_cancels_a_join_that_is_awaiting_authorization() {
         &json!({"user": "bob", "channel": "asked"}),
     );
     barrier.wait();
-    assert_eq!(bob.reply_to("j", PATIENCE)["error"]["code"], "not_allowed");
+    assert_eq!(bob.reply_to("j", TIMEOUT)["error"]["code"], "not_allowed");
 }
 
 #[test]
 fn an_unsubscribe_ends_a_members_only_presence_subscription() {
-    let (cluster, _) = logging_in(1, &[], by_cookie);
+    let (cluster, _) = start_with_logins(1, &[], respond_by_cookie);
     let node = &cluster.nodes[0];
     let mut bob = session_at(node, &format!("token={}", signed(json!({"sub": "bob"}))));
     for request in [
@@ -236,7 +236,7 @@ fn an_unsubscribe_ends_a_members_only_presence_subscription() {
         json!({"type": "presence", "id": "a", "room": "club", "subscribe": true}),
     ] {
         bob.send_json(&request);
-        assert!(bob.reply_to("a", PATIENCE)["error"].is_null());
+        assert!(bob.reply_to("a", TIMEOUT)["error"].is_null());
     }
     call(
         node,
@@ -246,7 +246,7 @@ fn an_unsubscribe_ends_a_members_only_presence_subscription() {
     // One error for the room, and one for its presence subscription.
     for _ in 0..2 {
         assert!(
-            bob.find(PATIENCE, |message| message["code"] == "not_allowed")
+            bob.find(TIMEOUT, |message| message["code"] == "not_allowed")
                 .is_some()
         );
     }
@@ -257,7 +257,7 @@ fn a_chat_with_personal_channels_gets_each_broadcast_once_and_recovers() {
     if !Sandbox::can_run("node personal.mjs") {
         return;
     }
-    let cluster = taking_tokens(Cluster::reserve(2)).with_rules(r#"namespaces = ["personal"]"#);
+    let cluster = accepting_tokens(Cluster::reserve(2)).with_rules(r#"namespaces = ["personal"]"#);
     let mut sandbox = Sandbox::new(cluster.started());
     sandbox.write("personal.mjs", include_str!("personal.mjs"));
     let tokens = |user: &str| {
@@ -272,7 +272,7 @@ fn a_chat_with_personal_channels_gets_each_broadcast_once_and_recovers() {
     });
     sandbox.write("setup.json", &setup.to_string());
     let mut running = sandbox.start("node personal.mjs");
-    wait_until(6 * PATIENCE, "the script has exited", || {
+    wait_until(6 * TIMEOUT, "the script has exited", || {
         running.status().is_some()
     });
     assert_eq!(running.output(), "done\n");

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use ringpost_testkit::python::python_with;
-use ringpost_testkit::{Client, Cluster, PATIENCE, skipped, wait_until};
+use ringpost_testkit::{Client, Cluster, TIMEOUT, skipped, wait_until};
 
 use crate::docs::markdown::root;
 
@@ -109,7 +109,7 @@ fn run_schemathesis(api_key: Option<&str>) {
         command.arg(format!("--header=Authorization: Bearer {key}"));
     }
     cluster.start_in_order(&[0]);
-    wait_until(PATIENCE, "the node is ready", || {
+    wait_until(TIMEOUT, "the node is ready", || {
         cluster.nodes[0].get_admin("/readyz").status == 200
     });
     assert_succeeds(&mut command);

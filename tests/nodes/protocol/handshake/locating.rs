@@ -1,7 +1,7 @@
 //! `/locate`, and the origin checks on it and on WebSocket handshakes.
 
 use ringpost_testkit::http::{exchange, get_with};
-use ringpost_testkit::{Client, Cluster, Handshake, PATIENCE, Response};
+use ringpost_testkit::{Client, Cluster, Handshake, Response, TIMEOUT};
 
 use super::{assert_is_owners_url, remote_user};
 
@@ -83,7 +83,7 @@ fn a_foreign_origin_is_rejected() {
         let url = format!("{}&redirect={mode}", cluster.nodes[0].url("alice"));
         let browser = Handshake::to(&url).header("Origin", "https://evil.example");
         let mut client = browser.connect().expect("the handshake succeeds");
-        let (texts, code) = client.read_to_close(PATIENCE);
+        let (texts, code) = client.read_to_close(TIMEOUT);
         assert_eq!(code, Some(4503), "{texts:?}");
         assert_eq!(texts.len(), 1, "{texts:?}");
         assert!(
@@ -101,7 +101,7 @@ fn a_rejected_origin_is_logged_only_once() {
         let handshake = Handshake::to(&node.url("alice")).header("Origin", "https://other.example");
         assert_eq!(handshake.connect().expect_err("a rejection").status, 403);
     }
-    let log = node.log_with("rejected a cross-origin request");
+    let log = node.wait_for_log("rejected a cross-origin request");
     let mut lines = log
         .lines()
         .filter(|line| line.contains("rejected a cross-origin request"));

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use ringpost_testkit::http::exchange;
-use ringpost_testkit::{Client, Cluster, Event, Handshake, PATIENCE, Response, Signal, holds_for};
+use ringpost_testkit::{Client, Cluster, Event, Handshake, Response, Signal, TIMEOUT, holds_for};
 use serde_json::Value;
 
 use super::{assert_is_owners_url, remote_user, upgrade};
@@ -149,7 +149,7 @@ fn a_browser_is_redirected_by_a_message_and_a_close() {
         Handshake::to(&plain).header("Sec-Fetch-Mode", "websocket"),
     ] {
         let mut client = handshake.connect().expect("the handshake succeeds");
-        let (texts, code) = client.read_to_close(PATIENCE);
+        let (texts, code) = client.read_to_close(TIMEOUT);
         assert_eq!(code, Some(4307));
         let [redirect] = texts.as_slice() else {
             panic!("expected one message: {texts:?}");
@@ -182,10 +182,10 @@ fn a_redirected_browser_that_ignores_the_close_is_disconnected() {
     client.expect("redirect");
     let closed = Instant::now();
     assert!(matches!(
-        client.event(PATIENCE),
+        client.event(TIMEOUT),
         Some(Event::Close(Some(4307), _))
     ));
-    let end = client.event(PATIENCE);
+    let end = client.event(TIMEOUT);
     assert!(matches!(end, Some(Event::End(_))), "{end:?}");
     println!(
         "the connection ended {:?} after its Close",
@@ -209,10 +209,10 @@ fn a_client_that_may_not_be_redirected_is_served_as_a_guest() {
         assert_eq!(welcome["node"], cluster.nodes[at].id.as_str(), "{query}");
         assert_eq!(welcome["user"], user.as_str());
         client.send_text(r#"{"type":"ping","id":"alive?"}"#);
-        let mut reply = client.recv_json(PATIENCE);
+        let mut reply = client.recv_json(TIMEOUT);
         // After two seconds, the node redirects guests that allow a redirect.
         if reply["type"] == "redirect" && !query.contains("never") {
-            reply = client.recv_json(PATIENCE);
+            reply = client.recv_json(TIMEOUT);
         }
         assert_eq!(reply["type"], "pong", "{query}: {reply}");
         client.close();
@@ -248,7 +248,7 @@ fn with_redirect_never_nodes_serve_all_clients_until_a_drain_closes_them() {
     });
     cluster.nodes[at].signal(Signal::Terminate);
     for client in &mut clients {
-        let (texts, code) = client.read_to_close(3 * PATIENCE);
+        let (texts, code) = client.read_to_close(3 * TIMEOUT);
         assert_eq!((texts, code), (Vec::new(), Some(1012)));
     }
 }

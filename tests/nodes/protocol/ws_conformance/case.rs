@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::thread;
 
-use super::raw_ws::{CLOSE, ClientFrame, PATIENCE, PING, RawWs, ServerFrame};
+use super::raw_ws::{CLOSE, ClientFrame, PING, RawWs, ServerFrame, TIMEOUT};
 
 const PATH: &str = "/ws?user=conformance";
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
@@ -113,7 +113,7 @@ impl EchoServer {
             process,
             address: String::new(),
         };
-        let line = ready.recv_timeout(PATIENCE).expect("a ready line in time");
+        let line = ready.recv_timeout(TIMEOUT).expect("a ready line in time");
         let ready: serde_json::Value = serde_json::from_str(&line).expect("the ready line is JSON");
         let url = ready["url"].as_str().expect("a url in the ready line");
         url.strip_prefix("ws://")

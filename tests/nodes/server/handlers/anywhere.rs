@@ -1,4 +1,4 @@
-//! A handle, which sends messages and reads state from anywhere in a program.
+//! `Handle`, which lets any part of an application send messages and query state.
 
 use ringpost::error::ErrorCode;
 use ringpost::handler::{
@@ -6,7 +6,7 @@ use ringpost::handler::{
     RoomsQuery, SendOptions,
 };
 use ringpost::id::UserId;
-use ringpost_testkit::PATIENCE;
+use ringpost_testkit::TIMEOUT;
 use serde_json::json;
 
 use super::ring::Ring;
@@ -20,14 +20,14 @@ fn code(receipt: &Receipt) -> Option<ErrorCode> {
 }
 
 #[test]
-fn a_handle_sends_messages_to_users_on_any_node_in_order() {
+fn sends_to_users_on_any_node_in_order() {
     let ring = Ring::plain(3);
     let shop = user("shop");
     for node in 0..3 {
         let name = ring.user_of(node, "bob");
         let (mut client, handle) = (ring.client(&name), ring.handle(0));
         let receipts = ring.runtime.block_on(async {
-            // The program does not wait for the first receipt.
+            // Deliberately not awaited: the message must still be sent, and in order.
             handle.send(&shop, &user(&name), "one");
             [
                 handle.send(&shop, &user(&name), "two").await,
@@ -50,7 +50,7 @@ fn a_handle_sends_messages_to_users_on_any_node_in_order() {
 }
 
 #[test]
-fn a_handle_returns_the_receipt_of_a_message() {
+fn returns_receipts() {
     let ring = Ring::plain(1);
     let (handle, shop, bob) = (ring.handle(0), user("shop"), user("bob"));
     let options = |id: &str, qos| SendOptions {
@@ -78,22 +78,22 @@ fn a_handle_returns_the_receipt_of_a_message() {
             .send_with(&shop, everyone, "x", options("3", stored))
             .await;
         assert_eq!(code(&impossible), Some(ErrorCode::BadRequest));
-        let nameless = handle.send_with(&shop, &bob, "x", options("", None)).await;
-        assert_eq!(code(&nameless), Some(ErrorCode::BadRequest));
+        let empty_id = handle.send_with(&shop, &bob, "x", options("", None)).await;
+        assert_eq!(code(&empty_id), Some(ErrorCode::BadRequest));
         let large = handle.send(&shop, &bob, "x".repeat(65536)).await;
         assert_eq!(code(&large), Some(ErrorCode::TooLarge));
     });
 }
 
 #[test]
-fn a_handle_sends_to_rooms_and_to_everyone() {
+fn sends_to_rooms_and_to_everyone() {
     let ring = Ring::plain(3);
     let (handle, shop, lobby) = (ring.handle(1), user("shop"), room("lobby"));
     let names: Vec<_> = (0..3).map(|node| ring.user_of(node, "member")).collect();
     let mut members: Vec<_> = names.iter().map(|name| ring.client(name)).collect();
     for member in &mut members {
         member.send_json(&json!({"type": "join", "id": "j", "room": "lobby"}));
-        assert_eq!(member.reply_to("j", PATIENCE)["status"], "joined");
+        assert_eq!(member.reply_to("j", TIMEOUT)["status"], "joined");
     }
     let mut other = ring.client("elsewhere");
     let page = ring.runtime.block_on(async {
@@ -105,14 +105,14 @@ fn a_handle_sends_to_rooms_and_to_everyone() {
     });
     let mut sorted = names.clone();
     sorted.sort();
-    let there: Vec<_> = page.users.iter().map(UserId::as_str).collect();
+    let present: Vec<_> = page.users.iter().map(UserId::as_str).collect();
     assert_eq!(
-        (page.count, there, page.more),
+        (page.count, present, page.more),
         (3, sorted.iter().map(String::as_str).collect(), false)
     );
     for member in &mut members {
         for (stream, body) in [("room:lobby", "to the room"), ("everyone", "to all")] {
-            let message = member.find(PATIENCE, |m| m["stream"] == stream).unwrap();
+            let message = member.find(TIMEOUT, |m| m["stream"] == stream).unwrap();
             assert_eq!(message["body"], body);
         }
     }
@@ -124,7 +124,7 @@ fn a_handle_sends_to_rooms_and_to_everyone() {
 }
 
 #[test]
-fn a_handle_reads_the_messages_of_users_and_rooms() {
+fn reads_inbox_and_room_history() {
     let ring = Ring::plain(3);
     let (handle, shop, lobby) = (ring.handle(1), user("shop"), room("lobby"));
     let (bob, lobby) = (user(&ring.user_of(0, "bob")), handle.room(&lobby));
@@ -160,7 +160,7 @@ fn a_handle_reads_the_messages_of_users_and_rooms() {
 }
 
 #[test]
-fn a_handle_lists_and_closes_the_sessions_of_a_user() {
+fn lists_and_closes_a_users_sessions() {
     let ring = Ring::plain(3);
     for node in 0..3 {
         let name = ring.user_of(node, "bob");
@@ -176,14 +176,14 @@ fn a_handle_lists_and_closes_the_sessions_of_a_user() {
         );
         assert_eq!(ring.runtime.block_on(handle.disconnect(&bob)), Ok(2));
         for client in [&mut phone, &mut laptop] {
-            assert_eq!(client.read_to_close(PATIENCE).1, Some(4510));
+            assert_eq!(client.read_to_close(TIMEOUT).1, Some(4510));
         }
         assert_eq!(sessions(), []);
     }
 }
 
 #[test]
-fn a_handle_removes_stored_messages() {
+fn removes_stored_messages() {
     let ring = Ring::plain(3);
     let (bob, eve) = (user(&ring.user_of(1, "bob")), user("eve"));
     let handle = ring.handle(0);
@@ -201,7 +201,7 @@ fn a_handle_removes_stored_messages() {
 }
 
 #[test]
-fn a_handle_of_a_stopped_node_returns_an_error() {
+fn fails_after_the_node_has_stopped() {
     let ring = Ring::plain(1);
     let handle = ring.handle(0);
     ring.drain();
@@ -212,7 +212,7 @@ fn a_handle_of_a_stopped_node_returns_an_error() {
 }
 
 #[test]
-fn a_handle_keeps_a_conversation_and_changes_its_messages() {
+fn manages_a_conversation_and_changes_its_messages() {
     let ring = Ring::plain(1);
     let (handle, name) = (ring.handle(0), room("ticket"));
     let (ticket, [ann, bob, bot]) = (handle.room(&name), ["ann", "bob", "bot"].map(user));

@@ -1,15 +1,16 @@
-//! A node stays a member even if its program blocks all threads for clients.
+//! A node stays in the cluster even if the application blocks every thread of its runtime.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use ringpost::id::NodeId;
 use ringpost::{Config, Node};
-use ringpost_testkit::{http, turn, wait_until};
+use ringpost_testkit::{cluster_permit, http, wait_until};
 use tokio::runtime::{Builder, Runtime};
 
-/// Starts a node whose runtime does not run after the start, as if a handler blocked its only thread.
-fn blocked(id: &str, seeds: &[String]) -> (Node, Runtime) {
+/// Starts a node on a runtime that is never driven again, as if a handler had blocked its only
+/// thread.
+fn start_blocked(id: &str, seeds: &[String]) -> (Node, Runtime) {
     let any = SocketAddr::from(([127, 0, 0, 1], 0));
     let mut config = Config::new(NodeId::new(id).unwrap());
     config.listen = any;
@@ -23,10 +24,10 @@ fn blocked(id: &str, seeds: &[String]) -> (Node, Runtime) {
 }
 
 #[test]
-fn nodes_with_blocked_programs_form_a_cluster_and_become_ready() {
-    let _turn = turn();
-    let first = blocked("n1", &[]);
-    let second = blocked("n2", &[first.0.ready().peer.clone()]);
+fn nodes_with_blocked_runtimes_form_a_cluster_and_become_ready() {
+    let _permit = cluster_permit();
+    let first = start_blocked("n1", &[]);
+    let second = start_blocked("n2", &[first.0.ready().peer.clone()]);
     for (node, _) in [&first, &second] {
         let admin: SocketAddr = node.ready().admin.parse().unwrap();
         wait_until(Duration::from_secs(20), "both nodes are ready", || {

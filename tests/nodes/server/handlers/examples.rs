@@ -1,4 +1,4 @@
-//! The programs in `examples/`, without changes.
+//! Runs the applications in `examples/` unmodified.
 
 #[allow(dead_code)]
 #[path = "../../../../examples/chat.rs"]
@@ -7,18 +7,18 @@ mod chat;
 #[path = "../../../../examples/notify.rs"]
 mod notify;
 
-use ringpost_testkit::{Client, PATIENCE, http};
+use ringpost_testkit::{Client, TIMEOUT, http};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use self::chat::Chat;
 use super::ring::Ring;
-use super::script::{say, user};
+use super::script::{text_message, user};
 
-/// Returns the next message from the host of the chat.
+/// Returns the body of the next message from the chat's host.
 #[track_caller]
-fn host(client: &mut Client) -> String {
-    let message = client.find(PATIENCE, |m| m["from"] == "the host");
+fn next_host_message(client: &mut Client) -> String {
+    let message = client.find(TIMEOUT, |m| m["from"] == "the host");
     message.expect("a message")["body"]
         .as_str()
         .unwrap()
@@ -26,13 +26,13 @@ fn host(client: &mut Client) -> String {
 }
 
 #[track_caller]
-fn find(client: &mut Client, fits: &Value) -> Value {
-    let fields = fits.as_object().unwrap();
-    // A client that has lost its connection leaves its rooms after five seconds.
-    let found = client.find(2 * PATIENCE, |m| {
+fn find(client: &mut Client, expected: &Value) -> Value {
+    let fields = expected.as_object().unwrap();
+    // A disconnected client only leaves its rooms after five seconds.
+    let found = client.find(2 * TIMEOUT, |m| {
         fields.iter().all(|(name, value)| m[name] == *value)
     });
-    found.unwrap_or_else(|| panic!("no message with {fits}"))
+    found.unwrap_or_else(|| panic!("no message with {expected}"))
 }
 
 fn chat_on(nodes: usize) {
@@ -41,18 +41,21 @@ fn chat_on(nodes: usize) {
     let bob = ring.user_of(nodes - 1, "bob");
     let (mut a, welcome) = Client::welcomed(&format!("{}/ws?user={alice}", ring.url(0)));
     let id = welcome["session"].as_str().unwrap();
-    assert_eq!(host(&mut a), format!("welcome, {alice}, your id is {id}"));
-    // The node answers only after `on_open`, when the client is in the lobby.
+    assert_eq!(
+        next_host_message(&mut a),
+        format!("welcome, {alice}, your id is {id}")
+    );
+    // The node replies only after `on_open` has returned, so the client is in the lobby after this.
     a.assert_quiet_and_alive();
     let mut b = ring.client(&bob);
-    assert!(host(&mut b).starts_with(&format!("welcome, {bob}, ")));
+    assert!(next_host_message(&mut b).starts_with(&format!("welcome, {bob}, ")));
     b.assert_quiet_and_alive();
     find(
         &mut a,
         &json!({"type": "joined", "room": "lobby", "user": bob}),
     );
-    // All members get a message to the room, including the sender.
-    a.send_json(&say(&json!({"room": "lobby"}), "1", "hello, all"));
+    // A room message reaches every member, including the sender.
+    a.send_json(&text_message(&json!({"room": "lobby"}), "1", "hello, all"));
     for client in [&mut a, &mut b] {
         let message = find(client, &json!({"type": "message", "stream": "room:lobby"}));
         assert_eq!(
@@ -60,26 +63,26 @@ fn chat_on(nodes: usize) {
             (&json!(alice), &json!("hello, all"))
         );
     }
-    // Direct messages, with the `/msg` command and with a user as the recipient.
-    a.send_json(&say(
+    // Send direct messages both ways: with the `/msg` command, and by addressing the user.
+    a.send_json(&text_message(
         &json!({"room": "lobby"}),
         "2",
         &format!("/msg {bob} hello, you"),
     ));
-    a.send_json(&say(&json!({"user": bob}), "3", "the same"));
+    a.send_json(&text_message(&json!({"user": bob}), "3", "the same"));
     for (id, body) in [("2", "hello, you"), ("3", "the same")] {
-        assert_eq!(a.reply_to(id, PATIENCE)["status"], "accepted");
+        assert_eq!(a.reply_to(id, TIMEOUT)["status"], "accepted");
         let message = find(
             &mut b,
             &json!({"type": "message", "stream": "inbox", "id": id}),
         );
         assert_eq!(message["body"], body);
     }
-    a.send_json(&say(&json!({"room": "lobby"}), "4", "/who"));
-    assert_eq!(a.reply_to("4", PATIENCE)["status"], "sent");
-    assert_eq!(host(&mut a), format!("{alice}, {bob}"));
+    a.send_json(&text_message(&json!({"room": "lobby"}), "4", "/who"));
+    assert_eq!(a.reply_to("4", TIMEOUT)["status"], "sent");
+    assert_eq!(next_host_message(&mut a), format!("{alice}, {bob}"));
     a.send_json(&json!({"type": "send", "id": "5", "to": {"user": bob}, "body": 7}));
-    assert_eq!(a.reply_to("5", PATIENCE)["error"]["code"], "not_allowed");
+    assert_eq!(a.reply_to("5", TIMEOUT)["error"]["code"], "not_allowed");
     b.close();
     find(
         &mut a,
@@ -88,17 +91,17 @@ fn chat_on(nodes: usize) {
 }
 
 #[test]
-fn the_chat_works_on_one_node() {
+fn chat_works_on_one_node() {
     chat_on(1);
 }
 
 #[test]
-fn the_chat_works_on_three_nodes() {
+fn chat_works_on_three_nodes() {
     chat_on(3);
 }
 
 #[test]
-fn the_notifier_reaches_online_users_on_all_nodes_and_offline_users() {
+fn notifier_reaches_online_and_offline_users() {
     let ring = Ring::plain(3);
     let any = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
     let listener = ring.runtime.block_on(TcpListener::bind(any)).unwrap();

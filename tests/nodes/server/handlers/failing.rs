@@ -1,4 +1,4 @@
-//! Sessions that end, handlers that are slow, and handlers that panic.
+//! Session shutdown, slow handlers and handler panics.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,65 +10,73 @@ use ringpost_testkit::client::Event;
 use ringpost_testkit::frames::{CLOSE, PING, TEXT};
 use ringpost_testkit::herd::{assert_no_herd, closes};
 use ringpost_testkit::raw_ws::RawWs;
-use ringpost_testkit::{Client, PATIENCE, promised};
+use ringpost_testkit::{Client, TIMEOUT, scaled};
 use serde_json::json;
 
 use super::ring::Ring;
-use super::script::{Script, room, say, user};
+use super::script::{Script, room, text_message, user};
 
 #[test]
-fn a_panic_closes_only_its_session() {
+fn panic_closes_only_its_own_session() {
     let (ring, _, calls) = Script::start(1);
     let mut alice = ring.client("alice");
     calls.expect(&["open alice"]);
     let mut bob = ring.client("bob");
     calls.expect(&["open bob"]);
-    alice.send_json(&say(&json!({"user": "bob"}), "1", "panic on purpose"));
-    alice.send_json(&say(&json!({"user": "bob"}), "2", "never looked at"));
-    let (texts, code) = alice.read_to_close(PATIENCE);
+    alice.send_json(&text_message(
+        &json!({"user": "bob"}),
+        "1",
+        "panic on purpose",
+    ));
+    alice.send_json(&text_message(
+        &json!({"user": "bob"}),
+        "2",
+        "never looked at",
+    ));
+    let (texts, code) = alice.read_to_close(TIMEOUT);
     assert_eq!((texts, code), (vec![], Some(1011)));
     calls.expect(&["Panicked alice", "close alice"]);
     assert_eq!(ring.metric(0, "handler_panics"), 1);
-    // Other sessions continue, and alice may connect again.
+    // Other sessions are unaffected, and alice can reconnect.
     bob.assert_quiet_and_alive();
     let mut alice = ring.client("alice");
-    alice.send_json(&say(&json!({"user": "bob"}), "3", "back again"));
+    alice.send_json(&text_message(&json!({"user": "bob"}), "3", "back again"));
     assert_eq!(bob.expect("message")["body"], "back again");
 }
 
 #[test]
-fn a_panic_in_on_open_closes_the_session_with_1011() {
+fn panic_in_on_open_closes_the_session_with_1011() {
     let (ring, _, calls) = Script::start(1);
     let mut client = Client::connect_following(&format!("{}/ws?user=unlucky", ring.url(0)));
-    assert_eq!(client.read_to_close(PATIENCE).1, Some(1011));
+    assert_eq!(client.read_to_close(TIMEOUT).1, Some(1011));
     calls.expect(&["open unlucky", "Panicked unlucky", "close unlucky"]);
 }
 
 #[test]
-fn a_slow_handler_delays_only_its_own_session() {
+fn slow_handler_delays_only_its_own_session() {
     let (ring, script, calls) = Script::start(1);
     let mut alice = ring.client("alice");
     calls.expect(&["open alice"]);
     let mut bob = ring.client("bob");
     calls.expect(&["open bob"]);
-    alice.send_json(&say(&json!({"user": "bob"}), "1", "wait"));
-    alice.send_json(&say(&json!({"user": "bob"}), "2", "later"));
+    alice.send_json(&text_message(&json!({"user": "bob"}), "1", "wait"));
+    alice.send_json(&text_message(&json!({"user": "bob"}), "2", "later"));
     calls.expect(&["waits alice"]);
-    // The node still serves bob, and writes his messages to alice.
-    bob.send_json(&say(&json!({"user": "alice"}), "b1", "hello"));
-    assert_eq!(bob.reply_to("b1", PATIENCE)["status"], "accepted");
+    // The node still serves bob, and still delivers his messages to alice.
+    bob.send_json(&text_message(&json!({"user": "alice"}), "b1", "hello"));
+    assert_eq!(bob.reply_to("b1", TIMEOUT)["status"], "accepted");
     assert_eq!(alice.expect("message")["body"], "hello");
     bob.assert_quiet_and_alive();
     script.gate.add_permits(1);
     let messages = [bob.expect("message"), bob.expect("message")];
     assert_eq!(messages.map(|m| m["id"].clone()), ["1", "2"]);
     for id in ["1", "2"] {
-        assert_eq!(alice.reply_to(id, PATIENCE)["status"], "accepted");
+        assert_eq!(alice.reply_to(id, TIMEOUT)["status"], "accepted");
     }
 }
 
 #[test]
-fn a_client_is_pinged_but_not_given_up_while_its_handler_waits() {
+fn client_is_pinged_but_not_timed_out_while_its_handler_is_blocked() {
     struct Stuck;
 
     #[ringpost::async_trait]
@@ -87,18 +95,18 @@ fn a_client_is_pinged_but_not_given_up_while_its_handler_waits() {
     });
     let address = ring.url(0).strip_prefix("ws://").unwrap();
     let mut client = RawWs::connect(address, "/ws?user=alice").unwrap();
-    // The client answers none of them, and the last one comes after the timeout of the first.
+    // The client ignores every ping, and the third arrives after the first would have timed out.
     for _ in 0..3 {
-        let frame = client.read_frame_within(PATIENCE).unwrap().unwrap();
+        let frame = client.read_frame_within(TIMEOUT).unwrap().unwrap();
         assert_eq!(frame.opcode, PING);
     }
 }
 
 #[test]
-fn on_close_is_called_after_on_message_returns_if_a_client_disconnects() {
+fn on_close_waits_for_on_message_to_return() {
     let (ring, script, calls) = Script::start(1);
     let mut alice = ring.client("alice");
-    alice.send_json(&say(&json!({"user": "bob"}), "1", "wait"));
+    alice.send_json(&text_message(&json!({"user": "bob"}), "1", "wait"));
     calls.expect(&["open alice", "waits alice"]);
     drop(alice);
     script.gate.add_permits(1);
@@ -106,25 +114,25 @@ fn on_close_is_called_after_on_message_returns_if_a_client_disconnects() {
 }
 
 #[test]
-fn a_disconnected_user_is_offline_while_on_close_still_runs() {
+fn disconnected_user_is_offline_while_on_close_is_still_running() {
     let (ring, script, calls) = Script::start(1);
     let mut bob = ring.client("bob");
     bob.send_json(&json!({"type":"join","id":"j","room":"lobby"}));
-    assert_eq!(bob.reply_to("j", PATIENCE)["status"], "joined");
+    assert_eq!(bob.reply_to("j", TIMEOUT)["status"], "joined");
     let mut alice = ring.client("endless-alice");
     alice.send_json(&json!({"type":"join","id":"j","room":"lobby"}));
-    assert_eq!(alice.reply_to("j", PATIENCE)["status"], "joined");
+    assert_eq!(alice.reply_to("j", TIMEOUT)["status"], "joined");
     calls.expect(&["open bob", "open endless-alice"]);
     drop(alice);
     calls.expect(&["waits endless-alice"]);
     bob.send_json(&json!({"type":"presence","id":"p","users":["endless-alice"]}));
-    let presence = bob.reply_to("p", PATIENCE);
+    let presence = bob.reply_to("p", TIMEOUT);
     assert_eq!(presence["online"]["endless-alice"], false, "{presence}");
     bob.send_json(&json!({"type":"presence","id":"q","room":"lobby"}));
-    assert_eq!(bob.reply_to("q", PATIENCE)["users"], json!(["bob"]));
+    assert_eq!(bob.reply_to("q", TIMEOUT)["users"], json!(["bob"]));
     let to = json!({"user": "endless-alice"});
     bob.send_json(&json!({"type":"send","id":"m","to":to,"body":1,"qos":0}));
-    assert_eq!(bob.reply_to("m", PATIENCE)["error"]["code"], "offline");
+    assert_eq!(bob.reply_to("m", TIMEOUT)["error"]["code"], "offline");
     assert_eq!(ring.metric(0, "sessions_closed"), 1);
     script.gate.add_permits(1);
     calls.expect(&["close endless-alice"]);
@@ -136,31 +144,31 @@ fn on_error_is_called_for_protocol_errors_but_not_for_normal_closes() {
     let (ring, _, calls) = Script::start(1);
     let mut alice = ring.client("alice");
     alice.send_frame(true, TEXT, b"\xff");
-    assert_eq!(alice.read_to_close(PATIENCE).1, Some(1007));
+    assert_eq!(alice.read_to_close(TIMEOUT).1, Some(1007));
     calls.expect(&["open alice", "Violation(InvalidUtf8) alice", "close alice"]);
     ring.client("bob").close();
     calls.expect(&["open bob", "close bob"]);
     let mut carol = ring.client("carol");
-    carol.send_json(&say(&json!({"user": "bob"}), "1", "close 4999"));
-    assert_eq!(carol.read_to_close(PATIENCE).1, Some(4999));
+    carol.send_json(&text_message(&json!({"user": "bob"}), "1", "close 4999"));
+    assert_eq!(carol.read_to_close(TIMEOUT).1, Some(4999));
     calls.expect(&["open carol", "close carol"]);
     let mut dave = ring.client("dave");
     for _ in 0..10 {
         dave.send_text("nonsense");
     }
-    assert_eq!(dave.read_to_close(PATIENCE).1, Some(4500));
+    assert_eq!(dave.read_to_close(TIMEOUT).1, Some(4500));
     calls.expect(&["open dave", "NotTheProtocol dave", "close dave"]);
 }
 
 #[test]
-fn a_close_by_the_client_is_never_an_error() {
+fn client_initiated_close_is_never_an_error() {
     let (ring, _, calls) = Script::start(1);
     for code in [
         1002_u16, 1007, 1009, 1011, 1013, 4408, 4413, 4429, 4500, 1000,
     ] {
         let mut alice = ring.client("alice");
         alice.send_frame(true, CLOSE, &code.to_be_bytes());
-        assert_eq!(alice.read_to_close(PATIENCE).1, Some(code));
+        assert_eq!(alice.read_to_close(TIMEOUT).1, Some(code));
         calls.expect(&["open alice", "close alice"]);
     }
     assert_eq!(ring.metric(0, "slow_readers"), 0);
@@ -168,7 +176,7 @@ fn a_close_by_the_client_is_never_an_error() {
 }
 
 #[test]
-fn a_program_can_close_a_session_once_and_only_with_valid_codes() {
+fn application_can_close_a_session_once_and_only_with_a_valid_code() {
     let (ring, script, calls) = Script::start(1);
     let mut alice = ring.client("alice");
     calls.expect(&["open alice"]);
@@ -180,30 +188,30 @@ fn a_program_can_close_a_session_once_and_only_with_valid_codes() {
     assert!(session.close_with(4000, "the end"));
     assert!(!session.close(CloseCode::Normal, "a second one"));
     assert!(!session.is_open());
-    let closed = alice.event(PATIENCE);
+    let closed = alice.event(TIMEOUT);
     assert_eq!(closed, Some(Event::Close(Some(4000), "the end".to_owned())));
     assert!(!session.send(&user("host"), "too late"));
 }
 
 #[test]
-fn a_client_that_does_not_read_is_closed_as_too_slow() {
+fn client_that_stops_reading_is_closed_as_too_slow() {
     let (ring, script, calls) = Script::start(1);
     let _alice = ring.client("alice");
     calls.expect(&["open alice"]);
     let session = script.last.lock().unwrap().clone().unwrap();
     let body = "x".repeat(60_000);
-    // The messages exceed the socket buffers of the system.
-    let taken = (0..10_000).take_while(|_| session.send(&user("host"), &*body));
-    assert!(taken.count() < 10_000);
-    // Messages are dropped first. The session ends after the heartbeat timeout.
-    ringpost_testkit::wait_until(3 * PATIENCE, "the session is closed", || !session.is_open());
+    // Send enough to overflow the kernel's socket buffers.
+    let queued = (0..10_000).take_while(|_| session.send(&user("host"), &*body));
+    assert!(queued.count() < 10_000);
+    // The node drops messages at first, and closes the session after the heartbeat timeout.
+    ringpost_testkit::wait_until(3 * TIMEOUT, "the session is closed", || !session.is_open());
     calls.expect(&["TooSlow alice", "close alice"]);
     assert_eq!(ring.metric(0, "slow_readers"), 1);
     assert!(!session.send(&user("host"), "more"));
 }
 
 #[test]
-fn a_closed_session_cannot_send_or_join() {
+fn closed_session_cannot_send_or_join() {
     let (ring, script, calls) = Script::start(1);
     drop(ring.client("alice"));
     calls.expect(&["open alice", "close alice"]);
@@ -214,7 +222,7 @@ fn a_closed_session_cannot_send_or_join() {
     assert_eq!(joined, Err(ErrorCode::Unknown));
 }
 
-/// Greets the client, echoes messages, and obeys the commands `panic`, `end` and `where`.
+/// Greets the client and echoes its messages, except for the commands `panic`, `end` and `where`.
 struct Raw;
 
 #[ringpost::async_trait]
@@ -227,7 +235,7 @@ impl RawHandler for Raw {
 
     async fn on_message(&self, session: &RawSession, message: Message) {
         match &message {
-            Message::Text(text) if text == "panic" => panic!("the client has asked for a panic"),
+            Message::Text(text) if text == "panic" => panic!("the client requested a panic"),
             Message::Text(text) if text == "end" => {
                 session.close_with(4001, "bye");
             }
@@ -247,32 +255,32 @@ impl RawHandler for Raw {
 }
 
 #[test]
-fn a_raw_handler_defines_its_own_protocol() {
+fn raw_handler_defines_its_own_protocol() {
     let ring = Ring::raw(Raw);
     let connect = || {
         let mut client = Client::connect_following(&format!("{}/ws?user=alice", ring.url(0)));
-        let hello = client.text(PATIENCE);
+        let hello = client.text(TIMEOUT);
         assert_eq!(hello.as_deref(), Some("hello alice"));
         client
     };
     let (mut alice, mut unlucky) = (connect(), connect());
     alice.send_text("x");
-    assert_eq!(alice.text(PATIENCE).as_deref(), Some("x"));
+    assert_eq!(alice.text(TIMEOUT).as_deref(), Some("x"));
     alice.send_text("where");
-    assert!(alice.text(PATIENCE).unwrap().starts_with("127.0.0.1:"));
+    assert!(alice.text(TIMEOUT).unwrap().starts_with("127.0.0.1:"));
     unlucky.send_text("panic");
-    assert_eq!(unlucky.read_to_close(PATIENCE).1, Some(1011));
+    assert_eq!(unlucky.read_to_close(TIMEOUT).1, Some(1011));
     alice.send_text("end");
-    assert_eq!(alice.read_to_close(PATIENCE).1, Some(4001));
+    assert_eq!(alice.read_to_close(TIMEOUT).1, Some(4001));
     assert_eq!(
         ring.metric(0, "handler_panics"),
         1,
-        "on_error has not panicked"
+        "on_error must not panic"
     );
 }
 
 #[test]
-fn a_drain_redirects_clients_or_closes_their_sessions() {
+fn drain_redirects_clients_or_closes_their_sessions() {
     let (ring, _, calls) = Script::start(1);
     let mut alice = ring.client("alice");
     calls.expect(&["open alice"]);
@@ -286,7 +294,7 @@ fn a_drain_redirects_clients_or_closes_their_sessions() {
 }
 
 #[test]
-fn a_drain_leaves_no_connection_of_a_node_without_a_handler() {
+fn drain_closes_every_connection_on_a_node_without_a_handler() {
     let ring = Ring::of(1, async |mut config| {
         config.drain_timeout = Duration::ZERO;
         Node::start(config).await.unwrap()
@@ -295,18 +303,18 @@ fn a_drain_leaves_no_connection_of_a_node_without_a_handler() {
     let mut alice = RawWs::connect(address, "/ws?user=alice").unwrap();
     alice.read_frame().unwrap().expect("the welcome");
     ring.drain();
-    // A session that still ran would wait two seconds for the answer to its Close frame.
-    let patience = promised(Duration::from_millis(400));
-    while alice.read_frame_within(patience).unwrap().is_some() {}
+    // A session that was still running would wait two seconds for a reply to its Close frame.
+    let timeout = scaled(Duration::from_millis(400));
+    while alice.read_frame_within(timeout).unwrap().is_some() {}
 }
 
 #[test]
-fn a_drain_closes_raw_sessions_a_few_at_a_time() {
+fn drain_staggers_the_closes_of_raw_sessions() {
     let ring = Ring::raw_at(25, 2, || Raw);
     let connect = |n| Client::connect(&format!("{}/ws?user=u{n}", ring.url(0)));
-    // The node accepts only the users that it owns.
-    let mine = (0..).filter_map(|n| connect(n).ok());
-    let clients = mine.take(100).collect();
+    // The node only accepts users that it owns.
+    let owned = (0..).filter_map(|n| connect(n).ok());
+    let clients = owned.take(100).collect();
     std::thread::scope(|scope| {
         let closes = scope.spawn(|| closes(clients, Duration::from_secs(40)));
         ring.drain();
@@ -316,7 +324,7 @@ fn a_drain_closes_raw_sessions_a_few_at_a_time() {
 }
 
 #[test]
-fn a_raw_client_that_sends_too_fast_is_closed_with_4429() {
+fn raw_client_that_sends_too_fast_is_closed_with_4429() {
     struct Silent;
 
     #[ringpost::async_trait]
@@ -330,17 +338,17 @@ fn a_raw_client_that_sends_too_fast_is_closed_with_4429() {
         Client::connect(&url).unwrap()
     };
     let (mut client, mut other) = (connect("alice"), connect("bob"));
-    // The node accepts a burst of 1,000 frames. Further frames close the session, because a raw protocol has no
-    // receipts to refuse single messages.
+    // The node allows a burst of 1,000 frames. Beyond that it closes the session, because a raw
+    // protocol has no receipts with which to reject individual messages.
     for _ in 0..3_000 {
         if client.try_send_frame(true, TEXT, b"x").is_err() {
             break;
         }
     }
-    assert_eq!(client.read_to_close(PATIENCE).1, Some(4429));
+    assert_eq!(client.read_to_close(TIMEOUT).1, Some(4429));
     assert_eq!(ring.metric(0, "sessions_over_rate"), 1);
     other.send_frame(true, TEXT, b"x");
     other.send_frame(true, ringpost_testkit::frames::PING, b"alive?");
-    let pong = other.event(PATIENCE);
+    let pong = other.event(TIMEOUT);
     assert_eq!(pong, Some(Event::Pong(b"alive?".to_vec())));
 }

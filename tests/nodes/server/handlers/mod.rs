@@ -1,5 +1,5 @@
-//! The handlers and handles of the library, on clusters of nodes in this process. The clients share no code with the
-//! library.
+//! The embedding API (handlers and handles), tested on in-process clusters. The test clients share
+//! no code with the library.
 #![allow(clippy::unwrap_used)]
 
 mod anywhere;

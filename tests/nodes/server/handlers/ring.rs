@@ -1,30 +1,30 @@
-//! Nodes in this process, all with the same handler.
+//! An in-process cluster whose nodes all run the same handler.
 
 use std::time::Duration;
 
 use ringpost::handler::{Handle, Handler, RawHandler};
 use ringpost::{Config, Node};
 use ringpost_testkit::cluster::embedded_configs;
-use ringpost_testkit::{Client, Turn, http, turn, wait_until};
+use ringpost_testkit::{Client, ClusterPermit, cluster_permit, http, wait_until};
 use tokio::runtime::Runtime;
 
-/// Maximum time until all nodes have found each other.
-const TOGETHER: Duration = Duration::from_secs(20);
+/// How long to wait for the nodes to discover each other.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct Ring {
     nodes: Vec<Node>,
     pub runtime: Runtime,
-    _turn: Turn,
+    _permit: ClusterPermit,
 }
 
 impl Ring {
-    /// Starts `count` nodes. Waits until all nodes know each other and are ready.
+    /// Starts `count` nodes, and waits until they have formed a cluster and are ready.
     pub fn start<H: Handler>(count: usize, handler: impl Fn() -> H) -> Self {
         let start = async |config| Node::start_with(config, handler()).await.unwrap();
         Self::of(count, start)
     }
 
-    /// Starts one node with a raw handler, which defines the protocol of the sessions.
+    /// Starts a single node with a raw handler, which implements its own client protocol.
     pub fn raw(handler: impl RawHandler) -> Self {
         let handler = std::cell::Cell::new(Some(handler));
         let start = async |config| {
@@ -34,7 +34,8 @@ impl Ring {
         Self::of(1, start)
     }
 
-    /// Starts `count` nodes with raw handlers. A drain closes `rate` sessions per second.
+    /// Starts `count` nodes with raw handlers. When draining, each node closes `rate` sessions per
+    /// second.
     pub fn raw_at<H: RawHandler>(rate: u32, count: usize, handler: impl Fn() -> H) -> Self {
         let start = async |mut config: Config| {
             config.rebalance_rate = rate;
@@ -48,9 +49,9 @@ impl Ring {
         Self::of(count, async |config| Node::start(config).await.unwrap())
     }
 
-    /// Starts `count` nodes with `start`, which gets the settings of each.
+    /// Starts `count` nodes by calling `start` with each node's configuration.
     pub fn of(count: usize, start: impl AsyncFn(Config) -> Node) -> Self {
-        let turn = turn();
+        let cluster_permit = cluster_permit();
         let runtime = Runtime::new().unwrap();
         let mut nodes = Vec::new();
         for mut config in embedded_configs(count) {
@@ -60,20 +61,21 @@ impl Ring {
         let ring = Self {
             nodes,
             runtime,
-            _turn: turn,
+            _permit: cluster_permit,
         };
-        wait_until(TOGETHER, "all nodes are ready", || {
-            (0..count).all(|index| ring.knows(index, count))
+        wait_until(STARTUP_TIMEOUT, "all nodes are ready", || {
+            (0..count).all(|index| ring.is_settled(index, count))
         });
         ring
     }
 
-    fn knows(&self, index: usize, count: usize) -> bool {
+    fn is_settled(&self, index: usize, count: usize) -> bool {
         let ready = self.get_admin(index, "/readyz").status == 200;
         let cluster = self.get_admin(index, "/v1/cluster").json();
         let members = cluster["members"].as_array().unwrap();
         let alive = members.iter().filter(|member| member["state"] == "alive");
-        // Each count stays above 0 until that node has settled its partitions and has reported this over its links.
+        // A member's count stays above 0 until it has settled its partitions and reported that over
+        // its links.
         let settled = members.iter().all(|member| member["under_replicated"] == 0);
         ready && alive.count() == count && settled
     }
@@ -83,11 +85,13 @@ impl Ring {
         http::get(admin, target).unwrap()
     }
 
-    /// Returns a counter of this node. The name is without `ringpost_` and `_total`.
+    /// Returns the value of the counter `ringpost_{name}_total` on node `index`.
     pub fn metric(&self, index: usize, name: &str) -> u64 {
         let metrics = self.get_admin(index, "/metrics").text();
         let line = format!("ringpost_{name}_total ");
-        let value = metrics.lines().find_map(|known| known.strip_prefix(&line));
+        let value = metrics
+            .lines()
+            .find_map(|sample| sample.strip_prefix(&line));
         value.unwrap().parse().unwrap()
     }
 
@@ -95,25 +99,25 @@ impl Ring {
         self.nodes[index].handle()
     }
 
-    /// Returns the client URL of a node.
+    /// Returns the URL of a node's client port.
     pub fn url(&self, index: usize) -> &str {
         &self.nodes[index].ready().url
     }
 
-    /// Opens a session of this user at its owner.
+    /// Opens a session for `user`, following the redirect to the owner.
     pub fn client(&self, user: &str) -> Client {
         Client::welcomed(&format!("{}/ws?user={user}", self.url(0))).0
     }
 
-    /// Returns a user that this node owns.
+    /// Returns a user that is owned by node `index`.
     pub fn user_of(&self, index: usize, prefix: &str) -> String {
         let address = self.url(0).strip_prefix("ws://").unwrap().parse().unwrap();
         let mut users = (0..1000).map(|number| format!("{prefix}{number}"));
-        let is_there = |user: &String| {
+        let is_owned = |user: &String| {
             let located = http::get(address, &format!("/locate?user={user}")).unwrap();
             located.json()["node"] == self.nodes[index].ready().id.as_str()
         };
-        users.find(is_there).unwrap()
+        users.find(is_owned).unwrap()
     }
 
     /// Drains and stops all nodes.

@@ -1,4 +1,4 @@
-//! A handler that takes commands from messages, and reports its calls to the test.
+//! A scriptable handler: it treats message bodies as commands, and reports its calls to the test.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -8,7 +8,7 @@ use ringpost::error::ErrorCode;
 use ringpost::handler::{Recipient, Rejection, SessionError};
 use ringpost::id::{RoomName, UserId};
 use ringpost::{Body, Handler, Incoming, Session, Verdict};
-use ringpost_testkit::PATIENCE;
+use ringpost_testkit::TIMEOUT;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
@@ -17,23 +17,23 @@ use super::ring::Ring;
 #[derive(Clone)]
 pub struct Script {
     calls: Sender<String>,
-    /// Each permit lets one waiting call of the handler continue.
+    /// Each permit unblocks one waiting handler call.
     pub gate: Arc<Semaphore>,
-    /// The last session that was opened.
+    /// The most recently opened session.
     pub last: Arc<Mutex<Option<Session>>>,
 }
 
-/// The reported calls of all handlers, in order.
+/// The calls reported by the handlers on all nodes, in order.
 pub struct Calls(Receiver<String>);
 
 impl Calls {
     #[track_caller]
     pub fn next(&self) -> String {
-        // The node waits some seconds for a client that does not read.
-        self.0.recv_timeout(2 * PATIENCE).expect("a call")
+        // The node waits several seconds before it closes a client that has stopped reading.
+        self.0.recv_timeout(2 * TIMEOUT).expect("a call")
     }
 
-    /// Asserts that these are the next calls.
+    /// Asserts that the next calls are `calls`, in order.
     #[track_caller]
     pub fn expect(&self, calls: &[&str]) {
         for call in calls {
@@ -50,29 +50,29 @@ pub fn room(name: &str) -> RoomName {
     RoomName::new(name).unwrap()
 }
 
-/// Returns a `send` request with a string as its body.
-pub fn say(to: &Value, id: &str, text: &str) -> Value {
+/// Builds a `send` request with a string body.
+pub fn text_message(to: &Value, id: &str, text: &str) -> Value {
     json!({"type": "send", "id": id, "to": to, "body": text})
 }
 
 impl Script {
     pub fn start(nodes: usize) -> (Ring, Self, Calls) {
-        let (calls, told) = channel();
+        let (calls, receiver) = channel();
         let script = Self {
             calls,
             gate: Arc::new(Semaphore::new(0)),
             last: Arc::default(),
         };
         let ring = Ring::start(nodes, || script.clone());
-        (ring, script, Calls(told))
+        (ring, script, Calls(receiver))
     }
 
-    fn tell(&self, session: &Session, what: &str) {
+    fn report(&self, session: &Session, what: &str) {
         let _ = self.calls.send(format!("{what} {}", session.user()));
     }
 }
 
-/// Number of messages from a session so far.
+/// Number of messages that a session has sent so far.
 struct Count(AtomicU64);
 
 #[ringpost::async_trait]
@@ -80,7 +80,7 @@ impl Handler for Script {
     async fn on_open(&self, session: &Session) {
         session.insert(Count(AtomicU64::new(0)));
         *self.last.lock().unwrap() = Some(session.clone());
-        self.tell(session, "open");
+        self.report(session, "open");
         assert!(!session.user().as_str().starts_with("unlucky"), "unlucky");
     }
 
@@ -89,9 +89,9 @@ impl Handler for Script {
         let count = count.0.fetch_add(1, Ordering::Relaxed) + 1;
         let host = user("host");
         let text = message.body.text().unwrap_or_default();
-        let (order, rest) = text.split_once(' ').unwrap_or((&text, ""));
-        match order {
-            "refuse" => return Verdict::reject("not that"),
+        let (command, rest) = text.split_once(' ').unwrap_or((&text, ""));
+        match command {
+            "reject" => return Verdict::reject("not that"),
             "limit" => return Verdict::Reject(ErrorCode::RateLimited.into()),
             "to" => return Verdict::rewrite(&user(rest), "for you"),
             "all" => {
@@ -112,7 +112,7 @@ impl Handler for Script {
             "close" => session.close_with(rest.parse().unwrap(), "closed by the handler"),
             "panic" => panic!("{rest}"),
             "wait" => {
-                self.tell(session, "waits");
+                self.report(session, "waits");
                 self.gate.acquire().await.unwrap().forget();
                 return Verdict::Pass;
             }
@@ -136,20 +136,20 @@ impl Handler for Script {
     ) -> Option<Result<Body, Rejection>> {
         match method {
             "greet" => Some(Ok(format!("{} {argument}", session.user()).into())),
-            "refuse" => Some(Err(Rejection::new(ErrorCode::NotAllowed, "not that"))),
+            "reject" => Some(Err(Rejection::new(ErrorCode::NotAllowed, "not that"))),
             _ => None,
         }
     }
 
     async fn on_error(&self, session: &Session, error: SessionError) {
-        self.tell(session, &format!("{error:?}"));
+        self.report(session, &format!("{error:?}"));
     }
 
     async fn on_close(&self, session: &Session) {
         if session.user().as_str().starts_with("endless") {
-            self.tell(session, "waits");
+            self.report(session, "waits");
             self.gate.acquire().await.unwrap().forget();
         }
-        self.tell(session, "close");
+        self.report(session, "close");
     }
 }

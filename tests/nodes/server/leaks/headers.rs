@@ -1,4 +1,4 @@
-//! Answers for a single client have `Cache-Control: no-store`.
+//! Client-specific responses set `Cache-Control: no-store`.
 
 use ringpost_testkit::client::KEY;
 use ringpost_testkit::http::{Response, call, exchange};
@@ -10,7 +10,7 @@ fn handshake(node: &Node, query: &str, fields: &str) -> Response {
          Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {KEY}\r\n\r\n",
         node.listen
     );
-    exchange(node.listen, request.as_bytes()).expect("the node answers")
+    exchange(node.listen, request.as_bytes()).expect("the node responds")
 }
 
 #[track_caller]
@@ -24,7 +24,7 @@ fn assert_not_cached(response: &Response, status: u16) {
 }
 
 #[test]
-fn answers_for_a_single_client_are_not_cached() {
+fn client_specific_responses_are_not_cached() {
     let cluster = Cluster::of(2, &[]);
     let node = &cluster.nodes[0];
     let user = cluster.user_of(1, "u");
@@ -42,22 +42,22 @@ fn answers_for_a_single_client_are_not_cached() {
     assert_not_cached(&locate(""), 401);
     assert_not_cached(&locate("user=%00"), 400);
     assert_not_cached(&locate("user=a&user=b"), 400);
-    let post = call(node.listen, ("POST", "/locate?user=a"), &[], b"").expect("the node answers");
+    let post = call(node.listen, ("POST", "/locate?user=a"), &[], b"").expect("the node responds");
     assert_not_cached(&post, 405);
     let origin = format!("http://{}", node.listen);
     for (origin, status) in [(&*origin, 204), ("null", 403)] {
         let fields = [("Origin", origin)];
         let preflight = call(node.listen, ("OPTIONS", "/locate"), &fields, b"");
-        assert_not_cached(&preflight.expect("the node answers"), status);
+        assert_not_cached(&preflight.expect("the node responds"), status);
     }
 }
 
 #[test]
 fn rejected_lookups_are_not_cached() {
     let cluster = Cluster::of(1, &["--locate-rate", "1"]);
-    let answers: Vec<Response> = (0..20)
+    let responses: Vec<Response> = (0..20)
         .map(|_| cluster.nodes[0].get("/locate?user=a"))
         .collect();
-    let rejected = answers.iter().find(|answer| answer.status == 429);
-    assert_not_cached(rejected.expect("the node refuses a lookup"), 429);
+    let rejected = responses.iter().find(|response| response.status == 429);
+    assert_not_cached(rejected.expect("the node rejects a lookup"), 429);
 }

@@ -1,15 +1,16 @@
-//! Clients and peers can neither forge log lines nor write control characters or very long lines into the log.
+//! Log injection: clients cannot forge log lines, or get control characters, oversized lines or
+//! credentials into the log.
 
 use ringpost_testkit::http::{call, exchange, get_with};
-use ringpost_testkit::{Client, Handshake, PATIENCE};
+use ringpost_testkit::{Client, Handshake, TIMEOUT};
 use serde_json::json;
 
-use super::{escaped, logged, talkative};
+use super::{all_logs, cluster_with_trace_logs, percent_encode};
 
-/// Maximum length of a line in bytes. The longest lines come from libraries, not from this program.
+/// Maximum log line length, in bytes. The longest lines come from dependencies, not from Ringpost.
 const LINE_BYTES_MAX: usize = 4096;
 
-/// Texts that would forge a line in a log, or change the colour, title or text direction of a terminal.
+/// Strings that would forge a log line, or change a terminal's color, title or text direction.
 const HOSTILE: [&str; 7] = [
     "\nERROR forged",
     "\r\n2026-01-01T00:00:00Z ERROR forged",
@@ -28,20 +29,23 @@ pub fn assert_is_clean(log: &str) {
             "{} bytes: {line:?}",
             line.len()
         );
-        let plain = |c: char| {
+        let is_printable = |c: char| {
             !c.is_control() && !matches!(c, '\u{202a}'..='\u{202e}' | '\u{2028}' | '\u{2029}')
         };
-        assert!(line.chars().all(|c| plain(c) || c == '\t'), "{line:?}");
+        assert!(
+            line.chars().all(|c| is_printable(c) || c == '\t'),
+            "{line:?}"
+        );
         assert!(!line.starts_with("ERROR forged"), "{line:?}");
         assert!(!line.starts_with("2026-01-01T00:00:00Z"), "{line:?}");
     }
 }
 
 #[test]
-fn names_of_users_cannot_forge_log_lines() {
-    let cluster = talkative(2, &[]);
+fn user_names_cannot_forge_log_lines() {
+    let cluster = cluster_with_trace_logs(2, &[]);
     let node = &cluster.nodes[0];
-    // These names are valid. With `redirect=never` they get a session, which is logged.
+    // These names are valid, so with `redirect=never` they open a session and appear in the log.
     let longest = [
         "x".repeat(256),
         "\u{202e}".repeat(85),
@@ -55,12 +59,12 @@ fn names_of_users_cannot_forge_log_lines() {
         .chain(allowed)
     {
         for mode in ["http", "frame", "never"] {
-            let url = format!("{}&redirect={mode}", node.url(&escaped(user)));
-            let controls = user.contains(char::is_control);
+            let url = format!("{}&redirect={mode}", node.url(&percent_encode(user)));
+            let has_control_chars = user.contains(char::is_control);
             match Handshake::to(&url).connect() {
-                Ok(_) if controls => panic!("{user:?} was accepted"),
+                Ok(_) if has_control_chars => panic!("{user:?} was accepted"),
                 Ok(client) => client.close(),
-                Err(rejection) if controls => {
+                Err(rejection) if has_control_chars => {
                     assert_eq!(rejection.status, 400, "{user:?}: {rejection:?}");
                     assert!(
                         !rejection.text().trim_end().contains(char::is_control),
@@ -70,27 +74,27 @@ fn names_of_users_cannot_forge_log_lines() {
                 Err(rejection) => assert_eq!(rejection.status, 307, "{user:?}: {rejection:?}"),
             }
         }
-        let located = node.get(&format!("/locate?user={}", escaped(user)));
+        let located = node.get(&format!("/locate?user={}", percent_encode(user)));
         assert!(
             !located.text().trim_end().contains(char::is_control),
             "{located:?}"
         );
     }
-    let log = logged(&cluster);
+    let log = all_logs(&cluster);
     assert_is_clean(&log);
     assert!(
         log.contains(r"\u{202e}gnirts a"),
-        "the log does not show the names of users"
+        "user names are missing from the log"
     );
     assert!(
         log.contains("... (256 bytes)"),
-        "long names are not shortened"
+        "long names are not truncated"
     );
 }
 
 #[test]
-fn requests_of_clients_and_backends_cannot_forge_log_lines() {
-    let cluster = talkative(2, &[]);
+fn client_and_backend_requests_cannot_forge_log_lines() {
+    let cluster = cluster_with_trace_logs(2, &[]);
     let node = &cluster.nodes[0];
     let (mut client, _) = Client::welcomed(&format!("{}&redirect=never", node.url("alice")));
     for (number, text) in HOSTILE.iter().enumerate() {
@@ -108,8 +112,8 @@ fn requests_of_clients_and_backends_cannot_forge_log_lines() {
             client.send_json(&request);
         }
         let body = json!({"from": name, "id": id, "to": {"user": name}, "body": name}).to_string();
-        let sent =
-            call(node.admin, ("POST", "/v1/send"), &[], body.as_bytes()).expect("the node answers");
+        let sent = call(node.admin, ("POST", "/v1/send"), &[], body.as_bytes())
+            .expect("the node responds");
         assert!(
             !sent.text().trim_end().contains(char::is_control),
             "{sent:?}"
@@ -117,46 +121,46 @@ fn requests_of_clients_and_backends_cannot_forge_log_lines() {
         for path in ["users", "rooms"] {
             node.get_admin(&format!(
                 "/v1/{path}/{}?after={}",
-                escaped(&name),
-                escaped(text)
+                percent_encode(&name),
+                percent_encode(text)
             ));
         }
-        let field = escaped(text);
+        let field = percent_encode(text);
         let fields = [
             ("User-Agent", &*field),
             ("Origin", &field),
             ("X-Request-Id", "\u{9b}31m"),
         ];
-        get_with(node.listen, &format!("/{field}"), &fields).expect("the node answers");
+        get_with(node.listen, &format!("/{field}"), &fields).expect("the node responds");
     }
     client.send_json(&json!({"type": "ping", "id": "alive"}));
-    client.reply_to("alive", PATIENCE);
+    client.reply_to("alive", TIMEOUT);
     client.send_frame(true, 8, b"\x0f\xa0\x1b[31m\nERROR forged");
-    client.read_to_close(PATIENCE);
+    client.read_to_close(TIMEOUT);
     for bytes in [
         &b"\x1b[31m\nERROR forged\r\n\r\n"[..],
         b"GET /\x1b[31m HTTP/1.1\r\n\r\n",
         b"\0\xff\n\n",
     ] {
         for address in [node.listen, node.peer, node.admin] {
-            // The node may close the connection without an answer.
+            // The node may close the connection without responding.
             let _ = exchange(address, bytes);
         }
     }
-    assert_is_clean(&logged(&cluster));
+    assert_is_clean(&all_logs(&cluster));
 }
 
 #[test]
-fn credentials_of_clients_do_not_appear_in_logs_or_answers() {
+fn client_credentials_do_not_appear_in_logs_or_responses() {
     const SECRET: &str = "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJhbGljZSJ9.c2VjcmV0";
-    let cluster = talkative(2, &[]);
-    let there = cluster.user_of(1, "u");
-    let here = cluster.user_of(0, "u");
+    let cluster = cluster_with_trace_logs(2, &[]);
+    let remote_user = cluster.user_of(1, "u");
+    let local_user = cluster.user_of(0, "u");
     let node = &cluster.nodes[0];
     let bearer = format!("Bearer {SECRET}");
     let protocols = format!("ringpost.v1.json, ringpost.bearer.{SECRET}");
-    let mut answers: Vec<String> = Vec::new();
-    for user in [&*there, &here, "", "a%00b"] {
+    let mut responses: Vec<String> = Vec::new();
+    for user in [&*remote_user, &local_user, "", "a%00b"] {
         for mode in ["http", "frame", "never"] {
             for name in ["token", "ticket", "%74oken", "tick%65t"] {
                 let query = format!("user={user}&redirect={mode}&{name}={SECRET}");
@@ -165,37 +169,37 @@ fn credentials_of_clients_do_not_appear_in_logs_or_answers() {
                     .header("Sec-WebSocket-Protocol", &protocols)
                     .header("Cookie", &format!("token={SECRET}"));
                 match handshake.connect() {
-                    Err(rejection) => answers.push(format!("{rejection:?} {}", rejection.text())),
+                    Err(rejection) => responses.push(format!("{rejection:?} {}", rejection.text())),
                     Ok(mut client) => {
-                        answers.push(format!("{:?}", client.head));
+                        responses.push(format!("{:?}", client.head));
                         client.send_json(&json!({"type": "auth", "id": "a", "token": SECRET}));
                         client.send_json(&json!({"type": "auth", "token": SECRET}));
                         client.send_frame(true, 8, b"\x03\xe8");
-                        let (texts, _) = client.read_to_close(PATIENCE);
-                        answers.extend(texts);
+                        let (texts, _) = client.read_to_close(TIMEOUT);
+                        responses.extend(texts);
                     }
                 }
                 let target = format!("/locate?{query}");
                 let located = get_with(node.listen, &target, &[("Authorization", &bearer)]);
-                let located = located.expect("the node answers");
-                answers.push(format!("{located:?} {}", located.text()));
+                let located = located.expect("the node responds");
+                responses.push(format!("{located:?} {}", located.text()));
             }
         }
     }
     for target in ["/v1/users/alice", "/v1/cluster", "/v1/nothing", "/metrics"] {
         let target = format!("{target}?token={SECRET}");
         let headers = [("Authorization", &*bearer), ("Cookie", SECRET)];
-        let response = get_with(node.admin, &target, &headers).expect("the node answers");
-        answers.push(format!("{response:?} {}", response.text()));
+        let response = get_with(node.admin, &target, &headers).expect("the node responds");
+        responses.push(format!("{response:?} {}", response.text()));
     }
-    let answers = answers.concat();
+    let responses = responses.concat();
     assert!(
-        answers.contains("307") && answers.contains("welcome"),
-        "{answers}"
+        responses.contains("307") && responses.contains("welcome"),
+        "{responses}"
     );
-    assert!(!answers.contains(SECRET), "{answers}");
-    let log = logged(&cluster);
-    assert!(log.contains("TRACE"), "the node does not log everything");
+    assert!(!responses.contains(SECRET), "{responses}");
+    let log = all_logs(&cluster);
+    assert!(log.contains("TRACE"), "trace logging is not enabled");
     for line in log.lines() {
         assert!(!line.contains(SECRET), "{line}");
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use ringpost_testkit::{Client, Cluster, Node, http};
 use serde_json::json;
 
-/// Returns all series with their labels, without values.
+/// Returns the name and labels of every series.
 fn series(node: &Node) -> BTreeSet<String> {
     let text = node.get_admin("/metrics").text();
     let samples = text
@@ -21,7 +21,7 @@ fn series(node: &Node) -> BTreeSet<String> {
         .collect()
 }
 
-/// Returns the names of all labels.
+/// Returns the label names used in `series`.
 fn labels(series: &BTreeSet<String>) -> BTreeSet<String> {
     let inner = |line: &String| Some(line.split_once('{')?.1.trim_end_matches('}').to_owned());
     let pairs: Vec<String> = series.iter().filter_map(inner).collect();
@@ -35,7 +35,7 @@ fn labels(series: &BTreeSet<String>) -> BTreeSet<String> {
 #[test]
 fn users_rooms_and_paths_create_no_metric_series() {
     const USERS: usize = 500;
-    // The test does not read the sessions, so they answer no pings.
+    // The test never reads from its sessions, so they would time out on pings.
     let cluster = Cluster::of(1, &["--heartbeat-interval", "10m"]);
     let node = &cluster.nodes[0];
     let before = series(node);
@@ -47,13 +47,13 @@ fn users_rooms_and_paths_create_no_metric_series() {
         client.send_json(&json!({"type": "join", "id": "j", "room": room}));
         client.send_json(&json!({"type": "send", "id": "m", "to": {"room": room}, "body": 1}));
         client.send_json(&json!({"type": format!("kind-{number}"), "id": "k"}));
-        client.reply_to("k", ringpost_testkit::PATIENCE);
+        client.reply_to("k", ringpost_testkit::TIMEOUT);
         clients.push(client);
     }
     for number in 0..50 {
         for address in [node.listen, node.admin] {
             http::get(address, &format!("/path-{number}?user=a-{number}"))
-                .expect("the node answers");
+                .expect("the node responds");
         }
         node.get_admin(&format!("/v1/users/user-{number}"));
         node.get_admin(&format!("/v1/rooms/room-{number}"));
@@ -61,11 +61,11 @@ fn users_rooms_and_paths_create_no_metric_series() {
     assert_eq!(node.metric("ringpost_sessions"), 500);
     assert_eq!(series(node), before);
     let labels = labels(&before);
-    // The program alone defines the values of these labels.
+    // Clients have no influence on the values of these labels.
     let known = ["code", "le", "path", "qos", "version"].map(str::to_owned);
     assert_eq!(
         labels,
         BTreeSet::from(known),
-        "add new labels to this test, and only if clients cannot choose their values"
+        "add new labels to this test, but only if clients cannot choose their values"
     );
 }

@@ -1,5 +1,5 @@
-//! Leaks and injections: secrets and hostile names in logs, headers and metrics, and redirects to foreign addresses.
-//! The nodes are real processes that log everything.
+//! Information leaks and injection attacks: secrets or hostile input in logs, headers and metrics,
+//! and open redirects.
 
 mod headers;
 mod logs;
@@ -10,8 +10,8 @@ mod redirects;
 
 use ringpost_testkit::Cluster;
 
-/// Starts a cluster whose nodes log everything.
-fn talkative(count: usize, args: &[&str]) -> Cluster {
+/// Starts a cluster with trace logging enabled.
+fn cluster_with_trace_logs(count: usize, args: &[&str]) -> Cluster {
     let mut cluster = Cluster::reserve(count).with(args);
     for node in &mut cluster.nodes {
         node.runner = ["env", "RUST_LOG=trace"].map(str::to_owned).to_vec();
@@ -19,8 +19,8 @@ fn talkative(count: usize, args: &[&str]) -> Cluster {
     cluster.started()
 }
 
-/// Returns the logs of all nodes.
-fn logged(cluster: &Cluster) -> String {
+/// Returns the concatenated logs of all nodes.
+fn all_logs(cluster: &Cluster) -> String {
     cluster
         .nodes
         .iter()
@@ -28,8 +28,8 @@ fn logged(cluster: &Cluster) -> String {
         .collect()
 }
 
-/// Replaces every byte by its percent escape.
-fn escaped(text: &str) -> String {
+/// Percent-encodes every byte of `text`.
+fn percent_encode(text: &str) -> String {
     let bytes = text.bytes().map(|byte| format!("%{byte:02X}"));
     bytes.collect::<Vec<_>>().concat()
 }

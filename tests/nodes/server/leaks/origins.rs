@@ -1,9 +1,10 @@
-//! `--allowed-origins`: which pages can connect, and which ones can read the answers of `/locate`.
+//! `--allowed-origins`, which controls the web origins that can connect and read `/locate`
+//! responses.
 
 use ringpost_testkit::http::{Response, exchange};
 use ringpost_testkit::{Cluster, Handshake};
 
-/// Value of `--allowed-origins`.
+/// The value passed to `--allowed-origins`.
 const LIST: &str = "https://*.example.com,https://chat.example.org:8443,http://[::1]:3000";
 
 const GOOD: [&str; 6] = [
@@ -38,7 +39,7 @@ const BAD: [&str; 20] = [
     "https://evil.com\\.example.com",
 ];
 
-/// Sends a CORS request to `/locate` and returns the answer.
+/// Sends a CORS request to `/locate`, with one `Origin` header per entry in `origins`.
 fn locate(cluster: &Cluster, method: &str, origins: &[&str]) -> Response {
     let address = cluster.nodes[0].listen;
     let fields = origins.iter().map(|origin| format!("Origin: {origin}\r\n"));
@@ -47,10 +48,10 @@ fn locate(cluster: &Cluster, method: &str, origins: &[&str]) -> Response {
         "{method} /locate?user=alice HTTP/1.1\r\nHost: {address}\r\n{fields}\
          Access-Control-Request-Method: GET\r\nConnection: close\r\n\r\n"
     );
-    exchange(address, request.as_bytes()).expect("the node answers")
+    exchange(address, request.as_bytes()).expect("the node responds")
 }
 
-fn assert_has_no_cors_fields(response: &Response) {
+fn assert_no_cors_headers(response: &Response) {
     let cors = |name: &str| name.starts_with("access-control-");
     assert!(
         !response.headers.iter().any(|(name, _)| cors(name)),
@@ -59,7 +60,7 @@ fn assert_has_no_cors_fields(response: &Response) {
 }
 
 #[test]
-fn pages_of_allowed_origins_can_connect_and_others_cannot() {
+fn only_allowed_origins_can_connect() {
     let cluster = Cluster::of(1, &["--allowed-origins", LIST]);
     let url = format!("{}&redirect=http", cluster.nodes[0].url("alice"));
     for origin in GOOD {
@@ -72,7 +73,7 @@ fn pages_of_allowed_origins_can_connect_and_others_cannot() {
         let rejection = Handshake::to(&url).header("Origin", origin).connect();
         let rejection = rejection.expect_err(origin);
         assert_eq!(rejection.status, 403, "{origin}: {rejection:?}");
-        assert_has_no_cors_fields(&rejection);
+        assert_no_cors_headers(&rejection);
     }
     let twice = Handshake::to(&url)
         .header("Origin", GOOD[0])
@@ -80,14 +81,14 @@ fn pages_of_allowed_origins_can_connect_and_others_cannot() {
     assert_eq!(
         twice
             .connect()
-            .expect_err("a repeated `Origin` is refused")
+            .expect_err("a duplicate `Origin` is rejected")
             .status,
         403
     );
 }
 
 #[test]
-fn only_pages_of_allowed_origins_can_read_the_answers_of_locate() {
+fn only_allowed_origins_can_read_locate_responses() {
     let cluster = Cluster::of(1, &["--allowed-origins", LIST]);
     for origin in GOOD {
         for (method, status) in [("OPTIONS", 204), ("GET", 200), ("PUT", 405)] {
@@ -96,7 +97,7 @@ fn only_pages_of_allowed_origins_can_read_the_answers_of_locate() {
             let echoed = response.header("access-control-allow-origin");
             assert_eq!(echoed, Some(origin), "the origin was changed: {response:?}");
             assert_eq!(response.header("vary"), Some("Origin"), "{response:?}");
-            // Nodes use no cookies, so pages need not send any.
+            // These nodes do not use cookies, so browsers have no reason to send credentials.
             assert_eq!(response.header("access-control-allow-credentials"), None);
         }
     }
@@ -108,13 +109,13 @@ fn only_pages_of_allowed_origins_can_read_the_answers_of_locate() {
         for method in ["OPTIONS", "GET", "PUT"] {
             let response = locate(&cluster, method, &origins);
             assert_eq!(response.status, 403, "{origins:?}: {response:?}");
-            assert_has_no_cors_fields(&response);
+            assert_no_cors_headers(&response);
         }
     }
 }
 
 #[test]
-fn a_list_of_origins_that_allows_every_page_is_rejected_at_start() {
+fn overly_broad_origin_patterns_are_rejected_at_startup() {
     let cluster = Cluster::reserve(1);
     for list in [
         "*",
@@ -127,13 +128,13 @@ fn a_list_of_origins_that_allows_every_page_is_rejected_at_start() {
         let output = command
             .args(["--allowed-origins", list, "--check"])
             .output();
-        let output = output.expect("the program starts");
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(2), "{list}: {said}");
-        let begins = format!("--allowed-origins = {list}: ");
+        let output = output.expect("the binary starts");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(2), "{list}: {stderr}");
+        let prefix = format!("--allowed-origins = {list}: ");
         assert!(
-            said.contains(&begins) && said.contains("such as https://"),
-            "{said}"
+            stderr.contains(&prefix) && stderr.contains("such as https://"),
+            "{stderr}"
         );
     }
 }

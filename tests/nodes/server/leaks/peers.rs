@@ -1,25 +1,25 @@
-//! Peers with hostile names and addresses can neither forge log lines nor become members.
+//! Peers with hostile names or addresses cannot forge log lines or join the cluster.
 
 use std::time::Duration;
 
 use ringpost::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Exchange, Identity, Record};
-use ringpost_cluster::ring::Partitions;
 use ringpost_cluster::ring::view::{Member, MemberState};
 use ringpost_protocol::wire::proto::peer_client::PeerClient;
 use ringpost_protocol::wire::{PROTOCOL_VERSION, proto};
 use ringpost_testkit::Node;
+use ringpost_testkit::node::partitions;
 use tokio::runtime::Runtime;
 use tonic::Code;
 use tonic::transport::Channel;
 
 use super::logs::assert_is_clean;
-use super::{logged, talkative};
+use super::{all_logs, cluster_with_trace_logs};
 
 async fn client(node: &Node) -> PeerClient<Channel> {
     let endpoint = Channel::from_shared(format!("http://{}", node.peer)).expect("a valid URL");
     let endpoint = endpoint.timeout(Duration::from_secs(20));
-    PeerClient::new(endpoint.connect().await.expect("the node listens"))
+    PeerClient::new(endpoint.connect().await.expect("the node is listening"))
 }
 
 fn caller(cluster: &str, node: &str) -> proto::Caller {
@@ -28,15 +28,15 @@ fn caller(cluster: &str, node: &str) -> proto::Caller {
         protocol_version: PROTOCOL_VERSION,
         node: node.to_owned(),
         generation: 1,
-        partitions: Partitions::DEFAULT.count().into(),
+        partitions: partitions().count().into(),
         identity: None,
     }
 }
 
-/// Returns an exchange from a node with these addresses.
+/// Builds a membership exchange from a node that advertises the given peer address and URL.
 fn exchange(peer: &str, url: &str) -> proto::MemberList {
     let identity = Identity::new(Member {
-        id: NodeId::new("n9").expect("a valid id"),
+        id: NodeId::new("n9").expect("a valid ID"),
         generation: Generation(1_732_350_000_123),
         revision: 0,
         peer: peer.into(),
@@ -54,7 +54,7 @@ fn exchange(peer: &str, url: &str) -> proto::MemberList {
     proto::MemberList {
         caller: Some(caller("ringpost", "n9")),
         ..proto::MemberList::from(Exchange {
-            opinion: ringpost_cluster::membership::Opinion::default(),
+            feedback: ringpost_cluster::membership::HealthFeedback::default(),
             from: Record::alive(identity),
             digest: 0,
             members: Vec::new(),
@@ -63,8 +63,8 @@ fn exchange(peer: &str, url: &str) -> proto::MemberList {
 }
 
 #[test]
-fn a_peer_of_another_cluster_cannot_forge_log_lines() {
-    let cluster = talkative(1, &[]);
+fn peer_from_another_cluster_cannot_forge_log_lines() {
+    let cluster = cluster_with_trace_logs(1, &[]);
     let forged = format!("\nERROR forged \u{1b}[31m{}", "x".repeat(100_000));
     Runtime::new().expect("the runtime starts").block_on(async {
         let mut client = client(&cluster.nodes[0]).await;
@@ -80,18 +80,18 @@ fn a_peer_of_another_cluster_cannot_forge_log_lines() {
             let rejected = client
                 .gossip(tokio_stream::once(packet))
                 .await
-                .expect_err("the node refuses the call");
+                .expect_err("the node rejects the call");
             assert!(rejected.message().len() < 2_000, "{rejected:?}");
         }
     });
-    let log = logged(&cluster);
-    assert!(log.contains("a peer is refused"), "{log}");
+    let log = all_logs(&cluster);
+    assert!(log.contains("rejected a peer"), "{log}");
     assert_is_clean(&log);
 }
 
 #[test]
-fn a_peer_with_another_protocol_version_is_rejected_and_told_why() {
-    let cluster = talkative(1, &[]);
+fn peer_with_another_protocol_version_is_rejected_with_a_reason() {
+    let cluster = cluster_with_trace_logs(1, &[]);
     let node = &cluster.nodes[0];
     Runtime::new().expect("the runtime starts").block_on(async {
         let mut client = client(node).await;
@@ -99,20 +99,20 @@ fn a_peer_with_another_protocol_version_is_rejected_and_told_why() {
             let mut call = exchange("127.0.0.1:1", "ws://n9");
             call.caller.as_mut().expect("a caller").protocol_version = version;
             let rejected = client.exchange(call).await;
-            let rejected = rejected.expect_err("the node refuses the call");
-            let why =
-                format!("speaks version {version} of the protocol, this node {PROTOCOL_VERSION}");
-            assert!(rejected.message().contains(&why), "{rejected:?}");
+            let rejected = rejected.expect_err("the node rejects the call");
+            let reason =
+                format!("uses protocol version {version}, but expected {PROTOCOL_VERSION}");
+            assert!(rejected.message().contains(&reason), "{rejected:?}");
         }
     });
-    node.log_with("of the protocol");
-    assert_eq!(node.view().expect("the node answers").state("n9"), "down");
+    node.wait_for_log("uses protocol version");
+    assert_eq!(node.view().expect("the node responds").state("n9"), "down");
 }
 
 #[test]
-fn credentials_of_peers_do_not_appear_in_logs() {
+fn peer_credentials_do_not_appear_in_logs() {
     const SECRET: &str = "c2VjcmV0LW9mLXRoZS1jbHVzdGVy";
-    let cluster = talkative(1, &[]);
+    let cluster = cluster_with_trace_logs(1, &[]);
     let node = &cluster.nodes[0];
     Runtime::new().expect("the runtime starts").block_on(async {
         let mut peer = client(node).await;
@@ -124,21 +124,18 @@ fn credentials_of_peers_do_not_appear_in_logs() {
             let value = format!("Bearer {SECRET}").parse().expect("visible ASCII");
             call.metadata_mut().insert(name, value);
         }
-        // The node may accept or refuse the call.
+        // It does not matter whether the call succeeds.
         let _ = peer.gossip(call).await;
     });
-    let log = logged(&cluster);
-    assert!(
-        log.contains("h2::"),
-        "the node does not log what it receives"
-    );
-    let shown = log.lines().find(|line| line.contains(SECRET));
-    assert_eq!(shown, None);
+    let log = all_logs(&cluster);
+    assert!(log.contains("h2::"), "trace logging is not enabled");
+    let leaked = log.lines().find(|line| line.contains(SECRET));
+    assert_eq!(leaked, None);
 }
 
 #[test]
-fn a_peer_with_an_invalid_address_does_not_become_a_member() {
-    let cluster = talkative(1, &[]);
+fn peer_with_an_invalid_address_cannot_join() {
+    let cluster = cluster_with_trace_logs(1, &[]);
     let node = &cluster.nodes[0];
     Runtime::new().expect("the runtime starts").block_on(async {
         let mut client = client(node).await;
@@ -152,7 +149,7 @@ fn a_peer_with_an_invalid_address_does_not_become_a_member() {
             let rejected = client
                 .exchange(exchange(peer, url))
                 .await
-                .expect_err("the node refuses the call");
+                .expect_err("the node rejects the call");
             assert_eq!(
                 rejected.code(),
                 Code::InvalidArgument,
@@ -161,9 +158,9 @@ fn a_peer_with_an_invalid_address_does_not_become_a_member() {
         }
     });
     assert_eq!(
-        node.view().expect("the node answers").state("n9"),
+        node.view().expect("the node responds").state("n9"),
         "down",
-        "n9 has become a member"
+        "n9 joined the cluster"
     );
-    assert_is_clean(&logged(&cluster));
+    assert_is_clean(&all_logs(&cluster));
 }

@@ -1,11 +1,12 @@
-//! Redirects lead only to members, and clients cannot inject header fields into answers.
+//! Redirects only ever point to cluster members, and clients cannot inject response headers.
 
 use ringpost_testkit::client::KEY;
 use ringpost_testkit::http::{Response, exchange};
 use ringpost_testkit::{Cluster, Node};
 
-/// Sends a handshake with this request target and these additional fields. Returns `None` if the node does not answer.
-fn ask(node: &Node, target: &str, fields: &str) -> Option<Response> {
+/// Sends a handshake with the given request target and extra header lines. Returns `None` if the
+/// node does not respond.
+fn handshake(node: &Node, target: &str, fields: &str) -> Option<Response> {
     let host = format!("Host: {}\r\n", node.listen);
     let host = if fields.starts_with("Host:") {
         ""
@@ -19,11 +20,12 @@ fn ask(node: &Node, target: &str, fields: &str) -> Option<Response> {
     exchange(node.listen, request.as_bytes()).ok()
 }
 
-/// Asserts that the answer is a refusal or a redirect to the owner, without any text from the client.
+/// Asserts that `response` is either a rejection or a redirect to `owner`, and that it reflects
+/// none of the attacker's input.
 #[track_caller]
-fn assert_leads_home(response: &Response, owner: &Node, what: &str) {
-    let said = format!("{:?} {}", response.headers, response.text());
-    assert!(!said.contains("evil"), "{what}: {said}");
+fn assert_safe_response(response: &Response, owner: &Node, what: &str) {
+    let dump = format!("{:?} {}", response.headers, response.text());
+    assert!(!dump.contains("evil"), "{what}: {dump}");
     let known = [
         "cache-control",
         "connection",
@@ -40,11 +42,11 @@ fn assert_leads_home(response: &Response, owner: &Node, what: &str) {
             let start = format!("//{}/ws?", owner.listen);
             assert!(location.starts_with(&start), "{what}: {location}");
             let mut names = response.headers.iter().map(|(name, _)| &**name);
-            assert!(names.all(|name| known.contains(&name)), "{what}: {said}");
+            assert!(names.all(|name| known.contains(&name)), "{what}: {dump}");
             assert_eq!(response.header("cache-control"), Some("no-store"), "{what}");
         }
-        400..500 => assert_eq!(response.header("location"), None, "{what}: {said}"),
-        status => panic!("{what}: {status} {said}"),
+        400..500 => assert_eq!(response.header("location"), None, "{what}: {dump}"),
+        status => panic!("{what}: {status} {dump}"),
     }
 }
 
@@ -66,8 +68,8 @@ fn clients_cannot_change_the_host_in_a_redirect() {
         "Forwarded: host=evil.example;proto=https\r\n",
         "Referer: http://evil.example/\r\n",
     ] {
-        let response = ask(node, &plain, fields).expect("the node answers");
-        assert_leads_home(&response, owner, fields);
+        let response = handshake(node, &plain, fields).expect("the node responds");
+        assert_safe_response(&response, owner, fields);
     }
     for target in [
         "http://evil.example/ws",
@@ -86,19 +88,19 @@ fn clients_cannot_change_the_host_in_a_redirect() {
         "/http://evil.example/ws",
     ] {
         let target = format!("{target}?user={user}&redirect=http");
-        // The node may close the connection without an answer if the request is malformed.
-        if let Some(response) = ask(node, &target, "") {
-            assert_leads_home(&response, owner, &target);
+        // The node may close the connection without responding to a malformed request.
+        if let Some(response) = handshake(node, &target, "") {
+            assert_safe_response(&response, owner, &target);
         }
     }
-    // The redirect has the client's query unchanged. URLs in it stay a part of the query.
+    // The redirect preserves the client's query, and any URLs in it remain part of the query.
     let target = format!("{plain}&next=//e-v-i-l/&url=http://e-v-i-l@x/#@e-v-i-l");
-    let response = ask(node, &target, "").expect("the node answers");
-    assert_leads_home(&response, owner, &target);
+    let response = handshake(node, &target, "").expect("the node responds");
+    assert_safe_response(&response, owner, &target);
 }
 
 #[test]
-fn clients_cannot_inject_lines_into_an_answer() {
+fn clients_cannot_inject_response_headers() {
     let cluster = Cluster::of(2, &[]);
     let user = cluster.user_of(1, "u");
     let (node, owner) = (&cluster.nodes[0], &cluster.nodes[1]);
@@ -110,12 +112,12 @@ fn clients_cannot_inject_lines_into_an_answer() {
         "%250d%250aSet-Cookie:evil",
         "%00evil",
     ] {
-        // The redirect has this part of the query unchanged, still escaped.
+        // The redirect preserves this part of the query, still percent-encoded.
         for target in [
             format!("/ws?user={user}&redirect=http&x={text}"),
             format!("/ws?user={user}&redirect=http&{text}=x"),
         ] {
-            let response = ask(node, &target, "").expect("the node answers");
+            let response = handshake(node, &target, "").expect("the node responds");
             assert_eq!(response.status, 307, "{response:?}");
             let location = response
                 .header("location")
@@ -135,7 +137,7 @@ fn clients_cannot_inject_lines_into_an_answer() {
             format!("/locate?user={text}"),
             format!("/{text}"),
         ] {
-            let response = ask(node, &target, "").expect("the node answers");
+            let response = handshake(node, &target, "").expect("the node responds");
             assert_eq!(response.header("set-cookie"), None, "{response:?}");
             for (name, value) in &response.headers {
                 let clean = name != "location" && !value.contains("evil");
@@ -143,7 +145,8 @@ fn clients_cannot_inject_lines_into_an_answer() {
             }
         }
     }
-    // With raw line breaks in a field, the request may be invalid. The answer must not contain any of the text.
+    // Raw line breaks may make the request invalid. Either way, the response must not reflect any
+    // of the input.
     for fields in [
         "Origin: http://evil\r\n\tX: y\r\n",
         "Origin: http://evil\rSet-Cookie: evil=1\r\n",
@@ -151,8 +154,8 @@ fn clients_cannot_inject_lines_into_an_answer() {
         "Sec-WebSocket-Protocol: evil\rSet-Cookie: evil=1\r\n",
     ] {
         let target = format!("/ws?user={user}&redirect=http");
-        if let Some(response) = ask(node, &target, fields) {
-            assert_leads_home(&response, owner, fields);
+        if let Some(response) = handshake(node, &target, fields) {
+            assert_safe_response(&response, owner, fields);
         }
     }
 }

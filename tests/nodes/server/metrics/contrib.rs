@@ -1,4 +1,5 @@
-//! The dashboard and the alerts use only metrics that exist, and each alert links to its help in the manual.
+//! The Grafana dashboard and Prometheus alerts in `contrib` only use metrics that exist, and every
+//! alert links to its runbook.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -25,7 +26,7 @@ fn dashboard() -> Value {
     serde_json::from_str(&read(DASHBOARD)).expect("valid JSON")
 }
 
-/// Returns all queries of the dashboard.
+/// Collects every query in the dashboard JSON.
 fn queries(value: &Value) -> Vec<&str> {
     match value {
         Value::Object(fields) => fields
@@ -40,14 +41,14 @@ fn queries(value: &Value) -> Vec<&str> {
     }
 }
 
-/// Returns the names of all metrics in a text.
+/// Returns the metric names that appear in `text`.
 fn metrics_in(text: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let ours = words.filter(|w| w.starts_with("ringpost_") || w.starts_with("process_"));
     ours.map(str::to_owned).collect()
 }
 
-/// Reads the alerts.
+/// Parses the alert rules.
 fn alerts() -> Vec<Alert> {
     let rules: Rules =
         serde_yaml_ng::from_str(&read(ALERTS)).expect("valid YAML with known fields");
@@ -55,7 +56,7 @@ fn alerts() -> Vec<Alert> {
     groups.flat_map(|group| group.rules).collect()
 }
 
-/// A file with rules for Prometheus, which refuses unknown fields.
+/// A Prometheus rule file. Like Prometheus, these types reject unknown fields.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Rules {
@@ -96,7 +97,7 @@ struct Annotations {
     runbook_url: String,
 }
 
-/// Returns whether all brackets are in pairs.
+/// Returns whether the brackets in `expr` are balanced.
 fn is_balanced(expr: &str) -> bool {
     let mut open = Vec::new();
     let mut closes = expr.chars().map(|c| match c {
@@ -112,7 +113,7 @@ fn is_balanced(expr: &str) -> bool {
     closes.all(|closes| closes) && open.is_empty()
 }
 
-/// Returns the anchor that GitHub makes from a heading.
+/// Returns the anchor that GitHub generates for a heading.
 fn anchor(heading: &str) -> String {
     let kept = |c: &char| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_');
     let heading = heading.trim_start_matches('#').trim().to_lowercase();
@@ -124,29 +125,31 @@ fn anchor(heading: &str) -> String {
 }
 
 #[test]
-fn every_metric_of_the_dashboard_and_of_the_alerts_exists() {
+fn dashboard_and_alerts_only_use_exported_metrics() {
     let cluster = Cluster::of(1, &[]);
     let metrics = scrape(&cluster.nodes[0]);
     let names = metrics.names();
     let dashboard = dashboard();
-    let shown = metrics_in(&queries(&dashboard).join("\n"));
+    let charted = metrics_in(&queries(&dashboard).join("\n"));
     let alerted = metrics_in(&read(ALERTS));
     assert!(
-        shown.len() > 50 && alerted.len() > 20,
+        charted.len() > 50 && alerted.len() > 20,
         "too few metrics were found"
     );
-    for name in shown.union(&alerted) {
+    for name in charted.union(&alerted) {
         assert!(names.contains(&**name), "{name} is not exported");
     }
 }
 
 #[test]
-fn every_counter_of_the_nodes_own_errors_has_an_alert() {
-    // Any stranger causes these.
-    const OF_CLIENTS: [&str; 3] = ["protocol_errors", "tls_errors", "admin_tls_errors"];
-    // `ringpost_key_files_unusable` and `ringpost_suspicions_total` show the same, for as long as it matters.
+fn every_internal_error_counter_has_an_alert() {
+    // Any unauthenticated client can trigger these.
+    const CAUSED_BY_CLIENTS: [&str; 3] = ["protocol_errors", "tls_errors", "admin_tls_errors"];
+    // Covered by `ringpost_key_files_unusable` and `ringpost_suspicions_total`, which report the
+    // same conditions for as long as they matter.
     const COVERED: [&str; 2] = ["key_reload_errors", "gossip_dropped"];
-    // No errors: a rule asks for the first, and any client on a slow network causes the others.
+    // Not errors: the first is requested by a rule, and any client on a slow network triggers the
+    // others.
     const INTENDED: [&str; 3] = [
         "unread_dropped",
         "slow_reader_messages_dropped",
@@ -161,23 +164,23 @@ fn every_counter_of_the_nodes_own_errors_has_an_alert() {
         let is_error = ["_errors", "_panics", "_stalls", "_dropped"]
             .iter()
             .any(|suffix| short.ends_with(suffix));
-        let is_excused = [&OF_CLIENTS[..], &COVERED, &INTENDED]
+        let is_exempt = [&CAUSED_BY_CLIENTS[..], &COVERED, &INTENDED]
             .concat()
             .contains(&short);
-        assert!(!is_error || is_excused || alerted.contains(&name), "{name}");
+        assert!(!is_error || is_exempt || alerted.contains(&name), "{name}");
     }
 }
 
 #[test]
-fn panels_of_the_dashboard_do_not_overlap() {
+fn dashboard_panels_do_not_overlap() {
     let dashboard = dashboard();
     let panels = dashboard["panels"]
         .as_array()
         .expect("`panels` is an array");
-    let (mut ids, mut places) = (BTreeSet::new(), BTreeSet::new());
+    let (mut ids, mut cells) = (BTreeSet::new(), BTreeSet::new());
     for panel in panels {
         assert!(
-            ids.insert(panel["id"].as_u64().expect("a panel has an id")),
+            ids.insert(panel["id"].as_u64().expect("a panel has an ID")),
             "{panel}"
         );
         let [x, y, width, height] = ["x", "y", "w", "h"].map(|side| {
@@ -188,30 +191,30 @@ fn panels_of_the_dashboard_do_not_overlap() {
         assert!(x + width <= 24, "{panel}");
         for column in x..x + width {
             for line in y..y + height {
-                assert!(places.insert((column, line)), "{panel}");
+                assert!(cells.insert((column, line)), "{panel}");
             }
         }
     }
 }
 
 #[test]
-fn every_alert_has_a_severity_a_description_and_a_link_to_the_manual() {
+fn every_alert_has_a_severity_a_description_and_a_runbook_link() {
     let alerts = alerts();
     assert!(alerts.len() > 20);
     let names: BTreeSet<&str> = alerts.iter().map(|alert| &*alert.name).collect();
     assert_eq!(names.len(), alerts.len(), "two alerts have the same name");
     for alert in &alerts {
         assert!(alert.name.starts_with("Ringpost"), "{alert:?}");
-        // Prometheus itself sets `up`. It is 0 if a node does not answer.
-        let of_prometheus = alert.expr.starts_with("up{");
+        // Prometheus sets `up` itself, to 0 if a scrape fails.
+        let uses_up = alert.expr.starts_with("up{");
         let ours = metrics_in(&alert.expr);
-        assert!(of_prometheus || !ours.is_empty(), "{alert:?}");
+        assert!(uses_up || !ours.is_empty(), "{alert:?}");
         assert!(is_balanced(&alert.expr), "{alert:?}");
-        let is_time = |text: &str| {
+        let is_duration = |text: &str| {
             let number = text.strip_suffix(['s', 'm', 'h']);
             number.is_some_and(|number| number.parse::<u32>().is_ok_and(|number| number > 0))
         };
-        assert!(alert.wait.as_deref().is_none_or(is_time), "{alert:?}");
+        assert!(alert.wait.as_deref().is_none_or(is_duration), "{alert:?}");
         let severity = &*alert.labels.severity;
         assert!(
             matches!(severity, "critical" | "warning" | "info"),
@@ -232,7 +235,7 @@ fn every_alert_has_a_severity_a_description_and_a_link_to_the_manual() {
     }
 }
 
-/// Runs `promtool`, a part of Prometheus. `RINGPOST_PROMTOOL` is its path, if it is not in `PATH`.
+/// Runs Prometheus's `promtool`, from `RINGPOST_PROMTOOL` if that is set and from `PATH` otherwise.
 fn promtool(arguments: &[&str]) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
     let tool = std::env::var("RINGPOST_PROMTOOL").unwrap_or_else(|_| "promtool".to_owned());
@@ -254,7 +257,7 @@ fn alerts_fire_when_they_should_and_not_before() {
 }
 
 #[test]
-fn tests_of_alerts_expect_the_severity_of_each_alert() {
+fn alert_tests_expect_the_right_severities() {
     let tests: serde_yaml_ng::Value =
         serde_yaml_ng::from_str(&read(ALERTS_TEST)).expect("valid YAML");
     let tests = tests["tests"].as_sequence().expect("`tests` is a list");
@@ -276,7 +279,7 @@ fn tests_of_alerts_expect_the_severity_of_each_alert() {
 }
 
 #[test]
-fn the_documents_have_a_section_for_every_alert() {
+fn alerts_reference_has_a_section_for_every_alert() {
     if !Path::new(env!("CARGO_MANIFEST_DIR"))
         .join(ALERTS_PAGE)
         .exists()
@@ -288,7 +291,7 @@ fn the_documents_have_a_section_for_every_alert() {
     let anchors: BTreeSet<String> = headings.map(anchor).collect();
     for alert in alerts() {
         let name = alert.name;
-        let wanted = format!("alert-{}", name.to_lowercase());
-        assert!(anchors.contains(&wanted), "no heading \"Alert: {name}\"");
+        let expected = format!("alert-{}", name.to_lowercase());
+        assert!(anchors.contains(&expected), "no heading \"Alert: {name}\"");
     }
 }

@@ -1,12 +1,12 @@
-//! A strict parser for the text format of Prometheus.
+//! A strict parser for the Prometheus text exposition format.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The metrics of one scrape.
+/// The result of one scrape.
 #[derive(Debug, Default)]
 pub struct Exposition {
     pub families: BTreeMap<String, Family>,
-    /// Values by name and labels. The labels are as in the text.
+    /// Sample values, keyed by metric name and raw label string.
     samples: BTreeMap<(String, String), f64>,
 }
 
@@ -17,8 +17,10 @@ pub struct Family {
 }
 
 impl Exposition {
+    /// Parses a scrape.
+    ///
     /// # Panics
-    /// If Prometheus would refuse the text, or the text breaks a convention.
+    /// Panics if Prometheus would reject `text`, or if it violates a convention of the format.
     #[track_caller]
     pub fn parse(text: &str) -> Self {
         assert!(text.ends_with('\n'), "the last line has no line break");
@@ -48,16 +50,16 @@ impl Exposition {
                     .strip_prefix(&**family)
                     .expect("a sample belongs to the last family");
                 let is_histogram = all.families[family].kind == "histogram";
-                let fits = match suffix {
+                let is_valid = match suffix {
                     "" => !is_histogram,
                     "_bucket" | "_sum" | "_count" => is_histogram,
                     _ => false,
                 };
-                assert!(fits, "{line}");
+                assert!(is_valid, "{line}");
                 let value = value.parse().expect("a value is a number");
                 let series = (name.to_owned(), labels.to_owned());
                 let before = all.samples.insert(series, value);
-                assert!(before.is_none(), "repeated sample: {line}");
+                assert!(before.is_none(), "duplicate sample: {line}");
             }
         }
         all.check_histograms();
@@ -69,15 +71,15 @@ impl Exposition {
         self.samples.keys().map(|(name, _)| &**name).collect()
     }
 
-    /// Returns the sample without labels.
+    /// Returns the value of an unlabeled sample.
     #[track_caller]
     pub fn value(&self, name: &str) -> f64 {
-        self.labelled(name, &[])
+        self.labeled(name, &[])
     }
 
-    /// Returns the sample with these labels, which must be in the order of the text.
+    /// Returns the value of the sample with `labels`, which must be in exposition order.
     #[track_caller]
-    pub fn labelled(&self, name: &str, labels: &[(&str, &str)]) -> f64 {
+    pub fn labeled(&self, name: &str, labels: &[(&str, &str)]) -> f64 {
         let labels: Vec<String> = labels
             .iter()
             .map(|(name, value)| format!("{name}=\"{value}\""))
@@ -87,37 +89,49 @@ impl Exposition {
         *value.unwrap_or_else(|| panic!("no {series:?} in {:?}", self.samples))
     }
 
-    /// Asserts for each histogram that counts grow with their bounds, that the last bucket has no bound and the total
-    /// count, and that the sum fits the buckets.
+    /// Asserts that every histogram is consistent: bucket counts are cumulative, the `+Inf` bucket
+    /// equals the total count, and the sum is plausible for the buckets.
     fn check_histograms(&self) {
         let histograms = self.families.iter().filter(|(_, f)| f.kind == "histogram");
         for (name, _) in histograms {
             let mut series: BTreeMap<&str, Vec<(f64, f64)>> = BTreeMap::new();
             let bucket = format!("{name}_bucket");
             for ((_, labels), count) in self.samples.iter().filter(|((n, _), _)| *n == bucket) {
-                let (own, bound) = labels.rsplit_once("le=\"").expect("a bucket has a bound");
+                let (other_labels, bound) =
+                    labels.rsplit_once("le=\"").expect("a bucket has a bound");
                 let bound = bound.trim_end_matches('"');
                 let bound = bound
                     .replace("+Inf", "inf")
                     .parse()
                     .expect("a bound is a number");
-                let own = own.trim_end_matches(',');
-                series.entry(own).or_default().push((bound, *count));
+                let other_labels = other_labels.trim_end_matches(',');
+                series
+                    .entry(other_labels)
+                    .or_default()
+                    .push((bound, *count));
             }
             assert!(!series.is_empty(), "{name}");
-            for (own, mut buckets) in series {
+            for (other_labels, mut buckets) in series {
                 buckets.sort_by(|a, b| a.0.total_cmp(&b.0));
-                assert!(buckets.is_sorted_by(|a, b| a.1 <= b.1), "{name} {own}");
+                assert!(
+                    buckets.is_sorted_by(|a, b| a.1 <= b.1),
+                    "{name} {other_labels}"
+                );
                 let last = *buckets.last().expect("a histogram has buckets");
-                assert!(last.0.is_infinite(), "{name} {own}");
-                let of = |suffix| self.samples[&(format!("{name}{suffix}"), own.to_owned())];
-                assert!((last.1 - of("_count")).abs() < 1e-9, "{name} {own}");
-                let sum = of("_sum");
-                // If all values are below the largest finite bound, the sum has a maximum.
+                assert!(last.0.is_infinite(), "{name} {other_labels}");
+                let sample =
+                    |suffix| self.samples[&(format!("{name}{suffix}"), other_labels.to_owned())];
+                assert!(
+                    (last.1 - sample("_count")).abs() < 1e-9,
+                    "{name} {other_labels}"
+                );
+                let sum = sample("_sum");
+                // If every observation falls in a finite bucket, the largest finite bound caps the
+                // sum.
                 let finite = buckets.iter().rev().find(|(bound, _)| bound.is_finite());
-                let most = finite.expect("a histogram has a finite bound");
-                let within = (last.1 - most.1).abs() > 1e-9 || sum <= most.0 * last.1;
-                assert!(sum >= 0.0 && within, "{name} {own}: {sum}");
+                let largest = finite.expect("a histogram has a finite bound");
+                let is_plausible = (last.1 - largest.1).abs() > 1e-9 || sum <= largest.0 * last.1;
+                assert!(sum >= 0.0 && is_plausible, "{name} {other_labels}: {sum}");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The metrics at `/metrics` of real processes, and the dashboard and alerts in `contrib` that use them.
+//! The `/metrics` endpoint, and the dashboard and alerts in `contrib` that depend on it.
 
 mod contrib;
 mod exposition;
@@ -7,7 +7,7 @@ mod messages;
 use exposition::Exposition;
 use ringpost_testkit::{Cluster, Node};
 
-/// Returns the current metrics of a node.
+/// Scrapes and parses a node's metrics.
 #[track_caller]
 fn scrape(node: &Node) -> Exposition {
     let response = node.get_admin("/metrics");
@@ -17,7 +17,7 @@ fn scrape(node: &Node) -> Exposition {
 }
 
 #[test]
-fn names_types_and_help_follow_the_conventions_of_prometheus() {
+fn names_types_and_help_follow_prometheus_conventions() {
     let cluster = Cluster::of(1, &[]);
     let metrics = scrape(&cluster.nodes[0]);
     assert!(metrics.families.len() > 70, "{:?}", metrics.families);
@@ -33,17 +33,17 @@ fn names_types_and_help_follow_the_conventions_of_prometheus() {
         let sentence = family.help.len() > 10 && family.help.ends_with('.');
         assert!(sentence, "{name}: {}", family.help);
         for unit in ["_ms", "_milliseconds", "_kib", "_kb", "_percent"] {
-            assert!(!name.ends_with(unit), "{name} has no base unit");
+            assert!(!name.ends_with(unit), "{name} does not use a base unit");
         }
     }
 }
 
 #[test]
-fn metrics_of_the_process_are_those_of_prometheus_client_libraries() {
+fn process_metrics_match_prometheus_client_libraries() {
     let cluster = Cluster::of(1, &[]);
     let node = &cluster.nodes[0];
     let metrics = scrape(node);
-    let version = metrics.labelled(
+    let version = metrics.labeled(
         "ringpost_build_info",
         &[("version", env!("CARGO_PKG_VERSION"))],
     );
@@ -52,9 +52,12 @@ fn metrics_of_the_process_are_those_of_prometheus_client_libraries() {
         let value = |name: &str| metrics.value(&format!("process_{name}"));
         #[allow(clippy::cast_precision_loss)]
         let resident = (node.resident_kib() * 1024) as f64;
-        let told = value("resident_memory_bytes");
-        assert!((told / resident - 1.0).abs() < 0.5, "{told} {resident}");
-        assert!(value("virtual_memory_bytes") >= told);
+        let reported = value("resident_memory_bytes");
+        assert!(
+            (reported / resident - 1.0).abs() < 0.5,
+            "{reported} {resident}"
+        );
+        assert!(value("virtual_memory_bytes") >= reported);
         let open = value("open_fds");
         assert!((10.0..value("max_fds")).contains(&open), "{open}");
         assert!(value("cpu_seconds_total") < 60.0);
@@ -66,7 +69,7 @@ fn metrics_of_the_process_are_those_of_prometheus_client_libraries() {
     }
 }
 
-/// Returns whether a value is this whole number.
+/// Returns whether `value` equals the integer `number`.
 fn is(value: f64, number: u32) -> bool {
     (value - f64::from(number)).abs() < 1e-9
 }

@@ -1,4 +1,4 @@
-//! The rows of the archive, and history that goes on there.
+//! Archive rows, and history that continues from memory into the archive.
 
 use std::ops::Range;
 
@@ -6,7 +6,7 @@ use ringpost_testkit::client::outcome;
 use ringpost_testkit::issuer::{Issuer, KeyFile, now};
 use ringpost_testkit::node::run;
 use ringpost_testkit::postgres::{Postgres, wait_archived, with_archive};
-use ringpost_testkit::{Client, Cluster, PATIENCE, Signal, wait_until};
+use ringpost_testkit::{Client, Cluster, Signal, TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
 use super::connect;
@@ -14,8 +14,8 @@ use crate::chat::conversations::around::{
     around, assert_all_pages, assert_large_messages_are_passed, outline,
 };
 
-/// Returns nodes whose rooms keep five messages.
-pub(super) fn small(count: usize, flags: &[&str]) -> Option<(Cluster, Postgres)> {
+/// Starts a cluster with an archive, whose rooms keep only five messages in memory.
+pub(super) fn small_cluster(count: usize, flags: &[&str]) -> Option<(Cluster, Postgres)> {
     let limits = ["--max-room-messages=5", "--max-conversation-messages=5"];
     with_archive(Cluster::reserve(count).with(&limits).with(flags))
 }
@@ -24,7 +24,7 @@ pub(super) fn post(cluster: &Cluster, numbers: Range<u64>) {
     cluster.nodes[0].post_numbered(&json!({"room": "r"}), numbers);
 }
 
-/// Asks for the page before a message.
+/// Requests one page of history, optionally ending before a given message.
 fn page(client: &mut Client, limit: usize, before: Option<&Value>) -> Value {
     let mut request = json!({"type": "history", "id": "h", "stream": "room:r", "limit": limit});
     if let Some(message) = before {
@@ -33,7 +33,7 @@ fn page(client: &mut Client, limit: usize, before: Option<&Value>) -> Value {
     client.request(&request)
 }
 
-/// Reads all pages, and returns their messages, the oldest first.
+/// Pages through the whole history and returns its messages, oldest first.
 #[track_caller]
 fn history(client: &mut Client, limit: usize) -> Vec<Value> {
     let mut all = Vec::new();
@@ -66,8 +66,8 @@ pub(super) fn change(client: &mut Client, kind: &str, id: &str, target: &str) ->
 }
 
 #[test]
-fn pages_have_each_message_once_also_while_the_archive_lags() {
-    let Some((cluster, database)) = small(2, &[]) else {
+fn pages_contain_each_message_once_even_while_the_archive_lags() {
+    let Some((cluster, database)) = small_cluster(2, &[]) else {
         return;
     };
     post(&cluster, 0..20);
@@ -98,8 +98,8 @@ fn pages_have_each_message_once_also_while_the_archive_lags() {
 }
 
 #[test]
-fn a_page_around_a_message_spans_rows_waiting_events_and_the_stream() {
-    let Some((cluster, database)) = small(2, &[]) else {
+fn page_around_a_message_spans_the_archive_the_feed_and_memory() {
+    let Some((cluster, database)) = small_cluster(2, &[]) else {
         return;
     };
     post(&cluster, 0..8);
@@ -113,14 +113,14 @@ fn a_page_around_a_message_spans_rows_waiting_events_and_the_stream() {
     let mut ann = connect(&cluster, "ann");
     assert_eq!(change(&mut ann, "delete", "d", "1"), "accepted");
     assert_eq!(around(&mut ann, 1, 1)["messages"][0]["state"], "deleted");
-    // The rows are still there.
+    // The lock keeps the rows from being deleted, but readers must no longer see them.
     cluster.nodes[0].call_admin("DELETE", "/v1/users/ann/sent", "");
     assert_eq!(outcome(&around(&mut ann, 2, 5)), "not_found");
 }
 
 #[test]
-fn large_rows_neither_push_out_the_message_of_a_page_nor_stop_a_reader() {
-    let Some((cluster, _database)) = small(1, &[]) else {
+fn large_rows_neither_displace_the_target_message_nor_block_paging() {
+    let Some((cluster, _database)) = small_cluster(1, &[]) else {
         return;
     };
     let mut bob = connect(&cluster, "bob");
@@ -128,14 +128,14 @@ fn large_rows_neither_push_out_the_message_of_a_page_nor_stop_a_reader() {
 }
 
 #[test]
-fn history_and_its_positions_outlive_a_cluster_without_disks() {
-    let Some((mut cluster, _database)) = small(1, &[]) else {
+fn history_and_positions_survive_restarting_a_diskless_cluster() {
+    let Some((mut cluster, _database)) = small_cluster(1, &[]) else {
         return;
     };
     post(&cluster, 0..20);
     let old = history(&mut connect(&cluster, "bob"), 100);
     cluster.nodes[0].signal(Signal::Terminate);
-    cluster.nodes[0].wait_exit(6 * PATIENCE);
+    cluster.nodes[0].wait_exit(6 * TIMEOUT);
     cluster.nodes[0].start();
     post(&cluster, 20..40);
     let mut bob = connect(&cluster, "bob");
@@ -144,13 +144,13 @@ fn history_and_its_positions_outlive_a_cluster_without_disks() {
         page(&mut bob, 2, Some(&old[18]))["messages"],
         json!(old[16..18])
     );
-    // Centrifugo's clients know only the offset of a message, and the newest epoch.
+    // Centrifugo clients only know a message's offset and the latest epoch.
     let mixed = json!({"epoch": page(&mut bob, 1, None)["epoch"], "offset": old[5]["offset"]});
     assert_eq!(page(&mut bob, 9, Some(&mixed))["messages"], json!(old[..5]));
 }
 
 #[test]
-fn after_a_restore_pages_also_have_what_came_after_the_backup() {
+fn history_after_a_restore_includes_messages_newer_than_the_backup() {
     let Some((mut cluster, _database)) = with_archive(Cluster::reserve(1)) else {
         return;
     };
@@ -166,7 +166,7 @@ fn after_a_restore_pages_also_have_what_came_after_the_backup() {
     wait_archived(&cluster);
     cluster.nodes[0].signal(Signal::Kill);
     cluster.nodes[0].start();
-    cluster.wait_settled(6 * PATIENCE);
+    cluster.wait_settled(6 * TIMEOUT);
     assert!(run(&["restore", "--node", &url, "--from", &file]).1);
     post(&cluster, 7..8);
     assert_eq!(
@@ -177,7 +177,7 @@ fn after_a_restore_pages_also_have_what_came_after_the_backup() {
 
 #[test]
 fn edits_and_deletes_reach_rows_and_readers() {
-    let Some((cluster, database)) = small(2, &[]) else {
+    let Some((cluster, database)) = small_cluster(2, &[]) else {
         return;
     };
     post(&cluster, 0..9);
@@ -192,7 +192,7 @@ fn edits_and_deletes_reach_rows_and_readers() {
         assert_eq!(change(&mut ann, kind, id, target), "accepted");
         assert_eq!(bob.expect("changed")["message"]["id"], target);
     }
-    assert_eq!(change(&mut ann, "delete", "d", "1"), "accepted", "a repeat");
+    assert_eq!(change(&mut ann, "delete", "d", "1"), "accepted", "a retry");
     assert_eq!(change(&mut ann, "edit", "again", "1"), "not_found");
     assert_eq!(change(&mut bob, "delete", "foreign", "2"), "not_found");
     assert_eq!(
@@ -206,7 +206,7 @@ fn edits_and_deletes_reach_rows_and_readers() {
 }
 
 #[test]
-fn permissions_and_hidden_history_hold_in_the_archive() {
+fn permissions_and_hidden_history_apply_to_the_archive() {
     let cluster =
         Cluster::reserve(1).with(&["--max-conversation-messages=5", "--max-room-messages=5"]);
     let issuer = Issuer::new("k");
@@ -233,8 +233,8 @@ fn permissions_and_hidden_history_hold_in_the_archive() {
 }
 
 #[test]
-fn erasing_a_user_or_a_room_erases_the_rows_also_if_the_database_was_away() {
-    let Some((cluster, database)) = small(2, &[]) else {
+fn erasing_a_user_or_room_deletes_rows_even_after_a_database_outage() {
+    let Some((cluster, database)) = small_cluster(2, &[]) else {
         return;
     };
     let node = &cluster.nodes[0];
@@ -266,8 +266,8 @@ fn erasing_a_user_or_a_room_erases_the_rows_also_if_the_database_was_away() {
 }
 
 #[test]
-fn without_the_database_messages_go_on_and_old_history_is_unreachable() {
-    let Some((cluster, database)) = small(1, &[]) else {
+fn database_outage_only_makes_old_history_unavailable() {
+    let Some((cluster, database)) = small_cluster(1, &[]) else {
         return;
     };
     post(&cluster, 0..10);
@@ -287,9 +287,9 @@ fn without_the_database_messages_go_on_and_old_history_is_unreachable() {
     assert_eq!(
         change(&mut ann, "edit", "e", "10"),
         "accepted",
-        "it is in the feed"
+        "the message is still in the feed"
     );
-    node.log_with("PostgreSQL cannot be used for the archive");
+    node.wait_for_log("PostgreSQL cannot be used for the archive");
     assert!(node.metric("ringpost_archive_unanswered_total") >= 3);
     database.start();
     database.session().wait_for(
@@ -300,8 +300,8 @@ fn without_the_database_messages_go_on_and_old_history_is_unreachable() {
 }
 
 #[test]
-fn any_body_and_any_id_come_back_as_they_were_sent() {
-    let Some((cluster, _database)) = small(1, &[]) else {
+fn arbitrary_bodies_and_ids_round_trip() {
+    let Some((cluster, _database)) = small_cluster(1, &[]) else {
         return;
     };
     let mut ann = connect(&cluster, "ann");
@@ -325,15 +325,16 @@ fn any_body_and_any_id_come_back_as_they_were_sent() {
 }
 
 #[test]
-fn an_id_names_a_new_row_after_the_dedupe_window_and_a_delete_takes_both() {
-    let Some((cluster, database)) = small(1, &["--dedupe-window=4s", "--request-timeout=2s"])
+fn id_reused_after_the_dedupe_window_adds_a_row_and_a_delete_covers_both() {
+    let Some((cluster, database)) =
+        small_cluster(1, &["--dedupe-window=4s", "--request-timeout=2s"])
     else {
         return;
     };
     let (mut ann, mut sql) = (connect(&cluster, "ann"), database.session());
     post(&cluster, 0..10);
     let again = json!({"type": "send", "id": "0", "to": {"room": "r"}, "body": 99});
-    wait_until(3 * PATIENCE, "the id is forgotten", || {
+    wait_until(3 * TIMEOUT, "the ID leaves the dedupe window", || {
         ann.request(&again)["duplicate"] != true
     });
     let rows = "SELECT body FROM ringpost_messages WHERE id = '0' ORDER BY version";
@@ -343,8 +344,8 @@ fn an_id_names_a_new_row_after_the_dedupe_window_and_a_delete_takes_both() {
 }
 
 #[test]
-fn a_row_that_the_database_rejects_leaves_a_gap_and_a_full_database_does_not() {
-    let Some((cluster, database)) = small(1, &[]) else {
+fn rejected_row_leaves_a_gap_but_a_full_disk_does_not() {
+    let Some((cluster, database)) = small_cluster(1, &[]) else {
         return;
     };
     let mut sql = database.session();
@@ -354,7 +355,7 @@ fn a_row_that_the_database_rejects_leaves_a_gap_and_a_full_database_does_not() {
          CREATE TRIGGER fail BEFORE INSERT ON ringpost_messages EXECUTE FUNCTION fail()",
     );
     post(&cluster, 0..6);
-    cluster.nodes[0].log_with("disk_full");
+    cluster.nodes[0].wait_for_log("disk_full");
     sql.run("DROP TRIGGER fail ON ringpost_messages");
     sql.wait_for("SELECT stream, count FROM ringpost_gaps", &["room:r|1"]);
     sql.wait_for(

@@ -1,7 +1,8 @@
-//! What changes in the database under a running node: other clusters, schemas, rights and tables.
+//! Database changes underneath a running node: table ownership, schemas, privileges and dropped
+//! tables.
 
 use ringpost_testkit::postgres::{Postgres, Psql, relay_of, with_url};
-use ringpost_testkit::{Cluster, PATIENCE, Signal, wait_until};
+use ringpost_testkit::{Cluster, Signal, TIMEOUT, wait_until};
 use serde_json::json;
 
 use super::{connect, message};
@@ -9,10 +10,10 @@ use super::{connect, message};
 const RECONNECT: &str = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE application_name = 'ringpost'";
 const IDS: &str = "SELECT string_agg(id, ' ' ORDER BY version) FROM public.ringpost_messages";
 
-/// Starts a node with archive and outbox, whose user `node` is no superuser.
+/// Starts a node with an archive and an outbox, which connects as the non-superuser role `node`.
 fn started() -> Option<(Cluster, Postgres, Psql)> {
     let cluster = Cluster::reserve(1).with(&["--archive", "--outbox"]);
-    let database = Postgres::beside(&cluster)?;
+    let database = Postgres::for_cluster(&cluster)?;
     database.start();
     let mut sql = database.session();
     sql.run("CREATE ROLE node LOGIN PASSWORD 'p'; GRANT ALL ON SCHEMA public TO node");
@@ -25,16 +26,16 @@ fn started() -> Option<(Cluster, Postgres, Psql)> {
     Some((cluster, database, sql))
 }
 
-/// Waits until the first node has counted so many further errors.
+/// Waits until the first node has counted `count` more PostgreSQL errors.
 #[track_caller]
 fn wait_errors(cluster: &Cluster, count: u64) {
     let errors = || cluster.nodes[0].metric("ringpost_postgres_errors_total");
-    let goal = errors() + count;
-    wait_until(3 * PATIENCE, "errors are counted", || errors() >= goal);
+    let target = errors() + count;
+    wait_until(3 * TIMEOUT, "errors are counted", || errors() >= target);
 }
 
 #[test]
-fn a_node_of_another_cluster_leaves_the_tables_alone_and_says_so() {
+fn node_from_another_cluster_leaves_the_tables_alone_and_logs_why() {
     let Some((mut production, database, mut sql)) = started() else {
         return;
     };
@@ -46,7 +47,7 @@ fn a_node_of_another_cluster_leaves_the_tables_alone_and_says_so() {
     let staging = database.as_outbox_of(staging, "disable").started();
     staging.nodes[0].call_admin("DELETE", "/v1/users/bob", "");
     wait_errors(&staging, 8);
-    staging.nodes[0].log_with("each cluster needs a schema of its own");
+    staging.nodes[0].wait_for_log("each cluster needs its own schema");
     assert_eq!(
         staging.nodes[0]
             .get_admin("/v1/users/carol/messages")
@@ -56,7 +57,7 @@ fn a_node_of_another_cluster_leaves_the_tables_alone_and_says_so() {
     assert_eq!(sql.run(IDS), ["kept"]);
     assert_eq!(sql.run("SELECT count(*) FROM ringpost_outbox"), ["1"]);
 
-    // The default search_path begins with the schema that has the name of the user.
+    // The default `search_path` starts with the schema named after the user.
     sql.run("CREATE SCHEMA app");
     relay_of(&staging);
     production.nodes[0].start();
@@ -64,7 +65,7 @@ fn a_node_of_another_cluster_leaves_the_tables_alone_and_says_so() {
 }
 
 #[test]
-fn a_node_stops_using_tables_that_were_given_to_another_cluster() {
+fn stops_using_tables_reassigned_to_another_cluster() {
     let Some((cluster, _database, mut sql)) = started() else {
         return;
     };
@@ -73,14 +74,14 @@ fn a_node_stops_using_tables_that_were_given_to_another_cluster() {
     sql.insert(message("bob", "row"));
     cluster.nodes[0].call_admin("POST", "/v1/send", &message("bob", "direct").to_string());
     wait_errors(&cluster, 4);
-    cluster.nodes[0].log_with("belong to the cluster");
+    cluster.nodes[0].wait_for_log("belong to cluster");
     assert_eq!(sql.run(IDS), [""]);
     sql.run(&format!("UPDATE ringpost_cluster SET name = '{own}'"));
     sql.wait_for(IDS, &["direct row"]);
 }
 
 #[test]
-fn a_node_stays_with_its_tables_when_the_search_path_changes() {
+fn keeps_its_tables_when_the_search_path_changes() {
     let Some((mut cluster, _database, mut sql)) = started() else {
         return;
     };
@@ -94,7 +95,7 @@ fn a_node_stays_with_its_tables_when_the_search_path_changes() {
     sql.run(RECONNECT);
     sql.insert(message("bob", "running"));
     sql.wait_for(IDS, &["restarted running"]);
-    cluster.nodes[0].log_with("no longer in the search_path");
+    cluster.nodes[0].wait_for_log("no longer in the search_path");
     assert_eq!(
         sql.run("SELECT to_regclass('node.ringpost_outbox') IS NULL"),
         ["t"]
@@ -102,22 +103,22 @@ fn a_node_stays_with_its_tables_when_the_search_path_changes() {
 
     cluster.nodes[0].signal(Signal::Kill);
     cluster.nodes[0].start();
-    cluster.nodes[0].log_with("a schema outside the search_path has tables");
+    cluster.nodes[0].wait_for_log("schema outside the search_path has tables");
 }
 
 #[test]
-fn a_node_that_cannot_delete_a_row_of_the_outbox_does_not_send_it() {
+fn does_not_send_outbox_rows_that_it_cannot_delete() {
     let Some((cluster, _database, mut sql)) = started() else {
         return;
     };
     let mut bob = connect(&cluster, "bob");
     let terms = || {
         let log = cluster.nodes[0].log_text();
-        log.matches("this node sends the outbox").count()
+        log.matches("this node is now the outbox relay").count()
     };
     for (id, change, undo) in [
         (
-            "right",
+            "privilege",
             "REVOKE DELETE ON ringpost_outbox FROM node",
             "GRANT DELETE ON ringpost_outbox TO node",
         ),
@@ -140,13 +141,13 @@ fn a_node_that_cannot_delete_a_row_of_the_outbox_does_not_send_it() {
         let terms_before = terms();
         sql.run(change);
         sql.run(RECONNECT);
-        // Nothing would recognise its repeats.
+        // Transient messages are not deduplicated, so sending the row twice would be visible.
         let mut transient = message("bob", id);
         transient["qos"] = json!(0);
         sql.insert(transient);
         wait_errors(&cluster, 4);
         bob.assert_quiet_and_alive();
-        // The line of the term that has just failed may have been late.
+        // The log line for the term that just failed may have been written late.
         assert!(terms() <= terms_before + 1, "{id}");
         sql.run(undo);
         bob.expect_messages(&[id]);
@@ -156,7 +157,7 @@ fn a_node_that_cannot_delete_a_row_of_the_outbox_does_not_send_it() {
 }
 
 #[test]
-fn tables_that_were_dropped_or_replaced_get_the_recent_messages_again() {
+fn rewrites_recent_messages_to_dropped_or_replaced_tables() {
     let Some((cluster, _database, mut sql)) = started() else {
         return;
     };
@@ -166,21 +167,21 @@ fn tables_that_were_dropped_or_replaced_get_the_recent_messages_again() {
     sql.run("CREATE TABLE empty (LIKE ringpost_messages INCLUDING ALL); ALTER TABLE empty OWNER TO node; DROP TABLE ringpost_messages");
     sql.insert(message("bob", "second"));
     wait_errors(&cluster, 1);
-    node.log_with("does not exist");
+    node.wait_for_log("does not exist");
     sql.run("ALTER TABLE empty RENAME TO ringpost_messages");
     sql.wait_for(IDS, &["first second"]);
 
     sql.run("DROP OWNED BY node; GRANT ALL ON SCHEMA public TO node");
     sql.wait_for("SELECT to_regclass('ringpost_messages') IS NULL", &["f"]);
     sql.wait_for(IDS, &["first second"]);
-    node.log_with("the tables are gone");
+    node.wait_for_log("the tables have disappeared");
     assert_eq!(node.metric("ringpost_archive_setbacks_total"), 2);
 }
 
 #[test]
-fn a_migration_that_meets_a_lock_gives_way_and_is_tried_again() {
+fn migration_backs_off_from_a_lock_and_retries() {
     let cluster = Cluster::reserve(1);
-    let Some(database) = Postgres::beside(&cluster) else {
+    let Some(database) = Postgres::for_cluster(&cluster) else {
         return;
     };
     database.start();
@@ -191,7 +192,7 @@ fn a_migration_that_meets_a_lock_gives_way_and_is_tried_again() {
     sql.run("CREATE TABLE ringpost_migrations (version integer PRIMARY KEY); INSERT INTO ringpost_migrations VALUES (1)");
     dump.run("BEGIN; LOCK ringpost_outbox IN ACCESS SHARE MODE");
     let cluster = database.as_outbox_of(cluster, "disable").started();
-    cluster.nodes[0].log_with("the tables need a migration");
+    cluster.nodes[0].wait_for_log("the tables need a migration");
     sql.run("SET lock_timeout = '3s'");
     sql.insert(message("bob", "meanwhile"));
     dump.run("COMMIT");
@@ -200,7 +201,7 @@ fn a_migration_that_meets_a_lock_gives_way_and_is_tried_again() {
 }
 
 #[test]
-fn a_delete_that_a_new_table_rejects_waits_and_its_text_does_not_come_back() {
+fn delete_rejected_by_a_new_table_waits_without_restoring_the_text() {
     const BODIES: &str = "SELECT body FROM ringpost_messages";
     let Some((cluster, _database, mut sql)) = started() else {
         return;
@@ -221,8 +222,8 @@ fn a_delete_that_a_new_table_rejects_waits_and_its_text_does_not_come_back() {
 }
 
 #[test]
-fn a_node_says_that_the_archive_is_written_again_but_not_while_it_is_read_only() {
-    const LINE: &str = "the archive is written again";
+fn logs_that_archive_writes_resumed_only_once_the_database_is_writable() {
+    const LINE: &str = "archive writes have resumed";
     let Some((cluster, _database, mut sql)) = started() else {
         return;
     };
@@ -235,5 +236,5 @@ fn a_node_says_that_the_archive_is_written_again_but_not_while_it_is_read_only()
     assert!(!node.log_text().contains(LINE));
     sql.run("ALTER ROLE node RESET ALL");
     sql.wait_for(IDS, &["waits"]);
-    node.log_with(LINE);
+    node.wait_for_log(LINE);
 }

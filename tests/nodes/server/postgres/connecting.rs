@@ -1,4 +1,4 @@
-//! The connection to the database: its absence, TLS, and a pooler.
+//! Connecting to the database: unreachable servers, TLS and connection poolers.
 
 use std::fs;
 
@@ -12,24 +12,24 @@ use serde_json::json;
 use super::{connect, message};
 
 #[test]
-fn a_url_in_place_of_its_file_is_rejected_without_its_password() {
+fn url_passed_instead_of_a_file_is_rejected_without_leaking_the_password() {
     let url = format!("postgres://app:{PASSWORD}@127.0.0.1/shop");
     let cluster = Cluster::reserve(1).with(&["--check", "--outbox", "--postgres-url-file", &url]);
     let output = cluster.nodes[0]
         .command()
         .output()
-        .expect("the program starts");
+        .expect("the binary starts");
     let printed = format!("{output:?}");
     assert!(
-        printed.contains("into a file") && !printed.contains(PASSWORD),
+        printed.contains("in a file") && !printed.contains(PASSWORD),
         "{printed}"
     );
 }
 
 #[test]
-fn a_node_serves_without_its_database_says_why_and_uses_it_once_its_certificate_is_trusted() {
+fn serves_without_the_database_until_its_certificate_is_trusted() {
     let cluster = Cluster::reserve(1);
-    let Some(database) = Postgres::beside(&cluster) else {
+    let Some(database) = Postgres::for_cluster(&cluster) else {
         return;
     };
     let certified =
@@ -40,17 +40,17 @@ fn a_node_serves_without_its_database_says_why_and_uses_it_once_its_certificate_
     database.configure("ssl = on\nssl_cert_file = '../cert.pem'\nssl_key_file = '../key.pem'");
     database.start();
     let ca = cluster.directory.join("ca.pem");
-    fs::write(&ca, foreign.cert.pem()).expect("the file can be written");
+    fs::write(&ca, foreign.cert.pem()).expect("the file is writable");
     let cluster = cluster.with(&["--postgres-ca", &ca.display().to_string()]);
     let cluster = database.as_outbox_of(cluster, "verify-full").started();
 
     let (node, mut bob) = (&cluster.nodes[0], connect(&cluster, "bob"));
-    node.log_with("--postgres-ca names the root certificate");
+    node.wait_for_log("set --postgres-ca to its root certificate");
     assert!(node.metric("ringpost_postgres_errors_total") > 0);
     node.call_admin("POST", "/v1/send", &message("bob", "direct").to_string());
     bob.expect_messages(&["direct"]);
 
-    fs::write(&ca, own.cert.pem()).expect("the file can be written");
+    fs::write(&ca, own.cert.pem()).expect("the file is writable");
     relay_of(&cluster);
     let mut sql = database.session();
     sql.insert(message("bob", "by-outbox"));
@@ -61,9 +61,9 @@ fn a_node_serves_without_its_database_says_why_and_uses_it_once_its_certificate_
 }
 
 #[test]
-fn a_certificate_as_the_manual_of_postgresql_makes_it_is_trusted() {
+fn trusts_a_certificate_made_as_in_the_postgresql_manual() {
     let cluster = Cluster::reserve(1);
-    let Some(database) = Postgres::beside(&cluster) else {
+    let Some(database) = Postgres::for_cluster(&cluster) else {
         return;
     };
     let (mut parameters, key) = (
@@ -80,18 +80,18 @@ fn a_certificate_as_the_manual_of_postgresql_makes_it_is_trusted() {
     database.configure("ssl = on\nssl_cert_file = '../cert.pem'\nssl_key_file = '../key.pem'");
     database.start();
     let ca = cluster.directory.join("ca.pem");
-    fs::write(&ca, certificate).expect("the file can be written");
+    fs::write(&ca, certificate).expect("the file is writable");
     let cluster = cluster.with(&["--postgres-ca", &ca.display().to_string()]);
     relay_of(&database.as_outbox_of(cluster, "verify-full").started());
 }
 
 #[test]
-fn archive_and_outbox_share_one_pooled_session_with_an_application_and_leave_nothing_in_it() {
+fn archive_and_outbox_leave_no_state_in_a_pooled_session() {
     const STATE: &str = "SELECT name || '=' || setting FROM pg_settings WHERE source = 'session' AND name <> 'application_name'
         UNION ALL SELECT 'a lock' FROM pg_locks WHERE locktype = 'advisory'
         UNION ALL SELECT statement FROM pg_prepared_statements UNION ALL SELECT pg_listening_channels()";
     let cluster = Cluster::reserve(3).with(&["--archive", "--outbox", "--max-room-messages=2"]);
-    let Some(database) = Postgres::beside(&cluster) else {
+    let Some(database) = Postgres::for_cluster(&cluster) else {
         return;
     };
     database.start();
@@ -99,7 +99,7 @@ fn archive_and_outbox_share_one_pooled_session_with_an_application_and_leave_not
         return;
     };
     let mut application = database.session_at(&url);
-    let usual = application.run(STATE);
+    let baseline = application.run(STATE);
     let mut cluster = with_url(cluster, &format!("{url}?sslmode=disable")).started();
     let relay = relay_of(&cluster);
     let send = |application: &mut Psql, numbers: std::ops::Range<u8>| {
@@ -117,10 +117,10 @@ fn archive_and_outbox_share_one_pooled_session_with_an_application_and_leave_not
         assert_eq!(page["messages"][0]["body"], 0);
         assert_eq!(node.metric("ringpost_postgres_errors_total"), 0);
     }
-    assert_eq!(application.run(STATE), usual);
+    assert_eq!(application.run(STATE), baseline);
     cluster.nodes[relay].signal(Signal::Kill);
     send(&mut application, 5..10);
     let bodies = "SELECT string_agg(body, '' ORDER BY version) FROM ringpost_messages";
     application.wait_for(bodies, &["0123456789"]);
-    assert_eq!(application.run(STATE), usual);
+    assert_eq!(application.run(STATE), baseline);
 }

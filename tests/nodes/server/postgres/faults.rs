@@ -1,17 +1,17 @@
-//! The outbox while nodes and the database fail.
+//! The outbox under node and database failures.
 
 use std::ops::Range;
 
 use ringpost_testkit::postgres::{Psql, relay_of, with_outbox};
-use ringpost_testkit::{Cluster, PATIENCE, Signal, wait_until};
+use ringpost_testkit::{Cluster, Signal, TIMEOUT, wait_until};
 
 use super::{connect, message};
 
 const ROOMS: usize = 20;
-/// Rows that are committed right before each fault. They take several rounds.
+/// Number of rows committed right before each fault. Relaying them takes several rounds.
 const ROWS: usize = 4000;
 
-/// Commits numbered messages of several senders to all rooms in turn.
+/// Commits numbered messages from several senders, round-robin across the rooms.
 fn insert(sql: &mut Psql, numbers: Range<usize>) {
     let (first, last) = (numbers.start, numbers.end - 1);
     sql.run(&format!(
@@ -21,7 +21,7 @@ fn insert(sql: &mut Psql, numbers: Range<usize>) {
     ));
 }
 
-/// Checks that each room has each of its messages once, and in order.
+/// Asserts that every room contains each of its messages exactly once, in order.
 #[track_caller]
 fn assert_stored(cluster: &Cluster, count: usize) {
     for room in 0..ROOMS {
@@ -35,28 +35,28 @@ fn assert_stored(cluster: &Cluster, count: usize) {
 }
 
 #[test]
-fn each_row_is_stored_once_and_in_order_although_nodes_and_the_database_crash() {
+fn rows_are_stored_once_and_in_order_despite_node_and_database_crashes() {
     let Some((mut cluster, database)) = with_outbox(3, &[]) else {
         return;
     };
     let mut count = 0;
     let mut load = |cluster: &Cluster| {
-        cluster.wait_settled(6 * PATIENCE);
+        cluster.wait_settled(6 * TIMEOUT);
         let relay = relay_of(cluster);
-        let taken = || cluster.nodes[relay].metric("ringpost_messages_of_backends_total");
-        let before = taken();
+        let relayed = || cluster.nodes[relay].metric("ringpost_messages_of_backends_total");
+        let before = relayed();
         insert(&mut database.session(), count..count + ROWS);
         count += ROWS;
-        wait_until(PATIENCE, "the relay is sending", || taken() > before);
+        wait_until(TIMEOUT, "the relay is sending", || relayed() > before);
         relay
     };
-    // First the relay, and then a node that only owns rooms.
+    // Kill the relay first, and then a node that merely owns rooms.
     for distance in [0, 1] {
         let victim = (load(&cluster) + distance) % 3;
         cluster.nodes[victim].signal(Signal::Kill);
         database.session().wait_sent();
         cluster.nodes[victim].start();
-        cluster.wait_agreed(3 * PATIENCE);
+        cluster.wait_agreed(3 * TIMEOUT);
     }
     load(&cluster);
     database.crash();
@@ -66,7 +66,7 @@ fn each_row_is_stored_once_and_in_order_although_nodes_and_the_database_crash() 
 }
 
 #[test]
-fn another_node_takes_over_from_a_relay_that_stands_still() {
+fn another_node_takes_over_from_a_paused_relay() {
     let Some((mut cluster, database)) = with_outbox(3, &[]) else {
         return;
     };
@@ -75,18 +75,18 @@ fn another_node_takes_over_from_a_relay_that_stands_still() {
     insert(&mut sql, 0..100);
     sql.wait_sent();
     cluster.nodes[relay].signal(Signal::Continue);
-    cluster.wait_agreed(3 * PATIENCE);
-    cluster.wait_settled(6 * PATIENCE);
+    cluster.wait_agreed(3 * TIMEOUT);
+    cluster.wait_settled(6 * TIMEOUT);
     assert_stored(&cluster, 100);
 }
 
 #[test]
-fn a_long_backlog_does_not_starve_a_short_one() {
+fn long_backlog_does_not_starve_a_short_one() {
     let Some((cluster, database)) = with_outbox(1, &[]) else {
         return;
     };
     let (mut sql, mut bob) = (database.session(), connect(&cluster, "bob"));
-    // The trigger notes how many messages still wait when bob's is settled.
+    // The trigger records how many messages are still waiting when bob's is sent.
     sql.run(&format!(
         "CREATE TABLE remaining (messages bigint);
          CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS
@@ -98,15 +98,13 @@ fn a_long_backlog_does_not_starve_a_short_one() {
         message("bob", "short")
     ));
     bob.expect_messages(&["short"]);
-    wait_until(
-        PATIENCE,
-        "bob's message has left before most others",
-        || sql.run("SELECT messages > 10000 FROM remaining") == ["t"],
-    );
+    wait_until(TIMEOUT, "bob's message is sent before most others", || {
+        sql.run("SELECT messages > 10000 FROM remaining") == ["t"]
+    });
 }
 
 #[test]
-fn a_row_that_cannot_be_deleted_for_a_while_is_delivered_once() {
+fn temporarily_undeletable_row_is_delivered_once() {
     let Some((cluster, database)) = with_outbox(1, &[]) else {
         return;
     };
@@ -116,10 +114,10 @@ fn a_row_that_cannot_be_deleted_for_a_while_is_delivered_once() {
          CREATE TRIGGER fail BEFORE DELETE ON ringpost_outbox EXECUTE FUNCTION fail()",
     );
     sql.insert(message("bob", "once"));
-    wait_until(3 * PATIENCE, "the round is repeated", || {
+    wait_until(3 * TIMEOUT, "the round is retried", || {
         cluster.nodes[0].metric("ringpost_postgres_errors_total") > 1
     });
-    cluster.nodes[0].log_with("disk_full");
+    cluster.nodes[0].wait_for_log("disk_full");
     sql.run("DROP TRIGGER fail ON ringpost_outbox");
     sql.insert(message("bob", "next"));
     bob.expect_messages(&["once", "next"]);

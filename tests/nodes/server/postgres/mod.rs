@@ -1,4 +1,4 @@
-//! Nodes with a real PostgreSQL.
+//! The archive and the outbox, tested against a real PostgreSQL server.
 
 mod archive;
 mod changes;
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::docs::markdown::read;
 
-/// Returns a message of a backend to a user.
+/// Builds a backend message addressed to `user`.
 fn message(user: &str, id: &str) -> Value {
     json!({"from": "shop", "to": {"user": user}, "id": id, "body": id})
 }
@@ -24,9 +24,11 @@ fn connect(cluster: &Cluster, user: &str) -> Client {
     Client::welcomed(&cluster.nodes[0].url(user)).0
 }
 
-/// Returns the text of the block with `file=NAME` in a document.
+/// Returns the code block marked `file=NAME` in a documentation page.
 fn documented(document: &str, name: &str) -> String {
     let mut blocks = read(document).blocks.into_iter();
     let block = blocks.find(|block| block.value("file") == Some(name));
-    block.expect("the document has the file").text
+    block
+        .expect("the page has a block with that file name")
+        .text
 }

@@ -1,24 +1,24 @@
-//! What the rows of the outbox become.
+//! How outbox rows are turned into messages.
 
 use std::process::Command;
 
 use ringpost_testkit::postgres::{PASSWORD, relay_of, with_outbox};
 use ringpost_testkit::python::python_with;
-use ringpost_testkit::{PATIENCE, Signal, skipped, wait_until};
+use ringpost_testkit::{Signal, TIMEOUT, skipped, wait_until};
 use serde_json::json;
 
 use super::{connect, documented, message};
 use crate::docs::sandbox::node_modules;
 
 #[test]
-fn only_committed_rows_are_sent_and_an_open_transaction_holds_up_nothing() {
+fn only_committed_rows_are_sent_and_open_transactions_block_nothing() {
     let Some((mut cluster, database)) = with_outbox(1, &[]) else {
         return;
     };
     let (mut slow, mut quick) = (database.session(), database.session());
     slow.run("BEGIN");
     slow.insert(message("bob", "late-1"));
-    // Nor does it hold up a node that starts.
+    // The open transaction does not block a node's startup either.
     cluster.nodes[0].signal(Signal::Kill);
     cluster.nodes[0].start();
     relay_of(&cluster);
@@ -36,7 +36,7 @@ fn only_committed_rows_are_sent_and_an_open_transaction_holds_up_nothing() {
 }
 
 #[test]
-fn a_message_that_can_never_be_sent_is_set_aside_with_the_reason() {
+fn unsendable_message_moves_to_the_failed_table_with_a_reason() {
     let Some((cluster, database)) = with_outbox(1, &[]) else {
         return;
     };
@@ -65,20 +65,20 @@ fn a_message_that_can_never_be_sent_is_set_aside_with_the_reason() {
         sql.run("SELECT message, reason FROM ringpost_outbox_failed WHERE id > 1 ORDER BY id");
     assert_eq!(failed[0], "no JSON|the body is not JSON");
     assert!(failed[1].starts_with(&edit.to_string()), "{failed:?}");
-    wait_until(PATIENCE, "the failures are counted", || {
+    wait_until(TIMEOUT, "the failures are counted", || {
         cluster.nodes[0].metric("ringpost_postgres_outbox_failed_total") == 4
     });
 }
 
 #[test]
-fn a_full_inbox_holds_up_only_its_own_messages_and_they_keep_their_order() {
+fn full_inbox_blocks_only_its_own_messages_and_keeps_their_order() {
     let Some((cluster, database)) = with_outbox(1, &["--max-inbox-messages", "2"]) else {
         return;
     };
     let (mut sql, mut carol) = (database.session(), connect(&cluster, "carol"));
     let to_both =
         json!({"from": "shop", "to": {"users": ["bob", "carol"]}, "id": "both", "body": 1});
-    // A full inbox takes a delete, which would not find its target if it went first.
+    // A full inbox still accepts deletes, so one that jumped the queue would miss its target.
     let delete = |target| json!({"type": "delete", "from": "shop", "to": {"user": "bob"}, "id": format!("d-{target}"), "target": target});
     sql.insert(json!([
         message("bob", "1"),
@@ -91,8 +91,8 @@ fn a_full_inbox_holds_up_only_its_own_messages_and_they_keep_their_order() {
     sql.insert(message("carol", "next"));
     carol.expect_messages(&["next"]);
     wait_until(
-        PATIENCE,
-        "bob's messages wait, and the first is tried again",
+        TIMEOUT,
+        "bob's messages are waiting and the first has been retried",
         || {
             let waiting = sql.run("SELECT code, retries > 0 FROM ringpost_outbox_waiting WHERE stream = 'inbox:bob' ORDER BY id");
             waiting == ["inbox_full|t", "|f", "|f", "|f"]
@@ -102,7 +102,7 @@ fn a_full_inbox_holds_up_only_its_own_messages_and_they_keep_their_order() {
     let mut bob = connect(&cluster, "bob");
     for id in ["1", "2", "both", "last"] {
         let next = bob
-            .find(3 * PATIENCE, |message| message["type"] == "message")
+            .find(3 * TIMEOUT, |message| message["type"] == "message")
             .expect("a message");
         assert_eq!(next["id"], id);
         bob.ack(&next);
@@ -113,8 +113,9 @@ fn a_full_inbox_holds_up_only_its_own_messages_and_they_keep_their_order() {
     carol.assert_quiet_and_alive();
 }
 
-/// Runs a file of docs/guides/postgres.md between two texts, and checks that bob gets its message.
-fn assert_example_sends(mut program: Command, file: &str, [before, after]: [&str; 2]) {
+/// Runs the example `file` from `docs/guides/postgres.md`, wrapped in `before` and `after`, and
+/// checks that bob receives its message.
+fn assert_example_sends(mut interpreter: Command, file: &str, before: &str, after: &str) {
     let Some((cluster, database)) = with_outbox(1, &[]) else {
         return;
     };
@@ -126,51 +127,52 @@ fn assert_example_sends(mut program: Command, file: &str, [before, after]: [&str
         database.address.ip().to_string(),
         database.address.port().to_string(),
     );
-    program.envs([
+    interpreter.envs([
         ("PGHOST", &*host),
         ("PGPORT", &port),
         ("PGUSER", "app"),
         ("PGPASSWORD", PASSWORD),
         ("PGDATABASE", "postgres"),
     ]);
-    let output = program
+    let output = interpreter
         .arg(format!("{before}\n{text}\n{after}"))
         .output()
-        .expect("the program starts");
+        .expect("the interpreter starts");
     assert!(output.status.success(), "{output:?}");
     connect(&cluster, "bob").expect_messages(&["shipped-7"]);
 }
 
 #[test]
-fn the_example_for_django_sends_its_message() {
+fn django_example_sends_its_message() {
     let Some(python) = python_with("psycopg").and(python_with("django")) else {
         return;
     };
-    let mut program = Command::new(python);
-    program.arg("-c");
+    let mut interpreter = Command::new(python);
+    interpreter.arg("-c");
     let settings = "from django.conf import settings
 settings.configure(DATABASES={'default': {'ENGINE': 'django.db.backends.postgresql', 'NAME': 'postgres'}})";
-    assert_example_sends(program, "orders.py", [settings, "ship(7, 'bob')"]);
+    assert_example_sends(interpreter, "orders.py", settings, "ship(7, 'bob')");
 }
 
 #[test]
-fn the_example_for_node_sends_its_message() {
+fn node_example_sends_its_message() {
     let Some(modules) = node_modules().filter(|folder| folder.join("pg").is_dir()) else {
         return skipped("Node is not installed, or the package pg is not in clients/js");
     };
-    let mut program = Command::new("node");
-    program
+    let mut interpreter = Command::new("node");
+    interpreter
         .current_dir(modules.join(".."))
         .args(["--input-type=module", "--eval"]);
     assert_example_sends(
-        program,
+        interpreter,
         "orders.mjs",
-        ["", "await ship(7, 'bob'); await pool.end();"],
+        "",
+        "await ship(7, 'bob'); await pool.end();",
     );
 }
 
 #[test]
-fn the_trigger_in_the_guide_passes_on_the_rows_of_centrifugos_outbox() {
+fn migration_guide_trigger_forwards_centrifugo_outbox_rows() {
     let Some((cluster, database)) = with_outbox(1, &[]) else {
         return;
     };

@@ -1,7 +1,7 @@
-//! An archive that its operator has partitioned, by the statements of the documentation.
+//! An archive table that has been partitioned with the SQL from the PostgreSQL guide.
 
 use ringpost_testkit::postgres::{Psql, wait_archived, with_archive};
-use ringpost_testkit::{Cluster, PATIENCE, wait_until};
+use ringpost_testkit::{Cluster, TIMEOUT, wait_until};
 use serde_json::json;
 
 use super::documented;
@@ -12,7 +12,7 @@ fn run_documented(sql: &mut Psql, name: &str) {
     sql.run(&documented("docs/guides/postgres.md", name));
 }
 
-/// Sends ten messages to a room.
+/// Sends ten messages from `sender` to the room `r`.
 fn post(cluster: &Cluster, sender: &str) {
     let message = |number: u8| json!({"from": sender, "to": {"room": "r"}, "id": number.to_string(), "body": number});
     let list = (0..10).map(message).collect::<serde_json::Value>();
@@ -23,13 +23,14 @@ fn post(cluster: &Cluster, sender: &str) {
 /// the new table. Archive reads fail with `unreachable` during that rewrite.
 pub(super) fn partition(cluster: &Cluster, sql: &mut Psql, events: u64) {
     run_documented(sql, "partition.sql");
-    wait_until(PATIENCE, "the node has seen the new table", || {
+    wait_until(TIMEOUT, "the node has seen the new table", || {
         cluster.nodes[0].metric("ringpost_archive_setbacks_total") == 1
             && sql.run("SELECT events FROM ringpost_writers") == [(2 * events).to_string()]
     });
 }
 
-/// Returns the statement that creates `messages_now` for the versions from this moment until the next year.
+/// Ends the `messages_before` partition at the current version. Returns a statement that creates
+/// `messages_now`, which covers the rest of the year.
 fn partition_from_now(sql: &mut Psql) -> String {
     let now = sql
         .run("SELECT max(first_version) + 1 FROM ringpost_messages")
@@ -45,7 +46,7 @@ fn partition_from_now(sql: &mut Psql) -> String {
 }
 
 #[test]
-fn erasing_and_expiring_take_only_their_own_rows_of_a_partitioned_archive() {
+fn erasure_and_expiry_delete_only_their_own_rows_across_partitions() {
     let Some((cluster, database)) = with_archive(Cluster::reserve(1)) else {
         return;
     };
@@ -61,7 +62,8 @@ fn erasing_and_expiring_take_only_their_own_rows_of_a_partitioned_archive() {
     post(&cluster, "leaver");
     post(&cluster, "new");
     sql.wait_for(COUNTS, &["leaver|10", "new|10", "old|10"]);
-    // Each row to be erased has the same place as one that has to stay, in another partition.
+    // Give each row that will be erased the same `ctid` as a row in another partition that must
+    // survive.
     sql.wait_for(
         "VACUUM FULL ringpost_messages;
          SELECT count(*) FROM ringpost_messages gone JOIN ringpost_messages kept ON gone.ctid = kept.ctid
@@ -70,7 +72,7 @@ fn erasing_and_expiring_take_only_their_own_rows_of_a_partitioned_archive() {
     );
     cluster.nodes[0].call_admin("DELETE", "/v1/users/leaver", "");
     sql.wait_for(COUNTS, &["new|10", "old|10"]);
-    // The same places as the rows that have to stay, in another partition.
+    // Again, make the `ctid`s collide with those of rows that must survive.
     sql.run("VACUUM FULL ringpost_messages");
     sql.run("UPDATE ringpost_messages SET ts = ts - interval '3 years' WHERE sender = 'old'");
     sql.run("VACUUM FULL ringpost_messages");
@@ -91,12 +93,12 @@ fn messages_wait_for_a_missing_partition_but_not_for_a_dropped_one() {
     partition(&cluster, &mut sql, 20);
     let create = partition_from_now(&mut sql);
     post(&cluster, "new");
-    wait_until(3 * PATIENCE, "the rows are refused again and again", || {
+    wait_until(3 * TIMEOUT, "the rows are rejected repeatedly", || {
         node.metric("ringpost_postgres_errors_total") > 3
     });
     node.call_admin("DELETE", "/v1/users/leaver", "");
     sql.wait_for(COUNTS, &["old|10"]);
-    node.log_with("has no partition for a message");
+    node.wait_for_log("has no partition for a message");
     sql.run(&create);
     sql.wait_for(COUNTS, &["new|10", "old|10"]);
     assert_eq!(sql.run("SELECT count(*) FROM ringpost_gaps"), ["0"]);

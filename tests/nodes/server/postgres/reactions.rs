@@ -1,18 +1,18 @@
-//! Reactions and mentions in the rows of the archive.
+//! Reactions and mentions in archived messages.
 
 use ringpost_testkit::client::outcome;
 use ringpost_testkit::postgres::wait_archived;
-use ringpost_testkit::{Client, Cluster, PATIENCE};
+use ringpost_testkit::{Client, Cluster, TIMEOUT};
 use serde_json::{Value, json};
 
-use super::archive::{change, post, small};
+use super::archive::{change, post, small_cluster};
 use super::connect;
 use super::partitions::partition;
 use crate::chat::conversations::around::around;
 
 const FIRST: &str = "SELECT body, reactions FROM ringpost_messages WHERE id = '0'";
 
-/// Returns a reaction to a message of `ann`.
+/// Builds a reaction to one of `ann`'s messages.
 fn reaction(target: u64, name: &str, is_on: bool) -> Value {
     json!({"type": "react", "id": format!("{target}{name}{is_on}"), "to": {"room": "r"},
         "author": "ann", "target": target.to_string(), "name": name, "on": is_on})
@@ -25,23 +25,25 @@ fn react_as(cluster: &Cluster, user: &str, target: u64, name: &str) {
     assert_eq!(outcome(&receipt), "accepted");
 }
 
-fn shown(client: &mut Client, id: u64) -> Value {
+fn fetch_message(client: &mut Client, id: u64) -> Value {
     around(client, id, 1)["messages"][0].take()
 }
 
 #[test]
-fn pages_from_the_archive_have_reactions_and_mentions() {
-    let Some((cluster, database)) = small(1, &[]) else {
+fn archived_pages_include_reactions_and_mentions() {
+    let Some((cluster, database)) = small_cluster(1, &[]) else {
         return;
     };
     let message = json!({"from": "ann", "to": {"room": "r"}, "id": "0", "body": 0, "mentions": ["bob", "cy"], "silent": true});
     cluster.nodes[0].call_admin("POST", "/v1/send", &message.to_string());
-    (0..25).for_each(|number| react_as(&cluster, &format!("u{number}"), 0, "👍"));
+    for number in 0..25 {
+        react_as(&cluster, &format!("u{number}"), 0, "👍");
+    }
     let mut reader = connect(&cluster, "u23");
-    let in_memory = shown(&mut reader, 0);
+    let in_memory = fetch_message(&mut reader, 0);
     post(&cluster, 1..9);
     wait_archived(&cluster);
-    let archived = shown(&mut reader, 0);
+    let archived = fetch_message(&mut reader, 0);
     assert_eq!(archived, in_memory);
     let thumbs = &archived["reactions"]["👍"];
     assert_eq!(
@@ -57,9 +59,9 @@ fn pages_from_the_archive_have_reactions_and_mentions() {
     let users = "SELECT json_array_length(reactions::json #> '{👍,users}') FROM ringpost_messages WHERE reactions IS NOT NULL";
     assert_eq!(sql.run(users), ["25"]);
 
-    // A broken column neither hides the message nor stops a removal.
+    // A corrupt column neither hides the message nor blocks a removal.
     sql.run("UPDATE ringpost_messages SET reactions = '{' WHERE id = '0'");
-    let broken = shown(&mut reader, 0);
+    let broken = fetch_message(&mut reader, 0);
     assert_eq!(
         json!([broken["body"], broken["reactions"]]),
         json!([0, null])
@@ -69,8 +71,8 @@ fn pages_from_the_archive_have_reactions_and_mentions() {
 }
 
 #[test]
-fn archived_messages_take_reactions_and_keep_them_until_a_delete() {
-    let Some((cluster, database)) = small(2, &[]) else {
+fn archived_messages_accept_reactions_and_keep_them_until_deleted() {
+    let Some((cluster, database)) = small_cluster(2, &[]) else {
         return;
     };
     post(&cluster, 0..9);
@@ -80,7 +82,7 @@ fn archived_messages_take_reactions_and_keep_them_until_a_delete() {
     bob.send_json(&reaction(0, "a", true));
     cy.send_json(&reaction(0, "a", true));
     for (count, client) in [(1, &mut bob), (2, &mut cy)] {
-        assert_eq!(outcome(&client.reply_to("0atrue", PATIENCE)), "accepted");
+        assert_eq!(outcome(&client.reply_to("0atrue", TIMEOUT)), "accepted");
         let event = ann.expect("reacted");
         assert_eq!(
             json!([
@@ -96,15 +98,15 @@ fn archived_messages_take_reactions_and_keep_them_until_a_delete() {
     assert_eq!(outcome(&bob.request(&reaction(0, "a", false))), "accepted");
     assert_eq!(ann.expect("reacted")["on"], false);
     let mut sql = database.session();
-    let of_cy = r#"{"a":{"count":1,"users":["cy"]}}"#;
-    sql.wait_for(FIRST, &[&format!("0|{of_cy}")]);
+    let cy_only = r#"{"a":{"count":1,"users":["cy"]}}"#;
+    sql.wait_for(FIRST, &[&format!("0|{cy_only}")]);
 
     assert_eq!(change(&mut ann, "edit", "new", "0"), "accepted");
     assert_eq!(
         ann.expect("changed")["message"]["reactions"].to_string(),
-        of_cy
+        cy_only
     );
-    sql.wait_for(FIRST, &[&format!(r#""new"|{of_cy}"#)]);
+    sql.wait_for(FIRST, &[&format!(r#""new"|{cy_only}"#)]);
     assert_eq!(change(&mut ann, "delete", "d", "0"), "accepted");
     sql.wait_for(FIRST, &["null|"]);
     assert_eq!(outcome(&bob.request(&reaction(0, "b", true))), "not_found");
@@ -115,12 +117,12 @@ fn archived_messages_take_reactions_and_keep_them_until_a_delete() {
 }
 
 #[test]
-fn erasing_a_user_takes_its_reactions_out_of_a_partitioned_table() {
+fn erasing_a_user_removes_their_reactions_from_a_partitioned_table() {
     const ALL: &str =
         "SELECT id, reactions FROM ringpost_messages WHERE reactors IS NOT NULL ORDER BY id";
-    const LEFT: &str =
+    const REMAINING: &str =
         r#"0|{"z":{"count":2,"users":["dan","cy"]},"a\"":{"count":1,"users":["cy"]}}"#;
-    let Some((cluster, database)) = small(1, &[]) else {
+    let Some((cluster, database)) = small_cluster(1, &[]) else {
         return;
     };
     post(&cluster, 0..9);
@@ -139,13 +141,13 @@ fn erasing_a_user_takes_its_reactions_out_of_a_partitioned_table() {
     }
     wait_archived(&cluster);
     assert_eq!(sql.run(ALL).len(), 2);
-    // More rows than one statement changes.
+    // Add more rows than a single statement updates.
     sql.run(
         "INSERT INTO ringpost_messages (stream, sender, id, body, ts, epoch, \"offset\", version, revision, key, first_version, reactions, reactors)
          SELECT 'room:copies', sender, id, body, ts, epoch, n, version, revision, md5(n::text)::uuid, first_version, reactions, reactors
          FROM ringpost_messages, generate_series(1, 250) n WHERE id = '1'",
     );
-    // This is what a node that lags would write.
+    // Save the rows that a lagging node would write later.
     sql.run(
         "CREATE TABLE late AS SELECT stream, sender, id, body, 0 AS ts, epoch, \"offset\", version, revision, key, reactions, reactors
          FROM ringpost_messages WHERE stream = 'room:r'",
@@ -153,34 +155,34 @@ fn erasing_a_user_takes_its_reactions_out_of_a_partitioned_table() {
     cluster.nodes[0].call_admin("DELETE", "/v1/users/bob", "");
     let mut cy = connect(&cluster, "cy");
     assert_eq!(
-        shown(&mut cy, 0)["reactions"]["z"]["users"],
+        fetch_message(&mut cy, 0)["reactions"]["z"]["users"],
         json!(["dan", "cy"])
     );
     sql.wait_for(
         "SELECT bool_and(done_at IS NOT NULL) FROM ringpost_removals",
         &["t"],
     );
-    sql.wait_for(ALL, &[LEFT]);
+    sql.wait_for(ALL, &[REMAINING]);
     sql.run("SELECT ringpost_archive(json_agg(late), '[]', '[]', 1) FROM late");
-    assert_eq!(sql.run(ALL), [LEFT]);
+    assert_eq!(sql.run(ALL), [REMAINING]);
 
-    // The removal covers only what was before it.
+    // The erasure only covers earlier reactions.
     let mut again = reaction(1, "b", true);
     again["id"] = "again".into();
     assert_eq!(
         outcome(&connect(&cluster, "bob").request(&again)),
         "accepted"
     );
-    sql.wait_for(ALL, &[LEFT, r#"1|{"b":{"count":1,"users":["bob"]}}"#]);
+    sql.wait_for(ALL, &[REMAINING, r#"1|{"b":{"count":1,"users":["bob"]}}"#]);
 }
 
 #[test]
-fn messages_that_wait_behind_one_users_lookups_are_not_taken_for_overload() {
-    let Some((cluster, _database)) = small(1, &["--overload-delay", "100ms"]) else {
+fn one_users_lookup_backlog_is_not_mistaken_for_overload() {
+    let Some((cluster, _database)) = small_cluster(1, &["--overload-delay", "100ms"]) else {
         return;
     };
     let (mut mallory, mut alice) = (connect(&cluster, "mallory"), connect(&cluster, "alice"));
-    // Each reaction waits for a lookup and a retry, and the later messages wait behind it.
+    // Each reaction waits for an archive lookup and a retry, and later messages queue behind it.
     let to = json!({"room": "own"});
     let mut rounds = (0..).map(|round| {
         let react = json!({"type": "react", "id": "r", "to": to, "target": "none", "name": "x"});
@@ -188,10 +190,10 @@ fn messages_that_wait_behind_one_users_lookups_are_not_taken_for_overload() {
         [react.to_string(), send.to_string()]
     });
     mallory.send_texts(&rounds.by_ref().take(400).flatten().collect::<Vec<_>>());
-    // She keeps her backlog growing, while her own receipts are the only ones that the node sees.
+    // Keep Mallory's backlog growing, so that hers are the only receipts that the node measures.
     for round in rounds.take(60) {
         mallory.send_texts(&[round.clone(), round].concat());
-        let receipt = mallory.find(PATIENCE, |receipt| receipt["id"] != "r");
+        let receipt = mallory.find(TIMEOUT, |receipt| receipt["id"] != "r");
         assert_eq!(outcome(&receipt.expect("a receipt")), "accepted");
     }
     let send = json!({"type": "send", "id": "m", "to": {"room": "team"}, "body": "hello"});

@@ -1,4 +1,5 @@
-//! Webhook, archive and outbox together under load, while nodes, the receiver and the database are killed in turn.
+//! Runs webhooks, the archive and the outbox under load, while killing the nodes, the webhook
+//! receiver and the database in turn.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -7,35 +8,35 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use ringpost_testkit::postgres::{Postgres, relay_of};
-use ringpost_testkit::{Cluster, PATIENCE, Signal, http, wait_until};
+use ringpost_testkit::{Cluster, Signal, TIMEOUT, http, wait_until};
 use serde_json::{Value, json};
 
-use crate::messaging::webhooks::hooked;
 use crate::messaging::webhooks::receiver::Receiver;
+use crate::messaging::webhooks::start_with_webhook;
 
 const ROOMS: usize = 12;
-/// Time between two messages to a room.
+/// Interval between messages to a room.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Rows that are committed to the outbox before each fault.
+/// Number of rows committed to the outbox before each fault.
 const ROWS: usize = 300;
 
-/// Posts a list until all of it is accepted, at one node after the other.
-fn post(nodes: &[SocketAddr], list: &Value) {
-    let (mut nodes, body) = (nodes.iter().cycle(), list.to_string());
-    wait_until(12 * PATIENCE, "the messages are accepted", || {
-        let answer = http::call(
+/// Posts a batch, retrying on each node in turn until every message is accepted.
+fn post(nodes: &[SocketAddr], batch: &Value) {
+    let (mut nodes, body) = (nodes.iter().cycle(), batch.to_string());
+    wait_until(12 * TIMEOUT, "the messages are accepted", || {
+        let result = http::call(
             *nodes.next().expect("a node"),
             ("POST", "/v1/send"),
             &[],
             body.as_bytes(),
         );
-        answer.is_ok_and(|response| response.status == 200 && !response.text().contains("failed"))
+        result.is_ok_and(|response| response.status == 200 && !response.text().contains("failed"))
     });
 }
 
 /// Sends message `number` to each room, and edits every third one.
 fn write(nodes: &[SocketAddr], number: usize) {
-    let each = |message: Value| {
+    let post_to_all = |message: Value| {
         let rooms = (0..ROOMS).map(|room| {
             let mut message = message.clone();
             message["to"] = json!({"room": format!("r{room}")});
@@ -43,29 +44,30 @@ fn write(nodes: &[SocketAddr], number: usize) {
         });
         post(nodes, &rooms.collect());
     };
-    each(json!({"from": "ann", "id": number.to_string(), "body": "first"}));
+    post_to_all(json!({"from": "ann", "id": number.to_string(), "body": "first"}));
     if number.is_multiple_of(3) {
-        each(
+        post_to_all(
             json!({"type": "edit", "from": "ann", "id": format!("e{number}"), "target": number.to_string(), "body": "last"}),
         );
     }
 }
 
 #[test]
-fn each_accepted_message_has_one_row_and_one_event_after_crashes_of_everything() {
+fn every_accepted_message_has_one_row_and_one_event_after_all_components_crash() {
     let flags = [
         "--archive",
         "--webhook-events=message",
         "--max-room-messages=10",
     ];
     let cluster = Cluster::reserve(3);
-    let Some(database) = Postgres::beside(&cluster) else {
+    let Some(database) = Postgres::for_cluster(&cluster) else {
         return;
     };
     database.start();
     let first = Receiver::start((cluster.ip, 0).into(), |_| 204);
     let address = first.address;
-    let mut cluster = hooked(database.as_outbox_of(cluster, "disable"), address, &flags);
+    let mut cluster =
+        start_with_webhook(database.as_outbox_of(cluster, "disable"), address, &flags);
     let nodes: Vec<_> = cluster.nodes.iter().map(|node| node.admin).collect();
     let (written, mut rows) = (&AtomicUsize::new(0), 0);
     let mut commit_rows = || {
@@ -77,13 +79,13 @@ fn each_accepted_message_has_one_row_and_one_event_after_crashes_of_everything()
         rows += ROWS;
     };
     let more_load = || {
-        let goal = written.load(Ordering::Relaxed) + 30;
-        wait_until(12 * PATIENCE, "messages go on", || {
-            written.load(Ordering::Relaxed) >= goal
+        let target = written.load(Ordering::Relaxed) + 30;
+        wait_until(12 * TIMEOUT, "more messages are accepted", || {
+            written.load(Ordering::Relaxed) >= target
         });
     };
     let (mut events, second) = std::thread::scope(|scope| {
-        // The load also ends with a panic of this thread.
+        // Dropping the sender stops the load, even if this thread panics.
         let (_running, is_running) = mpsc::channel::<()>();
         scope.spawn(move || {
             while is_running.recv_timeout(PAUSE) == Err(RecvTimeoutError::Timeout) {
@@ -95,8 +97,8 @@ fn each_accepted_message_has_one_row_and_one_event_after_crashes_of_everything()
             cluster.nodes[node].signal(Signal::Kill);
             more_load();
             cluster.nodes[node].start();
-            cluster.wait_agreed(3 * PATIENCE);
-            cluster.wait_settled(6 * PATIENCE);
+            cluster.wait_agreed(3 * TIMEOUT);
+            cluster.wait_settled(6 * TIMEOUT);
         };
         let relay = relay_of(&cluster);
         more_load();
@@ -115,29 +117,30 @@ fn each_accepted_message_has_one_row_and_one_event_after_crashes_of_everything()
     });
     let (written, mut sql) = (written.load(Ordering::Relaxed), database.session());
     sql.wait_sent();
-    wait_until(6 * PATIENCE, "the feed is empty", || {
+    wait_until(6 * TIMEOUT, "the feed is empty", || {
         cluster
             .nodes
             .iter()
             .all(|node| node.metric("ringpost_feed_bytes") == 0)
     });
     events.extend(second.events());
-    // By stream: the ids of the messages in the order of their first arrival.
-    let (mut told, mut ids) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
+    // Collect each stream's message IDs in order of first arrival.
+    let (mut reported, mut ids) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
     for event in events
         .iter()
         .filter(|event| ids.insert(event["id"].to_string()))
     {
-        let text = |name: &str| event[name].as_str().expect("a text");
-        told.entry(text("stream"))
+        let text = |name: &str| event[name].as_str().expect("a string");
+        reported
+            .entry(text("stream"))
             .or_default()
             .push(text("message_id"));
     }
-    assert_eq!(told.len(), ROOMS + 1);
-    for (stream, told) in told {
+    assert_eq!(reported.len(), ROOMS + 1);
+    for (stream, reported) in reported {
         let numbers = 0..if stream == "room:shop" { rows } else { written };
         assert_eq!(
-            told,
+            reported,
             numbers
                 .clone()
                 .map(|number| number.to_string())

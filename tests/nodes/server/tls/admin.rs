@@ -1,4 +1,4 @@
-//! TLS at the admin address: `--admin-tls-cert` and `--admin-tls-key`.
+//! TLS on the admin port (`--admin-tls-cert` and `--admin-tls-key`).
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use rcgen::CertificateParams;
 use ringpost::api::api_client::ApiClient;
 use ringpost::api::{SendBatchRequest, SendRequest};
 use ringpost_testkit::node::{built_binary, run};
-use ringpost_testkit::{Cluster, Node, PATIENCE, http, wait_until};
+use ringpost_testkit::{Cluster, Node, TIMEOUT, http, wait_until};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
@@ -18,10 +18,10 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::Endpoint;
 
-use super::client::{Authority, Issued, Secure};
+use super::client::{Authority, Issued, TlsClient};
 use super::write;
 
-/// A node with a certificate at its admin address.
+/// A node that serves TLS on its admin port.
 struct Admin {
     cluster: Cluster,
     authority: Authority,
@@ -39,16 +39,16 @@ impl Admin {
             cluster,
             authority: Authority::new(),
         };
-        admin.show(&admin.authority.issue(admin.cluster.ip));
+        admin.install(&admin.authority.issue(admin.cluster.ip));
         admin.cluster.start_in_order(&[0]);
-        // Probes work without TLS.
-        wait_until(PATIENCE, "the node is ready", || {
+        // Health probes also work over plain HTTP.
+        wait_until(TIMEOUT, "the node is ready", || {
             admin.node().get_admin("/readyz").status == 200
         });
         admin
     }
 
-    fn show(&self, certificate: &Issued) {
+    fn install(&self, certificate: &Issued) {
         write(
             &self.cluster.directory.join("key.pem"),
             &certificate.key_pem,
@@ -63,14 +63,14 @@ impl Admin {
         &self.cluster.nodes[0]
     }
 
-    /// Connects with HTTP/1.1, like a browser without HTTP/2.
-    fn connect(&self) -> Secure {
+    /// Connects with ALPN restricted to HTTP/1.1.
+    fn connect(&self) -> TlsClient {
         let mut config = (*self.authority.client(rustls::DEFAULT_VERSIONS)).clone();
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        Secure::connect(self.node().admin, &config.into()).expect("a handshake")
+        TlsClient::connect(self.node().admin, &config.into()).expect("a handshake")
     }
 
-    /// Runs `ringpost status` with the node's `https://` URL. Returns standard output and standard error.
+    /// Runs `ringpost status` against the node's `https://` URL. Returns stdout and stderr.
     fn status(&self, trusted: &Authority) -> (String, String) {
         let ca = self.cluster.directory.join("ca.pem");
         write(&ca, &trusted.pem());
@@ -87,7 +87,7 @@ impl Admin {
 }
 
 #[test]
-fn the_admin_address_requires_tls_except_for_probes() {
+fn admin_port_requires_tls_except_for_probes() {
     let admin = Admin::start();
     let node = admin.node();
     for path in ["/v1/cluster", "/metrics", "/"] {
@@ -101,38 +101,38 @@ fn the_admin_address_requires_tls_except_for_probes() {
     let rejected = http::call(node.admin, ("POST", "/v1/send"), &[], b"{}").unwrap();
     assert_eq!(rejected.status, 400, "{rejected:?}");
     drop(std::net::TcpStream::connect(node.admin).unwrap());
-    wait_until(PATIENCE, "the failed handshake is counted", || {
+    wait_until(TIMEOUT, "the failed handshake is counted", || {
         let metrics = admin.connect().get("/metrics").text();
         metrics.contains("ringpost_admin_tls_errors_total 1\n")
     });
 }
 
 #[test]
-fn commands_verify_the_certificate_of_the_admin_address() {
+fn cli_verifies_the_admin_certificate() {
     let admin = Admin::start();
-    let (said, error) = admin.status(&admin.authority);
-    assert!(said.contains("seen by   n1"), "{said}{error}");
-    let (said, error) = admin.status(&Authority::new());
-    assert!(said.is_empty(), "{said}");
+    let (output, error) = admin.status(&admin.authority);
+    assert!(output.contains("seen by   n1"), "{output}{error}");
+    let (output, error) = admin.status(&Authority::new());
+    assert!(output.is_empty(), "{output}");
     assert!(error.contains("set --ca to its root"), "{error}");
-    // Replace the certificate while the node runs, first by one for another host name.
+    // Rotate the certificate while the node is running, starting with one for the wrong host name.
     let names = vec!["n1.example".to_owned()];
     let params = CertificateParams::new(names).unwrap();
-    admin.show(&admin.authority.issue_with(&params));
-    wait_until(PATIENCE, "the new certificate is refused", || {
+    admin.install(&admin.authority.issue_with(&params));
+    wait_until(TIMEOUT, "the new certificate is rejected", || {
         let (_, error) = admin.status(&admin.authority);
         error.contains("but for n1.example")
     });
     let renewed = admin.authority.issue(admin.cluster.ip);
-    admin.show(&renewed);
-    wait_until(PATIENCE, "the valid certificate is accepted", || {
+    admin.install(&renewed);
+    wait_until(TIMEOUT, "the valid certificate is accepted", || {
         admin.status(&admin.authority).0.contains("seen by   n1")
     });
     assert_eq!(admin.connect().certificate(), renewed.cert_der);
 }
 
 #[test]
-fn the_grpc_api_works_over_tls() {
+fn grpc_api_works_over_tls() {
     let admin = Admin::start();
     let node = admin.node();
     let mut config = (*admin.authority.client(rustls::DEFAULT_VERSIONS)).clone();
@@ -151,7 +151,7 @@ fn the_grpc_api_works_over_tls() {
     });
 }
 
-/// A TLS connector for tonic, which is built without TLS.
+/// A TLS connector for tonic, which is built without its own TLS support.
 struct OverTls(Arc<ClientConfig>);
 
 impl tower_service::Service<Uri> for OverTls {

@@ -1,4 +1,4 @@
-//! A backend at an `https://` URL. It accepts every event and allows everything.
+//! A mock HTTPS backend that accepts every event and allows every action.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -12,7 +12,7 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use super::client::Issued;
 
-/// Listens until the test process ends.
+/// A mock backend that runs until the test process exits.
 pub struct Backend {
     pub address: SocketAddr,
     shared: Arc<Mutex<Shared>>,
@@ -21,9 +21,9 @@ pub struct Backend {
 struct Shared {
     tls: Arc<ServerConfig>,
     connections: usize,
-    /// The body of each answer.
-    answer: String,
-    /// First line and body of each request.
+    /// The body of every response.
+    response: String,
+    /// The request line and body of each request.
     requests: Vec<(String, String)>,
 }
 
@@ -34,35 +34,35 @@ impl Backend {
         let shared = Arc::new(Mutex::new(Shared {
             tls: server_config(certificate),
             connections: 0,
-            answer: r#"{"allow":true}"#.to_owned(),
+            response: r#"{"allow":true}"#.to_owned(),
             requests: Vec::new(),
         }));
-        let ours = Arc::clone(&shared);
+        let state = Arc::clone(&shared);
         thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
-                let ours = Arc::clone(&ours);
-                thread::spawn(move || serve(&ours, stream));
+                let state = Arc::clone(&state);
+                thread::spawn(move || serve(&state, stream));
             }
         });
         Self { address, shared }
     }
 
-    /// Uses this certificate for new connections.
+    /// Serves `certificate` on new connections.
     pub fn renew(&self, certificate: &Issued) {
         self.shared.lock().unwrap().tls = server_config(certificate);
     }
 
-    /// Gives this body to all requests from now on.
-    pub fn answer(&self, body: String) {
-        self.shared.lock().unwrap().answer = body;
+    /// Sets the response body for all future requests.
+    pub fn respond_with(&self, body: String) {
+        self.shared.lock().unwrap().response = body;
     }
 
-    /// Returns the number of connections with a completed TLS handshake.
+    /// Returns the number of completed TLS handshakes.
     pub fn connections(&self) -> usize {
         self.shared.lock().unwrap().connections
     }
 
-    /// Returns the first line and the body of each request so far.
+    /// Returns the request line and body of each request so far.
     pub fn requests(&self) -> Vec<(String, String)> {
         self.shared.lock().unwrap().requests.clone()
     }
@@ -78,7 +78,7 @@ fn server_config(certificate: &Issued) -> Arc<ServerConfig> {
     config.with_single_cert(chain, key).unwrap().into()
 }
 
-/// Answers requests until the connection ends.
+/// Handles requests until the connection closes.
 fn serve(shared: &Mutex<Shared>, mut stream: TcpStream) -> Option<()> {
     let config = Arc::clone(&shared.lock().unwrap().tls);
     let mut tls = ServerConnection::new(config).unwrap();
@@ -88,7 +88,7 @@ fn serve(shared: &Mutex<Shared>, mut stream: TcpStream) -> Option<()> {
     shared.lock().unwrap().connections += 1;
     let mut stream = BufReader::new(StreamOwned::new(tls, stream));
     loop {
-        let (mut first, mut length) = (String::new(), 0);
+        let (mut request_line, mut length) = (String::new(), 0);
         loop {
             let mut line = String::new();
             if stream.read_line(&mut line).ok()? == 0 {
@@ -96,7 +96,7 @@ fn serve(shared: &Mutex<Shared>, mut stream: TcpStream) -> Option<()> {
             }
             match line.trim_end() {
                 "" => break,
-                line if first.is_empty() => line.clone_into(&mut first),
+                line if request_line.is_empty() => line.clone_into(&mut request_line),
                 line => {
                     if let Some(value) = line.strip_prefix("content-length: ") {
                         length = value.parse().unwrap();
@@ -107,12 +107,12 @@ fn serve(shared: &Mutex<Shared>, mut stream: TcpStream) -> Option<()> {
         let mut body = vec![0; length];
         stream.read_exact(&mut body).ok()?;
         let body = String::from_utf8(body).unwrap();
-        shared.lock().unwrap().requests.push((first, body));
-        let body = shared.lock().unwrap().answer.clone();
-        let answer = format!(
+        shared.lock().unwrap().requests.push((request_line, body));
+        let body = shared.lock().unwrap().response.clone();
+        let response = format!(
             "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
         );
-        stream.get_mut().write_all(answer.as_bytes()).ok()?;
+        stream.get_mut().write_all(response.as_bytes()).ok()?;
     }
 }

@@ -1,18 +1,24 @@
-//! `https://` URLs that nodes call: webhooks, questions about access, and keys.
+//! Outbound HTTPS: webhooks, authorization callbacks and key fetches.
 
 use std::path::{Path, PathBuf};
 
 use rcgen::{CertificateParams, date_time_ymd};
 use ringpost_testkit::issuer::{Issuer, sign_with_secret};
-use ringpost_testkit::{Client, Cluster, Node, PATIENCE, wait_until};
+use ringpost_testkit::{Client, Cluster, Node, TIMEOUT, wait_until};
 use serde_json::json;
 
 use super::backend::Backend;
 use super::client::{Authority, Issued};
 use super::write;
 
-/// Configures a cluster that calls a URL and trusts a CA. Also returns the path of the CA's certificate.
-fn calling(cluster: Cluster, flag: &str, url: &str, trusted: &Authority) -> (Cluster, PathBuf) {
+/// Configures `cluster` to pass `url` as `flag` and to trust the CA `trusted`. Also returns the
+/// path of the CA certificate.
+fn with_https_url(
+    cluster: Cluster,
+    flag: &str,
+    url: &str,
+    trusted: &Authority,
+) -> (Cluster, PathBuf) {
     let file = |name: &str| cluster.directory.join(name);
     let (ca, secret) = (file("ca.pem"), file("secret"));
     write(&ca, &trusted.pem());
@@ -22,33 +28,33 @@ fn calling(cluster: Cluster, flag: &str, url: &str, trusted: &Authority) -> (Clu
     (cluster.with(&["--webhook-secret-file", &secret]), ca)
 }
 
-/// Creates a certificate that a node must reject.
+/// Issues a certificate that the node must reject.
 type Issue = fn(&Authority, &Cluster) -> Issued;
 
-/// Opens and closes a session, which causes two webhook events.
-fn come_and_go(node: &Node) {
+/// Opens and closes a session, which produces two webhook events.
+fn connect_and_close(node: &Node) {
     let mut client = Client::connect(&node.url("alice")).expect("101");
     client.expect("welcome");
     client.close();
 }
 
 #[test]
-fn webhooks_reach_an_https_url_and_go_on_when_the_ca_changes() {
+fn webhooks_use_https_and_survive_a_ca_rotation() {
     let cluster = Cluster::reserve(1);
     let authority = Authority::new();
     let backend = Backend::start(cluster.ip, &authority.issue(cluster.ip));
     let url = format!("https://{}/hooks?of=test", backend.address);
-    let (cluster, ca) = calling(cluster, "--webhook-url", &url, &authority);
+    let (cluster, ca) = with_https_url(cluster, "--webhook-url", &url, &authority);
     let cluster = cluster.started();
     let node = &cluster.nodes[0];
-    let told = |count: u64| {
-        wait_until(3 * PATIENCE, "all events are sent", || {
+    let wait_for_sent = |count: u64| {
+        wait_until(3 * TIMEOUT, "all events are sent", || {
             node.metric("ringpost_webhook_sent_total") == count
         });
     };
     for round in 1..=3 {
-        come_and_go(node);
-        told(2 * round);
+        connect_and_close(node);
+        wait_for_sent(2 * round);
     }
     let requests = backend.requests();
     assert!(requests[0].1.contains(r#""user":"alice""#), "{requests:?}");
@@ -58,20 +64,20 @@ fn webhooks_reach_an_https_url_and_go_on_when_the_ca_changes() {
     let successor = Authority::new();
     backend.renew(&successor.issue(cluster.ip));
     write(&ca, &successor.pem());
-    wait_until(PATIENCE, "the node reloads the file", || {
+    wait_until(TIMEOUT, "the node reloads the file", || {
         node.metric("ringpost_key_reloads_total") == 1
     });
-    come_and_go(node);
-    told(8);
+    connect_and_close(node);
+    wait_for_sent(8);
     assert_eq!(
         backend.connections(),
         2,
-        "the node does not reuse a connection that it trusted by the old CA"
+        "the node must not reuse a connection verified against the old CA"
     );
 }
 
 #[test]
-fn a_rejected_certificate_is_logged_and_events_are_sent_after_its_renewal() {
+fn rejected_certificate_is_logged_and_events_are_sent_after_renewal() {
     let authority = Authority::new();
     let cases: [(Issue, &str); 3] = [
         (
@@ -99,33 +105,33 @@ fn a_rejected_certificate_is_logged_and_events_are_sent_after_its_renewal() {
         let cluster = Cluster::reserve(1);
         let backend = Backend::start(cluster.ip, &issue(&authority, &cluster));
         let url = format!("https://{}", backend.address);
-        let (cluster, _) = calling(cluster, "--webhook-url", &url, &authority);
+        let (cluster, _) = with_https_url(cluster, "--webhook-url", &url, &authority);
         let cluster = cluster.started();
         let node = &cluster.nodes[0];
-        come_and_go(node);
-        let place = format!("no connection to {}: ", backend.address);
-        wait_until(PATIENCE, &format!("the log says: {words}"), || {
+        connect_and_close(node);
+        let prefix = format!("no connection to {}: ", backend.address);
+        wait_until(TIMEOUT, &format!("the log contains: {words}"), || {
             let log = node.log_text();
             let mut lines = log.lines();
-            lines.any(|line| line.contains(&place) && line.contains(words))
+            lines.any(|line| line.contains(&prefix) && line.contains(words))
         });
         assert!(node.metric("ringpost_webhook_requests_retried_total") > 0);
         assert_eq!(backend.requests(), []);
         backend.renew(&authority.issue(cluster.ip));
-        wait_until(3 * PATIENCE, "all events are sent", || {
+        wait_until(3 * TIMEOUT, "all events are sent", || {
             node.metric("ringpost_webhook_sent_total") == 2
         });
     }
 }
 
 #[test]
-fn questions_about_access_go_to_an_https_url_with_a_host_name() {
+fn authorization_callbacks_use_https_with_a_host_name() {
     let authority = Authority::new();
     let named = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     let backend = Backend::start([127, 0, 0, 1].into(), &authority.issue_with(&named));
     let url = format!("https://localhost:{}/access", backend.address.port());
     let cluster = Cluster::reserve(1).with_rules("[[room]]\nname = \"*\"\njoin = \"backend\"");
-    let (cluster, ca) = calling(cluster, "--access-url", &url, &Authority::new());
+    let (cluster, ca) = with_https_url(cluster, "--access-url", &url, &Authority::new());
     let jwt_secret = cluster.directory.join("jwt");
     write(&jwt_secret, JWT_SECRET);
     let cluster = cluster.with(&["--jwt-secret-file", path(&jwt_secret)]);
@@ -136,14 +142,14 @@ fn questions_about_access_go_to_an_https_url_with_a_host_name() {
     alice.expect("welcome");
     let mut join = |id: &str| {
         alice.send_json(&json!({"type": "join", "id": id, "room": "lobby"}));
-        alice.reply_to(id, PATIENCE)
+        alice.reply_to(id, TIMEOUT)
     };
     let rejected = join("j1");
     assert_eq!(rejected["error"]["code"], "unreachable", "{rejected}");
     assert_eq!(node.metric("ringpost_access_unanswered_total"), 1);
-    node.log_with("no connection to localhost:");
+    node.wait_for_log("no connection to localhost:");
     write(&ca, &authority.pem());
-    wait_until(PATIENCE, "the node reloads the file", || {
+    wait_until(TIMEOUT, "the node reloads the file", || {
         node.metric("ringpost_key_reloads_total") == 1
     });
     let joined = join("j2");
@@ -163,11 +169,11 @@ fn path(path: &Path) -> &str {
 }
 
 #[test]
-fn keys_are_taken_only_from_a_server_with_a_trusted_certificate() {
+fn keys_are_only_fetched_from_a_trusted_server() {
     let (cluster, issuer) = (Cluster::reserve(1), Issuer::new("k"));
     let (authority, ca) = (Authority::new(), cluster.directory.join("ca.pem"));
     let provider = Backend::start(cluster.ip, &Authority::new().issue(cluster.ip));
-    provider.answer(json!({"keys": [issuer.jwk()]}).to_string());
+    provider.respond_with(json!({"keys": [issuer.jwk()]}).to_string());
     write(&ca, &authority.pem());
     let (url, ca) = (
         format!("https://{}/keys", provider.address),
@@ -182,7 +188,7 @@ fn keys_are_taken_only_from_a_server_with_a_trusted_certificate() {
             .status
     };
     assert_eq!(status(), 503);
-    node.log_with("its certificate is not signed by a trusted CA; --https-ca names");
+    node.wait_for_log("its certificate is not signed by a trusted CA; --https-ca names");
     provider.renew(&authority.issue(cluster.ip));
-    wait_until(3 * PATIENCE, "the node has the keys", || status() == 200);
+    wait_until(3 * TIMEOUT, "the node has the keys", || status() == 200);
 }

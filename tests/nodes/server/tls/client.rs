@@ -8,7 +8,7 @@ use base64::Engine as _;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use ringpost_testkit::client::{KEY, is_timeout};
 use ringpost_testkit::frames::{self, CLOSE, TEXT};
-use ringpost_testkit::{PATIENCE, Response};
+use ringpost_testkit::{Response, TIMEOUT};
 use rustls::crypto::ring;
 use rustls::pki_types::ServerName;
 use rustls::{
@@ -38,12 +38,12 @@ impl Authority {
         pem("CERTIFICATE", self.0.der())
     }
 
-    /// Issues a certificate for a server at this address.
+    /// Issues a server certificate for `ip`.
     pub fn issue(&self, ip: IpAddr) -> Issued {
         self.issue_with(&CertificateParams::new(vec![ip.to_string()]).unwrap())
     }
 
-    /// Issues a certificate with these parameters.
+    /// Issues a certificate with the given parameters.
     pub fn issue_with(&self, params: &CertificateParams) -> Issued {
         let key = KeyPair::generate().unwrap();
         let cert = params.signed_by(&key, &self.0).unwrap();
@@ -54,7 +54,7 @@ impl Authority {
         }
     }
 
-    /// Returns the configuration of a client that trusts this CA.
+    /// Returns a client configuration that trusts this CA.
     pub fn client(&self, versions: &[&'static SupportedProtocolVersion]) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         roots.add(self.0.der().clone()).unwrap();
@@ -68,7 +68,7 @@ impl Authority {
     }
 }
 
-/// Encodes DER as in RFC 7468.
+/// Encodes DER as PEM (RFC 7468).
 fn pem(label: &str, der: &[u8]) -> String {
     let text = base64::engine::general_purpose::STANDARD.encode(der);
     let lines: Vec<_> = text
@@ -80,31 +80,31 @@ fn pem(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{text}\n-----END {label}-----\n")
 }
 
-/// A TLS connection: first HTTP, and after [`Self::upgrade`] a WebSocket.
-pub struct Secure {
+/// A TLS connection that speaks HTTP until [`Self::upgrade`] turns it into a WebSocket.
+pub struct TlsClient {
     stream: StreamOwned<ClientConnection, TcpStream>,
     address: SocketAddr,
     inbound: Vec<u8>,
-    /// Payloads of the earlier frames of an unfinished message.
+    /// The payload received so far for a fragmented message.
     fragments: Vec<u8>,
 }
 
-impl Secure {
+impl TlsClient {
     /// Connects and performs the TLS handshake.
     ///
     /// # Errors
-    /// The connection or the handshake fails.
+    /// Returns an error if the connection or the handshake fails.
     pub fn connect(address: SocketAddr, config: &Arc<ClientConfig>) -> io::Result<Self> {
         Self::over(TcpStream::connect(address)?, config)
     }
 
-    /// Performs the TLS handshake on an open connection.
+    /// Performs the TLS handshake on an existing connection.
     ///
     /// # Errors
-    /// The handshake fails.
+    /// Returns an error if the handshake fails.
     pub fn over(mut tcp: TcpStream, config: &Arc<ClientConfig>) -> io::Result<Self> {
         let address = tcp.peer_addr()?;
-        tcp.set_read_timeout(Some(PATIENCE))?;
+        tcp.set_read_timeout(Some(TIMEOUT))?;
         tcp.set_nodelay(true)?;
         let name = ServerName::from(address.ip());
         let mut tls = ClientConnection::new(Arc::clone(config), name).map_err(io::Error::other)?;
@@ -137,7 +137,7 @@ impl Secure {
         ));
         let _ = self.stream.read_to_end(&mut self.inbound);
         let text = String::from_utf8_lossy(&self.inbound).into_owned();
-        let (head, body) = text.split_once("\r\n\r\n").expect("an answer");
+        let (head, body) = text.split_once("\r\n\r\n").expect("a response");
         Response {
             status: head[9..12].parse().unwrap(),
             headers: Vec::new(),
@@ -174,7 +174,7 @@ impl Secure {
                 self.inbound.extend_from_slice(&buffer[..count]);
                 count
             }
-            Err(error) if is_timeout(&error) => panic!("no data came in time"),
+            Err(error) if is_timeout(&error) => panic!("timed out waiting for data"),
             Err(_) => 0,
         }
     }
@@ -190,7 +190,7 @@ impl Secure {
         }
     }
 
-    /// Returns the next message, or `None` after a Close or the end of the connection.
+    /// Returns the next message, or `None` after a Close frame or EOF.
     fn message(&mut self) -> Option<Value> {
         loop {
             let frame = self.frame()?;
@@ -225,12 +225,12 @@ impl Secure {
         assert_eq!(self.expect("pong")["id"], "alive?");
     }
 
-    /// Returns whether the server ends the connection before it sends anything.
-    pub fn ends(&mut self) -> bool {
+    /// Returns whether the server closes the connection without sending any data.
+    pub fn is_closed_by_server(&mut self) -> bool {
         self.receive() == 0
     }
 
-    /// Reads up to the Close and returns its code.
+    /// Reads until the Close frame and returns its code.
     pub fn read_to_close(&mut self) -> Option<u16> {
         while let Some(frame) = self.frame() {
             if frame.opcode == CLOSE {
@@ -243,12 +243,13 @@ impl Secure {
         None
     }
 
-    /// Closes the WebSocket and waits for the Close and the end of the connection. TLS must announce the end.
+    /// Performs the WebSocket closing handshake, and asserts that the server then sends a TLS
+    /// `close_notify`.
     pub fn close(mut self) {
         let close = frames::encode(true, CLOSE, &1000_u16.to_be_bytes());
         self.stream.write_all(&close).unwrap();
         assert_eq!(self.read_to_close(), Some(1000));
         let end = self.stream.read(&mut [0; 16]);
-        assert_eq!(end.expect("TLS announces the end"), 0);
+        assert_eq!(end.expect("the server sends close_notify"), 0);
     }
 }

@@ -1,7 +1,7 @@
-//! TLS on real processes: for clients (`--tls-cert`), at the admin address (`--admin-tls-cert`), and at the `https://`
-//! URLs that nodes call (`--https-ca`).
+//! TLS on the client port (`--tls-cert`), on the admin port (`--admin-tls-cert`), and for outbound
+//! HTTPS requests (`--https-ca`).
 
-// Clippy does not see these helpers as test code.
+// Clippy allows `unwrap` in test functions, but not in their helpers.
 #![allow(clippy::unwrap_used)]
 
 mod admin;
@@ -15,22 +15,22 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use client::{Authority, Secure};
+use client::{Authority, TlsClient};
 use ringpost::client::{Client, Error, Event, Options, Recipient, RootCertificates, SendOptions};
 use ringpost_testkit::node::run;
-use ringpost_testkit::{Cluster, Node, PATIENCE, holds_for, http, wait_until};
+use ringpost_testkit::{Cluster, Node, TIMEOUT, holds_for, http, wait_until};
 use rustls::{HandshakeKind, ProtocolVersion};
 use serde_json::json;
 
-/// A node with a certificate, and the paths of its files.
-struct Served {
+/// A node that serves TLS on its client port, and the paths of its certificate and key.
+struct TlsNode {
     cluster: Cluster,
     authority: Authority,
     cert: PathBuf,
     key: PathBuf,
 }
 
-impl Served {
+impl TlsNode {
     fn start(flags: &[&str]) -> Self {
         let cluster = Cluster::reserve(1).with(flags);
         let authority = Authority::new();
@@ -40,18 +40,18 @@ impl Served {
             let paths = [&cert, &key].map(|path: &PathBuf| path.display().to_string());
             cluster.with(&["--tls-cert", &paths[0], "--tls-key", &paths[1]])
         };
-        let mut served = Self {
+        let mut server = Self {
             cluster,
             authority,
             cert,
             key,
         };
-        served.renew();
-        served.cluster = served.cluster.started();
-        served
+        server.renew();
+        server.cluster = server.cluster.started();
+        server
     }
 
-    /// Gives the node a new certificate and returns it.
+    /// Installs a new certificate and returns it in DER form.
     fn renew(&self) -> Vec<u8> {
         let issued = self.authority.issue(self.cluster.ip);
         write(&self.key, &issued.key_pem);
@@ -63,8 +63,8 @@ impl Served {
         &self.cluster.nodes[0]
     }
 
-    fn connect(&self) -> Secure {
-        Secure::connect(
+    fn connect(&self) -> TlsClient {
+        TlsClient::connect(
             self.node().listen,
             &self.authority.client(rustls::DEFAULT_VERSIONS),
         )
@@ -72,7 +72,7 @@ impl Served {
     }
 }
 
-/// Replaces a file atomically, like tools that renew certificates.
+/// Replaces a file atomically, as certificate renewal tools do.
 fn write(path: &Path, text: &str) {
     let new = path.with_extension("new");
     fs::write(&new, text).unwrap();
@@ -80,22 +80,22 @@ fn write(path: &Path, text: &str) {
 }
 
 #[test]
-fn clients_are_served_over_tls_1_2_and_1_3_and_resume_their_tls_sessions() {
-    let served = Served::start(&[]);
-    let node = served.node();
+fn serves_tls_1_2_and_1_3_with_session_resumption() {
+    let server = TlsNode::start(&[]);
+    let node = server.node();
     for (version, number) in [
         (&rustls::version::TLS12, ProtocolVersion::TLSv1_2),
         (&rustls::version::TLS13, ProtocolVersion::TLSv1_3),
     ] {
-        let config = served.authority.client(&[version]);
+        let config = server.authority.client(&[version]);
         for expected in [HandshakeKind::Full, HandshakeKind::Resumed] {
-            let mut client = Secure::connect(node.listen, &config).unwrap();
+            let mut client = TlsClient::connect(node.listen, &config).unwrap();
             assert_eq!(client.tls().protocol_version(), Some(number));
             assert_eq!(client.tls().alpn_protocol(), Some(&b"http/1.1"[..]));
             assert_eq!(client.tls().handshake_kind(), Some(expected));
             let welcome = client.upgrade("/ws?user=alice");
             assert_eq!(welcome["type"], "welcome", "{welcome}");
-            // Near the maximum size, so that each message needs many TLS records.
+            // Use nearly the maximum size, so that each message spans several TLS records.
             let body = "x".repeat(65_000);
             for id in ["m1", "m2", "m3"] {
                 let id = format!("{id}-{number:?}-{expected:?}");
@@ -112,10 +112,10 @@ fn clients_are_served_over_tls_1_2_and_1_3_and_resume_their_tls_sessions() {
 }
 
 #[test]
-fn a_proxy_header_may_come_before_the_tls_handshake() {
-    let served = Served::start(&["--trusted-proxies", "127.0.0.1"]);
-    let node = served.node();
-    let config = served.authority.client(rustls::DEFAULT_VERSIONS);
+fn proxy_header_may_precede_the_tls_handshake() {
+    let server = TlsNode::start(&["--trusted-proxies", "127.0.0.1"]);
+    let node = server.node();
+    let config = server.authority.client(rustls::DEFAULT_VERSIONS);
     for header in [
         "PROXY TCP4 192.0.2.1 10.0.0.1 4711 443\r\n",
         "PROXY UNKNOWN\r\n",
@@ -123,104 +123,109 @@ fn a_proxy_header_may_come_before_the_tls_handshake() {
     ] {
         let mut tcp = TcpStream::connect(node.listen).unwrap();
         tcp.write_all(header.as_bytes()).unwrap();
-        let mut client = Secure::over(tcp, &config).unwrap();
+        let mut client = TlsClient::over(tcp, &config).unwrap();
         assert_eq!(client.upgrade("/ws?user=alice")["type"], "welcome");
         client.close();
     }
 }
 
 #[test]
-fn a_node_with_a_certificate_sends_clients_to_wss() {
-    let served = Served::start(&[]);
-    let view = served.node().view().expect("the node answers");
-    let url = format!("wss://{}", served.node().listen);
+fn node_with_a_certificate_advertises_wss() {
+    let server = TlsNode::start(&[]);
+    let view = server.node().view().expect("the node responds");
+    let url = format!("wss://{}", server.node().listen);
     assert_eq!(
         view.member("n1").expect("the node is a member")["url"],
         url.as_str()
     );
-    let answer = served.connect().get("/locate?user=alice");
-    let located = answer.json()["url"].as_str().unwrap().to_owned();
+    let response = server.connect().get("/locate?user=alice");
+    let located = response.json()["url"].as_str().unwrap().to_owned();
     assert_eq!(located, format!("{url}/ws?user=alice&hop=1"));
 }
 
 #[test]
 fn plain_http_and_failed_tls_handshakes_are_rejected_and_counted() {
-    let served = Served::start(&[]);
-    let node = served.node();
+    let server = TlsNode::start(&[]);
+    let node = server.node();
     let errors = || node.metric("ringpost_tls_errors_total");
     // Plain HTTP.
-    let rejection = http::get(node.listen, "/ws?user=alice").expect("an answer");
+    let rejection = http::get(node.listen, "/ws?user=alice").expect("a response");
     assert_eq!(rejection.status, 400);
     assert!(
         rejection.text().contains("use wss:// or https://"),
         "{rejection:?}"
     );
-    wait_until(PATIENCE, "the error is counted", || errors() == 1);
+    wait_until(TIMEOUT, "the error is counted", || errors() == 1);
     // A client that offers only HTTP/2.
-    let mut config = (*served.authority.client(rustls::DEFAULT_VERSIONS)).clone();
+    let mut config = (*server.authority.client(rustls::DEFAULT_VERSIONS)).clone();
     config.alpn_protocols = vec![b"h2".to_vec()];
-    let rejection = Secure::connect(node.listen, &config.into()).map(drop);
+    let rejection = TlsClient::connect(node.listen, &config.into()).map(drop);
     assert!(
         rejection
             .unwrap_err()
             .to_string()
             .contains("NoApplicationProtocol")
     );
-    wait_until(PATIENCE, "the error is counted", || errors() == 2);
-    // A connection that ends without a handshake.
+    wait_until(TIMEOUT, "the error is counted", || errors() == 2);
+    // A connection that closes before the handshake.
     drop(TcpStream::connect(node.listen).unwrap());
-    wait_until(PATIENCE, "the error is counted", || errors() == 3);
-    served.connect().upgrade("/ws?user=alice");
+    wait_until(TIMEOUT, "the error is counted", || errors() == 3);
+    server.connect().upgrade("/ws?user=alice");
 }
 
 #[test]
-fn a_changed_certificate_is_reloaded_and_open_connections_stay() {
-    let served = Served::start(&[]);
-    let node = served.node();
-    let mut early = served.connect();
+fn certificate_reload_keeps_existing_connections_open() {
+    let server = TlsNode::start(&[]);
+    let node = server.node();
+    let mut early = server.connect();
     early.upgrade("/ws?user=alice");
     let before = early.certificate();
-    let shown = || served.connect().certificate();
-    // A key that does not match the certificate is logged and counted, but not used.
+    let current_cert = || server.connect().certificate();
+    // A key that does not match the certificate is logged and counted, but never used.
     write(
-        &served.key,
-        &served.authority.issue(served.cluster.ip).key_pem,
+        &server.key,
+        &server.authority.issue(server.cluster.ip).key_pem,
     );
-    wait_until(PATIENCE, "the error is counted", || {
+    wait_until(TIMEOUT, "the error is counted", || {
         node.metric("ringpost_key_reload_errors_total") == 1
     });
-    assert_eq!(shown(), before);
-    let new = served.renew();
+    assert_eq!(current_cert(), before);
+    let new = server.renew();
     assert_ne!(new, before);
-    wait_until(PATIENCE, "the certificate is replaced", || shown() == new);
+    wait_until(TIMEOUT, "the certificate is replaced", || {
+        current_cert() == new
+    });
     early.assert_alive();
-    // The node counts a reload after it uses the new certificate.
-    wait_until(PATIENCE, "the reload is counted once", || {
+    // The node counts a reload only after switching to the new certificate.
+    wait_until(TIMEOUT, "the reload is counted once", || {
         node.metric("ringpost_key_reloads_total") == 1
     });
 }
 
 #[test]
-fn the_handshake_timeout_includes_the_tls_handshake() {
-    let served = Served::start(&["--handshake-timeout", "3s"]);
-    let node = served.node();
+fn handshake_timeout_includes_the_tls_handshake() {
+    let server = TlsNode::start(&["--handshake-timeout", "3s"]);
+    let node = server.node();
     for silent in [&b""[..], b"\x16\x03\x01"] {
         let start = Instant::now();
         let mut stream = TcpStream::connect(node.listen).unwrap();
         stream.write_all(silent).unwrap();
-        stream.set_read_timeout(Some(2 * PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(2 * TIMEOUT)).unwrap();
         // The node may send an alert before it closes the connection.
         let _ = stream.read_to_end(&mut Vec::new());
-        let took = start.elapsed();
-        assert!(took > Duration::from_millis(2_500), "{took:?}");
-        // Less than the default timeout.
-        assert!(took < Duration::from_secs(10), "{took:?}");
+        let elapsed = start.elapsed();
+        assert!(elapsed > Duration::from_millis(2_500), "{elapsed:?}");
+        // The configured timeout applied, not the default.
+        assert!(elapsed < Duration::from_secs(10), "{elapsed:?}");
     }
-    // The timeout also applies to a client that sends no request after the TLS handshake.
+    // The timeout also covers a client that completes the TLS handshake but never sends a request.
     let start = Instant::now();
-    assert!(served.connect().ends(), "the node closes the connection");
+    assert!(
+        server.connect().is_closed_by_server(),
+        "the node closes the connection"
+    );
     assert!(start.elapsed() < Duration::from_secs(10));
-    let mut client = served.connect();
+    let mut client = server.connect();
     client.upgrade("/ws?user=alice");
     holds_for(
         Duration::from_millis(3_500),
@@ -233,76 +238,79 @@ fn the_handshake_timeout_includes_the_tls_handshake() {
 }
 
 #[test]
-fn a_client_that_does_not_read_is_disconnected_over_tls_as_well() {
-    // A client that does not read answers no pings.
-    let served = Served::start(&["--heartbeat-interval", "10m", "--heartbeat-timeout", "2s"]);
-    let node = served.node();
-    let mut bobs = served.connect();
-    bobs.upgrade("/ws?user=bob");
-    let mut alices = served.connect();
-    alices.upgrade("/ws?user=alice");
+fn client_that_stops_reading_is_disconnected_over_tls() {
+    // A client that stops reading also ignores pings, so keep heartbeats out of the way.
+    let server = TlsNode::start(&["--heartbeat-interval", "10m", "--heartbeat-timeout", "2s"]);
+    let node = server.node();
+    let mut bob = server.connect();
+    bob.upgrade("/ws?user=bob");
+    let mut alice = server.connect();
+    alice.upgrade("/ws?user=alice");
     let resident = node.resident_kib();
     let body = "x".repeat(48 * 1024);
     let mut failure = || {
-        alices.send(
+        alice.send(
             &json!({"type": "send", "id": "m", "qos": 0, "to": {"user": "bob"}, "body": body}),
         );
-        alices.expect("receipt")["error"]["code"].take()
+        alice.expect("receipt")["error"]["code"].take()
     };
     assert!(
         (0..1_000).any(|_| !failure().is_null()),
         "no message is dropped"
     );
-    wait_until(PATIENCE, "bob is disconnected", || failure() == "offline");
-    let grown = node.resident_kib().saturating_sub(resident);
-    assert!(grown < 24 * 1024, "{grown} KiB");
-    assert_eq!(bobs.read_to_close(), Some(4413));
-    alices.assert_alive();
+    wait_until(TIMEOUT, "bob is disconnected", || failure() == "offline");
+    let growth = node.resident_kib().saturating_sub(resident);
+    assert!(growth < 24 * 1024, "{growth} KiB");
+    assert_eq!(bob.read_to_close(), Some(4413));
+    alice.assert_alive();
 }
 
 #[test]
-fn commands_use_tls_and_trust_only_the_given_ca() {
-    let served = Served::start(&[]);
-    let node = format!("wss://{}", served.node().listen);
-    let ca = served.cluster.directory.join("ca.pem");
-    write(&ca, &served.authority.pem());
+fn cli_uses_tls_and_trusts_only_the_given_ca() {
+    let server = TlsNode::start(&[]);
+    let node = format!("wss://{}", server.node().listen);
+    let ca = server.cluster.directory.join("ca.pem");
+    write(&ca, &server.authority.pem());
     let ca = ca.display().to_string();
     let send = ["send", "--node", &node, "--from", "a", "--to", "b", "hi"];
-    let (said, done) = run(&[&send[..], &["--ca", &ca]].concat());
-    assert!(done && said.contains(r#""status":"accepted""#), "{said}");
-    let (said, done) = run(&["locate", "--node", &node, "--ca", &ca, "b"]);
-    assert!(done && said.contains(&node), "{said}");
+    let (output, succeeded) = run(&[&send[..], &["--ca", &ca]].concat());
+    assert!(
+        succeeded && output.contains(r#""status":"accepted""#),
+        "{output}"
+    );
+    let (output, succeeded) = run(&["locate", "--node", &node, "--ca", &ca, "b"]);
+    assert!(succeeded && output.contains(&node), "{output}");
     for mode in ["closed", "idle"] {
         let bench = [
             "bench", "--node", &node, "--ca", &ca, "--mode", mode, "--json",
         ];
         let few = "--connections 20 --senders 2 --receivers 2 --duration 2s --warmup 0";
         let few: Vec<_> = few.split(' ').collect();
-        let (said, done) = run(&[&bench[..], &few].concat());
-        assert!(done, "{mode}: {said}");
+        let (output, succeeded) = run(&[&bench[..], &few].concat());
+        assert!(succeeded, "{mode}: {output}");
     }
     // Without `--ca`, the command does not trust the test's CA.
-    let (said, done) = run(&send);
-    assert!(!done && said.is_empty(), "{said}");
-    let stranger = served.cluster.directory.join("stranger.pem");
-    write(&stranger, &Authority::new().pem());
-    let stranger = stranger.display().to_string();
-    let (said, done) = run(&[&send[..], &["--ca", &stranger]].concat());
-    assert!(!done && said.is_empty(), "{said}");
-    let (said, done) = run(&[&send[..], &["--ca", "/no/such/file"]].concat());
-    assert!(!done && said.is_empty(), "{said}");
+    let (output, succeeded) = run(&send);
+    assert!(!succeeded && output.is_empty(), "{output}");
+    let other_ca = server.cluster.directory.join("other-ca.pem");
+    write(&other_ca, &Authority::new().pem());
+    let other_ca = other_ca.display().to_string();
+    let (output, succeeded) = run(&[&send[..], &["--ca", &other_ca]].concat());
+    assert!(!succeeded && output.is_empty(), "{output}");
+    let (output, succeeded) = run(&[&send[..], &["--ca", "/no/such/file"]].concat());
+    assert!(!succeeded && output.is_empty(), "{output}");
 }
 
 #[test]
-fn the_rust_client_uses_tls_and_trusts_only_the_given_ca() {
-    let served = Served::start(&[]);
-    let node = format!("wss://{}", served.node().listen);
+fn rust_client_uses_tls_and_trusts_only_the_given_ca() {
+    let server = TlsNode::start(&[]);
+    let node = format!("wss://{}", server.node().listen);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let mut options = Options::for_user("alice");
         let rejected = Client::connect(&node, options.clone()).await.unwrap_err();
         assert!(matches!(rejected, Error::Connect { .. }), "{rejected}");
-        let roots = RootCertificates::from_pem(served.authority.pem().as_bytes());
+        let roots = RootCertificates::from_pem(server.authority.pem().as_bytes());
         options.root_certificates = roots.unwrap();
         let alice = Client::connect(&node, options).await.unwrap();
         let body = "x".repeat(60_000);
@@ -325,7 +333,7 @@ fn the_rust_client_uses_tls_and_trusts_only_the_given_ca() {
 }
 
 #[test]
-fn invalid_certificate_and_key_files_are_rejected_at_start() {
+fn invalid_certificates_and_keys_are_rejected_at_startup() {
     let cluster = Cluster::reserve(1);
     let authority = Authority::new();
     let good = authority.issue(cluster.ip);
@@ -361,9 +369,9 @@ fn invalid_certificate_and_key_files_are_rejected_at_start() {
             .arg("--tls-key")
             .arg(&key);
         let output = command.output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(!output.status.success(), "{said}");
-        assert!(said.contains(&format!("{flag} = ")), "{flag}: {said}");
-        assert!(!leaked.iter().any(|part| said.contains(part)), "{said}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(!output.status.success(), "{stderr}");
+        assert!(stderr.contains(&format!("{flag} = ")), "{flag}: {stderr}");
+        assert!(!leaked.iter().any(|part| stderr.contains(part)), "{stderr}");
     }
 }

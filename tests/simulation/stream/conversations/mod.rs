@@ -322,7 +322,7 @@ impl World {
         for room in &mut self.chat.rooms {
             process
                 .router
-                .look_at(self.rings.partition(&room.key), |partition| {
+                .inspect_partition(self.rings.partition(&room.key), |partition| {
                     if let Some(replica) = partition.replica() {
                         room.record_order(replica, self.now);
                     }

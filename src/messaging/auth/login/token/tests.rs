@@ -119,7 +119,7 @@ impl Issuer {
 
 fn verify(keyring: &Keyring, token: &str) -> Result<Principal, TokenError> {
     keyring
-        .verify(token, &UserTrust::default(), NOW)?
+        .verify(token, &UserAuthConfig::default(), NOW)?
         .into_principal()
 }
 
@@ -260,7 +260,7 @@ fn an_unknown_critical_extension_is_rejected() {
 #[test]
 fn times_are_checked_with_the_leeway() {
     let issuer = Issuer::with_secret();
-    let policy = UserTrust {
+    let policy = UserAuthConfig {
         leeway: Duration::from_secs(5),
         ..Default::default()
     };
@@ -295,7 +295,7 @@ fn times_are_checked_with_the_leeway() {
 #[test]
 fn audience_and_issuer_are_checked_if_configured() {
     let issuer = Issuer::with_secret();
-    let policy = UserTrust {
+    let policy = UserAuthConfig {
         audiences: vec!["chat".into(), "mail".into()],
         issuers: vec!["https://id".into()],
         ..Default::default()
@@ -358,7 +358,7 @@ fn a_subject_may_be_a_number_or_absent() {
 
 #[test]
 fn expire_at_ends_the_session_and_exp_only_the_token() {
-    let (issuer, trust) = (Issuer::with_secret(), UserTrust::default());
+    let (issuer, trust) = (Issuer::with_secret(), UserAuthConfig::default());
     let alice = UserId::new("alice").unwrap();
     let seconds = NOW / 1000;
     for (exp, expire_at, expected) in [
@@ -383,7 +383,7 @@ fn expire_at_ends_the_session_and_exp_only_the_token() {
             .keyring()
             .check_signature(&token)
             .unwrap()
-            .of_subscription(Some(&alice), "news", &trust, NOW);
+            .validate_subscription(Some(&alice), "news", &trust, NOW);
         assert_eq!(
             subscription.map(|token| token.expires_at),
             expected,
@@ -397,9 +397,11 @@ fn a_subscription_token_without_a_user_is_only_for_anonymous_clients() {
     let (issuer, alice) = (Issuer::with_secret(), UserId::new("alice").unwrap());
     let is_valid = |sub: &str, user| {
         let token = issuer.sign(None, &json!({"sub": sub, "channel": "news"}));
-        let (keyring, trust) = (issuer.keyring(), UserTrust::default());
+        let (keyring, trust) = (issuer.keyring(), UserAuthConfig::default());
         let claims = keyring.check_signature(&token).unwrap();
-        claims.of_subscription(user, "news", &trust, NOW).is_ok()
+        claims
+            .validate_subscription(user, "news", &trust, NOW)
+            .is_ok()
     };
     assert!(is_valid("", None) && is_valid("alice", Some(&alice)));
     assert!(!is_valid("", Some(&alice)) && !is_valid("alice", None));
@@ -408,7 +410,7 @@ fn a_subscription_token_without_a_user_is_only_for_anonymous_clients() {
 #[test]
 fn client_id_is_used_only_if_aud_is_absent() {
     let issuer = Issuer::with_secret();
-    let policy = UserTrust {
+    let policy = UserAuthConfig {
         audiences: vec!["chat".into()],
         ..Default::default()
     };
@@ -532,7 +534,10 @@ fn shared_keys_verify_only_tokens_from_trusted_issuers() {
         verify(&keyring, &token).map(drop)
     };
     assert_eq!(
-        [verify_issuer(json!("https://id/a")), verify_issuer(json!("https://id/b"))],
+        [
+            verify_issuer(json!("https://id/a")),
+            verify_issuer(json!("https://id/b"))
+        ],
         [Ok(()), Ok(())]
     );
     for other in [json!("https://id/c"), json!(null), json!(["https://id/a"])] {
@@ -569,7 +574,10 @@ fn keys_from_another_source_do_not_prevent_a_fetch() {
 #[test]
 fn fetches_only_keys_that_the_provider_could_have() {
     let [known, new] = [Algorithm::ES256; 2].map(Issuer::new);
-    let (own, set) = (Issuer::with_secret(), key_set_for(&known, Some("https://id")));
+    let (own, set) = (
+        Issuer::with_secret(),
+        key_set_for(&known, Some("https://id")),
+    );
     let mut keyring = own.keyring();
     keyring.add(Arc::clone(&set));
     let is_fetched = |issuer: &Issuer, kid, iss: &str| {

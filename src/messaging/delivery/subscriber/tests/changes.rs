@@ -240,7 +240,7 @@ impl Replicas {
             .collect();
         for target in targets {
             let stream = room();
-            self.apply(Operation::Fold {
+            self.apply(Operation::Compact {
                 stream,
                 target,
                 through,

@@ -132,8 +132,13 @@ impl Harness {
     }
 
     fn reject_part(&mut self, part: &Message) {
-        self.send_queues
-            .record_rejection(self.now, &self.queue, Some(&self.sender), part, RateLimited);
+        self.send_queues.record_rejection(
+            self.now,
+            &self.queue,
+            Some(&self.sender),
+            part,
+            RateLimited,
+        );
     }
 
     fn push(&mut self, ids: &str) {
@@ -346,9 +351,13 @@ fn rejections_retries_and_losses_never_leave_a_hole() {
                     } else {
                         (Done, &body)
                     };
-                    harness
-                        .send_queues
-                        .handle_response(harness.now, &attempt_id, overall, body, |_, _| ());
+                    harness.send_queues.handle_response(
+                        harness.now,
+                        &attempt_id,
+                        overall,
+                        body,
+                        |_, _| (),
+                    );
                 }
                 18 if next < started[which] && rng.random_bool(0.2) => {
                     harness.owner.accept(&text[next..=next]);

@@ -32,7 +32,7 @@ fn appended_frames_match_single_frames_and_can_be_split() {
         let start = both.len();
         append_text(&mut both, |both| both.extend(&payload));
         assert_eq!(both[start..], frame, "{length}");
-        assert_eq!(each(&both).collect::<Vec<_>>(), [&both[..start], &frame]);
+        assert_eq!(split(&both).collect::<Vec<_>>(), [&both[..start], &frame]);
     }
 }
 

@@ -87,8 +87,14 @@ fn wildcard_matches_only_subdomains() {
 
 #[test]
 fn trailing_dot_is_a_different_origin() {
-    assert!(!allowed_by_list(&["https://example.com"], "https://example.com."));
-    assert!(allowed_by_list(&["https://example.com."], "https://example.com."));
+    assert!(!allowed_by_list(
+        &["https://example.com"],
+        "https://example.com."
+    ));
+    assert!(allowed_by_list(
+        &["https://example.com."],
+        "https://example.com."
+    ));
     assert!(!allowed_by_host(Some("n1"), &[], "http://n1."));
 }
 
@@ -114,9 +120,17 @@ fn default_allows_the_request_host_and_member_hosts() {
         (Some("not a host"), "http://n1", false),
         (None, "http://n1", false),
     ] {
-        assert_eq!(allowed_by_host(host, &members, origin), expected, "{host:?} {origin}");
+        assert_eq!(
+            allowed_by_host(host, &members, origin),
+            expected,
+            "{host:?} {origin}"
+        );
     }
-    assert!(!allowed_by_host(None, &["", "ws://", "nonsense/"], "http://n1"));
+    assert!(!allowed_by_host(
+        None,
+        &["", "ws://", "nonsense/"],
+        "http://n1"
+    ));
 }
 
 #[test]

@@ -25,7 +25,7 @@ fn message(from: &str, id: impl ToString + Copy, bytes: usize) -> Message {
 }
 
 fn from_backend(mut message: Message) -> Message {
-    message.mark_of_backend();
+    message.set_from_backend();
     message
 }
 
@@ -170,10 +170,10 @@ fn delete_events_survive_trimming_and_count_toward_the_senders_quota() {
     let deletes: Vec<_> = waiting(&node).into_iter().filter(is_delete).collect();
     assert_eq!(deletes.len(), 2 * 100);
     let bytes: usize = deletes.iter().map(|event| event.size()).sum();
-    let before = node.world.budget.usage_of(ann).promised;
+    let before = node.world.budget.usage_of(ann).pinned;
     node.take_webhooks(&room());
     node.archive(usize::MAX);
-    assert_eq!(before - node.world.budget.usage_of(ann).promised, bytes);
+    assert_eq!(before - node.world.budget.usage_of(ann).pinned, bytes);
 }
 
 #[test]

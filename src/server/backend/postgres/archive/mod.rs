@@ -188,7 +188,7 @@ impl Archive {
                     self.router.clock().charge_polls(&account, read).await
                 };
                 let response = match read {
-                    Ok(()) => archive_answer(&page, Coverage::Whole),
+                    Ok(()) => archive_answer(&page, Coverage::Complete),
                     Err(ReadError::Database(_) | ReadError::TooMany | ReadError::UserBacklog) => {
                         without_archive
                     }
@@ -204,7 +204,7 @@ impl Archive {
                     Err(ReadError::NotServed(_) | ReadError::TooMany) => Err(Outcome::Busy),
                 };
                 self.router
-                    .take_target(&lookup.stream, lookup.change, target);
+                    .complete_lookup(&lookup.stream, lookup.change, target);
             }
         }
     }
@@ -234,7 +234,7 @@ impl Archive {
     }
 
     async fn complete(&self, page: &mut ArchivePage) -> Result<(), ReadError> {
-        if let Some(name) = page.sought_target() {
+        if let Some(name) = page.unresolved_target() {
             let Some(target) = self.find(&page.query.stream, name).await? else {
                 return Ok(());
             };
@@ -243,12 +243,12 @@ impl Archive {
         // First, so that a long feed is not searched while the database is away.
         let database = self.reader().await?;
         let (router, stream) = (&self.router, page.query.stream.clone());
-        if page.sought().is_some() {
+        if page.search_offset().is_some() {
             router.read_served(&stream, |served, _| page.search_feed(served))?;
         }
         // Nearly always the position is that of a message.
         for reach in [0, Offset::MAX] {
-            if let Some(first) = page.sought() {
+            if let Some(first) = page.search_offset() {
                 let last = first.saturating_add(reach);
                 for (at, record) in tables::near(&database, &stream, first, last).await? {
                     page.offer(at, &record);
@@ -290,7 +290,7 @@ impl Archive {
                 // An amendment follows all earlier operations, so it has to build on those that are not committed, too.
                 let mut records = served.replica.unarchived(stream, Offset::MAX).take(events_max);
                 records
-                    .find(|record| target.is_of(&record.message))
+                    .find(|record| target.matches(&record.message))
                     .cloned()
             })
         };

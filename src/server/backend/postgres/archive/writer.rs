@@ -106,7 +106,7 @@ impl Writer<'_> {
                     if std::mem::take(&mut is_in_outage) {
                         tracing::info!(node = %router.me(), "archive writes have resumed");
                     }
-                    Response::Taken
+                    Response::Accepted
                 }
                 Err(error) => {
                     self.archive.report(&error);
@@ -325,12 +325,12 @@ impl Writer<'_> {
 fn response_to(error: &DatabaseError, events: &[Arc<FeedEvent>]) -> Response {
     if error.is_missing_partition() {
         // Only the streams with such rows wait, so removals go on.
-        Response::Again(REJECTED_BACKOFF)
+        Response::Retry(REJECTED_BACKOFF)
     } else if !error.is_data_error() {
         Response::Unreachable
     } else if events.iter().all(|event| event.is_expendable()) {
         Response::Rejected
     } else {
-        Response::Again(REJECTED_BACKOFF)
+        Response::Retry(REJECTED_BACKOFF)
     }
 }

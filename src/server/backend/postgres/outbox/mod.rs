@@ -170,7 +170,7 @@ impl OutboxRelay {
     /// A node that has just resumed from a pause would reject every message, so it leaves the
     /// outbox to another node.
     fn is_ready(&self) -> bool {
-        self.readiness.why_not_ready().is_none() && !self.router.pause_detector.has_just_woken()
+        self.readiness.why_not_ready().is_none() && !self.router.pause_detector.has_just_resumed()
     }
 
     fn message_bytes_max(&self) -> usize {

@@ -67,7 +67,7 @@ fn replaced_owner_relays_no_transient_messages_to_or_from_a_removed_member() {
     let other = subscriber(&mut chat, 2);
     chat.send(Qos::AtMostOnce);
     for session in [&member, &other] {
-        assert_eq!(chat.heard(session).0, [chat.sent]);
+        assert_eq!(chat.received(session).0, [chat.sent]);
     }
 
     replace_owner(&mut chat.pair);
@@ -83,12 +83,12 @@ fn replaced_owner_relays_no_transient_messages_to_or_from_a_removed_member() {
     });
     chat.send(Qos::AtMostOnce);
     chat.pair.run(10 * SECOND);
-    assert_eq!(chat.heard(&member).0, [0; 0]);
+    assert_eq!(chat.received(&member).0, [0; 0]);
 
     let mut send = message("0", Recipient::Stream(chat.key()), Qos::AtMostOnce);
     send.meta.condition = SendCondition::Writer;
     chat.pair.nodes[0].send(&member, &send);
-    assert_eq!(chat.heard(&other).0, [chat.sent]);
+    assert_eq!(chat.received(&other).0, [chat.sent]);
     assert_eq!(values(&member, "/error/code"), ["unreachable"]);
 }
 
@@ -110,7 +110,7 @@ fn transient_messages_keep_their_order_across_confirmations() {
         chat.pair.run(MOMENT);
     }
     assert_eq!(
-        chat.heard(&session).0,
+        chat.received(&session).0,
         (first..=chat.sent).collect::<Vec<_>>()
     );
 }
