@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use hyper::Request;
 
 use super::args::BootstrapArgs;
-use super::ask::{Attempt, attempt, get_admin, parse_json};
 use super::outcome::CommandResult;
 use super::output::{print, printable};
+use super::request::{Attempt, attempt, get_admin, parse_json};
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(30);

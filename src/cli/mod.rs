@@ -9,7 +9,6 @@
 mod access;
 mod address;
 pub mod args;
-mod ask;
 mod backup;
 mod bench;
 mod bootstrap;
@@ -21,6 +20,7 @@ mod open_files;
 mod outcome;
 pub mod output;
 mod remove;
+mod request;
 mod serve;
 mod settings;
 pub mod signals;
@@ -54,7 +54,7 @@ fn run() -> CommandResult {
     match command {
         Cli::Serve(args) => run_async(serve::run(*args, &settings)),
         Cli::Demo(args) => run_async(demo::run(args)),
-        Cli::Locate(args) => run_async(ask::locate(args)),
+        Cli::Locate(args) => run_async(request::locate(args)),
         Cli::Status(args) => run_async(status::run(args)),
         Cli::Bootstrap(args) => run_async(bootstrap::run(args)),
         Cli::Remove(args) => run_async(remove::run(args)),
@@ -63,10 +63,10 @@ fn run() -> CommandResult {
         Cli::Rooms(args) => run_async(inspect::rooms(args)),
         Cli::Tail(args) => run_async(inspect::tail(args)),
         Cli::Config(args) => run_async(inspect::config(args)),
-        Cli::Health(args) => run_async(ask::health(args)),
+        Cli::Health(args) => run_async(request::health(args)),
         Cli::Backup(args) => run_async(backup::backup(args)),
         Cli::Restore(args) => run_async(backup::restore(args)),
-        Cli::Send(args) => run_async(ask::send(args)),
+        Cli::Send(args) => run_async(request::send(args)),
         Cli::Access(args) => access::run(&args),
         Cli::Bench(args) => run_async(bench::run(*args)),
         Cli::Completions(args) => Ok(manual::completions(&args, Cli::command())),

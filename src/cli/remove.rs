@@ -14,9 +14,9 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use super::args::RemoveArgs;
-use super::ask::{Attempt, attempt, get_admin, parse_json};
 use super::outcome::{CommandResult, Failure, rejected};
 use super::output::print;
+use super::request::{Attempt, attempt, get_admin, parse_json};
 
 /// Delay between rounds of requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

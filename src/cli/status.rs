@@ -9,9 +9,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde_json::Value;
 
 use super::args::StatusArgs;
-use super::ask::{show, text};
 use super::outcome::CommandResult;
 use super::output::{printable, table};
+use super::request::{show, text};
 
 /// Prints one node's view of the cluster.
 pub async fn run(args: StatusArgs) -> CommandResult {

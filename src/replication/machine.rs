@@ -15,9 +15,9 @@ use ringpost_chat::{
 use ringpost_cluster::map::{Entry, EntryChangeKind};
 use ringpost_cluster::ring::PartitionId;
 
+use super::fencing::Fencing;
 use super::member_log::MemberLog;
 use super::message::{Command, ReplicaMessage};
-use super::orders::Fencing;
 use super::owner::Owner;
 use super::rebuild::Rebuild;
 use super::replica::LocalReplicas;

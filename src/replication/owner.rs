@@ -12,12 +12,12 @@ use ringpost_chat::{
 use ringpost_cluster::map::{Entry, EntryChangeKind, Incarnation};
 use ringpost_cluster::ring::view::Intent;
 
+use super::fencing::Fencing;
 use super::flush::Flushes;
 use super::follower::{Follower, Progress};
 use super::member_log::MemberLog;
 use super::message::{Attempt, Follow, IfBehind, ReplicaMessage, Report, TransferStart};
-use super::naming::{ReplicaSetInputs, next_replica_set};
-use super::orders::Fencing;
+use super::replica_set::{ReplicaSetInputs, next_replica_set};
 use super::snapshot::OutgoingSnapshot;
 use super::step::{Members, Output, Step};
 use super::waiters::Waiter;

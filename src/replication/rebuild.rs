@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 use ringpost_chat::{Millis, Offset, PartitionLog, Position, Process, ReplicaExtent};
 use ringpost_cluster::map::{Entry, EntryChangeKind, Incarnation};
 
+use super::fencing::Fencing;
 use super::message::{Attempt, ReplicaMessage, Report};
-use super::orders::Fencing;
 use super::replica::LocalReplicas;
 use super::step::{IncarnationStatus, Members, Output, Step};
 

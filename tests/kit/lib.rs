@@ -17,10 +17,10 @@
 // The alternative, `write!` to a `String`, needs an `expect` even though it cannot fail.
 #![allow(clippy::format_push_string)]
 
-pub mod agreed;
 pub mod backend;
 pub mod client;
 pub mod cluster;
+pub mod consensus;
 pub mod difference;
 pub mod frames;
 pub mod generated;

@@ -14,9 +14,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::cli::address::explain;
 use crate::cli::args::BackupNode;
-use crate::cli::ask::authorization;
 use crate::cli::outcome::Failure;
 use crate::cli::output::print_stderr;
+use crate::cli::request::authorization;
 
 /// Delay between retries.
 const RETRY_DELAY: Duration = Duration::from_millis(500);

@@ -6,8 +6,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::Value;
 
-use crate::cli::ask::text;
 use crate::cli::output::{printable, table};
+use crate::cli::request::text;
 
 /// The start of the year 10000 in Unix milliseconds, which RFC 3339 cannot represent.
 const TIME_END_MS: u64 = 253_402_300_800_000;

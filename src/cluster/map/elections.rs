@@ -86,7 +86,9 @@ pub fn elections(
         }
         // A draining node is not on the ring but may hold the last replica, so consider all
         // candidates after those on the ring.
-        let on_ring = view.preference_indexes(partition).map(|index| &candidates[index]);
+        let on_ring = view
+            .preference_indexes(partition)
+            .map(|index| &candidates[index]);
         let incarnation = successor(map, entry, on_ring.chain(&candidates).flatten())?;
         Some(entry.change(partition, EntryChangeKind::Elect(incarnation)))
     };

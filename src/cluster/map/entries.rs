@@ -268,14 +268,21 @@ impl Entries {
     /// Every partition needs a new election, because its owner may have a pending proposal that
     /// only the old generation knew about. An in-doubt map might list the wrong replicas, so it
     /// lists none, and treats all of `disks` as former replicas.
-    pub(super) fn next_generation(&self, stamp: Stamp, is_exact: bool, disks: &[FormerReplica]) -> Self {
+    pub(super) fn next_generation(
+        &self,
+        stamp: Stamp,
+        is_exact: bool,
+        disks: &[FormerReplica],
+    ) -> Self {
         let carry_over = |old: &Arc<Entry>| {
             let mut entry = Entry::clone(old);
             entry.owner = None;
             entry.version = stamp.index;
             if !is_exact {
                 let listed = std::mem::take(&mut entry.listed);
-                entry.former.extend(listed.iter().map(ListedReplica::to_former));
+                entry
+                    .former
+                    .extend(listed.iter().map(ListedReplica::to_former));
                 entry.former.extend_from_slice(disks);
                 entry.former.sort();
                 entry.former.dedup();

@@ -8,8 +8,8 @@ use ringpost_base::id::{Generation, NodeId};
 
 use super::elections::elections;
 use super::{
-    Registration, EntryChange, EntryChangeKind, EntryChanges, ExclusiveResources, MapChange,
-    MapMemberChange, PartitionMap, Record, MapState, Token,
+    EntryChange, EntryChangeKind, EntryChanges, ExclusiveResources, MapChange, MapMemberChange,
+    MapState, PartitionMap, Record, Registration, Token,
 };
 use crate::ring::view::View;
 

@@ -113,7 +113,10 @@ fn recognize<'a>(
 ) -> Option<&'a MapMember> {
     let mut known = map.directories_of(node);
     let same = known.find(|known| provenance.is_directory_of(known));
-    let original = map.missing_directories(node).next().or(map.members.get(node));
+    let original = map
+        .missing_directories(node)
+        .next()
+        .or(map.members.get(node));
     same.or(original.filter(|_| provenance.is_restored()))
 }
 

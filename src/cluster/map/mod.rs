@@ -21,7 +21,6 @@
 //! - [`voters`] chooses the Raft voters.
 //! - [`bootstrap`] finds an existing map or creates a new one.
 
-mod registration;
 pub mod bootstrap;
 mod coordinator;
 mod directory;
@@ -31,6 +30,7 @@ mod entries;
 pub mod fixture;
 pub mod identity;
 mod members;
+mod registration;
 #[cfg(test)]
 pub mod tests;
 pub mod voters;
@@ -40,7 +40,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use self::registration::{Registration, ExclusiveResources};
 pub use self::coordinator::{Coordinator, LEASE, LEASES_OVER};
 pub use self::directory::{
     Coverage, DirectoryId, DirectoryToken, Provenance, TOKENS_MAX, tokens_with,
@@ -50,6 +49,7 @@ pub use self::entries::{
     ListedReplica, Owner, ProposedReplica, Reason,
 };
 pub use self::members::{AcceptedLoss, Join, LOSSES_MAX, MEMBERS_MAX, MapMemberChange, Removal};
+pub use self::registration::{ExclusiveResources, Registration};
 use ringpost_base::id::{Generation, NodeId};
 
 /// Identifies one generation of the map. Every bootstrap starts a new generation.
@@ -337,14 +337,22 @@ impl PartitionMap {
 
     /// Returns the records that abandon a node's missing directories and, unless `keep_member` is
     /// true, the member itself.
-    pub fn accept_loss_records(&self, node: &NodeId, keep_member: bool, unix_ms: u64) -> Vec<Record> {
+    pub fn accept_loss_records(
+        &self,
+        node: &NodeId,
+        keep_member: bool,
+        unix_ms: u64,
+    ) -> Vec<Record> {
         let member = self.members.get(node).filter(|_| !keep_member);
         let record = |lost: &MapMember| Record::AcceptLoss {
             node: node.clone(),
             version: lost.version,
             unix_ms,
         };
-        self.missing_directories(node).chain(member).map(record).collect()
+        self.missing_directories(node)
+            .chain(member)
+            .map(record)
+            .collect()
     }
 
     /// Returns a node's missing directories, oldest first.

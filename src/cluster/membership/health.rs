@@ -192,7 +192,8 @@ impl Health {
             .filter(|outages| outages.count > 1 && outages.is_within(RESET_AFTER, now));
         let are_few = 2 * unreliable.count() < view.members.len();
         let outages = self.outages.get(node);
-        let outages = outages.filter(|outages| are_few && outages.is_within(REPORT_OUTAGES_FOR, now));
+        let outages =
+            outages.filter(|outages| are_few && outages.is_within(REPORT_OUTAGES_FOR, now));
         HealthFeedback {
             is_late: self.lateness.get(now) >= LATE_THRESHOLD,
             outages: outages.map_or(0, |outages| outages.count),
@@ -221,7 +222,10 @@ impl Health {
 
     /// Returns true if this node may be unstable, and should query [`WITNESSES`] peers.
     pub fn may_be_unstable(&self, now: Duration) -> bool {
-        self.is_slow(now) || self.valid_feedback(now).any(HealthFeedback::reports_flapping)
+        self.is_slow(now)
+            || self
+                .valid_feedback(now)
+                .any(HealthFeedback::reports_flapping)
     }
 
     /// Updates and returns the verdict on whether this node is unstable.
@@ -269,7 +273,9 @@ impl Health {
             let outages = flapping().map(|feedback| feedback.outages).min()?;
             return Some((Unstable::Flapping, outages - FLAPPING_OUTAGES));
         }
-        let punctual = self.valid_feedback(now).filter(|feedback| !feedback.is_late);
+        let punctual = self
+            .valid_feedback(now)
+            .filter(|feedback| !feedback.is_late);
         (self.is_slow(now) && 2 * punctual.count() > witnesses).then_some((Unstable::Slow, 0))
     }
 }

@@ -344,7 +344,12 @@ fn is_ahead(generation: Generation, unix_ms: u64) -> bool {
 
 /// Returns an error message if the clocks of two nodes differ by more than a day, which prevents
 /// them from forming a cluster.
-pub fn clock_skew_error(caller: &NodeId, caller_ms: u64, me: &NodeId, own_ms: u64) -> Option<String> {
+pub fn clock_skew_error(
+    caller: &NodeId,
+    caller_ms: u64,
+    me: &NodeId,
+    own_ms: u64,
+) -> Option<String> {
     let is_behind = caller_ms < own_ms;
     let side = if is_behind { "behind" } else { "ahead of" };
     (caller_ms.abs_diff(own_ms) > DAY_MS).then(|| {

@@ -57,7 +57,10 @@ mod tests {
 
     fn failed(reason: &str, clock_mismatches: usize) -> Failure {
         let reason = reason.to_owned();
-        Failure { reason, clock_mismatches }
+        Failure {
+            reason,
+            clock_mismatches,
+        }
     }
 
     #[test]

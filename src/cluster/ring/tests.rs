@@ -201,7 +201,11 @@ fn golden_weighted_owners_never_change() {
 
 #[test]
 fn golden_owners_with_bounded_loads_never_change() {
-    let ring = Ring::build(Seed::for_cluster(CLUSTER), Partitions(6), numbered_nodes(12));
+    let ring = Ring::build(
+        Seed::for_cluster(CLUSTER),
+        Partitions(6),
+        numbered_nodes(12),
+    );
     let golden: [[u8; 64]; 3] = [
         [
             3, 1, 2, 8, 4, 11, 7, 8, 4, 7, 9, 1, 5, 8, 5, 8, 11, 11, 9, 10, 5, 4, 2, 2, 9, 2, 7, 4,

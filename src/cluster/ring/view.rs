@@ -201,7 +201,9 @@ impl View {
         assert!(distinct, "two live members have the same id");
         let ring_nodes = nodes.clone();
         let build = move || Ring::build(seed, partitions, ring_nodes);
-        let normalized_urls = members.iter().map(|member| address::canonical_url(&member.url));
+        let normalized_urls = members
+            .iter()
+            .map(|member| address::canonical_url(&member.url));
         Self {
             me,
             normalized_urls: normalized_urls.collect(),
@@ -251,7 +253,10 @@ impl View {
     }
 
     /// Returns a partition's preference list as indexes into `members`.
-    pub fn preference_indexes(&self, partition: PartitionId) -> impl Iterator<Item = usize> + Clone {
+    pub fn preference_indexes(
+        &self,
+        partition: PartitionId,
+    ) -> impl Iterator<Item = usize> + Clone {
         self.ring
             .preference(partition)
             .iter()

@@ -4,11 +4,11 @@
 
 pub mod backup;
 pub mod grpc;
-pub mod order;
 pub mod query;
 pub mod reply;
 pub mod sessions;
 pub mod status;
+pub mod submission;
 pub mod user;
 
 use std::time::Duration;

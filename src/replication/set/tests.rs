@@ -2,7 +2,7 @@ mod changes;
 mod feed;
 mod last_messages;
 mod members;
-mod shares;
+mod quotas;
 
 use std::time::Duration;
 

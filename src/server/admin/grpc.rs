@@ -9,7 +9,7 @@ use hyper::header::CONTENT_TYPE;
 use ringpost_base::id::StreamKey;
 use ringpost_protocol::api::grpc::api_server::{self, Api, ApiServer};
 use ringpost_protocol::api::grpc::{self as api, SendBatchRequest, SendBatchResponse, SendRequest};
-use ringpost_protocol::api::order::{Item, Rejected, check_count, push_for_users, too_large};
+use ringpost_protocol::api::submission::{Item, Rejected, check_count, push_for_users, too_large};
 use ringpost_protocol::api::{Fault, bad, body_bytes_max, room_name, user_id};
 use ringpost_protocol::client::json::objects::millis_rounded_up;
 use ringpost_protocol::client::{
@@ -316,11 +316,12 @@ mod tests {
             let json = format!(
                 r#"{{"from":"shop","to":{{"user":"bob"}},"id":"o1","target":"m",{fields}}}"#
             );
-            let item = ringpost_protocol::api::order::Submission::One(Ok(
-                parse_message(&request, 1000).unwrap()
-            ));
+            let item = ringpost_protocol::api::submission::Submission::One(Ok(parse_message(
+                &request, 1000,
+            )
+            .unwrap()));
             assert_eq!(
-                ringpost_protocol::api::order::parse(json.as_bytes(), 1000),
+                ringpost_protocol::api::submission::parse(json.as_bytes(), 1000),
                 Ok(item)
             );
         }

@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 use ringpost_base::error::ErrorCode;
 use ringpost_base::util::trace::TraceContext;
-use ringpost_protocol::api::order::{Item, Rejected};
+use ringpost_protocol::api::submission::{Item, Rejected};
 use ringpost_protocol::client::Receipt;
 
 use super::Admin;

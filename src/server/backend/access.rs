@@ -20,7 +20,8 @@ use ringpost_base::id::UserId;
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
 use ringpost_messaging::auth::access::{
-    AuthorizationResponse, ModerationResponseError, TimedResponse, ResponseCache, ModerationResponse, Lease, Callback,
+    AuthorizationResponse, Callback, Lease, ModerationResponse, ModerationResponseError,
+    ResponseCache, TimedResponse,
 };
 use ringpost_messaging::auth::login::LoginResponse;
 use ringpost_protocol::client::check_body;
@@ -29,7 +30,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinError;
 use tokio::time::{Instant, timeout};
 
-use super::http::{RESPONSE_BYTES_MAX, Connections, RequestError, read_at_most};
+use super::http::{Connections, RESPONSE_BYTES_MAX, RequestError, read_at_most};
 use super::signed::{SigningClient, WebhookId};
 use crate::credentials::Trust;
 use crate::runtime::log_throttle::LogThrottle;
@@ -72,9 +73,7 @@ enum BackendError {
     InvalidResponse(serde_json::Error),
     #[error("its response to a call has neither \"result\" nor \"error\"")]
     InvalidResult,
-    #[error(
-        "its login response is not {{\"allow\":true,\"claims\":{{…}}}} or {{\"allow\":false}}"
-    )]
+    #[error("its login response is not {{\"allow\":true,\"claims\":{{…}}}} or {{\"allow\":false}}")]
     InvalidLogin,
     #[error("its moderation response is not valid: {0}")]
     InvalidModeration(ModerationResponseError),
@@ -208,7 +207,11 @@ impl AccessBackend {
     }
 
     /// Sends an authorization callback and caches the response.
-    async fn authorize(&self, permit: &Permit, callback: &Callback) -> Result<TimedResponse, BackendError> {
+    async fn authorize(
+        &self,
+        permit: &Permit,
+        callback: &Callback,
+    ) -> Result<TimedResponse, BackendError> {
         let requested_at = Instant::now().into();
         let body = self
             .post(permit, &callback.body, RequestKind::Authorization)
@@ -408,7 +411,9 @@ impl Backend for AccessBackend {
             let permit = timeout(self.requester.timeout, permit)
                 .await
                 .map_err(|_| BackendError::Overloaded)?;
-            let body = self.post(&permit, callback, RequestKind::Authorization).await?;
+            let body = self
+                .post(&permit, callback, RequestKind::Authorization)
+                .await?;
             // Discard the parse error. It may quote the response, which in turn may echo a header.
             LoginResponse::parse(&body).map_err(|_| BackendError::InvalidLogin)
         };

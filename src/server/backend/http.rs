@@ -178,7 +178,9 @@ fn cause(error: &reqwest::Error) -> String {
 /// Reads a response body. Returns `None` if it exceeds `bytes_max` or is incomplete at the
 /// request's deadline.
 pub(super) async fn read_at_most(response: Response, bytes_max: usize) -> Option<Bytes> {
-    let body = Limited::new(Body::from(response), bytes_max).collect().await;
+    let body = Limited::new(Body::from(response), bytes_max)
+        .collect()
+        .await;
     Some(body.ok()?.to_bytes())
 }
 
@@ -311,7 +313,10 @@ mod tests {
 
     #[tokio::test]
     async fn an_error_names_its_cause_and_hides_the_query() {
-        let (plain, garbage) = (Server::responding_with(OK).await, Server::responding_with("?").await);
+        let (plain, garbage) = (
+            Server::responding_with(OK).await,
+            Server::responding_with("?").await,
+        );
         for (url, words) in [
             ("http://127.0.0.1:1/?key=secret", "1: Connection refused"),
             ("http://1.2.3.999/?key=secret", "999: invalid IPv4 address"),

@@ -79,7 +79,9 @@ enum FetchError {
     Request(#[from] RequestError),
     #[error("{url} responded with {status}{}", if status.is_redirection() { "; redirects are not followed" } else { "" })]
     Status { url: String, status: StatusCode },
-    #[error("the response from {url} is incomplete, too slow, or larger than {BODY_BYTES_MAX} bytes")]
+    #[error(
+        "the response from {url} is incomplete, too slow, or larger than {BODY_BYTES_MAX} bytes"
+    )]
     Body { url: String },
     #[error("the response from {url} cannot be used: {error}")]
     Document { url: String, error: DocumentError },
@@ -260,7 +262,8 @@ impl KeyFetcher {
     async fn discover(&self, deadline: Instant) -> Result<Issuer, FetchError> {
         let url = discovery_url(&self.provider.url);
         let (body, _) = self.get(&url, deadline).await?;
-        Issuer::from_discovery(&body, &url, &self.issuers).map_err(|error| FetchError::document(&url, error))
+        Issuer::from_discovery(&body, &url, &self.issuers)
+            .map_err(|error| FetchError::document(&url, error))
     }
 
     async fn fetch_key_set(

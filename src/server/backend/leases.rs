@@ -11,7 +11,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::access::AccessBackend;
 use crate::router::{Session, TICK};
 use crate::runtime::tasks::Tasks;
-use crate::session::{Permissions, CALLBACKS_PER_USER_MAX};
+use crate::session::{CALLBACKS_PER_USER_MAX, Permissions};
 
 /// Rechecks each session's permissions as they come due, until the node stops.
 ///

@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout_at;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::http::{RESPONSE_BYTES_MAX, Connections, RequestError, read_at_most};
+use super::http::{Connections, RESPONSE_BYTES_MAX, RequestError, read_at_most};
 use super::signed::{SigningClient, WebhookId};
 use crate::credentials::Trust;
 use crate::router::{EventSink, FeedReader, Router};
@@ -137,7 +137,10 @@ impl Webhooks {
                 let retry_after = http_response.headers().get(header::RETRY_AFTER);
                 let retry_after = retry_after.and_then(|value| value.to_str().ok());
                 let response = Response::from_status(http_response.status().as_u16(), retry_after);
-                settle(response, &format!("it responded with {}", http_response.status()));
+                settle(
+                    response,
+                    &format!("it responded with {}", http_response.status()),
+                );
                 // Only the status matters, but the body must be drained before the connection can
                 // be reused.
                 read_at_most(http_response, RESPONSE_BYTES_MAX).await;

@@ -6,8 +6,8 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use ringpost_base::id::NodeId;
-use ringpost_cluster::map::bootstrap::{BootstrapResponse, BootstrapRequest};
-use ringpost_cluster::map::{MapId, Record, MapState};
+use ringpost_cluster::map::bootstrap::{BootstrapRequest, BootstrapResponse};
+use ringpost_cluster::map::{MapId, MapState, Record};
 use ringpost_protocol::wire::Wire as _;
 use ringpost_protocol::wire::proto::map as proto;
 use tokio::sync::{mpsc, oneshot, watch};

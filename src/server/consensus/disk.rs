@@ -114,23 +114,24 @@ async fn run(
             };
             (files, written)
         });
-        let finished = if let Ok(finished) = tokio::time::timeout(SLOW_WRITE_TIMEOUT, &mut writing).await {
-            finished.map(|(files, written)| {
-                done(report(written));
-                files
-            })
-        } else {
-            done(report(Err(io::Error::other(format!(
-                "the disk did not respond within {SLOW_WRITE_TIMEOUT:?}"
-            )))));
-            // The hung write may still complete, so no other write can start until it returns.
-            loop {
-                tokio::select! {
-                    finished = &mut writing => break finished.map(|(files, _)| files),
-                    Some(job) = queue.recv() => reject(job),
+        let finished =
+            if let Ok(finished) = tokio::time::timeout(SLOW_WRITE_TIMEOUT, &mut writing).await {
+                finished.map(|(files, written)| {
+                    done(report(written));
+                    files
+                })
+            } else {
+                done(report(Err(io::Error::other(format!(
+                    "the disk did not respond within {SLOW_WRITE_TIMEOUT:?}"
+                )))));
+                // The hung write may still complete, so no other write can start until it returns.
+                loop {
+                    tokio::select! {
+                        finished = &mut writing => break finished.map(|(files, _)| files),
+                        Some(job) = queue.recv() => reject(job),
+                    }
                 }
-            }
-        };
+            };
         let Ok(returned) = propagate_panic(finished) else {
             return;
         };

@@ -12,19 +12,20 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::map::bootstrap::{
-    AdoptReason, BootstrapResponse, Bootstrap, Environment, Head, Log, MapSnapshot, Output, AcceptorState, BootstrapRequest,
+    AcceptorState, AdoptReason, Bootstrap, BootstrapRequest, BootstrapResponse, Environment, Head,
+    Log, MapSnapshot, Output,
 };
 use ringpost_cluster::map::identity::ClusterIdentity;
 use ringpost_cluster::map::voters::Voter;
-use ringpost_cluster::map::{Blockers, Record, MapState};
+use ringpost_cluster::map::{Blockers, MapState, Record};
 use ringpost_cluster::ring::view::{DiskState, MemberState, View};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::local_identity::LocalIdentity;
 use super::context::{Command, Context};
 use super::disk::{Disk, Write};
 use super::instance::{Leadership, LeaseClient, RaftInstance, start_raft};
+use super::local_identity::LocalIdentity;
 use super::log::{RaftLog, RecoveredLog, to_file};
 use super::messages::{Reply, Request};
 use super::raft_types::quietly;
@@ -265,7 +266,8 @@ impl Driver {
             seeds: &seeds,
             log: &self.raft_state,
             is_coordinator,
-            has_coordinator: is_coordinator || confirmed_at.is_some_and(|at| now < at + CONFIRMATION_TTL),
+            has_coordinator: is_coordinator
+                || confirmed_at.is_some_and(|at| now < at + CONFIRMATION_TTL),
             without_lease: &without_lease,
         };
         act(&mut self.bootstrap, &env)
@@ -297,7 +299,10 @@ impl Driver {
                 let response =
                     self.with_bootstrap(|bootstrap, env| bootstrap.handle_request(env, request));
                 self.flush().await;
-                let is_binding = matches!(response, BootstrapResponse::Promise(_) | BootstrapResponse::Accepted(_));
+                let is_binding = matches!(
+                    response,
+                    BootstrapResponse::Promise(_) | BootstrapResponse::Accepted(_)
+                );
                 if self.is_saved() || !is_binding {
                     drop(reply.send(response));
                 }
@@ -349,7 +354,12 @@ impl Driver {
         for output in outputs {
             match (output, self.raft_state.instance()) {
                 (Output::Send { node, request }, _) => {
-                    if self.is_saved() || matches!(request, BootstrapRequest::Hello(_) | BootstrapRequest::Fetch) {
+                    if self.is_saved()
+                        || matches!(
+                            request,
+                            BootstrapRequest::Hello(_) | BootstrapRequest::Fetch
+                        )
+                    {
                         self.send(node, request);
                     }
                 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use openraft::EntryPayload;
 use ringpost_cluster::map::MapChange;
-use ringpost_cluster::map::bootstrap::{Head, MapSnapshot, AcceptorState};
+use ringpost_cluster::map::bootstrap::{AcceptorState, Head, MapSnapshot};
 use ringpost_protocol::wire::field::{ensure, optional, required};
 use ringpost_protocol::wire::proto::map::Saved;
 use ringpost_protocol::wire::proto::map::saved::{Kind, Start};

@@ -9,7 +9,9 @@ use openraft::raft::{
     VoteResponse,
 };
 use ringpost_base::id::Generation;
-use ringpost_cluster::map::bootstrap::{BootstrapResponse, LogPosition, MapSnapshot, BootstrapRequest};
+use ringpost_cluster::map::bootstrap::{
+    BootstrapRequest, BootstrapResponse, LogPosition, MapSnapshot,
+};
 use ringpost_cluster::map::voters::{Electorate, Voter};
 use ringpost_cluster::map::{Incarnation, MapId, Record, Token};
 use ringpost_protocol::wire::field::{at_most, ensure, number, required};

@@ -16,13 +16,13 @@
 //! - `store`, `log` and `disk` implement Raft's storage.
 //! - `network`, `messages` and `raft_types` implement its transport and define its types.
 
-mod local_identity;
 mod context;
 mod disk;
 mod driver;
 mod election;
 mod instance;
 mod leader;
+mod local_identity;
 mod log;
 mod member;
 mod messages;
@@ -38,15 +38,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringpost_base::id::NodeId;
-use ringpost_cluster::map::{Registration, Coverage, ExclusiveResources, Record, MapState};
+use ringpost_cluster::map::{Coverage, ExclusiveResources, MapState, Record, Registration};
 use ringpost_cluster::ring::view::{MemberState, View};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use self::local_identity::LocalIdentity;
 use self::context::{Command, Context, Departure, SUBMISSIONS_MAX};
 use self::disk::Disk;
 use self::driver::Driver;
+use self::local_identity::LocalIdentity;
 use self::log::RecoveredLog;
 use self::member::MemberTask;
 use self::network::Network;
@@ -212,7 +212,10 @@ impl MapHandle {
             let is_running = view
                 .member(&node)
                 .is_some_and(|member| member.state != MemberState::Down);
-            for record in map_state.map.accept_loss_records(&node, is_running, unix_ms) {
+            for record in map_state
+                .map
+                .accept_loss_records(&node, is_running, unix_ms)
+            {
                 self.submit(record);
             }
         }

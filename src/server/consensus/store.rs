@@ -11,7 +11,7 @@ use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMach
 use openraft::{LogState, OptionalSend, RaftLogReader, RaftSnapshotBuilder};
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::map::bootstrap::{MapSnapshot, AcceptorState};
+use ringpost_cluster::map::bootstrap::{AcceptorState, MapSnapshot};
 use ringpost_cluster::map::{MapChange, PartitionMap};
 use ringpost_protocol::wire::proto::map::saved::Kind;
 use tokio::sync::watch;

@@ -8,8 +8,8 @@ use openraft::raft::{
 use prost::Message as _;
 use ringpost_base::id::Generation;
 use ringpost_cluster::map::bootstrap::{
-    BootstrapResponse, Ballot, Head, KnownMap, Lineage, LogPosition, MapSnapshot, Plan, AcceptorState, Promise,
-    Proposal, BootstrapRequest, Report,
+    AcceptorState, Ballot, BootstrapRequest, BootstrapResponse, Head, KnownMap, Lineage,
+    LogPosition, MapSnapshot, Plan, Promise, Proposal, Report,
 };
 use ringpost_cluster::map::fixture::node;
 use ringpost_cluster::map::voters::{Electorate, Voter};

@@ -279,7 +279,12 @@ mod tests {
             "{rejected}"
         );
         assert!(!rejected.contains(&SECRET[1..]), "{rejected}");
-        assert!(parse_secrets(b"\n \n").unwrap_err().to_string().contains("no secret"));
+        assert!(
+            parse_secrets(b"\n \n")
+                .unwrap_err()
+                .to_string()
+                .contains("no secret")
+        );
         assert!(parse_secrets(b"\xff").is_err());
     }
 }

@@ -207,7 +207,8 @@ impl Credentials {
     ) -> Result<Self, ConfigError> {
         let mut roots = RootCertStore::empty();
         for root in ca.parse(certificates)? {
-            let rejected = |error| ca.reject(format!("it contains an invalid CA certificate ({error})"));
+            let rejected =
+                |error| ca.reject(format!("it contains an invalid CA certificate ({error})"));
             roots.add(root).map_err(rejected)?;
         }
         let chain = certificate.parse(certificates)?;
@@ -243,7 +244,10 @@ impl Credentials {
 
     /// Identifies the peer from the certificate chain that it presented in a handshake with these
     /// credentials.
-    pub fn admit(&self, chain: Option<&[CertificateDer<'_>]>) -> Result<Arc<AuthenticatedPeer>, AdmitError> {
+    pub fn admit(
+        &self,
+        chain: Option<&[CertificateDer<'_>]>,
+    ) -> Result<Arc<AuthenticatedPeer>, AdmitError> {
         let first = chain.and_then(|chain| chain.first());
         let first = first.ok_or(AdmitError::NoCertificate)?;
         Ok(Arc::new(AuthenticatedPeer {

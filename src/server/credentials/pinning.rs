@@ -33,7 +33,8 @@ impl PinningVerifier {
         let (pinned, mut roots) = (certificates(pem)?, RootCertStore::empty());
         roots.add_parsable_certificates(pinned.iter().cloned());
         let provider = ring::default_provider().into();
-        let chain_verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build();
+        let chain_verifier =
+            WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build();
         Ok(Self {
             pinned,
             checks_name,
@@ -88,9 +89,13 @@ impl ServerCertVerifier for PinningVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         if !self.pinned.iter().any(|pinned| pinned == presented) {
-            return self
-                .chain_verifier
-                .verify_server_cert(presented, intermediates, host, ocsp, now);
+            return self.chain_verifier.verify_server_cert(
+                presented,
+                intermediates,
+                host,
+                ocsp,
+                now,
+            );
         }
         let (_, certificate) = x509_parser::parse_x509_certificate(presented)
             .map_err(|_| CertificateError::BadEncoding)?;

@@ -310,7 +310,11 @@ mod tests {
     #[tokio::test]
     async fn a_check_waits_for_a_key_that_is_being_fetched() {
         const FETCH_TIME: Duration = Duration::from_millis(200);
-        let (keys, token, config) = (token_keys(), token_signed_with(2), UserAuthConfig::default());
+        let (keys, token, config) = (
+            token_keys(),
+            token_signed_with(2),
+            UserAuthConfig::default(),
+        );
         let fetch = async {
             let provider = &keys.providers[0];
             provider.begin_fetch();

@@ -143,9 +143,7 @@ impl Admitted {
             return self.identify_without_token(&credentials).await;
         };
         let users = &self.server.config.users;
-        let claims = tokens
-            .check_signature(token, users, router.unix_ms())
-            .await;
+        let claims = tokens.check_signature(token, users, router.unix_ms()).await;
         if matches!(claims, Err(TokenError::KeysUnavailable)) {
             router.counters().tokens_deferred.inc();
         }
@@ -161,7 +159,9 @@ impl Admitted {
                 ..Observation::default()
             };
             let message = format!("login failed: {error}");
-            router.observer.rejected(&observation, ErrorCode::NotAllowed, &message);
+            router
+                .observer
+                .rejected(&observation, ErrorCode::NotAllowed, &message);
         }
         Ok(self.principal_from_token(token?)?.into())
     }
@@ -178,7 +178,10 @@ impl Admitted {
             let user = self.anonymous_id().ok_or(AuthError::NoToken)?;
             return Ok(Principal::without_token(user).into());
         };
-        let body = credentials.details.callback_body(credentials.headers).map_err(|_| AuthError::Data)?;
+        let body = credentials
+            .details
+            .callback_body(credentials.headers)
+            .map_err(|_| AuthError::Data)?;
         let response = backend.log_in(self.limited_address(), &body).await;
         let response = response.ok_or(AuthError::Unavailable(
             "cannot log you in now: the backend is not responding",

@@ -189,7 +189,11 @@ impl<T: Transport> ConnectionDriver<'_, T> {
                     let mut open = Box::pin(self.open());
                     clock.charge_polls(account, open.as_mut()).await;
                 }
-                Wakeup::Read => clock.charge_polls(account, pin!(self.process_unread())).await,
+                Wakeup::Read => {
+                    clock
+                        .charge_polls(account, pin!(self.process_unread()))
+                        .await
+                }
                 Wakeup::Deadline => self.on_deadline(Instant::now())?,
                 Wakeup::Closed => return Ok(()),
             }

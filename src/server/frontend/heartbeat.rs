@@ -54,7 +54,8 @@ impl Heartbeat {
             return None;
         }
         self.ping_at = now + interval(limits);
-        self.respond_by.get_or_insert(now + limits.heartbeat_timeout);
+        self.respond_by
+            .get_or_insert(now + limits.heartbeat_timeout);
         Some(HeartbeatAction::Ping)
     }
 }

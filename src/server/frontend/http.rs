@@ -22,7 +22,7 @@ use ringpost_protocol::websocket::handshake::{HandshakeError, set_headers};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admitted::Admitted;
-use super::endpoint::{AfterUpgrade, EndpointResponse, Endpoint, Upgraded};
+use super::endpoint::{AfterUpgrade, Endpoint, EndpointResponse, Upgraded};
 use super::http_stream::SessionEnd;
 use super::response::{TEXT, rejected, response};
 use super::socket::{self, Stream, WebSocket};

@@ -25,7 +25,7 @@ use super::admitted::Admitted;
 use super::authenticate::Credentials;
 use super::checks::STARTING;
 use super::driver::NewSession;
-use super::endpoint::{AfterUpgrade, EndpointResponse, Endpoint};
+use super::endpoint::{AfterUpgrade, Endpoint, EndpointResponse};
 use super::response::{HttpResult, JSON, response};
 use crate::router::{Recovery, SessionConfig, Slot};
 
@@ -45,7 +45,13 @@ impl Endpoint for Native {
         true
     }
 
-    async fn handle(&self, client: &Arc<Admitted>, _: &str, head: &Parts, _: Incoming) -> EndpointResponse {
+    async fn handle(
+        &self,
+        client: &Arc<Admitted>,
+        _: &str,
+        head: &Parts,
+        _: Incoming,
+    ) -> EndpointResponse {
         websocket(client, head)
             .await
             .unwrap_or_else(|rejected| client.reject_handshake(rejected).into())
@@ -154,7 +160,8 @@ async fn destination(
     // An anonymous client has no inbox, so any node can serve it equally well.
     let may_move = mode != RedirectMode::Never
         && !principal.user.is_anonymous()
-        && !owner_and_host.is_some_and(|(owner, host)| address::matches_host_header(&owner.url, host));
+        && !owner_and_host
+            .is_some_and(|(owner, host)| address::matches_host_header(&owner.url, host));
     let raw_query = head.uri.query().unwrap_or_default();
     if may_redirect
         && may_move
@@ -254,7 +261,8 @@ pub(super) async fn locate(client: &Admitted, head: &Parts) -> HttpResult {
         && (config.redirect == Redirect::Auto || config.advertise_url.is_some());
     let target = redirects.entry_node_for(owner, view).filter(|_| has_url);
     let url = target.map(|member| {
-        let url = redirects.redirect_url(&topology, &principal, member, &Query::onward(raw_query), 0);
+        let url =
+            redirects.redirect_url(&topology, &principal, member, &Query::onward(raw_query), 0);
         url.ok_or_else(|| HandshakeError::new(503, NO_TICKET))
     });
     let digest = view.ring.digest.to_string();

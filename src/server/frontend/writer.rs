@@ -13,7 +13,7 @@ use ringpost_protocol::websocket::frame::{self, Compressor, Deflate};
 use tokio::io::AsyncWrite;
 use tokio::time::Instant;
 
-use crate::router::{OutboxState, PACED_BYTES, Router, Session, OutboxBatch};
+use crate::router::{OutboxBatch, OutboxState, PACED_BYTES, Router, Session};
 use crate::session::BACKPRESSURE_BYTES;
 
 /// Maximum number of buffers per vectored write.
@@ -278,7 +278,7 @@ mod tests {
     use ringpost_protocol::websocket::handshake::negotiate_compression;
 
     use super::*;
-    use crate::router::tests::{CPU_PER_READING, with_silent_peer, session};
+    use crate::router::tests::{CPU_PER_READING, session, with_silent_peer};
 
     /// A protocol that can withhold its encoded output.
     #[derive(Default)]

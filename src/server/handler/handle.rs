@@ -231,11 +231,15 @@ impl Handle {
                     parts: Some(parts.as_str()),
                     text: None,
                 };
-                (SendKind::Append { target, done }, Body::from_validated(&addition.body()))
+                (
+                    SendKind::Append { target, done },
+                    Body::from_validated(&addition.body()),
+                )
             }
-            Change::Cancel { author } => {
-                (SendKind::Cancel { target, author }, Body::from_validated("null"))
-            }
+            Change::Cancel { author } => (
+                SendKind::Cancel { target, author },
+                Body::from_validated("null"),
+            ),
             Change::React {
                 author,
                 name,

@@ -118,7 +118,9 @@ impl Connection {
 
     fn close_as(&self, code: u16, reason: &str) -> bool {
         let initiated = self.0.session.outbox().close(Close::new(code, reason));
-        self.0.closed_by_application.fetch_or(initiated, Ordering::Relaxed);
+        self.0
+            .closed_by_application
+            .fetch_or(initiated, Ordering::Relaxed);
         initiated
     }
 

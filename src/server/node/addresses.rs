@@ -36,9 +36,19 @@ impl Ready {
         peer: SocketAddr,
         admin: SocketAddr,
     ) -> Self {
-        let peer = config.advertise_peer.clone().unwrap_or_else(|| peer.to_string());
-        let scheme = if config.tls_cert.is_some() { "wss" } else { "ws" };
-        let url = config.advertise_url.clone().unwrap_or_else(|| format!("{scheme}://{}", reachable_address(client, &peer)));
+        let peer = config
+            .advertise_peer
+            .clone()
+            .unwrap_or_else(|| peer.to_string());
+        let scheme = if config.tls_cert.is_some() {
+            "wss"
+        } else {
+            "ws"
+        };
+        let url = config
+            .advertise_url
+            .clone()
+            .unwrap_or_else(|| format!("{scheme}://{}", reachable_address(client, &peer)));
         Self {
             id: config.id.clone(),
             url,

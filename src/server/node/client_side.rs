@@ -44,7 +44,9 @@ impl ClientSide {
         let enforcing = leases::enforce(Arc::clone(&parts.permissions), None, tasks.clone());
         tasks.spawn_essential("leases", enforcing);
         let orders = Arc::clone(&parts.orders);
-        tasks.spawn_essential("session commands", async move { orders.run_anonymous_commands().await });
+        tasks.spawn_essential("session commands", async move {
+            orders.run_anonymous_commands().await
+        });
         let server = parts.client_server(config, None, tokens, None, Vec::new(), &tasks);
         let server = Arc::new(server);
         Ok(Self { server, supervisor })

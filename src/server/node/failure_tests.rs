@@ -73,7 +73,10 @@ async fn wait_for_failure(node: &Node) -> (&'static str, String) {
 async fn panic_under_a_shard_lock_stops_only_that_node() {
     let first = start("n1", 1, None).await;
     let second = start("n2", 1, Some(&first)).await;
-    until("n2 is a member", || state_seen_by(&first, &second).is_some()).await;
+    until("n2 is a member", || {
+        state_seen_by(&first, &second).is_some()
+    })
+    .await;
     // Catch the panic, as the node does when it calls a handler.
     let router = &second.handle.router;
     let id = router.partitions().next().unwrap();
@@ -92,7 +95,10 @@ async fn panic_in_an_essential_task_or_its_helper_stops_the_node() {
         let helper = tokio::task::spawn_blocking(|| panic!("on purpose"));
         let _: Result<(), _> = crate::runtime::supervisor::propagate_panic(helper.await);
     });
-    assert_eq!(wait_for_failure(&node).await, ("test", "on purpose".to_owned()));
+    assert_eq!(
+        wait_for_failure(&node).await,
+        ("test", "on purpose".to_owned())
+    );
 }
 
 #[tokio::test]
@@ -110,7 +116,10 @@ async fn connection_panic_stops_the_node_only_if_it_poisons_a_lock() {
             panic!("on purpose");
         });
     }
-    assert_eq!(wait_for_failure(&node).await, ("connection", POISONED.to_owned()));
+    assert_eq!(
+        wait_for_failure(&node).await,
+        ("connection", POISONED.to_owned())
+    );
 }
 
 #[tokio::test]
@@ -139,7 +148,10 @@ async fn node_is_unhealthy_and_down_while_a_network_thread_is_stalled() {
     }
     assert_eq!(status(&first, "/healthz"), 200);
     drop(holds);
-    until("both are members again", || all_in_state(MemberState::Alive)).await;
+    until("both are members again", || {
+        all_in_state(MemberState::Alive)
+    })
+    .await;
     for node in &stalling {
         assert_eq!(status(node, "/healthz"), 200);
         assert_eq!(node.handle.router.counters().network_stalls.get(), 1);

@@ -30,7 +30,7 @@ use ringpost_base::config::{Config, ConfigError};
 use ringpost_base::error::RunError;
 use ringpost_base::id::{Generation, NodeId};
 use ringpost_chat::Consumer;
-use ringpost_cluster::map::{Record, MapState};
+use ringpost_cluster::map::{MapState, Record};
 use ringpost_cluster::membership::{Identity, Input, Membership};
 use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, View};
 use ringpost_cluster::ring::{Partitions, Seed};
@@ -152,7 +152,11 @@ impl Node {
     /// # Errors
     /// See [`Node::start`].
     pub async fn start_with(config: Config, handler: impl Handler) -> Result<Self, StartError> {
-        Self::launch(config.into(), Some(NodeHandler::Standard(Arc::new(handler)))).await
+        Self::launch(
+            config.into(),
+            Some(NodeHandler::Standard(Arc::new(handler))),
+        )
+        .await
     }
 
     /// Starts a node whose clients speak a custom protocol implemented by `handler`.
@@ -224,10 +228,18 @@ impl Node {
         let clients = BoundSocket::new("listen", config.listen)?;
         let peers = BoundSocket::new("peer-listen", config.peer_listen)?;
         let admin_socket = BoundSocket::new("admin-listen", config.admin_listen)?;
-        let ready = Ready::new(&config, clients.address, peers.address, admin_socket.address);
+        let ready = Ready::new(
+            &config,
+            clients.address,
+            peers.address,
+            admin_socket.address,
+        );
 
         let me = local_member(&config, &ready, generation);
-        let (seed, partitions) = (Seed::for_cluster(&config.cluster), Partitions::configured(&config));
+        let (seed, partitions) = (
+            Seed::for_cluster(&config.cluster),
+            Partitions::configured(&config),
+        );
         let initial_view = View::new(config.id.clone(), seed, partitions, vec![me.clone()]);
         let (parts, journal_writer) = Parts::new(&config, &trust, Arc::new(initial_view))?;
         let clients = clients.listen(&sessions)?;
@@ -371,7 +383,9 @@ impl Node {
             leases::enforce(Arc::clone(&self.parts.permissions), backend, tasks.clone());
         tasks.spawn_essential("leases", enforcing);
         let orders = Arc::clone(&self.parts.orders);
-        tasks.spawn_essential("session commands", async move { orders.run_anonymous_commands().await });
+        tasks.spawn_essential("session commands", async move {
+            orders.run_anonymous_commands().await
+        });
         let logging = log_two_voters(self.ready.id.clone(), self.map.map_states());
         tasks.spawn_essential("two voters", logging);
         if let Some(webhooks) = &self.parts.webhooks {
@@ -674,7 +688,11 @@ impl Node {
         let config = &self.parts.router.config.node;
         let timeout = config.drain_timeout;
         let has_events = config.webhook.url.is_some() || config.postgres.archive;
-        let events_timeout = if has_events { FINAL_EVENTS_TIMEOUT.min(timeout / 4) } else { Duration::ZERO };
+        let events_timeout = if has_events {
+            FINAL_EVENTS_TIMEOUT.min(timeout / 4)
+        } else {
+            Duration::ZERO
+        };
         let started_at = Instant::now();
         let deadline = started_at + timeout;
         let router = &self.parts.router;
@@ -730,7 +748,8 @@ impl Node {
         // Abort any remaining sessions.
         self.network.end.cancel();
         self.tasks.all.close();
-        let written = tokio::time::timeout(FINAL_WRITE_TIMEOUT, self.journal_closed.cancelled()).await;
+        let written =
+            tokio::time::timeout(FINAL_WRITE_TIMEOUT, self.journal_closed.cancelled()).await;
         if written.is_err() {
             tracing::error!(node = %self.ready.id,
                 "stopped before the last messages were written to disk");
@@ -839,7 +858,11 @@ impl Prepared {
             text.parse::<AllowedOrigin>()
                 .map_err(|error| ConfigError::new("allowed-origins", text, error.to_string()))
         };
-        let allowed_origins = config.allowed_origins.iter().map(parse_origin).collect::<Result<_, _>>()?;
+        let allowed_origins = config
+            .allowed_origins
+            .iter()
+            .map(parse_origin)
+            .collect::<Result<_, _>>()?;
         let trust = Trust::load(config)?;
         Ok(Self {
             allowed_origins,

@@ -24,7 +24,7 @@ use crate::router::{ArchiveRequest, Hooks, Router, RouterConfig};
 use crate::runtime::clock::SystemClock;
 use crate::runtime::tasks::Tasks;
 use crate::service::{BackendService, Readiness};
-use crate::session::{CommandRelay, SessionCommands, Permissions, SessionContext};
+use crate::session::{CommandRelay, Permissions, SessionCommands, SessionContext};
 use crate::storage::{self, JournalWriter};
 
 /// The components shared by a node's listeners and tasks. Each listener or task is given only the

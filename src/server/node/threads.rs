@@ -49,12 +49,14 @@ impl Threads {
         let runtime = builder.enable_all().build()?;
         let (handle, end) = (runtime.handle().clone(), halt.child_token());
         let ended = end.clone();
-        let owner = thread::Builder::new().name(name.to_owned()).spawn(move || {
-            on_owner.register();
-            runtime.block_on(ended.cancelled());
-            // Tasks are dropped at their next await point.
-            runtime.shutdown_timeout(Duration::from_secs(1));
-        })?;
+        let owner = thread::Builder::new()
+            .name(name.to_owned())
+            .spawn(move || {
+                on_owner.register();
+                runtime.block_on(ended.cancelled());
+                // Tasks are dropped at their next await point.
+                runtime.shutdown_timeout(Duration::from_secs(1));
+            })?;
         Ok(Self {
             handle,
             end,

@@ -147,11 +147,16 @@ impl Detector {
         let longest_streak = self.stuck.iter().copied().fold(self.silent, u32::max);
         // If the threads that made progress account for all active ones, the others are blocked
         // rather than starved of CPU.
-        let is_blocked = longest_streak > 0 && count_active().is_some_and(|active| active <= progressing);
+        let is_blocked =
+            longest_streak > 0 && count_active().is_some_and(|active| active <= progressing);
         self.blocked = streak(self.blocked, is_blocked);
         // Only progress clears a stall. It is not enough for the threads to start using CPU again.
         let is_certain = self.is_stalled || self.blocked >= STALLED_AFTER;
-        let threshold = if is_certain { STALLED_AFTER } else { LOOPING_AFTER };
+        let threshold = if is_certain {
+            STALLED_AFTER
+        } else {
+            LOOPING_AFTER
+        };
         self.is_stalled = longest_streak >= threshold;
         self.is_stalled
     }

@@ -71,8 +71,7 @@ impl PeerStream {
     /// the peer goes silent.
     pub fn new(io: Socket, gate: Arc<PeerGate>, info: PeerInfo) -> Self {
         let admitted = info.admitted.as_ref();
-        let revoked =
-            admitted.map(|admitted| Box::pin(admitted.revoked.clone().cancelled_owned()));
+        let revoked = admitted.map(|admitted| Box::pin(admitted.revoked.clone().cancelled_owned()));
         Self {
             io: WatchedSocket::new(io),
             gate,
@@ -289,7 +288,8 @@ impl Connector {
                 if let Some(expected_node) = &self.expected_node
                     && !names.contains(expected_node.as_str())
                 {
-                    let reason = format!("its certificate is for {names}, but expected {expected_node}");
+                    let reason =
+                        format!("its certificate is for {names}, but expected {expected_node}");
                     self.gate.reject(remote, &reason);
                     return Err(io::Error::new(ErrorKind::PermissionDenied, reason));
                 }

@@ -278,7 +278,8 @@ impl GossipDriver {
                             // Query the addresses concurrently, so that an unresponsive one does
                             // not delay the rest.
                             let query = |address: SocketAddr| {
-                                exchange_with(address.to_string()).map(move |result| (address, result))
+                                exchange_with(address.to_string())
+                                    .map(move |result| (address, result))
                             };
                             let results = stream::iter(addresses).map(query).buffer_unordered(32);
                             let (addresses, results): (Vec<_>, Vec<_>) = results.unzip().await;
@@ -329,14 +330,19 @@ fn log_changes(before: &View, now: &View) {
 /// Logs each member, including this node, that has become unstable or stable again, and whether it
 /// hands off its partitions.
 fn log_unstable(before: &View, now: &View) {
-    for member in now.members.iter().filter(|member| member.accepts_replicas()) {
+    for member in now
+        .members
+        .iter()
+        .filter(|member| member.accepts_replicas())
+    {
         let (node, id) = (&now.me, &member.id);
         let state = |view: &View| {
             let member = view.member(id)?;
             Some((member.unstable?.name(), view.is_excluded(member)))
         };
         let previous = before.member(id);
-        let is_same_process = previous.is_some_and(|previous| previous.generation == member.generation);
+        let is_same_process =
+            previous.is_some_and(|previous| previous.generation == member.generation);
         if state(now) == state(before) {
             continue;
         }
@@ -412,7 +418,6 @@ async fn resolve(seed: &str) -> Result<Vec<SocketAddr>, ResolveError> {
     }
 }
 
-
 /// The pool of gossip connections, one per peer address.
 struct GossipPool {
     gate: Arc<PeerGate>,
@@ -455,7 +460,12 @@ impl GossipPool {
 
     /// Handles the outcome of contacting a seed. `results` holds the responding node or an error
     /// for each of the seed's addresses.
-    fn handle_seed_results(&self, seed: &str, is_one_host: bool, results: &[Result<NodeId, Status>]) {
+    fn handle_seed_results(
+        &self,
+        seed: &str,
+        is_one_host: bool,
+        results: &[Result<NodeId, Status>],
+    ) {
         let router = &self.gate.router;
         let mut nodes = results.iter().flatten();
         let is_self = is_one_host && nodes.clone().any(|node| node == router.me());

@@ -24,7 +24,7 @@ use ringpost_base::util::lock::locked;
 use ringpost_base::util::span;
 use ringpost_messaging::auth::login::TicketKey;
 use ringpost_protocol::link::conversations::StepOutput;
-use ringpost_protocol::link::{ReplyBody, PeerId, Reply};
+use ringpost_protocol::link::{PeerId, Reply, ReplyBody};
 use ringpost_protocol::wire::proto::{ReplyBatch, RequestBatch};
 use ringpost_protocol::wire::{Replies, Requests, Wire};
 use tokio::sync::{Notify, oneshot};
@@ -63,7 +63,6 @@ fn decode_batch<T: Wire>(batch: T::Proto) -> Result<T, Status> {
 fn closed() -> Status {
     Status::unavailable("the peer closed it")
 }
-
 
 /// Spawns a task on the current runtime for each link that is in `now` but not in `before`.
 pub(crate) fn spawn_links(gate: &Arc<PeerGate>, before: &Topology, now: &Topology, tasks: &Tasks) {
@@ -203,7 +202,9 @@ impl OutgoingLink {
             // is lost or reordered.
             let _ = call.finish.send(());
             let timed_out = |_| Status::deadline_exceeded("the peer did not end the old call");
-            timeout(MOVE_TIMEOUT, receiving).await.map_err(timed_out)??;
+            timeout(MOVE_TIMEOUT, receiving)
+                .await
+                .map_err(timed_out)??;
             Ok(better)
         };
         let better = call.path.subtasks.run(driving).await?;
@@ -300,7 +301,6 @@ impl Drop for Connected<'_> {
         gate.router.link_disconnected(link);
     }
 }
-
 
 /// The newest incoming `Link` call from each peer.
 ///

@@ -148,7 +148,9 @@ impl Paths<'_> {
 }
 
 /// Awaits `call` for at most [`OPEN_TIMEOUT`].
-pub(super) async fn with_open_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+pub(super) async fn with_open_timeout<T>(
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
     let result = timeout(OPEN_TIMEOUT, call).await;
     result.map_err(|_| Status::deadline_exceeded("the request timed out"))?
 }

@@ -101,7 +101,11 @@ pub(super) fn rank_relays(
     members.shuffle(rng);
     members.sort_by_key(|member| {
         let shares_zone = member.zone.is_some() && ends.iter().any(|end| end.zone == member.zone);
-        (member.draining, member.state != MemberState::Alive, shares_zone)
+        (
+            member.draining,
+            member.state != MemberState::Alive,
+            shares_zone,
+        )
     });
     members
         .into_iter()

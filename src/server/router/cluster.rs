@@ -12,7 +12,7 @@ use ringpost_base::id::NodeId;
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::map::identity::PeerFilter;
-use ringpost_cluster::map::{EntryChange, EntryChanges, Record, MapState};
+use ringpost_cluster::map::{EntryChange, EntryChanges, MapState, Record};
 use ringpost_cluster::ring::Digest;
 use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_messaging::feed::LostNodes;
@@ -91,7 +91,11 @@ impl Cluster {
                 peer_window: limits.peer_window,
                 peer_queue_bytes_max: limits.peer_queue_bytes_max,
             },
-            topology: ArcSwap::from_pointee(Topology::without_links(view, MapState::default(), &owners)),
+            topology: ArcSwap::from_pointee(Topology::without_links(
+                view,
+                MapState::default(),
+                &owners,
+            )),
             changes_in_progress: AtomicUsize::new(0),
             majority: Majority::new(clock.since_start()),
             takeover: Takeover::default(),
@@ -146,8 +150,8 @@ impl Cluster {
     pub(super) fn with_map_state(&self, map_state: MapState) -> Option<Arc<Topology>> {
         self.majority.set_lease(map_state.lease_until);
         let old = self.topology();
-        let is_same =
-            Arc::ptr_eq(&old.map_state.map, &map_state.map) && old.map_state.has_same_role(&map_state);
+        let is_same = Arc::ptr_eq(&old.map_state.map, &map_state.map)
+            && old.map_state.has_same_role(&map_state);
         (!is_same).then(|| {
             Arc::new(Topology {
                 links: old.links.clone(),
@@ -161,7 +165,8 @@ impl Cluster {
     /// is `None`.
     pub(super) fn with_owners(&self, table: Option<Arc<OwnerTable>>) -> Arc<Topology> {
         let old = self.topology();
-        let new = Topology::without_links(Arc::clone(&old.view), old.map_state.clone(), &old.owners);
+        let new =
+            Topology::without_links(Arc::clone(&old.view), old.map_state.clone(), &old.owners);
         Arc::new(Topology {
             links: old.links.clone(),
             ..new.routed_by(table)

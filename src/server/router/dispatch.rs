@@ -17,7 +17,8 @@ use ringpost_base::util::span;
 use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::{
     Budget, Consumer, Journal, JournalRecord, Message, MessageKey, MessageRecord, Meta, Millis,
-    PART_BYTES, PartitionLog, Position, Process, Replay, Resume, SendCondition, SenderTombstones, Served,
+    PART_BYTES, PartitionLog, Position, Process, Replay, Resume, SendCondition, SenderTombstones,
+    Served,
 };
 use ringpost_cluster::map;
 use ringpost_cluster::ring::PartitionId;
@@ -43,8 +44,8 @@ use ringpost_protocol::client::{
 };
 use ringpost_protocol::inspect::{ActivityKind, Observation};
 use ringpost_protocol::link::{
-    ReplyBody, Contents, Envelope, MemberGrant, PageReader, PeerId, PresenceState, PeerQuery, Reply,
-    Request, Traced,
+    Contents, Envelope, MemberGrant, PageReader, PeerId, PeerQuery, PresenceState, Reply,
+    ReplyBody, Request, Traced,
 };
 use ringpost_replication::{
     LocalDisk, Partition, PartitionSet, ReplicaMessage, Shortfall, Transfers,
@@ -188,7 +189,8 @@ impl Router {
                 partitions,
             );
             Shard::new(
-                index, me.clone(),
+                index,
+                me.clone(),
                 clock.clone(),
                 streams,
                 config.fan_out_work,
@@ -279,9 +281,11 @@ impl Router {
         // Index the tombstones first, so that peers receive them before this node serves any
         // replica.
         for copy in copies.values().flatten() {
-            self.removals
-                .sent
-                .add_from(millis(self.since_start()), copy, self.sender_tombstones_ms());
+            self.removals.sent.add_from(
+                millis(self.since_start()),
+                copy,
+                self.sender_tombstones_ms(),
+            );
         }
         for mut shard in self.shards.each() {
             shard.streams.attach_journal(&handle.journal, &mut copies);
@@ -438,7 +442,9 @@ impl Router {
         session.leave(room);
         self.with_room(room, |shard, ctx| {
             shard.rooms.remove_member(ctx, session, room);
-            shard.rooms.leave(ctx, session, room, PresenceState::Disconnected);
+            shard
+                .rooms
+                .leave(ctx, session, room, PresenceState::Disconnected);
         });
     }
 
@@ -528,7 +534,9 @@ impl Router {
         };
         if send.qos == Qos::AtLeastOnce {
             self.count_received(1, send.body.len());
-            if let Err(rejection) = check_not_anonymous_inbox(to).and_then(|()| session.begin_stored(to, send)) {
+            if let Err(rejection) =
+                check_not_anonymous_inbox(to).and_then(|()| session.begin_stored(to, send))
+            {
                 return session.fail_send(send, rejection);
             }
         }
@@ -652,11 +660,18 @@ impl Router {
 
     /// Queues a transient message from the application for a single session. Returns whether it was
     /// queued.
-    pub(crate) fn send_to_session(&self, session: &Session, from: &UserId, id: &str, body: &str) -> bool {
+    pub(crate) fn send_to_session(
+        &self,
+        session: &Session,
+        from: &UserId,
+        id: &str,
+        body: &str,
+    ) -> bool {
         let message =
             self.transient_message(from, session.user().into(), id, Meta::default(), body);
         let is_queued = session.offer(&Contents::Messages(message)) == Queued::Yes;
-        self.counters.record_delivered(u64::from(is_queued), 1, body.len());
+        self.counters
+            .record_delivered(u64::from(is_queued), 1, body.len());
         is_queued
     }
 
@@ -851,7 +866,8 @@ impl Router {
         let shard = self.lock(session.inbox());
         self.sessions.enter(
             &self.config,
-            session, shard.subscriptions_of_others(session),
+            session,
+            shard.subscriptions_of_others(session),
             &mut joins,
         )?;
         drop(shard);
@@ -988,7 +1004,8 @@ impl Router {
             self.with_room(room, |shard, ctx| {
                 shard.rooms.handle_hint(
                     ctx,
-                    &hints.session, room,
+                    &hints.session,
+                    room,
                     hints.hint,
                     hints.part().map(waiter),
                 );
@@ -1019,7 +1036,9 @@ impl Router {
             session.charge(work::ROOM_US);
             // A position from before the user was added would replay messages that a new member
             // must request explicitly.
-            let since = position.filter(|_| !is_new_member).or(start.map(Resume::After));
+            let since = position
+                .filter(|_| !is_new_member)
+                .or(start.map(Resume::After));
             let deadline = self.since_start() + self.config.node.limits.request_timeout;
             let joins = vec![JoinRoom::conversation(room, since)];
             self.join_next(&mut Joining::new(
@@ -1061,7 +1080,8 @@ impl Router {
         let shard = self.lock(session.inbox());
         let added = self.sessions.watch(
             &self.config,
-            session, shard.subscriptions_of_others(session),
+            session,
+            shard.subscriptions_of_others(session),
             keys,
         );
         drop(shard);
@@ -1282,13 +1302,18 @@ impl Router {
                 not_after_ms,
             } => {
                 let topology = self.topology();
-                return self
-                    .removals
-                    .remove(&self.shards, &topology, remove, not_after_ms, reply_to, |removal| {
+                return self.removals.remove(
+                    &self.shards,
+                    &topology,
+                    remove,
+                    not_after_ms,
+                    reply_to,
+                    |removal| {
                         self.with_shard(removal.stream, |shard, ctx| {
                             removal.apply(ctx, &mut shard.streams)
                         })
-                    });
+                    },
+                );
             }
             Request::SenderTombstones(marks) => {
                 if self.removals.merge_tombstones(&marks) {
@@ -1312,9 +1337,9 @@ impl Router {
                     .map_or_else(nothing_to_do, |journal| journal.compact(number));
             }
             Request::Inspect(inspection) => {
-                let json = self
-                    .inspections
-                    .respond(&self.shards, &self.topology().view, inspection);
+                let json =
+                    self.inspections
+                        .respond(&self.shards, &self.topology().view, inspection);
                 response.body = ReplyBody::Inspected(json);
             }
             Request::Registered(routing) => self.cluster.note_readers_of(&from.node, routing),
@@ -1362,15 +1387,16 @@ impl Router {
             }
             Request::Query(PeerQuery::Node) => {
                 let uptime_ms = self.unix_ms().saturating_sub(self.generation().0);
-                Ok(ReplyBody::Node(Box::new(self.stats().node_report(uptime_ms))))
+                Ok(ReplyBody::Node(Box::new(
+                    self.stats().node_report(uptime_ms),
+                )))
             }
             Request::Query(PeerQuery::Rooms { pattern, part }) => Ok(ReplyBody::Rooms(
                 self.stats().room_list(pattern.as_ref(), part as usize),
             )),
             other => {
                 let partition = other.partition(&self.topology().view);
-                let partition =
-                    partition.expect("requests without a partition are handled above");
+                let partition = partition.expect("requests without a partition are handled above");
                 return self
                     .with_partition(partition, |shard, ctx| shard.handle(ctx, from, other, then));
             }
@@ -1402,9 +1428,9 @@ impl Router {
                     queries.resume(ctx, awaited, response.body);
                 });
             }
-            Waiter::MissedCommands(member) => self
-                .cluster
-                .on_replay_outcome(&member, response.outcome),
+            Waiter::MissedCommands(member) => {
+                self.cluster.on_replay_outcome(&member, response.outcome)
+            }
         });
     }
 
@@ -1670,7 +1696,10 @@ impl Router {
     fn replicate(&self, peer: &PeerId, partition: PartitionId, messages: Vec<ReplicaMessage>) {
         let from = Process::new(&peer.node, peer.generation);
         self.with_partition(partition, |shard, ctx| {
-            for response in messages.iter().filter(|message| message.is_fetch_response()) {
+            for response in messages
+                .iter()
+                .filter(|message| message.is_fetch_response())
+            {
                 self.counters.fetched_bytes.inc_by(response.size() as u64);
                 locked(&self.transfers).handle_response(millis(ctx.now), from, partition, response);
             }
@@ -2094,8 +2123,9 @@ impl Router {
         effects: Vec<conversations::Effect<Continuation>>,
     ) {
         use conversations::Effect;
-        let waiter =
-            |awaited| Continuation::new(Waiter::Conversations(awaited)).charged_to(account.cloned());
+        let waiter = |awaited| {
+            Continuation::new(Waiter::Conversations(awaited)).charged_to(account.cloned())
+        };
         for effect in effects {
             match effect {
                 Effect::Request(request) => self.send_request(request.map(waiter)),
@@ -2141,7 +2171,8 @@ impl Router {
             work(&mut queries, ctx);
             std::iter::from_fn(|| queries.next_request()).collect()
         });
-        let waiter = |awaited| Continuation::new(Waiter::Query(awaited)).charged_to(account.cloned());
+        let waiter =
+            |awaited| Continuation::new(Waiter::Query(awaited)).charged_to(account.cloned());
         for request in requests {
             self.send_request(request.map(waiter));
         }

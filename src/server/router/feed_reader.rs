@@ -53,7 +53,8 @@ impl FeedReader {
     pub fn new(
         router: Arc<Router>,
         consumer: Consumer,
-        index: usize, readers: usize,
+        index: usize,
+        readers: usize,
         config: QueueConfig,
     ) -> Self {
         Self {

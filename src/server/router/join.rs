@@ -17,7 +17,7 @@ use ringpost_protocol::client::room::Start;
 use ringpost_protocol::client::{Event, Join, JoinRoom, Reply, Shared, StoredMessage, Subscribed};
 use tokio::sync::oneshot;
 
-use super::order_answer::CommandReply;
+use super::command_reply::CommandReply;
 use super::session::Session;
 
 /// The remaining rooms of a `join`. See [`Router::join_next`](super::Router::join_next).
@@ -297,7 +297,8 @@ impl delivery::JoinTicket for JoinTicket {
     fn fail_if_late(&self, now: Duration, is_hopeless: bool) -> bool {
         // A room that already has an outcome stays joined. It is only waiting for the request's
         // other rooms.
-        let is_expired = is_hopeless || self.earlier.first().unwrap_or(self).request.deadline <= now;
+        let is_expired =
+            is_hopeless || self.earlier.first().unwrap_or(self).request.deadline <= now;
         let late = is_expired && locked(&self.request.outcomes).by_room[self.index].is_none();
         if late {
             // Leave before notifying the client, which may rejoin immediately.
@@ -342,7 +343,10 @@ impl delivery::JoinTicket for JoinTicket {
             self.settle(Ok(joined));
         }
         locked(&self.request.outcomes).remaining == 0
-            && self.earlier.iter().all(|earlier| earlier.try_complete(None))
+            && self
+                .earlier
+                .iter()
+                .all(|earlier| earlier.try_complete(None))
     }
 }
 

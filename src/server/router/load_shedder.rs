@@ -133,7 +133,8 @@ impl LoadShedder {
             self.backlog_of(topology, &owner).has_capacity(share)
         };
         messages.into_iter().all(|(to, qos)| {
-            to.is_none_or(has_capacity) && (qos == Qos::AtLeastOnce || self.threads_have_capacity(share))
+            to.is_none_or(has_capacity)
+                && (qos == Qos::AtLeastOnce || self.threads_have_capacity(share))
         })
     }
 
@@ -185,13 +186,16 @@ impl LoadShedder {
             .links()
             .map(|link| (link.node(), &*link.backlog, owner_tolerance));
         let mut overloaded_node = None;
-        for (node, backlog, tolerance) in
-            link_backlogs.chain([(me, &*self.own, owner_tolerance), (me, &self.threads, thread_tolerance)])
-        {
+        for (node, backlog, tolerance) in link_backlogs.chain([
+            (me, &*self.own, owner_tolerance),
+            (me, &self.threads, thread_tolerance),
+        ]) {
             backlog.adjust(tolerance, now);
             overloaded_node = overloaded_node.or(backlog.is_limited().then_some(node));
         }
-        let was_limited = self.is_limited.swap(overloaded_node.is_some(), Ordering::Relaxed);
+        let was_limited = self
+            .is_limited
+            .swap(overloaded_node.is_some(), Ordering::Relaxed);
         if let Some(owner) = overloaded_node.filter(|_| !was_limited)
             && let Some(times) = locked(&self.warnings).allow()
         {

@@ -57,7 +57,8 @@ impl Majority {
         *cut_off_at = (!has_majority).then(|| cut_off_at.unwrap_or(now + CUT_OFF_AFTER));
         self.is_cut_off
             .store(cut_off_at.is_some_and(|at| now >= at), Ordering::Relaxed);
-        self.ever_had_majority.fetch_or(has_majority, Ordering::Relaxed);
+        self.ever_had_majority
+            .fetch_or(has_majority, Ordering::Relaxed);
         had_majority != has_majority
     }
 

@@ -50,12 +50,16 @@ impl Memory {
             for (ends, for_conversations) in [(plan.through, false), (plan.conversations, true)] {
                 for (partition, offset) in ends {
                     let shard = shards.lock_partition(partition);
-                    let eviction = shard.streams.of(partition).replica().map(|replica| Eviction {
-                        partition,
-                        through: replica.history().position(offset),
-                        user: plan.user.clone(),
-                        for_conversations,
-                    });
+                    let eviction = shard
+                        .streams
+                        .of(partition)
+                        .replica()
+                        .map(|replica| Eviction {
+                            partition,
+                            through: replica.history().position(offset),
+                            user: plan.user.clone(),
+                            for_conversations,
+                        });
                     requests.extend(eviction.map(|eviction| (partition, Request::Evict(eviction))));
                 }
             }

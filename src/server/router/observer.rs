@@ -94,7 +94,11 @@ impl Observer {
         let kind = ActivityKind::Delivered;
         let report_page = |stream: &StreamKey, page: &[StoredMessage], detail| {
             let observation = Observation { detail, ..*client };
-            self.report_each(kind, &observation, page.iter().map(|record| record.view(stream)));
+            self.report_each(
+                kind,
+                &observation,
+                page.iter().map(|record| record.view(stream)),
+            );
         };
         match outgoing {
             Outgoing::Stored(stored) => report_page(&stored.stream, &stored.messages, None),
@@ -178,7 +182,9 @@ impl Observer {
     ) {
         // Backends send from few names to many recipients, so charge their entries to the
         // recipient.
-        let client = observation.user.map(|user| StreamKey::Inbox(user.account()));
+        let client = observation
+            .user
+            .map(|user| StreamKey::Inbox(user.account()));
         if let Some(account) = client.or_else(|| observation.to.cloned()) {
             let observation = Observation {
                 body: None,

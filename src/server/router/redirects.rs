@@ -62,7 +62,10 @@ impl Redirects {
     /// Returns the member whose URL `owner`'s clients should use: the owner itself, or this node if
     /// it never redirects.
     pub fn entry_node_for<'a>(&self, owner: &'a Member, view: &'a View) -> Option<&'a Member> {
-        let is_here = || view.sharing_url_with(&view.me).any(|member| member.id == owner.id);
+        let is_here = || {
+            view.sharing_url_with(&view.me)
+                .any(|member| member.id == owner.id)
+        };
         if self.mode == Redirect::Auto || is_here() {
             Some(owner)
         } else {

@@ -14,8 +14,8 @@ use ringpost_base::id::StreamKey;
 use ringpost_chat::{Key, PartitionLog, SearchStep, SenderTombstone, SenderTombstones, Version};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_messaging::subsystem::{Caller, Context, Response};
-use ringpost_protocol::link::{ReplyBody, Remove, Request};
-use ringpost_replication::{TombstoneScope, PartitionSet};
+use ringpost_protocol::link::{Remove, ReplyBody, Request};
+use ringpost_replication::{PartitionSet, TombstoneScope};
 
 use super::continuation::Continuation;
 use super::observer::Observer;
@@ -85,8 +85,10 @@ impl Removals {
     /// [apply](StreamRemoval::apply) each part within its stream's shard.
     pub(super) fn remove(
         &self,
-        shards: &Shards, topology: &Topology,
-        remove: Remove, not_after_ms: u64,
+        shards: &Shards,
+        topology: &Topology,
+        remove: Remove,
+        not_after_ms: u64,
         reply_to: ReplyTo,
         apply: impl Fn(StreamRemoval<'_>) -> Outcome,
     ) {
@@ -115,10 +117,7 @@ impl Removals {
             } => {
                 let (outcome, next) =
                     self.search(shards, topology, &mark, spares_newer, from, remove_from);
-                root
-                    .state
-                    .next
-                    .store(next.unwrap_or(0), Ordering::Relaxed);
+                root.state.next.store(next.unwrap_or(0), Ordering::Relaxed);
                 outcome
             }
         };
@@ -130,8 +129,10 @@ impl Removals {
     /// to continue.
     fn search(
         &self,
-        shards: &Shards, topology: &Topology,
-        mark: &SenderTombstone, spares_newer: bool,
+        shards: &Shards,
+        topology: &Topology,
+        mark: &SenderTombstone,
+        spares_newer: bool,
         from: u32,
         remove_from: impl Fn(&StreamKey, Key, TombstoneScope) -> Outcome,
     ) -> (Outcome, Option<u32>) {

@@ -13,7 +13,7 @@ use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
 use ringpost_base::util::map::{Set, secret_hash};
 use ringpost_chat::{Position, Resume};
-use ringpost_messaging::auth::access::{Access, Action, Lease, Leased, Callback, Subject};
+use ringpost_messaging::auth::access::{Access, Action, Callback, Lease, Leased, Subject};
 use ringpost_messaging::auth::login::{Principal, SessionClaims};
 use ringpost_messaging::delivery::PACED_BYTES;
 use ringpost_messaging::limits::cpu::CpuCounter;

@@ -128,7 +128,8 @@ impl Sessions {
     pub(super) fn enter(
         &self,
         config: &RouterConfig,
-        session: &Session, others: SubscriptionCount,
+        session: &Session,
+        others: SubscriptionCount,
         joins: &mut [JoinRoom],
     ) -> Result<(), Rejection> {
         let is_counted = |join: &JoinRoom| join.rejected.is_none() && !join.is_conversation;
@@ -158,7 +159,8 @@ impl Sessions {
     fn enter_counted(
         &self,
         config: &RouterConfig,
-        session: &Session, others: SubscriptionCount,
+        session: &Session,
+        others: SubscriptionCount,
         rooms: &[RoomName],
     ) -> Result<(), Rejection> {
         self.count_anonymous(config, session, || {
@@ -186,7 +188,8 @@ impl Sessions {
     pub(super) fn watch(
         &self,
         config: &RouterConfig,
-        session: &Session, others: SubscriptionCount,
+        session: &Session,
+        others: SubscriptionCount,
         keys: &[StreamKey],
     ) -> Result<(), Rejection> {
         let new =

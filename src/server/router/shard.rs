@@ -34,7 +34,7 @@ use ringpost_messaging::subsystem::{
 use ringpost_protocol::client::presence::{ClientEntry, Profile};
 use ringpost_protocol::client::{JoinRoom, Shared, TransientMessages};
 use ringpost_protocol::link::conversations::{IndexWrite, Step};
-use ringpost_protocol::link::{ReplyBody, Append, Contents, Envelope, PeerId, PeerQuery, Request};
+use ringpost_protocol::link::{Append, Contents, Envelope, PeerId, PeerQuery, ReplyBody, Request};
 use ringpost_replication::{ChunkPriority, PartitionSet, Registered, ReplicaMessage};
 
 use super::archive::ArchiveRequest;
@@ -147,7 +147,8 @@ pub(super) const REPLICA_TIMEOUT: Duration = Duration::from_secs(60);
 impl Shard {
     /// Creates a shard with no sessions.
     pub(super) fn new(
-        index: usize, me: PeerId,
+        index: usize,
+        me: PeerId,
         clock: NodeClock,
         streams: PartitionSet<Continuation>,
         fan_out_work: usize,
@@ -212,13 +213,9 @@ impl Shard {
             }
             Request::Register(registration) => {
                 let is_open = |inbox: &StreamKey, id| self.inboxes.is_open(inbox, id);
-                return self.subscribers.register(
-                    ctx,
-                    streams,
-                    node, registration,
-                    is_open,
-                    then,
-                );
+                return self
+                    .subscribers
+                    .register(ctx, streams, node, registration, is_open, then);
             }
             Request::Unregister(key, session) => self.subscribers.unregister(node, key, session),
             Request::Deliver(delivery) => {
@@ -247,8 +244,10 @@ impl Shard {
                 response.outcome = self.presence.handle_report(
                     ctx,
                     &self.subscribers,
-                    from, &room,
-                    extent, &members,
+                    from,
+                    &room,
+                    extent,
+                    &members,
                 );
             }
             Request::Clients(changes) => self.presence.handle_client_changes(ctx, node, changes),
@@ -258,7 +257,8 @@ impl Shard {
                     .handle_watch(ctx, &self.subscribers, node, &key, ends);
             }
             Request::Presence { key, count, who } => {
-                self.presence.handle_presence(ctx, &key, count, who.as_ref());
+                self.presence
+                    .handle_presence(ctx, &key, count, who.as_ref());
             }
             Request::Query(query) => return self.handle_query(ctx, query, then),
             Request::Evict(eviction) => {
@@ -304,7 +304,10 @@ impl Shard {
         messages: Vec<ReplicaMessage>,
     ) {
         let is_acknowledged = |timed: &mut TimedAppend| {
-            let reaches = |message: &ReplicaMessage| match message { ReplicaMessage::Acked { offset, .. } => *offset >= timed.offset, _ => false, };
+            let reaches = |message: &ReplicaMessage| match message {
+                ReplicaMessage::Acked { offset, .. } => *offset >= timed.offset,
+                _ => false,
+            };
             (timed.replica, timed.partition) == (from, partition) && messages.iter().any(reaches)
         };
         if let Some(timed) = self.timed_append.take_if(is_acknowledged) {
@@ -323,7 +326,9 @@ impl Shard {
                 self.subscribers
                     .resume(ctx, &mut self.streams, awaited, response.outcome);
             }
-            ShardWaiter::Inboxes(registration) => self.inboxes.resume(ctx, &registration, &response),
+            ShardWaiter::Inboxes(registration) => {
+                self.inboxes.resume(ctx, &registration, &response)
+            }
             ShardWaiter::Rooms(awaited) => self.rooms.resume(ctx, awaited, response),
             ShardWaiter::MemberSessions(awaited) => {
                 self.member_sessions
@@ -433,7 +438,8 @@ impl Shard {
         let streams = &self.streams;
         // A new owner must not report a user as offline until all nodes have registered their
         // sessions.
-        let check_owner = |key: &StreamKey| ctx.may_serve(key).then_some(()).ok_or(Outcome::NotOwner);
+        let check_owner =
+            |key: &StreamKey| ctx.may_serve(key).then_some(()).ok_or(Outcome::NotOwner);
         let result = match query {
             PeerQuery::History {
                 key,
@@ -510,7 +516,10 @@ impl Shard {
                 }
                 clients.map(ReplyBody::Clients)
             }
-            PeerQuery::Online(_) | PeerQuery::Node | PeerQuery::Owners | PeerQuery::Rooms { .. } => {
+            PeerQuery::Online(_)
+            | PeerQuery::Node
+            | PeerQuery::Owners
+            | PeerQuery::Rooms { .. } => {
                 unreachable!("the router serves queries that span shards")
             }
         };
@@ -565,15 +574,26 @@ impl Shard {
     }
 
     /// Executes one step of a conversation operation. See [`owner::Owner::execute_step`].
-    pub(super) fn execute_step(&mut self, ctx: &Context<'_>, step: Step, not_after_ms: u64, then: Continuation) {
+    pub(super) fn execute_step(
+        &mut self,
+        ctx: &Context<'_>,
+        step: Step,
+        not_after_ms: u64,
+        then: Continuation,
+    ) {
         let (index, account) = (self.index, then.account.clone());
         self.charge(account.clone(), |shard| {
             let waiter = |awaited| {
                 in_shard(index, ShardWaiter::Steps(Box::new(awaited))).charged_to(account.clone())
             };
-            shard
-                .conversations
-                .execute_step(ctx, &mut shard.streams, step, not_after_ms, then, waiter);
+            shard.conversations.execute_step(
+                ctx,
+                &mut shard.streams,
+                step,
+                not_after_ms,
+                then,
+                waiter,
+            );
         });
     }
 
@@ -581,7 +601,8 @@ impl Shard {
     pub(super) fn write_indexes(
         &mut self,
         ctx: &Context<'_>,
-        partition: PartitionId, writes: Vec<(IndexWrite, Continuation)>,
+        partition: PartitionId,
+        writes: Vec<(IndexWrite, Continuation)>,
     ) {
         let waiter = |awaited| in_shard(self.index, ShardWaiter::Steps(Box::new(awaited)));
         self.conversations
@@ -678,9 +699,10 @@ impl Shard {
         });
         self.outputs
             .push(Output::Later(Job::Opened(with_loss.collect())));
-        self.subscribers.restart_subscribers(ctx, &mut self.streams, |key| {
-            opened.contains(&ctx.partition(key))
-        });
+        self.subscribers
+            .restart_subscribers(ctx, &mut self.streams, |key| {
+                opened.contains(&ctx.partition(key))
+            });
         // Local readers find out immediately, and register within this tick.
         self.drain_effects(ctx);
         true
@@ -795,7 +817,11 @@ impl Shard {
         match effect {
             Effect::Request(request) => self.request(ctx, request.map(ShardWaiter::Rooms)),
             Effect::Read(query, awaited) => {
-                self.serve_query(ctx, query, in_shard(self.index, ShardWaiter::Rooms(awaited)));
+                self.serve_query(
+                    ctx,
+                    query,
+                    in_shard(self.index, ShardWaiter::Rooms(awaited)),
+                );
             }
             Effect::Respond(to, response) => self.respond(ctx, to, response),
             Effect::MembershipApplied(to) => self.defer(Job::Resume(to, Outcome::Done.into())),
@@ -904,7 +930,8 @@ impl Shard {
                 .push(Output::WantsChunk(from, partition, priority)),
             Effect::Propose(change) => self.outputs.push(Output::Propose(change)),
             Effect::EventsDropped(consumer, stream, count) => {
-                self.outputs.push(Output::EventsDropped(consumer, stream, count));
+                self.outputs
+                    .push(Output::EventsDropped(consumer, stream, count));
             }
             Effect::LookUp(lookup) => self
                 .outputs

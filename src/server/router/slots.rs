@@ -165,7 +165,10 @@ impl Slots {
         Some(self.begin(permits, user, SlotUse::AllRooms))
     }
 
-    async fn with_timeout(&self, waiting: impl Future<Output = Option<Permits>>) -> Option<Permits> {
+    async fn with_timeout(
+        &self,
+        waiting: impl Future<Output = Option<Permits>>,
+    ) -> Option<Permits> {
         let waited = tokio::time::timeout(self.wait_max.unwrap_or(Duration::MAX), waiting).await;
         if waited.is_err()
             && let Some(times) = locked(&self.warnings).allow()
@@ -269,7 +272,10 @@ mod tests {
 
     #[tokio::test]
     async fn stuck_work_loses_its_slot_sooner_while_an_owner_is_unreachable() {
-        for (after, reaches_all_owners) in [(AllRooms.timeout(), true), (UNREACHABLE_OWNER_TIMEOUT, false)] {
+        for (after, reaches_all_owners) in [
+            (AllRooms.timeout(), true),
+            (UNREACHABLE_OWNER_TIMEOUT, false),
+        ] {
             let (slots, taken) = all_taken(None);
             let first = locked(&slots.taken)[0].at;
             slots.expire(first + after / 2, || reaches_all_owners);

@@ -31,7 +31,11 @@ pub struct Topology {
 
 impl Topology {
     /// Creates a topology without links.
-    pub(super) fn without_links(view: Arc<View>, map_state: MapState, owners: &Arc<Owners>) -> Self {
+    pub(super) fn without_links(
+        view: Arc<View>,
+        map_state: MapState,
+        owners: &Arc<Owners>,
+    ) -> Self {
         Self {
             placement: Placement::new(&view, &map_state),
             map_state,
@@ -166,7 +170,9 @@ impl Topology {
     /// Returns the link to a partition's owner, or `None` in the same cases as
     /// [`Self::remote_owner`].
     pub(super) fn link_to_owner(&self, partition: PartitionId) -> Option<&Arc<PeerLink>> {
-        let place = self.placement.owner_index(&self.view, &self.owners, partition)?;
+        let place = self
+            .placement
+            .owner_index(&self.view, &self.owners, partition)?;
         self.links.get(place)?.as_ref()
     }
 
@@ -201,6 +207,9 @@ impl Links for Topology {
     }
 
     fn has_capacity(&self, node: &NodeId) -> bool {
-        *node == self.view.me || self.link(node).is_some_and(|link| link.lock().has_capacity())
+        *node == self.view.me
+            || self
+                .link(node)
+                .is_some_and(|link| link.lock().has_capacity())
     }
 }

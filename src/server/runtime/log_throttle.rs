@@ -18,7 +18,10 @@ impl LogThrottle {
     pub fn allow(&mut self) -> Option<u64> {
         let now = Instant::now();
         self.unlogged += 1;
-        if self.logged_at.is_some_and(|logged_at| now < logged_at + INTERVAL) {
+        if self
+            .logged_at
+            .is_some_and(|logged_at| now < logged_at + INTERVAL)
+        {
             return None;
         }
         self.logged_at = Some(now);

@@ -24,7 +24,7 @@ use ringpost_protocol::client::presence::{Clients, LIST_BYTES_MAX};
 use ringpost_protocol::client::room::RosterPage;
 use ringpost_protocol::client::{Messages, Page, SendRequest};
 use ringpost_protocol::inspect::Observation;
-use ringpost_protocol::link::{ReplyBody, PeerQuery, Remove, Request};
+use ringpost_protocol::link::{PeerQuery, Remove, ReplyBody, Request};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::router::{BackendReceipt, DELAY_MAX, PendingReceipt, Router};
@@ -512,7 +512,12 @@ impl BackendService {
 
     /// Removes a sender's messages from one node's streams. Returns the number removed, and whether
     /// the node searched all of its streams.
-    async fn search_at(&self, node: &NodeId, mark: &SenderTombstone, spares_newer: bool) -> (u64, bool) {
+    async fn search_at(
+        &self,
+        node: &NodeId,
+        mark: &SenderTombstone,
+        spares_newer: bool,
+    ) -> (u64, bool) {
         let (mut removed, mut is_done, mut from) = (0, true, 0);
         loop {
             let search = Remove::Search {

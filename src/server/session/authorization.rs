@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_chat::{Permissions, SendCondition};
 use ringpost_messaging::auth::access::{
-    Access, AccessVerdict, Action, Basis, Change, Decision, Lease, Callback, Subject,
+    Access, AccessVerdict, Action, Basis, Callback, Change, Decision, Lease, Subject,
 };
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client::{JoinRoom, Reply};
@@ -296,7 +296,11 @@ impl ClientSession<'_> {
     }
 
     /// Applies `test` to the decision that the token and the rules reach for `action`.
-    fn decision_matches(&self, action: Action<'_>, test: impl FnOnce(Decision<'_>) -> bool) -> bool {
+    fn decision_matches(
+        &self,
+        action: Action<'_>,
+        test: impl FnOnce(Decision<'_>) -> bool,
+    ) -> bool {
         let (access, claims) = (self.rules(), self.session.claims());
         test(access.decide(
             &Subject::new(self.session.user(), claims.as_deref()),

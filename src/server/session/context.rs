@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use ringpost_base::config::{Config, UserAuthConfig};
 use ringpost_base::error::Rejection;
-use ringpost_messaging::auth::access::{ModerationResponse, Lease, Callback};
+use ringpost_messaging::auth::access::{Callback, Lease, ModerationResponse};
 use ringpost_messaging::auth::login::{LoginResponse, SignedClaims, TokenError};
 use ringpost_messaging::limits::rate::Rate;
 use ringpost_protocol::client::RequestLimits;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, UserId};
 use ringpost_chat::{Permissions, Version};
-use ringpost_protocol::link::{ReplyBody, MemberCheck, PeerQuery, Request};
+use ringpost_protocol::link::{MemberCheck, PeerQuery, ReplyBody, Request};
 use tokio::time::{sleep, timeout};
 
 use crate::router::{Router, TICK};

@@ -30,11 +30,11 @@
 //! permission check.
 
 mod authorization;
+mod commands;
 mod context;
 mod hooks;
 mod membership;
 mod moderation;
-mod orders;
 mod overload;
 mod permissions;
 mod relay;
@@ -43,9 +43,9 @@ mod state;
 mod throttle;
 mod tokens;
 
-pub(crate) use self::context::{Backend, KeySource, CALLBACKS_PER_USER_MAX, SessionContext};
+pub(crate) use self::commands::{AccessCache, SessionCommands};
+pub(crate) use self::context::{Backend, CALLBACKS_PER_USER_MAX, KeySource, SessionContext};
 pub(crate) use self::hooks::{Decision, Hooks};
-pub(crate) use self::orders::{AccessCache, SessionCommands};
 pub(crate) use self::permissions::Permissions;
 pub(crate) use self::relay::{CommandRelay, Commands, RelayError};
 pub(crate) use self::state::ClientSession;

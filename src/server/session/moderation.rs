@@ -4,7 +4,7 @@
 //! The client is not read during the callback, which keeps its messages in order.
 
 use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_messaging::auth::access::{ModerationResponse, Callback, Subject};
+use ringpost_messaging::auth::access::{Callback, ModerationResponse, Subject};
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client::{SendKind, SendRequest};
 
@@ -43,8 +43,7 @@ impl ClientSession<'_> {
             // Open messages cannot be moderated: the backend would only see fragments, and a sender
             // can split any word into harmless pieces.
             counters.not_allowed.inc();
-            let message =
-                "moderated messages cannot be streamed: send the whole text";
+            let message = "moderated messages cannot be streamed: send the whole text";
             return Some(Err(Rejection::new(ErrorCode::NotAllowed, message)));
         }
         let Some(backend) = &self.context.backend else {

@@ -14,7 +14,7 @@ use ringpost_protocol::client::conversation::RoomSelection;
 use ringpost_protocol::client::{Qos, Request, RequestId, SendRequest};
 use tokio::time::Instant;
 
-use super::state::{ExpectedRetry, ClientSession};
+use super::state::{ClientSession, ExpectedRetry};
 use crate::router::{Slot, SlotUse};
 use crate::runtime::random;
 
@@ -64,9 +64,7 @@ impl ClientSession<'_> {
         let (router, is_stored) = (self.router(), send.qos == Qos::AtLeastOnce);
         let retry = &mut self.usage.expected_retry;
         // Stop waiting once the first rejected message is retried.
-        retry.take_if(|retry| {
-            *retry.id == *send.id || retry.rejected_late >= REJECTED_LATE_MAX
-        });
+        retry.take_if(|retry| *retry.id == *send.id || retry.rejected_late >= REJECTED_LATE_MAX);
         let would_overtake = is_stored && retry.is_some();
         if !would_overtake
             && !router

@@ -11,7 +11,7 @@ use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::util::lock::locked;
 use ringpost_messaging::auth::access::{
-    AccessVerdict, Basis, Change, Lease, Leased, Callback, Subject,
+    AccessVerdict, Basis, Callback, Change, Lease, Leased, Subject,
 };
 use ringpost_messaging::subsystem::{SessionHandle as _, Subscriptions};
 use ringpost_protocol::client::{Event, JoinRoom};
@@ -286,7 +286,9 @@ impl Permissions {
                     Ok(lease.allowed_by_membership(change))
                 }
                 AccessVerdict::Allowed => Ok(lease.allowed()),
-                AccessVerdict::AskBackend => Ok(lease.pending_confirmation(change, self.router.now())),
+                AccessVerdict::AskBackend => {
+                    Ok(lease.pending_confirmation(change, self.router.now()))
+                }
                 AccessVerdict::Rejected => {
                     Err(Rejection::new(ErrorCode::NotAllowed, decision.to_string()))
                 }
@@ -423,7 +425,7 @@ mod tests {
     use ringpost_base::id::UserId;
 
     use super::*;
-    use crate::router::tests::{with_silent_peer, session};
+    use crate::router::tests::{session, with_silent_peer};
 
     #[tokio::test]
     async fn only_an_earlier_check_interrupts_the_wait() {

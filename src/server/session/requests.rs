@@ -11,7 +11,7 @@ use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::util::hidden::Hidden;
 use ringpost_chat::{Position, SendCondition};
-use ringpost_messaging::auth::access::{Access, Action, Basis, Lease, Leased, Callback, Subject};
+use ringpost_messaging::auth::access::{Access, Action, Basis, Callback, Lease, Leased, Subject};
 use ringpost_messaging::conversations::requests as conversations;
 use ringpost_messaging::limits::user_work::PAUSE_MIN;
 use ringpost_messaging::limits::work;
@@ -158,9 +158,11 @@ impl ClientSession<'_> {
                 room,
                 subscribe,
             } => async move { self.members_presence(&id, room, subscribe).await }.boxed(),
-            Request::Clients { id, stream, with_entries } => {
-                async move { self.clients(&id, stream, with_entries).await }.boxed()
-            }
+            Request::Clients {
+                id,
+                stream,
+                with_entries,
+            } => async move { self.clients(&id, stream, with_entries).await }.boxed(),
             Request::History { id, room, page } => {
                 async move { self.history(&id, room, page).await }.boxed()
             }
@@ -706,7 +708,9 @@ impl ClientSession<'_> {
         if subscribe.is_some() {
             session.charge(work::subscribe_cost(others.len()));
         }
-        let watched = subscribe.map_or(Ok(()), |requested| router.watch(session, &others, requested));
+        let watched = subscribe.map_or(Ok(()), |requested| {
+            router.watch(session, &others, requested)
+        });
         for (key, lease) in keys.into_iter().zip(leases) {
             let lease = match subscribe.filter(|_| watched.is_ok()) {
                 _ if !members.contains(&key) => lease,

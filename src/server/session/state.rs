@@ -219,9 +219,12 @@ impl<'a> ClientSession<'a> {
         let remaining_ms = expires_at.saturating_sub(self.router().unix_ms());
         let warning_ms = millis(self.context.config.users.expiry_warning);
         if remaining_ms > warning_ms {
-            self.warn_at = Some(now + Duration::from_millis(remaining_ms - warning_ms).min(TOKEN_CHECK_MAX));
+            self.warn_at =
+                Some(now + Duration::from_millis(remaining_ms - warning_ms).min(TOKEN_CHECK_MAX));
         } else if remaining_ms > 0 {
-            self.session.push(Event::TokenExpiring { in_ms: remaining_ms });
+            self.session.push(Event::TokenExpiring {
+                in_ms: remaining_ms,
+            });
         }
     }
 

@@ -98,7 +98,14 @@ impl ClientSession<'_> {
             ConnectionToken { user, ..token }.into_principal()
         });
         let principal = verified.map_err(|error| rejection_reply(id, &error))?;
-        let wrong_user = || failed(id, ErrorCode::NotAllowed, "the token belongs to another user").into();
+        let wrong_user = || {
+            failed(
+                id,
+                ErrorCode::NotAllowed,
+                "the token belongs to another user",
+            )
+            .into()
+        };
         self.session.renew(principal).ok_or_else(wrong_user)
     }
 

@@ -184,7 +184,11 @@ impl Disk {
             current: None,
             unsealed: recovered.open_journal,
             obsolete: recovered.orphans,
-            damaged: recovered.damaged.into_iter().map(|(name, _)| name).collect(),
+            damaged: recovered
+                .damaged
+                .into_iter()
+                .map(|(name, _)| name)
+                .collect(),
             set_aside: SetAside::find(&settings.directory),
             marker: if stays_complete && !is_new {
                 Marker::Present
@@ -310,7 +314,6 @@ impl Disk {
         self.settings.directory.join(name)
     }
 
-
     fn append(&mut self, source: &impl Source, records: Vec<JournalRecord>) -> io::Result<()> {
         let mut changes = records.iter().flat_map(|record| &record.all);
         if changes.any(|(_, change)| change.may_erase()) {
@@ -318,7 +321,10 @@ impl Disk {
             let latest = source.now() + self.settings.compact_interval / 2;
             self.erase_at.get_or_insert(latest);
         }
-        let current = self.current.as_mut().expect("commit opens a journal before appending");
+        let current = self
+            .current
+            .as_mut()
+            .expect("commit opens a journal before appending");
         let before = current.writer.bytes();
         for record in records {
             current.writer.append(&record.into_proto())?;
@@ -377,7 +383,6 @@ impl Disk {
         self.current = Some(file);
         self.write_manifest(source)
     }
-
 
     fn last_started_request(&self) -> u64 {
         let started = self
@@ -502,7 +507,6 @@ impl Disk {
         }
     }
 
-
     fn create(&mut self, name: impl FnOnce(u64) -> FileName) -> io::Result<OpenFile> {
         self.last_number += 1;
         let name = name(self.last_number);
@@ -535,7 +539,8 @@ impl Disk {
     /// written.
     fn retire(&mut self, is_obsolete: impl Fn(FileName) -> bool) {
         let names = self.files.keys().copied();
-        self.obsolete.extend(names.filter(|name| is_obsolete(*name)));
+        self.obsolete
+            .extend(names.filter(|name| is_obsolete(*name)));
         self.files.retain(|name, _| !is_obsolete(*name));
     }
 

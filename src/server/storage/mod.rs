@@ -63,7 +63,10 @@ fn header(config: &Config, partitions: usize) -> FileHeader {
 /// the node is running.
 pub(crate) fn check(directory: &Path, config: &Config) -> Result<(), Unusable> {
     data_dir::check_writable(directory)?;
-    recovery::check(directory, &header(config, Partitions::configured(config).all().len()))
+    recovery::check(
+        directory,
+        &header(config, Partitions::configured(config).all().len()),
+    )
 }
 
 /// Opens the data directory, if one is configured, and loads its replicas into `router`.
@@ -124,7 +127,9 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
     let writer = JournalWriter {
         had_replicas,
         coverage: recovered.coverage(),
-        may_be_stale: recovered.loss.is_some_and(recovery::LossReason::may_be_stale),
+        may_be_stale: recovered
+            .loss
+            .is_some_and(recovery::LossReason::may_be_stale),
         router: Arc::new(router),
         journal,
         urgent,

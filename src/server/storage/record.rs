@@ -233,7 +233,8 @@ impl RecordReader {
         let count = count.min(remaining);
         let buffered_end = self.buffered_at + self.buffer.len() as u64;
         if at < self.buffered_at || at + count as u64 > buffered_end {
-            self.buffer.resize(count.max(BUFFER_BYTES).min(remaining), 0);
+            self.buffer
+                .resize(count.max(BUFFER_BYTES).min(remaining), 0);
             self.buffered_at = at;
             if read_at(&self.file, at, &mut self.buffer).is_err() {
                 let offsets = (at..).step_by(BLOCK_BYTES);
@@ -242,7 +243,8 @@ impl RecordReader {
                 }
             }
         }
-        let start = usize::try_from(at - self.buffered_at).expect("the position is within the buffer");
+        let start =
+            usize::try_from(at - self.buffered_at).expect("the position is within the buffer");
         &self.buffer[start..start + count]
     }
 }

@@ -81,7 +81,9 @@ impl JournalWriter {
                 },
                 Err(error) => {
                     self.report(&error);
-                    let _ = self.without_disk(timeout(RETRY_INTERVAL, stop.cancelled())).await;
+                    let _ = self
+                        .without_disk(timeout(RETRY_INTERVAL, stop.cancelled()))
+                        .await;
                 }
             }
         }
@@ -206,7 +208,9 @@ impl JournalWriter {
         let done = if let Ok(done) = timeout(SLOW_WRITE_TIMEOUT, &mut done).await {
             done
         } else {
-            self.report(&io::Error::other(format!("the disk did not respond within {SLOW_WRITE_TIMEOUT:?}")));
+            self.report(&io::Error::other(format!(
+                "the disk did not respond within {SLOW_WRITE_TIMEOUT:?}"
+            )));
             self.without_disk(done).await
         };
         propagate_panic(done).map_err(io::Error::other)?

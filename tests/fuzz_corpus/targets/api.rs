@@ -1,8 +1,8 @@
 //! Fuzzes the parsing of backend API requests.
 
-use ringpost_protocol::api::order::{self, Submission};
 use ringpost_protocol::api::query::{ROOM_USERS_MAX, UserPageQuery, check_query, parse_query};
 use ringpost_protocol::api::reply;
+use ringpost_protocol::api::submission::{self, Submission};
 use ringpost_protocol::api::{BATCH_MESSAGES_MAX, Fault, room_name, user_id};
 
 use super::requests::check_send;
@@ -31,7 +31,7 @@ pub fn api(data: &[u8]) {
             page.is_err() || page.is_ok_and(|(_, limit)| (1..=ROOM_USERS_MAX).contains(&limit))
         );
     }
-    match order::parse(body, MESSAGE_BYTES_MAX) {
+    match submission::parse(body, MESSAGE_BYTES_MAX) {
         Ok(Submission::One(item)) => check_item(item),
         Ok(Submission::Many(items)) => {
             assert!(items.len() <= BATCH_MESSAGES_MAX);
@@ -41,7 +41,7 @@ pub fn api(data: &[u8]) {
     }
 }
 
-fn check_item(item: Result<order::Item<'_>, order::Rejected>) {
+fn check_item(item: Result<submission::Item<'_>, submission::Rejected>) {
     match item {
         Ok(item) => check_send(&item.send),
         Err((_, fault)) => check_fault(&fault),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use ringpost::id::NodeId;
 use ringpost_chat::{Millis, Process};
 use ringpost_cluster::ring::view::View;
-use ringpost_testkit::agreed::Environment;
+use ringpost_testkit::consensus::Environment;
 
 use super::node::{Node, Rumor, machine_of, view_of};
 

@@ -7,7 +7,7 @@ use ringpost::config::MinCopies;
 use ringpost_chat::Millis;
 use ringpost_cluster::map::Removal;
 use ringpost_cluster::ring::PartitionId;
-use ringpost_testkit::agreed::ConsensusEvent;
+use ringpost_testkit::consensus::ConsensusEvent;
 
 use super::disks::{StopMode, Storage};
 use super::node::{Phase, machine_of, node_id};

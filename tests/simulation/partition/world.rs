@@ -11,7 +11,7 @@ use ringpost_chat::{Millis, Process};
 use ringpost_cluster::map::{EntryChange, EntryChanges, Record};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_replication::{Output, Partition, ReplicaMessage, Step};
-use ringpost_testkit::agreed::{ConsensusEvent, ConsensusModel, registration};
+use ringpost_testkit::consensus::{ConsensusEvent, ConsensusModel, registration};
 
 use super::clients::{Reader, RequestId, Response, Sender, Waiter};
 use super::cluster::Cluster;

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::centrifugo_client::CentrifugoClient;
 use super::conversations::{ChatRequest, PADDING};
-use super::excuses::Exemption;
+use super::exemptions::Exemption;
 use super::ledger::{Sent, Target, number_in};
 use super::overload;
 use super::permissions::Permission;

@@ -17,7 +17,7 @@ use ringpost_replication::FeedConfig;
 use ringpost_server::router::{FeedReader, Router};
 
 use super::conversations::Text;
-use super::excuses::Exemption;
+use super::exemptions::Exemption;
 use super::ledger::Target;
 use super::scenario::{MEMORY_AMPLE, SECOND, Scenario};
 use super::world::{Pid, World};

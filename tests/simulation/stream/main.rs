@@ -45,38 +45,38 @@
 //!
 //! `RINGPOST_SIM_FIRST` sets the first seed of the range.
 
-mod agreement;
 mod archive;
+mod backfill;
 mod centrifugo_client;
 mod client;
 mod clock;
 mod connection;
+mod consensus;
 mod conversations;
-mod copies;
 mod disks;
-mod excuses;
+mod exemptions;
 mod faults;
 mod feed;
+mod final_checks;
 mod gossip;
 mod ledger;
-mod narrow;
 mod network;
 mod node;
 mod observer;
 mod order;
 mod overload;
 mod permissions;
+mod regressions;
 mod removals;
+mod replicas;
 mod rooms;
 mod run;
 mod rust_client;
 mod scenario;
 mod socket;
-mod stories;
 mod tasks;
 mod trace;
 mod transient;
-mod verdict;
 mod world;
 
 use std::ops::Range;

@@ -14,7 +14,7 @@ use ringpost_messaging::auth::login::TicketKey;
 use ringpost_replication::PartitionConfig;
 use ringpost_server::ClientSide;
 use ringpost_server::router::{ArchiveRequest, PeerLink, Router, RouterConfig, TICK};
-use ringpost_testkit::agreed::registration;
+use ringpost_testkit::consensus::registration;
 use tokio::sync::mpsc;
 
 use super::disks::Disk;

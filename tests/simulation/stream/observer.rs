@@ -11,7 +11,7 @@ use ringpost_chat::{EpochId, Position};
 use serde_json::Value;
 
 use super::conversations::{LiveData, LiveRoom};
-use super::excuses::Exemption;
+use super::exemptions::Exemption;
 use super::ledger::{Sent, Target, number_in};
 use super::rooms::Subscription;
 use super::socket::Received;

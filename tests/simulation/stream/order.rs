@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use ringpost_chat::{Offset, Position};
 use serde_json::Value;
 
-use super::excuses::Exemption;
+use super::exemptions::Exemption;
 use super::ledger::Target;
 use super::world::World;
 

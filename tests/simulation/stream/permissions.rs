@@ -6,7 +6,7 @@ use ring::hmac;
 use ringpost_server::runtime::clock::Clock as _;
 use serde_json::{Map, json};
 
-use super::excuses::Exemption;
+use super::exemptions::Exemption;
 use super::ledger::Target;
 use super::scenario::SECOND;
 use super::world::{Pid, World};

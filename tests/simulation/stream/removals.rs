@@ -13,7 +13,7 @@ use ringpost_protocol::link::{Remove, ReplyBody};
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
 use super::conversations::Span;
-use super::excuses::Exemption;
+use super::exemptions::Exemption;
 use super::gossip::Known;
 use super::ledger::user_id;
 use super::ledger::{Sent, Target};

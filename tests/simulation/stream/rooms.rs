@@ -10,7 +10,7 @@ use ringpost_chat::Position;
 use serde_json::Value;
 
 use super::client::{Call, Client};
-use super::excuses::Exemption;
+use super::exemptions::Exemption;
 use super::gossip::node_id;
 use super::ledger::{Target, number_in, room_name, user_id};
 use super::observer::{position_of, text_of};

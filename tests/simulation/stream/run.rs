@@ -6,7 +6,7 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
 use super::conversations::Checks;
-use super::excuses::ExemptionCounts;
+use super::exemptions::ExemptionCounts;
 use super::scenario::{BANDWIDTH_MODEST, SECOND, Scenario, Workload};
 use super::trace::Trace;
 use super::world::World;

@@ -12,7 +12,7 @@ use ringpost::client::machine::RequestKind;
 use serde_json::{Value, json};
 
 use super::client::{Call, code_of};
-use super::excuses::{CATCH_UP, Exemption};
+use super::exemptions::{CATCH_UP, Exemption};
 use super::ledger::{Target, number_in};
 use super::observer::Delivery;
 use super::rooms::Subscription;

@@ -11,12 +11,12 @@ use ringpost_chat::Offset;
 use ringpost_server::router::PeerLink;
 use ringpost_server::runtime::random;
 
-use super::agreement::Consensus;
 use super::client::Client;
 use super::clock::VirtualClock;
 use super::connection::Connection;
+use super::consensus::Consensus;
 use super::conversations::Chat;
-use super::excuses::ExemptionCounts;
+use super::exemptions::ExemptionCounts;
 use super::feed::Backend;
 use super::gossip::{Record, Rings};
 use super::ledger::{Ledger, Target};

@@ -105,7 +105,11 @@ pub(super) fn adopt_reason(own: &Report, other: &Report, unix_ms: u64) -> Option
         // along with this node. The old cluster must still win, because it holds the messages.
         let is_accidental = unix_ms < lineage.created_ms.saturating_add(YOUNG_MS)
             && opponent.lineage.created_ms < lineage.created_ms
-            && opponent.head.electorate.nodes().contains(&lineage.created_by);
+            && opponent
+                .head
+                .electorate
+                .nodes()
+                .contains(&lineage.created_by);
         let (is_working, size) = (!report.is_stalled, map.head.electorate.nodes().len());
         let age = Reverse(lineage.created_ms);
         Some((!is_accidental, is_working, size, age, lineage.id))

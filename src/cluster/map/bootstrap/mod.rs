@@ -29,8 +29,8 @@ use rand::{RngExt as _, SeedableRng as _};
 use self::lineage::adopt_reason;
 pub use self::lineage::{ANCESTORS_MAX, AdoptReason, Lineage};
 pub use self::messages::{
-    BootstrapResponse, Ballot, Head, KnownMap, LogPosition, MapSnapshot, Plan, AcceptorState, Promise, Proposal,
-    BootstrapRequest, Report,
+    AcceptorState, Ballot, BootstrapRequest, BootstrapResponse, Head, KnownMap, LogPosition,
+    MapSnapshot, Plan, Promise, Proposal, Report,
 };
 use ringpost_base::id::{Generation, NodeId};
 
@@ -355,11 +355,17 @@ impl Bootstrap {
         let BootstrapRequest::Prepare { parent, ballot } = request else {
             return false;
         };
-        *parent == self.map_id() && self.acceptor.promised < Some(*ballot) && !self.is_coordinator(env)
+        *parent == self.map_id()
+            && self.acceptor.promised < Some(*ballot)
+            && !self.is_coordinator(env)
     }
 
     /// Handles a request from a peer or from this node itself.
-    pub fn handle_request(&mut self, env: &Environment, request: BootstrapRequest) -> BootstrapResponse {
+    pub fn handle_request(
+        &mut self,
+        env: &Environment,
+        request: BootstrapRequest,
+    ) -> BootstrapResponse {
         let will_promise = self.will_promise(env, &request);
         match request {
             BootstrapRequest::Hello(report) => self.handle_report(env, report),
@@ -382,7 +388,9 @@ impl Bootstrap {
                     accepted: self.acceptor.accepted.clone(),
                 });
             }
-            BootstrapRequest::Accept(proposed) if self.acceptor.promised == Some(proposed.ballot) => {
+            BootstrapRequest::Accept(proposed)
+                if self.acceptor.promised == Some(proposed.ballot) =>
+            {
                 let ballot = proposed.ballot;
                 self.acceptor.accepted = Some(proposed);
                 self.back_off(env.now);
@@ -482,7 +490,12 @@ impl Bootstrap {
     }
 
     /// Handles the response from `node` to one of this node's requests.
-    pub fn handle_response(&mut self, env: &Environment, node: &NodeId, response: BootstrapResponse) {
+    pub fn handle_response(
+        &mut self,
+        env: &Environment,
+        node: &NodeId,
+        response: BootstrapResponse,
+    ) {
         match response {
             BootstrapResponse::Report(report) => self.handle_report(env, report),
             BootstrapResponse::Map { report, committed } => {
@@ -749,7 +762,11 @@ impl Bootstrap {
             promises: Vec::new(),
             deadline: now + PHASE_TIMEOUT,
         };
-        self.start_phase(now, &mut attempt, &BootstrapRequest::Prepare { parent, ballot });
+        self.start_phase(
+            now,
+            &mut attempt,
+            &BootstrapRequest::Prepare { parent, ballot },
+        );
         self.attempt = Some(attempt);
     }
 

@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom as _;
 
 use super::*;
 use crate::map::fixture::{node, process};
-use crate::map::{Registration, Coverage, Record, Token, tokens_with};
+use crate::map::{Coverage, Record, Registration, Token, tokens_with};
 
 const STEP: Duration = Duration::from_millis(50);
 const SECOND: Duration = Duration::from_secs(1);

@@ -1,7 +1,9 @@
 use super::*;
 use crate::map::fixture::submit;
 use crate::map::fixture::{map_of, node, process, step};
-use crate::map::{Registration, EntryChangeKind, MapId, PartitionMap, ProposedReplica, Record, Removal};
+use crate::map::{
+    EntryChangeKind, MapId, PartitionMap, ProposedReplica, Record, Registration, Removal,
+};
 use crate::ring::PartitionId;
 
 const PARTITION: PartitionId = PartitionId(0);

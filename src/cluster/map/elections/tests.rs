@@ -2,10 +2,10 @@ use ringpost_base::id::Generation;
 
 use super::*;
 use crate::epoch::Offset;
-use crate::map::fixture::{initialized, elect, submit};
+use crate::map::fixture::{elect, initialized, submit};
 use crate::map::fixture::{map_of, node, process, step};
 use crate::map::tests::view;
-use crate::map::{Registration, ProposedReplica, Removal};
+use crate::map::{ProposedReplica, Registration, Removal};
 use crate::ring::view::{Disk, DiskState, Member};
 
 const ALL: [&str; 4] = ["a", "b", "c", "d"];
@@ -21,7 +21,8 @@ impl Cluster {
     /// Creates a cluster in which the entry lists `a`, and `other` from offset `first`.
     fn with_follower(other: &str, first: Offset) -> Self {
         let view = view(&ALL);
-        let is_in_order = |partition: &PartitionId| view.preference_indexes(*partition).eq(0..ALL.len());
+        let is_in_order =
+            |partition: &PartitionId| view.preference_indexes(*partition).eq(0..ALL.len());
         let partition = view.partitions.all().find(is_in_order).unwrap();
         let mut map = initialized(&view);
         let replicas = [("a", 0), (other, first)].map(|(name, first)| ProposedReplica {
@@ -78,9 +79,12 @@ fn a_new_partition_initially_waits_for_its_preferred_node() {
     let (map, view) = (map_of(&["a", "b"]), view(&["a", "b", "c"]));
     for awaits_joins in [true, false] {
         let expected = view.partitions.all().filter_map(|partition| {
-            let (rank, member) = view.preference_indexes(partition).enumerate().find_map(|(rank, index)| {
-                Some((rank, map.members.get(&view.members[index].id)?))
-            })?;
+            let (rank, member) =
+                view.preference_indexes(partition)
+                    .enumerate()
+                    .find_map(|(rank, index)| {
+                        Some((rank, map.members.get(&view.members[index].id)?))
+                    })?;
             let kind = EntryChangeKind::Elect(member.incarnation);
             (rank == 0 || !awaits_joins).then(|| Entry::default().change(partition, kind))
         });

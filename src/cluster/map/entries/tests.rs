@@ -1,4 +1,4 @@
-use super::EntryChangeKind::{Elect, HandOver, SetReplicas, Rebuilt};
+use super::EntryChangeKind::{Elect, HandOver, Rebuilt, SetReplicas};
 use super::*;
 use crate::map::fixture::submit;
 use crate::map::fixture::{map_of, node, process, step};

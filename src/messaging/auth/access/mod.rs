@@ -1168,6 +1168,6 @@ impl ResponseCache {
 }
 
 #[cfg(test)]
-mod question_tests;
+mod callback_tests;
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,6 @@
 //! Tests for send queue ordering, retries and outcomes.
 
-mod texts;
+mod open_messages;
 
 use std::time::Instant;
 

@@ -272,7 +272,10 @@ pub(super) async fn cluster(State(admin): AdminState) -> Response {
     let (sessions, guests) = (router.stats().session_count(), router.stats().guest_count());
     let uneven_zones = topology.view.uneven_zones();
     let unstable = topology.view.members.iter().filter_map(|member| {
-        let reason = member.unstable.filter(|_| member.accepts_replicas())?.name();
+        let reason = member
+            .unstable
+            .filter(|_| member.accepts_replicas())?
+            .name();
         let effect = if topology.view.is_excluded(member) {
             "gets its partitions back once it is stable"
         } else {

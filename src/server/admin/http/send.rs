@@ -1,9 +1,9 @@
 //! `POST /v1/send`, the endpoint that backends use to send messages.
 
 use axum::extract::{Request, State};
-use ringpost_protocol::api::order::{Submission, parse};
 use ringpost_protocol::api::reply;
 use ringpost_protocol::api::status::set_retry_after;
+use ringpost_protocol::api::submission::{Submission, parse};
 
 use super::extract::AdminState;
 use super::schemas::{FailedReceipt, Receipts, SendBody, SendFailure};

@@ -130,7 +130,9 @@ fn describe(error: &tokio_postgres::Error) -> String {
     };
     let inner = cause.downcast_ref().and_then(std::io::Error::get_ref);
     match inner.and_then(|wrapped| wrapped.downcast_ref()) {
-        Some(rustls::Error::InvalidCertificate(reason)) => certificate_reason(reason, "--postgres-ca"),
+        Some(rustls::Error::InvalidCertificate(reason)) => {
+            certificate_reason(reason, "--postgres-ca")
+        }
         _ => format!("{error}: {cause}"),
     }
 }

@@ -34,7 +34,9 @@ fn handshake(client: &Credentials, server: &Credentials) -> Result<[NodeNames; 2
         client.process_new_packets()?;
     }
     assert_eq!(client.alpn_protocol(), Some(ALPN));
-    let first = |chain: Option<&[CertificateDer<'_>]>| NodeNames::from_certificate(&chain.unwrap()[0]).unwrap();
+    let first = |chain: Option<&[CertificateDer<'_>]>| {
+        NodeNames::from_certificate(&chain.unwrap()[0]).unwrap()
+    };
     Ok([
         first(server.peer_certificates()),
         first(client.peer_certificates()),
@@ -264,7 +266,11 @@ fn a_common_name_may_be_a_printable_string() {
     let name = DnValue::PrintableString("n7".try_into().unwrap());
     params.distinguished_name.push(DnType::CommonName, name);
     let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-    assert!(NodeNames::from_certificate(certificate.der()).unwrap().contains("n7"));
+    assert!(
+        NodeNames::from_certificate(certificate.der())
+            .unwrap()
+            .contains("n7")
+    );
 }
 
 #[test]
@@ -273,7 +279,11 @@ fn ignores_common_names_with_other_string_types() {
     let name = DnValue::Ia5String("n7".try_into().unwrap());
     params.distinguished_name.push(DnType::CommonName, name);
     let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-    assert!(!NodeNames::from_certificate(certificate.der()).unwrap().contains("n7"));
+    assert!(
+        !NodeNames::from_certificate(certificate.der())
+            .unwrap()
+            .contains("n7")
+    );
 }
 
 #[test]

@@ -27,17 +27,17 @@ use super::format::{Format, InvalidCommand};
 use super::greeting::Greeting;
 use super::history::HistoryRead;
 use super::inbox::Inbox;
-use super::sdk::Sdk;
 use super::messages::{
     NOT_AVAILABLE, conversation_event, expiry_changed, refreshed, rejected, sub_refreshed,
     time_to_live,
 };
 use super::output::{Output, Phase};
 use super::pause::Pause;
-use super::pending::{Method, PendingCommand, PendingCommands, CommandKey};
+use super::pending::{CommandKey, Method, PendingCommand, PendingCommands};
 use super::positions::{ChannelEnd, DatedPosition};
 use super::proto::{Command, HistoryRequest, SubRefreshRequest, SubscribeRequest};
 use super::replies;
+use super::sdk::Sdk;
 use super::subscriptions::{Deferred, Subscriptions};
 use crate::runtime::clock::NodeClock;
 use crate::runtime::random;
@@ -140,7 +140,10 @@ impl ClientProtocol for Client {
 
     fn deadline(&self) -> Option<Instant> {
         let pause_deadline = self.pause.as_ref().and_then(|pause| pause.deadline());
-        pause_deadline.into_iter().chain(self.inbox.deadline()).min()
+        pause_deadline
+            .into_iter()
+            .chain(self.inbox.deadline())
+            .min()
     }
 
     fn on_deadline(&mut self, now: Instant) -> bool {
@@ -427,10 +430,8 @@ impl Client {
                 if let Some(reply) = read.add_page(id, stream, page, self.pending.history_bytes()) {
                     out.send(reply);
                 } else {
-                    self.own_requests
-                        .push_back(read.request(key.request_id()));
-                    self.pending
-                        .insert(request_id, key, Method::History(read));
+                    self.own_requests.push_back(read.request(key.request_id()));
+                    self.pending.insert(request_id, key, Method::History(read));
                 }
             }
             (

@@ -13,12 +13,12 @@ use ringpost_protocol::client::centrifugo::parse_channel;
 use ringpost_protocol::client::json::{parse_prefs, parse_react, parse_read, parse_rooms};
 use ringpost_protocol::client::{
     BodyError, Byline, Call, JOIN_DATA_BYTES_MAX, Qos, REQUEST_ID_BYTES_MAX, Recipient, Request,
-    SendMeta, SendRequest, check_body, checked_method, check_body_limits,
+    SendMeta, SendRequest, check_body, check_body_limits, checked_method,
 };
 
 use super::errors::{CommandError, bad_request, not_allowed};
 use super::format::Format;
-use super::pending::{Method, CommandKey};
+use super::pending::{CommandKey, Method};
 use super::proto::{Command, PublishRequest, RpcRequest, SubscribeRequest};
 
 /// A command's request, paired with the context needed to translate its reply.
@@ -74,7 +74,10 @@ pub(super) fn target_channel(command: &Command) -> Option<&str> {
     } else if let Some(history) = &command.history {
         Some(&*history.channel)
     } else {
-        let presence = command.presence.as_ref().or(command.presence_stats.as_ref())?;
+        let presence = command
+            .presence
+            .as_ref()
+            .or(command.presence_stats.as_ref())?;
         Some(&*presence.channel)
     }
 }

@@ -19,17 +19,17 @@ use super::client::{Client, NewClient};
 use super::format::Format;
 use super::greeting::Greeting;
 use super::inbox::Inbox;
-use super::sdk::Sdk;
 use super::messages::{
     BAD_REQUEST, CHANNEL_LIMIT, CONNECTION_EXPIRED, INVALID_TOKEN, STALE, rejected, token_expired,
 };
 use super::positions::{POSITIONS_BYTES_MAX, PositionBudget, StaleRooms, recovers_from};
 use super::proto::{Command, ConnectRequest, SubscribeRequest};
+use super::sdk::Sdk;
 use super::subscriptions::Subscriptions;
 use crate::frontend::admitted::Admitted;
 use crate::frontend::authenticate::{AuthError, Authenticated, Credentials};
 use crate::frontend::driver::NewSession;
-use crate::frontend::login::{Login, FirstMessageError};
+use crate::frontend::login::{FirstMessageError, Login};
 use crate::frontend::unfinished::{EVICTED, UnfinishedRequest};
 use crate::router::{Recovery, SessionConfig};
 
@@ -314,15 +314,16 @@ pub(super) fn conversation_positions(
         return Vec::new();
     }
     let token_rooms: HashSet<_> = token_rooms.iter().collect();
-    let positions = connect
-        .subs
-        .iter()
-        .filter_map(|(channel, subscription)| match parse_channel(channel) {
-            Ok(StreamKey::Room(room)) if !token_rooms.contains(&room) => {
-                Some((room, recovers_from(subscription)?))
-            }
-            _ => None,
-        });
+    let positions =
+        connect
+            .subs
+            .iter()
+            .filter_map(|(channel, subscription)| match parse_channel(channel) {
+                Ok(StreamKey::Room(room)) if !token_rooms.contains(&room) => {
+                    Some((room, recovers_from(subscription)?))
+                }
+                _ => None,
+            });
     positions.take(max).collect()
 }
 

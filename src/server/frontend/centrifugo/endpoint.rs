@@ -18,9 +18,9 @@ use super::format::Format;
 use super::proto::EmulationRequest;
 use crate::frontend::admitted::Admitted;
 use crate::frontend::driver;
-use crate::frontend::endpoint::{AfterUpgrade, EndpointResponse, Endpoint};
+use crate::frontend::endpoint::{AfterUpgrade, Endpoint, EndpointResponse};
 use crate::frontend::http_stream::HttpStream;
-use crate::frontend::login::{Login as _, FirstMessageError};
+use crate::frontend::login::{FirstMessageError, Login as _};
 use crate::frontend::response::{HttpResult, response};
 use crate::frontend::unfinished::read_body;
 use crate::session::RelayError;
@@ -109,7 +109,10 @@ async fn plain_http(
             // Count the request against its address's handshake limit only if it does not match a
             // session. Valid commands are subject only to their session's limits.
             let relayed = relay_command(client, head, body).await;
-            if relayed.as_ref().is_err_and(|rejected| rejected.status < 500) {
+            if relayed
+                .as_ref()
+                .is_err_and(|rejected| rejected.status < 500)
+            {
                 client.count_handshake()?;
             }
             relayed.map(|()| response(204, &[], ""))
@@ -198,7 +201,8 @@ async fn relay_command(
     // Escaping JSON inside a JSON string can double its size.
     let posted = read_body(client, body, 2 * client.server.frames.message_bytes_max).await?;
     let request = parse_emulation(is_protobuf(head), &posted);
-    let bad_request = || HandshakeError::new(400, "the request must contain session, node and data");
+    let bad_request =
+        || HandshakeError::new(400, "the request must contain session, node and data");
     let EmulationRequest {
         node,
         session,

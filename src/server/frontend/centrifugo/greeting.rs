@@ -10,7 +10,7 @@ use ringpost_protocol::client::centrifugo::channel_name;
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::client::{JoinRoom, Welcome};
 
-use super::messages::{VERSION, reply_with, data, subscribed, time_to_live};
+use super::messages::{VERSION, data, reply_with, subscribed, time_to_live};
 use super::proto::{self, ConnectResult, SubscribeResult};
 
 /// A `connect` reply under construction.

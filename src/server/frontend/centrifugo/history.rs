@@ -11,7 +11,7 @@ use ringpost_protocol::client::centrifugo::{HistoryError, HistoryReader};
 use ringpost_protocol::client::{Messages, PAGE_MESSAGES_MAX, Request};
 
 use super::errors::{CommandError, ProtocolError, bad_request};
-use super::messages::{reply_with, publication, rejected};
+use super::messages::{publication, rejected, reply_with};
 use super::proto::{self, HistoryRequest};
 
 /// Stop reading pages once a reply holds this many bytes of messages. Common WebSocket libraries
@@ -40,7 +40,9 @@ impl HistoryRead {
         let limit = u32::try_from(command.limit).unwrap_or(u32::MAX);
         match HistoryReader::new(since, command.reverse, limit.min(PAGE_MESSAGES_MAX)) {
             Ok(reader) => Ok(Self { room, reader }),
-            Err(HistoryError::BeforeStart) => Err(bad_request("there are no messages before offset 0")),
+            Err(HistoryError::BeforeStart) => {
+                Err(bad_request("there are no messages before offset 0"))
+            }
             Err(HistoryError::Unrecoverable) => Err(ProtocolError::UnrecoverablePosition.into()),
         }
     }

@@ -226,7 +226,11 @@ pub(super) fn unsubscribed(channel: &str, code: u32, reason: &str) -> Reply {
 
 /// Builds the pushes that move a server-side subscription to a new position. An `unsubscribe` comes
 /// first, because the Go SDK would otherwise keep its old position.
-pub(super) fn repositioned(stream: &StreamKey, position: Position, recoverable: bool) -> [Reply; 2] {
+pub(super) fn repositioned(
+    stream: &StreamKey,
+    position: Position,
+    recoverable: bool,
+) -> [Reply; 2] {
     let subscribe = proto::Subscribe {
         recoverable,
         epoch: position.epoch.to_string(),
@@ -288,7 +292,10 @@ pub(super) fn time_to_live(expires_at: Option<u64>, now_ms: u64) -> (bool, u32) 
     let remaining = u32::try_from(expires_at.saturating_sub(now_ms) / 1000).unwrap_or(u32::MAX);
     // Clients start refreshing only once the TTL has elapsed, so report it early. Never report 0,
     // which they treat as no expiry.
-    (true, (remaining - (remaining / 2).min(RENEWAL_SECONDS)).max(1))
+    (
+        true,
+        (remaining - (remaining / 2).min(RENEWAL_SECONDS)).max(1),
+    )
 }
 
 /// Builds the reply to `refresh` from the new token's [`time_to_live`].

@@ -32,13 +32,13 @@ mod format;
 mod greeting;
 mod history;
 mod inbox;
-mod sdk;
 mod messages;
 mod output;
 mod pause;
 mod pending;
 mod positions;
 mod replies;
+mod sdk;
 mod subscriptions;
 #[cfg(test)]
 mod tests;

@@ -12,12 +12,12 @@ use ringpost_protocol::client::{Abort, Close, Shared, StoredMessages, TransientM
 use ringpost_protocol::websocket::frame;
 
 use super::format::Format;
-use super::sdk::Sdk;
 use super::messages::{
-    CONNECTION_EXPIRED, NEW_POSITION, RECONNECT, delivered, disconnected, joins_or_leaves, repositioned,
-    rejected, token_expired,
+    CONNECTION_EXPIRED, NEW_POSITION, RECONNECT, delivered, disconnected, joins_or_leaves,
+    rejected, repositioned, token_expired,
 };
 use super::proto;
+use super::sdk::Sdk;
 
 /// The error that ends a session after its client has been told to reconnect.
 pub(super) const MUST_RECONNECT: Abort = Abort {
@@ -57,12 +57,7 @@ pub(super) struct Output<'a> {
 
 impl<'a> Output<'a> {
     /// Creates an output that appends to `buffers`. Recover the phase with [`Self::into_phase`].
-    pub fn new(
-        format: Format,
-        sdk: Sdk,
-        phase: Phase,
-        buffers: &'a mut VecDeque<Bytes>,
-    ) -> Self {
+    pub fn new(format: Format, sdk: Sdk, phase: Phase, buffers: &'a mut VecDeque<Bytes>) -> Self {
         Self {
             format,
             sdk,

@@ -7,7 +7,8 @@ use ringpost_protocol::client::json::objects::Status;
 use ringpost_protocol::client::{Receipt, Reply};
 
 use super::messages::{
-    TOKEN_EXPIRED, reply_with, data, failed, presence, presence_stats, rejected, rpc_result, subscribed,
+    TOKEN_EXPIRED, data, failed, presence, presence_stats, rejected, reply_with, rpc_result,
+    subscribed,
 };
 use super::pending::Method;
 use super::proto;

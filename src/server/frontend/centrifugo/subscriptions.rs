@@ -34,7 +34,7 @@ use ringpost_protocol::client::{
 use super::errors::ProtocolError;
 use super::messages::{
     INSUFFICIENT_STATE, NEW_POSITION, RECONNECT, SERVER_SUBSCRIPTION_EXPIRED, SUBSCRIPTION_EXPIRED,
-    UNSUBSCRIBED, reply_with, data, disconnected, not_recoverable, publication, subscribed,
+    UNSUBSCRIBED, data, disconnected, not_recoverable, publication, reply_with, subscribed,
     subscribed_by_server, time_to_live, unsubscribed,
 };
 use super::output::{INSUFFICIENT_STATE_REASON, MUST_RECONNECT, Output};
@@ -414,7 +414,13 @@ impl Subscriptions {
         if is_new {
             let is_conversation = join.is_conversation;
             let cause = JoinCause::Connect { is_conversation };
-            self.put(&join.room, State::Joining { cause, deferred: None });
+            self.put(
+                &join.room,
+                State::Joining {
+                    cause,
+                    deferred: None,
+                },
+            );
         }
         is_new
     }
@@ -475,7 +481,13 @@ impl Subscriptions {
                 cause: cause @ JoinCause::Connect { .. },
                 ..
             }) => {
-                self.put(room, State::Joining { cause, deferred: None });
+                self.put(
+                    room,
+                    State::Joining {
+                        cause,
+                        deferred: None,
+                    },
+                );
             }
             Some(State::Joining { .. } | State::Interrupted(_)) | None => {}
         }
@@ -581,7 +593,9 @@ impl Subscriptions {
                 let (sent, mut result) = begin_at(room, start, missed, now_ms);
                 (result.expires, result.ttl) = time_to_live(*expires_at, now_ms);
                 result.data = token_data.as_deref().map(data).unwrap_or_default();
-                out.send(reply_with(id, |reply| reply.subscribe = Some(Box::new(result))));
+                out.send(reply_with(id, |reply| {
+                    reply.subscribe = Some(Box::new(result))
+                }));
                 let subscription = Subscription {
                     follows_joins: command.follows_joins,
                     expires: expires_at.is_some(),

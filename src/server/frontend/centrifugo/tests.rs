@@ -374,7 +374,10 @@ fn publication_includes_the_message_metadata() {
     let client = SessionId(31).to_string();
     let info =
         json!({"user": "bob", "client": client, "conn_info": {"name": "Bob"}, "chan_info": 7});
-    assert_eq!(publication_for(client_meta), json!({"info": info, "tags": {"id": "m"}}));
+    assert_eq!(
+        publication_for(client_meta),
+        json!({"info": info, "tags": {"id": "m"}})
+    );
     let backend_meta = |tags| ringpost_chat::Meta {
         tags,
         is_unsigned: true,
@@ -819,7 +822,10 @@ fn rejects_duplicate_subscriptions_and_keeps_no_state_after_errors() {
 
 #[test]
 fn replies_never_contain_line_breaks() {
-    let buffers = buffers(&mut connected(), message_with("", at(1, 5), "{\"n\":\r\n1}"));
+    let buffers = buffers(
+        &mut connected(),
+        message_with("", at(1, 5), "{\"n\":\r\n1}"),
+    );
     assert!(
         !frame::parts(&buffers[0])
             .1
@@ -1116,7 +1122,10 @@ fn backend_subscription_starts_if_the_clients_own_is_rejected() {
     assert_eq!(replies[0]["error"]["code"], 103);
     assert_eq!(replies[1]["push"]["subscribe"]["offset"], 7);
     assert_eq!(replies[2]["push"]["pub"]["offset"], 8);
-    assert!(client.take_own_request().is_none(), "the session must stay in the room");
+    assert!(
+        client.take_own_request().is_none(),
+        "the session must stay in the room"
+    );
 
     let mut client = subscribed_twice();
     let (room, user) = (room("a"), user("alice"));
@@ -1338,8 +1347,7 @@ fn from_offset(offset: u64) -> Value {
 }
 
 #[test]
-fn takeover_starts_from_the_clients_or_the_conversations_position()
- {
+fn takeover_starts_from_the_clients_or_the_conversations_position() {
     let (mut client, since) = taking_over(&from_offset(7));
     assert_eq!(since, Some(Resume::After(at(1, 7))));
     let replies = deliver(&mut client, recovered(2, 7));
@@ -1363,7 +1371,10 @@ fn conversation_resumes_if_its_takeover_is_rejected() {
     let (mut client, _) = taking_over(&from_offset(7));
     let replies = deliver(&mut client, rejected());
     assert!(replies.len() == 2 && replies[1]["push"]["pub"]["offset"] == 9);
-    assert!(client.take_own_request().is_none(), "the session must stay in the room");
+    assert!(
+        client.take_own_request().is_none(),
+        "the session must stay in the room"
+    );
 
     let (mut client, _) = taking_over(&from_offset(7));
     let (room, user) = (room("a"), user("alice"));
@@ -1510,7 +1521,10 @@ fn late_reply_to_an_abandoned_subscribe_does_not_affect_the_next() {
     inputs(&mut client, commands);
     deliver(&mut client, joined(2, &[("a", Some(ErrorCode::Unknown))]));
     deliver(&mut client, joined(2, &[("a", None)]));
-    assert!(client.take_own_request().is_none(), "the session must stay in the room");
+    assert!(
+        client.take_own_request().is_none(),
+        "the session must stay in the room"
+    );
     assert_eq!(deliver(&mut client, message("a", 1, 8)).len(), 1);
 }
 

@@ -70,7 +70,11 @@ impl Drain {
             .sessions()
             .map(|session| Arc::downgrade(&session))
             .collect();
-        let schedule = Schedule::new(sessions.len(), self.router.config.node.rebalance_rate, remaining);
+        let schedule = Schedule::new(
+            sessions.len(),
+            self.router.config.node.rebalance_rate,
+            remaining,
+        );
         let has_no_sessions = || self.router.stats().session_count() == 0;
         if !sessions.is_empty() && self.has_successor() {
             tracing::info!(node = %self.router.me(), sessions = sessions.len(),
@@ -114,7 +118,8 @@ impl Drain {
             && self.has_successor()
         {
             let close_at = start + schedule.close_after(start.elapsed());
-            let has_changed = || self.router.stats().session_count() < before || !self.has_successor();
+            let has_changed =
+                || self.router.stats().session_count() < before || !self.has_successor();
             let reason = || "clients have not moved yet";
             self.wait(close_at, reason, has_changed).await;
             if Instant::now() >= close_at {

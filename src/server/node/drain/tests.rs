@@ -5,7 +5,7 @@ use ringpost_base::error::CloseCode;
 use ringpost_base::id::{NodeId, UserId};
 
 use super::Drain;
-use crate::router::tests::{with_silent_peer, is_leaving, session, view};
+use crate::router::tests::{is_leaving, session, view, with_silent_peer};
 use crate::router::{Router, Session};
 
 /// Returns a node that has left the ring, with 100 sessions whose users another node owns.

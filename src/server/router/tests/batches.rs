@@ -5,11 +5,11 @@ use ringpost_base::id::{StreamKey, UserId};
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client;
 use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
-use ringpost_protocol::link::{ReplyBody, Reply, Request};
 use ringpost_protocol::link::{Contents, Envelope};
+use ringpost_protocol::link::{Reply, ReplyBody, Request};
 
 use super::counting::{link, message, remote_user};
-use super::{with_silent_peer, session, local_user, written};
+use super::{local_user, session, with_silent_peer, written};
 use crate::router::{Batches, PeerLink, Router, Session};
 
 /// Returns a node, its connected link, a user owned by the peer, and a session for a local user.

@@ -8,7 +8,7 @@ use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost_protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
 use ringpost_protocol::link::Request;
 
-use super::{request_from, bootstrap, run_for, session, standalone_node};
+use super::{bootstrap, request_from, run_for, session, standalone_node};
 use crate::router::Router;
 
 /// Prefix of every name in these tests.

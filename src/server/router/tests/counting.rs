@@ -16,9 +16,11 @@ use ringpost_cluster::ring::view::MemberState::{Alive, Down, Suspect};
 use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
 use ringpost_protocol::client::{Shared, TransientMessages};
 use ringpost_protocol::link::Contents;
-use ringpost_protocol::link::{ReplyBody, Envelope, Reply, Request};
+use ringpost_protocol::link::{Envelope, Reply, ReplyBody, Request};
 
-use super::{ManualClock, with_silent_peer, with_silent_peer_queue, run_for, session, local_user, view};
+use super::{
+    ManualClock, local_user, run_for, session, view, with_silent_peer, with_silent_peer_queue,
+};
 use crate::router::{PeerLink, Router};
 
 /// Returns a user that the peer owns.
@@ -281,7 +283,8 @@ fn every_counter_is_used() {
     // A counter is either incremented directly or selected from among several.
     let is_counted = |name: &str| {
         let suffixes = [".inc(", ".inc_by(", ")", ",", ";"];
-        suffixes.iter()
+        suffixes
+            .iter()
             .any(|suffix| all.contains(&format!("counters.{name}{suffix}")))
             || all.contains(&format!("counters().{name};"))
             || all.contains(&format!("counters().{name}.inc"))

@@ -9,10 +9,10 @@ use ringpost_messaging::auth::login::Principal;
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client::presence::ProfileFields;
 use ringpost_protocol::client::{Event, Join, JoinRoom, Outgoing};
-use ringpost_protocol::link::{ClientReport, ReportScope, MemberReport, PresenceState, Request};
+use ringpost_protocol::link::{ClientReport, MemberReport, PresenceState, ReportScope, Request};
 
 use super::counting::link;
-use super::{request_from, with_silent_peer_queue, bootstrap, run_for, session, standalone_node};
+use super::{bootstrap, request_from, run_for, session, standalone_node, with_silent_peer_queue};
 use crate::router::{Recovery, Router, SessionConfig};
 
 fn user(name: &str) -> UserId {

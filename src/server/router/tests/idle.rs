@@ -31,9 +31,7 @@ fn ticks_in_a_second(pair: &mut Pair) -> Vec<u128> {
 
 fn all_idle(pair: &mut Pair) -> bool {
     let counts = ticks_in_a_second(pair);
-    counts
-        .iter()
-        .all(|count| *count == IDLE_TICKS_PER_SECOND)
+    counts.iter().all(|count| *count == IDLE_TICKS_PER_SECOND)
 }
 
 fn idle_pair() -> Pair {

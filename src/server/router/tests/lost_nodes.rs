@@ -6,7 +6,7 @@ use std::time::Duration;
 use ringpost_base::id::Generation;
 use ringpost_cluster::ring::view::{Member, MemberState};
 
-use super::{with_silent_peer, view};
+use super::{view, with_silent_peer};
 
 /// Marks `n2` as down in one view and applies `change` in the next. Returns whether `n2` is then
 /// reported as dead.

@@ -503,7 +503,11 @@ fn only_actual_permission_changes_notify_and_only_the_affected_user() {
         });
         chat.talk(1);
         let expected = (vec![chat.sent], vec![true; events]);
-        assert_eq!(chat.received(&session), expected, "{user:?} {permissions:?}");
+        assert_eq!(
+            chat.received(&session),
+            expected,
+            "{user:?} {permissions:?}"
+        );
     }
 }
 
@@ -677,7 +681,10 @@ fn each_membership_creates_one_subscription_with_all_later_messages() {
     chat.talk(5);
     chat.add(false);
     chat.talk(5);
-    assert_eq!(chat.subscription_events(&session).0, subscribed_with(6..=chat.sent));
+    assert_eq!(
+        chat.subscription_events(&session).0,
+        subscribed_with(6..=chat.sent)
+    );
     assert_eq!(session.subscriptions(Subscriptions::count).rooms, 0);
 
     chat.remove();
@@ -705,7 +712,10 @@ fn conversation_found_late_resumes_from_the_client_position() {
     chat.pair.run(3 * SECOND);
     let second = chat.subscribe_late(position);
     chat.talk(2);
-    assert_eq!(chat.subscription_events(&second).0, subscribed_with(had + 1..=chat.sent));
+    assert_eq!(
+        chat.subscription_events(&second).0,
+        subscribed_with(had + 1..=chat.sent)
+    );
 }
 #[test]
 fn discards_positions_for_rooms_not_in_the_index() {
@@ -775,7 +785,10 @@ fn expired_subscription_continues_as_a_conversation() {
     session.change_subscriptions(|all| all.set_room_info(&chat.room, Some("1".into())));
     chat.lease(&session, Basis::Backend, true);
     chat.talk(5);
-    assert_eq!(chat.subscription_events(&session).0, subscribed_with(1..=chat.sent));
+    assert_eq!(
+        chat.subscription_events(&session).0,
+        subscribed_with(1..=chat.sent)
+    );
     assert_eq!(session.subscriptions(|all| all.room_info(&chat.room)), None);
     chat.remove();
     chat.talk(2);

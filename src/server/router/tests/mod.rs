@@ -2,6 +2,7 @@
 
 mod batches;
 mod cleanup;
+mod commands;
 mod counting;
 mod cpu;
 mod fan_out;
@@ -11,7 +12,6 @@ mod lost_nodes;
 mod members;
 mod moves;
 mod new_owner;
-mod orders;
 mod pause;
 mod recovery;
 mod removal;
@@ -38,7 +38,7 @@ use ringpost_messaging::auth::login::Principal;
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_messaging::subsystem::testing::{partition_config, view_of};
 use ringpost_protocol::client::json;
-use ringpost_protocol::link::{ReplyBody, PeerId, Request};
+use ringpost_protocol::link::{PeerId, ReplyBody, Request};
 use tokio::sync::oneshot;
 
 use super::{Recovery, Router, RouterConfig, Session, SessionConfig};
@@ -51,7 +51,11 @@ pub(crate) fn view(names: &[&str]) -> Arc<View> {
 /// A clock that only advances when the test says so. The wall clock is separate, and only moves
 /// with [`Self::advance_wall_clock`].
 #[derive(Debug)]
-pub(crate) struct ManualClock { start: Instant, elapsed: Mutex<Duration>, wall_ms: Mutex<u64>, }
+pub(crate) struct ManualClock {
+    start: Instant,
+    elapsed: Mutex<Duration>,
+    wall_ms: Mutex<u64>,
+}
 
 thread_local! {
     /// Runs the next time this thread reads the wall clock, which the router does after locking a

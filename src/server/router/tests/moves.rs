@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use ringpost_base::id::{NodeId, UserId};
 
-use super::{with_silent_peer, is_leaving, session, view};
+use super::{is_leaving, session, view, with_silent_peer};
 use crate::router::guests::GUEST_TIME;
 
 #[test]

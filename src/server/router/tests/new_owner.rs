@@ -10,11 +10,14 @@ use ringpost_chat::{EpochId, Position, Resume, StreamHistory};
 use ringpost_messaging::presence::Query;
 use ringpost_protocol::api::sessions::SessionCommand;
 use ringpost_protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
-use ringpost_protocol::link::{ReplyBody, PeerQuery, Registration, Reply, Request};
+use ringpost_protocol::link::{PeerQuery, Registration, Reply, ReplyBody, Request};
 
 use super::counting::{link, remote_user};
 use super::two_nodes::Pair;
-use super::{request_from, request_self, with_silent_peer, with_silent_peer_queue, run_for, session, local_user, view, written};
+use super::{
+    local_user, request_from, request_self, run_for, session, view, with_silent_peer,
+    with_silent_peer_queue, written,
+};
 use crate::router::Router;
 
 fn other() -> NodeId {
@@ -64,7 +67,8 @@ fn new_owner_reports_no_user_offline_until_it_knows_all_sessions() {
     router.query_presence(Query::online(&reply_to, "p", vec![user.clone()]), None);
     let reply = written(&reply_to);
     assert!(reply.contains(r#""code":"unreachable""#), "{reply}");
-    let sessions = request_self(&router, Request::Query(PeerQuery::Sessions(user.clone()))).try_recv();
+    let sessions =
+        request_self(&router, Request::Query(PeerQuery::Sessions(user.clone()))).try_recv();
     assert_eq!(sessions, Ok((Outcome::NotOwner, ReplyBody::None)));
     let online = ask_online(&router, &user);
     assert_eq!(online, (Outcome::NotOwner, ReplyBody::None));

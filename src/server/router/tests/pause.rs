@@ -151,7 +151,10 @@ fn pause_drops_pending_messages_from_backends_but_not_from_the_application() {
     };
     let mut backend_receipt = service.send(&from, &message("1"), None);
     let mut application_receipt = service.send_for_application(&from, &message("2"));
-    assert!(backend_receipt.try_recv().is_err(), "the message is still pending");
+    assert!(
+        backend_receipt.try_recv().is_err(),
+        "the message is still pending"
+    );
     stall(&pair.clock, DELAY_MAX);
     run(&mut pair, 5 * SECOND);
     let rejected = backend_receipt.try_recv().unwrap().receipt;

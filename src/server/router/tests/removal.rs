@@ -10,10 +10,10 @@ use ringpost_chat::{SenderTombstone, Version};
 use ringpost_messaging::subsystem::{Caller, Response};
 use ringpost_protocol::api::user::Removal;
 use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
-use ringpost_protocol::link::{ReplyBody, Remove, Request};
+use ringpost_protocol::link::{Remove, ReplyBody, Request};
 use tokio::sync::oneshot;
 
-use super::{request_from, request_self, bootstrap, session, standalone_node};
+use super::{bootstrap, request_from, request_self, session, standalone_node};
 use crate::router::Router;
 use crate::router::removal::RemovalPart;
 use crate::router::replies::ReplyTo;
@@ -57,8 +57,10 @@ fn after_the_first_step() -> (Router, SenderTombstone, u64) {
         };
         router.send(&sender, &send);
     }
-    router.removals.clock =
-        NodeClock::start(Arc::new(SteppingClock(SystemClock.now(), AtomicU64::new(0))));
+    router.removals.clock = NodeClock::start(Arc::new(SteppingClock(
+        SystemClock.now(),
+        AtomicU64::new(0),
+    )));
     let version = Version::at_ms(router.unix_ms() + 1);
     let mark = SenderTombstone {
         sender: spammer,

@@ -17,7 +17,7 @@ use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client::JoinRoom;
 use tokio::sync::oneshot;
 
-use super::{with_silent_peer, session, standalone_node, local_user, view};
+use super::{local_user, session, standalone_node, view, with_silent_peer};
 use crate::router::JoinReplyTo;
 use crate::router::sessions::ROOM_BYTES;
 use crate::router::{Router, Session};
@@ -61,7 +61,8 @@ fn members(router: &Router, room: &RoomName) -> Vec<SessionId> {
 /// as the session's own view of being in the room equals `is_in`.
 fn with_shard_blocked<T: std::marker::Send>(
     router: &Router,
-    session: &Session, room: &RoomName,
+    session: &Session,
+    room: &RoomName,
     action: impl FnOnce() -> T + std::marker::Send,
     is_in: bool,
     meanwhile: impl FnOnce(),

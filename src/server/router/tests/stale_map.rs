@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringpost_base::error::Outcome;
-use ringpost_cluster::map::{PartitionMap, MapState, fixture};
+use ringpost_cluster::map::{MapState, PartitionMap, fixture};
 use ringpost_messaging::presence::Query;
 use ringpost_protocol::client::{Qos, Recipient};
-use ringpost_protocol::link::{ReplyBody, PeerQuery, Request};
+use ringpost_protocol::link::{PeerQuery, ReplyBody, Request};
 
 use super::counting::message;
 use super::two_nodes::Pair;
-use super::{request_self, map_of, publish, session, view_of, written};
+use super::{map_of, publish, request_self, session, view_of, written};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -12,7 +12,7 @@ use ringpost_base::id::{NodeId, StreamKey, UserId};
 use ringpost_chat::SendCondition;
 use ringpost_cluster::map::fixture;
 use ringpost_protocol::client::{Qos, Recipient};
-use ringpost_protocol::link::{ReplyBody, Append, Reply, Request};
+use ringpost_protocol::link::{Append, Reply, ReplyBody, Request};
 
 use super::counting::{link, message};
 use super::{ManualClock, commit_proposals, node, publish, session, view_of};

@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 
 use super::counting::message;
 use super::slow_readers::read;
-use super::{ManualClock, bootstrap, run_for, map_of, publish, session, standalone_node};
+use super::{ManualClock, bootstrap, map_of, publish, run_for, session, standalone_node};
 use crate::router::{Recovery, Router, Session, SessionConfig};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -205,7 +205,8 @@ fn unavailable_room_stays_joined_if_other_rooms_take_until_the_deadline() {
     let rooms = ["a", "b"].map(|name| RoomName::new(name).unwrap());
     node.join(&bob, &rooms.each_ref(), None);
     node.router.tick();
-    node.clock.advance(node.router.config.node.limits.request_timeout);
+    node.clock
+        .advance(node.router.config.node.limits.request_timeout);
     node.run(SECOND);
     assert_eq!(fields(&bob, "/rooms/1/epoch").pop(), Some("0".into()));
     let reports = node.router.stats().room_reports();

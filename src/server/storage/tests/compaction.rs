@@ -66,10 +66,14 @@ fn erases_removed_data_in_time_and_rewrites_only_changed_groups() {
     node.send(1, "in the journal");
     node.remove(1, 0);
     node.settle();
-    assert!(directory.contains_text("in a checkpoint") && directory.contains_text("in the journal"));
+    assert!(
+        directory.contains_text("in a checkpoint") && directory.contains_text("in the journal")
+    );
     node.replicas.now += INTERVAL / 2;
     node.settle();
-    assert!(!directory.contains_text("in a checkpoint") && !directory.contains_text("in the journal"));
+    assert!(
+        !directory.contains_text("in a checkpoint") && !directory.contains_text("in the journal")
+    );
     assert_eq!(directory.names("checkpoint-02"), unchanged);
 
     node.send(1, "nothing is removed");

@@ -144,7 +144,9 @@ fn round_trips_a_data_directory() {
     for (partition, replicas) in &read {
         let states: Vec<_> = replicas.iter().map(state).collect();
         assert_eq!(states, [state(&expected[partition])], "{partition:?}");
-        let entries = replicas[0].streams().flat_map(|(_, stream)| stream.after(0));
+        let entries = replicas[0]
+            .streams()
+            .flat_map(|(_, stream)| stream.after(0));
         let bodies: Vec<_> = entries.map(|entry| entry.message.body()).collect();
         assert_eq!(bodies, ["\"text 3\"", "\"text 4\""]);
     }

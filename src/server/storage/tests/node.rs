@@ -159,7 +159,9 @@ impl Node {
         let (loss, has_gaps) = (found.loss, replay.needs_checkpoints());
         let damaged = found.damaged.iter().map(|(name, _)| name.clone()).collect();
         let all = replay.finish().into_iter();
-        let all: BTreeMap<_, _> = all.map(|(id, mut replicas)| (id, replicas.remove(0))).collect();
+        let all: BTreeMap<_, _> = all
+            .map(|(id, mut replicas)| (id, replicas.remove(0)))
+            .collect();
         let requests = Arc::<Compactions>::default();
         let settings = Settings {
             directory: directory.0.clone(),
@@ -230,20 +232,29 @@ impl Node {
                 entries.map(|entry| entry.message.body().into()).collect(),
             ))
         };
-        self.replicas.all.iter().filter_map(partition_bodies).collect()
+        self.replicas
+            .all
+            .iter()
+            .filter_map(partition_bodies)
+            .collect()
     }
 
     /// Runs one commit and one compaction step. Returns true if there is more to do.
     pub fn step(&mut self) -> bool {
         let commit = self.disk.commit(&self.replicas).unwrap();
-        self.replicas.journal.set_written(commit.written.unwrap_or(0));
+        self.replicas
+            .journal
+            .set_written(commit.written.unwrap_or(0));
         self.disk.compact(&self.replicas).unwrap();
         commit.has_more || commit.is_compaction_running
     }
 
     pub fn settle(&mut self) {
         while self.step() {}
-        assert_eq!(self.replicas.journal.written(), self.replicas.journal.count());
+        assert_eq!(
+            self.replicas.journal.written(),
+            self.replicas.journal.count()
+        );
     }
 
     pub fn request_compaction(&self) -> u64 {

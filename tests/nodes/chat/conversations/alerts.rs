@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use ringpost_testkit::{Client, Cluster, Node};
 use serde_json::{Value, json};
 
-use super::calls::{ok, pluck, send};
 use super::chat::{add_members, entry, expect_accepted, messages, post, request_outcome, try_post};
+use super::membership::{ok, pluck, send};
 use super::sessions::{event, session_at};
 use crate::messaging::webhooks::receiver::Receiver;
 use crate::messaging::webhooks::start_with_webhook;

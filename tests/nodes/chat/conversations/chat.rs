@@ -6,7 +6,7 @@ use ringpost_testkit::client::outcome;
 use ringpost_testkit::{Client, Node, TIMEOUT};
 use serde_json::{Value, json};
 
-use super::calls::{call, ok, ok_no_body};
+use super::membership::{call, ok, ok_no_body};
 
 #[track_caller]
 pub fn add_members(node: &Node, users: &[&str]) {

@@ -4,10 +4,10 @@ use ringpost_testkit::client::outcome;
 use ringpost_testkit::{Client, Cluster, Node, TIMEOUT, http};
 use serde_json::{Value, json};
 
-use super::calls::{call, ok, ok_no_body, pluck};
 use super::chat::{
     add_members, entry, expect_accepted, frames_so_far, reply, request_outcome, with_defaults,
 };
+use super::membership::{call, ok, ok_no_body, pluck};
 use super::sessions::{event, session_at};
 
 const DATA: &str = "rooms/r/data";

@@ -2,12 +2,12 @@
 
 mod alerts;
 pub mod around;
-mod calls;
 mod changes;
 mod chat;
 mod data;
-mod lasting;
+mod durability;
 mod library;
+mod membership;
 mod reactions;
 mod room_list;
 mod sessions;

@@ -6,11 +6,11 @@ use ringpost_testkit::client::outcome;
 use ringpost_testkit::{Client, Cluster, TIMEOUT, backend, wait_until};
 use serde_json::{Value, json};
 
-use super::calls::{ok, ok_no_body, pluck};
 use super::chat::{
     add_members, entry, expect_accepted, frames_so_far, messages, post, react, reply,
     request_outcome, try_post, with_defaults,
 };
+use super::membership::{ok, ok_no_body, pluck};
 use super::sessions::{event, session_at};
 use crate::messaging::webhooks::receiver::Receiver;
 use crate::messaging::webhooks::start_with_webhook;

@@ -3,7 +3,7 @@
 use ringpost_testkit::{Client, Cluster, Node};
 use serde_json::{Value, json};
 
-use super::calls::ok;
+use super::membership::ok;
 
 fn add(node: &Node, room: &str, user: &str) {
     ok(

@@ -8,7 +8,7 @@ use ringpost_testkit::issuer::{Issuer, KeyFile, now};
 use ringpost_testkit::{Client, Cluster, Node, Signal, TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
-use super::calls::{ok, ok_no_body, send, send_request};
+use super::membership::{ok, ok_no_body, send, send_request};
 
 pub(super) fn session_at(node: &Node, user: &str) -> Client {
     Client::welcomed(&format!("{}&redirect=never", node.url(user))).0

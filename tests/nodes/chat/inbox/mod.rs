@@ -1,13 +1,13 @@
 //! Stored messages (`qos` 1) in inboxes: positions, acks, receipts and limits.
 
-mod acking;
+mod acks;
 mod bounds;
 mod eviction;
 mod guests;
 mod ordering;
-mod repeating;
+mod quotas;
 mod resuming;
-mod shares;
+mod retries;
 mod storing;
 
 use ringpost_testkit::{Client, Cluster, Node, http};

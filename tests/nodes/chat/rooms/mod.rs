@@ -1,9 +1,9 @@
 //! Rooms and broadcasts: delivery, presence and node failures.
 
 mod bounds;
+mod broadcast;
 mod catching_up;
 mod events;
-mod everyone;
 mod joining;
 mod presence;
 mod reconnecting_client;

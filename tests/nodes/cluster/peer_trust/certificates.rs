@@ -5,7 +5,7 @@ use tonic::{Code, Status};
 
 use super::files::{Ca, CertifiedKey, peer_file, set_certificate, write};
 use super::peer::{self, Caller};
-use super::talk::Traffic;
+use super::traffic::Traffic;
 use super::{assert_apart, members};
 
 /// Starts `count` nodes with certificates from `ca`, and reserves one more node, the outsider,

@@ -6,10 +6,10 @@ mod floods;
 mod links;
 mod networks;
 mod peer;
-mod rolling;
+mod rotation;
 mod secrets;
-mod strangers;
-mod talk;
+mod traffic;
+mod unauthenticated;
 
 use std::time::Duration;
 

@@ -8,7 +8,7 @@ use tonic::Status;
 
 use super::files::{secret, set_secrets};
 use super::peer::{self, Caller};
-use super::talk::Traffic;
+use super::traffic::Traffic;
 use super::{assert_apart, members};
 
 /// Starts `count` nodes with the same secret, and reserves one more node, the outsider, which has

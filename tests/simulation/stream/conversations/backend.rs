@@ -11,8 +11,8 @@ use ringpost_messaging::conversations;
 use ringpost_messaging::subsystem::Caller;
 use ringpost_protocol::client::conversation::{MemberOptions, MemberUpdate};
 
-use super::fact::Span;
 use super::model::{Change, member_data};
+use super::span::Span;
 use crate::ledger::Target;
 use crate::ledger::room_name;
 use crate::ledger::user_id;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::fact::{LastLoss, Span};
+use super::span::{LastLoss, Span};
 
 /// Reaction names. There is one more than a user may add to a single message.
 pub const REACTIONS: [&str; 6] = ["👍", "b", "c", "d", "e", "\"f"];

@@ -3,12 +3,12 @@
 
 use serde_json::Value;
 
-use super::fact::LastLoss;
 use super::model::Counts;
+use super::span::LastLoss;
 use super::text::Text;
 use super::values::{prefs_fields, room_fields};
 use super::viewer::message_number;
-use crate::excuses::Exemption;
+use crate::exemptions::Exemption;
 use crate::ledger::{Target, number_in};
 use crate::observer::text_of;
 use crate::world::World;

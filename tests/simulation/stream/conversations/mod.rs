@@ -17,14 +17,14 @@
 //! and erasing a user who has sent messages.
 
 mod backend;
-mod fact;
 mod fields;
+mod final_checks;
 mod lists;
 mod model;
 mod patcher;
+mod span;
 mod text;
 mod values;
-mod verdict;
 mod viewer;
 mod writer;
 
@@ -37,10 +37,10 @@ use ringpost::id::StreamKey;
 use serde_json::{Value, json};
 
 use self::backend::Call;
-use self::fact::LastLoss;
-pub use self::fact::Span;
 use self::model::Conversation;
 use self::patcher::DataCall;
+use self::span::LastLoss;
+pub use self::span::Span;
 pub use self::text::{PADDING, Text, joined_parts};
 pub use self::values::LiveData;
 pub use self::viewer::{Entry, LiveRoom};

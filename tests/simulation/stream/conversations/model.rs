@@ -7,8 +7,8 @@ use ringpost::id::StreamKey;
 use ringpost_chat::{EpochId, PartitionLog, Position};
 use serde_json::{Value, json};
 
-use super::fact::{LastLoss, Span};
 use super::fields::{Assignment, Patches, possible};
+use super::span::{LastLoss, Span};
 use super::text::Message;
 
 /// A backend's change to a membership.

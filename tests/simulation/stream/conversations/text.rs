@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use ringpost_chat::{Mentions, MessageState, Reactions};
 use serde_json::Value;
 
-use super::fact::{LastLoss, Span};
 use super::fields::{Assignment, possible};
+use super::span::{LastLoss, Span};
 use crate::ledger::number_in;
 use crate::observer::text_of;
 use crate::scenario::SECOND;

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use ringpost_chat::{Consumer, Key, PartitionLog, UnreadCount, Value as Stored};
 use serde_json::{Value, json};
 
-use super::fact::Span;
 use super::fields::{Assignment, Field, KEYS, Patch, REACTIONS, possible};
+use super::span::Span;
 use super::text::Text;
-use crate::excuses::Exemption;
+use crate::exemptions::Exemption;
 use crate::ledger::{Target, number_in, user_id};
 use crate::observer::text_of;
 use crate::scenario::MEMORY_AMPLE;

@@ -11,7 +11,7 @@ use ringpost_chat::{EpochId, Position};
 use serde_json::{Value, json};
 
 use super::text::{Message, Text, TextError, joined_parts, user_number};
-use crate::excuses::Exemption;
+use crate::exemptions::Exemption;
 use crate::ledger::{Target, number_in};
 use crate::observer::{Delivery, Request, position_of, text_of};
 use crate::world::World;

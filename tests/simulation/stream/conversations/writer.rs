@@ -11,11 +11,11 @@ use ringpost_chat::Position;
 use serde_json::{Value, json};
 
 use super::ChatRequest;
-use super::fact::{LastLoss, Span};
 use super::model::Read;
+use super::span::{LastLoss, Span};
 use super::text::{Message, PADDING, Revision, Text};
 use crate::client::{Call, code_of};
-use crate::excuses::Exemption;
+use crate::exemptions::Exemption;
 use crate::ledger::{Target, room_name, user_id};
 use crate::run::CALM;
 use crate::scenario::MEMORY_AMPLE;

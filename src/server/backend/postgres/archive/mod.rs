@@ -200,7 +200,9 @@ impl Archive {
                 let found = self.find(&lookup.stream, &lookup.target);
                 let target = match self.with_limits(lookup.user.as_ref(), found).await {
                     Ok(found) => found.ok_or(Outcome::NotFound),
-                    Err(ReadError::Database(_) | ReadError::UserBacklog) => Err(Outcome::Unreachable),
+                    Err(ReadError::Database(_) | ReadError::UserBacklog) => {
+                        Err(Outcome::Unreachable)
+                    }
                     Err(ReadError::NotServed(_) | ReadError::TooMany) => Err(Outcome::Busy),
                 };
                 self.router
@@ -217,7 +219,9 @@ impl Archive {
     ) -> Result<T, ReadError> {
         let timed_out = || Err(DatabaseError::Timeout.into());
         let result = match self.read_permits.acquire(user, PERMIT_TIMEOUT).await {
-            Ok(_permit) => timeout(READ_TIMEOUT, read).await.unwrap_or_else(|_| timed_out()),
+            Ok(_permit) => timeout(READ_TIMEOUT, read)
+                .await
+                .unwrap_or_else(|_| timed_out()),
             Err(PermitError::TimedOut) => timed_out(),
             Err(PermitError::TooMany) => Err(ReadError::TooMany),
             Err(PermitError::UserBacklog) => Err(ReadError::UserBacklog),
@@ -288,7 +292,10 @@ impl Archive {
         let in_feed = |events_max| {
             self.router.read_served(stream, |served, _| {
                 // An amendment follows all earlier operations, so it has to build on those that are not committed, too.
-                let mut records = served.replica.unarchived(stream, Offset::MAX).take(events_max);
+                let mut records = served
+                    .replica
+                    .unarchived(stream, Offset::MAX)
+                    .take(events_max);
                 records
                     .find(|record| target.matches(&record.message))
                     .cloned()

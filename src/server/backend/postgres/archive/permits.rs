@@ -70,7 +70,10 @@ impl Permits {
         }
         let permit = timeout_at(deadline, self.all.acquire()).await;
         Ok(Permit {
-            _shared: permit.ok().and_then(Result::ok).ok_or(PermitError::TimedOut)?,
+            _shared: permit
+                .ok()
+                .and_then(Result::ok)
+                .ok_or(PermitError::TimedOut)?,
             _per_user: user_permit,
         })
     }

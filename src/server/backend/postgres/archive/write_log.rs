@@ -194,10 +194,7 @@ impl WriteLog {
         }
         self.highest_count = self.highest_count.max(self.count);
         self.count = count;
-        Missing {
-            requeued,
-            evicted,
-        }
+        Missing { requeued, evicted }
     }
 
     /// Queues all events, for a copy of the table that may lack the last rows.

@@ -26,7 +26,7 @@ use ringpost_base::error::ErrorCode;
 use ringpost_base::metrics::gauges::Gauges;
 use ringpost_base::util::lock::locked;
 use ringpost_protocol::api::body_bytes_max;
-use ringpost_protocol::api::order::Item;
+use ringpost_protocol::api::submission::Item;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -119,8 +119,7 @@ impl OutboxRelay {
             self.gauges.postgres_outbox_relay.set(0);
             self.gauges.postgres_outbox_lag_seconds.set(0);
             if let Err(reason) = &ended {
-                let message =
-                    "PostgreSQL cannot be used for the outbox; retrying every second";
+                let message = "PostgreSQL cannot be used for the outbox; retrying every second";
                 failures.report(message, reason);
             }
             // Let another node try. If the release fails, the lease expires on its own.
@@ -210,7 +209,8 @@ impl OutboxRelay {
     async fn send_backlog(&self, term: &Term) -> Result<(), DatabaseError> {
         while term.is_active() {
             if !self.send_waiting(Queue::Backlog).await? {
-                term.pause(timeout(POLL_INTERVAL, term.deferred.notified())).await;
+                term.pause(timeout(POLL_INTERVAL, term.deferred.notified()))
+                    .await;
             }
         }
         Ok(())

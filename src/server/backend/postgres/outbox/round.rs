@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use ringpost_base::error::ErrorCode;
-use ringpost_protocol::api::order::{Item, parse, split};
+use ringpost_protocol::api::submission::{Item, parse, split};
 use ringpost_protocol::api::{Fault, bad, body_bytes_max};
 use ringpost_protocol::client::{Qos, Receipt, Recipient};
 
@@ -135,7 +135,10 @@ impl Round {
             round.rows.push(id);
             round.fingerprints.push(fingerprint);
             let body = body.ok_or_else(|| {
-                let reason = format!("a row must not exceed {} bytes", body_bytes_max(message_bytes_max));
+                let reason = format!(
+                    "a row must not exceed {} bytes",
+                    body_bytes_max(message_bytes_max)
+                );
                 Fault::new(ErrorCode::TooLarge, reason)
             });
             match body.and_then(|body| split(&body, message_bytes_max)) {

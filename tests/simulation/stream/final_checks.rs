@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use ringpost_chat::PartitionLog;
 
-use super::excuses::Exemption;
+use super::exemptions::Exemption;
 use super::gossip::node_id;
 use super::ledger::user_id;
 use super::ledger::{Sent, Target};

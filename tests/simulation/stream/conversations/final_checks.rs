@@ -10,7 +10,7 @@ use super::lists::entry_for;
 use super::model::Change;
 use super::text::{Message, Text};
 use super::viewer::View;
-use crate::excuses::Exemption;
+use crate::exemptions::Exemption;
 use crate::ledger::Target;
 use crate::ledger::user_id;
 use crate::run::CALM;

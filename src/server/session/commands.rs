@@ -19,7 +19,7 @@ use ringpost_protocol::client::{Close, Event, JoinRoom};
 use tokio::sync::Notify;
 
 use super::permissions::Permissions;
-use crate::router::{JoinReplyTo, CommandReply, ReplyTo, Router, Session, SessionControl};
+use crate::router::{CommandReply, JoinReplyTo, ReplyTo, Router, Session, SessionControl};
 
 /// Maximum number of queued commands for anonymous clients. Further commands fail with `Busy`, and
 /// their callers retry.
@@ -114,7 +114,8 @@ impl SessionCommands {
             }
             for mut sessions in self.router.sessions_by_shard() {
                 sessions.retain(|(session, _)| session.user().is_anonymous());
-                for chunk in started_in_time(&command.sessions, sessions).chunks(SESSIONS_PER_TURN) {
+                for chunk in started_in_time(&command.sessions, sessions).chunks(SESSIONS_PER_TURN)
+                {
                     self.apply_command(&command, chunk, &answer);
                     tokio::task::yield_now().await;
                 }

@@ -9,10 +9,10 @@ use ringpost_testkit::node::built_binary;
 use ringpost_testkit::{Cluster, Node, Signal, TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
-use super::calls::{ok, ok_no_body, pluck};
 use super::chat::{
     add_members, entry, expect_accepted, messages, post, react, reply, with_defaults,
 };
+use super::membership::{ok, ok_no_body, pluck};
 use super::sessions::{event, session_at};
 
 #[track_caller]

@@ -9,9 +9,9 @@ use ringpost_protocol::api::sessions::{CustomClose, Selection, SessionAction, Se
 use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
 use ringpost_protocol::link::{ReplyBody, Request};
 
-use super::{request_self, with_silent_peer, session};
+use super::{request_self, session, with_silent_peer};
 use crate::service::BackendService;
-use crate::session::{SessionCommands, Permissions};
+use crate::session::{Permissions, SessionCommands};
 
 fn bob() -> UserId {
     UserId::new("bob").unwrap()

@@ -7,7 +7,7 @@ use ringpost_testkit::{Cluster, Node, TIMEOUT, scaled, wait_until};
 
 use super::assert_apart;
 use super::files::{Ca, peer_file, secret, secret_file, set_certificate, set_secrets, write};
-use super::talk::Traffic;
+use super::traffic::Traffic;
 
 /// Returns the maximum send latency while links reconnect, which may take several attempts.
 fn reconnect_time() -> Duration {

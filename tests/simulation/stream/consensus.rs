@@ -12,7 +12,7 @@ use ringpost_cluster::map::{EntryChangeKind, Incarnation, PartitionMap, Proposed
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::View;
 use ringpost_server::runtime::clock::Clock as _;
-use ringpost_testkit::agreed::{ConsensusEvent, ConsensusModel, Environment};
+use ringpost_testkit::consensus::{ConsensusEvent, ConsensusModel, Environment};
 
 use super::gossip::{machine_of, node_id};
 use super::ledger::Target;
