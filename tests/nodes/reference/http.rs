@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use ringpost_testkit::generated::assert_up_to_date;
 use serde_json::Value;
 
-const LINE_WIDTH: usize = 100;
+use super::wrap::wrap;
+
 const METHODS: [&str; 5] = ["get", "post", "put", "patch", "delete"];
 
 const HEADER: &str = "\
@@ -193,8 +194,8 @@ impl Page {
     fn item(&mut self, depth: usize, label: &str, subject: &Value, schema: &Value) {
         let details = format!("{} {}", text(&subject["description"]), constraints(schema));
         let separator = if details.trim().is_empty() { "" } else { ":" };
-        let bullet = format!("{}- ", "  ".repeat(depth));
-        self.line(&wrap(&bullet, &format!("{label}{separator} {details}")));
+        let indent = "  ".repeat(depth);
+        self.line(&wrap(&format!("{indent}- {label}{separator} {details}")));
         self.fields(depth + 1, schema);
     }
 
@@ -212,7 +213,7 @@ impl Page {
     fn paragraphs(&mut self, text: &str) {
         for paragraph in text.split_terminator("\n\n") {
             self.line("");
-            self.line(&wrap("", paragraph));
+            self.line(&wrap(paragraph));
         }
     }
 
@@ -272,34 +273,6 @@ fn constraints(schema: &Value) -> String {
         }
     }
     sentences.join(" ")
-}
-
-/// Wraps `text` at [`LINE_WIDTH`]. The first line starts with `prefix`, and the rest align with it.
-fn wrap(prefix: &str, text: &str) -> String {
-    // Never break inside a code span, or before a word that could be parsed as a list marker.
-    let mut chunks: Vec<String> = Vec::new();
-    for word in text.split_whitespace() {
-        let can_start_line = word.starts_with(|c: char| c.is_alphabetic() || "`[(".contains(c));
-        match chunks.last_mut() {
-            Some(last) if !can_start_line || last.matches('`').count() % 2 == 1 => {
-                last.push(' ');
-                last.push_str(word);
-            }
-            _ => chunks.push(word.to_owned()),
-        }
-    }
-    let mut lines: Vec<String> = Vec::new();
-    for chunk in chunks {
-        match lines.last_mut() {
-            Some(line) if prefix.len() + line.len() + 1 + chunk.len() <= LINE_WIDTH => {
-                line.push(' ');
-                line.push_str(&chunk);
-            }
-            _ => lines.push(chunk),
-        }
-    }
-    let line_break = format!("\n{}", " ".repeat(prefix.len()));
-    format!("{prefix}{}", lines.join(&line_break))
 }
 
 fn link(heading: &str) -> String {
