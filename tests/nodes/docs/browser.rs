@@ -11,8 +11,8 @@ use ringpost_testkit::cluster::log_directory;
 
 /// Returns the path to Chromium, if it is installed.
 pub fn chromium() -> Option<PathBuf> {
-    if let Ok(named) = std::env::var("RINGPOST_CHROMIUM") {
-        return Some(PathBuf::from(named));
+    if let Ok(configured) = std::env::var("RINGPOST_CHROMIUM") {
+        return Some(PathBuf::from(configured));
     }
     let names = ["chromium", "chromium-browser", "google-chrome"];
     let folders = std::env::split_paths(&std::env::var_os("PATH")?).collect::<Vec<_>>();

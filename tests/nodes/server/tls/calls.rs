@@ -82,7 +82,7 @@ fn rejected_certificate_is_logged_and_events_are_sent_after_renewal() {
     let cases: [(Issue, &str); 3] = [
         (
             |_, cluster| Authority::new().issue(cluster.ip),
-            "its certificate is not signed by a trusted CA; --https-ca names",
+            "its certificate is not signed by a trusted CA; set --https-ca",
         ),
         (
             |authority, _| {
@@ -188,7 +188,7 @@ fn keys_are_only_fetched_from_a_trusted_server() {
             .status
     };
     assert_eq!(status(), 503);
-    node.wait_for_log("its certificate is not signed by a trusted CA; --https-ca names");
+    node.wait_for_log("its certificate is not signed by a trusted CA; set --https-ca");
     provider.renew(&authority.issue(cluster.ip));
     wait_until(3 * TIMEOUT, "the node has the keys", || status() == 200);
 }
