@@ -18,7 +18,7 @@ mod protocol {
 }
 mod server {
     pub mod dashboard;
-    pub mod inspecting;
+    pub mod inspection;
 }
 mod reference {
     mod configuration;

@@ -15,9 +15,9 @@ use tokio::time::timeout;
 
 use super::address::explain;
 use super::args::{ConfigArgs, RoomArgs, RoomsArgs, TailArgs, UserArgs};
-use super::ask::{authorization, get_admin, parse_json, show};
 use super::outcome::CommandResult;
 use super::output::print_diagnostic;
+use super::request::{authorization, get_admin, parse_json, show};
 
 /// Maximum number of subscribers, and of members, listed in a room's human-readable output.
 const NAMES_MAX: u16 = 50;

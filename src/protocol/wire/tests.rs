@@ -91,7 +91,7 @@ fn a_partition_map_with_an_invalid_member_is_rejected() {
     let tamperings: [fn(&mut proto::map::PartitionMap); 5] = [
         |map| map.members.push(map.members[0].clone()),
         |map| map.members[0].node = "n 1".to_owned(),
-        |map| map.members[0].place = None,
+        |map| map.members[0].resources = None,
         |map| map.members[0].version = u64::MAX,
         |map| map.stamp = None,
     ];

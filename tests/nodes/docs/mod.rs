@@ -24,11 +24,11 @@ mod many_clients;
 pub mod markdown;
 mod matching;
 mod proxies;
+mod quickstart;
 #[cfg(feature = "postgres")]
 mod recipes;
 pub mod sandbox;
 pub mod snippets;
-mod start;
 mod stub_server;
 mod tables;
 

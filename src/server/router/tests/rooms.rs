@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, SessionId, StreamKey};
-use ringpost_base::util::lock::locked;
 use ringpost_chat::Position;
 use ringpost_messaging::delivery::JoinTicket as _;
 use ringpost_messaging::subsystem::SessionHandle as _;

@@ -6,14 +6,14 @@
 
 mod connections;
 mod fairness;
-mod files;
+mod file_descriptors;
 mod greedy;
 mod messages;
 mod overload;
 mod proxied;
 mod rates;
 mod slow;
-mod strangers;
+mod unauthenticated;
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};

@@ -1,11 +1,11 @@
 //! Client-to-client messaging, mostly with transient (`qos` 0) messages, and the receipts that
 //! senders get.
 
-mod delivering;
-mod failing;
-mod moving;
+mod delivery;
+mod failures;
 mod presence;
-mod replying;
+mod redirects;
+mod replies;
 
 use std::time::Duration;
 

@@ -2,11 +2,11 @@
 
 mod access;
 mod algorithms;
+mod embedded;
 mod expiry;
 mod libraries;
 pub mod logins;
 mod moderation;
-mod program;
 pub mod provider;
 mod urls;
 

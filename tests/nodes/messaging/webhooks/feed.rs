@@ -3,8 +3,8 @@
 use ringpost_testkit::{Cluster, Node, Signal, TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
+use super::events::field;
 use super::receiver::Receiver;
-use super::telling::field;
 use super::{
     DELIVERY_TIMEOUT, cluster_and_dead_receiver, cluster_and_receiver, session_at,
     start_with_webhook,

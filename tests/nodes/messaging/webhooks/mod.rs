@@ -1,9 +1,9 @@
 //! Webhook delivery: the events that a receiver gets, and what happens when it fails.
 
-mod failing;
+mod events;
+mod failures;
 mod feed;
 pub mod receiver;
-mod telling;
 
 use std::fs;
 use std::net::SocketAddr;

@@ -2,10 +2,10 @@
 //! no code with the library.
 #![allow(clippy::unwrap_used)]
 
-mod anywhere;
 mod blocking;
 mod examples;
-mod failing;
-mod judging;
+mod failures;
+mod handle;
 pub mod ring;
 mod script;
+mod verdicts;

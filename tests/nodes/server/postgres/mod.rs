@@ -2,7 +2,7 @@
 
 mod archive;
 mod changes;
-mod connecting;
+mod connection;
 mod failover;
 mod faults;
 mod outbox;

@@ -6,8 +6,8 @@
 
 mod admin;
 mod backend;
-mod calls;
 mod client;
+mod outbound;
 
 use std::fs;
 use std::io::{Read as _, Write as _};
