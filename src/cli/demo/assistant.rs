@@ -31,7 +31,9 @@ pub async fn run(api: Api) {
             Ok(()) => {}
             // The message was closed because someone pressed the stop button.
             Err(rejection) if rejection.status == StatusCode::CONFLICT => {}
-            Err(rejection) => tracing::warn!(%rejection, "the assistant failed to respond"),
+            Err(rejection) => {
+                tracing::warn!(refusal = %rejection, "the assistant failed to respond");
+            }
         }
         sleep(POLL_INTERVAL).await;
     }

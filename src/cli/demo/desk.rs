@@ -105,7 +105,7 @@ pub async fn run(api: Api) {
         for (conversation, is_unfinished) in CONVERSATIONS.iter().zip(&mut unfinished) {
             if let Err(rejection) = conversation.ensure_exists(&api, is_unfinished).await {
                 let room = conversation.room;
-                tracing::warn!(room, %rejection, "failed to create a conversation");
+                tracing::warn!(room, refusal = %rejection, "failed to create a conversation");
             }
         }
         sleep(CHECK_INTERVAL).await;

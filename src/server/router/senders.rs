@@ -190,9 +190,10 @@ impl ReceiptSender {
         } = receipts;
         let first = &messages[0];
         if outcome == Outcome::OverNodeShare
-            && let Some(rejected) = locked(&self.quota_warnings).allow()
+            && let Some(count) = locked(&self.quota_warnings).allow()
         {
-            tracing::warn!(node = %self.me, user = %Quoted::new(first.message.from()), rejected,
+            tracing::warn!(node = %self.me, user = %Quoted::new(first.message.from()),
+                refused = count,
                 "a user has exhausted their share of a node's memory; rejecting further messages");
         }
         let session = match &first.sender {

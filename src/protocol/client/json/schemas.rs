@@ -31,7 +31,7 @@ impl ToSchema for Name {}
 /// A member's permissions: `rw` to read and send, or `r` for read-only access.
 #[derive(ToSchema)]
 #[serde(rename_all = "lowercase")]
-#[schema(as = Permissions)]
+#[schema(as = Rights)]
 pub enum Permissions {
     Rw,
     R,
