@@ -165,9 +165,13 @@ fn cycles(imports: &Imports, parent: &Module) -> Vec<String> {
 fn sources() -> BTreeMap<Module, String> {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut sources = BTreeMap::new();
-    for entry in std::fs::read_dir(&src).unwrap() {
-        let folder = entry.unwrap().path();
-        let name = folder.file_name().unwrap().to_string_lossy().into_owned();
+    for entry in std::fs::read_dir(&src).expect("src/ exists") {
+        let folder = entry.expect("src/ is readable").path();
+        let name = folder
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned();
         let roots = ["lib.rs", "mod.rs"].map(|file| folder.join(file));
         if let Some(root) = roots.iter().find(|file| file.exists()) {
             read(&src, root, vec![name], &mut sources);

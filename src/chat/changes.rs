@@ -97,6 +97,7 @@ impl Message {
     }
 
     /// Returns the message as it is after a delete.
+    #[must_use]
     pub fn deleted(&self) -> Self {
         self.in_state(Some(MessageState::Deleted), NO_BODY)
     }

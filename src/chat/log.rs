@@ -674,7 +674,7 @@ impl PartitionLog {
         let low_watermark = low_watermark.max(self.low_watermark(key));
         match self.streams.get_mut(key) {
             Some(stream) => {
-                (stream.low_watermark, stream.last, stream.has_dropped) = (low_watermark, at, true)
+                (stream.low_watermark, stream.last, stream.has_dropped) = (low_watermark, at, true);
             }
             None => self.set_low_watermark(stream_hash(key), low_watermark),
         }

@@ -144,6 +144,7 @@ impl Tally {
     }
 
     /// Returns the tally in which these messages count again.
+    #[must_use]
     pub fn with_counted_again(&self, mut runs: Vec<Run>) -> Self {
         join(&mut runs);
         Self {

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::StyledStr;
 use clap::{Arg, ArgAction, ArgGroup, Args, Command, Parser};
 use ringpost::Config;
 use ringpost::config::parse_duration;
@@ -106,6 +107,7 @@ Examples:
 
 Exit codes: 0 after a drain, 1 if the node fails, 2 if the configuration is invalid."
 )]
+#[command(mut_args(without_backticks))]
 pub struct ServeArgs {
     #[command(flatten)]
     pub node: Config,
@@ -159,6 +161,14 @@ pub fn with_common_help(serve: Command) -> Command {
             .is_some_and(|flag| COMMON_FLAGS.contains(&flag));
         arg.hide(!is_common).help_heading(None)
     })
+}
+
+/// Strips Markdown backticks from a setting's help, which is also its API documentation.
+fn without_backticks(arg: Arg) -> Arg {
+    let plain = |text: &StyledStr| text.to_string().replace('`', "");
+    let help = arg.get_help().map(plain).unwrap_or_default();
+    let long_help = arg.get_long_help().map_or_else(|| help.clone(), plain);
+    arg.help(help).long_help(long_help)
 }
 
 /// Run a demo cluster with a web UI.

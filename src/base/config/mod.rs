@@ -23,6 +23,7 @@ use ipnet::IpNet;
 use self::values::{list, min_copies, networks, node_id, number, socket_address, sync, zone};
 use crate::id::{NodeId, ZoneName};
 
+#[doc(hidden)]
 pub mod address;
 mod check;
 mod key_urls;
@@ -33,11 +34,13 @@ mod values;
 mod warnings;
 
 pub use self::values::{DiskSync, MinCopies, WebhookEvent};
+#[doc(hidden)]
 pub use self::values::{FileError, millis, read_file};
 #[doc(hidden)]
 pub use self::values::{ValueError, parse_duration, parts};
 
 /// The warning to log if `--anonymous` is set but no access rule grants anything to `public`.
+#[doc(hidden)]
 pub const NOTHING_PUBLIC: &str = "no rule grants anything to \"public\", so --anonymous clients \
     can only join rooms with subscription tokens; add such a rule to the --access file";
 

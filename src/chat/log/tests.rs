@@ -11,7 +11,7 @@ use crate::{Count, FeedFilter};
 fn expires_the_oldest_low_watermarks_when_over_the_limit() {
     let mut replica = PartitionLog::new(&Arc::default());
     (1..=10).for_each(|low_watermark| {
-        replica.set_low_watermark(StreamHash(low_watermark), low_watermark)
+        replica.set_low_watermark(StreamHash(low_watermark), low_watermark);
     });
     let surplus = [10, 8, 0].map(|max| replica.surplus_low_watermarks(max));
     assert_eq!(surplus, [None, Some(6), Some(10)]);
@@ -142,13 +142,13 @@ fn replicas_return_all_memory_to_the_budget() {
         };
         replica.apply(0, &append);
     }
-    let used = || (budget.usage().total(), budget.usage_of(author).total());
-    let once = used();
+    let totals = || (budget.usage().total(), budget.usage_of(author).total());
+    let once = totals();
     assert!(once.0 > 0 && once.1 > 0);
     let double = replica.duplicate();
-    assert_eq!(used(), (2 * once.0, 2 * once.1));
+    assert_eq!(totals(), (2 * once.0, 2 * once.1));
     drop(double);
-    assert_eq!(used(), once);
+    assert_eq!(totals(), once);
     let end = replica.end();
     let drop_all = Operation::Drop {
         stream: inbox,
@@ -159,10 +159,10 @@ fn replicas_return_all_memory_to_the_budget() {
         Operation::ExpireIds(end),
         Operation::ExpireLowWatermarks(end),
     ] {
-        assert_ne!(used().0, 0, "before {operation:?}");
+        assert_ne!(totals().0, 0, "before {operation:?}");
         replica.apply(0, &operation);
     }
-    assert_eq!(used(), (0, 0));
+    assert_eq!(totals(), (0, 0));
 }
 
 #[test]

@@ -213,4 +213,8 @@ impl<S: SessionHandle> CatchUpQueue<S> {
     pub fn len(&self) -> usize {
         self.sessions.len()
     }
+
+    pub fn is_empty(&self) -> bool {
+        self.sessions.is_empty()
+    }
 }

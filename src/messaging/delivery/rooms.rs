@@ -830,7 +830,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         {
             let mut distributor = Distributor::new(ctx, name);
             room.flush(id, |session, posted| {
-                distributor.deliver(&**session, posted)
+                distributor.deliver(&**session, posted);
             });
             distributor.finish();
         }

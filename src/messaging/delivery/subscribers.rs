@@ -161,7 +161,7 @@ impl<C> Subscribers<C> {
         reply_to: C,
     ) {
         let key = registration.key.clone();
-        let response = self.admit(ctx, streams, node, registration, is_open_here);
+        let response = self.admit(ctx, streams, node, &registration, is_open_here);
         self.effects.push(Effect::Respond(reply_to, response));
         if *node == self.me {
             self.deliver(ctx, streams, &key);
@@ -177,7 +177,7 @@ impl<C> Subscribers<C> {
         ctx: &Context<'_>,
         streams: &mut PartitionSet<W>,
         node: &NodeId,
-        reader: Registration,
+        reader: &Registration,
         is_open_here: impl Fn(&StreamKey, SessionId) -> bool,
     ) -> Response {
         let key = &reader.key;

@@ -344,6 +344,11 @@ impl<E: Queueable> EventQueue<E> {
         self.events.len()
     }
 
+    /// Returns `true` if no event is queued or in flight.
+    pub fn is_empty(&self) -> bool {
+        self.events.is_empty()
+    }
+
     /// Returns the total size of the queued events in bytes, including those in flight.
     pub fn bytes(&self) -> usize {
         self.bytes

@@ -159,6 +159,7 @@ impl<T> PeerRequest<T> {
     }
 
     /// Overrides the deadline.
+    #[must_use]
     pub fn until(self, deadline: Duration) -> Self {
         Self { deadline, ..self }
     }
@@ -166,6 +167,7 @@ impl<T> PeerRequest<T> {
     /// Queues the request until the node connects, instead of failing it. Use this for requests
     /// that are never retried. If the request cannot be queued, it fails with
     /// [`Outcome::Unreachable`].
+    #[must_use]
     pub fn even_if_disconnected(self) -> Self {
         Self {
             waits_for_connection: true,

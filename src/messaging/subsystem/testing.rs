@@ -1,5 +1,7 @@
 //! A fake node and session for testing subsystems without a router.
 
+#![allow(clippy::unwrap_used, reason = "test fixtures")]
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

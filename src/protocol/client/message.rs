@@ -27,6 +27,7 @@ impl RawMessage {
     }
 
     /// Returns a deep copy that does not share the original's buffer.
+    #[must_use]
     pub fn copied(&self) -> Self {
         match self {
             Self::Text(text) => Self::Text(Bytes::copy_from_slice(text)),

@@ -61,6 +61,7 @@ pub struct Observation<'a> {
 
 impl<'a> Observation<'a> {
     /// Fills in the fields from a message.
+    #[must_use]
     pub fn with_message(self, message: &Message<'a>) -> Self {
         Self {
             from: Some(message.from),
@@ -73,6 +74,7 @@ impl<'a> Observation<'a> {
     }
 
     /// Fills in the fields from a send request.
+    #[must_use]
     pub fn with_send(self, from: &'a UserId, send: &'a SendRequest<'_>) -> Self {
         Self {
             from: Some(from.as_str()),
@@ -84,6 +86,7 @@ impl<'a> Observation<'a> {
     }
 
     /// Fills in the error code and reason for a rejection.
+    #[must_use]
     pub fn with_rejection(self, code: ErrorCode, reason: &'a str) -> Self {
         Self {
             code: Some(code),

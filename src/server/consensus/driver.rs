@@ -309,7 +309,7 @@ impl Driver {
             }
             Command::Response { node, response } => {
                 self.with_bootstrap(|bootstrap, env| {
-                    bootstrap.handle_response(env, &node, response)
+                    bootstrap.handle_response(env, &node, response);
                 });
                 self.flush().await;
             }

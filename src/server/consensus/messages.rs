@@ -336,7 +336,7 @@ impl RaftWire for AppendResult<Types> {
         match self {
             Ok(matched) => proto.matched = matched.map(RaftWire::into_raft_proto),
             Err(AppendError::Conflict { log_id, .. }) => {
-                proto.conflict = Some(log_id.into_raft_proto())
+                proto.conflict = Some(log_id.into_raft_proto());
             }
             Err(AppendError::HigherVote(vote)) => proto.higher_vote = Some(vote.into_raft_proto()),
         }

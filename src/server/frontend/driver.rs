@@ -192,7 +192,7 @@ impl<T: Transport> ConnectionDriver<'_, T> {
                 Wakeup::Read => {
                     clock
                         .charge_polls(account, pin!(self.process_unread()))
-                        .await
+                        .await;
                 }
                 Wakeup::Deadline => self.on_deadline(Instant::now())?,
                 Wakeup::Closed => return Ok(()),

@@ -45,7 +45,7 @@ impl ClientSide {
         tasks.spawn_essential("leases", enforcing);
         let orders = Arc::clone(&parts.orders);
         tasks.spawn_essential("session commands", async move {
-            orders.run_anonymous_commands().await
+            orders.run_anonymous_commands().await;
         });
         let server = parts.client_server(config, None, tokens, None, Vec::new(), &tasks);
         let server = Arc::new(server);

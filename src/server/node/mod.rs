@@ -236,12 +236,7 @@ impl Node {
         );
 
         let me = local_member(&config, &ready, generation);
-        let (seed, partitions) = (
-            Seed::for_cluster(&config.cluster),
-            Partitions::configured(&config),
-        );
-        let initial_view = View::new(config.id.clone(), seed, partitions, vec![me.clone()]);
-        let (parts, journal_writer) = Parts::new(&config, &trust, Arc::new(initial_view))?;
+        let (parts, journal_writer) = Parts::new(&config, &trust, initial_view(&config, &me))?;
         let clients = clients.listen(&sessions)?;
         let peers = peers.listen(&control.handle)?;
         let admin_listener = admin_socket.listen(&control.handle)?;
@@ -312,12 +307,7 @@ impl Node {
         // cannot outpace them.
         let _guard = sessions.enter();
         let tasks = &node.tasks;
-        let probed = Arc::clone(&router);
-        tasks.spawn_essential(
-            "probe",
-            async move { probed.load_shedder.run_probe().await },
-        );
-        tasks.spawn_essential("fan-out", async move { router.run_fan_out().await });
+        spawn_fan_out(tasks, router);
         tasks.spawn_essential("client listener", Arc::new(server).run(clients));
         tracing::info!(node = %node.ready.id, url = node.ready.url, peer = node.ready.peer,
             admin = node.ready.admin, "started");
@@ -384,7 +374,7 @@ impl Node {
         tasks.spawn_essential("leases", enforcing);
         let orders = Arc::clone(&self.parts.orders);
         tasks.spawn_essential("session commands", async move {
-            orders.run_anonymous_commands().await
+            orders.run_anonymous_commands().await;
         });
         let logging = log_two_voters(self.ready.id.clone(), self.map.map_states());
         tasks.spawn_essential("two voters", logging);
@@ -834,6 +824,23 @@ fn local_member(config: &Config, ready: &Ready, generation: Generation) -> Membe
         }),
         state: MemberState::Alive,
     }
+}
+
+/// Spawns the room fan-out, and the probe that measures the backlog of the threads that run it.
+fn spawn_fan_out(tasks: &Tasks, router: Arc<Router>) {
+    let probed = Arc::clone(&router);
+    tasks.spawn_essential(
+        "probe",
+        async move { probed.load_shedder.run_probe().await },
+    );
+    tasks.spawn_essential("fan-out", async move { router.run_fan_out().await });
+}
+
+/// Returns a view that contains only this node.
+fn initial_view(config: &Config, me: &Member) -> Arc<View> {
+    let seed = Seed::for_cluster(&config.cluster);
+    let partitions = Partitions::configured(config);
+    Arc::new(View::new(me.id.clone(), seed, partitions, vec![me.clone()]))
 }
 
 /// Creates the membership state for a node that has not contacted any peers yet.

@@ -1138,7 +1138,7 @@ impl Router {
     ) {
         if let Some(round) = self.with_context(|ctx, _| next(ctx)) {
             self.with_conversations(account, |conversations, ctx| {
-                conversations.start_round(ctx, round)
+                conversations.start_round(ctx, round);
             });
         }
     }
@@ -1429,7 +1429,7 @@ impl Router {
                 });
             }
             Waiter::MissedCommands(member) => {
-                self.cluster.on_replay_outcome(&member, response.outcome)
+                self.cluster.on_replay_outcome(&member, response.outcome);
             }
         });
     }

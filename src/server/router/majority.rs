@@ -25,7 +25,7 @@ pub struct Majority {
     /// The time at which the node counts as cut off, or `None` while it has a quorum.
     cut_off_at: Mutex<Option<Duration>>,
     is_cut_off: AtomicBool,
-    ever_had_majority: AtomicBool,
+    was_ever_reached: AtomicBool,
 }
 
 impl Majority {
@@ -35,7 +35,7 @@ impl Majority {
             lease_until_ms: AtomicU64::new(0),
             cut_off_at: Mutex::new(Some(now + STARTUP_CUT_OFF_AFTER)),
             is_cut_off: AtomicBool::new(false),
-            ever_had_majority: AtomicBool::new(false),
+            was_ever_reached: AtomicBool::new(false),
         }
     }
 
@@ -53,18 +53,18 @@ impl Majority {
     /// Records whether the node currently has a quorum. Returns `true` if that changed.
     pub fn observe(&self, now: Duration, has_majority: bool) -> bool {
         let mut cut_off_at = locked(&self.cut_off_at);
-        let had_majority = cut_off_at.is_none();
+        let was_reached = cut_off_at.is_none();
         *cut_off_at = (!has_majority).then(|| cut_off_at.unwrap_or(now + CUT_OFF_AFTER));
         self.is_cut_off
             .store(cut_off_at.is_some_and(|at| now >= at), Ordering::Relaxed);
-        self.ever_had_majority
+        self.was_ever_reached
             .fetch_or(has_majority, Ordering::Relaxed);
-        had_majority != has_majority
+        was_reached != has_majority
     }
 
     /// Returns whether the node has ever had a quorum.
-    pub fn ever_had_majority(&self) -> bool {
-        self.ever_had_majority.load(Ordering::Relaxed)
+    pub fn was_ever_reached(&self) -> bool {
+        self.was_ever_reached.load(Ordering::Relaxed)
     }
 
     /// Returns whether the node has been cut off long enough that its clients should try other

@@ -327,7 +327,7 @@ impl Shard {
                     .resume(ctx, &mut self.streams, awaited, response.outcome);
             }
             ShardWaiter::Inboxes(registration) => {
-                self.inboxes.resume(ctx, &registration, &response)
+                self.inboxes.resume(ctx, &registration, &response);
             }
             ShardWaiter::Rooms(awaited) => self.rooms.resume(ctx, awaited, response),
             ShardWaiter::MemberSessions(awaited) => {

@@ -192,7 +192,7 @@ impl World {
                 .truncate(self.rng.index(disk.records.len() + 1)),
             StopMode::Wipe => (disk.records, disk.number) = (Vec::new(), self.rng.next()),
             StopMode::Restore => {
-                (disk.records, disk.number) = (disk.backup.clone(), self.rng.next())
+                (disk.records, disk.number) = (disk.backup.clone(), self.rng.next());
             }
         }
         disk.tokens.clear();

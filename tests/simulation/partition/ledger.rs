@@ -175,7 +175,7 @@ impl Ledger {
                 self.data.messages[*stream].retain(|offset, _| offset > through);
             }
             Effect::Set(value) => {
-                self.data.register = (!value.is_tombstone()).then(|| value.clone())
+                self.data.register = (!value.is_tombstone()).then(|| value.clone());
             }
             Effect::Nothing => {}
         }

@@ -192,7 +192,7 @@ impl World {
             | Received::Rejection { status: 503, .. }
             | Received::End => {}
             other => {
-                self.fail_connection(id, "an unexpected disconnect", &format!("{other:?}").into())
+                self.fail_connection(id, "an unexpected disconnect", &format!("{other:?}").into());
             }
         }
         if self.connections[id].has_ended {

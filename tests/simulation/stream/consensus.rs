@@ -141,7 +141,7 @@ impl World {
     fn handle_consensus_event(&mut self, event: ConsensusEvent) {
         match event {
             ConsensusEvent::Elected(node) => {
-                self.trace.log(format_args!("== {node} is the coordinator"))
+                self.trace.log(format_args!("== {node} is the coordinator"));
             }
             ConsensusEvent::Decided(_) => {
                 if let Some(restart) = self.consensus.crash_at_decision.take() {

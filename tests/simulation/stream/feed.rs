@@ -148,7 +148,7 @@ impl ConsumedStream {
         replica: &PartitionLog,
     ) -> Option<String> {
         for entry in replica.messages(key) {
-            let (stored, consumed) = (entry.as_of(u64::MAX), self.messages.get(entry.message.id()));
+            let (stored, received) = (entry.as_of(u64::MAX), self.messages.get(entry.message.id()));
             let reactions = entry.reactions_as_of(u64::MAX);
             let is_same = |record: &MessageRecord| {
                 (record.message.state(), record.message.body()) == (stored.state(), stored.body())
@@ -156,8 +156,8 @@ impl ConsumedStream {
                     && record.message.is_silent() == stored.is_silent()
                     && (consumer == Consumer::Webhook || record.reactions == reactions)
             };
-            if !consumed.is_some_and(|consumed| entry.is_open() || is_same(consumed)) {
-                return Some(format!("has {consumed:?} for {entry:?}"));
+            if !received.is_some_and(|received| entry.is_open() || is_same(received)) {
+                return Some(format!("has {received:?} for {entry:?}"));
             }
             // A removal event implies the removal of the user's reactions, which have no events of
             // their own.
@@ -296,8 +296,8 @@ impl World {
                 self.ledger.fail(format!("unnecessary gap: {event:?}"));
             }
         }
-        let consumed = backend.streams.entry(event.stream.clone()).or_default();
-        if let Some((later, record)) = consumed.apply(event).zip(event.record()) {
+        let received = backend.streams.entry(event.stream.clone()).or_default();
+        if let Some((later, record)) = received.apply(event).zip(event.record()) {
             let (stream, since) = (target(&event.stream), self.time_of(record.version));
             if !self.exempt_if_lost(Exemption::EventLost, stream, since)
                 && !self.is_in_gap(consumer, stream, since)
@@ -364,8 +364,8 @@ impl World {
             .filter(|message| message.accepted);
         let accepted = accepted.map(|message| (message.to, message.id.clone(), message.created_at));
         for (stream, id, since) in accepted.chain(self.chat.accepted()).collect::<Vec<_>>() {
-            let consumed = self.backends[consumer as usize].streams.get(&stream.key());
-            if consumed.is_some_and(|consumed| consumed.messages.contains_key(&id)) {
+            let received = self.backends[consumer as usize].streams.get(&stream.key());
+            if received.is_some_and(|received| received.messages.contains_key(&id)) {
                 self.chat.checks.events += 1;
                 continue;
             }
@@ -383,12 +383,12 @@ impl World {
         let empty = ConsumedStream::default();
         for stream in self.scenario.streams() {
             let key = stream.key();
-            let consumed = self.backends[consumer as usize].streams.get(&key);
-            let consumed = consumed.unwrap_or(&empty);
+            let received = self.backends[consumer as usize].streams.get(&key);
+            let received = received.unwrap_or(&empty);
             let compared = self.served(&key, |_, replica, _| {
                 (
-                    consumed.missing_removal(&key, replica),
-                    consumed.first_difference(consumer, &key, replica),
+                    received.missing_removal(&key, replica),
+                    received.first_difference(consumer, &key, replica),
                 )
             });
             let (removal, other) = compared.unwrap_or_default();

@@ -158,7 +158,7 @@ impl World {
             } => {}
             Received::Close(4501) if expires => {}
             other => {
-                self.fail_connection(id, "an unexpected disconnect", &format!("{other:?}").into())
+                self.fail_connection(id, "an unexpected disconnect", &format!("{other:?}").into());
             }
         }
     }

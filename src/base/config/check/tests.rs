@@ -103,7 +103,7 @@ fn seeds_are_host_and_port() {
         config.seeds = vec!["10.0.0.1:7101".into()];
     });
     assert_accepted(|config| {
-        config.seeds = vec!["localhost:7101".into(), "ringpost.svc:7101".into()]
+        config.seeds = vec!["localhost:7101".into(), "ringpost.svc:7101".into()];
     });
 }
 

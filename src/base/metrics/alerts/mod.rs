@@ -180,7 +180,7 @@ mod tests {
         check("a quorum", |node| node.readings.has_majority = false);
         check("has no link", |node| node.readings.members_suspect = 1);
         check("peer connections", |node| {
-            node.counters.peer_tls_errors.inc()
+            node.counters.peer_tls_errors.inc();
         });
         check("unreachable", |node| node.counters.unreachable.inc());
         check("between nodes are slow: p99 latency is over 1 s", |node| {

@@ -172,7 +172,7 @@ pub struct Bootstrap {
     forced_until: Duration,
     /// Until this time, the first bootstrap does not wait for missing nodes. See
     /// [`Self::bootstrap`].
-    bootstrap_until: Duration,
+    skip_waiting_until: Duration,
 }
 
 impl Bootstrap {
@@ -196,7 +196,7 @@ impl Bootstrap {
             attempt: None,
             forced: BTreeSet::new(),
             forced_until: now,
-            bootstrap_until: now,
+            skip_waiting_until: now,
         }
     }
 
@@ -252,7 +252,7 @@ impl Bootstrap {
     /// Records that an operator wants the first bootstrap to proceed with the nodes that are
     /// present.
     pub fn bootstrap(&mut self, now: Duration) {
-        self.bootstrap_until = now + COMMAND_TTL;
+        self.skip_waiting_until = now + COMMAND_TTL;
     }
 
     /// Returns the number of nodes that the first bootstrap waits for.
@@ -483,7 +483,7 @@ impl Bootstrap {
         self.due_since = None;
         self.hello_sent_at.clear();
         self.forced.clear();
-        self.bootstrap_until = env.now;
+        self.skip_waiting_until = env.now;
         self.attempt
             .take_if(|attempt| attempt.phase != Phase::Start);
         self.outputs.push(Output::Adopt { snapshot, reason });
@@ -674,7 +674,7 @@ impl Bootstrap {
                 participants.have_disks() && all_reports().any(|report| report.awaits_nodes);
             return if !has_neighbor_reports || knows_map {
                 Participation::TooFew
-            } else if env.now < self.bootstrap_until {
+            } else if env.now < self.skip_waiting_until {
                 Participation::All
             } else if !has_min_members || is_waiting {
                 Participation::TooFew
@@ -801,7 +801,7 @@ impl Bootstrap {
                     node: &self.acceptor.voter.node,
                     parent: self.acceptor.lineage.as_ref(),
                     cluster: env.cluster,
-                    seeds: if now < self.bootstrap_until {
+                    seeds: if now < self.skip_waiting_until {
                         &[]
                     } else {
                         env.seeds

@@ -150,11 +150,14 @@ fn control_frames_may_come_between_fragments() {
         frame(0x02, b""),
         frame(0x80, b""),
     ]);
-    let ping = Event::Ping(Bytes::from_static(b"1"));
-    let pong = Event::Pong(Bytes::from_static(b"2"));
     assert_eq!(
         events.unwrap(),
-        [ping, pong, text("a€b"), Event::Binary(Bytes::new())]
+        [
+            Event::Ping(Bytes::from_static(b"1")),
+            Event::Pong(Bytes::from_static(b"2")),
+            text("a€b"),
+            Event::Binary(Bytes::new())
+        ]
     );
 }
 

@@ -594,7 +594,7 @@ impl Subscriptions {
                 (result.expires, result.ttl) = time_to_live(*expires_at, now_ms);
                 result.data = token_data.as_deref().map(data).unwrap_or_default();
                 out.send(reply_with(id, |reply| {
-                    reply.subscribe = Some(Box::new(result))
+                    reply.subscribe = Some(Box::new(result));
                 }));
                 let subscription = Subscription {
                     follows_joins: command.follows_joins,

@@ -301,10 +301,10 @@ impl World {
         match chat_request {
             ChatRequest::Write(write) => self.handle_write_outcome(client, write, error),
             ChatRequest::Read { room, number } => {
-                self.handle_read_outcome(client, room, number, error)
+                self.handle_read_outcome(client, room, number, error);
             }
             ChatRequest::Patch { room, number } => {
-                self.handle_patch_outcome(client, room, number, error)
+                self.handle_patch_outcome(client, room, number, error);
             }
             ChatRequest::DuplicatePatch
             | ChatRequest::Rooms
