@@ -182,7 +182,8 @@ async fn connect_all(node: &Node, count: usize) -> Result<Vec<Client>, Box<dyn E
         let until = count.min(next + CONCURRENCY);
         let mut connecting = tokio::task::JoinSet::new();
         for number in next..until {
-            let (address, tls) = (node.address.clone(), node.tls.clone());
+            let address = node.address.clone();
+            let tls = node.tls.clone();
             connecting
                 .spawn(async move { connect(&address, tls, &format!("user-{number}")).await });
         }

@@ -68,14 +68,18 @@ fn fill(cluster: &Cluster, count: usize) {
 
 /// Takes a backup while sending a steady stream of messages, and measures both.
 fn back_up(cluster: &Cluster, is_test: bool) {
-    let (node, file) = (&cluster.nodes[0], cluster.directory.join("backup"));
-    let (url, path) = (format!("http://{}", node.admin), file.to_string_lossy());
-    let (start, mut receipts) = (Instant::now(), Vec::new());
+    let node = &cluster.nodes[0];
+    let file = cluster.directory.join("backup");
+    let url = format!("http://{}", node.admin);
+    let path = file.to_string_lossy();
+    let start = Instant::now();
+    let mut receipts = Vec::new();
     thread::scope(|scope| {
         let backup =
             scope.spawn(|| ringpost_testkit::node::run(&["backup", "--node", &url, "--to", &path]));
         while receipts.is_empty() || !backup.is_finished() {
-            let (sent, user) = (Instant::now(), format!("u{}", receipts.len()));
+            let sent = Instant::now();
+            let user = format!("u{}", receipts.len());
             assert!(
                 send(node, "meanwhile", [user].into_iter()),
                 "a message was rejected"
@@ -84,9 +88,11 @@ fn back_up(cluster: &Cluster, is_test: bool) {
         }
         assert!(backup.join().expect("no panic").1, "the backup failed");
     });
-    let (time, bytes) = (start.elapsed(), file.metadata().expect("a file").len());
+    let time = start.elapsed();
+    let bytes = file.metadata().expect("a file").len();
     receipts.sort_unstable();
-    let (median, longest) = (receipts[receipts.len() / 2], receipts[receipts.len() - 1]);
+    let median = receipts[receipts.len() / 2];
+    let longest = receipts[receipts.len() - 1];
     println!("backed up {} MB in {time:.1?}", bytes / 1_000_000);
     println!("receipt latency during the backup: median {median:.1?}, max {longest:.1?}");
     assert!(

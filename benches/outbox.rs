@@ -22,14 +22,16 @@ fn message(to: &Value, id: &str) -> Value {
 fn measure_latency(method: &str, count: usize, bob: &mut Client, mut send: impl FnMut(&Value)) {
     let mut times = Vec::new();
     for number in 0..count {
-        let (id, start) = (format!("{method}-{number}"), Instant::now());
+        let id = format!("{method}-{number}");
+        let start = Instant::now();
         send(&message(&json!({"user": "bob"}), &id));
         let received = bob.expect_messages(&[&id]);
         times.push(start.elapsed());
         bob.ack(&received[0]);
     }
     times.sort_unstable();
-    let (median, p99) = (times[count / 2], times[count * 99 / 100]);
+    let median = times[count / 2];
+    let p99 = times[count * 99 / 100];
     println!("{method} to delivery: median {median:.1?}, p99 {p99:.1?}");
 }
 
@@ -39,7 +41,8 @@ fn main() {
     let Some((cluster, database)) = with_outbox(3, &[]) else {
         return;
     };
-    let (node, mut sql) = (&cluster.nodes[0], database.session());
+    let node = &cluster.nodes[0];
+    let mut sql = database.session();
     let post = |body: &Value| drop(node.call_admin("POST", "/v1/send", &body.to_string()));
     let mut bob = Client::welcomed(&node.url("bob")).0;
     measure_latency("POST", singles, &mut bob, post);
@@ -58,7 +61,8 @@ fn main() {
             (0..backlog).map(one).collect()
         };
         let rate = |start: Instant| f64::from(backlog) / start.elapsed().as_secs_f64();
-        let (posted, start) = (messages("post"), Instant::now());
+        let posted = messages("post");
+        let start = Instant::now();
         posted.chunks(1000).for_each(|batch| post(&batch.into()));
         let by_post = rate(start);
         let rows = Value::from(messages("row"));

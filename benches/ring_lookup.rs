@@ -89,7 +89,8 @@ fn in_sorted_array(array: &[(u64, u16)], key: &Key) -> u16 {
 )]
 fn jump(key: &Key, nodes: u16) -> u16 {
     let mut hash = xxh3_64_with_seed(key, SEED);
-    let (mut bucket, mut next) = (0_u64, 0_u64);
+    let mut bucket = 0_u64;
+    let mut next = 0_u64;
     while next < u64::from(nodes) {
         bucket = next;
         hash = hash.wrapping_mul(2_862_933_555_777_941_757).wrapping_add(1);

@@ -45,7 +45,8 @@ pub(crate) struct Chat {
 impl Chat {
     /// Creates a chat with a single lobby.
     pub(crate) fn new() -> Result<Self, ringpost::id::InvalidId> {
-        let (lobby, host) = (RoomName::new("lobby")?, UserId::new("the host")?);
+        let lobby = RoomName::new("lobby")?;
+        let host = UserId::new("the host")?;
         Ok(Self { lobby, host })
     }
 }
@@ -53,7 +54,8 @@ impl Chat {
 #[ringpost::async_trait]
 impl Handler for Chat {
     async fn on_open(&self, session: &Session) {
-        let (user, id) = (session.user(), session.id());
+        let user = session.user();
+        let id = session.id();
         session.send(&self.host, format!("welcome, {user}, your id is {id}"));
         // Ringpost announces the join to the lobby, and later the leave when the session ends.
         if session.join(&self.lobby).await.is_err() {

@@ -56,7 +56,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     inbox.node_bytes_max = inbox.node_bytes_max.max(inbox.bytes_max);
     let node = Node::start_raw(config, Echo).await?;
     let ready = node.ready();
-    let (id, url, peer, admin) = (&ready.id, &ready.url, &ready.peer, &ready.admin);
+    let id = &ready.id;
+    let url = &ready.url;
+    let peer = &ready.peer;
+    let admin = &ready.admin;
     println!(r#"{{"ready":true,"id":"{id}","url":"{url}","peer":"{peer}","admin":"{admin}"}}"#);
     tokio::signal::ctrl_c().await?;
     node.drain().await;

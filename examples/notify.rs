@@ -35,7 +35,8 @@ const BODY_BYTES_MAX: usize = 64 * 1024;
 pub async fn serve(listener: TcpListener, from: UserId, handle: Handle) -> std::io::Result<()> {
     loop {
         let (stream, _) = listener.accept().await?;
-        let (from, handle) = (from.clone(), handle.clone());
+        let from = from.clone();
+        let handle = handle.clone();
         tokio::spawn(async move {
             let service = service_fn(|request| respond(request, &from, &handle));
             let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);

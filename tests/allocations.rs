@@ -58,7 +58,8 @@ impl Client {
         let mut read =
             |buffer: &mut [u8]| self.0.read_exact(buffer).expect("failed to read a frame");
         read(&mut buffer[..2]);
-        let (is_ping, mut length) = (buffer[0] == 0x89, usize::from(buffer[1]));
+        let is_ping = buffer[0] == 0x89;
+        let mut length = usize::from(buffer[1]);
         if length == 126 {
             read(&mut buffer[..2]);
             length = u16::from_be_bytes([buffer[0], buffer[1]]).into();
@@ -177,7 +178,9 @@ fn allocated() -> usize {
 
 /// Returns a partition map entry whose only replica is on the owner.
 fn owned_by(member: &IncarnationStatus) -> Arc<Entry> {
-    let (node, incarnation, process) = (member.node.clone(), member.incarnation, member.process);
+    let node = member.node.clone();
+    let incarnation = member.incarnation;
+    let process = member.process;
     Arc::new(Entry {
         epoch: EpochId::numbered(1),
         owner: Some(Owner {
@@ -202,7 +205,8 @@ fn membership_takes_at_most_250_bytes_and_is_accounted_accurately() {
     const USERS: usize = 1000;
     const MEMBERS: usize = 100;
     let _guard = SERIAL.lock();
-    let (live, version) = ([Process::default()], Version(1));
+    let live = [Process::default()];
+    let version = Version(1);
     let incarnations = [IncarnationStatus {
         node: NodeId::new("n1").expect("valid ID"),
         incarnation: Incarnation(1),

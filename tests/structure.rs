@@ -144,7 +144,8 @@ fn paths_in_the_maintainer_docs_exist() {
 fn cycles(imports: &Imports, parent: &Module) -> Vec<String> {
     let is_inside = |module: &&Module| module.starts_with(parent);
     let reaches = |start: &Module, goal: &Module| {
-        let (mut seen, mut stack) = (BTreeSet::new(), vec![start]);
+        let mut seen = BTreeSet::new();
+        let mut stack = vec![start];
         while let Some(module) = stack.pop() {
             let targets = imports[module].iter().filter(is_inside);
             stack.extend(targets.filter(|target| seen.insert(*target)));
@@ -233,7 +234,8 @@ fn without_tests_and_comments(text: &str) -> String {
 fn paths(code: &str) -> Vec<Vec<&str>> {
     let mut paths = Vec::new();
     // The current path, and the prefix of each open brace in a `use`.
-    let (mut path, mut groups) = (Vec::new(), Vec::<Vec<&str>>::new());
+    let mut path = Vec::new();
+    let mut groups = Vec::<Vec<&str>>::new();
     for piece in code.split_inclusive(|c: char| !c.is_alphanumeric() && c != '_') {
         let name = piece.trim_end_matches(|c: char| !c.is_alphanumeric() && c != '_');
         let end = &piece[name.len()..];

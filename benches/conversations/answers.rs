@@ -89,7 +89,8 @@ impl Load {
         });
         let words =
             self.seconds * WORDS_PER_SECOND * u32::try_from(self.rooms).expect("fits in u32");
-        let (per_word, mode) = (cpu_time / words, self.mode);
+        let per_word = cpu_time / words;
+        let mode = self.mode;
         println!(
             "{mode:?}: {words} accepted and read in {:.1?}, {per_word:.1?} of CPU per word",
             start.elapsed()
@@ -101,7 +102,8 @@ impl Load {
         let words = self.seconds * WORDS_PER_SECOND;
         for number in 0..words {
             sleep_until(start + Duration::from_secs(1) * number / WORDS_PER_SECOND);
-            let (id, word) = (format!("w{number}"), word(number));
+            let id = format!("w{number}");
+            let word = word(number);
             let request = |room: &String| match self.mode {
                 Mode::Appends => json!({
                     "type": "append", "from": "assistant", "to": {"room": room}, "id": id,

@@ -59,7 +59,8 @@ pub fn measure(scale: Scale) -> bool {
             full_bodies += read_through(reader, numbers.end - 1);
         }
     }
-    let (appends, elapsed) = (runs * APPENDS_PER_RUN, start.elapsed());
+    let appends = runs * APPENDS_PER_RUN;
+    let elapsed = start.elapsed();
     let closing = cpu_time_of(&cluster, || finish(node, &rooms, &mut readers, appends));
 
     // Machine speed varies, so compare the medians of the first and last few runs.
@@ -105,7 +106,8 @@ fn append(room: &str, id: &str, text: &str) -> Value {
 fn send(node: &Node, rooms: &[String], numbers: Range<u32>, start: Instant) {
     for number in numbers {
         sleep_until(start + Duration::from_secs(1) * number / APPENDS_PER_SECOND);
-        let (id, text) = (format!("a{number}"), text(number));
+        let id = format!("a{number}");
+        let text = text(number);
         let request = |room: &String| {
             let mut request = append(room, &id, &text);
             if number % APPENDS_PER_RUN == 0 {
@@ -119,7 +121,8 @@ fn send(node: &Node, rooms: &[String], numbers: Range<u32>, start: Instant) {
 
 /// Reads up to and including append `number`. Returns how many frames carried the full body.
 fn read_through(reader: &mut Client, number: u32) -> usize {
-    let (end, mut full_bodies) = (format!("x{number}\""), 0);
+    let end = format!("x{number}\"");
+    let mut full_bodies = 0;
     loop {
         let frame = reader.text(TIMEOUT).expect("an append");
         if !frame.contains(r#""type":"appended""#) {

@@ -71,7 +71,8 @@ pub fn measure_list(scale: Scale) -> bool {
         let reply = agent.text(TIMEOUT).expect("a reply");
         (start.elapsed(), reply)
     };
-    let (mut lists, mut pings) = (Vec::new(), Vec::new());
+    let mut lists = Vec::new();
+    let mut pings = Vec::new();
     for _ in 0..rounds {
         let (time, reply) = round_trip(json!({"type": "rooms", "id": "l", "limit": rooms}));
         let list: Value = serde_json::from_str(&reply).expect("JSON");
@@ -83,7 +84,8 @@ pub fn measure_list(scale: Scale) -> bool {
         lists.push(time);
         pings.push(round_trip(json!({"type": "ping", "id": "p"})).0);
     }
-    let (list, ping) = (median(lists), median(pings));
+    let list = median(lists);
+    let ping = median(pings);
     println!("median latency of a {rooms}-room list: {list:.2?} (target: at most {LIST_MAX:?})");
     println!("median latency of a ping: {ping:.2?}");
     list <= LIST_MAX
@@ -102,7 +104,9 @@ pub fn measure_connect(scale: Scale) -> bool {
         let (client, _) = Client::welcomed(&node.url(user));
         (client, start.elapsed())
     };
-    let (mut welcomes, mut deliveries, mut baselines) = (Vec::new(), Vec::new(), Vec::new());
+    let mut welcomes = Vec::new();
+    let mut deliveries = Vec::new();
+    let mut baselines = Vec::new();
     for round in 0..rounds {
         let messages = to_each_room(rooms, &format!("m{round}"));
         let start = Instant::now();

@@ -24,16 +24,19 @@ pub fn measure(scale: Scale) -> bool {
     let users = memberships / ROOMS_PER_USER;
     let mut cluster = Cluster::of(3, &[]);
     let resident = |cluster: &Cluster| cluster.running().map(Node::resident_kib).sum::<usize>();
-    let (before, start) = (resident(&cluster), Instant::now());
+    let before = resident(&cluster);
+    let start = Instant::now();
     fill(&cluster, rooms, users);
     println!("{memberships} memberships added in {:.1?}", start.elapsed());
     let bytes = resident(&cluster).saturating_sub(before) * 1024 / (2 * memberships);
     println!("memory per membership and replica: {bytes} bytes (target: at most {BYTES_MAX})");
 
     cluster.nodes[2].signal(Signal::Kill);
-    let (start, node) = (Instant::now(), &cluster.nodes[0]);
+    let start = Instant::now();
+    let node = &cluster.nodes[0];
     for sample in 0..SAMPLE {
-        let (user, room) = (sample * users / SAMPLE, sample * rooms / SAMPLE);
+        let user = sample * users / SAMPLE;
+        let room = sample * rooms / SAMPLE;
         wait_until(TIMEOUT, "the room list is complete", || {
             has_all_rooms(node, user)
         });

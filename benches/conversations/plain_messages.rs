@@ -42,10 +42,8 @@ pub fn measure(scale: Scale) -> bool {
     let ratios = costs
         .iter()
         .map(|[own, other]| own.cpu_time.div_duration_f64(other.cpu_time));
-    let (ratio, extra) = (
-        median(ratios.collect()),
-        bytes.saturating_sub(baseline_bytes),
-    );
+    let ratio = median(ratios.collect());
+    let extra = bytes.saturating_sub(baseline_bytes);
     println!(
         "median ratio of {rounds} rounds: {ratio:.2} (target: at most 1, or {SAME_COST_MAX} with noise)"
     );
@@ -61,7 +59,8 @@ fn cost_with(binary: &str, calls: usize) -> Cost {
         binary.clone_into(&mut node.binary);
     }
     let cluster = cluster.started();
-    let (node, body) = (&cluster.nodes[0], "x".repeat(128));
+    let node = &cluster.nodes[0];
+    let body = "x".repeat(128);
     // Each room is named after its only member.
     let names: Vec<_> = (0..ROOMS).map(|number| format!("user-{number}")).collect();
     let connect = |name: &String| {
@@ -85,7 +84,8 @@ fn cost_with(binary: &str, calls: usize) -> Cost {
     // Warm up: the first request allocates buffers that later ones reuse.
     deliver(0);
     let resident = || cluster.running().map(Node::resident_kib).sum::<usize>();
-    let (before, messages) = (resident(), calls * ROOMS * MESSAGES_PER_CALL);
+    let before = resident();
+    let messages = calls * ROOMS * MESSAGES_PER_CALL;
     let cpu_time = cpu_time_of(&cluster, || (1..=calls).for_each(&mut deliver));
     Cost {
         cpu_time: cpu_time / u32::try_from(messages).expect("fits in u32"),

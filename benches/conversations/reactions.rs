@@ -37,8 +37,10 @@ pub fn measure(scale: Scale) -> bool {
         client.expect("message");
     }
 
-    let (start, mut received) = (Instant::now(), Received::default());
-    let (mut sent, mut read) = (Duration::ZERO, Duration::ZERO);
+    let start = Instant::now();
+    let mut received = Received::default();
+    let mut sent = Duration::ZERO;
+    let mut read = Duration::ZERO;
     let cpu_time = cpu_time_of(&cluster, || {
         for ((client, number), name) in clients.iter_mut().zip(0..).zip(NAMES.iter().cycle()) {
             sleep_until(start + Duration::from_secs(1) * number / members);

@@ -123,7 +123,8 @@ impl Deployment {
     pub fn call_for_each(&self, count: usize, call: impl Fn(&Node, usize) + Sync) {
         thread::scope(|scope| {
             for worker in 0..CONCURRENCY {
-                let (node, call) = (&self.cluster.nodes[worker % NODES], &call);
+                let node = &self.cluster.nodes[worker % NODES];
+                let call = &call;
                 let numbers = (worker..count).step_by(CONCURRENCY);
                 scope.spawn(move || numbers.for_each(|number| call(node, number)));
             }

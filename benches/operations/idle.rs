@@ -16,7 +16,8 @@ pub fn measure(settings: &Settings, report: &mut Report) {
     // Let the nodes finish writing and compacting the preloaded data.
     thread::sleep(settings.seconds(15));
     let times = || -> Vec<_> { deployment.cluster.running().map(Node::cpu_time).collect() };
-    let (before, start) = (times(), Instant::now());
+    let before = times();
+    let start = Instant::now();
     thread::sleep(settings.seconds(30));
     let used = times()
         .into_iter()

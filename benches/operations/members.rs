@@ -173,7 +173,9 @@ pub fn measure(settings: &Settings, report: &mut Report) {
     let mut timeline = Timeline::start(&deployment.cluster);
     thread::sleep(settings.seconds(5));
 
-    let (runtime, urls, start) = (background_runtime(), deployment.urls(), Instant::now());
+    let runtime = background_runtime();
+    let urls = deployment.urls();
+    let start = Instant::now();
     let cpu_times = deployment.cpu_times();
     for member in 0..members {
         let (url, options) = client_options(&format!("member-{member}"), member, &urls);
@@ -184,7 +186,8 @@ pub fn measure(settings: &Settings, report: &mut Report) {
     report.note("meanwhile", deployment.cpu_use_since(&cpu_times));
     thread::sleep(settings.seconds(5));
 
-    let (dead, killed_at) = (deployment.cluster.nodes[KILLED].id.clone(), Instant::now());
+    let dead = deployment.cluster.nodes[KILLED].id.clone();
+    let killed_at = Instant::now();
     deployment.cluster.nodes[KILLED].signal(Signal::Kill);
     poll("the failover is complete", || {
         let mut views = deployment.cluster.running().map(Node::view);

@@ -65,7 +65,8 @@ pub fn measure(settings: &Settings, report: &mut Report) {
     let mut timeline = Timeline::start(&deployment.cluster);
     thread::sleep(settings.seconds(5));
 
-    let (before, cpu_times) = (Counts::of(&deployment), deployment.cpu_times());
+    let before = Counts::of(&deployment);
+    let cpu_times = deployment.cpu_times();
     let start = Instant::now();
     greedy.offer(OVERLOAD * capacity);
     thread::sleep(settings.overload);
@@ -104,7 +105,8 @@ pub fn measure(settings: &Settings, report: &mut Report) {
         &format!("at least {ACCEPTED_PERCENT_MIN}%"),
         percent >= ACCEPTED_PERCENT_MIN,
     );
-    let (counts, ledgers) = (at_end.since(&before), [&quiet.ledger, flood]);
+    let counts = at_end.since(&before);
+    let ledgers = [&quiet.ledger, flood];
     let unknown = ledgers.map(|ledger| Summary::of(ledger, &(start..end)).failed_with("unknown"));
     let unknown: usize = unknown.iter().sum();
     report.check(

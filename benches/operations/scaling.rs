@@ -62,7 +62,8 @@ pub fn measure(settings: &Settings, report: &mut Report) {
     moved.check("moved for 3 → 6 nodes", &timeline.shade(start), report);
     thread::sleep(settings.seconds(10));
 
-    let (start, mut moved) = (Instant::now(), Moved::default());
+    let start = Instant::now();
+    let mut moved = Moved::default();
     for index in (NODES..NODES_MAX).rev() {
         let step = remove(&mut deployment, index, &volume);
         moved.fetched += step.fetched;
@@ -108,14 +109,17 @@ impl Volume<'_> {
 
 /// Returns the fraction of all stored data that these nodes hold.
 fn fraction_on(deployment: &Deployment, indexes: Range<usize>) -> f64 {
-    let nodes = deployment.cluster.nodes[indexes].iter();
-    let held: f64 = nodes.map(|node| node.metrics().sum(STORED_BYTES)).sum();
+    let held: f64 = deployment.cluster.nodes[indexes]
+        .iter()
+        .map(|node| node.metrics().sum(STORED_BYTES))
+        .sum();
     held / deployment.sum(STORED_BYTES)
 }
 
 /// Starts all additional nodes together. Whatever they end up holding had to move.
 fn grow(deployment: &mut Deployment, volume: &Volume) -> Moved {
-    let (before, start) = (deployment.sum(FETCHED_BYTES), Instant::now());
+    let before = deployment.sum(FETCHED_BYTES);
+    let start = Instant::now();
     let cluster = &mut deployment.cluster;
     cluster.start_in_order(&(NODES..NODES_MAX).collect::<Vec<_>>());
     poll("six nodes have settled", || cluster.settled());
@@ -129,7 +133,8 @@ fn grow(deployment: &mut Deployment, volume: &Volume) -> Moved {
 fn remove(deployment: &mut Deployment, index: usize, volume: &Volume) -> Moved {
     let fraction = fraction_on(deployment, index..index + 1);
     let own = deployment.cluster.nodes[index].metrics().sum(FETCHED_BYTES);
-    let (before, start) = (deployment.sum(FETCHED_BYTES) - own, Instant::now());
+    let before = deployment.sum(FETCHED_BYTES) - own;
+    let start = Instant::now();
     let admin = format!("http://{}", deployment.cluster.nodes[0].admin);
     let leaving = &mut deployment.cluster.nodes[index];
     let (output, is_removed) = node::run(&["remove", "--node", &admin, &leaving.id]);

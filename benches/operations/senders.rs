@@ -115,7 +115,8 @@ impl Senders {
     }
 
     fn connect_with(urls: &[String], senders: &[Sender], adjust: fn(&mut Options)) -> Self {
-        let (runtime, ledger) = (background_runtime(), SharedLedger::default());
+        let runtime = background_runtime();
+        let ledger = SharedLedger::default();
         let mut connecting = JoinSet::new();
         for (number, sender) in senders.iter().enumerate() {
             let (url, mut options) = client_options(&sender.user, number, urls);
@@ -183,7 +184,8 @@ impl Senders {
     /// second, regardless of receipts.
     pub fn offer(&mut self, rate: f64) {
         self.stop_offering();
-        let (connected, start) = (Arc::clone(&self.connected), Instant::now());
+        let connected = Arc::clone(&self.connected);
+        let start = Instant::now();
         self.offering = Some(self.runtime.spawn(async move {
             let mut ticks = time::interval(TICK);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -32,7 +32,8 @@ impl Watcher {
         let (running, stopped) = mpsc::channel();
         let thread = thread::spawn(move || {
             let read = || Some(Metrics::scrape(admin)?.sum("ringpost_refusals_total"));
-            let (mut rejections, mut last) = (Vec::new(), read().unwrap_or(0.0));
+            let mut rejections = Vec::new();
+            let mut last = read().unwrap_or(0.0);
             let mut next = Instant::now() + SECOND;
             // Align samples with the plot's one-second buckets, so that each bucket gets exactly
             // one.
@@ -107,7 +108,8 @@ impl Timeline {
             }
             series(name, sums.into_iter().map(Some).collect())
         };
-        let (mut accepted, mut failed) = (Vec::new(), Vec::new());
+        let mut accepted = Vec::new();
+        let mut failed = Vec::new();
         for ledger in ledgers {
             for entry in ledger.lock().entries() {
                 match &entry.outcome {

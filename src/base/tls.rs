@@ -153,7 +153,8 @@ pub fn certificate_reason(error: &CertificateError, ca: &str) -> String {
             expected,
             presented,
         } => {
-            let (expected, names) = (expected.to_str(), names(presented));
+            let expected = expected.to_str();
+            let names = names(presented);
             format!("its certificate is not for {expected}, but for {names}")
         }
         CertificateError::ExpiredContext { time, not_after } => {

@@ -161,7 +161,8 @@ impl PartitionLog {
         // The amendment must win over every earlier state of the message, even if this node's clock
         // is behind.
         let version = version.max(target.version.max(target.revision).next());
-        let (old, mut operation) = (&target.message, Operation::Barrier);
+        let old = &target.message;
+        let mut operation = Operation::Barrier;
         let mut record = MessageRecord {
             revision: version,
             cause: None,
@@ -268,7 +269,9 @@ impl Served<'_> {
         else {
             return Vec::new();
         };
-        let (replica, key, through) = (self.replica, &first.stream, self.committed);
+        let replica = self.replica;
+        let key = &first.stream;
+        let through = self.committed;
         let all = lane
             .range(..=through)
             .filter_map(|(at, event)| Some((*at, event.record()?)));
@@ -296,7 +299,8 @@ impl Served<'_> {
             }
             let reaction = record.cause.take().filter(|_| is_live);
             // The entry only identifies the target. Given a body, it would parse it.
-            let (at, message) = (record.position.offset, record.message.without_body());
+            let at = record.position.offset;
+            let message = record.message.without_body();
             let entry = Entry::new(at, 0, message, record.version, false);
             let change = reaction.unwrap_or_else(|| {
                 record.reactions = replica.visible_reactions(key, &record.reactions, |_, _| false);

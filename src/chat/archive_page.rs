@@ -134,7 +134,8 @@ impl ArchivePage {
     /// Finds the message before which the page ends. If the stream alone cannot tell, this begins a
     /// [`Search`] in the feed and the archive.
     fn locate(&mut self, replica: &PartitionLog, at: Position) {
-        let (history, key) = (replica.history(), &self.query.stream);
+        let history = replica.history();
+        let key = &self.query.stream;
         let mut search = Search {
             offset: at.offset,
             epochs: vec![at.epoch],
@@ -296,7 +297,8 @@ impl ArchivePage {
             .after(split)
             .take_while(|entry| entry.offset <= served.committed);
         for entry in stream.through(split).rev().chain(later) {
-            let (version, offset) = (entry.version, entry.offset);
+            let version = entry.version;
+            let offset = entry.offset;
             is_rest_hidden |= version < self.query.visible_from && is_after_last_loss(entry);
             if self.belongs(SortKey { version, offset }) {
                 self.insert(MessageRecord {
@@ -417,7 +419,8 @@ impl ArchivePage {
         if !self.belongs(record.sort_key()) {
             return;
         }
-        let (key, dedupe_ms) = (&self.query.stream, self.query.dedupe_ms);
+        let key = &self.query.stream;
+        let dedupe_ms = self.query.dedupe_ms;
         let is_erased = |user: &str, version| sent.covers_from(user, version);
         let record = &MessageRecord {
             reactions: served
@@ -425,7 +428,8 @@ impl ArchivePage {
                 .visible_reactions(key, &record.reactions, is_erased),
             ..record.clone()
         };
-        let (message, version) = (&record.message, record.version);
+        let message = &record.message;
+        let version = record.version;
         let mut same_id = served
             .stream
             .iter()
@@ -462,7 +466,8 @@ impl ArchivePage {
 
     /// Returns the messages of the page, the oldest first, and whether there are older ones.
     pub fn messages(&self) -> (Vec<&MessageRecord>, bool) {
-        let (mut page, mut bytes) = (Vec::<&MessageRecord>::new(), 0);
+        let mut page = Vec::<&MessageRecord>::new();
+        let mut bytes = 0;
         let mut more = self.read_to.is_some() || self.records.len() > self.query.count;
         // The archive may have unread rows before `read_to`, so older records could leave a hole.
         let earlier = self.records.range(self.read_to.unwrap_or_default()..);

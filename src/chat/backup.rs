@@ -186,7 +186,8 @@ impl PartitionLog {
         place: Bookmark,
         listing: &mut Listing,
     ) -> (Vec<SavedStream>, Option<Bookmark>) {
-        let (mut streams, mut bytes) = (Vec::new(), 0);
+        let mut streams = Vec::new();
+        let mut bytes = 0;
         let mut last_entry = None;
         let mut next = match place {
             Bookmark::Start => {
@@ -305,7 +306,8 @@ impl PartitionLog {
         age_max_ms: Millis,
         sent: &SenderTombstones,
     ) -> Result<(Vec<Operation>, Skipped), Outcome> {
-        let (mut pinned_bytes, has_tally) = (saved.keyed_bytes(), saved.has_tally());
+        let mut pinned_bytes = saved.keyed_bytes();
+        let has_tally = saved.has_tally();
         let SavedStream {
             stream,
             messages,
@@ -324,14 +326,16 @@ impl PartitionLog {
         // messages that it lacks were evicted since, and must not be appended again.
         let last_existing = offsets.iter().rposition(Option::is_some);
         let read = existing.map_or(0, |stream| stream.read);
-        let (mut skipped, mut acked) = (Skipped::default(), read);
+        let mut skipped = Skipped::default();
+        let mut acked = read;
         let (tally, keyed): (Vec<_>, Vec<_>) =
             keyed.into_iter().partition(|entry| entry.key == Key::Tally);
         let tally = tally
             .first()
             .and_then(|entry| self.restore_tally_operation(&stream, &entry.state));
         let mut operations: Vec<Operation> = tally.into_iter().collect();
-        let (first, mut number) = (operations.len(), self.last_number(&stream));
+        let first = operations.len();
+        let mut number = self.last_number(&stream);
         // A conversation keeps its last message however old that is. This part's last message may
         // not be the room's last one, but then the next sweep drops it.
         let pinned_index = messages.len().checked_sub(1).filter(|_| has_tally);
@@ -344,7 +348,8 @@ impl PartitionLog {
             let SavedMessage {
                 message, version, ..
             } = saved;
-            let (mut offset, age_ms) = (offsets[index], unix_ms.saturating_sub(saved.accepted_ms));
+            let mut offset = offsets[index];
+            let age_ms = unix_ms.saturating_sub(saved.accepted_ms);
             let is_history = saved.is_acked || stream.is_room();
             let is_evicted = || {
                 Some(index) < last_existing
@@ -395,7 +400,8 @@ impl PartitionLog {
             }
         }
         if acked > read {
-            let (stream, through) = (stream.clone(), acked);
+            let stream = stream.clone();
+            let through = acked;
             operations.push(Operation::Read { stream, through });
         }
         self.restore_keyed(&stream, keyed, &mut operations);
@@ -443,7 +449,8 @@ impl PartitionLog {
         // A streaming response may have outlasted the messages that followed it.
         let is_plain = |entry: &&Entry| !entry.is_open() && entry.ending().is_none();
         let first = stream.entries.iter().find(is_plain);
-        let (first, last) = (first.or(stream.entries.front()), stream.entries.back());
+        let first = first.or(stream.entries.front());
+        let last = stream.entries.back();
         let is_known = || self.accepted(key).is_some();
         stream.has_dropped
             && (first.is_some_and(|first| version < first.version)

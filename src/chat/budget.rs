@@ -224,7 +224,8 @@ impl Budget {
     ) -> Result<(), Outcome> {
         let replaced = last.map_or(0, |(_, bytes)| bytes);
         let is_exchange = replaced > 0 && bytes <= replaced.next_multiple_of(EXCHANGE_BYTES);
-        let (node, user) = (self.usage(), self.usage_of(author));
+        let node = self.usage();
+        let user = self.usage_of(author);
         // The replaced message frees memory in the sender's quota only if it is the sender's own.
         // Otherwise a user with a full quota could take on more by replacing the messages of
         // others.
@@ -357,7 +358,8 @@ impl Budget {
         }
         let users = &mut *self.users_with(author);
         let account = users.accounts.entry(author).or_default();
-        let (old, sum) = (*account, *account + after);
+        let old = *account;
+        let sum = *account + after;
         let new = Usage {
             pinned: sum.pinned.saturating_sub(before.pinned),
             history: sum.history.saturating_sub(before.history),
@@ -403,7 +405,8 @@ mod tests {
 
     #[test]
     fn user_exchanges_leave_the_backend_reserve_free() {
-        let (budget, ann) = (Budget::new(3_200_000, 10), Author::user("ann"));
+        let budget = Budget::new(3_200_000, 10);
+        let ann = Author::user("ann");
         let last = Some((Author::user("bob"), 1000));
         budget.replace(Usage::NONE, Usage::pinned(2_880_000));
         assert_eq!(budget.check_fits((ann, 2000)), Err(Outcome::NodeFull));

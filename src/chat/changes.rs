@@ -335,7 +335,8 @@ impl Entry {
 
     /// Returns the message as of an offset, but with the given body.
     fn with_body(&self, through: Offset, body: &str) -> Message {
-        let (state, mentions) = (self.state_as_of(through), self.mentions_as_of(through));
+        let state = self.state_as_of(through);
+        let mentions = self.mentions_as_of(through);
         let mut message = self.message.with_text(state, body, mentions);
         message.author = self.author_as_of(through);
         message
@@ -397,7 +398,8 @@ impl Entry {
         }
         let body_len = body_len_after(self.body_len(), &step.change);
         let ends = self.is_open() && step.state() != Some(MessageState::Open);
-        let (offset, version) = (step.offset, step.version);
+        let offset = step.offset;
+        let version = step.version;
         let revision = self.revision_mut();
         revision.ending = revision
             .ending
@@ -427,7 +429,8 @@ impl Entry {
             id: last.edit_or_delete_id().into(),
         };
         let later = self.steps()[done.len()..].to_vec();
-        let (last_index, ending) = (done.len() - 1, self.ending());
+        let last_index = done.len() - 1;
+        let ending = self.ending();
         self.message = self.as_of(through);
         let before = std::mem::take(self.revision_mut());
         self.revision_mut().reactions = before.reactions;
@@ -749,10 +752,8 @@ impl Stream {
 
     /// Adds a step to the message at this index of `entries`.
     fn add_step(&mut self, entry_index: usize, step: ChangeStep) {
-        let (entry, index) = (
-            &mut self.entries[entry_index],
-            self.changes.get_or_insert_default(),
-        );
+        let entry = &mut self.entries[entry_index];
+        let index = self.changes.get_or_insert_default();
         index.targets.insert(step.offset, entry.offset);
         index.active.insert(entry.offset);
         index.step_bytes += step.size();
@@ -776,7 +777,8 @@ impl Stream {
         Self::unindex(&mut self.changes, entry);
         entry.compact(at, through);
         Self::index(&mut self.changes, entry);
-        let (offset, after) = (entry.offset, entry.message.size());
+        let offset = entry.offset;
+        let after = entry.message.size();
         self.resize(offset, before, after);
     }
 }

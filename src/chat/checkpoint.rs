@@ -105,7 +105,8 @@ impl PartitionLog {
                 if let Some(state) = streams.last_mut().filter(|state| state.key == *key) {
                     state.entries.push(entry.clone());
                 } else {
-                    let (after, entries) = (entry.offset - 1, vec![entry.clone()]);
+                    let after = entry.offset - 1;
+                    let entries = vec![entry.clone()];
                     streams.push(self.part_of(now, key, after, stream.last, entries));
                 }
             }
@@ -157,7 +158,9 @@ impl Journal {
         clock: u64,
         part_bytes: usize,
     ) -> Vec<JournalRecord> {
-        let (mut parts, mut last, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut parts = Vec::new();
+        let mut last = Vec::new();
+        let mut bytes = 0;
         for replica in replicas {
             let Some(recorder) = &replica.recorder else {
                 continue;
@@ -172,7 +175,8 @@ impl Journal {
             }
         }
         parts.push(last);
-        let (after, count) = (self.number(partition), parts.len());
+        let after = self.number(partition);
+        let count = parts.len();
         let record = |(part, all): (u32, _)| JournalRecord {
             clock,
             partition,

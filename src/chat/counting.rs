@@ -132,7 +132,8 @@ pub struct Counter<'a, F> {
 impl<F: Fn(Number, Number) -> u64> Counter<'_, F> {
     /// Returns the number of messages that a member has not read.
     pub fn unread(&self, user: &UserId, member: &MembershipRecord) -> u64 {
-        let (count, own) = (member.count, &member.details.own);
+        let count = member.count;
+        let own = &member.details.own;
         let open = &self.open[..self.open.partition_point(|number| *number > count)];
         let open = match own.runs() {
             [] => open.len(),
@@ -153,8 +154,10 @@ impl<F: Fn(Number, Number) -> u64> Counter<'_, F> {
                 && !dropped.contains(entry.number)
                 && entry.mentions(user, self.through)
         };
-        let stored = self.stream.into_iter();
-        let stored = stored.flat_map(|stream| stream.may_mention(user, member.read));
+        let stored = self
+            .stream
+            .into_iter()
+            .flat_map(|stream| stream.may_mention(user, member.read));
         let partly_read = self
             .partly_read(user, member)
             .filter(|entry| entry.mentions(user, self.through));

@@ -59,7 +59,8 @@ impl Eviction {
             return Vec::new();
         }
         let matches_user = |entry: &&Entry| {
-            let (user, message) = (self.user.as_ref(), &entry.message);
+            let user = self.user.as_ref();
+            let message = &entry.message;
             user.is_none_or(|user| !message.is_from_backend() && message.from() == user.as_str())
         };
         let operation = |(key, stream): (&StreamKey, &Stream)| {

@@ -138,10 +138,8 @@ impl Feed {
             let lanes = self.lanes[consumer as usize].range((start, Bound::Unbounded));
             lanes.map(move |(stream, lane)| (consumer, stream, lane))
         });
-        let (first, after) = (
-            after.map_or(0, |entry| entry.consumer as usize),
-            after.cloned(),
-        );
+        let first = after.map_or(0, |entry| entry.consumer as usize);
+        let after = after.cloned();
         lanes
             .into_iter()
             .skip(first)
@@ -162,7 +160,8 @@ impl Feed {
 
     /// Adds an event, or replaces the one with the same consumer, stream and offset.
     pub(super) fn insert(&mut self, entry: FeedEntry) {
-        let (stream, after) = (entry.event.stream.clone(), Arc::clone(&entry.event));
+        let stream = entry.event.stream.clone();
+        let after = Arc::clone(&entry.event);
         if let EventKind::Gap(_) = entry.event.kind {
             self.gaps
                 .insert((entry.consumer, stream.clone(), entry.offset));

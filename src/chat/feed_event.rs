@@ -147,7 +147,8 @@ impl MessageRecord {
     /// versions may differ, because a sender may have repeated the message after a loss. If they
     /// differ by `dedupe_ms` or more, the sender has used the ID for a new message.
     pub fn is_same(&self, other: &Self, dedupe_ms: Millis) -> bool {
-        let (own, theirs) = (&self.message, &other.message);
+        let own = &self.message;
+        let theirs = &other.message;
         (own.from(), own.id()) == (theirs.from(), theirs.id())
             && self.version.is_within(dedupe_ms, other.version)
     }

@@ -279,7 +279,8 @@ impl PartitionLog {
 /// Returns one gap that replaces these events, in the stream of the first. There must be at least
 /// one event. Some of them may be gaps themselves.
 fn gap_for(events: &[&Arc<FeedEvent>]) -> FeedEvent {
-    let (stream, mut at) = (events[0].stream.clone(), events[0].at);
+    let stream = events[0].stream.clone();
+    let mut at = events[0].at;
     let only = events[0]
         .record()
         .filter(|_| events.len() == 1 && events[0].parts() == 1);

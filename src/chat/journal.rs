@@ -336,7 +336,8 @@ impl Journal {
     /// [`JournalRecord::clock`].
     pub fn take(&self, bytes_max: usize, clock: u64) -> JournalBatch {
         let mut queue = locked(&self.queue);
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut bytes = 0;
         while bytes < bytes_max
             && let Some(queued) = queue.changes.pop_front()
         {

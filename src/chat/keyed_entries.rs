@@ -247,9 +247,11 @@ impl KeyedEntries {
             offset,
         } = entry;
         let group = self.groups.entry(stream.clone()).or_default();
-        let (erased, overhead) = (group.erased(&stream), group.overhead());
+        let erased = group.erased(&stream);
+        let overhead = group.overhead();
         let is_tombstone = state.value.is_tombstone();
-        let (is_pending, is_covered) = (is_pending(&state), is_covered(&state, erased));
+        let is_pending = is_pending(&state);
+        let is_covered = is_covered(&state, erased);
         group.live += usize::from(is_live(&state, erased));
         group.tombstone_count += usize::from(is_tombstone);
         self.tallies += usize::from(matches!(state.value, Value::Tally(_)));
@@ -311,7 +313,8 @@ impl KeyedEntries {
     /// rooms" has changed.
     fn recount(&mut self, stream: &StreamKey) {
         if let Some(group) = self.groups.get_mut(stream) {
-            let (erased, entries) = (group.erased(stream), group.entries.after(None));
+            let erased = group.erased(stream);
+            let entries = group.entries.after(None);
             group.live = entries
                 .filter(|(_, (state, _))| is_live(state, erased))
                 .count();
@@ -423,7 +426,8 @@ impl KeyedEntries {
         let Some(group) = self.groups.get_mut(stream) else {
             return;
         };
-        let (erased, overhead) = (group.erased(stream), group.overhead());
+        let erased = group.erased(stream);
+        let overhead = group.overhead();
         group.entries.retain(|key, (state, offset)| {
             let should_remove =
                 state.value.is_tombstone() && should_remove(key, state.version, *offset);

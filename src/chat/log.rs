@@ -513,7 +513,8 @@ impl PartitionLog {
             operation: operation.clone(),
             committed: self.retained.committed,
         });
-        let (is_complete, before) = (self.is_complete(), self.end());
+        let is_complete = self.is_complete();
+        let before = self.end();
         self.retained.push(RetainedOperation {
             before,
             operation: operation.clone(),
@@ -616,8 +617,10 @@ impl PartitionLog {
             Operation::ExpireIds(through) => {
                 self.expire_ids(*through);
                 self.expire_deletes(*through);
-                let streams = self.streams.iter_mut();
-                let recent = streams.filter_map(|(_, stream)| stream.recent.as_mut());
+                let recent = self
+                    .streams
+                    .iter_mut()
+                    .filter_map(|(_, stream)| stream.recent.as_mut());
                 recent.for_each(|recent| recent.next_period());
             }
             Operation::ExpireLowWatermarks(through) => {
@@ -869,7 +872,8 @@ impl PartitionLog {
         let Some(stream) = self.streams.get_mut(key) else {
             return;
         };
-        let (before, was_changing) = (stream.usage(key), stream.is_changing());
+        let before = stream.usage(key);
+        let was_changing = stream.is_changing();
         stream.last = at;
         // The closure charges every message of a room as history. So count the last message of a
         // conversation as history for now, and as pinned again afterwards, when it may be another

@@ -47,7 +47,8 @@ impl MessageLookup {
     /// Removes those of the first messages for which `is_removed` is true. No message has an offset
     /// before `first`.
     pub fn remove(&mut self, is_removed: impl IntoIterator<Item = bool>, first: Offset) {
-        let (mut end, mut remaining) = (0, Vec::new());
+        let mut end = 0;
+        let mut remaining = Vec::new();
         for (index, is_removed) in is_removed.into_iter().enumerate() {
             end = index + 1;
             if !is_removed {

@@ -127,7 +127,8 @@ impl PartitionLog {
         if condition == SendCondition::Always {
             return true;
         }
-        let (state, erased) = (self.keyed(room, &Key::Member(sender())), self.erased(room));
+        let state = self.keyed(room, &Key::Member(sender()));
+        let erased = self.erased(room);
         match membership(state, erased) {
             Some(member) => member.permissions == Permissions::ReadWrite,
             None => condition == SendCondition::NotReader || state.is_none() && erased.is_none(),
@@ -198,7 +199,8 @@ impl PartitionLog {
         let entries = &self.stream(room)?.entries;
         let last_before = |end| entries.range(..end).rfind(|entry| entry.number > 0);
         // A binary search in which a silent message has the number of the last one before it.
-        let (mut low, mut high) = (0, entries.len());
+        let mut low = 0;
+        let mut high = entries.len();
         while low < high {
             let middle = low.midpoint(high);
             if last_before(middle + 1).is_none_or(|entry| entry.number <= number) {
@@ -255,7 +257,8 @@ impl PartitionLog {
         committed: Offset,
     ) -> Option<Operation> {
         let last = self.last_message(key, through.min(self.droppable(key, committed)))?;
-        let (stream, through) = (key.clone(), last.offset);
+        let stream = key.clone();
+        let through = last.offset;
         let Some(spared) = self
             .spared(key, committed)
             .filter(|spared| *spared <= through)
@@ -282,7 +285,8 @@ impl PartitionLog {
         let droppable = self.droppable(key, committed);
         let spared = self.spared(key, committed);
         let offsets = existing.surplus(limits, user_percent, droppable, spared);
-        let (stream, through) = (key.clone(), *offsets.last()?);
+        let stream = key.clone();
+        let through = *offsets.last()?;
         let are_oldest = existing.entries[offsets.len() - 1].offset == through;
         Some(if are_oldest {
             Operation::Drop { stream, through }
@@ -384,7 +388,8 @@ impl PartitionLog {
     /// Returns a tally for a room that has none. `newest` is at least the version of all its
     /// messages.
     pub(super) fn first_tally(&self, room: &StreamKey, newest: Version) -> Tally {
-        let (mut trail, mut next) = (Vec::new(), 1);
+        let mut trail = Vec::new();
+        let mut next = 1;
         for entry in self.numbered(room) {
             if entry.number > next {
                 trail.push(Milestone::before(entry, newest));
@@ -507,8 +512,10 @@ impl PartitionLog {
         room: &StreamKey,
         committed: Offset,
     ) -> Number {
-        let later = self.stream(room).into_iter();
-        let mut later = later.flat_map(|stream| stream.after(committed));
+        let mut later = self
+            .stream(room)
+            .into_iter()
+            .flat_map(|stream| stream.after(committed));
         let next = later.find(|entry| entry.number > 0);
         let last = next.map_or(tally.number, |entry| entry.number - 1);
         last.min(tally.number)
@@ -578,7 +585,8 @@ impl PartitionLog {
         } else {
             Value::Removed
         };
-        let (key, version) = (Key::Room(change.room.clone()), change.version);
+        let key = Key::Room(change.room.clone());
+        let version = change.version;
         self.put_if_newer_operation((&change.user).into(), key, &Versioned { version, value })
     }
 
@@ -646,7 +654,8 @@ impl PartitionLog {
             }
             _ => true,
         };
-        let (mut recount, mut newest) = (Recount::default(), Version::default());
+        let mut recount = Recount::default();
+        let mut newest = Version::default();
         for entry in self
             .numbered(room)
             .take_while(|entry| entry.offset <= through)
@@ -698,7 +707,8 @@ impl PartitionLog {
     /// deleted.
     pub fn uncount_operation(&self, room: &StreamKey, offset: Offset) -> Option<Operation> {
         let entry = self.stream(room)?.through(offset).next_back()?;
-        let (first, last) = (entry.number, entry.number);
+        let first = entry.number;
+        let last = entry.number;
         let counts = first > 0 && self.tally(room)?.uncounted_at(first).is_none();
         let recount = Recount {
             uncounted: vec![Run { first, last }],

@@ -245,10 +245,8 @@ impl MetaFlags {
         if self == Self::default() {
             return (Meta::default(), text);
         }
-        let (more, mut rest) = (
-            self.more(text),
-            Packed(&text[self.has(Self::MORE).into()..]),
-        );
+        let more = self.more(text);
+        let mut rest = Packed(&text[self.has(Self::MORE).into()..]);
         let session = self.has(Self::SESSION).then(|| SessionId(rest.number()));
         let [session_info, room_info, tags] =
             Self::TEXTS.map(|bit| if self.has(bit) { rest.text() } else { "" });

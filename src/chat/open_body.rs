@@ -262,7 +262,8 @@ mod tests {
         let mut growth = Growth::of(body);
         let [mut full, mut bounded] = [usize::MAX, 9].map(|max| Assembler::new(body, max));
         for append in appends {
-            let (addition, before) = (Addition::of(append), growth);
+            let addition = Addition::of(append);
+            let before = growth;
             growth = growth.after(addition)?;
             let splice = Splice::new(append, addition, before, growth);
             full.append(append, &splice);

@@ -220,10 +220,12 @@ mod tests {
         #[test]
         fn streamed_and_complete_bodies_have_the_same_valid_preview(appends in appends()) {
             const START: &str = r#"[{"type":"reasoning","text":""}]"#;
-            let (mut growth, mut excerpt) = (Growth::of(START), Excerpt::of(START, true).unwrap());
+            let mut growth = Growth::of(START);
+            let mut excerpt = Excerpt::of(START, true).unwrap();
             let mut body = Assembler::new(START, usize::MAX);
             for append in &appends {
-                let (addition, before) = (Addition::of(append), growth);
+                let addition = Addition::of(append);
+                let before = growth;
                 growth = growth.after(addition).unwrap();
                 body.append(append, &Splice::new(append, addition, before, growth));
                 excerpt = excerpt.after(addition).unwrap_or(excerpt);

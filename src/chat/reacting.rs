@@ -88,7 +88,8 @@ impl Message {
 impl Reactions {
     /// Applies a change that was accepted with this version.
     pub(super) fn apply(&mut self, change: &Message, version: Version) {
-        let (user, is_from_backend) = (&change.sender(), change.is_from_backend());
+        let user = &change.sender();
+        let is_from_backend = change.is_from_backend();
         let stamp = Stamp {
             version,
             is_from_backend,
@@ -254,12 +255,14 @@ impl PartitionLog {
         else {
             return Vec::new();
         };
-        let (version, mut operations) = (self.next_version(clock), Vec::new());
+        let version = self.next_version(clock);
+        let mut operations = Vec::new();
         for entry in self
             .messages(stream)
             .filter(|entry| !entry.is_deleted_as_of(Offset::MAX))
         {
-            let (all, mut after) = (entry.reactions(), entry.last_change());
+            let all = entry.reactions();
+            let mut after = entry.last_change();
             for reaction in all
                 .of(user)
                 .filter(|own| own.stamp.version <= tombstone.version)
@@ -291,7 +294,8 @@ impl PartitionLog {
         is_erased: impl Fn(&str, Version) -> bool,
     ) -> Reactions {
         all.without(|reaction| {
-            let (user, version) = (reaction.user.as_str(), reaction.stamp.version);
+            let user = reaction.user.as_str();
+            let version = reaction.stamp.version;
             self.keyed.removes_from(stream, user, version) || is_erased(user, version)
         })
     }

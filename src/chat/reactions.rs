@@ -249,7 +249,8 @@ impl Reactions {
         let groups = self.groups().iter().map(|(name, users)| {
             let later = reader.filter(|reader| users.get_index_of(*reader) >= Some(shown));
             let listed = users.keys().take(shown).chain(later);
-            let (count, users) = (users.len(), listed.map(UserId::as_str).collect());
+            let count = users.len();
+            let users = listed.map(UserId::as_str).collect();
             (name, Group { count, users })
         });
         let mut json = Vec::new();

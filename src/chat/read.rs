@@ -82,7 +82,8 @@ pub fn later_half(
     count: usize,
     bytes_max: usize,
 ) -> (usize, usize) {
-    let (mut taken, mut bytes) = (0, 0);
+    let mut taken = 0;
+    let mut bytes = 0;
     for size in sizes.take(count / 2) {
         (taken, bytes) = (taken + 1, bytes + size);
         if bytes >= bytes_max / 2 {
@@ -144,7 +145,8 @@ pub fn next_messages(
     bytes_max: usize,
     mut taken: impl FnMut(&Entry),
 ) -> (Vec<(Offset, Message)>, Offset) {
-    let (mut messages, mut bytes) = (Vec::new(), 0);
+    let mut messages = Vec::new();
+    let mut bytes = 0;
     let stream = served.stream.into_iter();
     let start = |stream: &Stream| cursor.max(stream.hidden_through(served.viewer.visible_from));
     let mut stored = stream

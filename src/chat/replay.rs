@@ -150,8 +150,10 @@ impl Replay {
         } else {
             0
         };
-        let numbers = self.partitions.iter();
-        let numbers = numbers.map(|(id, restored)| (*id, restored.applied.max(restored.seen)));
+        let numbers = self
+            .partitions
+            .iter()
+            .map(|(id, restored)| (*id, restored.applied.max(restored.seen)));
         self.journal.continue_after(numbers, skipped);
         let mut all: BTreeMap<PartitionId, Vec<PartitionLog>> = BTreeMap::new();
         for (partition, restored) in self.partitions {

@@ -47,7 +47,8 @@ impl PartitionLog {
     }
 
     fn event_of(&self, operation: &Operation, filter: FeedFilter) -> Option<EventKind> {
-        let (stream, next) = (operation.stream()?, self.end() + 1);
+        let stream = operation.stream()?;
+        let next = self.end() + 1;
         match operation {
             Operation::Append {
                 message,

@@ -85,7 +85,8 @@ impl PartitionLog {
         committed: Offset,
         is_reader: bool,
     ) -> Resumed {
-        let (stream, history) = (self.streams.get(key), self.history());
+        let stream = self.streams.get(key);
+        let history = self.history();
         let (after, recovered) = match from {
             Resume::Now => (committed, None),
             Resume::Unread => (stream.map_or(0, |stream| stream.read), None),

@@ -87,7 +87,8 @@ impl Retention {
         limits: impl Fn(&StreamKey) -> StreamLimits,
     ) -> Sweep {
         self.due = now + (policy.shortest_ms / 16).clamp(SWEEP_MIN_MS, SWEEP_MAX_MS);
-        let (mut operations, mut expired) = (Vec::new(), 0);
+        let mut operations = Vec::new();
+        let mut expired = 0;
         for (key, stream) in replica.streams() {
             if let Some(through) = stream.expired(now, &limits(key)) {
                 let unread = stream.read_by(through);

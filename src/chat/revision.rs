@@ -157,9 +157,12 @@ impl Revision {
 
     /// Parses a change of the text, and adds it.
     pub(super) fn push_step(&mut self, step: ChangeStep) {
-        let (body, is_open) = (step.change.body(), step.state() == Some(MessageState::Open));
+        let body = step.change.body();
+        let is_open = step.state() == Some(MessageState::Open);
         let mut excerpt = self.excerpt_after(self.steps.len()).cloned();
-        let (mut splice, mut growth, mut new_excerpt) = (Splice::default(), self.growth, None);
+        let mut splice = Splice::default();
+        let mut growth = self.growth;
+        let mut new_excerpt = None;
         match step.kind() {
             Some(ChangeKind::Append | ChangeKind::Finish) => {
                 let addition = Addition::of(body);

@@ -90,7 +90,8 @@ impl SenderTombstones {
             .get(&tombstone.sender)
             .is_none_or(|known| known.version < tombstone.version);
         if is_new {
-            let (version, until_ms) = (tombstone.version, now + tombstone.remaining_ms);
+            let version = tombstone.version;
+            let until_ms = now + tombstone.remaining_ms;
             all.insert(
                 tombstone.sender.clone(),
                 IndexedTombstone { version, until_ms },
@@ -211,7 +212,8 @@ impl SenderTombstones {
     /// Returns the tombstones that the streams of a replica need, because they have messages which
     /// the index covers.
     pub fn needed_by(&self, replica: &PartitionLog) -> BTreeMap<(StreamKey, Key), Version> {
-        let (all, newest) = (locked(&self.by_sender), self.newest());
+        let all = locked(&self.by_sender);
+        let newest = self.newest();
         let mut needed = BTreeMap::new();
         if all.is_empty() {
             return needed;
@@ -256,7 +258,8 @@ mod tests {
 
     #[test]
     fn search_ends_only_after_every_step_succeeds() {
-        let (first, last) = ((1, 0, Some(5), false), (1, 5, None, false));
+        let first = (1, 0, Some(5), false);
+        let last = (1, 5, None, false);
         let failed = (1, 0, Some(5), true);
         assert!(!is_left_open_by(&[first, last]));
         assert!(is_left_open_by(&[first]));

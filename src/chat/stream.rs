@@ -197,10 +197,8 @@ impl Stream {
         visible_from: Version,
         through: Offset,
     ) -> impl DoubleEndedIterator<Item = &Entry> {
-        let (start, end) = (
-            self.index_after(self.hidden_through(visible_from)),
-            self.index_after(through),
-        );
+        let start = self.index_after(self.hidden_through(visible_from));
+        let end = self.index_after(through);
         self.entries
             .range(start.min(end)..end)
             .filter(move |entry| entry.version >= visible_from)
@@ -345,7 +343,9 @@ impl Stream {
         limits: &StreamLimits,
         shares: Shares,
     ) -> Result<Vec<Offset>, Outcome> {
-        let (all, ids, bytes) = (self.unread(), self.recent(None), message.size());
+        let all = self.unread();
+        let ids = self.recent(None);
+        let bytes = message.size();
         let user_limits = limits.per_user(shares.inbox_percent);
         let mut displaced = Vec::new();
         if user_limits.check_capacity(all, ids, bytes).is_ok() {
@@ -358,7 +358,8 @@ impl Stream {
             let stays =
                 |entry: &&Entry| counts(entry) && displaced.binary_search(&entry.offset).is_err();
             let mut oldest = self.unread_entries().filter(stays);
-            let (mut current, mut more) = (amount(oldest.clone()), Vec::new());
+            let mut current = amount(oldest.clone());
+            let mut more = Vec::new();
             while limits.when_full == WhenFull::DropOldest
                 && !limits.has_space(current, bytes)
                 && let Some(entry) = oldest.next()
@@ -438,8 +439,8 @@ impl Stream {
                 inbox_outcome
             }
         };
-        let (is_from_backend, backend_ids) =
-            (change.is_from_backend(), self.recent(Some(Author::BACKEND)));
+        let is_from_backend = change.is_from_backend();
+        let backend_ids = self.recent(Some(Author::BACKEND));
         let ids = if is_from_backend {
             backend_ids
         } else {
@@ -451,10 +452,8 @@ impl Stream {
         }) {
             return Err(rejection(Outcome::InboxFull));
         }
-        let (user_limits, ids) = (
-            limits.per_user(shares.inbox_percent),
-            self.recent(Some(change.author)),
-        );
+        let user_limits = limits.per_user(shares.inbox_percent);
+        let ids = self.recent(Some(change.author));
         if !is_from_backend && !fits(&user_limits, ids, &|author| author == change.author) {
             return Err(rejection(Outcome::OverInboxShare));
         }
@@ -507,8 +506,9 @@ impl Stream {
     fn count_recent(&mut self) {
         self.recent.get_or_insert_with(|| {
             let mut recent = Box::<RecentCounts>::default();
-            let entries = self.entries.iter();
-            entries.for_each(|entry| recent.count(entry.message.author));
+            self.entries
+                .iter()
+                .for_each(|entry| recent.count(entry.message.author));
             recent
         });
     }
@@ -545,7 +545,8 @@ impl Stream {
     /// Moves the read position, also backwards. Returns the indexes of the messages that it has
     /// passed.
     pub(super) fn set_read(&mut self, read: Offset) -> Range<usize> {
-        let (before, after) = (self.read_messages as usize, self.index_after(read));
+        let before = self.read_messages as usize;
+        let after = self.index_after(read);
         let passed = before.min(after)..before.max(after);
         let bytes = count(amount(self.entries.range(passed.clone())).bytes);
         if after < before {
@@ -774,7 +775,8 @@ impl Streams {
 
     /// Adds a stream. There must be none with this key.
     pub(super) fn insert(&mut self, key: StreamKey, stream: Stream) {
-        let (hash, hasher) = (self.hasher.hash_one(&key), &self.hasher);
+        let hash = self.hasher.hash_one(&key);
+        let hasher = &self.hasher;
         let new = Box::new((key, stream));
         self.table
             .insert_unique(hash, new, |stream| hasher.hash_one(&stream.0));
@@ -782,7 +784,8 @@ impl Streams {
 
     /// Removes and returns a stream. Releases memory of the table when it has become much smaller.
     pub(super) fn remove(&mut self, key: &StreamKey) -> Option<Stream> {
-        let (hash, hasher) = (self.hasher.hash_one(key), &self.hasher);
+        let hash = self.hasher.hash_one(key);
+        let hasher = &self.hasher;
         let found = self.table.find_entry(hash, |stream| stream.0 == *key);
         let (removed, _) = found.ok()?.remove();
         if self.table.len() < self.table.capacity() / 8 {
@@ -799,8 +802,9 @@ impl Streams {
 
     /// Like [`Self::iter`], to change the streams.
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (&StreamKey, &mut Stream)> {
-        let all = self.table.iter_mut();
-        all.map(|stream| (&stream.0, &mut stream.1))
+        self.table
+            .iter_mut()
+            .map(|stream| (&stream.0, &mut stream.1))
     }
 }
 

@@ -117,7 +117,8 @@ impl Tally {
     /// Returns a function like [`Self::unread`] for many members. The runs are added up once, and
     /// each call is a binary search.
     pub(super) fn counter(&self) -> impl Fn(Number, Number) -> u64 {
-        let (runs, mut sums) = (&self.uncounted, vec![0]);
+        let runs = &self.uncounted;
+        let mut sums = vec![0];
         for run in runs {
             sums.push(sums[sums.len() - 1] + run.last + 1 - run.first);
         }
@@ -213,7 +214,8 @@ pub(super) fn normalize_trail(trail: &mut Vec<Milestone>) {
         point.newest = newest;
     }
     while trail.len() > TRAIL_MAX {
-        let (older, mut index) = (trail.len() - TRAIL_MAX / 2, 0);
+        let older = trail.len() - TRAIL_MAX / 2;
+        let mut index = 0;
         trail.retain(|_| {
             index += 1;
             index > older || index % 2 == 1
@@ -266,8 +268,8 @@ mod tests {
         for (first, last) in (1..12).flat_map(|first| (first..12).map(move |last| (first, last))) {
             let mut before = Tally::default();
             uncount(&mut before, [2, 3, 6, 9].into_iter(), 1);
-            let (mut after, counting) =
-                (before.clone(), before.still_counted(&[Run { first, last }]));
+            let mut after = before.clone();
+            let counting = before.still_counted(&[Run { first, last }]);
             uncount(&mut after, first..=last, 1);
             assert_eq!(after.with_counted_again(counting), before);
         }

@@ -208,7 +208,8 @@ impl<'a> Arrivals<'a> {
 /// Returns the users that a stream's messages mention, ordered by their first mention, and the
 /// number of messages and mentions that were read.
 fn mentioned_users(stream: &Stream) -> (Vec<UserId>, usize) {
-    let (mut names, mut reads) = (IndexSet::new(), 0);
+    let mut names = IndexSet::new();
+    let mut reads = 0;
     for arrival in stream.arrivals(0) {
         reads += 1;
         let mentions = arrival.entry.mentions_as_of(Offset::MAX);
@@ -247,7 +248,8 @@ impl PartitionLog {
         if let StreamKey::Inbox(user) = key {
             return vec![Reader::for_inbox(user, stream)];
         }
-        let (erased, mut readers) = (self.erased(key), Vec::new());
+        let erased = self.erased(key);
+        let mut readers = Vec::new();
         for (name, state, _) in self.keyed_of(key, Some(&Key::Members)) {
             let Key::Member(user) = name else { break };
             readers
@@ -319,7 +321,9 @@ impl PartitionLog {
                     && reader.newest(&displacing, reader.notice).is_some()
         };
         reads += readers.len();
-        let (mut due, mut replaced, mut has_more) = (BTreeMap::new(), BTreeSet::new(), false);
+        let mut due = BTreeMap::new();
+        let mut replaced = BTreeSet::new();
+        let mut has_more = false;
         for reader in readers.into_iter().filter(is_due) {
             if due.len() >= NOTICES_MAX && !due.contains_key(reader.user) {
                 has_more = true;
@@ -429,7 +433,8 @@ impl PartitionLog {
             count: unread(reader).try_into().unwrap_or(u32::MAX),
             is_mentioned: reader.newest_mention(all, reader.notice).is_some(),
         };
-        let (mut events, mut memberships) = (Vec::<Operation>::new(), Vec::new());
+        let mut events = Vec::<Operation>::new();
+        let mut memberships = Vec::new();
         for (notice, (entry, readers)) in (self.end() + 1..).zip(by_message.into_values()) {
             let mut record = self.record_of(entry, Offset::MAX);
             record.message = record.message.for_push(context.body_bytes_max);

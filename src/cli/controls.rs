@@ -38,7 +38,8 @@ impl Controls {
             }
             (key, value)
         });
-        let (settings, log) = (redacted.collect(), log.into());
+        let settings = redacted.collect();
+        let log = log.into();
         Self { settings, log }
     }
 

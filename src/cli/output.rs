@@ -173,7 +173,8 @@ pub fn start_log(level: LevelFilter, format: LogFormat) -> Result<LogFilter, Fai
 }
 
 fn log_panic(panic: &PanicHookInfo<'_>) {
-    let (thread, backtrace) = (thread::current(), Backtrace::capture());
+    let thread = thread::current();
+    let backtrace = Backtrace::capture();
     let has_backtrace = backtrace.status() == BacktraceStatus::Captured;
     let backtrace = has_backtrace.then(|| tracing::field::display(&backtrace));
     let message = panic.to_string().replace(char::is_control, " ");

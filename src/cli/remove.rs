@@ -65,7 +65,8 @@ pub async fn run(args: RemoveArgs) -> CommandResult {
     let cluster = get_admin(&args.query, "/v1/cluster").await?;
     let cluster = parse_json(&args.query.server.node(), &cluster)?;
     if args.and_higher {
-        let (first, found) = (&args.members[0], numbered_from(&args.members[0], &cluster)?);
+        let first = &args.members[0];
+        let found = numbered_from(&args.members[0], &cluster)?;
         if found.is_empty() && !args.query.json {
             print(&format!(
                 "no member is named {first} or has a higher number"
@@ -246,7 +247,9 @@ fn print_report(args: &RemoveArgs, member: &str, report: &Report) {
     if args.query.json {
         return print(&report.json);
     }
-    let (copies, only, shared) = (report.copies, report.only_copies, report.shared_with_absent);
+    let copies = report.copies;
+    let only = report.only_copies;
+    let shared = report.shared_with_absent;
     print(&match report.state {
         State::Live => format!("{member} is live and holds replicas of {copies} partitions"),
         State::Leaving => format!("{member} is leaving: {copies} partitions remaining"),

@@ -106,7 +106,8 @@ pub async fn attempt(
     request: hyper::http::request::Builder,
 ) -> Result<Attempt<String>, Failure> {
     const RESPONSE_BYTES_MAX: usize = 64 * 1024;
-    let (node, limit) = (query.server.node(), query.timeout);
+    let node = query.server.node();
+    let limit = query.timeout;
     let key = query.api_key_file.as_deref().map(authorization);
     let response = http::send(
         &node,
@@ -141,7 +142,8 @@ pub async fn health(args: HealthArgs) -> CommandResult {
 
 /// Builds an `Authorization` header from the first API key in a file.
 pub fn authorization(path: &Path) -> Result<HeaderValue, Failure> {
-    let (text, path) = (std::fs::read_to_string(path), path.display());
+    let text = std::fs::read_to_string(path);
+    let path = path.display();
     let text = text.map_err(|error| format!("--api-key-file = {path}: {error}"))?;
     let key = text.split_whitespace().next().unwrap_or_default();
     let key = Token::from(key).authorization();

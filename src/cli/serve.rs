@@ -60,7 +60,8 @@ pub async fn run(args: ServeArgs, settings: &Settings) -> CommandResult {
             // Formatted as a comment, so the output is valid TOML even when merged with stdout.
             print_stderr("# warning: ", &warning);
         }
-        let (id, toml) = (&config.id, settings.to_toml());
+        let id = &config.id;
+        let toml = settings.to_toml();
         print(&format!(
             "# ok: the configuration for {id} is valid\n{toml}"
         ));
@@ -184,7 +185,10 @@ async fn reload_on(signals: &mut mpsc::Receiver<&'static str>, node: &Node) -> I
 /// Prints the ready line with the bound addresses. They are printable ASCII, so `Debug` formatting
 /// yields valid JSON strings.
 fn announce(ready: &Ready) {
-    let (id, url, peer, admin) = (&ready.id, &ready.url, &ready.peer, &ready.admin);
+    let id = &ready.id;
+    let url = &ready.url;
+    let peer = &ready.peer;
+    let admin = &ready.admin;
     print_in_background(format!(
         r#"{{"ready":true,"id":"{id}","url":{url:?},"peer":{peer:?},"admin":{admin:?}}}"#
     ));

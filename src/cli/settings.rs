@@ -103,7 +103,8 @@ impl Settings {
                 let suggestion =
                     nearest(key, &known).map(|suggestion| format!("; did you mean {suggestion}?"));
                 let advice = "no such key, see `ringpost serve --help-all`";
-                let (file, suggestion) = (self.file.display(), suggestion.unwrap_or_default());
+                let file = self.file.display();
+                let suggestion = suggestion.unwrap_or_default();
                 return Err(rejected(format!(
                     "{key} = {value} ({file}): {advice}{suggestion}"
                 )));
@@ -134,7 +135,8 @@ impl Settings {
     /// Describes where the setting with this TOML key came from: a flag, an environment variable,
     /// the file or the memory limit. Returns `None` if it has its built-in default.
     fn source(&self, key: &str) -> Option<String> {
-        let (flag, variable) = (format!("--{}", key.replace('_', "-")), variable(key));
+        let flag = format!("--{}", key.replace('_', "-"));
+        let variable = variable(key);
         let is_flag = |word: &OsString| word.to_string_lossy().split('=').next() == Some(&*flag);
         if self.from_file.iter().any(|from_file| from_file == key) {
             Some(self.file.display().to_string())

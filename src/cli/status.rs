@@ -42,7 +42,8 @@ fn names(list: &Value) -> Vec<String> {
 
 /// Returns the lines about the quorum and partition availability. A healthy cluster has none.
 fn availability(cluster: &Value) -> Vec<String> {
-    let (absent, partitions) = (names(&cluster["absent"]), &cluster["partitions"]);
+    let absent = names(&cluster["absent"]);
+    let partitions = &cluster["partitions"];
     let counts = |field: &str| partitions[field].as_object().into_iter().flatten();
     let mut lines = Vec::new();
     if !absent.is_empty() {
@@ -104,7 +105,8 @@ fn incidents(cluster: &Value) -> Vec<String> {
         .map(|node| format!("disk      the disk on {node} is full, hung or failing: see its log"));
     let losses = items(&cluster["accepted_losses"]).map(|loss| {
         let time = UNIX_EPOCH + Duration::from_millis(loss["ts"].as_u64().unwrap_or_default());
-        let (node, time) = (text(&loss["node"]), humantime::format_rfc3339_seconds(time));
+        let node = text(&loss["node"]);
+        let time = humantime::format_rfc3339_seconds(time);
         format!("loss      an operator accepted the loss of {node}'s data at {time}")
     });
     conflicts.chain(disks).chain(losses).collect()
@@ -222,7 +224,8 @@ fn render(cluster: &Value, address: &str) -> String {
         "zone",
     ];
     let list = |name: &str| cluster[name].as_array().cloned().unwrap_or_default();
-    let (members, failed_seeds) = (list("members"), list("failed_seeds"));
+    let members = list("members");
+    let failed_seeds = list("failed_seeds");
     let table = if members.iter().any(|member| member["zone"].is_string()) {
         members_table(COLUMNS, &members)
     } else {

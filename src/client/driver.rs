@@ -96,7 +96,8 @@ impl Shared {
     /// and wakes the affected tasks.
     pub fn with<T>(self: &Arc<Self>, change: impl FnOnce(&mut Machine) -> T) -> T {
         let machine = &mut *locked_ignoring_poison(&self.machine);
-        let (wake_state, deadline) = (machine.wake_state(), machine.next_deadline());
+        let wake_state = machine.wake_state();
+        let deadline = machine.next_deadline();
         let result = change(machine);
         if let Some(attempt) = machine.attempt.take() {
             self.spawn(Arc::clone(self).connect(attempt));
@@ -136,7 +137,9 @@ impl Shared {
 
     /// Opens a connection and runs it until the node or the machine closes it.
     async fn connect(self: Arc<Self>, mut attempt: Attempt) {
-        let (id, node, texts) = (attempt.id, &attempt.node, &mut attempt.texts);
+        let id = attempt.id;
+        let node = &attempt.node;
+        let texts = &mut attempt.texts;
         let report = |input| self.with(|machine| machine.handle(now(), id, input));
         let credentials = attempt.is_configured.then_some(&self.credentials);
         let handshake = tokio::select! {
@@ -181,7 +184,9 @@ impl Shared {
         incoming: impl AsyncRead + Unpin,
         outgoing: impl AsyncWrite + Unpin,
     ) -> Option<time::Instant> {
-        let (id, node, texts) = (attempt.id, &attempt.node, &mut attempt.texts);
+        let id = attempt.id;
+        let node = &attempt.node;
+        let texts = &mut attempt.texts;
         let report = |input| self.with(|machine| machine.handle(now(), id, input));
         let (ping_tx, ping_rx) = watch::channel(Bytes::new());
         let keep_alive = ping_tx.clone();
@@ -268,7 +273,8 @@ impl Shared {
                 Received::Close { code: sent, reason } => {
                     self.until(|machine| machine.may_read(id).then_some(()))
                         .await;
-                    let (node, code) = (node.clone(), sent.unwrap_or(NO_STATUS));
+                    let node = node.clone();
+                    let code = sent.unwrap_or(NO_STATUS);
                     return (Error::Closed { node, code, reason }, sent);
                 }
             };

@@ -91,13 +91,15 @@ impl Error {
 
     /// Creates an error for a response that no Ringpost node would send.
     pub(super) fn unexpected_response(node: &Target, reason: impl Into<String>) -> Self {
-        let (node, reason) = (node.clone(), reason.into());
+        let node = node.clone();
+        let reason = reason.into();
         Self::UnexpectedResponse { node, reason }
     }
 
     /// Creates an error for a connection that ended without a Close frame.
     pub(super) fn broken(node: &Target, reason: impl Display) -> Self {
-        let (node, reason) = (node.clone(), reason.to_string());
+        let node = node.clone();
+        let reason = reason.to_string();
         Self::Broken { node, reason }
     }
 }

@@ -834,7 +834,8 @@ mod tests {
             "mentions":["b"],"silent":true,"reactions":{"👍":{"count":30,"users":["c"]}}}]}"#,
         );
         let page = page.history().unwrap();
-        let (message, users) = (&page.messages[0], vec!["c".to_owned()]);
+        let message = &page.messages[0];
+        let users = vec!["c".to_owned()];
         assert!(page.newer && !page.more && message.silent);
         assert_eq!(message.mentions, ["b"]);
         assert_eq!(message.reactions["👍"], Reaction { count: 30, users });

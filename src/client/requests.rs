@@ -231,7 +231,8 @@ mod tests {
     #[test]
     fn encodes_changes() {
         let body = &*RawValue::from_string("1e400".to_owned()).unwrap();
-        let (text, done) = ("a\"b", true);
+        let text = "a\"b";
+        let done = true;
         for (change, kind, rest) in [
             (
                 Change::Edit {
@@ -294,7 +295,9 @@ mod tests {
             (Some(crate::Alerts::None), None, r#""alerts":"none""#),
             (None, Some(data), r#""data":{"n":1.50,"pin":null}"#),
         ] {
-            let (id, room, patch) = ("p", "r", PrefsPatch { alerts, data });
+            let id = "p";
+            let room = "r";
+            let patch = PrefsPatch { alerts, data };
             let request = String::from_utf8(Request::Prefs { id, room, patch }.encode()).unwrap();
             assert_eq!(
                 request,

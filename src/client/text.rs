@@ -94,7 +94,8 @@ mod tests {
 
     #[test]
     fn keeps_lone_surrogates_only_at_the_ends() {
-        let (low, high) = (Some(0xDE00), Some(0xD83D));
+        let low = Some(0xDE00);
+        let high = Some(0xD83D);
         for (json, low, text, high) in [
             (r#""""#, None, "", None),
             (r#""\ud83d\ude00 한\n""#, None, "😀 한\n", None),

@@ -91,7 +91,9 @@ impl EpochId {
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.splitn(3, '-');
         let mut next = || u64::from_str_radix(parts.next().unwrap_or_default(), 16).unwrap_or(0);
-        let (number, started_us, generation) = (next(), next(), next());
+        let number = next();
+        let started_us = next();
+        let generation = next();
         let [number, generation] =
             [number, generation].map(|part| u32::try_from(part).unwrap_or(0));
         let epoch = Self {

@@ -43,7 +43,8 @@ impl Listings {
         committed: Offset,
         cursor: &Cursor,
     ) -> Result<Part, Outcome> {
-        let (monotonic_ms, unix_ms) = (millis(ctx.now), ctx.unix_ms());
+        let monotonic_ms = millis(ctx.now);
+        let unix_ms = ctx.unix_ms();
         let mut listing = self.take(cursor);
         let now = ClockReading {
             monotonic_ms,

@@ -115,7 +115,8 @@ impl<'a> Context<'a> {
     /// node has lost its majority, if the in-sync replicas are absent, or if they are gone and a
     /// member or a directory that may have a replica is absent.
     pub fn is_waiting(&self, partition: PartitionId) -> bool {
-        let (entry, incarnations) = (self.map.entries.of(partition), &self.placement.incarnations);
+        let entry = self.map.entries.of(partition);
+        let incarnations = &self.placement.incarnations;
         let in_sync = || {
             incarnations
                 .iter()
@@ -175,7 +176,8 @@ impl<'a> Context<'a> {
     /// Returns how long a partition remembers what is not a message.
     pub(super) fn retention_policy(&self, replica: &PartitionLog) -> RetentionPolicy {
         let config = self.config;
-        let (inbox_ms, room_ms) = (config.inboxes.age_max_ms, config.rooms.age_max_ms);
+        let inbox_ms = config.inboxes.age_max_ms;
+        let room_ms = config.rooms.age_max_ms;
         let conversation_ms = replica
             .has_tallies()
             .then_some(config.conversations.age_max_ms);

@@ -119,10 +119,8 @@ impl Conversation<'_> {
     /// Returns the members by name, from the first one or from the one that follows `after`.
     pub fn members(&self, after: Option<&UserId>) -> impl Iterator<Item = (&UserId, Membership)> {
         let after = after.map_or(Key::Members, |user| Key::Member(user.clone()));
-        let (entries, erased) = (
-            self.replica.keyed_of(&self.room, Some(&after)),
-            self.erased(),
-        );
+        let entries = self.replica.keyed_of(&self.room, Some(&after));
+        let erased = self.erased();
         entries.filter_map(move |(key, state, offset)| {
             let Key::Member(user) = key else {
                 return None;

@@ -156,11 +156,13 @@ impl MemberLog {
         key: &Key,
         state: &Versioned,
     ) {
-        let (offset, erased) = (replica.end() + 1, replica.erased(room));
+        let offset = replica.end() + 1;
+        let erased = replica.erased(room);
         if let Some(known) = self.rooms.get_mut(room) {
             known.last_ms = now;
         } else if self.rooms.len() < CHANGES_MAX {
-            let (from, last_ms) = (replica.members_changed(room), now);
+            let from = replica.members_changed(room);
+            let last_ms = now;
             self.rooms
                 .insert(room.clone(), ActiveRoom { from, last_ms });
         }

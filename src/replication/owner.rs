@@ -208,7 +208,8 @@ impl<T> Owner<T> {
     /// Returns true if everything is committed, and exactly the desired nodes have their replicas
     /// in sync.
     pub(super) fn is_settled(&self, members: &Members<'_>, entry: &Entry) -> bool {
-        let (end, desired) = (self.replica.end(), members.desired());
+        let end = self.replica.end();
+        let desired = members.desired();
         let is_settled = |follower: &Follower| {
             follower.acked() == Some(end)
                 && follower.sent_committed + COMMIT_LAG_MAX >= end
@@ -315,7 +316,8 @@ impl<T> Owner<T> {
     /// Commits the operations that all required replicas have acknowledged, and answers those who
     /// have waited for them.
     pub(super) fn commit(&mut self, step: &mut Step<'_, T>) {
-        let (epoch, offset) = (self.epoch, self.replica.end());
+        let epoch = self.epoch;
+        let offset = self.replica.end();
         if let Some(disk) = self.disk.as_mut().filter(|disk| disk.requested < offset) {
             disk.requested = offset;
             // Waiting for this position includes the wait for an earlier one in the same step.
@@ -449,8 +451,7 @@ impl<T> Owner<T> {
     /// Returns the follower that an answer is from, or `None` if the answer belongs to an earlier
     /// command.
     fn current_follower(&mut self, from: Process, attempt: Attempt) -> Option<&mut Follower> {
-        let mut followers = self.followers.iter_mut();
-        followers.find(|follower| {
+        self.followers.iter_mut().find(|follower| {
             follower.process == from && follower.attempt == attempt && follower.is_replicating()
         })
     }
@@ -465,10 +466,8 @@ impl<T> Owner<T> {
         offset: Offset,
         tail: Offset,
     ) -> bool {
-        let (end, is_steady) = (
-            self.replica.end(),
-            self.is_available() && !self.is_handing_off,
-        );
+        let end = self.replica.end();
+        let is_steady = self.is_available() && !self.is_handing_off;
         let Some(follower) = self
             .current_follower(from, attempt)
             .filter(|_| offset <= end)
@@ -493,7 +492,8 @@ impl<T> Owner<T> {
         attempt: Attempt,
         round: u64,
     ) {
-        let (last_round, end) = (self.round, self.replica.end());
+        let last_round = self.round;
+        let end = self.replica.end();
         if let Some(follower) = self
             .current_follower(from, attempt)
             .filter(|_| round <= last_round)
@@ -539,7 +539,8 @@ impl<T> Owner<T> {
     ) -> Option<Incarnation> {
         let follower = self.current_follower(from, report.attempt)?;
         follower.progress = Progress::Incompatible;
-        let (incarnation, end) = (follower.incarnation, self.replica.end());
+        let incarnation = follower.incarnation;
+        let end = self.replica.end();
         let other = report
             .current
             .as_ref()
@@ -700,7 +701,8 @@ impl<T> Owner<T> {
     /// Forgets the followers that are dead. Also forgets those that fail, stand aside or are about
     /// to stop, unless they are required. A failing one is then left out for [`RETRY_MS`].
     fn drop_failing_followers(&mut self, step: &mut Step<'_, T>) {
-        let (now, end) = (step.now, self.replica.end());
+        let now = step.now;
+        let end = self.replica.end();
         self.backoff
             .retain(|(node, until)| now < *until && step.is_live(*node));
         self.followers.retain_mut(|follower| {
@@ -737,7 +739,8 @@ impl<T> Owner<T> {
         fencing: &mut Fencing,
         index: usize,
     ) {
-        let (follower, end) = (&mut self.followers[index], self.replica.end());
+        let follower = &mut self.followers[index];
+        let end = self.replica.end();
         let committed = self.committed.unwrap_or_default();
         let is_due = match follower.progress {
             Progress::NeedsFollow => {
@@ -785,7 +788,8 @@ impl<T> Owner<T> {
         } else {
             IfBehind::Backfill
         };
-        let (history, start) = (self.replica.history().clone(), self.replica.retained_from());
+        let history = self.replica.history().clone();
+        let start = self.replica.retained_from();
         let opened = history.0.last().map_or(0, |epoch| epoch.first - 1);
         let is_earlier = |retained: &&RetainedOperation| retained.before < opened;
         let command = fencing.issue(step, self.epoch);

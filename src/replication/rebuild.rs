@@ -198,10 +198,8 @@ impl Rebuild {
         fencing: &mut Fencing,
         local: &mut LocalReplicas,
     ) {
-        let (now, after) = (
-            step.now,
-            self.chosen(local).map_or(0, |replica| replica.end()),
-        );
+        let now = step.now;
+        let after = self.chosen(local).map_or(0, |replica| replica.end());
         self.queries.retain(|node, _| step.is_live(*node));
         for member in step
             .others()

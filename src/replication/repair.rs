@@ -90,8 +90,9 @@ fn expected_back<'a>(members: &Members<'a>, entry: &Entry) -> Vec<&'a Incarnatio
         let is_off_ring = member.intent.is_restart() || member.intent == Intent::Excluded;
         !member.is_live || is_off_ring || !is_desired
     };
-    let incarnations = members.incarnations.iter();
-    let mentioned = incarnations
+    let mentioned = members
+        .incarnations
+        .iter()
         .filter(|member| member.incarnation != me.incarnation && entry.mentions(&member.node));
     mentioned.filter(is_away).collect()
 }

@@ -89,7 +89,8 @@ impl LocalReplicas {
     /// if the present replica has a gap, which means that an earlier process decided on a loss and
     /// stopped before it went on.
     pub(super) fn take_for_owner(&mut self, now: Millis, is_loss: bool) -> Box<PartitionLog> {
-        let (replica, former) = (self.current.take(), self.former.take());
+        let replica = self.current.take();
+        let former = self.former.take();
         let has_choice = is_loss
             || replica
                 .as_ref()
@@ -260,7 +261,8 @@ impl LocalReplicas {
         replica.commit(committed);
         // After a new connection the owner repeats all uncommitted operations. Skip those that the
         // replica has.
-        let (mut offset, end) = (before, replica.end());
+        let mut offset = before;
+        let end = replica.end();
         for operation in operations {
             if offset >= end {
                 replica.apply(step.now, operation);
@@ -438,11 +440,12 @@ impl LocalReplicas {
             return false;
         };
         self.last_fetch = self.last_fetch.wrapping_add(1);
-        let (id, is_first) = (self.last_fetch, !transfer.priority.has_started);
+        let id = self.last_fetch;
+        let is_first = !transfer.priority.has_started;
         (transfer.priority.has_started, transfer.pending_id) = (true, Some(id));
         let message = if from == owner {
-            let (complete_through, resume) =
-                (replica.extent.complete_through, &replica.resume_point);
+            let complete_through = replica.extent.complete_through;
+            let resume = &replica.resume_point;
             let start = is_first.then(|| {
                 Box::new(TransferStart {
                     complete_through,
@@ -503,7 +506,8 @@ impl LocalReplicas {
     /// Returns the former replica and the present one, if the operations between them would make
     /// the former one complete and up to date.
     fn continuable(&self) -> Option<(&PartitionLog, &PartitionLog)> {
-        let (former, replica) = (self.former.as_deref()?, self.current.as_deref()?);
+        let former = self.former.as_deref()?;
+        let replica = self.current.as_deref()?;
         let fits = former.is_complete() && former.history().is_prefix_of(replica.history());
         (self.may_recall && fits).then_some((former, replica))
     }
@@ -522,10 +526,8 @@ impl LocalReplicas {
         };
         // The former replica needs only the operations before those that the present replica keeps.
         // All of them are committed.
-        let (before, needed) = (
-            former.end(),
-            replica.history().through(replica.retained_from()),
-        );
+        let before = former.end();
+        let needed = replica.history().through(replica.retained_from());
         let other = report.current.as_ref().map(|other| &other.history);
         let is_same =
             other.is_some_and(|other| other.common(&needed) >= other.end().min(needed.end()));

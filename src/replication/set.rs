@@ -516,7 +516,8 @@ impl<T> PartitionSet<T> {
 
     fn update_partition(&mut self, ctx: &Context<'_>, id: PartitionId) {
         self.update_identity(ctx);
-        let (old, new) = (self.of(id).entry(), ctx.map.entries.of(id));
+        let old = self.of(id).entry();
+        let new = ctx.map.entries.of(id);
         let has_moved = (old.epoch, old.owner) != (new.epoch, new.owner);
         let (owner, _) = ctx.latest_owner(id, new);
         // The second call needs the first: `remote_owner` reads the table of owners.
@@ -682,7 +683,8 @@ impl<T> PartitionSet<T> {
         let has_owners = self.ownerless.iter().copied().all(is_waiting);
         let mut all = Shortfall::new(has_owners && self.unready.is_empty());
         for &id in &self.active {
-            let (partition, preference) = (self.of(id), ctx.placement.preference(ctx.view, id));
+            let partition = self.of(id);
+            let preference = ctx.placement.preference(ctx.view, id);
             let members = members(ctx, &preference, &self.delays);
             let is_under_replicated = partition.is_under_replicated(&members);
             let is_settled =

@@ -166,7 +166,9 @@ impl OutgoingSnapshot {
             // it.
             let stream = replica.stream(key).into_iter();
             let entries = stream.flat_map(|stream| stream.after(*after));
-            let (mut changed, mut unchanged, mut last) = (Vec::new(), Vec::new(), None);
+            let mut changed = Vec::new();
+            let mut unchanged = Vec::new();
+            let mut last = None;
             for entry in entries.take_while(|entry| entry.offset <= self.end) {
                 let is_changed =
                     entry.is_touched_after(self.start.up_to_date_at(key, entry.offset));

@@ -195,7 +195,8 @@ pub struct Step<'a, T> {
 impl<'a, T> Step<'a, T> {
     /// Begins a step without outputs, and without a feed.
     pub fn new(members: Members<'a>) -> Self {
-        let (feed, out) = (FeedFilter::default(), Vec::new());
+        let feed = FeedFilter::default();
+        let out = Vec::new();
         Self { members, feed, out }
     }
 

@@ -275,13 +275,16 @@ mod tests {
     /// which a chunk has waited in it.
     fn fetch_through(chunk_ms: Millis, round_trip_ms: Millis) -> (Millis, Millis) {
         const END_MS: Millis = 60_000;
-        let (mut transfers, chunk) = (Transfers::new(usize::MAX), full_chunk());
+        let mut transfers = Transfers::new(usize::MAX);
+        let chunk = full_chunk();
         for partition in 0..300 {
             let from = node(u32::from(partition % 3));
             transfers.want(from, PartitionId(partition), NEXT);
         }
         let mut in_transit: VecDeque<(Millis, ChunkRequest)> = VecDeque::new();
-        let (mut free_at, mut used_ms, mut longest_ms) = (0, 0, 0);
+        let mut free_at = 0;
+        let mut used_ms = 0;
+        let mut longest_ms = 0;
         for now in 0..END_MS {
             while let Some(&(_, request)) = in_transit.front().filter(|(at, _)| *at <= now) {
                 in_transit.pop_front();
@@ -347,7 +350,8 @@ mod tests {
     #[test]
     fn transfers_share_the_rate_limit() {
         const RATE: usize = 10 * CHUNK_BYTES;
-        let (mut transfers, chunk) = (Transfers::new(RATE), full_chunk());
+        let mut transfers = Transfers::new(RATE);
+        let chunk = full_chunk();
         for partition in 0..3 {
             transfers.want(node(partition.into()), PartitionId(partition), NEXT);
         }

@@ -104,11 +104,11 @@ mod tests {
         let count_replicas = |offset| 1 + usize::from(offset >= 8);
         let settled =
             |outcomes, min| unpack(waiter(0, outcomes).settle(min, 2, count_replicas, Vec::new()));
-        let (new, old, rejected) = (Outcome::Done, Outcome::Repeated, Outcome::InboxFull);
-        let (copied, with_gap) = (
-            [(8, old), (0, rejected), (9, new)],
-            [(5, old), (0, rejected), (9, new)],
-        );
+        let new = Outcome::Done;
+        let old = Outcome::Repeated;
+        let rejected = Outcome::InboxFull;
+        let copied = [(8, old), (0, rejected), (9, new)];
+        let with_gap = [(5, old), (0, rejected), (9, new)];
         assert_eq!(settled(&copied, 2), (2, vec![old, rejected, new]));
         assert_eq!(settled(&with_gap, 1), (1, vec![old, rejected, new]));
         assert_eq!(

@@ -220,8 +220,8 @@ fn a_cluster_name_mismatch_is_rejected_and_logged() {
     wait_until(TIMEOUT, "a log line names both clusters", || {
         nodes.iter().any(|node| {
             let log = node.log_text();
-            let mut lines = log.lines();
-            lines.any(|l| l.contains("cluster") && l.contains("green") && l.contains("blue"))
+            log.lines()
+                .any(|l| l.contains("cluster") && l.contains("green") && l.contains("blue"))
         })
     });
     holds_for(Duration::from_secs(3), "neither side joins", || {
@@ -502,7 +502,8 @@ fn a_crash_looping_node_does_not_stall_the_others() {
     let mut cluster = Cluster::of(3, &[]);
     let users = [1, 2].map(|owner| cluster.user_of(owner, "bob"));
     let urls = [1, 2].map(|n: usize| cluster.nodes[n].url(&users[n - 1]));
-    let (is_done, served) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let is_done = AtomicBool::new(false);
+    let served = AtomicUsize::new(0);
     let longest = thread::scope(|scope| {
         let connects = scope.spawn(|| {
             let mut longest = Duration::ZERO;

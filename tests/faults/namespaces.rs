@@ -131,7 +131,8 @@ fn views_agree_again_within_ten_seconds_after_heavy_loss() {
     for (percent, directions) in [(20, all_directions()), (50, one_way)] {
         network.lose(percent, &directions);
         let start = Instant::now();
-        let (mut checks, mut agreed) = (0, 0);
+        let mut checks = 0;
+        let mut agreed = 0;
         while start.elapsed() < Duration::from_secs(15) {
             checks += 1;
             if network.agreed() {

@@ -50,6 +50,7 @@ pub fn older_page(page: &Value) -> Option<String> {
 }
 
 fn call(node: &Node, method: &str, path: &str, body: &Value) -> http::Response {
-    let (headers, body) = ([("Content-Type", "application/json")], body.to_string());
+    let headers = [("Content-Type", "application/json")];
+    let body = body.to_string();
     http::call(node.admin, (method, path), &headers, body.as_bytes()).expect("the node responds")
 }

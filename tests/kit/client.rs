@@ -425,7 +425,8 @@ impl Client {
 
 /// Builds a `send` request for a transient message. `body` is inserted verbatim.
 pub fn send_text(user: &str, id: &str, body: &str) -> String {
-    let (user, id) = (json!(user), json!(id));
+    let user = json!(user);
+    let id = json!(id);
     format!(r#"{{"type":"send","id":{id},"to":{{"user":{user}}},"qos":0,"body":{body}}}"#)
 }
 

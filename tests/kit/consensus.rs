@@ -546,7 +546,8 @@ impl ConsensusModel {
     ) -> Option<ConsensusEvent> {
         let is_waiting = self.submissions.iter().any(|next| next.is_decision);
         let leader = self.leader.as_mut().filter(|_| !is_waiting)?;
-        let (view, index) = (world.view(&leader.node), self.map.stamp.index);
+        let view = world.view(&leader.node);
+        let index = self.map.stamp.index;
         let is_unchanged = |(at, seen, old): &(Duration, u64, Arc<View>)| {
             now < *at + DECIDE_INTERVAL && *seen == index && Arc::ptr_eq(old, &view)
         };

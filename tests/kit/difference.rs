@@ -5,17 +5,20 @@ use ringpost_chat::{PartitionLog, StreamState};
 /// Describes the first difference between two replicas, ignoring timestamps.
 pub fn difference(one: &PartitionLog, other: &PartitionLog) -> Option<String> {
     let meta = |replica: &PartitionLog| (replica.extent.clone(), replica.snapshot_meta());
-    let (left, right) = (meta(one), meta(other));
+    let left = meta(one);
+    let right = meta(other);
     if left != right {
         return Some(format!("{left:?} {right:?}"));
     }
     let ids = |replica: &PartitionLog| replica.first_ids(usize::MAX, |_| true);
-    let (left, right) = (ids(one), ids(other));
+    let left = ids(one);
+    let right = ids(other);
     if left != right {
         return Some(format!("{left:?} {right:?}"));
     }
     let keyed = |replica: &PartitionLog| replica.keyed_entries(None).collect::<Vec<_>>();
-    let (left, right) = (keyed(one), keyed(other));
+    let left = keyed(one);
+    let right = keyed(other);
     if left != right {
         return Some(format!("{left:?} {right:?}"));
     }

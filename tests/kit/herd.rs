@@ -33,7 +33,8 @@ pub fn closes(clients: Vec<Client>, within: Duration) -> Vec<(Duration, Option<u
 /// third were closed within any 200 ms.
 #[track_caller]
 pub fn assert_no_herd(closes: &[(Duration, Option<u16>)], time: Duration) {
-    let (first, last) = (closes[0].0, closes[closes.len() - 1].0);
+    let first = closes[0].0;
+    let last = closes[closes.len() - 1].0;
     println!(
         "{} clients were closed from {first:?} to {last:?}",
         closes.len()

@@ -288,7 +288,8 @@ impl Ledger {
             reason: reason.to_owned(),
             is_definite,
         };
-        let (message, sent_at) = (entry.message, entry.sent_at);
+        let message = entry.message;
+        let sent_at = entry.sent_at;
         self.reject(sent_at, format_args!("{message:?}: {reason}"));
     }
 

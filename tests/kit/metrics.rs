@@ -18,8 +18,10 @@ impl Metrics {
 
     /// Returns the value of one series, given its full name including labels.
     pub fn get<T: FromStr>(&self, series: &str) -> Option<T> {
-        let mut lines = self.0.lines();
-        let value = lines.find_map(|line| line.strip_prefix(series)?.strip_prefix(' '))?;
+        let value = self
+            .0
+            .lines()
+            .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '))?;
         value.trim().parse().ok()
     }
 

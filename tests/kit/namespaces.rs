@@ -74,7 +74,8 @@ impl Network {
         run(&["ip", "-n", &hub, "link", "add", "br0", "type", "bridge"]);
         run(&["ip", "-n", &hub, "link", "set", "br0", "up"]);
         for index in 0..NODES {
-            let (namespace, port) = (network.namespace(index), port(index));
+            let namespace = network.namespace(index);
+            let port = port(index);
             run(&["ip", "netns", "add", &namespace]);
             run(&[
                 "ip", "-n", &hub, "link", "add", &port, "type", "veth", "peer", "name", "eth0",
@@ -152,7 +153,8 @@ impl Network {
     }
 
     fn drop_on(&self, (from, to): Direction, condition: &str) {
-        let (from, to) = (port(from), port(to));
+        let from = port(from);
+        let to = port(to);
         self.nft(&format!(
             "add rule bridge faults forward iifname {from} oifname {to} {condition} counter drop"
         ));

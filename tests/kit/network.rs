@@ -60,7 +60,8 @@ impl Network {
             let address = listener.local_addr().expect("the listener is bound");
             node.args.push(format!("--advertise-peer={address}"));
             seeds.push(address.to_string());
-            let (state, target) = (Arc::clone(&state), node.peer);
+            let state = Arc::clone(&state);
+            let target = node.peer;
             runtime.spawn(async move {
                 while let Ok((stream, _)) = listener.accept().await {
                     tokio::spawn(forward(stream, to, target, state.subscribe()));

@@ -59,13 +59,15 @@ fn panel(all: &[Series], shaded: &[Range<Duration>], duration: Duration) -> Vec<
     let y = |value: f64| HEIGHT * (1.0 - value / top);
     let mut svg = Vec::new();
     for time in shaded {
-        let (left, width) = (x(time.start), x(time.end) - x(time.start));
+        let left = x(time.start);
+        let width = x(time.end) - x(time.start);
         svg.push(format!(
             r##"<rect x="{left:.1}" width="{width:.1}" height="{HEIGHT}" fill="#eee"/>"##
         ));
     }
     for value in [0.0, top / 2.0, top] {
-        let (y, digits) = (y(value), usize::from(top < 10.0)); // One decimal for small values.
+        let y = y(value);
+        let digits = usize::from(top < 10.0); // One decimal for small values.
         svg.push(format!(r##"<path d="M0 {y}h{WIDTH}" stroke="#bbb"/>"##));
         svg.push(format!(
             r#"<text x="-6" y="{y}" dy="4" text-anchor="end">{value:.digits$}</text>"#
@@ -84,7 +86,8 @@ fn panel(all: &[Series], shaded: &[Range<Duration>], duration: Duration) -> Vec<
         ));
     }
     for ((series, color), index) in all.iter().zip(COLORS).zip(0..) {
-        let (name, left) = (&series.name, WIDTH - 260.0 + 90.0 * f64::from(index));
+        let name = &series.name;
+        let left = WIDTH - 260.0 + 90.0 * f64::from(index);
         svg.push(format!(
             r#"<text x="{left}" y="-8" fill="{color}">{name}</text>"#
         ));

@@ -74,7 +74,8 @@ impl Postgres {
 
     /// Sets extra `postgresql.conf` lines for the next start.
     pub fn configure(&self, lines: &str) {
-        let (ip, port) = (self.address.ip(), self.address.port());
+        let ip = self.address.ip();
+        let port = self.address.port();
         let base =
             format!("listen_addresses = '{ip}'\nport = {port}\nunix_socket_directories = ''");
         self.write("data/postgresql.auto.conf", &format!("{base}\n{lines}\n"));
@@ -141,7 +142,8 @@ impl Postgres {
             skipped("PgBouncer is not installed");
             return None;
         };
-        let (ip, server_port) = (self.address.ip(), self.address.port());
+        let ip = self.address.ip();
+        let server_port = self.address.port();
         let [address, ..] = free_addresses(ip);
         let settings = format!(
             "[databases]\npostgres = host={ip} port={server_port} user=app password={PASSWORD}\n\

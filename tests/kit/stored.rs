@@ -11,7 +11,8 @@ pub const RECEIPT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Builds a `send` request for a stored message. `body` is inserted verbatim.
 pub fn stored_text(user: &str, id: &str, body: &str) -> String {
-    let (user, id) = (json!(user), json!(id));
+    let user = json!(user);
+    let id = json!(id);
     format!(r#"{{"type":"send","id":{id},"to":{{"user":{user}}},"body":{body}}}"#)
 }
 

@@ -60,7 +60,8 @@ fn the_default_ledger_allows_redelivery_but_not_loss() {
 
 #[test]
 fn a_fault_does_not_excuse_an_overdue_message() {
-    let (mut ledger, now) = (Ledger::default(), Instant::now());
+    let mut ledger = Ledger::default();
+    let now = Instant::now();
     ledger.begin_fault();
     let delivered = accepted(&mut ledger, INBOX, now);
     ledger.deliver(delivered, READER, now, now);
@@ -84,7 +85,8 @@ fn detects_a_missing_receipt() {
 #[test]
 fn a_failed_message_may_arrive_only_if_its_outcome_was_unknown() {
     for (is_definite, expected) in [(false, &[][..]), (true, &[UNEXPECTED])] {
-        let (mut ledger, now) = (Ledger::exactly_once(), Instant::now());
+        let mut ledger = Ledger::exactly_once();
+        let now = Instant::now();
         ledger.begin_fault();
         let message = ledger.send(SENDER, INBOX, now);
         ledger.deliver(message, READER, now, now);
@@ -95,7 +97,8 @@ fn a_failed_message_may_arrive_only_if_its_outcome_was_unknown() {
 
 #[test]
 fn detects_misdelivery_and_gaps() {
-    let (mut ledger, now) = (Ledger::exactly_once(), Instant::now());
+    let mut ledger = Ledger::exactly_once();
+    let now = Instant::now();
     let message = accepted(&mut ledger, INBOX, now);
     ledger.deliver(message, READER, now, now);
     let to = Stream::Inbox(READER + 1);
@@ -106,7 +109,8 @@ fn detects_misdelivery_and_gaps() {
 
 #[test]
 fn a_rejection_is_excused_only_if_the_request_overlapped_a_fault() {
-    let (mut ledger, now) = (Ledger::default(), Instant::now());
+    let mut ledger = Ledger::default();
+    let now = Instant::now();
     let before = ledger.send(SENDER, INBOX, now);
     ledger.begin_fault();
     ledger.end_fault(now + SECOND);
@@ -120,7 +124,8 @@ fn a_rejection_is_excused_only_if_the_request_overlapped_a_fault() {
 
 #[test]
 fn stored_history_must_include_earlier_messages_unless_their_loss_was_accepted() {
-    let (mut ledger, now) = (Ledger::default(), Instant::now());
+    let mut ledger = Ledger::default();
+    let now = Instant::now();
     let earlier = accepted(&mut ledger, INBOX, now);
     accepted(&mut ledger, INBOX, now + SECOND);
     ledger.check_stored(INBOX, &BTreeSet::from([earlier.number]), now, "n1");
@@ -140,7 +145,8 @@ fn a_gap_excuses_only_evicted_room_history() {
         (true, false, true, &[LOST]),
         (true, true, false, &[LOST]),
     ] {
-        let (mut ledger, now) = (Ledger::default(), Instant::now());
+        let mut ledger = Ledger::default();
+        let now = Instant::now();
         ledger.has_evicted = has_evicted;
         let message = accepted(&mut ledger, Stream::Room(0), now);
         if has_arrived {
@@ -160,7 +166,8 @@ fn an_erasure_excuses_the_row_and_the_event_body_but_not_the_event() {
         (true, true, &[]),
         (true, false, &[WEBHOOK]),
     ] {
-        let (mut ledger, now) = (Ledger::with_feed(), Instant::now());
+        let mut ledger = Ledger::with_feed();
+        let now = Instant::now();
         let message = accepted(&mut ledger, INBOX, now);
         ledger.deliver(message, READER, now, now);
         if is_erased {
@@ -177,7 +184,8 @@ fn an_erasure_excuses_the_row_and_the_event_body_but_not_the_event() {
 #[test]
 fn an_erased_message_must_not_reappear_and_a_later_one_must_arrive() {
     for scope in [Scope::AllIn(INBOX), Scope::SentBy(SENDER)] {
-        let (mut ledger, now) = (Ledger::default(), Instant::now());
+        let mut ledger = Ledger::default();
+        let now = Instant::now();
         let erased = accepted(&mut ledger, INBOX, now);
         accepted(&mut ledger, INBOX, now);
         let concurrent = ledger.send(SENDER, INBOX, now);

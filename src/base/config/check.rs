@@ -41,14 +41,19 @@ impl Config {
     }
 
     fn check_numbers(&self) -> CheckResult {
-        let (limits, inbox, room) = (&self.limits, &self.inbox, &self.room);
-        let (shares, name) = (inbox.shares, &self.cluster);
+        let limits = &self.limits;
+        let inbox = &self.inbox;
+        let room = &self.room;
+        let shares = inbox.shares;
+        let name = &self.cluster;
         if !(1..=64).contains(&name.len()) || name.contains(char::is_control) {
             let reason = "it must be 1 to 64 bytes without control characters";
             return reject("cluster", format_args!("{name:?}"), reason);
         }
-        let (weight_max, replicas_max) = (Self::WEIGHT_MAX.into(), Self::REPLICAS_MAX.into());
-        let (bytes_max, ids_max) = (InboxConfig::BYTES_MAX, InboxConfig::DEDUPE_IDS_MAX);
+        let weight_max = Self::WEIGHT_MAX.into();
+        let replicas_max = Self::REPLICAS_MAX.into();
+        let bytes_max = InboxConfig::BYTES_MAX;
+        let ids_max = InboxConfig::DEDUPE_IDS_MAX;
         for (key, value, min, max) in [
             ("weight", self.weight.into(), 1, weight_max),
             ("threads", self.threads.unwrap_or(1).into(), 1, 1024),
@@ -123,7 +128,9 @@ impl Config {
     }
 
     fn check_durations(&self) -> CheckResult {
-        let (limits, inbox, gossip) = (&self.limits, &self.inbox, &self.gossip);
+        let limits = &self.limits;
+        let inbox = &self.inbox;
+        let gossip = &self.gossip;
         for (key, time, min) in [
             ("probe-period", gossip.probe_period, ONE_MS),
             ("probe-timeout", gossip.probe_timeout, ONE_MS),
@@ -155,12 +162,14 @@ impl Config {
         bounded_duration("max-absence", absence, absence_range, "1s to 365d")?;
         let repair_after = self.repair_after.unwrap_or_default();
         bounded_duration("repair-after", repair_after, ..=DAY, "at most 1d")?;
-        let (interval, range) = (self.compact_interval, Duration::from_secs(10)..=30 * DAY);
+        let interval = self.compact_interval;
+        let range = Duration::from_secs(10)..=30 * DAY;
         bounded_duration("compact-interval", interval, range, "10s to 30d")?;
         let leeway_max = Duration::from_secs(300);
         bounded_duration("jwt-leeway", self.users.leeway, ..=leeway_max, "at most 5m")?;
 
-        let (period, timeout) = (gossip.probe_period, gossip.probe_timeout);
+        let period = gossip.probe_period;
+        let timeout = gossip.probe_timeout;
         let suspicion = gossip.suspicion_timeout;
         let expected = format!("shorter than --probe-period, {}", duration_text(period));
         bounded_duration("probe-timeout", timeout, ..period, expected)?;
@@ -171,7 +180,8 @@ impl Config {
             duration_text(period)
         );
         bounded_duration("suspicion-timeout", suspicion, min.., expected)?;
-        let (timeout, min) = (limits.request_timeout, 2 * limits.request_timeout);
+        let timeout = limits.request_timeout;
+        let min = 2 * limits.request_timeout;
         let expected = format!(
             "at least two request timeouts, {} with a --request-timeout of {}, so that a client \
              can retry after an unknown outcome without creating a duplicate",
@@ -352,7 +362,8 @@ impl Config {
     /// Rejects file settings that have no effect without another setting.
     fn check_files(&self) -> CheckResult {
         let PeerAuthConfig { ca, cert, key, .. } = &self.peers;
-        let (admin_cert, admin_key) = (&self.admin_tls_cert, &self.admin_tls_key);
+        let admin_cert = &self.admin_tls_cert;
+        let admin_key = &self.admin_tls_key;
         let groups = [
             &[("peer-ca", ca), ("peer-cert", cert), ("peer-key", key)][..],
             &[("tls-cert", &self.tls_cert), ("tls-key", &self.tls_key)],

@@ -1175,7 +1175,8 @@ pub struct ConfigError {
 impl ConfigError {
     /// Creates an error for the given setting and value.
     pub fn new(key: &'static str, value: impl Display, reason: impl Into<String>) -> Self {
-        let (value, reason) = (value.to_string(), reason.into());
+        let value = value.to_string();
+        let reason = reason.into();
         Self { key, value, reason }
     }
 }

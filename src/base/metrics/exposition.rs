@@ -115,8 +115,10 @@ impl Exposition {
                 continue;
             }
             let histogram = series.get_histogram();
-            let buckets = histogram.get_bucket().iter();
-            let totals = buckets.map(proto::Bucket::cumulative_count);
+            let totals = histogram
+                .get_bucket()
+                .iter()
+                .map(proto::Bucket::cumulative_count);
             let totals = totals.chain([histogram.get_sample_count()]);
             let mut previous_total = 0;
             for (count, total) in counts.iter_mut().zip(totals) {
@@ -156,7 +158,8 @@ impl Exposition {
 }
 
 fn counter(label: &[Label], value: f64) -> Metric {
-    let (mut counter, mut metric) = (proto::Counter::default(), Metric::from_label(labels(label)));
+    let mut counter = proto::Counter::default();
+    let mut metric = Metric::from_label(labels(label));
     counter.set_value(value);
     metric.set_counter(counter);
     metric
@@ -275,7 +278,8 @@ mod tests {
 
     #[test]
     fn declarations_determine_name_help_and_type() {
-        let (counters, mut exposition) = (Counters::default(), Exposition::new());
+        let counters = Counters::default();
+        let mut exposition = Exposition::new();
         counters.connections.inc_by(12_345_678_901);
         counters.expose(&mut exposition);
         let process = ProcessReadings {

@@ -47,7 +47,8 @@ mod tests {
 
     #[test]
     fn delays_stay_in_bounds_and_grow_to_the_maximum() {
-        let (min, max) = (Duration::from_millis(20), Duration::from_secs(1));
+        let min = Duration::from_millis(20);
+        let max = Duration::from_secs(1);
         let mut backoff = Backoff::spread(min, min, max);
         for step in 0..40_u32 {
             let delay = backoff.next(step.wrapping_mul(2_654_435_761));
@@ -60,7 +61,8 @@ mod tests {
 
     #[test]
     fn the_first_delay_is_jittered() {
-        let (min, first) = (Duration::ZERO, Duration::from_secs(1));
+        let min = Duration::ZERO;
+        let first = Duration::from_secs(1);
         let mut backoff = Backoff::spread(min, first, Duration::from_secs(8));
         assert_eq!(backoff.next(u32::MAX / 2).as_millis(), 500);
         assert_eq!(backoff.next(u32::MAX), first * 2);

@@ -57,7 +57,8 @@ fn escapes(json: &str, mut at: usize) -> impl Iterator<Item = Escape> {
 
 /// Returns equivalent JSON in which every optional escape is replaced with its UTF-8 character.
 pub fn unescaped(json: &str) -> Cow<'_, str> {
-    let (mut out, mut copied) = (String::new(), 0);
+    let mut out = String::new();
+    let mut copied = 0;
     for escape in escapes(json, 0) {
         if let Some(character) = escape.character
             && !matches!(character, ..' ' | '"' | '\\')
@@ -124,7 +125,10 @@ pub fn truncate_json(json: &str, bytes_max: usize) -> String {
     // Scan one extra byte, which is enough to detect that a value does not fit.
     let bytes = &json.as_bytes()[..json.len().min(bytes_max + 1)];
     // Invariant: `json[..cut]` followed by `closers` in reverse order is valid JSON.
-    let (mut at, mut cut, mut closers, mut is_key) = (0, 0, Vec::new(), false);
+    let mut at = 0;
+    let mut cut = 0;
+    let mut closers = Vec::new();
+    let mut is_key = false;
     while let Some(&byte) = bytes.get(at) {
         let limit = bytes_max.saturating_sub(closers.len());
         at = match byte {

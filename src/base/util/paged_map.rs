@@ -100,7 +100,8 @@ mod tests {
 
         #[test]
         fn matches_btree_map(keys in prop::collection::vec(0..900u16, 0..900), pivot in 0..900u16) {
-            let (mut map, mut model) = (PagedMap::default(), BTreeMap::new());
+            let mut map = PagedMap::default();
+            let mut model = BTreeMap::new();
             for (value, key) in keys.into_iter().enumerate() {
                 prop_assert_eq!(map.insert(key, value), model.insert(key, value));
                 if value == 600 {

@@ -151,7 +151,8 @@ impl PartitionLog {
     ) -> Vec<Operation> {
         let own = self.keyed(room, &key);
         let is_saved_newer = own.is_none_or(|own| own.version < saved.version);
-        let (mut state, mut operations) = (restored(own, saved), Vec::new());
+        let mut state = restored(own, saved);
+        let mut operations = Vec::new();
         if let (Value::Member(member), Some((saved, _))) =
             (&mut state.value, record(Some(saved), None))
         {

@@ -59,7 +59,9 @@ fn remove(replica: &mut PartitionLog, stream: &StreamKey) {
 
 /// Returns all parts from a place on. Without `keeps_listing` each part is read as by a new owner.
 fn parts(replica: &PartitionLog, place: Bookmark, keeps_listing: bool) -> Vec<Vec<SavedStream>> {
-    let (mut parts, mut next, mut listing) = (Vec::new(), Some(place), Listing::default());
+    let mut parts = Vec::new();
+    let mut next = Some(place);
+    let mut listing = Listing::default();
     while let Some(place) = next {
         if !keeps_listing {
             listing = Listing::default();
@@ -103,7 +105,8 @@ fn ids(replica: &PartitionLog, key: &StreamKey) -> String {
 /// tombstones.
 fn large_replica() -> PartitionLog {
     let mut replica = open(0, Budget::default());
-    let (bob, room) = (inbox("bob"), StreamKey::Room(RoomName::new("r").unwrap()));
+    let bob = inbox("bob");
+    let room = StreamKey::Room(RoomName::new("r").unwrap());
     for n in 0..1500 {
         send(&mut replica, &inbox(&format!("u{n}")), "m", 1);
         remove(&mut replica, &inbox(&format!("gone{n}")));
@@ -131,7 +134,8 @@ fn parts_are_bounded_and_identical_for_a_new_owner() {
 
 #[test]
 fn restore_preserves_all_data_and_is_idempotent() {
-    let (replica, mut restored) = (large_replica(), open(1, Budget::default()));
+    let replica = large_replica();
+    let mut restored = open(1, Budget::default());
     let streams = saved(&replica);
     assert_eq!(restore(&mut restored, &streams), Ok(Skipped::default()));
     let end = restored.end();
@@ -157,7 +161,8 @@ fn restore_preserves_all_data_and_is_idempotent() {
 
 #[test]
 fn skips_uncommitted_data() {
-    let (mut replica, bob) = (open(0, Budget::default()), inbox("bob"));
+    let mut replica = open(0, Budget::default());
+    let bob = inbox("bob");
     let committed = send(&mut replica, &bob, "a", 1);
     send(&mut replica, &bob, "b", 1);
     remove(&mut replica, &inbox("cy"));
@@ -168,7 +173,8 @@ fn skips_uncommitted_data() {
 
 #[test]
 fn restarts_a_stream_in_another_history_without_duplicates() {
-    let (mut replica, bob) = (open(0, Budget::default()), inbox("bob"));
+    let mut replica = open(0, Budget::default());
+    let bob = inbox("bob");
     for id in ["a", "b", "c"] {
         send(&mut replica, &bob, id, SAVED_BYTES / 2);
     }
@@ -186,7 +192,8 @@ fn restarts_a_stream_in_another_history_without_duplicates() {
 
 #[test]
 fn retry_completes_an_interrupted_restore() {
-    let (mut replica, bob) = (open(0, Budget::default()), inbox("bob"));
+    let mut replica = open(0, Budget::default());
+    let bob = inbox("bob");
     // The last ID was used again after the dedupe window.
     for id in ["a", "b", "c", "a"] {
         send(&mut replica, &bob, id, 1);
@@ -194,7 +201,8 @@ fn retry_completes_an_interrupted_restore() {
     ack(&mut replica, &bob, 2);
     let streams = saved(&replica);
     for done in 0..=5 {
-        let (mut restored, sent) = (open(1, Budget::default()), SenderTombstones::default());
+        let mut restored = open(1, Budget::default());
+        let sent = SenderTombstones::default();
         let first =
             restored.restore_operations(streams[0].clone(), RESTORED.unix_ms, HOUR_MS, &sent);
         for operation in &first.unwrap().0[..done] {
@@ -207,7 +215,8 @@ fn retry_completes_an_interrupted_restore() {
 
 #[test]
 fn message_received_before_the_restore_stays_unread() {
-    let (mut replica, bob) = (open(0, Budget::default()), inbox("bob"));
+    let mut replica = open(0, Budget::default());
+    let bob = inbox("bob");
     send(&mut replica, &bob, "a", 1);
     send(&mut replica, &bob, "b", 1);
     ack(&mut replica, &bob, 1);
@@ -239,7 +248,8 @@ fn evict(replica: &mut PartitionLog, stream: &StreamKey, count: usize) {
         .messages(stream)
         .take(count)
         .map(|entry| entry.offset);
-    let (stream, offsets) = (stream.clone(), offsets.collect());
+    let stream = stream.clone();
+    let offsets = offsets.collect();
     replica.apply(0, &Operation::Evict { stream, offsets });
 }
 
@@ -247,7 +257,8 @@ fn evict(replica: &mut PartitionLog, stream: &StreamKey, count: usize) {
 fn retry_does_not_reappend_evicted_history() {
     for stream in [inbox("bob"), StreamKey::Room(RoomName::new("r").unwrap())] {
         for (evicted, expires_ids) in (0..6).flat_map(|count| [(count, false), (count, true)]) {
-            let (parts, mut restored) = (three_parts(&stream), open(1, Budget::default()));
+            let parts = three_parts(&stream);
+            let mut restored = open(1, Budget::default());
             restore(&mut restored, &parts).unwrap();
             evict(&mut restored, &stream, evicted);
             if expires_ids {
@@ -263,7 +274,8 @@ fn retry_does_not_reappend_evicted_history() {
 #[test]
 fn eviction_does_not_block_later_parts() {
     let room = StreamKey::Room(RoomName::new("r").unwrap());
-    let (parts, mut restored) = (three_parts(&room), open(1, Budget::default()));
+    let parts = three_parts(&room);
+    let mut restored = open(1, Budget::default());
     restore(&mut restored, &parts[..1]).unwrap();
     evict(&mut restored, &room, 1);
     restore(&mut restored, &parts[1..]).unwrap();
@@ -289,7 +301,8 @@ fn ack_during_a_backup_covers_earlier_parts_without_a_gap() {
 
 #[test]
 fn skips_and_counts_expired_and_removed_messages() {
-    let (mut replica, bob) = (open(0, Budget::default()), inbox("bob"));
+    let mut replica = open(0, Budget::default());
+    let bob = inbox("bob");
     send(&mut replica, &bob, "a", 1);
     let before = saved(&replica);
     remove(&mut replica, &bob);
@@ -302,7 +315,8 @@ fn skips_and_counts_expired_and_removed_messages() {
             (removed, "")
         );
     }
-    let (empty, sent) = (open(1, Budget::default()), SenderTombstones::default());
+    let empty = open(1, Budget::default());
+    let sent = SenderTombstones::default();
     let plan = |age_max_ms| {
         empty.restore_operations(before[0].clone(), RESTORED.unix_ms, age_max_ms, &sent)
     };
@@ -338,7 +352,8 @@ fn is_recovered(replica: &PartitionLog, stream: &StreamKey, position: Position) 
 #[test]
 fn restored_stream_is_recoverable_only_from_a_new_position() {
     for stream in [inbox("bob"), StreamKey::Room(RoomName::new("r").unwrap())] {
-        let (mut replica, mut restored) = (open(0, Budget::default()), open(1, Budget::default()));
+        let mut replica = open(0, Budget::default());
+        let mut restored = open(1, Budget::default());
         for id in ["a", "b", "c"] {
             send(&mut replica, &stream, id, 1);
         }

@@ -114,7 +114,8 @@ fn inbox(number: usize) -> StreamKey {
 
 /// Returns a message of about 1 KB, whose ID is `number`.
 fn message(from: &str, number: usize) -> Message {
-    let (from, body) = (UserId::new(from).unwrap(), "1".repeat(800));
+    let from = UserId::new(from).unwrap();
+    let body = "1".repeat(800);
     Message::new(&from, &number.to_string(), &body, 0, false)
 }
 

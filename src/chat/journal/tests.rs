@@ -21,7 +21,8 @@ fn inbox(number: u64) -> StreamKey {
 }
 
 fn append(replica: &mut PartitionLog, to: u64, bytes: usize) {
-    let (stream, message) = (inbox(to), message("alice", replica.end(), bytes));
+    let stream = inbox(to);
+    let message = message("alice", replica.end(), bytes);
     let operation = Operation::Append {
         reactions: crate::Reactions::default(),
         key: message.key(&stream),
@@ -82,7 +83,8 @@ fn fill(replica: &mut PartitionLog, until: impl Fn() -> bool) {
 fn slow_writer_throttles_only_the_flooding_sender() {
     let journal = Arc::new(Journal::new(false));
     let mut replica = opened(&journal);
-    let (large, small) = (message("loud", 0, 65_536), message("quiet", 0, 100));
+    let large = message("loud", 0, 65_536);
+    let small = message("quiet", 0, 100);
     assert!((0..100).all(|_| journal.admits(&large)));
     fill(&mut replica, || journal.is_behind());
     append(&mut replica, 0, 60_000);
@@ -237,9 +239,11 @@ proptest! {
         let journal = Arc::new(Journal::new(false));
         let mut replica = opened(&journal);
         let mut states = vec![state(&replica)];
-        let (mut checkpoint, mut changes) = (Vec::new(), Vec::new());
+        let mut checkpoint = Vec::new();
+        let mut changes = Vec::new();
         for (kind, to) in steps {
-            let (stream, through) = (inbox(to), replica.end().saturating_sub(to));
+            let stream = inbox(to);
+            let through = replica.end().saturating_sub(to);
             match kind {
                 0 => checkpoint = journal.checkpoint(PARTITION, [&replica].into_iter(), 100, 0, 200),
                 1 => changes.extend(journal.take(1000, 0).records),

@@ -206,7 +206,8 @@ fn incomplete_replica_retains_committed_operations_up_to_a_limit() {
 
 #[test]
 fn catches_up_from_retained_operations_across_epochs() {
-    let (mut behind, mut ahead) = (replica(), replica());
+    let mut behind = replica();
+    let mut ahead = replica();
     append(&mut ahead, "3");
     ahead.open(EpochId::numbered(2), false);
     ahead.apply(0, &Operation::SkipTo(100));

@@ -177,7 +177,8 @@ proptest::proptest! {
     ) {
         let mut stream = Stream::default();
         for (offset, (kind, number)) in (1..).zip(steps) {
-            let (id, version) = (number.to_string(), Version(offset / 2 + number));
+            let id = number.to_string();
+            let version = Version(offset / 2 + number);
             let all = || stream.after(0);
             match kind {
                 0 => _ = stream.remove(offset / 2, |entry| entry.offset % 12 <= number),

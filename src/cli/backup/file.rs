@@ -205,7 +205,8 @@ impl<R: Read> Reader<R> {
             }
             result => Ok(result?),
         };
-        let (mut prefix, mut checksum) = ([0; 4], [0; 8]);
+        let mut prefix = [0; 4];
+        let mut checksum = [0; 8];
         fill(&mut prefix)?;
         let length = u32::from_le_bytes(prefix) as usize;
         if length > BLOCK_BYTES_MAX {

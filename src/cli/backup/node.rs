@@ -77,7 +77,8 @@ impl Node {
         let query = after
             .map(|cursor| format!("?after={cursor}"))
             .unwrap_or_default();
-        let (path, node) = (format!("/v1/backup{query}"), self.target.clone());
+        let path = format!("/v1/backup{query}");
+        let node = self.target.clone();
         let decode_body = |body: &[u8]| match BackupPage::decode(body) {
             // Retrying would not help: the earlier pages may already contain partially restored
             // data.

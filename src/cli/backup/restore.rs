@@ -92,7 +92,8 @@ pub async fn restore(args: RestoreArgs) -> CommandResult {
 /// Verifies the whole file and rewinds it. Returns its totals and its sender tombstones.
 fn verify(mut file: &File) -> Result<(Totals, Vec<SavedStream>), FileError> {
     let bytes = file.metadata()?.len().max(1);
-    let (mut reader, mut progress) = (Reader::open(file)?, Progress::new("verified"));
+    let mut reader = Reader::open(file)?;
+    let mut progress = Progress::new("verified");
     let mut tombstones = Vec::new();
     while let Some(block) = reader.next_block()? {
         for SavedStream { stream, keyed, .. } in block.0 {
@@ -116,7 +117,8 @@ fn verify(mut file: &File) -> Result<(Totals, Vec<SavedStream>), FileError> {
 
 /// Builds the error for an interrupted restore, saying how much remains and how to resume.
 fn interrupted(error: &CallError, restored: Totals, total: Totals) -> Failure {
-    let (missing, messages) = (total.messages - restored.messages, total.messages);
+    let missing = total.messages - restored.messages;
+    let messages = total.messages;
     let advice = match error {
         CallError::Full(_) => "do not fit. Add nodes or memory, and run",
         CallError::Other(_) => "were not restored. Run",

@@ -45,7 +45,8 @@ pub async fn run(args: &BenchArgs, progress: &mut Progress) -> CommandResult {
     let open = |number: u32| async move {
         sleep_until(started + interval * number).await;
         counts.borrow_mut().attempted += 1;
-        let (connect_started, number) = (Instant::now(), number as usize);
+        let connect_started = Instant::now();
+        let number = number as usize;
         let opened = args.open(number, &args.name("c", number)).await;
         let mut counts = counts.borrow_mut();
         counts.opening = started.elapsed();
@@ -71,7 +72,8 @@ pub async fn run(args: &BenchArgs, progress: &mut Progress) -> CommandResult {
     };
     let progress_line = |_| {
         let counts = counts.borrow();
-        let (opened, failed) = (counts.clients.len(), sum(&counts.failures));
+        let opened = counts.clients.len();
+        let failed = sum(&counts.failures);
         format!(
             "{} attempted, {opened} opened, {failed} failed",
             counts.attempted
@@ -94,9 +96,12 @@ pub async fn run(args: &BenchArgs, progress: &mut Progress) -> CommandResult {
     }
     join_all(counts.clients.iter().map(Client::close)).await;
     let stats = stats(&counts.clients);
-    let (redirects, moves) = (stats.redirects - stats.moves, stats.moves);
-    let (attempted, opened) = (counts.attempted, counts.clients.len() as u64);
-    let (failed, ended) = (sum(&counts.failures), sum(&disconnects));
+    let redirects = stats.redirects - stats.moves;
+    let moves = stats.moves;
+    let attempted = counts.attempted;
+    let opened = counts.clients.len() as u64;
+    let failed = sum(&counts.failures);
+    let ended = sum(&disconnects);
     let seconds = counts.opening.as_secs_f64();
     let per_s = per_second(opened, counts.opening);
     let json = json!({

@@ -63,7 +63,8 @@ struct LoadTest {
 
 /// Runs the `closed` or `open` mode and prints the report.
 pub async fn run(args: BenchArgs, progress: &mut Progress) -> CommandResult {
-    let (senders, receivers) = (args.senders.get(), args.receivers.get());
+    let senders = args.senders.get();
+    let receivers = args.receivers.get();
     let to_room = |room| Recipient::Room(args.name("room", room));
     let to_user = |user| Recipient::User(args.name("r", user));
     let recipients: Vec<_> = match args.rooms {
@@ -90,7 +91,8 @@ pub async fn run(args: BenchArgs, progress: &mut Progress) -> CommandResult {
         args,
     });
     let args = &test.args;
-    let (mut receiving, mut sending) = (Vec::new(), Vec::new());
+    let mut receiving = Vec::new();
+    let mut sending = Vec::new();
     for (number, client) in clients.iter().cloned().enumerate() {
         let test = Arc::clone(&test);
         match number.checked_sub(receivers) {

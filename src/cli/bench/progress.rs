@@ -49,7 +49,8 @@ impl Progress {
                 }
                 () = sleep(Duration::from_secs(1)), if self.is_enabled => {}
             }
-            let (seconds, line) = (self.started.elapsed().as_secs(), line(last.elapsed()));
+            let seconds = self.started.elapsed().as_secs();
+            let line = line(last.elapsed());
             last = Instant::now();
             // Standard error may be closed.
             let _ = writeln!(io::stderr().lock(), "{seconds:>4}s  {line}");

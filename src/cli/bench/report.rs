@@ -84,14 +84,22 @@ impl Counts {
     /// Prints the report. Returns an error if nothing was accepted or delivered, or if a delivery
     /// guarantee was violated.
     pub fn report(&self, args: &BenchArgs, interrupted: bool, measured: Duration) -> CommandResult {
-        let (sent, accepted, delivered) = (&self.sent, &self.accepted, &self.delivered);
+        let sent = &self.sent;
+        let accepted = &self.accepted;
+        let delivered = &self.delivered;
         let findings = &self.findings;
-        let (lost, duplicated) = (findings.lost, findings.duplicated);
-        let (redelivered, out_of_order) = (findings.redelivered, findings.out_of_order);
-        let (moves, reconnects) = (self.stats.moves, self.stats.reconnects);
-        let (opened, redirects) = (args.connections_max(), self.stats.redirects - moves);
-        let (failures, ended) = (format_codes(&self.failures), format_codes(&self.ended));
-        let (failed, seconds) = (sum(&self.failures), measured.as_secs_f64());
+        let lost = findings.lost;
+        let duplicated = findings.duplicated;
+        let redelivered = findings.redelivered;
+        let out_of_order = findings.out_of_order;
+        let moves = self.stats.moves;
+        let reconnects = self.stats.reconnects;
+        let opened = args.connections_max();
+        let redirects = self.stats.redirects - moves;
+        let failures = format_codes(&self.failures);
+        let ended = format_codes(&self.ended);
+        let failed = sum(&self.failures);
+        let seconds = measured.as_secs_f64();
         let rate = |stage: &Stage| per_second(stage.measured, measured);
         let is_open = args.mode == Mode::Open;
         let json = json!({
@@ -125,7 +133,9 @@ impl Counts {
         });
 
         let row = |name: &str, stage: &Stage| {
-            let (rate, measured, total) = (rate(stage), stage.measured, stage.total);
+            let rate = rate(stage);
+            let measured = stage.measured;
+            let total = stage.total;
             format!("{name:<15}{rate:>12.0}{measured:>12}{total:>12}\n")
         };
         let text = [

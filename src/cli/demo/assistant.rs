@@ -52,7 +52,8 @@ fn is_question(message: &Value) -> bool {
 /// Streams one response as an open message with three parts: a tool call, its result and the text.
 /// Each word is appended only after the previous one has been accepted.
 async fn respond(api: &Api, turn: u64) -> Result<(), Rejection> {
-    let (to, target) = (json!({"room": ASSISTED_ROOM}), format!("answer-{turn}"));
+    let to = json!({"room": ASSISTED_ROOM});
+    let target = format!("answer-{turn}");
     let call = json!({"type": "tool-call", "name": "check_cluster"});
     let open = json!({"from": ASSISTANT, "to": to, "id": target, "body": [call], "open": true});
     api.send(&open).await?;

@@ -214,7 +214,8 @@ impl Machine {
 
 /// Supervises a node until it fails, finishes draining or is killed.
 async fn supervise(node: Node, state: watch::Sender<State>, census: impl Fn() -> Census) {
-    let (mut stops, mut kills) = (state.subscribe(), state.subscribe());
+    let mut stops = state.subscribe();
+    let mut kills = state.subscribe();
     let drained = async {
         tokio::select! {
             () = async { drop(stops.wait_for(|state| *state == State::Stopping).await) } => {}

@@ -49,8 +49,10 @@ pub async fn run(args: DemoArgs) -> CommandResult {
         .await
         .map_err(|error| error.to_string())?;
     let nodes = cluster.machines().map(|machine| {
-        let (id, url) = (machine.id(), machine.url());
-        let (peer, admin) = (machine.config.peer_listen, machine.config.admin_listen);
+        let id = machine.id();
+        let url = machine.url();
+        let peer = machine.config.peer_listen;
+        let admin = machine.config.admin_listen;
         format!("  {id:<4} clients {url}   peers {peer}   admin http://{admin}\n")
     });
     print_in_background(format!(

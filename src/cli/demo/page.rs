@@ -116,7 +116,8 @@ impl Page {
     }
 
     async fn route<B>(&self, request: &Request<B>) -> (u16, &'static str, Bytes) {
-        let (path, query) = (request.uri().path(), request.uri().query());
+        let path = request.uri().path();
+        let query = request.uri().query();
         let parts: Vec<_> = path.split('/').skip(1).collect();
         let machine = |id: &str| self.cluster.machines().find(|machine| machine.id() == id);
         let result = match (request.method(), &parts[..]) {
@@ -142,7 +143,8 @@ impl Page {
     /// Builds the `/api/state` response: each node's state, one node's view of the cluster, and the
     /// URLs of all nodes, including those that have not been added yet.
     async fn state(&self, query: &str) -> Value {
-        let (mut nodes, mut cluster) = (Vec::new(), Value::Null);
+        let mut nodes = Vec::new();
+        let mut cluster = Value::Null;
         for machine in self.cluster.machines() {
             let state = machine.state();
             let view = fetch_cluster_view(machine).await.unwrap_or_default();

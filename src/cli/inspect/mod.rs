@@ -63,7 +63,8 @@ pub async fn config(args: ConfigArgs) -> CommandResult {
 
 /// `ringpost tail`: prints one line per event, until the stream ends or standard output is closed.
 pub async fn tail(args: TailArgs) -> CommandResult {
-    let (query, node) = (&args.query, args.query.server.node());
+    let query = &args.query;
+    let node = args.query.server.node();
     let (kind, name) = match (&args.user, &args.room) {
         (Some(user), _) => ("user", user.as_str()),
         (_, Some(room)) => ("room", room.as_str()),

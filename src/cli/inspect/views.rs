@@ -22,7 +22,8 @@ pub fn user(user: &Value) -> String {
         count => format!("{count} waiting until the user connects"),
     };
     let state = if is_online { "online" } else { "offline" };
-    let (name, owner) = (cell(&user["user"]), cell(&user["owner"]));
+    let name = cell(&user["user"]);
+    let owner = cell(&user["owner"]);
     let sessions = list(&user["sessions"]).map(|session| {
         [
             cell(&session["node"]),
@@ -79,10 +80,8 @@ pub fn user(user: &Value) -> String {
 pub fn room(room: &Value, members: &Value) -> String {
     let [name, owner, stored, per_minute] =
         ["room", "owner", "stored", "per_minute"].map(|field| cell(&room[field]));
-    let (last, users) = (
-        time(&room["last_at"]),
-        names(&room["users"], &room["count"], usize::MAX),
-    );
+    let last = time(&room["last_at"]);
+    let users = names(&room["users"], &room["count"], usize::MAX);
     let rows = list(&members["members"]).map(|member| {
         let read = format!(
             "{}:{}",

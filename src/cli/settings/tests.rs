@@ -39,7 +39,8 @@ fn the_memory_limit_only_changes_defaults() {
         let Ok((Cli::Serve(args), settings)) = Settings::read(words, Some(2 << 30)) else {
             panic!("{line} was rejected");
         };
-        let (inbox, limits) = (args.node.inbox, &args.node.limits);
+        let inbox = args.node.inbox;
+        let limits = &args.node.limits;
         let line = "max_connections = 32768  # the memory limit";
         (
             inbox.node_bytes_max,

@@ -483,7 +483,8 @@ impl Machine {
     /// Returns an opaque value that changes whenever the application or a paused reader may be able
     /// to make progress.
     pub fn wake_state(&self) -> impl PartialEq + use<> {
-        let (closed, ended) = (self.close_by.is_some(), self.end.is_some());
+        let closed = self.close_by.is_some();
+        let ended = self.end.is_some();
         (self.events.len(), self.welcomed, closed, ended)
     }
 
@@ -685,7 +686,8 @@ impl Machine {
             previous.last_activity = now;
             self.lingering = Some(previous);
         }
-        let (node, recovered) = (welcome.node, welcome.recovered);
+        let node = welcome.node;
+        let recovered = welcome.recovered;
         self.push_notice(Event::Connected { node, recovered });
         if let Some(position) = welcome.position {
             self.inbox.advance_to(position);
@@ -1013,7 +1015,8 @@ impl Machine {
             }
             _ => request.text.clone(),
         };
-        let (bytes, bytes_max) = (text.len(), current.message_bytes_max);
+        let bytes = text.len();
+        let bytes_max = current.message_bytes_max;
         // If the request was sent before, an earlier node may have accepted it.
         let definite = request.sent_on.is_none();
         let (error, failure) = if bytes > bytes_max {
@@ -1275,7 +1278,8 @@ impl Machine {
                 return;
             }
             self.stats.redirects += 1;
-            let (to, reason) = (node.to_string(), redirect.reason.clone());
+            let to = node.to_string();
+            let reason = redirect.reason.clone();
             self.push_notice(Event::Redirected { to, reason });
             return self.connect(now, node, path, redirects + 1);
         } else {
@@ -1288,7 +1292,8 @@ impl Machine {
 
     fn on_connect_timeout(&mut self, now: Instant) {
         if let Some(candidate) = self.candidate.take() {
-            let (node, after) = (candidate.node, self.options.connect_timeout);
+            let node = candidate.node;
+            let after = self.options.connect_timeout;
             self.attempt_failed(now, candidate.redirects, Error::Timeout { node, after });
         }
     }
@@ -1411,7 +1416,8 @@ impl Machine {
         caller: Caller,
     ) -> Result<(), SendError> {
         let text = encode_join(id, room, since);
-        let (room, rewinds) = (room.to_owned(), since.is_some());
+        let room = room.to_owned();
+        let rewinds = since.is_some();
         self.enqueue(None, id, text, RequestKind::Join { room, rewinds }, caller)
     }
 
@@ -1527,7 +1533,8 @@ impl Machine {
         let bytes_max = current.message_bytes_max;
         loop {
             let id = format_id(self.random.random());
-            let (mut list, mut bytes) = (Vec::new(), JOIN_OVERHEAD_BYTES);
+            let mut list = Vec::new();
+            let mut bytes = JOIN_OVERHEAD_BYTES;
             let rooms = self.rooms.iter_mut();
             for (name, room) in rooms.filter(|(_, room)| room.join_state == JoinState::NeedsRejoin)
             {

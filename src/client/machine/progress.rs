@@ -53,7 +53,9 @@ impl Stream {
     /// Records a message, and returns `true` if it is `wanted` and not a duplicate. The position
     /// advances either way.
     pub fn record_message(&mut self, message: &Message, wanted: bool) -> bool {
-        let (stream, from, id) = (&message.stream, &message.from, &message.id);
+        let stream = &message.stream;
+        let from = &message.from;
+        let id = &message.id;
         // The length prefixes distinguish ("a", "bc") from ("ab", "c").
         let key = format!("{}:{}:{stream}{from}{id}", stream.len(), from.len());
         let is_new = wanted && self.seen.insert(key);

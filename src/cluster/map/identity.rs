@@ -257,7 +257,8 @@ impl PeerFilter {
             (_, None) => return Ok(()),
             (None, Some(peer)) => return self.check_first_contact(now, contact, peer),
         };
-        let (excludes, is_excluded) = (own.excludes(peer), peer.excludes(own));
+        let excludes = own.excludes(peer);
+        let is_excluded = peer.excludes(own);
         let kind = if !own.is_durable && !peer.is_durable {
             // Diskless clusters never conflict, because they merge.
             None

@@ -123,7 +123,8 @@ fn recognize<'a>(
 /// Applies a [`Join`]. The process resumes an earlier incarnation only if it has all of that
 /// incarnation's data.
 pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChange> {
-    let (before, index) = (map.members.get(&join.node), map.stamp.index);
+    let before = map.members.get(&join.node);
+    let index = map.stamp.index;
     // A late record could resurrect a process that has since been replaced or removed.
     let version = before.map_or(map.last_removal, |member| member.version);
     if join.seen.map != map.stamp.map || join.seen.index < version {

@@ -303,7 +303,8 @@ impl PartitionMap {
     /// Reordering is safe because submitted records have no guaranteed order. Merging is worthwhile
     /// because every record, however small, costs work on every node.
     pub fn coalesce(&self, records: impl IntoIterator<Item = Record>) -> Vec<Record> {
-        let (mut others, mut unix_us) = (Vec::new(), 0);
+        let mut others = Vec::new();
+        let mut unix_us = 0;
         let mut by_partition = BTreeMap::<_, EntryChange>::new();
         for record in records {
             let Record::Entries(changes) = record else {

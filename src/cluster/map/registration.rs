@@ -71,7 +71,8 @@ impl Registration {
         if !member.has_joined || member.process < self.process {
             Some(self.join(map))
         } else if self.is_leaving && !member.is_leaving {
-            let (node, version) = (self.node.clone(), member.version);
+            let node = self.node.clone();
+            let version = member.version;
             Some(Record::Leaving { node, version })
         } else if self.has_drained && map.continues_without(&self.node) {
             map.removal(&self.node, Removal::Drained)

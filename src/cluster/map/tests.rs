@@ -22,7 +22,8 @@ pub(super) fn view(live: &[&str]) -> View {
         disk: None,
         state: MemberState::Alive,
     };
-    let (seed, members) = (Seed::for_cluster("test"), live.iter().map(member));
+    let seed = Seed::for_cluster("test");
+    let members = live.iter().map(member);
     View::new(node(live[0]), seed, Partitions::DEFAULT, members.collect())
 }
 
@@ -33,7 +34,8 @@ fn coordinate(
     seconds: u32,
     condition: impl Fn(&PartitionMap) -> bool,
 ) -> Option<u32> {
-    let (mut coordinator, view) = (Coordinator::new(None), view(&["a"]));
+    let mut coordinator = Coordinator::new(None);
+    let view = view(&["a"]);
     (0..=seconds).find(|second| {
         for record in coordinator.decide(SECOND * *second, 0, map, &view, |_| false) {
             assert!(map.apply(&record).is_some(), "{record:?}");
@@ -44,7 +46,8 @@ fn coordinate(
 
 #[test]
 fn an_incarnation_survives_only_on_a_directory_with_the_latest_token() {
-    let (mut map, first) = (map_of(&["a"]), process("a", 1));
+    let mut map = map_of(&["a"]);
+    let first = process("a", 1);
     let incarnation = first.incarnation(&map).unwrap();
     let after = |before: &Registration, start| Registration {
         inherited: before.tokens(),
@@ -66,7 +69,9 @@ fn an_incarnation_survives_only_on_a_directory_with_the_latest_token() {
 #[test]
 fn leases_are_awaited_unless_the_old_incarnation_has_provably_stopped() {
     let awaits = |peer: &str, directory| {
-        let (mut map, mut first, mut second) = (map_of(&[]), process("a", 1), process("a", 2));
+        let mut map = map_of(&[]);
+        let mut first = process("a", 1);
+        let mut second = process("a", 2);
         first.resources.directory = Some(5);
         second.resources.peer = peer.into();
         second.resources.directory = directory;
@@ -80,7 +85,8 @@ fn leases_are_awaited_unless_the_old_incarnation_has_provably_stopped() {
 
 #[test]
 fn records_are_idempotent() {
-    let (mut map, mut history) = (map_of(&["a"]), Vec::new());
+    let mut map = map_of(&["a"]);
+    let mut history = Vec::new();
     let mut apply = |map: &mut PartitionMap, record: Option<Record>| {
         history.push(record.unwrap());
         assert!(map.apply(history.last().unwrap()).is_some());
@@ -97,7 +103,8 @@ fn records_are_idempotent() {
         apply(&mut map, join);
         incarnations.push(b.incarnation(&map).unwrap());
         for absent in [SECOND, Duration::ZERO] {
-            let (node, version) = (node("b"), map.members["b"].version);
+            let node = node("b");
+            let version = map.members["b"].version;
             let absence = Record::Absence {
                 node,
                 version,
@@ -145,7 +152,8 @@ fn nodes_stay_members_if_all_of_them_drain() {
 
 #[test]
 fn a_process_rejoins_a_new_generation_as_the_same_incarnation() {
-    let (old, a) = (map_of(&["a"]), process("a", 1));
+    let old = map_of(&["a"]);
+    let a = process("a", 1);
     let id = MapId {
         generation: 2,
         name: 9,
@@ -204,7 +212,8 @@ fn coalescing_drops_late_and_duplicate_changes() {
     let view = view(&["a", "b"]);
     let mut map = fixture::elected(&view);
     let initialize = |map: &PartitionMap, number| {
-        let (partition, is_loss) = (crate::ring::PartitionId(number), false);
+        let partition = crate::ring::PartitionId(number);
+        let is_loss = false;
         map.entries
             .of(partition)
             .change(partition, EntryChangeKind::Rebuilt { is_loss })

@@ -318,7 +318,8 @@ mod tests {
             stall: Duration,
             reports: [HealthFeedback; 2],
         ) -> Option<Unstable> {
-            let (view, mut verdict) = (view(|_| {}), None);
+            let view = view(|_| {});
+            let mut verdict = None;
             for _ in 0..2 * secs {
                 self.now += TICK;
                 self.health.record_stall(self.now, stall);
@@ -402,7 +403,8 @@ mod tests {
 
     #[test]
     fn a_repeatedly_isolated_node_blames_none_of_its_peers() {
-        let (mut health, all_up) = (Health::default(), view(|_| {}));
+        let mut health = Health::default();
+        let all_up = view(|_| {});
         let alone = view(|members| {
             members[1].state = MemberState::Down;
             members[2].state = MemberState::Down;

@@ -559,7 +559,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     /// Overrides the partition count. Must be called before the first input.
     #[must_use]
     pub fn with_partitions(mut self, partitions: Partitions) -> Self {
-        let (me, members) = (self.view.me.clone(), self.view.members.clone());
+        let me = self.view.me.clone();
+        let members = self.view.members.clone();
         self.view = Arc::new(View::new(me, self.view.seed, partitions, members));
         self
     }
@@ -627,7 +628,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                 }
             }
             Input::ExchangeResponse(response) => {
-                let (from, feedback) = (response.from.id().clone(), response.feedback);
+                let from = response.from.id().clone();
+                let feedback = response.feedback;
                 // This node may be one of its own seeds.
                 if from != *self.foca.identity() && self.apply_exchange(response) {
                     self.handle_duplicate();
@@ -717,7 +719,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     /// Records any refuted suspicion, and notifies the cluster if this node has become unstable or
     /// has recovered.
     fn check_health(&mut self) {
-        let (now, incarnation) = (self.runtime.now, self.record_filter().incarnation);
+        let now = self.runtime.now;
+        let incarnation = self.record_filter().incarnation;
         if std::mem::replace(&mut self.incarnation, incarnation) < incarnation {
             self.runtime.health.record_refutation(now);
         }
@@ -777,7 +780,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         if self.left || !record.id().supersedes(&own) {
             return;
         }
-        let (by, peer) = (record.id().generation, Arc::clone(&record.id().peer));
+        let by = record.id().generation;
+        let peer = Arc::clone(&record.id().peer);
         let is_predecessor = peer == own.peer || record.state() == State::Down || !self.accepted;
         // `by.next()` is `None` for the maximum generation. No clock produces that value, so it
         // comes from another process, which then keeps the ID forever.
@@ -821,7 +825,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     fn exchange(&mut self) {
         let alone = self.foca.num_members() == 0;
         let mut interval = EXCHANGE_INTERVAL;
-        let (digest, members) = (self.digest(), &self.view.members);
+        let digest = self.digest();
+        let members = &self.view.members;
         let has_changed = std::mem::replace(&mut self.last_digest, digest) != digest;
         // This compares strings, so a seed appears to be missing if it is a DNS name for several
         // nodes or differs from the advertised address.
@@ -885,7 +890,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
 
     /// Handles an exchange request and returns the response.
     pub fn handle_exchange(&mut self, now: Duration, request: Exchange) -> Exchange {
-        let (their_digest, from) = (request.digest, request.from.id().clone());
+        let their_digest = request.digest;
+        let from = request.from.id().clone();
         if !self.left {
             self.runtime.set_now(now);
             if self.apply_exchange(request) && !self.accepted && from.id != self.identity().id {
@@ -950,7 +956,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             .map(Record::id)
             .chain([self.foca.identity()])
             .map(|node| {
-                let (generation, revision) = (node.generation.0, node.revision);
+                let generation = node.generation.0;
+                let revision = node.revision;
                 xxh3_64(format!("{} {} {generation} {revision}", node.id, node.peer).as_bytes())
             });
         // Addition is commutative, so the result does not depend on the order of the members.

@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn warns_about_a_failing_seed_after_a_delay_and_then_every_minute() {
-        let (mut seeds, start) = (FailedSeeds::default(), Instant::now());
+        let mut seeds = FailedSeeds::default();
+        let start = Instant::now();
         let warned = |second: &u32| {
             let failure = Some(failed("refused", 0));
             seeds
@@ -78,7 +79,8 @@ mod tests {
 
     #[test]
     fn a_seed_that_responds_is_no_longer_listed() {
-        let (mut seeds, start) = (FailedSeeds::default(), Instant::now());
+        let mut seeds = FailedSeeds::default();
+        let start = Instant::now();
         seeds.record(start, "a:1", Some(failed("no such name", 0)), true);
         seeds.record(start, "b:1", Some(failed("the clocks differ", 1)), true);
         assert_eq!(seeds.list().len(), 2);

@@ -143,7 +143,8 @@ fn only_a_new_node_accepts_records_of_unknown_dead_nodes() {
 
 #[test]
 fn a_node_that_has_not_joined_starts_an_exchange_with_the_first_caller() {
-    let (mut early, mut late) = (membership("n1", 1), membership("n2", 1));
+    let mut early = membership("n1", 1);
+    let mut late = membership("n2", 1);
     let queried_peers = |membership: &mut Membership<TableCodec>| {
         let outputs = std::iter::from_fn(|| membership.poll_output());
         let peer = |output| match output {
@@ -169,7 +170,8 @@ fn an_exchange_marks_a_known_member_as_down() {
 
 #[test]
 fn dead_members_do_not_change_the_digest() {
-    let (mut one, mut other) = (membership("n1", 1), membership("n2", 1));
+    let mut one = membership("n1", 1);
+    let mut other = membership("n2", 1);
     receive(&mut one, "n3", vec![Record::down(node("n4", 1))]);
     exchange(&mut one, &mut other);
     exchange(&mut other, &mut one);
@@ -187,7 +189,8 @@ fn a_node_declared_down_rejoins_with_a_new_revision() {
 
 #[test]
 fn a_node_that_has_left_does_not_report_itself_as_alive() {
-    let (mut leaving, mut other) = (membership("n1", 1), membership("n2", 1));
+    let mut leaving = membership("n1", 1);
+    let mut other = membership("n2", 1);
     leaving.handle(NOW, Input::Leave);
     exchange(&mut other, &mut leaving);
     assert_ne!(state(&other, "n1"), Some(MemberState::Alive));
@@ -196,7 +199,8 @@ fn a_node_that_has_left_does_not_report_itself_as_alive() {
 
 #[test]
 fn a_leave_is_noticed_even_if_its_packets_are_lost() {
-    let (mut leaving, mut other) = (membership("n1", 1), membership("n2", 1));
+    let mut leaving = membership("n1", 1);
+    let mut other = membership("n2", 1);
     exchange(&mut leaving, &mut other);
     exchange(&mut other, &mut leaving);
     let draining = || Input::Drain {
@@ -219,7 +223,8 @@ fn a_leave_is_noticed_even_if_its_packets_are_lost() {
 
 #[test]
 fn an_exchange_does_not_revive_a_refuted_suspicion() {
-    let (mut suspect, mut other) = (membership("n1", 1), membership("n2", 1));
+    let mut suspect = membership("n1", 1);
+    let mut other = membership("n2", 1);
     exchange(&mut suspect, &mut other);
     receive(
         &mut suspect,
@@ -238,7 +243,8 @@ fn an_exchange_does_not_revive_a_refuted_suspicion() {
 
 #[test]
 fn a_suspect_is_notified_until_it_refutes_the_suspicion() {
-    let (mut suspect, mut other) = (membership("n1", 1), membership("n2", 1));
+    let mut suspect = membership("n1", 1);
+    let mut other = membership("n2", 1);
     exchange(&mut suspect, &mut other);
     exchange(&mut other, &mut suspect);
     let rumor = Record::new(node("n1", 1), 0, State::Suspect);

@@ -281,7 +281,8 @@ struct ZoneTable {
 impl ZoneTable {
     fn new(nodes: &[RingNode]) -> Self {
         let mut numbers = BTreeMap::new();
-        let (mut node_zones, mut sizes) = (Vec::new(), vec![0; nodes.len()]);
+        let mut node_zones = Vec::new();
+        let mut sizes = vec![0; nodes.len()];
         for (index, node) in nodes.iter().enumerate() {
             let zone = node.zone.as_ref();
             let zone = zone.map_or(index, |zone| *numbers.entry(zone).or_insert(index));
@@ -431,7 +432,8 @@ fn candidates(
         let first = ring.get(&key).map_or(0, |(_, index)| *index);
         let mut clockwise = points[first..].iter().chain(&points[..first]);
         let mut list: Vec<NodeIndex> = Vec::with_capacity(len);
-        let (mut from_full_rounds, mut from_last_round) = (0, 0);
+        let mut from_full_rounds = 0;
+        let mut from_last_round = 0;
         // The points of low-weight nodes are far apart, but in total the partitions take only about
         // ten steps per point.
         while (from_full_rounds < full_rounds_len || from_full_rounds + from_last_round < len)

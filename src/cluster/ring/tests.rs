@@ -329,7 +329,8 @@ fn a_digest_depends_on_seed_ids_weights_zones_and_number_of_partitions() {
 #[test]
 fn partitions_are_equal_ranges_of_hashes() {
     for bits in [1, 3, 15] {
-        let (partitions, count) = (Partitions(bits), 1_u16 << bits);
+        let partitions = Partitions(bits);
+        let count = 1_u16 << bits;
         let width = (1 << 63) / u64::from(count) * 2;
         for partition in [0, 1, count / 2, count - 1] {
             let first = u64::from(partition) * width;
@@ -361,10 +362,8 @@ fn no_node_greatly_exceeds_its_fair_share() {
 #[test]
 fn a_join_moves_about_one_nth_of_the_partitions() {
     for (count, share) in [(10, 3276.8), (100, 327.68)] {
-        let (before, after) = (
-            ring_of(&numbered_nodes(count - 1)),
-            ring_of(&numbered_nodes(count)),
-        );
+        let before = ring_of(&numbered_nodes(count - 1));
+        let after = ring_of(&numbered_nodes(count));
         for (replicas, share) in [(1, share), (2, 2.0 * share), (3, 3.0 * share)] {
             let moved = f64::from(moved(&before, &after, replicas)) / share;
             assert!(
@@ -406,7 +405,8 @@ fn even_zones_keep_the_load_balanced_and_limit_movement_on_a_join() {
         let peaks = [1, 2, 3].map(|replicas| peak(&ring, replicas));
         assert!(peaks.iter().all(|peak| *peak < 1.15), "{count}: {peaks:?}");
         let larger = small_ring_of(&in_even_zones(count + 1, zones));
-        let (moved, taken) = (moved(&ring, &larger, 2), loads(&larger, 2));
+        let moved = moved(&ring, &larger, 2);
+        let taken = loads(&larger, 2);
         let most = taken.iter().max().unwrap();
         assert!(moved < most * 3 / 2, "{count}: {moved} of {taken:?}");
     }
@@ -443,7 +443,8 @@ proptest! {
     ) {
         let nodes = numbered_nodes(zones.len());
         let build = |nodes| Ring::build(Seed::for_cluster(CLUSTER), Partitions(8), nodes);
-        let (ring, plain) = (build(in_zones(&nodes, zones)), build(nodes));
+        let ring = build(in_zones(&nodes, zones));
+        let plain = build(nodes);
         let zone = |node: NodeIndex| ring.nodes[usize::from(node)].zone.as_ref();
         for partition in ring.partitions.all() {
             prop_assert_eq!(ring.owner(partition), plain.owner(partition));

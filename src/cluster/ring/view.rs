@@ -182,7 +182,8 @@ impl View {
     /// Panics if two members on the ring have the same ID.
     pub fn new(me: NodeId, seed: Seed, partitions: Partitions, mut members: Vec<Member>) -> Self {
         members.sort_by(|a, b| a.id.cmp(&b.id));
-        let (mut member_indexes, mut nodes) = (Vec::new(), Vec::new());
+        let mut member_indexes = Vec::new();
+        let mut nodes = Vec::new();
         let all_reject = !members.iter().any(Member::accepts_replicas);
         let excludes_unstable = can_exclude_unstable(&members);
         for (index, member) in members.iter().enumerate() {

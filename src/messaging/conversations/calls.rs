@@ -71,10 +71,8 @@ impl Requester {
     /// Returns an error for the first of `actions` that a rule restricts to `nobody`. Membership
     /// does not override such a rule.
     fn blanket_denial(&self, ctx: &Context<'_>, actions: &[Action<'_>]) -> Option<Rejection> {
-        let (access, subject) = (
-            ctx.access.load(),
-            Subject::new(&self.user, self.claims.as_deref()),
-        );
+        let access = ctx.access.load();
+        let subject = Subject::new(&self.user, self.claims.as_deref());
         let mut decisions = actions
             .iter()
             .map(|action| access.decide(&subject, *action));
@@ -361,7 +359,9 @@ fn update_room(
     results: Vec<StepResult>,
     done: Done<u64>,
 ) -> NextRound {
-    let (mut reserved, mut above, mut rejection) = (Vec::new(), Version::default(), None);
+    let mut reserved = Vec::new();
+    let mut above = Version::default();
+    let mut rejection = None;
     for (user, result) in update.added().iter().zip(results) {
         if let Ok(StepOutput::Version(version)) = result {
             reserved.push(user.clone());

@@ -74,7 +74,8 @@ pub fn choose(
         RoomSelection::Page(query) => (query.after.as_ref(), query.limit as usize),
         RoomSelection::Named(rooms) => (None, rooms.len()),
     };
-    let (mut page, mut chosen) = (Conversations::default(), Vec::new());
+    let mut page = Conversations::default();
+    let mut chosen = Vec::new();
     for (room, result) in summaries {
         let Some(summary) = summary_in(result, &room, &mut page.unavailable) else {
             continue;
@@ -172,7 +173,8 @@ mod tests {
     /// Returns the room names on each page. Asserts that every page counts `unread` messages, and
     /// reports the room `down` as unavailable.
     fn pages(rooms: &[(&str, StepResult)], limit: u32, unread: u64) -> Vec<String> {
-        let (mut query, mut pages) = (RoomsQuery { after: None, limit }, Vec::new());
+        let mut query = RoomsQuery { after: None, limit };
+        let mut pages = Vec::new();
         let down = ("down", Err(Outcome::Unknown));
         let all = rooms.iter().chain([&down]);
         let all = all.map(|(name, result)| (RoomName::new(name).unwrap(), result.clone()));

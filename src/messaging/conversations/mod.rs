@@ -236,7 +236,8 @@ impl<C> Conversations<C> {
         // Group index writes by partition, so that each group is a single operation.
         let mut writes: BTreeMap<PartitionId, Vec<_>> = BTreeMap::new();
         for (index, step) in steps.all.into_iter().enumerate() {
-            let (then, not_after_ms) = (Pending::Step(id, index), steps.not_after_ms);
+            let then = Pending::Step(id, index);
+            let not_after_ms = steps.not_after_ms;
             if let Step::Index(write) = step {
                 let partition = ctx.view.partition(write.user.as_str());
                 writes.entry(partition).or_default().push((write, then));
@@ -484,7 +485,8 @@ impl<C> Conversations<C> {
             match then {
                 Purpose::Call(stage) => self.effects.push(Effect::Advance(stage, results)),
                 Purpose::Changes(task, changes, cause) => {
-                    let (mut done, mut failed) = (Vec::new(), Vec::new());
+                    let mut done = Vec::new();
+                    let mut failed = Vec::new();
                     for (change, result) in changes.into_iter().zip(results) {
                         match result {
                             Ok(_) => done.push(change),

@@ -112,7 +112,8 @@ impl Changes {
             user: covered.user.clone(),
             through: covered.version,
         };
-        let (task, steps) = (Task::Expel, all.iter().map(expel).collect());
+        let task = Task::Expel;
+        let steps = all.iter().map(expel).collect();
         Self { task, all, steps }
     }
 }
@@ -149,7 +150,8 @@ impl<C> Owner<C> {
         reply_to: C,
         waiter: impl Fn(Pending<C>) -> W,
     ) {
-        let (stream, is_local_only) = (step.stream(), matches!(step, Step::Release { .. }));
+        let stream = step.stream();
+        let is_local_only = matches!(step, Step::Release { .. });
         let mut reply_to = Some(reply_to);
         let mut wait = |written| {
             waiter(Pending::Step(
@@ -462,7 +464,8 @@ pub(super) fn response(result: StepResult) -> Response {
 
 fn member_page(conversation: &Conversation<'_>, query: &MembersQuery) -> MemberPage {
     let mut all = conversation.members(query.after.as_ref());
-    let (mut members, mut bytes) = (Vec::new(), 0);
+    let mut members = Vec::new();
+    let mut bytes = 0;
     while members.len() < query.limit as usize
         && bytes < LIST_BYTES
         && let Some((user, member)) = all.next()

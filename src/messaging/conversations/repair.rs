@@ -165,7 +165,8 @@ impl Walk {
             return None;
         }
         let (&partition, after) = self.remaining.first_key_value()?;
-        let (after, number) = (after.clone(), self.number);
+        let after = after.clone();
+        let number = self.number;
         self.is_in_flight = true;
         Some(WalkStep {
             partition,
@@ -222,7 +223,8 @@ mod tests {
 
     #[test]
     fn walk_skips_failing_partition_and_retries_it() {
-        let (mut walk, now) = (Walk::default(), Duration::ZERO);
+        let mut walk = Walk::default();
+        let now = Duration::ZERO;
         walk.begin(now, all(), all());
         let first = pass(&mut walk, now, Some(1));
         assert_eq!(first, [&[0, 1, 2][..], &[0, 2], &[0, 2]]);

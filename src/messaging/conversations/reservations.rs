@@ -82,7 +82,8 @@ mod tests {
     fn slot_is_held_until_last_release_or_expiry() {
         let user = UserId::new("u").unwrap();
         let [a, b] = ["a", "b"].map(|name| RoomName::new(name).unwrap());
-        let (mut held, until) = (Reservations::default(), Duration::from_secs(1));
+        let mut held = Reservations::default();
+        let until = Duration::from_secs(1);
         held.hold(&user, a.clone(), until);
         held.hold(&user, a.clone(), until);
         assert_eq!(

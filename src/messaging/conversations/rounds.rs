@@ -176,7 +176,8 @@ impl<T> Rounds<T> {
 
     /// Returns the steps to retry now, and the rounds that have timed out.
     pub fn tick(&mut self, now: Duration) -> (Vec<Attempt>, Vec<Ended<T>>) {
-        let (mut attempts, mut expired) = (Vec::new(), Vec::new());
+        let mut attempts = Vec::new();
+        let mut expired = Vec::new();
         for (&id, round) in &mut self.all {
             if now >= round.deadline {
                 expired.push(id);

@@ -18,7 +18,8 @@ struct Addition {
 
 impl Addition {
     fn begin() -> Self {
-        let (node, mut conversations) = (TestNode::among(&["n1", "n2"]), Conversations::default());
+        let node = TestNode::among(&["n1", "n2"]);
+        let mut conversations = Conversations::default();
         let (sender, result) = mpsc::channel();
         let users = vec![node.user_at("n1"), node.user_at("n2")];
         let update = MemberUpdate::new(users, Vec::new(), MemberOptions::default()).unwrap();
@@ -124,7 +125,8 @@ fn lost_update_is_retried_only_once_it_can_no_longer_arrive() {
 
 #[test]
 fn batch_completes_when_all_steps_finish_or_sender_times_out() {
-    let (mut node, mut conversations) = (TestNode::among(&["n1"]), Conversations::default());
+    let mut node = TestNode::among(&["n1"]);
+    let mut conversations = Conversations::default();
     let erase = |name| Step::EraseRoom {
         room: RoomName::new(name).unwrap(),
         id: None,

@@ -73,7 +73,8 @@ impl<S: SessionHandle> Inboxes<S> {
     /// Adds a session that reads its inbox starting from `resume`. With `None`, it receives only
     /// transient messages.
     pub fn open(&mut self, ctx: &Context<'_>, session: &Arc<S>, resume: Option<Resume>) {
-        let (inbox, id) = (session.inbox(), session.id());
+        let inbox = session.inbox();
+        let id = session.id();
         self.readers
             .open(ctx, (inbox.clone(), id), Arc::clone(session), resume);
         self.register(ctx, inbox, id);
@@ -85,7 +86,8 @@ impl<S: SessionHandle> Inboxes<S> {
     /// Removes a session and unregisters it from its owner. Returns whether it had been admitted,
     /// in which case it may have been announced to others.
     pub fn close(&mut self, ctx: &Context<'_>, session: &S) -> bool {
-        let (inbox, id) = (session.inbox(), session.id());
+        let inbox = session.inbox();
+        let id = session.id();
         let was_admitted = self.readers.get(inbox, id).is_some_and(Reader::is_admitted);
         let request = self.readers.close(ctx, inbox, id);
         self.effects.extend(request.map(Effect::Request));
@@ -171,7 +173,8 @@ impl<S: SessionHandle> Inboxes<S> {
         let Some(reader) = self.readers.awaiting(sent) else {
             return;
         };
-        let (session, is_first) = (Arc::clone(&reader.handle), !reader.is_admitted());
+        let session = Arc::clone(&reader.handle);
+        let is_first = !reader.is_admitted();
         if response.outcome == Outcome::TooMany {
             ctx.counters.sessions_over_limit.inc();
             ctx.counters.handshakes_refused.inc();
@@ -293,7 +296,8 @@ impl<S: SessionHandle> Inboxes<S> {
     /// Offers an envelope to its recipient's local sessions. Returns `Done` if any of them queued
     /// it, `Busy` if they are too slow, and `Offline` otherwise.
     pub fn offer(&self, ctx: &Context<'_>, envelope: &Envelope) -> Outcome {
-        let (mut recipients, mut failure) = (0, Outcome::Offline);
+        let mut recipients = 0;
+        let mut failure = Outcome::Offline;
         for session in self.sessions_of(&envelope.to) {
             match session.offer(&envelope.payload) {
                 Queued::Yes => recipients += 1,
@@ -360,8 +364,11 @@ impl<S: SessionHandle> Inboxes<S> {
 
     /// Counts a user's admitted sessions, and lists as many as fit in `bytes_max`.
     pub fn clients(&self, inbox: &StreamKey, bytes_max: u32) -> Clients {
-        let readers = self.readers.of(inbox).iter();
-        let open = readers.filter(|reader| reader.is_admitted() && !reader.handle.is_closing());
+        let open = self
+            .readers
+            .of(inbox)
+            .iter()
+            .filter(|reader| reader.is_admitted() && !reader.handle.is_closing());
         let entries: Vec<_> = open.map(|reader| reader.handle.entry()).collect();
         let count = entries.len() as u64;
         Clients::new(count, count.min(1), entries, bytes_max)

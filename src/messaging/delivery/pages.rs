@@ -61,7 +61,8 @@ pub fn begin_history_request<S: SessionHandle>(
                 _ => request.unanswered("the node that owns the messages did not respond"),
             };
         };
-        let (id, stream) = (request.id.clone(), key);
+        let id = request.id.clone();
+        let stream = key;
         let reply = Reply::History { id, stream, page };
         // Pages for all users share a link, so their cost cannot be measured per user and is
         // estimated instead.

@@ -234,7 +234,8 @@ impl<T> Readers<T> {
         id: SessionId,
     ) -> Option<RegistrationRequests> {
         self.last_nonce += 1;
-        let (nonce, owner) = (self.last_nonce, ctx.owner_of(key));
+        let nonce = self.last_nonce;
+        let owner = ctx.owner_of(key);
         let reader = self.get_mut(key, id)?;
         let former = reader.owner.replace(owner.clone());
         reader.is_registered = false;
@@ -412,7 +413,8 @@ impl<T> Readers<T> {
     ) -> Vec<ReaderId> {
         let period =
             (Duration::from_millis(ctx.position_ms()) / QUIET_PERIODS).max(QUIET_PERIOD_MIN);
-        let (first, total) = (self.visited, self.by_key.len());
+        let first = self.visited;
+        let total = self.by_key.len();
         let elapsed = ctx.now.saturating_sub(self.round_started_at).min(period);
         let end = total as u128 * elapsed.as_millis() / period.as_millis();
         let end = usize::try_from(end).unwrap_or(total);

@@ -347,7 +347,8 @@ impl<H: Clone, J, R> Room<H, J, R> {
         &mut self,
         try_complete: impl Fn(&J, Option<Start>) -> bool,
     ) -> bool {
-        let (listeners, next) = (&mut self.listeners, self.fan_out.next);
+        let listeners = &mut self.listeners;
+        let next = self.fan_out.next;
         let mut any_waiting = false;
         self.waiting.retain(|id| {
             let Some(listener) = listeners
@@ -691,7 +692,8 @@ impl<H: Clone, J, R> Room<H, J, R> {
             let Some((id, listener)) = self.listeners.get_index_mut(index) else {
                 continue;
             };
-            let (is_served, hidden_before) = (listener.is_served(), listener.hidden_before());
+            let is_served = listener.is_served();
+            let hidden_before = listener.hidden_before();
             let Stage::Live { after, next } = &mut listener.stage else {
                 continue;
             };

@@ -553,7 +553,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         let session = room
             .listener(fetch.session)
             .expect("only a listener fetches");
-        let (key, user) = (StreamKey::Room(name.clone()), session.user().clone());
+        let key = StreamKey::Room(name.clone());
+        let user = session.user().clone();
         let owner = ctx.owner_of(&key);
         let query = if fetch.purpose == Purpose::Check {
             PeerQuery::Membership {
@@ -594,7 +595,9 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
     /// Handles the response to a fetch. `answer` is [`ReplyBody::None`] on failure, in which case the
     /// next tick retries.
     fn handle_fetch(&mut self, ctx: &Context<'_>, sent: SentFetch<S>, mut body: ReplyBody) {
-        let (name, session, fetch) = (&sent.room, &sent.session, &sent.fetch);
+        let name = &sent.room;
+        let session = &sent.session;
+        let fetch = &sent.fetch;
         self.budget
             .end_fetch(&**session, fetch.purpose, sent.charged);
         // Many pages can be in flight. One that arrives at a full outbox is discarded and fetched
@@ -690,7 +693,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 .counters
                 .record_delivered(1, page.messages.len() as u64, bytes);
         }
-        let (key, epoch) = (StreamKey::Room(name.clone()), page.upto.epoch);
+        let key = StreamKey::Room(name.clone());
+        let epoch = page.upto.epoch;
         for (offset, message) in page.messages {
             if !session.is_muted(&key, message.from(), message.id()) {
                 let bytes = message.body_len();
@@ -800,7 +804,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         let Some(room) = self.by_name.get_mut(name) else {
             return;
         };
-        let (mut distributor, behind) = (Distributor::new(ctx, name), room.behind_count());
+        let mut distributor = Distributor::new(ctx, name);
+        let behind = room.behind_count();
         let is_unfinished = room.fan_out(
             self.fan_out_work,
             |session| session.is_lagging(),
@@ -848,7 +853,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         hint: Hint,
         waiter: Option<C>,
     ) {
-        let (id, room) = (session.id(), self.by_name.get(name));
+        let id = session.id();
+        let room = self.by_name.get(name);
         let is_listed = room.is_some_and(|room| room.not_before(id).is_some());
         let confirmed = room.and_then(|room| room.grant(id).filter(|_| !room.needs_check(id)));
         let status = session.member_status(name);
@@ -1148,8 +1154,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         fetch: &Fetch,
         member_check: Option<MemberCheck>,
     ) -> bool {
-        let (is_welcomed, has_independent_access) =
-            (session.is_welcomed(), session.has_independent_access(name));
+        let is_welcomed = session.is_welcomed();
+        let has_independent_access = session.has_independent_access(name);
         let Some(room) = self.by_name.get_mut(name) else {
             return false;
         };
@@ -1309,7 +1315,8 @@ fn notify_data(session: &impl SessionHandle, name: &RoomName, changed: ChangedDa
 /// Converts a membership change into the event for listeners, if there is one. New permissions are
 /// reported only to the affected user, by the check.
 fn event_for_change(room: &RoomName, change: &MemberEvent, epoch: EpochId) -> Option<Event> {
-    let (room, user) = (room.clone(), change.user.clone());
+    let room = room.clone();
+    let user = change.user.clone();
     let is_member = match change.kind.clone() {
         UpdateKind::Added | UpdateKind::Data => true,
         UpdateKind::Prefs(prefs) => return Some(Event::Prefs { room, prefs }),

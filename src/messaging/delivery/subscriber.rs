@@ -243,10 +243,12 @@ impl Subscriber {
             .progress
             .as_mut()
             .filter(|progress| !progress.in_flight)?;
-        let (cursor, low_watermark) = (progress.resumed.cursor, served.replica.last_dropped(key));
+        let cursor = progress.resumed.cursor;
+        let low_watermark = served.replica.last_dropped(key);
         progress.is_outdated |=
             cursor < low_watermark.min(served.committed) && progress.low_watermark < low_watermark;
-        let (mut versions, mut ahead) = (Vec::new(), Vec::new());
+        let mut versions = Vec::new();
+        let mut ahead = Vec::new();
         let (messages, upto) = if progress.is_outdated {
             (Vec::new(), cursor)
         } else {

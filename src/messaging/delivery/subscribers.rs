@@ -160,8 +160,8 @@ impl<C> Subscribers<C> {
         is_open_here: impl Fn(&StreamKey, SessionId) -> bool,
         reply_to: C,
     ) {
-        let key = registration.key.clone();
         let response = self.admit(ctx, streams, node, &registration, is_open_here);
+        let key = registration.key;
         self.effects.push(Effect::Respond(reply_to, response));
         if *node == self.me {
             self.deliver(ctx, streams, &key);
@@ -196,7 +196,8 @@ impl<C> Subscribers<C> {
                 return Outcome::TooMany.into();
             }
         }
-        let (mut progress, mut response) = (None, Response::from(Outcome::Done));
+        let mut progress = None;
+        let mut response = Response::from(Outcome::Done);
         if let Some(resume) = reader.resume {
             let resumed = streams.subscribe(ctx, key, resume, !reader.new);
             if resumed == Err(Outcome::Busy) {
@@ -264,7 +265,8 @@ impl<C> Subscribers<C> {
             return false;
         };
         ctx.counters.sessions_replaced.inc();
-        let (node, session) = (oldest.node.clone(), oldest.session);
+        let node = oldest.node.clone();
+        let session = oldest.session;
         let request = PeerRequest::new(ctx, &node, Request::Replace(user.clone(), session), None);
         self.effects.push(Effect::Request(request));
         // If the request might not be sent, the session must keep receiving messages. The user is

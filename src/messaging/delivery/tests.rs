@@ -70,10 +70,8 @@ fn delivery(registration: &Registration, after: u64, last: u64) -> Delivery {
 
 /// Opens one reader for a user owned by `n2`.
 fn one_reader(node: &TestNode, generation: Generation) -> (Readers<()>, StreamKey) {
-    let (mut readers, key) = (
-        Readers::new(generation),
-        StreamKey::from(&node.user_at("n2")),
-    );
+    let mut readers = Readers::new(generation);
+    let key = StreamKey::from(&node.user_at("n2"));
     readers.open(
         &node.ctx(),
         (key.clone(), SessionId(1)),
@@ -85,9 +83,11 @@ fn one_reader(node: &TestNode, generation: Generation) -> (Readers<()>, StreamKe
 
 #[test]
 fn reader_moves_its_registration_to_new_owner() {
-    let (pair, alone) = (TestNode::among(&["n1", "n2"]), TestNode::among(&["n1"]));
+    let pair = TestNode::among(&["n1", "n2"]);
+    let alone = TestNode::among(&["n1"]);
     let (mut readers, key) = one_reader(&pair, GENERATION);
-    let (mut nonce, mut former) = (0, None);
+    let mut nonce = 0;
+    let mut former = None;
     for (node, owner) in [(&pair, "n2"), (&alone, "n1"), (&pair, "n2")] {
         assert_eq!(
             readers.with_new_owner(&node.ctx()),
@@ -146,7 +146,8 @@ fn restarted_node_does_not_reuse_nonces() {
 
 #[test]
 fn quiet_readers_are_spread_over_each_period() {
-    let (mut node, mut readers) = (TestNode::among(&["n1"]), Readers::new(GENERATION));
+    let mut node = TestNode::among(&["n1"]);
+    let mut readers = Readers::new(GENERATION);
     readers.next_quiet(&node.ctx(), |_| true);
     let mut registrations = Vec::new();
     for (number, handle) in "aaaaaaaaab".chars().enumerate() {
@@ -221,7 +222,8 @@ impl Owner {
             is_admitted: true,
             leaving_ms: 0,
         };
-        let (ctx, streams) = (self.node.ctx(), &mut self.node.streams());
+        let ctx = self.node.ctx();
+        let streams = &mut self.node.streams();
         self.subscribers
             .register(&ctx, streams, &node_id(node), registration, |_, _| true, ());
         std::iter::from_fn(|| self.subscribers.next_effect()).collect()
@@ -234,7 +236,8 @@ fn inbox(name: &str) -> StreamKey {
 
 #[test]
 fn user_is_online_while_any_subscriber_remains() {
-    let (mut owner, bob) = (Owner::new(), inbox("bob"));
+    let mut owner = Owner::new();
+    let bob = inbox("bob");
     for reader in [("n1", 1), ("n2", 1), ("n2", 1), ("n2", 9)] {
         owner.register(&bob, reader, 1);
     }
@@ -253,7 +256,8 @@ fn user_is_online_while_any_subscriber_remains() {
 
 #[test]
 fn ignores_stale_registration() {
-    let (mut owner, bob) = (Owner::new(), inbox("bob"));
+    let mut owner = Owner::new();
+    let bob = inbox("bob");
     for nonce in [1, 3, 2] {
         owner.register(&bob, ("n2", 1), nonce);
     }
@@ -273,7 +277,8 @@ fn ignores_stale_registration() {
 
 #[test]
 fn removes_only_subscribers_on_dead_nodes() {
-    let (mut owner, room) = (Owner::new(), StreamKey::Room(RoomName::new("r").unwrap()));
+    let mut owner = Owner::new();
+    let room = StreamKey::Room(RoomName::new("r").unwrap());
     for (key, node) in [
         (inbox("a"), "n2"),
         (inbox("a"), "n3"),
@@ -303,7 +308,8 @@ fn removes_only_subscribers_on_dead_nodes() {
 #[test]
 fn replaced_session_stays_subscribed_if_its_node_is_unreachable() {
     for is_connected in [true, false] {
-        let (mut owner, bob) = (Owner::new(), inbox("bob"));
+        let mut owner = Owner::new();
+        let bob = inbox("bob");
         owner.node.is_connected = is_connected;
         owner.node.settings.limits.sessions_per_user_max = 1;
         owner.node.settings.limits.at_session_limit = AtSessionLimit::ReplaceOldest;
@@ -327,10 +333,8 @@ fn open(
     Arc<TestSession>,
     PeerRequest<inboxes::Pending>,
 ) {
-    let (mut inboxes, session) = (
-        Inboxes::new(GENERATION),
-        TestSession::new(1, &node.user_at("n2")),
-    );
+    let mut inboxes = Inboxes::new(GENERATION);
+    let session = TestSession::new(1, &node.user_at("n2"));
     inboxes.open(&node.ctx(), &session, Some(Resume::Unread));
     let Some(inboxes::Effect::Request(request)) = inboxes.next_effect() else {
         panic!("expected the session to register");
@@ -346,7 +350,8 @@ fn open(
 fn session_skips_duplicates_and_reregisters_after_gap() {
     let node = TestNode::among(&["n1", "n2"]);
     let (mut inboxes, session, request) = open(&node);
-    let (ctx, registration) = (node.ctx(), registration_in(&request).clone());
+    let ctx = node.ctx();
+    let registration = registration_in(&request).clone();
     assert_eq!(
         inboxes.handle_delivery(&ctx, &delivery(&registration, 0, 2)),
         Outcome::Busy
@@ -474,7 +479,8 @@ struct Member {
 impl Member {
     fn new() -> Self {
         let node = TestNode::among(&["n1", "n2"]);
-        let (session, room) = (TestSession::new(1, &node.user_at("n1")), node.room_at("n2"));
+        let session = TestSession::new(1, &node.user_at("n1"));
+        let room = node.room_at("n2");
         let mut rooms = Rooms::new(GENERATION, FAN_OUT_WORK, Arc::default(), Arc::default());
         let hint = Hint {
             not_before: Version::default(),

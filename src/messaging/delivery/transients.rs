@@ -204,7 +204,8 @@ impl<C> Transients<C> {
             inboxes,
             rooms,
         } = recipients;
-        let (to, is_copy) = (&envelope.to, envelope.to_guests);
+        let to = &envelope.to;
+        let is_copy = envelope.to_guests;
         if let Some(traced) = &envelope.trace {
             ctx.log_trace(to, &traced.context, &traced.id);
         }

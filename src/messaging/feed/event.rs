@@ -80,7 +80,8 @@ impl Event {
     }
 
     fn json<'a>(&'a self, me: &'a NodeId, generation: Generation) -> EventJson<'a> {
-        let (mut node, user) = (me.as_str(), self.user.as_str());
+        let mut node = me.as_str();
+        let user = self.user.as_str();
         let mut id = format!("{node}-{generation}-{}", self.number);
         let details = match &self.payload {
             Payload::Connected(session) | Payload::Disconnected(session) => Details::Session {

@@ -66,7 +66,8 @@ mod tests {
             node: NodeId::new(name).unwrap(),
             generation: Generation(1),
         });
-        let (mut lost, at) = (LostNodes::default(), Duration::from_secs);
+        let mut lost = LostNodes::default();
+        let at = Duration::from_secs;
         lost.lose(at(0), alive.clone());
         lost.lose(at(0), dead.clone());
         assert_eq!(lost.take_dead(at(60), true, |_| false), []);

@@ -359,7 +359,8 @@ impl<E: Queueable> EventQueue<E> {
         if event.is_throttled() && self.is_too_soon(now, event.lane()) {
             return Pushed::Duplicate;
         }
-        let (bytes, sender) = (event.size(), event.sender());
+        let bytes = event.size();
+        let sender = event.sender();
         let excess = (self.bytes + bytes).saturating_sub(self.config.bytes_max);
         let pushed = match excess {
             0 => Pushed::Queued,
@@ -388,7 +389,8 @@ impl<E: Queueable> EventQueue<E> {
     /// Removes events that are blocked behind an event that has failed more than once. The caller
     /// must be able to queue them again later.
     pub fn shed_blocked(&mut self) {
-        let (mut blocked, mut indexes) = (HashSet::new(), Vec::new());
+        let mut blocked = HashSet::new();
+        let mut indexes = Vec::new();
         for (index, queued) in self.events.iter().enumerate() {
             if blocked.contains(queued.event.lane()) {
                 indexes.push(index);
@@ -431,7 +433,8 @@ impl<E: Queueable> EventQueue<E> {
         let Some((heaviest, _)) = heaviest.filter(|(_, state)| state.bytes >= own_bytes) else {
             return 0;
         };
-        let (mut indexes, mut freed) = (Vec::new(), 0);
+        let mut indexes = Vec::new();
+        let mut freed = 0;
         for (index, queued) in self.events.iter().enumerate().rev() {
             if freed >= bytes {
                 break;
@@ -527,7 +530,8 @@ impl<E: Queueable> EventQueue<E> {
 
     /// Returns the index of the next batch's first event, or the time to try again.
     fn first_of_batch(&mut self, now: Instant) -> Result<usize, Instant> {
-        let (clean_at, suspect_at) = (self.clean_pause.end(), self.suspect_pause.end());
+        let clean_at = self.clean_pause.end();
+        let suspect_at = self.suspect_pause.end();
         let earliest = clean_at
             .min(suspect_at)
             .max(self.not_before)
@@ -536,7 +540,9 @@ impl<E: Queueable> EventQueue<E> {
             return Err(at);
         }
         let is_cautious = self.cautious_until.is_some_and(|until| now < until);
-        let (mut lanes, mut best, mut soonest) = (HashSet::new(), None, now + RETRY_MAX);
+        let mut lanes = HashSet::new();
+        let mut best = None;
+        let mut soonest = now + RETRY_MAX;
         for (index, queued) in self.events.iter().enumerate() {
             // Only the head of a lane can start a batch.
             if !lanes.insert(queued.event.lane()) {
@@ -579,7 +585,9 @@ impl<E: Queueable> EventQueue<E> {
             queued.failure_count() == failures
                 && (queued.sender == first.sender || may_mix && self.suspicion(queued) <= failures)
         };
-        let (mut indexes, mut bytes, mut skipped) = (Vec::new(), 0, HashSet::new());
+        let mut indexes = Vec::new();
+        let mut bytes = 0;
+        let mut skipped = HashSet::new();
         for (index, queued) in self.events.iter().enumerate() {
             // Once an event is skipped, the rest of its lane must also be skipped to preserve
             // order.

@@ -156,9 +156,11 @@ impl Reader {
     ) -> Option<Vec<Arc<FeedEvent>>> {
         self.refill(now, shards);
         while let Next::Send(batch) = self.queue.next(now) {
-            let (mut events, mut outdated) = (Vec::with_capacity(batch.len()), HashMap::new());
+            let mut events = Vec::with_capacity(batch.len());
+            let mut outdated = HashMap::new();
             for run in batch.chunk_by(|a, b| a.stream == b.stream) {
-                let (stream, before) = (&run[0].stream, events.len());
+                let stream = &run[0].stream;
+                let before = events.len();
                 shards.with_stream(stream, |partitions, ctx| {
                     let read = |queued: &Arc<EventRef>| {
                         let event = partitions.event(ctx, self.consumer, stream, queued.at)?;
@@ -195,8 +197,10 @@ impl Reader {
         if self.queue.len() >= QUEUED_MAX / 2 {
             self.queue.shed_blocked();
         }
-        let (queued, queued_bytes) = (self.queue.len(), self.queue.bytes());
-        let (batch, batch_bytes) = (self.config.batch_events_max, self.config.batch_bytes_max);
+        let queued = self.queue.len();
+        let queued_bytes = self.queue.bytes();
+        let batch = self.config.batch_events_max;
+        let batch_bytes = self.config.batch_bytes_max;
         // The queue is FIFO, so keep it short and let the round-robin decide whose events go next.
         let has_batch = queued >= batch || queued_bytes > batch_bytes;
         if queued >= QUEUED_MAX || has_batch && !self.queue.has_suspects() {
@@ -279,7 +283,8 @@ impl Reader {
             return settled;
         }
         for run in batch.chunk_by(|a, b| a.stream == b.stream) {
-            let (stream, done) = (&run[0].stream, &mut self.done);
+            let stream = &run[0].stream;
+            let done = &mut self.done;
             shards.with_stream(stream, |partitions, ctx| {
                 if !partitions.owns_since(ctx, stream, run[0].at.epoch) {
                     // This node no longer owns the stream, and the next owner will resend the
@@ -290,7 +295,8 @@ impl Reader {
                     partitions.settle(ctx, self.consumer, stream, offsets);
                 } else {
                     for rejected in run {
-                        let (offset, part) = (rejected.at.offset, rejected.part);
+                        let offset = rejected.at.offset;
+                        let part = rejected.part;
                         let is_last = done.finish(rejected);
                         partitions.drop_part(ctx, self.consumer, stream, offset, part, is_last);
                     }

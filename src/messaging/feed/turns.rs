@@ -79,7 +79,8 @@ mod tests {
 
     #[test]
     fn new_account_does_not_wait_behind_flooding_account() {
-        let (mut turns, start) = (RoundRobin::default(), Instant::now());
+        let mut turns = RoundRobin::default();
+        let start = Instant::now();
         let flood = || (0..1000).map(|number| stream("eve", number));
         turns.add(start, flood().collect());
         assert_eq!(turns.pop().unwrap().as_str(), "eve0");

@@ -77,7 +77,8 @@ impl Admission {
     /// Creates the admission state for a node with no connections.
     pub fn new(config: &Config) -> Self {
         let limits = &config.limits;
-        let (rate, burst) = (limits.handshake_rate, limits.handshake_burst);
+        let rate = limits.handshake_rate;
+        let burst = limits.handshake_burst;
         Self {
             connections_max: limits.connections_max,
             per_address_max: limits.connections_per_address_max,
@@ -96,7 +97,8 @@ impl Admission {
     /// Decides whether to admit a new connection. The caller must call [`Self::close`] when the
     /// connection ends.
     pub fn open(&mut self, from: IpAddr, tls: bool, now: Duration) -> AdmissionVerdict {
-        let (connects, per_address_max) = (self.connects, self.per_address_max);
+        let connects = self.connects;
+        let per_address_max = self.per_address_max;
         let is_limited = !is_in(&self.exempt, from);
         let is_full = self.connections >= self.connections_max;
         let rejecting = self.rejecting;

@@ -163,7 +163,8 @@ mod tests {
     #[test]
     fn ids_from_one_address_are_distinct_but_share_an_account() {
         let ids = AnonymousIds::default();
-        let (here, there) = ("192.0.2.1".parse().ok(), "192.0.2.2".parse().ok());
+        let here = "192.0.2.1".parse().ok();
+        let there = "192.0.2.2".parse().ok();
         let clients = [(here, 1), (here, 2), (there, 3), (None, 4), (None, 5)];
         let users = clients.map(|(address, random)| ids.issue(address, random));
         let accounts = users.each_ref().map(|user| account_of(user.as_str()));
@@ -184,10 +185,8 @@ mod tests {
         let rejections = clients
             .each_ref()
             .map(|(user, id)| sessions.open(user, *id).err());
-        let (address, node) = (
-            AnonymousLimit::SessionsPerAddress,
-            AnonymousLimit::SessionsPerNode,
-        );
+        let address = AnonymousLimit::SessionsPerAddress;
+        let node = AnonymousLimit::SessionsPerNode;
         assert_eq!(rejections, [None, None, Some(address), None, Some(node)]);
         for (user, id) in &clients {
             sessions.close(user, *id);

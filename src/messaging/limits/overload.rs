@@ -136,7 +136,8 @@ impl MessageBacklog {
         if elapsed < INTERVAL {
             return;
         }
-        let (finished, len) = (self.finished.swap(0, Relaxed), self.len.load(Relaxed));
+        let finished = self.finished.swap(0, Relaxed);
+        let len = self.len.load(Relaxed);
         let shortest = Duration::from_micros(self.shortest_us.swap(u64::MAX, Relaxed));
         previous.last_ended = now;
         let rate = finished as f64 / elapsed.as_secs_f64();

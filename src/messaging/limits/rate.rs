@@ -118,7 +118,8 @@ mod tests {
     #[test]
     fn each_source_gets_a_burst_and_then_the_steady_rate() {
         let rate = Rate::new(10, 30);
-        let (mut one, mut other) = (Bucket::default(), Bucket::default());
+        let mut one = Bucket::default();
+        let mut other = Bucket::default();
         let passed = |bucket: &mut Bucket, ms| {
             let now = Duration::from_millis(ms);
             (0..100).filter(|_| rate.take(bucket, now)).count()
@@ -133,7 +134,8 @@ mod tests {
 
     #[test]
     fn refunds_only_what_was_reserved() {
-        let (rate, now) = (Rate::new(10, 10), Duration::from_secs(100));
+        let rate = Rate::new(10, 10);
+        let now = Duration::from_secs(100);
         for events in [20, 55, 1000] {
             let mut bucket = Bucket::default();
             let debt = rate.charge(&mut bucket, events, now);
@@ -151,7 +153,9 @@ mod tests {
             steps in proptest::collection::vec((0_u64..200_000, 1_usize..50), 1..200),
         ) {
             let rate = Rate::new(per_second, burst);
-            let (mut bucket, mut now_us, mut passed) = (Bucket::default(), 0, 0_u64);
+            let mut bucket = Bucket::default();
+            let mut now_us = 0;
+            let mut passed = 0_u64;
             for (us, tries) in steps {
                 now_us += us;
                 let now = Duration::from_micros(now_us);

@@ -258,7 +258,8 @@ mod tests {
 
     #[test]
     fn debt_outlives_sessions_until_it_is_paid() {
-        let (rate, mut budgets) = (Rate::new(10, 10), UserBudgets::default());
+        let rate = Rate::new(10, 10);
+        let mut budgets = UserBudgets::default();
         let [busy, other] = ["busy", "other"].map(|name| UserId::new(name).unwrap());
         let debt = budgets.open(&busy).charge(&rate, 30, 0, NOW);
         assert_eq!(debt, Duration::from_secs(2));
@@ -273,7 +274,8 @@ mod tests {
 
     #[test]
     fn bookings_queue_behind_debt_and_rejected_bookings_are_free() {
-        let (rate, budget) = (Rate::new(10, 10), UserBudget::default());
+        let rate = Rate::new(10, 10);
+        let budget = UserBudget::default();
         budget.charge(&rate, 20, 0, NOW);
         let book = |now| budget.book(&rate, 30, Duration::from_secs(8), now);
         let waits = [NOW; 5].map(|now| book(now).map(|wait| wait.as_secs()));
@@ -284,12 +286,14 @@ mod tests {
 
     #[test]
     fn a_flooding_session_takes_turns_with_the_users_other_sessions() {
-        let (budget, debt) = (UserBudget::default(), Duration::from_secs(1));
+        let budget = UserBudget::default();
+        let debt = Duration::from_secs(1);
         let wait_at = |second| {
             let now = NOW + Duration::from_secs(second);
             budget.queue_for_turn(debt, now).as_secs()
         };
-        let (flooding, quiet) = (wait_at(0), wait_at(0));
+        let flooding = wait_at(0);
+        let quiet = wait_at(0);
         let flooding_again = flooding + wait_at(flooding);
         assert_eq!([flooding, quiet, flooding_again], [1, 2, 3]);
         assert_eq!([0; 4].map(wait_at), [4, 5, 5, 5]);
@@ -297,7 +301,8 @@ mod tests {
 
     #[test]
     fn does_not_throttle_maximum_size_messages_at_the_allowed_rate() {
-        let (rate, budget) = (rate(200, 1000, 1000), UserBudget::default());
+        let rate = rate(200, 1000, 1000);
+        let budget = UserBudget::default();
         let cost = work::message_cost(64 * 1024);
         for number in 0..10_000 {
             let now = NOW + number * Duration::from_millis(5);
@@ -323,7 +328,8 @@ mod tests {
 
     #[test]
     fn throttles_many_addresses_that_each_stay_within_the_user_rate() {
-        let (all, own) = (AnonymousBudget::new(200, 1000, 1000), rate(200, 1000, 1000));
+        let all = AnonymousBudget::new(200, 1000, 1000);
+        let own = rate(200, 1000, 1000);
         let accounts: Vec<_> = (0..100).map(|_| UserBudget::default()).collect();
         let mut pause = Duration::ZERO;
         for step in 0..100 {
@@ -338,7 +344,8 @@ mod tests {
 
     #[test]
     fn a_load_test_message_rate_effectively_disables_the_limit() {
-        let (rate, budget) = (rate(1_000_000, 1_000_000, 1000), UserBudget::default());
+        let rate = rate(1_000_000, 1_000_000, 1000);
+        let budget = UserBudget::default();
         let all_of_64_cores = 64_000_000;
         for second in 0..10 {
             let now = NOW + Duration::from_secs(second);

@@ -177,8 +177,10 @@ impl<H: Clone> LocalClients<H> {
     /// Schedules full reports for `node`, which may have lost all previous reports and may never
     /// respond to those in flight.
     pub fn resend_all_to(&mut self, node: &NodeId) {
-        let rooms = self.by_room.iter();
-        let rooms = rooms.filter(|(_, local)| local.holders.contains(node));
+        let rooms = self
+            .by_room
+            .iter()
+            .filter(|(_, local)| local.holders.contains(node));
         self.outdated
             .extend(rooms.map(|(room, _)| (room.clone(), node.clone())));
         self.chains.retain(|(_, holder), _| holder != node);
@@ -309,7 +311,9 @@ impl<H: Clone> RoomClients<H> {
 
     /// Adds a session, or replaces its profile. Returns whether anything changed.
     fn put(&mut self, entry: ClientEntry, handle: &H) -> bool {
-        let (id, user, profile) = (entry.session, entry.user, entry.profile);
+        let id = entry.session;
+        let user = entry.user;
+        let profile = entry.profile;
         if profile.follows {
             self.followers.insert(id, handle.clone());
         } else {
@@ -400,7 +404,8 @@ impl<H: Clone> RoomClients<H> {
 
     /// Pops sessions from `unsent` until their info fills a report.
     fn take_part(&self, unsent: &mut Vec<SessionId>) -> Set<SessionId> {
-        let (mut part, mut bytes) = (Set::default(), 0);
+        let mut part = Set::default();
+        let mut bytes = 0;
         while bytes < REPORT_INFO_BYTES
             && let Some(id) = unsent.pop()
         {

@@ -65,7 +65,8 @@ mod tests {
     use super::*;
 
     fn is_duplicate(dedupe: &mut Deduplicator, owner: &str, session: u64, joined: bool) -> bool {
-        let (owner, room) = (NodeId::new(owner).unwrap(), RoomName::new("a").unwrap());
+        let owner = NodeId::new(owner).unwrap();
+        let room = RoomName::new("a").unwrap();
         dedupe.is_duplicate(&owner, &room, SessionId(session), joined)
     }
 

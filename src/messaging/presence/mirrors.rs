@@ -143,7 +143,8 @@ mod tests {
 
     #[test]
     fn roster_does_not_undo_announcements_that_overtook_it() {
-        let (mut mirrors, room) = (Mirrors::default(), RoomName::new("lobby").unwrap());
+        let mut mirrors = Mirrors::default();
+        let room = RoomName::new("lobby").unwrap();
         let [alice, bob] = ["alice", "bob"].map(|name| UserId::new(name).unwrap());
         let roster = RosterPage {
             count: 1,

@@ -363,7 +363,8 @@ impl<S: SessionHandle> Presence<S> {
                 self.clients.abandon(&id);
                 continue;
             }
-            let (holder, room) = (id.holder.clone(), id.room.clone());
+            let holder = id.holder.clone();
+            let room = id.room.clone();
             let request = Request::Members {
                 room,
                 extent,
@@ -383,7 +384,8 @@ impl<S: SessionHandle> Presence<S> {
         owner: &NodeId,
         mut changes: Shared<ClientChanges>,
     ) {
-        let (stream, joined) = (changes.stream.clone(), changes.joined);
+        let stream = changes.stream.clone();
+        let joined = changes.joined;
         let StreamKey::Room(room) = &stream else {
             return;
         };

@@ -37,7 +37,8 @@ pub enum Query {
 impl Query {
     /// Builds a client's query for which of `users` are online.
     pub fn online<S: SessionHandle>(session: &Arc<S>, id: &str, users: Vec<UserId>) -> Self {
-        let (session, id) = (Arc::clone(session), RequestId::new(id));
+        let session = Arc::clone(session);
+        let id = RequestId::new(id);
         let respond = move |online| {
             let Some(online) = online else {
                 let message = "a user's node did not respond";
@@ -156,7 +157,8 @@ impl Queries {
         let (key, peer_query, pending) = match query {
             Query::Online(users, caller) => return self.query_online(ctx, users, caller),
             Query::Users(room, after, caller) => {
-                let (key, max) = (StreamKey::Room(room.clone()), ROOM_USERS_MAX);
+                let key = StreamKey::Room(room.clone());
+                let max = ROOM_USERS_MAX;
                 let peer_query = PeerQuery::Roster { room, after, max };
                 (key, peer_query, PendingQuery::Users(caller))
             }

@@ -75,7 +75,8 @@ mod tests {
     #[test]
     fn gaps_are_reported_once_and_throttled() {
         let mut quotas = Quotas::default();
-        let (room, node) = (RoomName::new("a").unwrap(), NodeId::new("n1").unwrap());
+        let room = RoomName::new("a").unwrap();
+        let node = NodeId::new("n1").unwrap();
         let reported = [0, 1, 2].map(|halves| {
             quotas.add_gap(&room, &node);
             quotas.tick(GAP_INTERVAL * halves / 2).len()

@@ -119,7 +119,8 @@ impl Rosters {
         members: &[MemberReport],
     ) -> Vec<Change> {
         self.recounted.insert(room.clone());
-        let (node, mut changes) = (&peer.node, Vec::new());
+        let node = &peer.node;
+        let mut changes = Vec::new();
         if extent != ReportScope::Changes {
             let reported: Set<_> = members
                 .iter()
@@ -163,7 +164,8 @@ impl Rosters {
         member: &MemberReport,
         changes: &mut Vec<Change>,
     ) {
-        let (user, session) = (&member.user, member.client.session);
+        let user = &member.user;
+        let session = member.client.session;
         let roster = self.by_room.entry(room.clone()).or_default();
         if !roster.users.contains_key(user) {
             roster.users.insert(user.clone(), Box::default());
@@ -242,7 +244,8 @@ impl Rosters {
         let Some(entry) = users.get_mut(user) else {
             return;
         };
-        let (was_present, was_listed) = (entry.is_present(), entry.is_listed());
+        let was_present = entry.is_present();
+        let was_listed = entry.is_listed();
         counts.apply(entry, |sum, part| *sum -= part);
         change(&mut entry.clients);
         counts.apply(entry, |sum, part| *sum += part);
@@ -438,8 +441,10 @@ impl Rosters {
                     .map(|client| client.node.clone())
                     .collect()
             };
-            let users = roster.users.iter();
-            let users = users.map(|(user, entry)| (user.clone(), nodes(entry)));
+            let users = roster
+                .users
+                .iter()
+                .map(|(user, entry)| (user.clone(), nodes(entry)));
             (room, users.collect())
         })
     }

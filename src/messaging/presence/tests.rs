@@ -20,7 +20,8 @@ impl Readership for ListenersAtN2 {
 /// Drains the effects, applying this node's reports to itself. Returns a description of all other
 /// effects.
 fn run_effects(node: &TestNode, presence: &mut Presence<TestSession>) -> Vec<String> {
-    let (ctx, mut effects) = (node.ctx(), Vec::new());
+    let ctx = node.ctx();
+    let mut effects = Vec::new();
     while let Some(effect) = presence.next_effect() {
         match effect {
             Effect::Request(PeerRequest {
@@ -54,8 +55,10 @@ fn run_effects(node: &TestNode, presence: &mut Presence<TestSession>) -> Vec<Str
 
 #[test]
 fn user_joins_with_first_session_and_leaves_with_last() {
-    let (node, mut presence) = (TestNode::among(&["n1", "n2"]), Presence::default());
-    let (room, alice) = (node.room_at("n1"), UserId::new("alice").unwrap());
+    let node = TestNode::among(&["n1", "n2"]);
+    let mut presence = Presence::default();
+    let room = node.room_at("n1");
+    let alice = UserId::new("alice").unwrap();
     let mut join = |id| {
         presence.join(
             &node.ctx(),
@@ -83,7 +86,8 @@ fn user_joins_with_first_session_and_leaves_with_last() {
 
 #[test]
 fn disconnected_holder_receives_report_on_reconnect() {
-    let (mut node, mut presence) = (TestNode::among(&["n1", "n2"]), Presence::default());
+    let mut node = TestNode::among(&["n1", "n2"]);
+    let mut presence = Presence::default();
     node.is_connected = false;
     let session = TestSession::new(1, &node.user_at("n1"));
     presence.join(

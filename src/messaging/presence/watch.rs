@@ -151,8 +151,10 @@ impl<H: Clone> Watches<H> {
     /// Schedules a new request for each key where `is_stale` returns `true`. It is called with the
     /// key and the owner that was last queried.
     pub fn resubscribe(&mut self, is_stale: impl Fn(&StreamKey, Option<&NodeId>) -> bool) {
-        let stale = self.by_key.iter();
-        let stale = stale.filter(|(key, watch)| is_stale(key, watch.owner.as_ref()));
+        let stale = self
+            .by_key
+            .iter()
+            .filter(|(key, watch)| is_stale(key, watch.owner.as_ref()));
         self.scheduled
             .extend(stale.map(|(key, _)| (Duration::ZERO, key.clone())));
     }
@@ -240,7 +242,8 @@ mod tests {
 
     #[test]
     fn session_subscribing_during_reconnect_sees_user_return() {
-        let (before, soon) = (NOW.saturating_sub(GONE_AFTER / 2), NOW + GONE_AFTER / 2);
+        let before = NOW.saturating_sub(GONE_AFTER / 2);
+        let soon = NOW + GONE_AFTER / 2;
         for since in [before, soon] {
             let mut watches = watching(&bob(), 1);
             if since < NOW {

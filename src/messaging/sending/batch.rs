@@ -110,7 +110,8 @@ impl Batches {
         let has_receipt = !send.id.is_empty();
         let existing = self.transient.iter().position(|batch| batch.to == *to);
         let index = existing.unwrap_or_else(|| {
-            let (start, recipient) = (start(), Recipient::Stream(to.clone()));
+            let start = start();
+            let recipient = Recipient::Stream(to.clone());
             self.transient.push(TransientBatch {
                 to: to.clone(),
                 messages: TransientMessages::new(from.clone(), recipient, start.unix_ms),

@@ -167,7 +167,8 @@ impl<S: Sender> Sending<S> {
 
     /// Handles the response to an attempt. Messages without a final outcome stay in their queue.
     pub fn resume(&mut self, ctx: &Context<'_>, pending: &Pending, response: &Response) {
-        let (attempt_id, body) = (&pending.attempt_id, &response.body);
+        let attempt_id = &pending.attempt_id;
+        let body = &response.body;
         let mut settled = Vec::new();
         self.queues.handle_response(
             ctx.now,

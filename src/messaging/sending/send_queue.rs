@@ -199,8 +199,10 @@ impl<S: SenderHandle> SendQueues<S> {
                 .checked_sub(1)
                 .map(|index| send_queue.items[index].message.key(&key.0));
             let first = &send_queue.items[index];
-            let (trace, condition) = (first.trace.clone(), first.condition);
-            let (mut messages, mut bytes) = (Vec::new(), 0);
+            let trace = first.trace.clone();
+            let condition = first.condition;
+            let mut messages = Vec::new();
+            let mut bytes = 0;
             for item in send_queue.items.range_mut(index..) {
                 // A traced message normally starts a new attempt. Parts are exempt, because they
                 // would then have to wait for all earlier messages.
@@ -362,7 +364,8 @@ impl<S: SenderHandle> SendQueues<S> {
         is_gone: impl Fn(&S) -> bool,
     ) -> Vec<(StreamKey, Item<S>, Outcome)> {
         self.gaps.expire(now, &is_gone);
-        let (mut expired, ready) = (Vec::new(), &mut self.ready);
+        let mut expired = Vec::new();
+        let ready = &mut self.ready;
         self.by_key.retain(|key, send_queue| {
             // Checking the first message is enough: a queue belongs either to a single session or
             // to backends, which are never gone.

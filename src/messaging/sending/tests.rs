@@ -22,7 +22,8 @@ impl Sender for char {
 
 /// Queues messages with the given IDs for a user owned by `n2`.
 fn sending(node: &TestNode, ids: &[&str]) -> Sending<char> {
-    let (mut sending, user) = (Sending::default(), node.user_at("n2"));
+    let mut sending = Sending::default();
+    let user = node.user_at("n2");
     let messages = ids
         .iter()
         .map(|id| ('s', Message::new(&user, id, "1", 0, false)));
@@ -73,7 +74,9 @@ fn batches_messages_and_groups_receipts_by_outcome() {
 #[test]
 fn retries_on_a_busy_link_until_the_deadline() {
     let mut node = TestNode::among(&["n1", "n2"]);
-    let (mut sending, deadline, mut attempts) = (sending(&node, &["a"]), node.ctx().deadline(), 0);
+    let mut sending = sending(&node, &["a"]);
+    let deadline = node.ctx().deadline();
+    let mut attempts = 0;
     while node.now < deadline {
         if let Some(request) = sending.next_request(&node.ctx()) {
             sending.resume(&node.ctx(), &request.then.unwrap(), &Outcome::Busy.into());

@@ -111,7 +111,8 @@ mod tests {
 
     #[test]
     fn ends_once_on_its_last_part_or_deadline() {
-        let (mut gathers, at) = (Gathers::default(), Duration::from_secs);
+        let mut gathers = Gathers::default();
+        let at = Duration::from_secs;
         let [complete, late] = ['c', 'l'].map(|state| gathers.begin(1, at(1), state));
         gathers.add_parts(complete, 1);
         gathers.set_deadline(late, at(2));

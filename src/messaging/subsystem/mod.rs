@@ -91,8 +91,11 @@ impl<'a> Context<'a> {
     /// Returns all other cluster members that are not down.
     pub fn peers(&self) -> impl Iterator<Item = &'a Member> + use<'a> {
         let me = self.me();
-        let members = self.cluster.view.members.iter();
-        members.filter(move |member| member.id != *me && member.state != MemberState::Down)
+        self.cluster
+            .view
+            .members
+            .iter()
+            .filter(move |member| member.id != *me && member.state != MemberState::Down)
     }
 
     /// Looks up a peer. Returns `None` if `node` is the local node, unknown or down.

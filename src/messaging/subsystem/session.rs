@@ -213,7 +213,8 @@ pub trait SessionHandle: Debug + Send + Sync + 'static {
 
     /// Replies to request `id` with an error.
     fn fail(&self, id: &str, rejection: impl Into<Rejection>) {
-        let (id, rejection) = (id.into(), rejection.into());
+        let id = id.into();
+        let rejection = rejection.into();
         self.send_reply(Reply::Failed { id, rejection });
     }
 

@@ -161,10 +161,8 @@ impl TestNode {
 
     /// Returns a partition set in which no partition is being served.
     pub fn streams(&self) -> PartitionSet<()> {
-        let (me, budget) = (
-            Process::new(&self.view.me, Generation(1)),
-            Arc::new(Budget::new(1 << 24, 100)),
-        );
+        let me = Process::new(&self.view.me, Generation(1));
+        let budget = Arc::new(Budget::new(1 << 24, 100));
         PartitionSet::new(me, 0, 1, &budget, self.view.partitions)
     }
 

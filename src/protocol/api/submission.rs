@@ -89,13 +89,15 @@ pub fn split(body: &[u8], message_bytes_max: usize) -> Result<Vec<String>, Fault
     parse(body, message_bytes_max)?;
     let whole = parse_json(body)?;
     let list = serde_json::from_str(whole.get()).unwrap_or_else(|_| vec![whole]);
-    let (mut bodies, mut copied) = (Vec::new(), 0);
+    let mut bodies = Vec::new();
+    let mut copied = 0;
     for text in list.into_iter().map(RawValue::get) {
         if let (Ok(_), Some(users)) = parse_item(text, message_bytes_max) {
             // `users` is a subslice of `text`. Locate it by address, because a search could match
             // identical text in the message body.
             let start = users.as_ptr().addr() - text.as_ptr().addr();
-            let (before, after) = (&text[..start], &text[start + users.len()..]);
+            let before = &text[..start];
+            let after = &text[start + users.len()..];
             let recipients = parse_user_list(users)?.into_iter();
             copied += recipients.len() * (before.len() + after.len());
             if copied > COPIES_BYTES_MAX {
@@ -295,7 +297,8 @@ mod tests {
         let long = long.join(",");
         let list = format!("[{long}]");
         assert_eq!(parse(short.as_bytes(), 1000), parse(list.as_bytes(), 1000));
-        let (short, long) = (format!("[7,{short},8]"), format!("[7,{long},8]"));
+        let short = format!("[7,{short},8]");
+        let long = format!("[7,{long},8]");
         assert_eq!(parse(short.as_bytes(), 1000), parse(long.as_bytes(), 1000));
         let nobody = to(r#"{"users":[]}"#);
         assert_eq!(

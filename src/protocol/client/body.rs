@@ -48,7 +48,10 @@ pub fn check_body_limits(body: &str) -> Result<&str, BodyError> {
     if body.len() <= 2 * BODY_DEPTH_MAX {
         return Ok(body);
     }
-    let (mut rest, mut depth, mut digits, mut string_bytes) = (body.as_bytes(), 0_usize, 0, 0);
+    let mut rest = body.as_bytes();
+    let mut depth = 0_usize;
+    let mut digits = 0;
+    let mut string_bytes = 0;
     while let Some((&byte, tail)) = rest.split_first() {
         rest = tail;
         match byte {

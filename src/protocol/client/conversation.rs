@@ -230,7 +230,8 @@ impl RoomCursor {
 impl fmt::Display for RoomCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Recency { ts_ms, version } = self.last.0;
-        let (ts_ms, version) = (ts_ms.to_be_bytes(), version.0.to_be_bytes());
+        let ts_ms = ts_ms.to_be_bytes();
+        let version = version.0.to_be_bytes();
         let bytes = [&ts_ms, &version, self.room.as_str().as_bytes()].concat();
         f.write_str(&URL_SAFE_NO_PAD.encode(bytes))
     }

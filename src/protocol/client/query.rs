@@ -42,10 +42,12 @@ impl Query {
     /// be a token.
     pub fn parse(raw: &str) -> Result<Self, HandshakeError> {
         let mut query = Self::default();
-        let (mut epoch, mut offset) = (None, None);
+        let mut epoch = None;
+        let mut offset = None;
         for pair in raw.split('&') {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let (name, value) = (decode(name)?, decode(value)?);
+            let name = decode(name)?;
+            let value = decode(value)?;
             let is_duplicate = match &*name {
                 "user" => {
                     let user =

@@ -237,7 +237,8 @@ mod tests {
     fn distinguishes_a_user_from_a_room_with_the_same_name() {
         let user = |name| StreamKey::Inbox(UserId::new(name).unwrap());
         let room = |name| StreamKey::Room(RoomName::new(name).unwrap());
-        let (reader, to) = (UserId::new("bob").unwrap(), room("lobby"));
+        let reader = UserId::new("bob").unwrap();
+        let to = room("lobby");
         let observation = Observation {
             user: Some(&reader),
             from: Some("alice"),

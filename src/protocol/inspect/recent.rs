@@ -134,7 +134,9 @@ impl RecentActivity {
 /// routine `offline` rejections could crowd out all the others.
 pub fn keep_latest(entries: &mut Vec<Activity>) {
     entries.sort_by_key(|activity| activity.at);
-    let (mut closes, mut offline, mut failures) = (0, 0, 0);
+    let mut closes = 0;
+    let mut offline = 0;
+    let mut failures = 0;
     entries.reverse();
     entries.retain(|activity| {
         let count = if activity.event == ActivityKind::Closed {
@@ -162,7 +164,8 @@ mod tests {
     }
 
     fn reject(recent: &mut RecentActivity, from: &str, to: &str, at: u64) {
-        let (to, node) = (user(to), NodeId::new("n1").unwrap());
+        let to = user(to);
+        let node = NodeId::new("n1").unwrap();
         let observation = Observation {
             from: Some(from),
             to: Some(&to),
@@ -187,7 +190,8 @@ mod tests {
 
     #[test]
     fn offline_rejections_do_not_crowd_out_other_entries() {
-        let (node, observation) = (NodeId::new("n1").unwrap(), Observation::default());
+        let node = NodeId::new("n1").unwrap();
+        let observation = Observation::default();
         let rejection = |code, at| {
             let observation = observation.with_rejection(code, "why");
             observation.to_activity(ActivityKind::Rejected, &node, at)

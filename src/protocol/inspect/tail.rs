@@ -213,7 +213,8 @@ mod tests {
 
     #[test]
     fn counts_events_lost_to_a_full_buffer_or_dropped_response() {
-        let (mut tails, mut cursor) = (Tails::default(), TailCursor::default());
+        let mut tails = Tails::default();
+        let mut cursor = TailCursor::default();
         assert_eq!(cursor.advance(&node(), poll(&mut tails, 1, 0), 0), []);
         record(&mut tails, Delivered);
         let _lost = poll(&mut tails, 1, 1);
@@ -230,7 +231,8 @@ mod tests {
 
     #[test]
     fn limits_tails_and_reports_an_expired_lease_as_a_gap() {
-        let (mut tails, mut cursor) = (Tails::default(), TailCursor::default());
+        let mut tails = Tails::default();
+        let mut cursor = TailCursor::default();
         cursor.advance(&node(), poll(&mut tails, 0, 0), 0);
         let others = (1..100).filter_map(|id| poll(&mut tails, id, 0));
         assert_eq!(others.count(), TAILS_MAX - 1);

@@ -368,7 +368,8 @@ mod tests {
     #[test]
     fn requests_expire_by_deadline_not_by_queue_order() {
         let now = Instant::now();
-        let (soon, late) = (now + Duration::from_secs(1), now + Duration::from_secs(9));
+        let soon = now + Duration::from_secs(1);
+        let late = now + Duration::from_secs(9);
         let mut link: Link<u8> = Link::new(4, 1000);
         link.connected();
         link.push(message(), Some(1), late).unwrap();

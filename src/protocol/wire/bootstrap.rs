@@ -171,7 +171,8 @@ impl Wire for Ballot {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let (round, name) = (number(proto.round)?, proto.name);
+        let round = number(proto.round)?;
+        let name = proto.name;
         Ok(Self { round, name })
     }
 }

@@ -88,7 +88,8 @@ pub(super) fn write_change(change: MessageChange<'_>, text: &Bytes) -> proto::Me
 
 /// Reads the description of a change.
 pub(super) fn read_change(proto: &proto::MessageChange) -> Result<MessageChange<'_>, WireError> {
-    let (author, target) = (text(&proto.author)?, text(&proto.target)?);
+    let author = text(&proto.author)?;
+    let target = text(&proto.target)?;
     ensure(author.is_empty() || UserId::check(author).is_ok(), "author")?;
     let kind = ChangeKind::from_proto(proto.kind)?;
     ensure(
@@ -169,7 +170,8 @@ pub(super) fn read_revision(proto: proto::Revision, entry: &mut Entry) -> Result
         )?;
     }
     entry.set_reactions(Wire::from_proto(proto.reactions)?, reacted.0, reacted.1);
-    let (offset, version) = (proto.ending_offset, Wire::from_proto(proto.ending_version)?);
+    let offset = proto.ending_offset;
+    let version = Wire::from_proto(proto.ending_version)?;
     entry.set_changes(
         compacted,
         (offset > 0).then_some(Ending { offset, version }),

@@ -132,10 +132,8 @@ impl Wire for Step {
                     history: request.shows_history,
                     data: optional(request.data)?,
                 };
-                let (add, remove) = (
-                    Vec::from_proto(request.add)?,
-                    Vec::from_proto(request.remove)?,
-                );
+                let add = Vec::from_proto(request.add)?;
+                let remove = Vec::from_proto(request.remove)?;
                 let update = MemberUpdate::new(add, remove, options);
                 Self::Update {
                     room: Wire::from_proto(request.room)?,

@@ -58,7 +58,8 @@ impl Wire for Reactions {
         let mut groups = Vec::<Group>::new();
         for Reaction { name, user, stamp } in self.iter() {
             if groups.last().is_none_or(|group| group.name != name) {
-                let (name, users) = (name.to_owned(), Vec::new());
+                let name = name.to_owned();
+                let users = Vec::new();
                 groups.push(Group { name, users });
             }
             let last = groups.len() - 1;

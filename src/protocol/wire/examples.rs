@@ -328,7 +328,8 @@ fn inspections() -> [Inspection; 7] {
 }
 
 fn step_results() -> ReplyBody {
-    let (permissions, read) = (Permissions::ReadWrite, position(4));
+    let permissions = Permissions::ReadWrite;
+    let read = position(4);
     let member = Member {
         data: data(),
         user: user("bob"),
@@ -379,7 +380,8 @@ fn removals() -> Vec<(&'static str, Request)> {
         version: VERSION,
         remaining_ms: 2_592_000_000,
     };
-    let (stream, key) = (inbox("bob"), Key::Messages);
+    let stream = inbox("bob");
+    let key = Key::Messages;
     let request = |remove| Request::Remove {
         remove,
         not_after_ms: 1_732_350_002_123,
@@ -420,7 +422,8 @@ fn session_commands() -> Vec<(&'static str, Request)> {
         };
         Request::SessionCommand(Box::new(SessionCommand { sessions, action }))
     };
-    let (room, expires_at) = (RoomName::new("lobby").unwrap(), Some(300));
+    let room = RoomName::new("lobby").unwrap();
+    let expires_at = Some(300);
     let close = CustomClose {
         code: 4510,
         other_code: 3503,
@@ -441,7 +444,8 @@ fn session_commands() -> Vec<(&'static str, Request)> {
         is_recoverable: true,
         is_positioned: true,
     };
-    let (room, pattern) = (Some(room), NamePattern::new("lob*").ok());
+    let room = Some(room);
+    let pattern = NamePattern::new("lob*").ok();
     vec![
         ("disconnect", disconnect(None)),
         ("disconnect-again", disconnect(Some(300))),
@@ -518,7 +522,8 @@ fn client_requests() -> Vec<(&'static str, Request)> {
         })
     };
     let notice = Envelope::new(inbox("bob"), Contents::Clients(changes(inbox("bob"))));
-    let (key, bytes_max) = (room("lobby"), 300);
+    let key = room("lobby");
+    let bytes_max = 300;
     let members = profiles.chain([None]).map(member).collect();
     vec![
         ("sessions", report(ReportScope::Changes, members)),
@@ -559,7 +564,8 @@ fn node_report() -> ReplyBody {
 }
 
 fn room_list() -> ReplyBody {
-    let (room, sessions) = (RoomName::new("lobby").unwrap(), 2);
+    let room = RoomName::new("lobby").unwrap();
+    let sessions = 2;
     ReplyBody::Rooms(RoomList {
         rooms: vec![ListedRoom { room, sessions }],
         is_truncated: true,
@@ -1045,7 +1051,8 @@ pub fn command() -> Command {
 }
 
 fn retained() -> Vec<RetainedOperation> {
-    let (before, operation) = (8, Operation::ExpireIds(4));
+    let before = 8;
+    let operation = Operation::ExpireIds(4);
     vec![RetainedOperation { before, operation }]
 }
 
@@ -1107,10 +1114,8 @@ pub fn meta() -> SnapshotMeta {
 
 /// Returns an entry of the journal with every kind of change.
 pub fn changes() -> JournalRecord {
-    let (head, retained) = (
-        ReplicaChange::Head(extent()),
-        ReplicaChange::Retained(retained()),
-    );
+    let head = ReplicaChange::Head(extent());
+    let retained = ReplicaChange::Retained(retained());
     let add = ReplicaChange::Add {
         now: 2000,
         chunk: chunk(),
@@ -1162,7 +1167,8 @@ pub fn replicas() -> Vec<Request> {
         offset: 300,
         tail: 290,
     };
-    let (stream, key) = (inbox("bob"), message().key(&inbox("bob")));
+    let stream = inbox("bob");
+    let key = message().key(&inbox("bob"));
     let new = |is_restored| Operation::Append {
         reactions: Reactions::default(),
         stream: stream.clone(),
@@ -1303,13 +1309,11 @@ fn prefs() -> Prefs {
 }
 
 fn reactions() -> Reactions {
-    let (users, stamp) = (
-        [user("ann"), user("bob")],
-        Stamp {
-            version: VERSION,
-            is_from_backend: true,
-        },
-    );
+    let users = [user("ann"), user("bob")];
+    let stamp = Stamp {
+        version: VERSION,
+        is_from_backend: true,
+    };
     let of = |name| users.iter().map(move |user| Reaction { name, user, stamp });
     of("👍").chain(of("+1")).collect()
 }
@@ -1390,7 +1394,8 @@ fn snapshot_with_changes() -> ReplicaMessage {
         version: VERSION,
         change: message_change(),
     };
-    let (mut state, mut chunk) = (stream(), SnapshotChunk::default());
+    let mut state = stream();
+    let mut chunk = SnapshotChunk::default();
     state.entries[0].set_changes(
         compacted,
         Some(ringpost_chat::Ending {
@@ -1405,7 +1410,9 @@ fn snapshot_with_changes() -> ReplicaMessage {
 }
 
 fn control() -> Vec<ReplicaMessage> {
-    let (attempt, offset, round) = (2, 300, 301);
+    let attempt = 2;
+    let offset = 300;
+    let round = 301;
     let follow = |if_behind| {
         ReplicaMessage::Follow(Box::new(Follow {
             if_behind,

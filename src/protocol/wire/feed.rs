@@ -208,7 +208,8 @@ fn read_event(proto: proto::FeedEvent, appended: Option<&Message>) -> Result<Fee
             position: required(read.position)?,
         },
         Kind::Removed(removed) => {
-            let (key, version) = (required(removed.key)?, Wire::from_proto(removed.version)?);
+            let key = required(removed.key)?;
+            let version = Wire::from_proto(removed.version)?;
             let is_removal = matches!(key, Key::Messages | Key::MessagesFrom(_) | Key::Sent);
             ensure(is_removal, "removal key")?;
             EventKind::Removed { key, version }
@@ -292,7 +293,8 @@ impl Wire for Messages {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(Self {
             messages: list(proto.messages, |item| {
-                let (position, message) = (required(item.position)?, required(item.message)?);
+                let position = required(item.position)?;
+                let message = required(item.message)?;
                 Ok(StoredMessage { position, message })
             })?,
             position: required(proto.position)?,

@@ -202,7 +202,8 @@ impl Wire for Record {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let (member, incarnation) = (required(proto.member)?, number(proto.incarnation)?);
+        let member = required(proto.member)?;
+        let incarnation = number(proto.incarnation)?;
         Ok(Self::new(
             member,
             incarnation,

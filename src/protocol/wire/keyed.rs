@@ -216,7 +216,8 @@ impl Wire for Run {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let (first, last) = (proto.first, number(proto.last)?);
+        let first = proto.first;
+        let last = number(proto.last)?;
         ensure((1..=last).contains(&first), "run of numbers")?;
         Ok(Self { first, last })
     }
@@ -263,7 +264,8 @@ impl Wire for Tally {
             trail: Vec::from_proto(proto.trail)?,
             awaits_members: proto.awaits_members,
         };
-        let (runs, trail) = (&tally.uncounted, &tally.trail);
+        let runs = &tally.uncounted;
+        let trail = &tally.trail;
         ensure(
             runs.is_sorted_by(|one, next| one.last < next.first),
             "order of runs",

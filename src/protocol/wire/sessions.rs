@@ -100,7 +100,8 @@ impl Wire for CustomClose {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let (code, other_code) = (number(proto.code)?, number(proto.other_code)?);
+        let code = number(proto.code)?;
+        let other_code = number(proto.other_code)?;
         ensure(
             close_code_is_valid(code) && close_code_is_valid(other_code),
             "close code",

@@ -70,7 +70,9 @@ impl Wire for Message {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let (sender, id, body) = (text(&proto.sender)?, text(&proto.id)?, text(&proto.body)?);
+        let sender = text(&proto.sender)?;
+        let id = text(&proto.id)?;
+        let body = text(&proto.body)?;
         ensure(UserId::check(sender).is_ok(), "sender")?;
         ensure(is_request_id(id), "message id")?;
         let meta = read_meta(proto.session, proto.meta.as_deref())?;
@@ -164,7 +166,8 @@ impl Wire for MessageKey {
     fn into_proto(self) -> Self::Proto {
         let key = u128::from_be_bytes(self.0);
         #[expect(clippy::cast_possible_truncation, reason = "each half is cut out")]
-        let (high, low) = ((key >> 64) as u64, key as u64);
+        let high = (key >> 64) as u64;
+        let low = key as u64;
         proto::MessageKey { high, low }
     }
 
@@ -631,8 +634,10 @@ impl Wire for Entry {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let (offset, at_ms) = (number(proto.offset)?, number(proto.at_ms)?);
-        let (message, version) = (required(proto.message)?, Wire::from_proto(proto.version)?);
+        let offset = number(proto.offset)?;
+        let at_ms = number(proto.at_ms)?;
+        let message = required(proto.message)?;
+        let version = Wire::from_proto(proto.version)?;
         let mut entry = Self::new(offset, at_ms, message, version, proto.is_restored);
         entry.number = number(proto.number)?;
         if proto.rewritten_at > 0 {
@@ -722,7 +727,8 @@ impl Wire for Timeline {
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let points = list(proto, |point| {
-            let (age_ms, offset) = (number(point.age_ms)?, number(point.offset)?);
+            let age_ms = number(point.age_ms)?;
+            let offset = number(point.offset)?;
             Ok(AgePoint { age_ms, offset })
         })?;
         let is_in_order =

@@ -112,7 +112,8 @@ fn message_meta_round_trips_through_journal_and_backup() {
     };
     let message = Message::joined("alice", "m1", meta, "1", 300, false);
     assert_eq!(message.meta_and_body(), (meta, "1"));
-    let (mut journal, mut state) = (changes(), stream());
+    let mut journal = changes();
+    let mut state = stream();
     state.entries[0].message = message.clone();
     let append = Operation::Append {
         reactions: ringpost_chat::Reactions::default(),
@@ -165,8 +166,9 @@ fn encoding_matches_the_golden_file() {
         .map(|request| ("replication", request));
     let requests = requests().into_iter().chain(replication);
     let requests = requests.map(|(name, request)| (name, encoded(&(300_u64, request))));
-    let replies = replies().into_iter();
-    let replies = replies.map(|(name, reply)| (name, encoded(&reply)));
+    let replies = replies()
+        .into_iter()
+        .map(|(name, reply)| (name, encoded(&reply)));
     let headers = headers()
         .into_iter()
         .map(|header| ("gossip", encoded(&header)));
@@ -182,8 +184,9 @@ fn encoding_matches_the_golden_file() {
         ("journal", encoded(&changes())),
         ("partition map", encoded(&partition_map())),
     ];
-    let records = map_records().into_iter();
-    let records = records.map(|record| ("map record", encoded(&record)));
+    let records = map_records()
+        .into_iter()
+        .map(|record| ("map record", encoded(&record)));
     let lines = requests
         .chain(replies)
         .chain(headers)
@@ -247,16 +250,16 @@ fn encoding_does_not_copy_the_message_body() {
 /// Returns the message bodies in a request.
 fn bodies(request: &Request) -> Vec<&[u8]> {
     match request {
-        Request::Append(append) => {
-            let messages = append.messages.iter();
-            messages.map(|message| message.body().as_bytes()).collect()
-        }
-        Request::Deliver(delivery) => {
-            let messages = delivery.messages.iter();
-            messages
-                .map(|(_, message)| message.body().as_bytes())
-                .collect()
-        }
+        Request::Append(append) => append
+            .messages
+            .iter()
+            .map(|message| message.body().as_bytes())
+            .collect(),
+        Request::Deliver(delivery) => delivery
+            .messages
+            .iter()
+            .map(|(_, message)| message.body().as_bytes())
+            .collect(),
         Request::Replica(_, message) => match &**message {
             ReplicaMessage::Append { operations, .. } => {
                 let messages = operations.iter().filter_map(|operation| match operation {
@@ -305,10 +308,8 @@ fn stored_bodies_do_not_retain_the_receive_buffer() {
 
 #[test]
 fn replication_overhead_per_message_is_small() {
-    let (from, id) = (
-        user("user-000000000001"),
-        "6f1e0c9a-5b1d-4a7e-9c3f-2d8b7a6e5f40",
-    );
+    let from = user("user-000000000001");
+    let id = "6f1e0c9a-5b1d-4a7e-9c3f-2d8b7a6e5f40";
     let message = Message::new(&from, id, &"1".repeat(128), message().ts_ms, true);
     let stream = inbox("user-000000000002");
     let operation = Operation::Append {
@@ -386,11 +387,12 @@ fn invalid_requests_are_rejected() {
 }
 
 fn registration() -> Registration {
-    let requests = requests().into_iter();
-    let mut registrations = requests.filter_map(|(_, request)| match request {
-        Request::Register(registration) => Some(registration),
-        _ => None,
-    });
+    let mut registrations = requests()
+        .into_iter()
+        .filter_map(|(_, request)| match request {
+            Request::Register(registration) => Some(registration),
+            _ => None,
+        });
     registrations.next().unwrap()
 }
 
@@ -520,7 +522,8 @@ fn record() -> Record {
 
 /// Returns the response of an unstable node in an exchange.
 fn exchange_response() -> Exchange {
-    let (is_late, outages) = (true, 3);
+    let is_late = true;
+    let outages = 3;
     let from = Member {
         unstable: Some(Unstable::Flapping),
         ..node("n1")
@@ -545,8 +548,10 @@ fn instability_and_health_feedback_round_trip() {
 /// Returns a header of every kind.
 fn headers() -> Vec<foca::Header<Identity>> {
     use foca::Message as Kind;
-    let (probe_number, n3) = (200, Identity::new(node("n3")));
-    let (target, origin) = (n3.clone(), n3);
+    let probe_number = 200;
+    let n3 = Identity::new(node("n3"));
+    let target = n3.clone();
+    let origin = n3;
     let kinds = [
         Kind::Ping(probe_number),
         Kind::Ack(probe_number),

@@ -80,10 +80,8 @@ impl<T> PartitionSet<T> {
         });
         // Add the restored sender tombstones to the node's index. Only the inboxes of this part are
         // read, because a search of all keyed entries for each part would take quadratic time.
-        let (replica, remaining_ms) = (
-            self.of(partition).replica(),
-            ctx.config.sender_tombstones_ms(ctx.rules),
-        );
+        let replica = self.of(partition).replica();
+        let remaining_ms = ctx.config.sender_tombstones_ms(ctx.rules);
         let tombstones = senders.into_iter().filter_map(|inbox| {
             let version = replica?.keyed(&inbox, &Key::Sent)?.version;
             match inbox {

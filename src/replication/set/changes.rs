@@ -208,7 +208,8 @@ pub(super) fn check(
         });
     let (stream, entry) = found.map_err(|outcome| in_order(outcome, is_next))?;
     let kind = change.kind();
-    let (mut namesakes, mut stored) = (Vec::new(), Some(change.clone()));
+    let mut namesakes = Vec::new();
+    let mut stored = Some(change.clone());
     if kind == Some(ChangeKind::Delete) {
         let older = stream.older_with_same_id(entry);
         namesakes.extend(

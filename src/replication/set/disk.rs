@@ -62,8 +62,11 @@ impl<T> PartitionSet<T> {
     /// Continues with what has waited for the disk.
     pub fn changes_written(&mut self, ctx: &Context<'_>) {
         let written = self.journal.as_ref().map_or(0, |journal| journal.written());
-        let done = self.unwritten.iter();
-        let done = done.take_while(|(count, ..)| *count <= written).count();
+        let done = self
+            .unwritten
+            .iter()
+            .take_while(|(count, ..)| *count <= written)
+            .count();
         let mut owned = BTreeMap::new();
         for (_, partition, waiting) in self.unwritten.drain(..done).collect::<Vec<_>>() {
             match waiting {

@@ -139,10 +139,8 @@ impl<T> PartitionSet<T> {
         is_last: bool,
     ) {
         if let Some(event) = self.stored_event(ctx, consumer, stream, offset) {
-            let (events, settled) = (
-                vec![event.part(part)],
-                Vec::from_iter(is_last.then_some(offset)),
-            );
+            let events = vec![event.part(part)];
+            let settled = Vec::from_iter(is_last.then_some(offset));
             self.drop_events(ctx, consumer, stream, &DroppedEvents { events, settled });
         }
     }

@@ -221,12 +221,11 @@ impl<T> PartitionSet<T> {
             };
             let operations: Vec<_> = update.add.iter().map(addition).collect();
             machine.append_all(step, &operations);
-            let (replica, users) = (
-                owner_replica(machine),
-                update.add.iter().chain(&update.remove),
-            );
+            let replica = owner_replica(machine);
+            let users = update.add.iter().chain(&update.remove);
             let changes = users.filter_map(|user| replica.index_change(room, user));
-            let (to, end) = (waiter(changes.collect()), replica.end());
+            let to = waiter(changes.collect());
+            let end = replica.end();
             if update.remove.is_empty() {
                 machine.wait(step, to, vec![(end, Outcome::Done)]);
             } else {
@@ -344,22 +343,24 @@ impl<T> PartitionSet<T> {
     ) -> impl Iterator<Item = IndexChange> + use<'_, T> {
         let after =
             after.map(|(room, user)| (StreamKey::Room(room.clone()), Key::Member(user.clone())));
-        let served = self.of(partition).served().into_iter();
-        served.flat_map(move |(replica, committed)| {
-            let entries = replica.keyed_entries(after.as_ref());
-            // Each read also changes the entry, so an uncommitted offset does not mean an
-            // uncommitted membership. Only a pending one can be that.
-            let entries = entries.filter(move |entry| {
-                entry.offset <= committed
-                    || matches!(&entry.state.value, Value::Member(record) if !record.is_pending)
-            });
-            entries.filter_map(|entry| match (&entry.stream, &entry.key) {
-                (StreamKey::Room(room), Key::Member(user)) => replica
-                    .index_change(room, user)
-                    .filter(|change| change.is_member),
-                _ => None,
+        self.of(partition)
+            .served()
+            .into_iter()
+            .flat_map(move |(replica, committed)| {
+                let entries = replica.keyed_entries(after.as_ref());
+                // Each read also changes the entry, so an uncommitted offset does not mean an
+                // uncommitted membership. Only a pending one can be that.
+                let entries = entries.filter(move |entry| {
+                    entry.offset <= committed
+                        || matches!(&entry.state.value, Value::Member(record) if !record.is_pending)
+                });
+                entries.filter_map(|entry| match (&entry.stream, &entry.key) {
+                    (StreamKey::Room(room), Key::Member(user)) => replica
+                        .index_change(room, user)
+                        .filter(|change| change.is_member),
+                    _ => None,
+                })
             })
-        })
     }
 
     /// Records that the users' indexes have these changes, whose rooms belong to this shard. A

@@ -93,7 +93,8 @@ impl<T> PartitionSet<T> {
         let mut older = stream
             .flat_map(|stream| stream.visible(viewer.visible_from, end))
             .rev();
-        let (mut messages, mut bytes) = (Vec::new(), 0);
+        let mut messages = Vec::new();
+        let mut bytes = 0;
         let next = older.find(|entry| {
             let is_full = messages.len() >= count || bytes >= bytes_max;
             if !is_full {

@@ -149,7 +149,8 @@ impl<T> PartitionSet<T> {
 
     /// Adds the sender tombstones in a partition's inboxes to the node's index.
     pub(super) fn index_sender_tombstones(&mut self, ctx: &Context<'_>, partition: PartitionId) {
-        let (now, remaining_ms) = (millis(ctx.now), ctx.config.sender_tombstones_ms(ctx.rules));
+        let now = millis(ctx.now);
+        let remaining_ms = ctx.config.sender_tombstones_ms(ctx.rules);
         let replica = self.of(partition).replica();
         let new = replica.map_or(Vec::new(), |replica| {
             ctx.sent.add_from(now, replica, remaining_ms)

@@ -275,11 +275,10 @@ fn routes_to_the_first_ring_node_without_a_live_owner() {
 #[test]
 fn sender_tombstone_removes_only_earlier_messages_despite_clock_skew() {
     let world = World::new(&["n1"]);
-    let (mut partitions, ctx) = (world.partitions(), world.context());
-    let (sender, inbox) = (
-        UserId::new("ann").unwrap(),
-        StreamKey::Inbox(UserId::new("bob").unwrap()),
-    );
+    let mut partitions = world.partitions();
+    let ctx = world.context();
+    let sender = UserId::new("ann").unwrap();
+    let inbox = StreamKey::Inbox(UserId::new("bob").unwrap());
     let message = |id| vec![Message::new(&sender, id, "1", 0, false)];
     partitions.append(
         &ctx,
@@ -335,7 +334,8 @@ fn backups_are_complete_and_require_a_quorum() {
 #[test]
 fn a_restored_sender_tombstone_is_propagated_once() {
     let world = World::new(&["n1"]);
-    let (mut partitions, ctx) = (world.partitions(), world.context());
+    let mut partitions = world.partitions();
+    let ctx = world.context();
     let inbox = StreamKey::Inbox(UserId::new("ann").unwrap());
     let partition = ctx.partition(&inbox);
     let tombstone = SavedStream::from_entry(inbox, Key::Sent, Versioned::removed(Version(5)));
@@ -392,7 +392,8 @@ fn a_follower_with_a_slow_disk_delays_acks_and_then_ignores_appends() {
     let mut world = World::new(&["n1", "n2"]);
     world.budget = Arc::default();
     let (mut partitions, journal) = with_journal(&world);
-    let (ctx, owner) = (world.context(), Process::from(&world.view.members[1]));
+    let ctx = world.context();
+    let owner = Process::from(&world.view.members[1]);
     let is_theirs =
         |partition: &PartitionId| world.view.preference_indexes(*partition).next() == Some(1);
     let partition = world.view.partitions.all().find(is_theirs).unwrap();
@@ -455,7 +456,8 @@ fn a_node_without_a_quorum_rejects_readers_and_messages() {
     let mut world = World::new(&["n1"]);
     let mut partitions = world.partitions();
     let user = UserId::new("alice").unwrap();
-    let (inbox, from) = (StreamKey::from(&user), Resume::After(Position::START));
+    let inbox = StreamKey::from(&user);
+    let from = Resume::After(Position::START);
     for (is_cut_off, expected) in [(true, Outcome::Unreachable), (false, Outcome::Done)] {
         world.is_cut_off = is_cut_off;
         let ctx = world.context();

@@ -38,7 +38,8 @@ impl<T> PartitionSet<T> {
                 .stream(key)
                 .and_then(|stream| stream.arrivals(after).next())
         {
-            let (due_ms, first) = (millis(ctx.now) + feed.unread_after_ms, Some(arrival.offset));
+            let due_ms = millis(ctx.now) + feed.unread_after_ms;
+            let first = Some(arrival.offset);
             self.unread.set(key, Timer { due_ms, first });
         }
     }
@@ -53,7 +54,8 @@ impl<T> PartitionSet<T> {
             && replica.end() > after
             && replica.reports_unread(key)
         {
-            let (due_ms, first) = (millis(ctx.now) + feed.unread_after_ms, None);
+            let due_ms = millis(ctx.now) + feed.unread_after_ms;
+            let first = None;
             self.unread.set(key, Timer { due_ms, first });
         }
     }
@@ -65,7 +67,8 @@ impl<T> PartitionSet<T> {
         else {
             return;
         };
-        let (due_ms, first) = (millis(ctx.now) + NEW_OWNER_MS, None);
+        let due_ms = millis(ctx.now) + NEW_OWNER_MS;
+        let first = None;
         for (key, stream) in replica
             .streams()
             .filter(|(key, _)| replica.reports_unread(key))
@@ -117,8 +120,10 @@ impl<T> PartitionSet<T> {
 
     /// Adds the events of one stream, and sets its next timer. Returns the work that it took.
     fn scan_stream(&mut self, ctx: &Context<'_>, key: &StreamKey, first: Option<Offset>) -> usize {
-        let (now, partition) = (millis(ctx.now), ctx.partition(key));
-        let (machine, soon) = (&self.all[self.index_of(partition)], now + SCAN_MS);
+        let now = millis(ctx.now);
+        let partition = ctx.partition(key);
+        let machine = &self.all[self.index_of(partition)];
+        let soon = now + SCAN_MS;
         let Some((replica, _)) = machine.accepting().and(machine.served()) else {
             // An owner that is stalled or hands over tries again soon. Any other node drops the
             // timer, because a new owner sets its own.
@@ -137,7 +142,8 @@ impl<T> PartitionSet<T> {
             return 0;
         };
         let after = first.map_or(0, |offset| offset - 1);
-        let (mut through, mut next) = (0, None);
+        let mut through = 0;
+        let mut next = None;
         for arrival in stream.arrivals(after) {
             let due_ms = due_ms(ctx, arrival);
             if due_ms > now && Some(arrival.offset) != first {

@@ -60,7 +60,8 @@ impl Upkeep {
         let [previous, .., oldest] = self.committed.map(|offset| offset.min(committed));
         self.committed.rotate_right(1);
         self.committed[0] = committed;
-        let (known, mut operations) = (std::mem::take(&mut self.open), Vec::new());
+        let known = std::mem::take(&mut self.open);
+        let mut operations = Vec::new();
         for (key, stream) in replica.changing_streams() {
             // Long messages that wait for their next append must not keep the room for steps from
             // the others.

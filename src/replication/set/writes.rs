@@ -47,7 +47,8 @@ impl<T> PartitionSet<T> {
         sender: T,
     ) {
         let journal = self.journal.clone();
-        let (mut displaced_count, mut urgent) = (0, Vec::new());
+        let mut displaced_count = 0;
+        let mut urgent = Vec::new();
         // Clients learn positions from the messages that they read, so their receipts need no such
         // list.
         let wants_positions = messages.first().is_some_and(Message::is_from_backend);
@@ -152,7 +153,8 @@ impl<T> PartitionSet<T> {
         }
         let to_notify = stream.read_by(through).filter(|entry| entry.message.notify);
         let to_notify = to_notify.map(|entry| {
-            let (sender, id) = (entry.message.sender(), entry.message.id().into());
+            let sender = entry.message.sender();
+            let id = entry.message.id().into();
             Effect::Read(sender, id, inbox.clone())
         });
         self.effects.extend(to_notify.collect::<Vec<_>>());
@@ -195,7 +197,8 @@ impl<T> PartitionSet<T> {
             return;
         };
         let retention = self.retention.entry(partition).or_default();
-        let (now, policy) = (millis(ctx.now), ctx.retention_policy(replica));
+        let now = millis(ctx.now);
+        let policy = ctx.retention_policy(replica);
         let Sweep {
             operations,
             expired,
@@ -360,7 +363,8 @@ fn check<T>(
         replica
             .budget
             .check_fits_replacing(message.charge(), last)?;
-        let (mut displaced, shares) = (Vec::new(), ctx.config.shares);
+        let mut displaced = Vec::new();
+        let shares = ctx.config.shares;
         if let Some(existing) = existing {
             displaced = existing.admit(message, stream.is_room(), &ctx.limits(stream), shares)?;
         }

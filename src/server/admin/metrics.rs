@@ -26,7 +26,8 @@ impl Admin {
     /// Periodically samples the metrics for the dashboard. Samples are aligned to the wall clock so
     /// that all nodes take them at the same time. Never returns.
     pub(super) async fn run_sampler(self: Arc<Self>) {
-        let (router, step_ms) = (&self.router, millis(STEP));
+        let router = &self.router;
+        let step_ms = millis(STEP);
         loop {
             // Skip the file descriptor count, which is too slow with a million connections.
             let metrics = self.metrics(None);
@@ -37,7 +38,8 @@ impl Admin {
     }
 
     fn metrics(&self, open_fds: Option<usize>) -> Exposition {
-        let (router, mut exposition) = (&self.router, Exposition::new());
+        let router = &self.router;
+        let mut exposition = Exposition::new();
         router.counters().expose(&mut exposition);
         router.timings.expose(&mut exposition);
         self.gauges.expose(&mut exposition);
@@ -54,7 +56,8 @@ fn count_open_files() -> Option<usize> {
 }
 
 fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
-    let (sessions, guests) = (router.stats().session_count(), router.stats().guest_count());
+    let sessions = router.stats().session_count();
+    let guests = router.stats().guest_count();
     let streams = router.stats().stream_counts();
     let topology = router.topology();
     let members =
@@ -63,7 +66,8 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
     let (link_waiting, link_unanswered) = depths.fold((0, 0), |sum, (waiting, unanswered)| {
         (sum.0 + waiting, sum.1 + unanswered)
     });
-    let (blockers, losses) = (&topology.map_state.blockers, &topology.map_state.map.losses);
+    let blockers = &topology.map_state.blockers;
+    let losses = &topology.map_state.map.losses;
     let hour_ago_ms = router.unix_ms().saturating_sub(3_600_000);
     let cluster_conflicts = router
         .cluster

@@ -122,7 +122,8 @@ impl Admin {
                     return;
                 }
             }
-            let (mut connection, slots) = (connection.clone(), Arc::clone(&slots));
+            let mut connection = connection.clone();
+            let slots = Arc::clone(&slots);
             connection.pre_auth = self
                 .api_keys
                 .as_ref()
@@ -218,7 +219,8 @@ impl Connection {
             has_request.store(true, Ordering::Relaxed);
             let connection = self.clone();
             async move {
-                let (version, permissions) = (request.version(), connection.authenticate(&request));
+                let version = request.version();
+                let permissions = connection.authenticate(&request);
                 let response = async {
                     let result = connection.handle(request, lacks_tls, permissions).await;
                     result.unwrap_or_else(Fault::into_response)

@@ -104,7 +104,8 @@ impl HttpClient {
         let request = build(client.request(method, &self.url));
         let request = request.timeout(deadline.saturating_duration_since(Instant::now()));
         request.send().await.map_err(|error| {
-            let (server, cause) = (server(), cause(&error));
+            let server = server();
+            let cause = cause(&error);
             match (error.is_connect() || error.is_builder(), error.is_timeout()) {
                 (true, true) => RequestError::ConnectTimeout { server },
                 (true, false) => RequestError::Connect { server, cause },
@@ -313,10 +314,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_error_names_its_cause_and_hides_the_query() {
-        let (plain, garbage) = (
-            Server::responding_with(OK).await,
-            Server::responding_with("?").await,
-        );
+        let plain = Server::responding_with(OK).await;
+        let garbage = Server::responding_with("?").await;
         for (url, words) in [
             ("http://127.0.0.1:1/?key=secret", "1: Connection refused"),
             ("http://1.2.3.999/?key=secret", "999: invalid IPv4 address"),

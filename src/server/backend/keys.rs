@@ -163,7 +163,8 @@ impl KeyFetcher {
         gauges: Arc<Gauges>,
         reloads: watch::Receiver<()>,
     ) {
-        let (provider, in_use) = (Arc::clone(&self.provider), watch::Sender::new(None));
+        let provider = Arc::clone(&self.provider);
+        let in_use = watch::Sender::new(None);
         let changes = in_use.subscribe();
         // Save concurrently, so that a slow disk never delays a fetch.
         let saving = store
@@ -183,14 +184,16 @@ impl KeyFetcher {
     ) {
         let provider = Arc::clone(&self.provider);
         let url = without_query(&provider.url);
-        let (mut was_failing, mut errors) = (false, LogThrottle::default());
+        let mut was_failing = false;
+        let mut errors = LogThrottle::default();
         gauges.key_urls_without_keys.replace(0, 1);
         loop {
             tokio::select! {
                 () = provider.due() => {}
                 Ok(()) = reloads.changed() => {}
             }
-            let (is_for_token, store) = (provider.begin_fetch(), unread_store.take());
+            let is_for_token = provider.begin_fetch();
+            let store = unread_store.take();
             counters.key_fetches.inc();
             let (keys, lifetime) = match self.fetch(is_for_token && !was_failing).await {
                 Ok(fetched) => (
@@ -232,7 +235,8 @@ impl KeyFetcher {
     /// Fetches the keys. For an issuer, this first reloads the discovery document, unless
     /// `skip_discovery` is set because a token is waiting for the result.
     async fn fetch(&mut self, skip_discovery: bool) -> Result<Fetched, FetchError> {
-        let (url, deadline) = (&self.provider.url, Instant::now() + TIMEOUT);
+        let url = &self.provider.url;
+        let deadline = Instant::now() + TIMEOUT;
         let issuer = match &self.kind {
             UrlKind::KeySet => return self.fetch_key_set(url, None, deadline).await,
             UrlKind::Issuer(issuer) if skip_discovery => issuer.clone(),
@@ -292,7 +296,8 @@ impl KeyFetcher {
         let accept_json =
             |request: RequestBuilder| request.header(header::ACCEPT, "application/json, */*;q=0.5");
         let response = client.send(Method::GET, deadline, accept_json).await?;
-        let (url, status) = (without_query(url).to_owned(), response.status());
+        let url = without_query(url).to_owned();
+        let status = response.status();
         if status != StatusCode::OK {
             return Err(FetchError::Status { url, status });
         }
@@ -305,7 +310,8 @@ impl KeyFetcher {
 
 /// Loads the keys that an earlier process saved.
 async fn load(store: Option<Arc<dyn KeyStore>>, url: &str) -> Option<(KeySet, Published)> {
-    let (store, url) = (store?, url.to_owned());
+    let store = store?;
+    let url = url.to_owned();
     let content = propagate_panic(spawn_blocking(move || store.load(&url)).await).ok()??;
     let published: Published = serde_json::from_slice(&content).ok()?;
     let keys = key_set(
@@ -324,7 +330,8 @@ async fn save_loop(
     mut in_use: watch::Receiver<Option<Published>>,
 ) {
     while in_use.changed().await.is_ok() {
-        let (store, url) = (Arc::clone(&store), url.to_owned());
+        let store = Arc::clone(&store);
+        let url = url.to_owned();
         let content = to_vec(&*in_use.borrow_and_update());
         let saved = propagate_panic(spawn_blocking(move || store.save(&url, &content)).await);
         if !saved.unwrap_or(false) {
@@ -335,7 +342,8 @@ async fn save_loop(
 }
 
 fn log_keys(url: &str, keys: &KeySet, is_from_disk: bool) {
-    let (ids, issuer) = (keys.ids(), keys.issuer());
+    let ids = keys.ids();
+    let issuer = keys.issuer();
     if is_from_disk {
         tracing::warn!(url, ?ids, issuer, "keys from the data directory are in use");
     } else {

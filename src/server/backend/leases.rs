@@ -32,7 +32,8 @@ pub(crate) async fn enforce(
         while let Some(session) = permissions.next_due(now) {
             let to_renew = permissions.check_permissions(&session);
             if let Some(backend) = backend.as_ref().filter(|_| !to_renew.is_empty()) {
-                let (permissions, backend) = (Arc::clone(&permissions), Arc::clone(backend));
+                let permissions = Arc::clone(&permissions);
+                let backend = Arc::clone(backend);
                 tasks.spawn(async move { renew(&permissions, &backend, &session, to_renew).await });
             }
             tokio::task::coop::consume_budget().await;

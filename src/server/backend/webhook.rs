@@ -251,7 +251,8 @@ impl EventSink for Webhooks {
     }
 
     fn emit(&self, user: &UserId, payload: Payload) {
-        let (now, ts_ms) = (Instant::now(), SystemClock.unix_ms());
+        let now = Instant::now();
+        let ts_ms = SystemClock.unix_ms();
         let shared = self.queue_of(user);
         let pushed = self.with_queue(shared, |queue| {
             let event = Event {

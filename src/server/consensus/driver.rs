@@ -223,7 +223,8 @@ impl Driver {
 
     /// Calls `act` with the state machine and the current state of gossip and Raft.
     fn with_bootstrap<T>(&mut self, act: impl FnOnce(&mut Bootstrap, &Environment) -> T) -> T {
-        let (context, view) = (&self.context, self.context.network.view());
+        let context = &self.context;
+        let view = self.context.network.view();
         let live: Vec<NodeId> = view
             .members
             .iter()
@@ -231,7 +232,8 @@ impl Driver {
             .filter(|member| member.state != MemberState::Down)
             .map(|member| member.id.clone())
             .collect();
-        let (is_coordinator, now) = (self.raft_state.leadership().is_coordinator, context.now());
+        let is_coordinator = self.raft_state.leadership().is_coordinator;
+        let now = context.now();
         let mut without_lease = Vec::new();
         if is_coordinator && let Some(instance) = self.raft_state.instance() {
             let lease_clients = instance.lease_clients.borrow();
@@ -379,8 +381,8 @@ impl Driver {
         if is_hello && !locked(&self.pending_hellos).insert(node.clone()) {
             return;
         }
-        let (context, pending_hellos) =
-            (Arc::clone(&self.context), Arc::clone(&self.pending_hellos));
+        let context = Arc::clone(&self.context);
+        let pending_hellos = Arc::clone(&self.pending_hellos);
         self.tasks.spawn(async move {
             let reply = context.call(&node, Request::Bootstrap(request)).await;
             if is_hello {
@@ -511,7 +513,8 @@ impl Driver {
 
     fn leave_cluster(&mut self, next: u64) {
         let router = &self.context.router;
-        let (node, cluster_id) = (router.me(), format!("{next:016x}"));
+        let node = router.me();
+        let cluster_id = format!("{next:016x}");
         let line = "this node found another cluster with the same name and is joining it";
         match router.stats().count_streams_with_data() {
             0 => tracing::info!(%node, cluster_id, "{line}"),
@@ -533,7 +536,8 @@ impl Driver {
     fn publish_blockers(&mut self) {
         let without_directory =
             self.with_bootstrap(|bootstrap, env| bootstrap.without_directory(env));
-        let (context, view) = (&self.context, self.context.network.view());
+        let context = &self.context;
+        let view = self.context.network.view();
         let live = || {
             view.members
                 .iter()
@@ -567,8 +571,10 @@ impl Driver {
     /// Replaces this node's log with a snapshot from another generation.
     async fn adopt(&mut self, snapshot: MapSnapshot, reason: AdoptReason) {
         self.stop_raft().await;
-        let (router, generation) = (&self.context.router, snapshot.map.stamp.map.generation);
-        let (node, voters) = (router.me(), snapshot.head.electorate.voting_nodes());
+        let router = &self.context.router;
+        let generation = snapshot.map.stamp.map.generation;
+        let node = router.me();
+        let voters = snapshot.head.electorate.voting_nodes();
         let lineage = self.bootstrap.acceptor().lineage.as_ref();
         match reason {
             AdoptReason::First => {
@@ -595,7 +601,8 @@ impl Driver {
         else {
             return;
         };
-        let (instance, paused) = (Arc::clone(instance), paused.take());
+        let instance = Arc::clone(instance);
+        let paused = paused.take();
         self.context.instance.send_replace(None);
         self.context.confirmed_at.send_replace(None);
         self.context.coordinator.send_replace(None);
@@ -617,8 +624,10 @@ impl Driver {
         let RaftState::Stopped(log) = &self.raft_state else {
             return;
         };
-        let (context, acceptor) = (Arc::clone(&self.context), self.bootstrap.acceptor().clone());
-        let (map, mut voter) = (log.applied.map.stamp.map, acceptor.voter.clone());
+        let context = Arc::clone(&self.context);
+        let acceptor = self.bootstrap.acceptor().clone();
+        let map = log.applied.map.stamp.map;
+        let mut voter = acceptor.voter.clone();
         let voter_tag = self.disk.as_ref().map(|_| voter.tag);
         let paused = (!self.is_saved()).then(|| log.clone());
         let counters = Arc::clone(context.router.counters());
@@ -658,7 +667,8 @@ impl Driver {
             unlogged: std::sync::Mutex::default(),
         });
         context.instance.send_replace(Some(Arc::clone(&instance)));
-        let (cancel, running) = (CancellationToken::new(), Arc::clone(&instance));
+        let cancel = CancellationToken::new();
+        let running = Arc::clone(&instance);
         let work = async move {
             tokio::join!(
                 leader::run(&running, &context),
@@ -720,7 +730,8 @@ fn is_live_process(view: &View, node: &NodeId, client: &LeaseClient) -> bool {
 /// Waits until Raft reports a change in leadership. Never completes if Raft is not running.
 async fn leadership_change(instance: Option<&Arc<RaftInstance>>) {
     if let Some(instance) = instance {
-        let (mut metrics, before) = (instance.raft.metrics(), instance.leadership());
+        let mut metrics = instance.raft.metrics();
+        let before = instance.leadership();
         while metrics.changed().await.is_ok() {
             if instance.leadership() != before {
                 return;

@@ -31,7 +31,9 @@ const DOUBLINGS_MAX: u32 = 2;
 
 /// Runs the election timer until the task is cancelled.
 pub(super) async fn run(instance: &RaftInstance, context: &Context) {
-    let (mut attempts, mut due, mut last_vote) = (0_u32, None, None);
+    let mut attempts = 0_u32;
+    let mut due = None;
+    let mut last_vote = None;
     let mut was_leader = false;
     loop {
         let (is_leader, vote, leader) = instance.metrics(|metrics| {

@@ -93,7 +93,8 @@ impl LeaderTerm<'_> {
         // be stale.
         let mut applied = self.instance.store.applied().subscribe();
         let is_current = |state: &MapSnapshot| {
-            let (position, leader) = (&state.head.position, &self.vote.leader_id);
+            let position = &state.head.position;
+            let leader = &self.vote.leader_id;
             position.term == leader.term && position.leader == leader.node_id
         };
         drop(applied.wait_for(is_current).await);
@@ -103,7 +104,8 @@ impl LeaderTerm<'_> {
     /// Writes the records that the [`Coordinator`] decides on. Never returns.
     async fn run_decisions(&self) {
         let new = || Coordinator::new(self.context.router.config.node.max_absence);
-        let (mut coordinator, mut views) = (new(), self.context.network.views.clone());
+        let mut coordinator = new();
+        let mut views = self.context.network.views.clone();
         let mut applied = self.instance.store.applied().subscribe();
         loop {
             let map = Arc::clone(&applied.borrow_and_update().map);
@@ -184,7 +186,8 @@ impl LeaderTerm<'_> {
     ) -> Vec<Candidate> {
         let all: BTreeSet<&Voter> = electorate.voters().chain(&electorate.learners).collect();
         let assess = |voter: &Voter| {
-            let (seen, member) = (view.member(&voter.node), map.members.get(&voter.node));
+            let seen = view.member(&voter.node);
+            let member = map.members.get(&voter.node);
             let lease_request = lease_clients
                 .get(&voter.node)
                 .map(|client| &client.lease_request);

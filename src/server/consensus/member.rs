@@ -103,7 +103,8 @@ impl MemberTask {
         let mut applied = instance.store.applied().subscribe();
         let mut coordinators = context.coordinator.subscribe();
         let mut departures = context.departure.subscribe();
-        let (mut submitted_for, mut resubmit_at) = (None, Instant::now());
+        let mut submitted_for = None;
+        let mut resubmit_at = Instant::now();
         loop {
             applied.mark_unchanged();
             let coordinator = coordinators.borrow_and_update().clone();

@@ -323,7 +323,8 @@ impl Wire for Request {
                 RaftWire::optional(transfer.last)?,
             )),
         };
-        let (map, voter) = (map?, required(proto.voter)?);
+        let map = map?;
+        let voter = required(proto.voter)?;
         Ok(Self::Raft { map, voter, call })
     }
 }
@@ -344,10 +345,8 @@ impl RaftWire for AppendResult<Types> {
     }
 
     fn from_raft_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let (conflict, higher_vote) = (
-            RaftWire::optional(proto.conflict)?,
-            RaftWire::optional(proto.higher_vote)?,
-        );
+        let conflict = RaftWire::optional(proto.conflict)?;
+        let higher_vote = RaftWire::optional(proto.higher_vote)?;
         match (RaftWire::optional(proto.matched)?, conflict, higher_vote) {
             (matched, None, None) => Ok(Ok(matched)),
             (None, Some(log_id), None) => Ok(Err(AppendError::Conflict { log_id, hint: None })),

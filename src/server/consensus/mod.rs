@@ -96,7 +96,8 @@ impl fmt::Debug for MapHandle {
 impl MapHandle {
     /// Recovers the map from disk, and spawns the consensus tasks on the current runtime.
     pub fn start(setup: Setup, tasks: &Tasks) -> Self {
-        let (router, directory) = (setup.router, setup.directory);
+        let router = setup.router;
+        let directory = setup.directory;
         let config = &router.config.node;
         let files = config
             .data_dir
@@ -207,7 +208,8 @@ impl MapHandle {
             drop(self.0.commands.try_send(Command::Force(nodes)));
             return;
         }
-        let (view, unix_ms) = (self.0.network.view(), self.0.router.unix_ms());
+        let view = self.0.network.view();
+        let unix_ms = self.0.router.unix_ms();
         for node in nodes {
             let is_running = view
                 .member(&node)
@@ -235,7 +237,8 @@ impl MapHandle {
     /// [`Self::begin_leaving`], this also resigns the node's vote and removes it from the map. It
     /// does nothing if no other member is staying or there is no quorum.
     pub async fn leave(&self, since: std::time::Instant, deadline: std::time::Instant) {
-        let (me, mut map_states) = (self.0.router.me(), self.map_states());
+        let me = self.0.router.me();
+        let mut map_states = self.map_states();
         let deadline = Instant::from_std(deadline).min(Instant::now() + LEAVE_MAX);
         let is_futile = |map_state: &MapState| {
             let has_majority =

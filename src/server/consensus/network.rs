@@ -118,7 +118,8 @@ fn wrong_reply<T>() -> RpcResult<T> {
 
 impl RaftClient {
     async fn call(&self, call: RaftCall) -> RpcResult<Reply> {
-        let (map, voter) = (self.raft.map, self.target.clone());
+        let map = self.raft.map;
+        let voter = self.target.clone();
         let request = Request::Raft { map, voter, call };
         let reply = self.raft.network.call(&self.target.node, request).await;
         reply.map_err(|status| unreachable(status.message()))

@@ -41,7 +41,8 @@ impl fmt::Display for Payload {
 }
 
 pub(super) fn log_id(position: LogPosition) -> LogId {
-    let (term, node_id) = (position.term, position.leader);
+    let term = position.term;
+    let node_id = position.leader;
     LogId::new(LeaderId { term, node_id }, position.index)
 }
 

@@ -93,7 +93,8 @@ impl Store {
         let permit = disk.reserve().await?;
         self.with(|log| {
             change(log);
-            let (write, done) = (describe(log), Box::new(done));
+            let write = describe(log);
+            let done = Box::new(done);
             permit.send(Job { write, done });
         })
     }
@@ -261,7 +262,8 @@ impl RaftStateMachine<Types> for Store {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        let (store, state) = (self.clone(), self.0.applied.borrow().clone());
+        let store = self.clone();
+        let state = self.0.applied.borrow().clone();
         SnapshotBuilder { store, state }
     }
 

@@ -83,7 +83,8 @@ fn lineage() -> Lineage {
 }
 
 fn proposed() -> Proposal {
-    let (lineage, first) = (lineage(), snapshot());
+    let lineage = lineage();
+    let first = snapshot();
     Proposal {
         ballot: BALLOT,
         plan: Plan { lineage, first }.into(),
@@ -100,7 +101,8 @@ fn acceptor() -> AcceptorState {
 }
 
 fn report() -> Report {
-    let (lineage, head) = (lineage(), snapshot().head);
+    let lineage = lineage();
+    let head = snapshot().head;
     Report {
         voter: voter("b"),
         process: Generation(302),
@@ -190,7 +192,8 @@ fn requests() -> Vec<Request> {
 }
 
 fn replies() -> Vec<Reply> {
-    let (report, committed) = (report(), snapshot());
+    let report = report();
+    let committed = snapshot();
     let bootstrap_responses = [
         BootstrapResponse::Report(report.clone()),
         BootstrapResponse::Map { report, committed },
@@ -205,7 +208,8 @@ fn replies() -> Vec<Reply> {
         BootstrapResponse::Accepted(BALLOT),
         BootstrapResponse::Started(BALLOT),
     ];
-    let (log_id, hint) = (id(1, 4), None);
+    let log_id = id(1, 4);
+    let hint = None;
     let others = [
         Reply::Lease { has_lease: true },
         Reply::Ack,
@@ -238,7 +242,8 @@ fn messages_round_trip_and_match_the_golden_encoding() {
     where
         T: Wire<Proto: prost::Message + Default> + std::fmt::Debug,
     {
-        let (before, bytes) = (format!("{value:?}"), value.encode_to_vec());
+        let before = format!("{value:?}");
+        let bytes = value.encode_to_vec();
         assert_eq!(format!("{:?}", T::decode(&bytes).unwrap()), before);
         bytes
     }

@@ -23,7 +23,9 @@ impl ApiKeys {
     /// Parses a file with one key per line, optionally followed by `read-only` or `metrics`. Errors
     /// never include the file's contents.
     pub fn parse(file: &[u8]) -> Result<Self, SecretsError> {
-        let (mut keys, kind, chars_min) = (Vec::new(), "key", KEY_CHARS_MIN);
+        let mut keys = Vec::new();
+        let kind = "key";
+        let chars_min = KEY_CHARS_MIN;
         for (line, text) in secrets(file, kind, chars_min)? {
             let (key, scope) = text.split_once([' ', '\t']).unwrap_or((text, ""));
             let permissions = match scope.trim_start() {

@@ -20,7 +20,8 @@ pub(crate) fn check_certificates(config: &Config) -> Result<(), ConfigError> {
         ("peer-cert", &config.peers.cert, config.peers.ca.as_ref()),
     ] {
         let Some(path) = path else { continue };
-        let (chain, roots) = (read(path), ca.map(|ca| read(ca)).unwrap_or_default());
+        let chain = read(path);
+        let roots = ca.map(|ca| read(ca)).unwrap_or_default();
         let roots = roots.iter().map(webpki::anchor_from_trusted_cert);
         let roots: Vec<_> = roots.flatten().collect();
         let reason = match verify(&chain, &roots) {

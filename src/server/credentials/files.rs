@@ -131,7 +131,8 @@ impl FileGroup {
                 _ = ticks.tick() => false,
                 Ok(()) = reloads.changed() => true,
             };
-            let (counters, gauges) = (Arc::clone(counters), Arc::clone(gauges));
+            let counters = Arc::clone(counters);
+            let gauges = Arc::clone(gauges);
             let checked = tokio::task::spawn_blocking(move || {
                 let is_reloaded = self.check(&counters, &gauges, is_requested);
                 (self, is_reloaded)
@@ -237,10 +238,8 @@ mod tests {
     fn keys_count_as_stale_until_they_are_loaded_again() {
         let directory = std::env::temp_dir().join(format!("ringpost-stale-{}", std::process::id()));
         std::fs::create_dir_all(&directory).unwrap();
-        let (paths, mut files) = (
-            ["a", "b"].map(|name| directory.join(name)),
-            Files::default(),
-        );
+        let paths = ["a", "b"].map(|name| directory.join(name));
+        let mut files = Files::default();
         for path in &paths {
             std::fs::write(path, SECRET).unwrap();
             let count = |file: &[u8]| secrets(file, "secret", 32).map(|all| all.len());
@@ -248,7 +247,8 @@ mod tests {
                 .load([("secret", path)], move |files| files[0].parse(count))
                 .unwrap();
         }
-        let (counters, gauges) = (Counters::default(), Gauges::default());
+        let counters = Counters::default();
+        let gauges = Gauges::default();
         let steps = [
             (0, SECRET),
             (0, "short"),

@@ -64,12 +64,14 @@ impl Trust {
             let file = [("api-keys-file", path)];
             files.load(file, |files| files[0].parse(ApiKeys::parse))
         });
-        let (is_enabled, users) = (config.peers.is_enabled(), &config.users);
+        let is_enabled = config.peers.is_enabled();
+        let users = &config.users;
         let peers = is_enabled.then(|| peers::load(config, &mut files));
         let tokens =
             (!config.insecure_users).then(|| TokenKeys::load(users, &mut files).map(Arc::new));
         let tls = [("tls-cert", &config.tls_cert), ("tls-key", &config.tls_key)];
-        let (cert, key) = (&config.admin_tls_cert, &config.admin_tls_key);
+        let cert = &config.admin_tls_cert;
+        let key = &config.admin_tls_key;
         let admin_tls = [("admin-tls-cert", cert), ("admin-tls-key", key)];
         Ok(Self {
             api_keys: api_keys.transpose()?,
@@ -89,8 +91,10 @@ impl Trust {
 }
 
 fn access(config: &Config, files: &mut Files) -> Loaded<Access> {
-    let (is_open, clients_may_broadcast) = (config.insecure_users, config.clients_may_broadcast);
-    let (has_backend, has_anonymous) = (config.access.url.is_some(), config.users.anonymous);
+    let is_open = config.insecure_users;
+    let clients_may_broadcast = config.clients_may_broadcast;
+    let has_backend = config.access.url.is_some();
+    let has_anonymous = config.users.anonymous;
     let parse = move |file: &[u8]| {
         let text = std::str::from_utf8(file).map_err(|_| "it is not UTF-8 text")?;
         let rules = Rules::parse(text).map_err(|error| error.to_string())?;

@@ -324,7 +324,8 @@ pub(super) fn load(config: &Config, files: &mut Files) -> Loaded<Credentials> {
     let paths = paths.filter_map(|(key, path)| Some((key, path.as_ref()?)));
     let secret = config.peers.secret.iter().filter(|_| ca.is_none());
     let paths = paths.chain(secret.map(|path| ("cluster-secret-file", path)));
-    let (node, cluster) = (config.id.clone(), config.cluster.clone());
+    let node = config.id.clone();
+    let cluster = config.cluster.clone();
     let mut accepted: Vec<TrustAnchor<'static>> = Vec::new();
     let mut revoked = CancellationToken::new();
     files.load(paths, move |files| {

@@ -30,7 +30,8 @@ pub(super) struct PinningVerifier {
 impl PinningVerifier {
     /// Creates a verifier from PEM certificates. Errors never include their contents.
     pub fn new(pem: &[u8], checks_name: bool) -> Result<Self, &'static str> {
-        let (pinned, mut roots) = (certificates(pem)?, RootCertStore::empty());
+        let pinned = certificates(pem)?;
+        let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(pinned.iter().cloned());
         let provider = ring::default_provider().into();
         let chain_verifier =
@@ -49,7 +50,8 @@ fn check_time(certificate: &X509Certificate<'_>, time: UnixTime) -> Result<(), C
         UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds))
     };
     let validity = certificate.validity();
-    let (not_before, not_after) = (unix(validity.not_before), unix(validity.not_after));
+    let not_before = unix(validity.not_before);
+    let not_after = unix(validity.not_after);
     if time < not_before {
         Err(CertificateError::NotValidYetContext { time, not_before })
     } else if time > not_after {

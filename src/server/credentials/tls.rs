@@ -36,7 +36,8 @@ impl ServerTls {
         let tickets = ring::Ticketer::new()
             .map_err(|error| ConfigError::new(key_name, key.display(), error.to_string()))?;
         let config = files.load([(cert_name, cert), (key_name, key)], move |files| {
-            let (cert, key) = (&files[0], &files[1]);
+            let cert = &files[0];
+            let key = &files[1];
             let mut config = ServerConfig::builder_with_provider(ring::default_provider().into())
                 .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
                 .map_err(|error| cert.reject(error.to_string()))?

@@ -106,7 +106,8 @@ impl TokenKeys {
         config: &UserAuthConfig,
         now: u64,
     ) -> Result<(), TokenError> {
-        let (token, error) = (attempt.token, attempt.claims.as_ref().err());
+        let token = attempt.token;
+        let error = attempt.claims.as_ref().err();
         let error = error.filter(|_| !self.providers.is_empty());
         let Some(key) = error.and_then(|error| Keyring::missing_key(token, error)) else {
             return Ok(());
@@ -129,7 +130,8 @@ impl TokenKeys {
             .into_iter()
             .map(|provider| fetch_from(provider))
             .collect();
-        let (deadline, mut all_succeeded) = (Instant::now() + WAIT_MAX, true);
+        let deadline = Instant::now() + WAIT_MAX;
+        let mut all_succeeded = true;
         while let Ok(Some((provider, is_conclusive))) = timeout_at(deadline, fetches.next()).await {
             if attempt.retry_with(self.keys()) {
                 return Ok(());
@@ -297,7 +299,8 @@ mod tests {
 
     #[test]
     fn reverifies_only_when_the_keys_change() {
-        let (keys, token) = (token_keys(), token_signed_with(2));
+        let keys = token_keys();
+        let token = token_signed_with(2);
         let mut attempt = Attempt::new(&token, keys.keys());
         // Verifying again would overwrite this error.
         attempt.claims = Err(TokenError::Expired);
@@ -310,11 +313,9 @@ mod tests {
     #[tokio::test]
     async fn a_check_waits_for_a_key_that_is_being_fetched() {
         const FETCH_TIME: Duration = Duration::from_millis(200);
-        let (keys, token, config) = (
-            token_keys(),
-            token_signed_with(2),
-            UserAuthConfig::default(),
-        );
+        let keys = token_keys();
+        let token = token_signed_with(2);
+        let config = UserAuthConfig::default();
         let fetch = async {
             let provider = &keys.providers[0];
             provider.begin_fetch();
@@ -328,8 +329,10 @@ mod tests {
 
     #[tokio::test]
     async fn rejects_tokens_when_too_many_are_waiting() {
-        let (keys, config) = (token_keys(), UserAuthConfig::default());
-        let (known, unknown) = (token_signed_with(1), token_signed_with(2));
+        let keys = token_keys();
+        let config = UserAuthConfig::default();
+        let known = token_signed_with(1);
+        let unknown = token_signed_with(2);
         let check = |token| keys.check_signature(token, &config, 0);
         let immediate_error = |token| check(token).now_or_never().map(Result::err);
         let mut waiting: Vec<_> = (0..WAITING_MAX).map(|_| check(&unknown)).collect();

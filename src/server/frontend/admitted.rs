@@ -147,7 +147,8 @@ impl Server {
 
     /// Counts and logs (with throttling) a rejection due to `limit`, and returns the error to send.
     pub(super) fn reject(&self, remote: SocketAddr, limit: Limit) -> HandshakeError {
-        let (counters, limits) = (self.router.counters(), &self.config.limits);
+        let counters = self.router.counters();
+        let limits = &self.config.limits;
         let per_address = limits.connections_per_address_max;
         let (counter, setting, status, message) = match limit {
             Limit::Node => (

@@ -170,7 +170,8 @@ impl Admitted {
         &self,
         credentials: &Credentials<'_>,
     ) -> Result<Authenticated, AuthError> {
-        let (server, users) = (&self.server, &self.server.config.users);
+        let server = &self.server;
+        let users = &self.server.config.users;
         // If anonymous clients are allowed, one with no login headers skips the login callback.
         let is_anonymous = users.anonymous && credentials.headers.is_empty();
         let backend = server.sessions.backend.as_ref();

@@ -157,7 +157,8 @@ enum Wakeup {
 
 impl<T: Transport> ConnectionDriver<'_, T> {
     async fn run(&mut self) {
-        let (server, session) = (self.io.server, self.io.session);
+        let server = self.io.server;
+        let session = self.io.session;
         let clock = server.router.clock();
         if self.serve().await.is_ok() {
             let end = self
@@ -169,7 +170,8 @@ impl<T: Transport> ConnectionDriver<'_, T> {
                 .await;
         }
         if tracing::enabled!(tracing::Level::DEBUG) {
-            let (remote, code) = (self.client.address(), session.outbox().close_code());
+            let remote = self.client.address();
+            let code = session.outbox().close_code();
             self.session
                 .span()
                 .in_scope(|| tracing::debug!(%remote, ?code, "session ended"));
@@ -182,7 +184,8 @@ impl<T: Transport> ConnectionDriver<'_, T> {
     /// Serves the session until its close message has been written. After an error, the connection
     /// is unusable.
     async fn serve(&mut self) -> io::Result<()> {
-        let (clock, account) = (self.io.server.router.clock(), self.io.session.cpu());
+        let clock = self.io.server.router.clock();
+        let account = self.io.session.cpu();
         loop {
             match poll_fn(|cx| self.poll_wakeup(cx)).await? {
                 Wakeup::Opened => {
@@ -202,7 +205,8 @@ impl<T: Transport> ConnectionDriver<'_, T> {
 
     /// Writes pending output until something else needs the task's attention.
     fn poll_wakeup(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Wakeup>> {
-        let (io, limits) = (&mut self.io, &self.client.server.config.limits);
+        let io = &mut self.io;
+        let limits = &self.client.server.config.limits;
         let outbox = io.session.outbox().poll_state(cx);
         self.session.release_slot_if_done();
         match io.stage {
@@ -234,7 +238,8 @@ impl<T: Transport> ConnectionDriver<'_, T> {
 
     /// Starts the session once the node has accepted or rejected it.
     async fn open(&mut self) {
-        let (server, session) = (self.io.server, self.io.session);
+        let server = self.io.server;
+        let session = self.io.session;
         self.session.open();
         self.io
             .protocol
@@ -244,7 +249,8 @@ impl<T: Transport> ConnectionDriver<'_, T> {
         if let Some(handler) = &server.handler
             && !session.outbox().is_closing()
         {
-            let (handle, remote) = (server.handle.clone(), self.client.address());
+            let handle = server.handle.clone();
+            let remote = self.client.address();
             let hooks = handler.bind(Connection::new(Arc::clone(session), handle, remote));
             self.io.wait_for(self.session.attach(hooks).boxed()).await;
         }
@@ -269,7 +275,8 @@ impl<T: Transport> ConnectionDriver<'_, T> {
     /// Reads events into `unread`, unless input is already waiting to be processed.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.unread.is_empty() && !self.io.protocol.has_own_request() {
-            let (server, transport) = (self.io.server, &mut *self.io.transport);
+            let server = self.io.server;
+            let transport = &mut *self.io.transport;
             let receive = || transport.poll_receive(cx, &server.frames);
             let (received, cpu_time) = server.router.clock().measure(receive);
             // Only charge for reads that return something. The task also polls here when it wakes
@@ -378,7 +385,8 @@ impl<T: Transport> ConnectionDriver<'_, T> {
         match self.io.stage {
             Stage::Waiting { .. } => {
                 self.io.server.router.counters().handshakes_refused.inc();
-                let (code, message) = (ErrorCode::Unreachable, "the user's node cannot be reached");
+                let code = ErrorCode::Unreachable;
+                let message = "the user's node cannot be reached";
                 self.io.session.reject(code, message, CloseCode::TryLater);
             }
             Stage::Open(_) => {

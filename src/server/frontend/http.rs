@@ -86,7 +86,8 @@ async fn serve_requests<S: Stream>(
     let limit = limits.handshake_timeout * HANDSHAKE_TIMEOUTS_MAX;
     let service = service_fn(|request: Request<Incoming>| {
         has_request.store(true, Ordering::Relaxed);
-        let (accepted, session_end) = (&accepted, &session_end);
+        let accepted = &accepted;
+        let session_end = &session_end;
         async move {
             let (head, body) = request.into_parts();
             let EndpointResponse {
@@ -142,7 +143,8 @@ async fn serve_requests<S: Stream>(
 /// Routes one request.
 async fn route(client: &Arc<Admitted>, head: &Parts, body: Incoming) -> EndpointResponse {
     client.read_headers(&head.headers);
-    let (server, path) = (&client.server, head.uri.path());
+    let server = &client.server;
+    let path = head.uri.path();
     // Accept the path prefix of the node's advertised URL, so that a proxy that routes to nodes by
     // path does not have to strip it.
     let advertised = server.config.advertise_url.as_deref();

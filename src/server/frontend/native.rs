@@ -151,7 +151,8 @@ async fn destination(
     }
     let principal = authenticate(client, &head.headers, query).await?;
     let router = &client.server.router;
-    let (topology, redirects) = (router.topology(), &router.sessions.redirects);
+    let topology = router.topology();
+    let redirects = &router.sessions.redirects;
     let owner = topology.destination(principal.user.as_str());
     // If the client already used the owner's URL, then a load balancer routed it here, and a
     // redirect to that URL could reach any node. `can_redirect_to` detects members that share a URL,
@@ -235,7 +236,8 @@ pub(super) async fn locate(client: &Admitted, head: &Parts) -> HttpResult {
         "GET" | "HEAD" => {}
         _ => return Err(HandshakeError::new(405, "only GET is allowed here")),
     }
-    let (router, config) = (&client.server.router, &client.server.config);
+    let router = &client.server.router;
+    let config = &client.server.config;
     let rate = Rate::new(config.limits.locate_rate, config.limits.locate_rate);
     let now = client.server.started.elapsed();
     if !rate.take(&mut locked(&client.server.locate_bucket), now) {
@@ -248,7 +250,8 @@ pub(super) async fn locate(client: &Admitted, head: &Parts) -> HttpResult {
     query.ticket = None;
     let principal = authenticate(client, &head.headers, &query).await?;
     let user = &principal.user;
-    let (topology, redirects) = (router.topology(), &router.sessions.redirects);
+    let topology = router.topology();
+    let redirects = &router.sessions.redirects;
     let view = &topology.view;
     let owner = topology.destination(user.as_str()).or_else(|| view.me());
     let Some(owner) = owner.filter(|_| router.cluster.has_joined()) else {

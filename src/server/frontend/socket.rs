@@ -181,7 +181,8 @@ mod tests {
             message_bytes_max: 1024,
             fragments_max: 1,
         };
-        let (mut decoder, start) = (Decoder::new(false), Instant::now());
+        let mut decoder = Decoder::new(false);
+        let start = Instant::now();
         let mut closing = pin!(close_websocket(&mut socket, b"last", &mut decoder, &limits));
         assert!(poll!(&mut closing).is_pending());
         let mut last = [0; 4];

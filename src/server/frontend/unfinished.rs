@@ -52,7 +52,8 @@ impl<'a> UnfinishedRequest<'a> {
         if bytes <= FREE_BYTES {
             return Some(next.await);
         }
-        let (client, server) = (self.client, &self.client.server);
+        let client = self.client;
+        let server = &self.client.server;
         let reservation = self
             .reservation
             .get_or_insert_with(|| server.pre_auth.reserve(client.limited_address()));
@@ -72,7 +73,8 @@ pub(super) async fn read_body(
     bytes_max: usize,
 ) -> Result<Bytes, HandshakeError> {
     let reading = async {
-        let (mut read, mut unfinished) = (Vec::new(), UnfinishedRequest::new(client));
+        let mut read = Vec::new();
+        let mut unfinished = UnfinishedRequest::new(client);
         while !body.is_end_stream() {
             let next = unfinished.wait(read.capacity(), body.frame()).await;
             let Some(frame) = next.ok_or_else(|| HandshakeError::new(429, EVICTED))? else {

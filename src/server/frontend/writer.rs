@@ -371,7 +371,8 @@ mod tests {
         let (deflate, _) = negotiate_compression(&HeaderMap::from_iter(offer)).unwrap();
         for deflate in [None, Some(deflate)] {
             with_writer(deflate, |writer| {
-                let (session, mut rest) = (writer.session, Vec::new());
+                let session = writer.session;
+                let mut rest = Vec::new();
                 session.push(reply(50_000));
                 let (mut narrow, _client) = tokio::io::duplex(10);
                 write(writer, &mut JsonProtocol, &mut narrow);
@@ -386,7 +387,8 @@ mod tests {
     #[test]
     fn bytes_count_while_the_protocol_withholds_them() {
         with_writer(None, |writer| {
-            let (session, mut protocol) = (writer.session, HoldingProtocol::default());
+            let session = writer.session;
+            let mut protocol = HoldingProtocol::default();
             for holds_back in [true, false] {
                 protocol.holds_back = holds_back;
                 session.push(reply(100));

@@ -155,7 +155,8 @@ impl Session {
     /// Returns `false` if the session is closing, or if the message was dropped because the client
     /// is reading too slowly.
     pub fn send(&self, from: &UserId, body: impl Into<Body>) -> bool {
-        let (router, body) = (&self.handle().router, body.into());
+        let router = &self.handle().router;
+        let body = body.into();
         router.send_to_session(&self.0.0.session, from, &new_message_id(), body.as_str())
     }
 
@@ -183,7 +184,8 @@ impl Session {
     /// Leaves a room on the client's behalf, without sending the client a receipt. Returns `true`
     /// if the session was in the room.
     pub fn leave(&self, room: &RoomName) -> bool {
-        let (handle, session) = (self.handle(), &self.0.0.session);
+        let handle = self.handle();
+        let session = &self.0.0.session;
         let was_in_room = handle.router.leave(session, room);
         handle.permissions.after_leaving(session, room);
         was_in_room

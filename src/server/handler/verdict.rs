@@ -158,7 +158,8 @@ impl Verdict {
 
     /// Returns a verdict that sends `body` to `to` in place of the original message.
     pub fn rewrite(to: impl Into<Recipient>, body: impl Into<Body>) -> Self {
-        let (to, body) = (to.into(), body.into());
+        let to = to.into();
+        let body = body.into();
         Self::Rewrite { to, body }
     }
 }

@@ -85,7 +85,8 @@ impl DiskWatch {
         if state == DiskState::Working && router.topology().map_state.blockers.has_failed_log {
             state = DiskState::Failed;
         }
-        let (now, before) = (router.clock().since_start(), probation.announced);
+        let now = router.clock().since_start();
+        let before = probation.announced;
         let state = probation.update(now, state, !router.cluster.others_can_store());
         match (before, state) {
             (DiskState::Working, DiskState::Rejecting) => {
@@ -124,7 +125,8 @@ mod tests {
 
     #[test]
     fn probation_doubles_after_each_failure_and_eventually_resets() {
-        let (mut probation, mut now) = (Probation::new(), 0);
+        let mut probation = Probation::new();
+        let mut now = 0;
         for wait in [10, 20, 40, 80, 160, 320, 600, 600] {
             assert_eq!(wait_after_failure(&mut probation, now), wait);
             now += wait + 1;

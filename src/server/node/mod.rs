@@ -249,7 +249,8 @@ impl Node {
         }
         let key_fetchers = KeyFetcher::all(&config, &trust);
         let gate = PeerGate::new(&config, trust.peers, Arc::clone(&router), parts.relay.key());
-        let (gate, readiness) = (Arc::new(gate), Arc::clone(&parts.readiness));
+        let gate = Arc::new(gate);
+        let readiness = Arc::clone(&parts.readiness);
         let driver = GossipDriver::new(
             membership,
             config.seeds.clone(),
@@ -352,14 +353,13 @@ impl Node {
     /// Spawns the background tasks on the current runtime: file reloading, lease enforcement,
     /// session commands and webhook delivery.
     fn spawn_background(&self, files: credentials::Files) {
-        let (tasks, router) = (&self.tasks, &self.parts.router);
+        let tasks = &self.tasks;
+        let router = &self.parts.router;
         if let Err(error) = credentials::check_certificates(&router.config.node) {
             tracing::warn!(node = %self.ready.id, %error, "a certificate will not be accepted");
         }
-        let (counters, gauges) = (
-            Arc::clone(router.counters()),
-            Arc::clone(&self.parts.gauges),
-        );
+        let counters = Arc::clone(router.counters());
+        let gauges = Arc::clone(&self.parts.gauges);
         let permissions = Arc::clone(&self.parts.permissions);
         let reloads = self.reloads.subscribe();
         tasks.spawn_essential("files", async move {
@@ -390,7 +390,8 @@ impl Node {
 
     /// Spawns the tasks that refresh identity providers' keys, on the current runtime.
     fn spawn_key_fetchers(&self, fetchers: Vec<KeyFetcher>) {
-        let (config, counters) = (&self.parts.router.config.node, self.parts.router.counters());
+        let config = &self.parts.router.config.node;
+        let counters = self.parts.router.counters();
         if let Some(warning) = config.users.audience_warning() {
             tracing::warn!(node = %self.ready.id, "{warning}");
         }
@@ -399,7 +400,8 @@ impl Node {
             .as_ref()
             .map(|directory| Arc::new(KeyFiles::new(directory, counters)) as _);
         for fetcher in fetchers {
-            let (gauges, reloads) = (Arc::clone(&self.parts.gauges), self.reloads.subscribe());
+            let gauges = Arc::clone(&self.parts.gauges);
+            let reloads = self.reloads.subscribe();
             let fetching = fetcher.run(store.clone(), Arc::clone(counters), gauges, reloads);
             self.tasks.spawn_essential("keys", fetching);
         }
@@ -418,7 +420,8 @@ impl Node {
             let saved = router.config.node.data_dir.clone().map(|directory| {
                 Arc::new(ArchiveFile::new(directory, Arc::clone(router.counters()))) as _
             });
-            let (database, router) = (Arc::clone(&database), Arc::clone(router));
+            let database = Arc::clone(&database);
+            let router = Arc::clone(router);
             self.tasks.spawn_essential("archive", async move {
                 // The archive identifies writers by generation, and gossip may still raise this
                 // node's generation while it joins.
@@ -479,7 +482,8 @@ impl Node {
     /// submits partition proposals, and one ends the bootstrap grace period.
     fn drive_router(&self, gate: Arc<PeerGate>, mut views: watch::Receiver<Arc<View>>) {
         let router = Arc::clone(&self.parts.router);
-        let (network, tasks) = (self.network.handle.clone(), self.tasks.clone());
+        let network = self.network.handle.clone();
+        let tasks = self.tasks.clone();
         let mut map_states = self.map.map_states();
         // The map thread is already running, so apply its current state even if it never changes
         // again.
@@ -512,7 +516,8 @@ impl Node {
                 }
             }
         });
-        let (router, map) = (Arc::clone(&self.parts.router), self.map.clone());
+        let router = Arc::clone(&self.parts.router);
+        let map = self.map.clone();
         self.tasks.spawn_essential("proposals", async move {
             loop {
                 router.cluster.wait_for_proposals().await;
@@ -846,7 +851,9 @@ fn initial_view(config: &Config, me: &Member) -> Arc<View> {
 /// Creates the membership state for a node that has not contacted any peers yet.
 fn membership(config: &Config, me: Member) -> Membership<GossipCodec> {
     let identity = Identity::new(me);
-    let (cluster, seeds, random) = (&config.cluster, config.seeds.clone(), rand::random());
+    let cluster = &config.cluster;
+    let seeds = config.seeds.clone();
+    let random = rand::random();
     Membership::new(identity, cluster, seeds, config.gossip, GossipCodec, random)
         .with_partitions(Partitions::configured(config))
         .with_networks(config.peer_networks())

@@ -66,7 +66,8 @@ impl Parts {
         let first_session = rand::random_range(0..1 << 48);
         let router = Router::new(view, settings, first_session, Arc::new(SystemClock));
 
-        let (counters, gauges) = (router.counters(), Arc::<Gauges>::default());
+        let counters = router.counters();
+        let gauges = Arc::<Gauges>::default();
         let webhooks = Webhooks::new(config, trust, counters, &gauges).map(Arc::new);
         let access_backend = AccessBackend::new(config, trust, counters).map(Arc::new);
         let relay = Arc::new(CommandRelay::new(config.limits.peer_queue_bytes_max));

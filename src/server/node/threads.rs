@@ -47,7 +47,8 @@ impl Threads {
         builder.on_thread_start(move || on_start.register());
         builder.on_thread_stop(move || on_stop.unregister());
         let runtime = builder.enable_all().build()?;
-        let (handle, end) = (runtime.handle().clone(), halt.child_token());
+        let handle = runtime.handle().clone();
+        let end = halt.child_token();
         let ended = end.clone();
         let owner = thread::Builder::new()
             .name(name.to_owned())

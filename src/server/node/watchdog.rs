@@ -40,7 +40,8 @@ pub(crate) fn spawn(
     tasks: &Tasks,
 ) {
     let beats = Arc::new(AtomicU64::new(0));
-    let (metrics, sampled_beats) = (network.metrics(), Arc::clone(&beats));
+    let metrics = network.metrics();
+    let sampled_beats = Arc::clone(&beats);
     let sample = move || Sample {
         beats: sampled_beats.load(Ordering::Relaxed),
         workers: (0..metrics.num_workers())
@@ -128,7 +129,8 @@ impl Detector {
                 0
             }
         };
-        let (mut busy, mut progressing) = (Duration::ZERO, 0);
+        let mut busy = Duration::ZERO;
+        let mut progressing = 0;
         let workers = self.last.workers.iter().zip(&now.workers);
         for (stuck, (before, now)) in self.stuck.iter_mut().zip(workers) {
             *stuck = streak(*stuck, before == now && now.parks.is_multiple_of(2));

@@ -186,7 +186,8 @@ impl GossipDriver {
         let is_member = view.member(&caller.id).is_some_and(|member| {
             member.state != MemberState::Down && member.generation == caller.generation
         });
-        let (me, own_ms) = (&view.me, SystemClock.unix_ms());
+        let me = &view.me;
+        let own_ms = SystemClock.unix_ms();
         // Compare clocks only when a node joins. An existing member must not be rejected because
         // its clock was adjusted.
         if caller_ms > 0
@@ -230,7 +231,8 @@ impl GossipDriver {
                     self.zone_log.update(view.uneven_zones());
                 }
                 Output::Replaced { by, peer } => {
-                    let (id, peer) = (gate.router.me().clone(), peer.to_string());
+                    let id = gate.router.me().clone();
+                    let peer = peer.to_string();
                     let replaced = RunError::Replaced { id, by, peer };
                     let ended = self.ended.clone();
                     tokio::spawn(async move {
@@ -250,7 +252,8 @@ impl GossipDriver {
         request.unix_ms = SystemClock.unix_ms();
         request.caller = Some(self.pool.gate.caller());
         let is_seed = matches!(target, Target::Seed(_));
-        let (pool, commands) = (Arc::clone(&self.pool), self.commands.clone());
+        let pool = Arc::clone(&self.pool);
+        let commands = self.commands.clone();
         tokio::spawn(async move {
             // Returns the ID of the node that responded.
             let exchange_with = async |address: String| {
@@ -313,7 +316,9 @@ fn log_changes(before: &View, now: &View) {
         let previous = before.member(&member.id);
         let previous = previous.filter(|previous| previous.state != MemberState::Down);
         let is_new = previous.is_none_or(|previous| previous.generation != member.generation);
-        let (node, id, peer) = (&now.me, &member.id, &*member.peer);
+        let node = &now.me;
+        let id = &member.id;
+        let peer = &*member.peer;
         match (previous, member.state == MemberState::Down) {
             (Some(_), true) if member.restarts => {
                 info!(%node, peer, "{id} has stopped and is expected to return");
@@ -335,7 +340,8 @@ fn log_unstable(before: &View, now: &View) {
         .iter()
         .filter(|member| member.accepts_replicas())
     {
-        let (node, id) = (&now.me, &member.id);
+        let node = &now.me;
+        let id = &member.id;
         let state = |view: &View| {
             let member = view.member(id)?;
             Some((member.unstable?.name(), view.is_excluded(member)))
@@ -552,7 +558,8 @@ impl GossipPool {
     /// Calls `f` with the pool entry for `address`. Creating a missing entry also closes idle
     /// connections.
     fn with_peer<R>(&self, address: &str, f: impl FnOnce(&mut Peer) -> R) -> Result<R, Status> {
-        let (mut peers, now) = (locked(&self.peers), Instant::now());
+        let mut peers = locked(&self.peers);
+        let now = Instant::now();
         if let Some(peer) = peers.get_mut(address) {
             peer.last_used = now;
             return Ok(f(peer));

@@ -68,8 +68,10 @@ fn closed() -> Status {
 pub(crate) fn spawn_links(gate: &Arc<PeerGate>, before: &Topology, now: &Topology, tasks: &Tasks) {
     let is_new = |link: &&Arc<PeerLink>| !before.links().any(|known| Arc::ptr_eq(known, link));
     for link in now.links().filter(is_new) {
-        let (gate, link) = (Arc::clone(gate), Arc::clone(link));
-        let (gone, span) = (link.gone.clone(), span::link(gate.router.me(), link.node()));
+        let gate = Arc::clone(gate);
+        let link = Arc::clone(link);
+        let gone = link.gone.clone();
+        let span = span::link(gate.router.me(), link.node());
         let driving = OutgoingLink { gate, link }.run().instrument(span);
         tasks.spawn_essential("link", gone.run_until_cancelled_owned(driving));
     }
@@ -114,7 +116,8 @@ impl OutgoingLink {
     }
 
     fn paths(&self) -> Paths<'_> {
-        let (gate, link) = (&self.gate, &*self.link);
+        let gate = &self.gate;
+        let link = &*self.link;
         Paths { gate, link }
     }
 
@@ -151,7 +154,8 @@ impl OutgoingLink {
         self.gate.router.link_connected(&self.link);
         let _connected = Connected(self);
         let ended = loop {
-            let (route, since) = (call.path.route.clone(), Instant::now());
+            let route = call.path.route.clone();
+            let since = Instant::now();
             call = match self.drive_until_moved(call, policy.hold()).await {
                 Ok(next) => next,
                 Err(ended) => {
@@ -189,7 +193,8 @@ impl OutgoingLink {
     async fn drive_until_moved(&self, mut call: Call, hold: Duration) -> Result<Call, Status> {
         // Fails only if the call has already ended, which the reply stream will report.
         let _ = call.start.send(());
-        let (paths, route) = (self.paths(), &call.path.route);
+        let paths = self.paths();
+        let route = &call.path.route;
         let driving = async {
             let mut receiving = std::pin::pin!(self.receive(call.replies));
             let better = tokio::select! {
@@ -271,7 +276,8 @@ impl OutgoingLink {
     /// Processes replies until the call ends. `Ok` means that every reply the peer sent on this
     /// call was received.
     async fn receive(&self, mut replies: Streaming<ReplyBatch>) -> Result<(), Status> {
-        let (router, link) = (&self.gate.router, &self.link);
+        let router = &self.gate.router;
+        let link = &self.link;
         let mut warnings = LogThrottle::default();
         while let Some(batch) = replies.message().await? {
             let batch: Replies = decode_batch(batch)?;
@@ -405,7 +411,8 @@ impl IncomingLink {
     /// Handles requests until the stream ends, then suspends the link. A link that ends with an
     /// error cannot be continued.
     async fn receive(&self, mut requests: Streaming<RequestBatch>) -> Result<(), Status> {
-        let (router, peer) = (&self.gate.router, &self.peer);
+        let router = &self.gate.router;
+        let peer = &self.peer;
         let mut is_first = !self.is_continued;
         let mut warnings = LogThrottle::default();
         loop {
@@ -466,16 +473,18 @@ impl IncomingLink {
 /// Takes replies until the batch limits are reached. Only reply types that can be large count
 /// toward the byte limit.
 fn next_batch(replies: &mut impl Iterator<Item = Reply>) -> Vec<Reply> {
-    let (mut batch, mut bytes) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     while batch.len() < BATCH_ITEMS
         && bytes < BATCH_BYTES
         && let Some(reply) = replies.next()
     {
         let size: usize = match &reply.body {
-            ReplyBody::History(history) => {
-                let messages = history.messages.iter();
-                messages.map(|(_, message)| message.size()).sum()
-            }
+            ReplyBody::History(history) => history
+                .messages
+                .iter()
+                .map(|(_, message)| message.size())
+                .sum(),
             ReplyBody::Steps(results) => results.iter().flatten().map(StepOutput::size).sum(),
             ReplyBody::IndexNames(page) => page.rooms.iter().map(|room| room.as_str().len()).sum(),
             _ => 0,

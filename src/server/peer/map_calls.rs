@@ -142,7 +142,8 @@ impl MapCalls {
         let (mut subtasks, spawner) = Subtasks::new();
         let mut connector = Connector::new(&self.gate, Some(member.id.clone()));
         if is_relayed {
-            let (gate, topology) = (&self.gate, self.gate.router.topology().clone());
+            let gate = &self.gate;
+            let topology = self.gate.router.topology().clone();
             let relays = topology
                 .link(&member.id)
                 .map(|link| Paths { gate, link }.relays());

@@ -158,7 +158,8 @@ impl PeerGate {
             let reason = format!("it claims to be node {node}, but its certificate is for {names}");
             Status::permission_denied(reason)
         } else if caller.cluster != self.cluster {
-            let (theirs, ours) = (Quoted::new(&caller.cluster), &self.cluster);
+            let theirs = Quoted::new(&caller.cluster);
+            let ours = &self.cluster;
             let reason = format!("node {node} belongs to cluster {theirs}, not {ours:?}");
             Status::failed_precondition(reason)
         } else if caller.protocol_version != PROTOCOL_VERSION {

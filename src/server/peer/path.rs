@@ -49,7 +49,8 @@ impl Paths<'_> {
     /// has a direct link.
     pub fn relays(&self) -> Vec<NodeId> {
         let topology = self.gate.router.topology();
-        let (view, peer) = (&topology.view, self.link.node());
+        let view = &topology.view;
+        let peer = self.link.node();
         let links = topology
             .links()
             .filter(|link| link.node() != peer && link.is_direct());

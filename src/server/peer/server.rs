@@ -136,7 +136,8 @@ impl Connection {
             .max_concurrent_streams(CALLS_MAX)
             .max_pending_accept_reset_streams(RESETS_MAX)
             .max_local_error_reset_streams(RESETS_MAX);
-        let (remote, connection) = (self.info.remote, Arc::new(self));
+        let remote = self.info.remote;
+        let connection = Arc::new(self);
         let gossip = PeerServer::from_arc(Arc::clone(&connection))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);

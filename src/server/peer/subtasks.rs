@@ -89,7 +89,8 @@ mod tests {
         let (subtasks, spawner) = Subtasks::new();
         let (started, has_started) = oneshot::channel();
         let resource = Arc::new(());
-        let (inner, held) = (spawner.clone(), Arc::clone(&resource));
+        let inner = spawner.clone();
+        let held = Arc::clone(&resource);
         spawner.spawn(async move {
             inner.spawn(async move {
                 started.send(7).unwrap();

@@ -81,7 +81,8 @@ impl Cluster {
         clock: NodeClock,
         counters: Arc<Counters>,
     ) -> Self {
-        let (owners, limits) = (Arc::new(Owners::new(view.partitions)), &config.node.limits);
+        let owners = Arc::new(Owners::new(view.partitions));
+        let limits = &config.node.limits;
         Self {
             me: view.me.clone(),
             peer_filter: Mutex::new(PeerFilter::new(config.node.data_dir.is_some())),
@@ -185,7 +186,8 @@ impl Cluster {
         let old = self.topology.swap(Arc::clone(new));
         let min_copies = self.min_copies();
         if min_copies != min_copies_before {
-            let (members, absent) = (new.placement.staying, new.placement.absent);
+            let members = new.placement.staying;
+            let absent = new.placement.absent;
             tracing::info!(node = %self.me, min_copies, members, absent, "the effective value of --min-copies auto changed");
         }
         apply(&old);
@@ -213,7 +215,8 @@ impl Cluster {
             .iter()
             .filter(|member| is_suspect(member) && !was_suspect(member));
         self.counters.suspicions.inc_by(suspicions.count() as u64);
-        let (now, mut lost) = (self.clock.since_start(), Vec::new());
+        let now = self.clock.since_start();
+        let mut lost = Vec::new();
         for link in old.links() {
             let current = new.link(link.node());
             if current.is_none() {
@@ -463,7 +466,8 @@ impl Cluster {
 
     /// Takes all pending proposals as a single record to submit to the partition map.
     pub fn take_proposals(&self) -> Option<Record> {
-        let (unix_us, all) = (self.clock.unix_us(), self.proposals.take());
+        let unix_us = self.clock.unix_us();
+        let all = self.proposals.take();
         (!all.is_empty()).then_some(Record::Entries(EntryChanges { unix_us, all }))
     }
 
@@ -581,7 +585,8 @@ impl Cluster {
 
     /// Replays missed session commands to a returning member.
     pub(super) fn replay_missed(&self, link: &PeerLink) {
-        let (member, missed) = (&link.member, self.missed_by(&link.member));
+        let member = &link.member;
+        let missed = self.missed_by(&link.member);
         let Some(last) = missed.len().checked_sub(1) else {
             return;
         };

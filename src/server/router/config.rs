@@ -36,7 +36,9 @@ const ROOM_UNDELIVERED_BYTES_MAX: usize = 8 * 1024 * 1024;
 impl RouterConfig {
     /// Derives the router settings from a node's configuration and access rules.
     pub fn new(config: &Config, access: Arc<ArcSwap<Access>>) -> Self {
-        let (inbox, room, webhook) = (&config.inbox, &config.room, &config.webhook);
+        let inbox = &config.inbox;
+        let room = &config.room;
+        let webhook = &config.webhook;
         let events = webhook.url.as_ref().map_or(&[][..], |_| &webhook.events);
         let rooms = StreamLimits {
             unread_max: ROOM_UNDELIVERED_MAX,

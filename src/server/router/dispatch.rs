@@ -159,7 +159,8 @@ impl Router {
         first_session: u64,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        let (id, partitions) = (view.me.clone(), view.partitions);
+        let id = view.me.clone();
+        let partitions = view.partitions;
         let generation = view
             .me()
             .map_or_else(Generation::default, |me| me.generation);
@@ -167,7 +168,9 @@ impl Router {
             node: id.clone(),
             generation,
         };
-        let (node, streams, clock) = (&config.node, &config.streams, NodeClock::start(clock));
+        let node = &config.node;
+        let streams = &config.streams;
+        let clock = NodeClock::start(clock);
         let counters = Arc::<Counters>::default();
         let observer = Arc::new(Observer::new(
             id.clone(),
@@ -178,7 +181,8 @@ impl Router {
             streams.node_bytes_max,
             streams.shares.node_percent,
         ));
-        let (catch_up_budget, member_listeners) = (Arc::default(), Arc::default());
+        let catch_up_budget = Arc::default();
+        let member_listeners = Arc::default();
         let count = Shards::MAX.min(partitions.count().into());
         let shard = |index| {
             let streams = PartitionSet::new(
@@ -649,7 +653,8 @@ impl Router {
             || Source::Backends(from.clone()),
             |session| Source::Session(session.id()),
         );
-        let (queue, sender) = ((to.clone(), source), session.cloned().map(Sender::Session));
+        let queue = (to.clone(), source);
+        let sender = session.cloned().map(Sender::Session);
         let message = self.stored_message(from, send, send.meta.view());
         self.with_shard(to, |shard, ctx| {
             shard
@@ -940,7 +945,8 @@ impl Router {
         if let Err(rejection) = check_not_anonymous_inbox(&key) {
             return session.fail(id, rejection);
         }
-        let (owner, user) = (self.topology().owner(key.as_str()), session.user().clone());
+        let owner = self.topology().owner(key.as_str());
+        let user = session.user().clone();
         let query = PeerQuery::page(key.clone(), &page, Some(PageReader { user, grant }));
         let caller = ReplyTo::Caller(pages::begin_history_request(session, id, key, page));
         self.send_request(PeerRequest {
@@ -1146,7 +1152,8 @@ impl Router {
     /// Advances the repair of users' room indexes by scanning the shards. Its effects run only
     /// after the scan, which bounds the work per tick.
     fn repair_indexes(&self) {
-        let (count, mut effects) = (self.shards.count(), Vec::new());
+        let count = self.shards.count();
+        let mut effects = Vec::new();
         if self.shards.each().any(|shard| shard.streams.needs_repair()) {
             for task in [Task::Index, Task::Expel] {
                 let next = || locked(&self.conversations).shard_to_sweep(task);
@@ -1286,7 +1293,8 @@ impl Router {
             }
             Request::Replica(partition, message) => self.replicate(from, partition, vec![*message]),
             Request::Broadcast(messages) => {
-                let (count, body_bytes) = (messages.count(), messages.body_bytes());
+                let count = messages.count();
+                let body_bytes = messages.body_bytes();
                 let contents = Contents::Messages(messages);
                 for shard in self.shards.each() {
                     let recipients = shard
@@ -1406,7 +1414,8 @@ impl Router {
 
     /// Resumes a continuation with its response.
     pub fn resume(&self, then: Continuation, response: Response) {
-        let (waiter, account) = (then.waiter, then.account.as_ref());
+        let waiter = then.waiter;
+        let account = then.account.as_ref();
         self.clock.charge(account, || match waiter {
             Waiter::Outside(reply_to) => reply_to.respond(response),
             Waiter::Receipt(sender) => {
@@ -1602,7 +1611,8 @@ impl Router {
         self.sync_owners();
         self.update_shards(false);
 
-        let (topology, now) = (Arc::clone(&self.topology()), self.since_start());
+        let topology = Arc::clone(&self.topology());
+        let now = self.since_start();
         self.load_shedder.adjust(&topology, now);
         self.slots.expire(now, || topology.reaches_all_owners());
         self.observer.tick();
@@ -1651,7 +1661,8 @@ impl Router {
 
     /// Ticks the shards that are due, or all of them if `is_new_view` is set. See [`Shard::tick`].
     fn update_shards(&self, is_new_view: bool) {
-        let (topology, now) = (Arc::clone(&self.topology()), self.since_start());
+        let topology = Arc::clone(&self.topology());
+        let now = self.since_start();
         let registered = self.cluster.readers_registered(&topology);
         for mut shard in self.shards.each() {
             if is_new_view {
@@ -1716,7 +1727,8 @@ impl Router {
             else {
                 return;
             };
-            let (from, partition) = (request.from, request.partition);
+            let from = request.from;
+            let partition = request.partition;
             if !self.with_partition(partition, |shard, ctx| {
                 shard.streams.next_chunk(ctx, from, partition)
             }) {
@@ -1842,7 +1854,8 @@ impl Router {
 
     /// Serializes a partition's replicas as journal records. See [`Journal::checkpoint`].
     pub fn checkpoint_of(&self, id: PartitionId) -> Vec<JournalRecord> {
-        let (now, clock) = (millis(self.since_start()), self.wall_clock_at_zero());
+        let now = millis(self.since_start());
+        let clock = self.wall_clock_at_zero();
         self.inspect_partition(id, |partition| partition.checkpoint(now, clock, PART_BYTES))
     }
 

@@ -108,7 +108,8 @@ impl Inspections {
         if part >= shards.count() {
             return RoomRanking::default();
         }
-        let (shard, unix_ms) = (shards.lock(part), self.clock.unix_ms());
+        let shard = shards.lock(part);
+        let unix_ms = self.clock.unix_ms();
         let stored = shard
             .streams
             .streams_with_data()

@@ -138,7 +138,8 @@ impl Observer {
         code: ErrorCode,
         why: &str,
     ) {
-        let (mut last, mut count) = (None, 0);
+        let mut last = None;
+        let mut count = 0;
         for message in messages {
             let observation = message.with_rejection(code, why);
             self.report(ActivityKind::Rejected, &observation);
@@ -276,7 +277,8 @@ impl Observer {
 
     /// See [`Tails::poll`].
     pub(super) fn poll_tail(&self, request: TailRequest) -> Option<TailBatch> {
-        let (now, unix_ms) = (self.clock.since_start(), self.clock.unix_ms());
+        let now = self.clock.since_start();
+        let unix_ms = self.clock.unix_ms();
         self.change_tails(|tails| tails.poll(request, now, unix_ms))
     }
 

@@ -322,7 +322,8 @@ impl Outbox {
             inner.register_waker(cx.waker());
             return Poll::Pending;
         }
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         while count < inner.entries.len().min(BATCH_ENTRIES) && bytes < BATCH_BYTES {
             bytes += inner.entries[count].bytes;
             count += 1;
@@ -508,7 +509,8 @@ mod tests {
 
     #[test]
     fn queued_payload_does_not_pin_its_source_buffer() {
-        let (outbox, buffer) = (Outbox::default(), Bytes::from(vec![b'x'; 65_536]));
+        let outbox = Outbox::default();
+        let buffer = Bytes::from(vec![b'x'; 65_536]);
         let part = || buffer.slice(..12);
         for outgoing in [
             Outgoing::Raw(RawMessage::Text(part())),

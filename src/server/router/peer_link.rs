@@ -134,8 +134,8 @@ impl PeerLink {
         then: Option<Continuation>,
         deadline: Instant,
     ) -> Result<(), Option<Continuation>> {
-        let (forwarded, is_delivery) =
-            (request.forwarded(), matches!(request, Request::Deliver(_)));
+        let forwarded = request.forwarded();
+        let is_delivery = matches!(request, Request::Deliver(_));
         let pushed = self.with_window(|link| link.push(request, then, deadline));
         match &pushed {
             Ok(()) => {

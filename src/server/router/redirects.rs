@@ -107,7 +107,8 @@ impl Redirects {
     pub fn redeem_ticket(&self, topology: &Topology, ticket: &str) -> Result<Principal, BadTicket> {
         let tickets = self.tickets.as_ref().ok_or(BadTicket::Wrong)?;
         let spent = &mut locked(&tickets.spent);
-        let (now, me) = (self.clock.unix_ms(), &topology.view.me);
+        let now = self.clock.unix_ms();
+        let me = &topology.view.me;
         let others = topology.view.sharing_url_with(me);
         let others = others.filter_map(|member| Some((&member.id, key_of(topology, &member.id)?)));
         let keys = iter::once((me, &tickets.key)).chain(others);

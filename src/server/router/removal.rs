@@ -161,8 +161,10 @@ impl Removals {
                 .filter(|(_, from, version)| *from == mark.sender.as_str() && *version <= newest);
             from_sender.map(|(stream, ..)| stream.clone()).collect()
         };
-        let (until, partitions) = (self.clock.now() + SEARCH_TIME, topology.view.partitions);
-        let (mut outcome, mut next) = (Outcome::Done, None);
+        let until = self.clock.now() + SEARCH_TIME;
+        let partitions = topology.view.partitions;
+        let mut outcome = Outcome::Done;
+        let mut next = None;
         for (following, partition) in (1u32..).zip(partitions.all()).skip(from as usize) {
             for stream in streams_in(partition) {
                 match remove_from(&stream, Key::MessagesFrom(mark.sender.clone()), scope) {

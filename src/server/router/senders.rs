@@ -109,7 +109,8 @@ pub struct BackendReceipt {
 
 impl From<ErrorCode> for BackendReceipt {
     fn from(code: ErrorCode) -> Self {
-        let (receipt, position) = (code.into(), None);
+        let receipt = code.into();
+        let position = None;
         Self { receipt, position }
     }
 }

@@ -355,7 +355,8 @@ impl Session {
 
     /// Returns whether `id` is new or was last used for the same recipient.
     fn may_use_id(&self, id: &str, to: &StreamKey) -> bool {
-        let (id, to) = (secret_hash(id), secret_hash(to));
+        let id = secret_hash(id);
+        let to = secret_hash(to);
         let mut recent = locked(&self.recent);
         if let Some((_, before)) = recent.iter().find(|(known, _)| *known == id) {
             return *before == to;
@@ -624,7 +625,8 @@ impl SessionHandle for Session {
                 return self.offer_event(Shared::new(Event::Clients(changes.clone())));
             }
             Contents::Delivered { id, user } => {
-                let (id, user) = (id.clone(), user.clone());
+                let id = id.clone();
+                let user = user.clone();
                 return self.offer_event(Shared::new(Event::Delivered { id, user }));
             }
         };

@@ -52,7 +52,8 @@ impl Sessions {
         clock: NodeClock,
         services: SessionServices,
     ) -> Self {
-        let (node, limits) = (&config.node, &config.node.limits);
+        let node = &config.node;
+        let limits = &config.node.limits;
         Self {
             services: Arc::new(services),
             next_id: AtomicU64::new(first_id),
@@ -245,7 +246,8 @@ impl Sessions {
 
     /// Returns the next guest to redirect, subject to `--rebalance-rate`.
     pub(super) fn next_to_move(&self, cluster: &Cluster) -> Option<Arc<Session>> {
-        let (topology, now) = (cluster.topology(), self.clock.now());
+        let topology = cluster.topology();
+        let now = self.clock.now();
         loop {
             let session = self.guests.pop_due(now)?;
             let owner = topology.destination(session.user().as_str());
@@ -283,7 +285,8 @@ impl Sessions {
         } else {
             (Reason::Moved, random::within(0..=MOVE_SPREAD_MS))
         };
-        let (topology, principal) = (cluster.topology(), session.principal());
+        let topology = cluster.topology();
+        let principal = session.principal();
         let owner = topology.destination(session.user().as_str());
         let url = owner.and_then(|owner| {
             self.redirects

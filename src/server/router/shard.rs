@@ -155,7 +155,8 @@ impl Shard {
         catch_up_budget: &Arc<CatchUpBudget>,
         member_listeners: &Arc<MemberListeners>,
     ) -> Self {
-        let (budget, listeners) = (Arc::clone(catch_up_budget), Arc::clone(member_listeners));
+        let budget = Arc::clone(catch_up_budget);
+        let listeners = Arc::clone(member_listeners);
         Self {
             index,
             clock,
@@ -203,7 +204,8 @@ impl Shard {
     }
 
     fn dispatch(&mut self, ctx: &Context<'_>, from: &PeerId, request: Request, then: Continuation) {
-        let (node, streams) = (&from.node, &mut self.streams);
+        let node = &from.node;
+        let streams = &mut self.streams;
         let mut response = Response::from(Outcome::Done);
         match request {
             Request::Append(append) => return self.append(ctx, append, then),
@@ -530,7 +532,8 @@ impl Shard {
 
     /// Joins a session to a room.
     pub(super) fn join(&mut self, ctx: &Context<'_>, join: JoinRoom, ticket: JoinTicket) {
-        let (session, room) = (Arc::clone(ticket.session()), &join.room);
+        let session = Arc::clone(ticket.session());
+        let room = &join.room;
         let Some(ticket) = self.rooms.check_join(ctx, &session, room, ticket) else {
             return;
         };
@@ -581,7 +584,8 @@ impl Shard {
         not_after_ms: u64,
         then: Continuation,
     ) {
-        let (index, account) = (self.index, then.account.clone());
+        let index = self.index;
+        let account = then.account.clone();
         self.charge(account.clone(), |shard| {
             let waiter = |awaited| {
                 in_shard(index, ShardWaiter::Steps(Box::new(awaited))).charged_to(account.clone())

@@ -181,7 +181,8 @@ impl Slots {
 
     fn begin(&self, permits: Permits, user: &UserId, used_for: SlotUse) -> Slot {
         let slot = Slot(Arc::new(Mutex::new(Some(permits))));
-        let (at, permit) = (self.clock.since_start(), Arc::downgrade(&slot.0));
+        let at = self.clock.since_start();
+        let permit = Arc::downgrade(&slot.0);
         let taken = IssuedSlot {
             at,
             used_for,
@@ -242,7 +243,8 @@ mod tests {
 
     #[tokio::test]
     async fn lists_and_pages_leave_some_slots_to_logins() {
-        let (slots, flooders) = (new_slots(None), (100..140).map(user).collect::<Vec<_>>());
+        let slots = new_slots(None);
+        let flooders = (100..140).map(user).collect::<Vec<_>>();
         let mut lists: Vec<_> = flooders
             .iter()
             .map(|user| slots.take(user, AllRooms).boxed())

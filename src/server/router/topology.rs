@@ -76,8 +76,9 @@ impl Topology {
     pub(crate) fn needed_directories(&self) -> impl Iterator<Item = &NodeId> {
         let map = &self.map_state.map;
         let needed = map.missing.iter().filter(|(_, member)| {
-            let mut entries = map.entries.all.iter();
-            entries
+            map.entries
+                .all
+                .iter()
                 .any(|entry| entry.refers_to(member.directory) && !self.has_present_replica(entry))
         });
         needed.map(|(node, _)| node)
@@ -160,11 +161,16 @@ impl Topology {
 
     /// Returns `true` if this node considers every owner in the map to be up.
     pub(super) fn sees_all_owners(&self) -> bool {
-        let entries = self.map_state.map.entries.all.iter();
-        entries.filter_map(|entry| entry.owner).all(|owner| {
-            let member = self.placement.member(&self.view, owner.process);
-            member.is_some_and(|member| member.state != MemberState::Down)
-        })
+        self.map_state
+            .map
+            .entries
+            .all
+            .iter()
+            .filter_map(|entry| entry.owner)
+            .all(|owner| {
+                let member = self.placement.member(&self.view, owner.process);
+                member.is_some_and(|member| member.state != MemberState::Down)
+            })
     }
 
     /// Returns the link to a partition's owner, or `None` in the same cases as
@@ -196,8 +202,10 @@ impl Topology {
     /// Returns whether any other member is staying in the cluster. Nodes that are down count,
     /// because clients may still be able to reach them.
     pub(super) fn others_stay(&self) -> bool {
-        let mut members = self.view.members.iter();
-        members.any(|member| member.id != self.view.me && !member.draining)
+        self.view
+            .members
+            .iter()
+            .any(|member| member.id != self.view.me && !member.draining)
     }
 }
 

@@ -21,7 +21,8 @@ pub struct UserWork {
 impl UserWork {
     /// Derives the rate from the message and room limits.
     pub fn new(config: &Config, clock: NodeClock) -> Self {
-        let (limits, rooms) = (&config.limits, config.room.per_session_max);
+        let limits = &config.limits;
+        let rooms = config.room.per_session_max;
         let rate = user_work::rate(limits.message_rate, limits.message_burst, rooms);
         Self {
             rate,
@@ -33,7 +34,8 @@ impl UserWork {
     /// Charges a user for `estimate_us`, plus the time measured since the last call. Returns the
     /// user's debt.
     pub fn charge(&self, user: &UserId, budget: &UserBudget, estimate_us: u32) -> Duration {
-        let (now, measured_us) = (self.clock.since_start(), budget.measured().take_us());
+        let now = self.clock.since_start();
+        let measured_us = budget.measured().take_us();
         let debt = budget.charge(&self.rate, estimate_us, measured_us, now);
         if user.is_anonymous() {
             let total_us = estimate_us.saturating_add(measured_us);

@@ -444,10 +444,12 @@ impl BackendService {
             Removal::AllIn(stream) => (stream.clone(), Key::Messages),
             Removal::SentBy(sender) => (sender.into(), Key::Sent),
         };
-        let (mut removed, mut failure) = (0, ErrorCode::Unreachable);
+        let mut removed = 0;
+        let mut failure = ErrorCode::Unreachable;
         let version = loop {
             let owner = self.router.topology().owner(stream.as_str());
-            let (stream, key) = (stream.clone(), key.clone());
+            let stream = stream.clone();
+            let key = key.clone();
             let request = Remove::Mark {
                 stream,
                 key,
@@ -518,7 +520,9 @@ impl BackendService {
         mark: &SenderTombstone,
         spares_newer: bool,
     ) -> (u64, bool) {
-        let (mut removed, mut is_done, mut from) = (0, true, 0);
+        let mut removed = 0;
+        let mut is_done = true;
+        let mut from = 0;
         loop {
             let search = Remove::Search {
                 mark: mark.clone(),
@@ -596,7 +600,8 @@ impl BackendService {
     }
 
     async fn compact_at(&self, node: &NodeId) -> Result<(), ErrorCode> {
-        let (mut deadline, mut number) = (self.router.deadline(), None);
+        let mut deadline = self.router.deadline();
+        let mut number = None;
         loop {
             let reply = self
                 .router

@@ -166,7 +166,8 @@ impl BackupService {
                 .and_then(|bytes| Cursor::decode(&bytes).ok()),
         };
         let mut next = Some(cursor.ok_or(BackupError::InvalidCursor)?);
-        let (mut page, mut bytes) = (BackupPage::default(), 0);
+        let mut page = BackupPage::default();
+        let mut bytes = 0;
         let page_deadline = self.router.now() + PAGE_TIME;
         let mut read_ahead = 0;
         while let Some(first) =
@@ -297,7 +298,8 @@ impl BackupService {
             partition: self.router.topology().view.partition(PROGRESS_ROOM),
             place: Bookmark::Keyed(Some(before)),
         });
-        let (own_key, mut progress) = (progress_key(backup), Progress::NotStarted);
+        let own_key = progress_key(backup);
+        let mut progress = Progress::NotStarted;
         while let Some(cursor) = next {
             let part = self.fetch_part(&cursor).await?;
             for entry in part.streams.iter().flat_map(progress_entries) {
@@ -359,7 +361,8 @@ impl BackupService {
         partition: PartitionId,
         streams: Vec<SavedStream>,
     ) -> Result<Skipped, BackupError> {
-        let (mut rest, mut skipped) = (&streams[..], Skipped::default());
+        let mut rest = &streams[..];
+        let mut skipped = Skipped::default();
         while !rest.is_empty() {
             let mut bytes = 0;
             let has_space = |saved: &&SavedStream| {

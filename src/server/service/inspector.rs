@@ -45,7 +45,8 @@ pub(crate) struct Survey<T> {
 
 impl<T> FromIterator<(NodeId, Option<T>)> for Survey<BTreeMap<String, T>> {
     fn from_iter<I: IntoIterator<Item = (NodeId, Option<T>)>>(responses: I) -> Self {
-        let (mut found, mut missing) = (BTreeMap::new(), Vec::new());
+        let mut found = BTreeMap::new();
+        let mut missing = Vec::new();
         for (node, response) in responses {
             match response {
                 Some(response) => _ = found.insert(node.to_string(), response),
@@ -115,7 +116,8 @@ impl Inspector {
         let survey = self
             .survey::<SubjectReport>(self.router.cluster.live_nodes(), &inspection)
             .await;
-        let (mut found, mut missing) = (SubjectReport::default(), survey.missing);
+        let mut found = SubjectReport::default();
+        let mut missing = survey.missing;
         let topology = self.router.topology();
         let down = topology
             .view
@@ -145,7 +147,8 @@ impl Inspector {
         )
         .await;
         let survey: Survey<BTreeMap<_, _>> = nodes.into_iter().zip(rankings).collect();
-        let (mut found, mut missing) = (RoomRanking::default(), survey.missing);
+        let mut found = RoomRanking::default();
+        let mut missing = survey.missing;
         // Rooms in unavailable partitions are not listed, so report the nodes that they are waiting
         // for.
         let topology = self.router.topology();

@@ -100,7 +100,8 @@ impl ClientSession<'_> {
         action: Action<'_>,
         allowed: impl FnOnce(&Access, &Decision<'_>, MemberStatus) -> T,
     ) -> Result<T, Denial> {
-        let (access, claims) = (self.router().config.access.load(), self.session.claims());
+        let access = self.router().config.access.load();
+        let claims = self.session.claims();
         let subject = |permissions| {
             Subject::new(self.session.user(), claims.as_deref()).with_membership(permissions)
         };
@@ -156,7 +157,9 @@ impl ClientSession<'_> {
         let decided = join_all(checks.iter().map(|check| decide(check, backend)));
         let mut permissions = self.wait_unless_revoked(decided).await?;
 
-        let (router, session, started_at) = (self.router(), self.session, Instant::now());
+        let router = self.router();
+        let session = self.session;
+        let started_at = Instant::now();
         let may_query_owner = self.usage.now >= self.usage.skip_owner_checks_until;
         let mut confirmations = Vec::new();
         for (check, permission) in checks.into_iter().zip(&mut permissions) {
@@ -182,7 +185,8 @@ impl ClientSession<'_> {
     /// Resolves a denial from [`Self::check`] to a final result, calling the backend if necessary.
     /// Returns `None` if the session is revoked in the meantime.
     pub(super) async fn resolve_denial(&mut self, denial: Denial) -> Option<Permission> {
-        let (router, backend) = (self.router(), self.context.backend.as_deref());
+        let router = self.router();
+        let backend = self.context.backend.as_deref();
         let permission = self.resolve(vec![Err(denial)], backend).await?.remove(0);
         if permission.is_err() {
             router.counters().not_allowed.inc();
@@ -198,7 +202,8 @@ impl ClientSession<'_> {
     ) -> Option<Vec<Permission>> {
         let backend = self.context.backend.as_deref();
         let deadline = Instant::now() + backend.map_or(Duration::ZERO, Backend::callback_timeout);
-        let (mut all, mut is_unanswered) = (Vec::with_capacity(actions.len()), false);
+        let mut all = Vec::with_capacity(actions.len());
+        let mut is_unanswered = false;
         for chunk in actions.chunks(CALLBACKS_PER_USER_MAX) {
             self.yield_if_due().await;
             let checks: Vec<_> = chunk
@@ -301,7 +306,8 @@ impl ClientSession<'_> {
         action: Action<'_>,
         test: impl FnOnce(Decision<'_>) -> bool,
     ) -> bool {
-        let (access, claims) = (self.rules(), self.session.claims());
+        let access = self.rules();
+        let claims = self.session.claims();
         test(access.decide(
             &Subject::new(self.session.user(), claims.as_deref()),
             action,
@@ -316,7 +322,8 @@ impl ClientSession<'_> {
     ) -> Option<T> {
         // Release the slot, so that a slow backend does not delay other users' logins and lists.
         self.slot = None;
-        let (outbox, mut answer) = (self.session.outbox(), pin!(answer));
+        let outbox = self.session.outbox();
+        let mut answer = pin!(answer);
         let answer = poll_fn(|cx| {
             let is_closing = outbox.poll_state(cx).is_closing;
             if is_closing && outbox.is_revoked() {

@@ -61,7 +61,8 @@ fn slot_use(request: &Request<'_>) -> Option<SlotUse> {
 impl ClientSession<'_> {
     /// Rejects a message if the node is overloaded. Returns `true` if it did.
     pub(super) fn shed(&mut self, send: &SendRequest<'_>) -> bool {
-        let (router, is_stored) = (self.router(), send.qos == Qos::AtLeastOnce);
+        let router = self.router();
+        let is_stored = send.qos == Qos::AtLeastOnce;
         let retry = &mut self.usage.expected_retry;
         // Stop waiting once the first rejected message is retried.
         retry.take_if(|retry| *retry.id == *send.id || retry.rejected_late >= REJECTED_LATE_MAX);
@@ -126,7 +127,8 @@ impl ClientSession<'_> {
         used_for: SlotUse,
     ) -> BoxFuture<'s, ()> {
         Box::pin(async move {
-            let (router, user) = (self.router(), self.session.user());
+            let router = self.router();
+            let user = self.session.user();
             let Some(slot) = self
                 .wait_unless_revoked(router.slots.take(user, used_for))
                 .await

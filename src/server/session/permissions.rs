@@ -277,7 +277,8 @@ impl Permissions {
                 status => status.grant().map(|grant| grant.permissions),
             };
             let lease = lease.without_membership();
-            let (access, claims) = (self.router.config.access.load(), session.claims());
+            let access = self.router.config.access.load();
+            let claims = session.claims();
             let subject =
                 Subject::new(session.user(), claims.as_deref()).with_membership(membership);
             let decision = access.decide_on(lease.basis, &subject, leased.action(is_subscriber));
@@ -306,7 +307,8 @@ impl Permissions {
 
     /// Stops watching `user` through any room in which a rule forbids it.
     fn review_watched_member(&self, session: &Session, user: &UserId) {
-        let (access, claims) = (self.router.config.access.load(), session.claims());
+        let access = self.router.config.access.load();
+        let claims = session.claims();
         let subject = Subject::new(session.user(), claims.as_deref());
         let is_hidden = |room: &RoomName| {
             access.is_closed(&subject, room)
@@ -390,7 +392,8 @@ impl Permissions {
         match leased {
             Leased::Room(room) => {
                 self.router.remove_listener(session, room);
-                let (room, user) = (room.clone(), session.user().clone());
+                let room = room.clone();
+                let user = session.user().clone();
                 session.push(Event::Member {
                     room: room.clone(),
                     user,

@@ -303,7 +303,8 @@ mod tests {
 
     #[test]
     fn only_the_signing_key_verifies_a_name() {
-        let (signer, other) = (SessionSigner([1; 32]), SessionSigner([2; 32]));
+        let signer = SessionSigner([1; 32]);
+        let other = SessionSigner([2; 32]);
         let name = signer.sign(&[7; 16]);
         assert_eq!(signer.verify(&name), Some([7; 16]));
         assert_eq!(other.verify(&name), None);
@@ -314,7 +315,9 @@ mod tests {
 
     #[test]
     fn forwarding_is_bounded_and_stops_when_the_session_ends() {
-        let (mut all, large, max) = (Forwarded::default(), 100_000, 250_000);
+        let mut all = Forwarded::default();
+        let large = 100_000;
+        let max = 250_000;
         assert_eq!(all.begin([1; 16], large, max), Ok(()));
         assert_eq!(all.begin([1; 16], large, max), Err(Outcome::Busy));
         assert_eq!(all.begin([2; 16], large, max), Ok(()));

@@ -284,7 +284,8 @@ impl ClientSession<'_> {
         denial: Option<Denial>,
         moderation: Option<Callback>,
     ) {
-        let (router, session) = (self.router(), self.session);
+        let router = self.router();
+        let session = self.session;
         match self.decide(&mut send, denial, moderation).await {
             None => {}
             Some(Decision::Pass) => router.enqueue(session, &send, &mut self.batches),
@@ -444,7 +445,8 @@ impl ClientSession<'_> {
                 if data.is_some() {
                     self.session.set_room_data(room, data.clone());
                 }
-                let (basis, action) = (pending.basis_of(entry), Action::Join(room));
+                let basis = pending.basis_of(entry);
+                let action = Action::Join(room);
                 requested.push(RequestedAction { basis, action });
             }
         }
@@ -483,7 +485,9 @@ impl ClientSession<'_> {
         permissions: Vec<Permission>,
         rules: &Arc<Access>,
     ) -> Result<(), UnsubscribedDuringJoin> {
-        let (router, session, basis) = (self.router(), self.session, pending.basis());
+        let router = self.router();
+        let session = self.session;
+        let basis = pending.basis();
         let PendingJoin { mut join, granted } = pending;
         let has_rejection = permissions.iter().any(Result::is_err);
         // A join's data is only retained for the callbacks that renew its lease.
@@ -562,7 +566,9 @@ impl ClientSession<'_> {
     /// Like [`Self::presence`], for a room's members. It requires a membership, which the room's
     /// owner checks.
     async fn members_presence(&mut self, id: &str, room: RoomName, subscribe: Option<bool>) {
-        let (router, session, rules) = (self.router(), self.session, self.rules());
+        let router = self.router();
+        let session = self.session;
+        let rules = self.rules();
         if subscribe == Some(false) {
             // This cannot fail for an empty list.
             _ = self.watch_members(&room, &[]);
@@ -617,7 +623,8 @@ impl ClientSession<'_> {
     /// Replaces the set of users whose presence the session watches through `room`. On failure, the
     /// set is left empty.
     fn watch_members(&self, room: &RoomName, users: &[UserId]) -> Result<(), Rejection> {
-        let (router, session) = (self.router(), self.session);
+        let router = self.router();
+        let session = self.session;
         let (fits, former) = session.change_subscriptions(|all| {
             (all.set_watched_members(room, users), all.former_members())
         });
@@ -653,8 +660,8 @@ impl ClientSession<'_> {
         subscribe: Option<bool>,
     ) {
         let rules = self.rules();
-        let (is_subscriber, status) =
-            (self.session.is_in(&room), self.session.member_status(&room));
+        let is_subscriber = self.session.is_in(&room);
+        let status = self.session.member_status(&room);
         let action = Action::RoomPresence {
             room: &room,
             is_subscriber,
@@ -697,7 +704,8 @@ impl ClientSession<'_> {
         leases: Vec<Option<Lease>>,
         subscribe: Option<bool>,
     ) -> bool {
-        let (router, session) = (self.router(), self.session);
+        let router = self.router();
+        let session = self.session;
         // A user who is watched through a room stays watched, regardless of the explicit
         // subscription.
         let (members, others): (Vec<_>, Vec<_>) = session.subscriptions(|all| {

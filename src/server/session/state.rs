@@ -162,7 +162,8 @@ impl<'a> ClientSession<'a> {
 
     /// Closes the session, and only then notifies the handler, which may be slow.
     pub async fn close(&mut self) {
-        let (router, outbox) = (self.router(), self.session.outbox());
+        let router = self.router();
+        let outbox = self.session.outbox();
         self.slot = None;
         let code = outbox.close_code();
         if code == Some(CloseCode::TooSlow.number()) {

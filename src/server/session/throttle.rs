@@ -98,7 +98,8 @@ impl ClientSession<'_> {
     /// Returns whether the session has used up its turn. This measures elapsed time rather than CPU
     /// time, because that is what other tasks wait for.
     pub(super) fn is_turn_over(&mut self) -> bool {
-        let (now, usage) = (self.context.started.elapsed(), &mut self.usage);
+        let now = self.context.started.elapsed();
+        let usage = &mut self.usage;
         usage.turn_used += now.saturating_sub(usage.turn_resumed_at);
         usage.turn_resumed_at = now;
         usage.turn_used >= TURN
@@ -129,7 +130,8 @@ impl ClientSession<'_> {
         if debt < PAUSE_MIN {
             return;
         }
-        let (router, now) = (self.router(), Instant::now());
+        let router = self.router();
+        let now = Instant::now();
         let due = due.unwrap_or(now + PAUSE_MAX);
         if now < due {
             let budget = self.session.budget();
@@ -213,7 +215,8 @@ impl ClientSession<'_> {
     /// Counts a message against the rate limit, and returns `false` if it exceeds it. A client that
     /// keeps sending at more than twice its rate is disconnected once it is two bursts over.
     fn take_from_rate(&mut self) -> bool {
-        let (context, usage) = (self.context, &mut self.usage);
+        let context = self.context;
+        let usage = &mut self.usage;
         if context.message_rate.take(&mut usage.messages, usage.now) {
             usage.rejected = usage.rejected.saturating_sub(1);
             return true;

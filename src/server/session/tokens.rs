@@ -35,7 +35,8 @@ impl ClientSession<'_> {
         keys: &dyn KeySource,
         token: &Hidden,
     ) -> Option<Result<SignedClaims, TokenError>> {
-        let (router, context) = (self.router(), self.context);
+        let router = self.router();
+        let context = self.context;
         let check = keys.check_signature(token.reveal(), &context.config.users, router.unix_ms());
         let claims = self.wait_unless_revoked(check).await?;
         if matches!(claims, Err(TokenError::KeysUnavailable)) {
@@ -47,7 +48,8 @@ impl ClientSession<'_> {
     /// Replaces the session's token and rechecks its subscriptions against the new claims. If the
     /// new token is invalid, the session keeps the old one.
     pub(super) async fn renew_token(&mut self, id: &str, token: &Hidden) {
-        let (router, session) = (self.router(), self.session);
+        let router = self.router();
+        let session = self.session;
         let Some(keys) = self.context.keys.as_deref() else {
             router.counters().unauthorized.inc();
             return session.send_reply(failed(id, ErrorCode::Unsupported, NO_TOKENS));
@@ -56,7 +58,8 @@ impl ClientSession<'_> {
             return;
         };
         let is_deferred = matches!(claims, Err(TokenError::KeysUnavailable));
-        let (info, before) = (session.info(), session.claims());
+        let info = session.info();
+        let before = session.claims();
         if let Err(rejected) = self.replace_token(id, claims) {
             if !is_deferred {
                 router.counters().unauthorized.inc();
@@ -89,7 +92,8 @@ impl ClientSession<'_> {
         id: &str,
         claims: Result<SignedClaims, TokenError>,
     ) -> Result<(), Box<Reply>> {
-        let (trust, now) = (&self.context.config.users, self.router().unix_ms());
+        let trust = &self.context.config.users;
+        let now = self.router().unix_ms();
         let verified = claims.and_then(|claims| claims.validate_connection(trust, now));
         // A token without a user renews an anonymous session.
         let anonymous = Some(self.session.user()).filter(|user| user.is_anonymous());
@@ -150,10 +154,12 @@ impl ClientSession<'_> {
         room: &RoomName,
         token: &Hidden,
     ) -> Option<RoomToken> {
-        let (router, session) = (self.router(), self.session);
+        let router = self.router();
+        let session = self.session;
         let context = self.context;
         let verify = |claims: SignedClaims| {
-            let (trust, now) = (&context.config.users, router.unix_ms());
+            let trust = &context.config.users;
+            let now = router.unix_ms();
             let user = Some(session.user()).filter(|user| !user.is_anonymous());
             let token = claims.validate_subscription(user, room.as_str(), trust, now)?;
             let is_for_another = |client: &str| client != session.id().to_string();
@@ -197,7 +203,8 @@ pub(super) fn apply_options(options: &SubscriptionOptions, presence: &mut JoinPr
 }
 
 fn failed(id: &str, code: ErrorCode, message: &'static str) -> Reply {
-    let (id, rejection) = (id.into(), Rejection::new(code, message));
+    let id = id.into();
+    let rejection = Rejection::new(code, message);
     Reply::Failed { id, rejection }
 }
 
@@ -207,7 +214,8 @@ fn rejection_reply(id: &str, error: &TokenError) -> Reply {
         TokenError::KeysUnavailable => ErrorCode::Unreachable,
         _ => ErrorCode::NotAllowed,
     };
-    let (id, rejection) = (id.into(), Rejection::new(code, error.to_string()));
+    let id = id.into();
+    let rejection = Rejection::new(code, error.to_string());
     match error {
         // Centrifugo SDKs fetch a new token after this error, but treat other errors as final.
         TokenError::Expired | TokenError::NotYet => Reply::TokenExpired { id, rejection },

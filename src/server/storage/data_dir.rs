@@ -144,7 +144,8 @@ impl Lock {
     pub fn renew(&mut self, directory: &Path) -> io::Result<()> {
         #[cfg(unix)]
         {
-            let (locked, current) = (self.0.metadata()?, directory.metadata()?);
+            let locked = self.0.metadata()?;
+            let current = directory.metadata()?;
             if (locked.dev(), locked.ino()) != (current.dev(), current.ino()) {
                 *self = Self::acquire(directory)?;
                 restrict(directory);

@@ -263,7 +263,8 @@ impl Disk {
         // Removed data must leave the disk within `--compact-interval`. A corrupt file may hold
         // data that was removed half an interval before the file was set aside, and this check may
         // run a tenth of an interval late. That leaves four tenths.
-        let (now_s, age_max) = (unix_s(source), self.settings.compact_interval / 10 * 4);
+        let now_s = unix_s(source);
+        let age_max = self.settings.compact_interval / 10 * 4;
         self.set_aside
             .delete(|at_s| now_s.abs_diff(at_s) >= age_max.as_secs())?;
         Ok(Commit {
@@ -394,7 +395,8 @@ impl Disk {
 
     fn is_compaction_due(&self, source: &impl Source) -> bool {
         let current_bytes = self.current.as_ref().map_or(0, |file| file.writer.bytes());
-        let (mut journals, mut checkpoints) = (current_bytes, 0);
+        let mut journals = current_bytes;
+        let mut checkpoints = 0;
         for (name, bytes) in &self.files {
             match (name, bytes) {
                 (FileName::Checkpoint { .. }, Some(bytes)) => checkpoints += bytes,
@@ -462,7 +464,8 @@ impl Disk {
                 checkpoint.records = source.checkpoint(partition).into();
             } else {
                 writer.sync()?;
-                let (name, bytes) = (checkpoint.file.name, writer.bytes());
+                let name = checkpoint.file.name;
+                let bytes = writer.bytes();
                 compaction.checkpoint = None;
                 self.retire(|old| old.group() == name.group());
                 self.files.insert(name, Some(bytes));

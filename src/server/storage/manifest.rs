@@ -115,8 +115,9 @@ pub(super) fn write(
 
 /// Returns the files listed in a manifest, or `None` if any name is invalid.
 pub(super) fn listed_files(manifest: &proto::Manifest) -> Option<Files> {
-    let files = manifest.files.iter();
-    files
+    manifest
+        .files
+        .iter()
         .map(|file| Some((FileName::parse(&file.name)?, file.bytes)))
         .collect()
 }

@@ -173,8 +173,9 @@ impl MapFiles {
             data_dir::open_file(&self.directory.join(FORCED_OUT))?;
         }
         data_dir::replace(&self.directory, TOKENS, &file.encode_to_vec())?;
-        let mut outdated = TOKEN_FILES[1..].iter();
-        outdated.try_for_each(|(name, _)| data_dir::remove(&self.directory.join(name)))
+        TOKEN_FILES[1..]
+            .iter()
+            .try_for_each(|(name, _)| data_dir::remove(&self.directory.join(name)))
     }
 
     /// Fails if either file has been deleted, which writes alone would not reveal.
@@ -212,7 +213,8 @@ impl MapFiles {
         records: &mut Vec<proto::Saved>,
     ) -> Option<()> {
         let header = FileHeader::decode(reader.next_record()?.ok()?).ok()?;
-        let (own, synced) = (&self.header, header.synced_bytes?);
+        let own = &self.header;
+        let synced = header.synced_bytes?;
         let is_own = header.format == own.format && header.cluster == own.cluster;
         if !is_own || header.node != own.node {
             return None;

@@ -118,7 +118,8 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
         journal: Arc::clone(&journal),
         requests: Arc::clone(&handle.compactions),
     };
-    let (urgent, has_gaps) = (Arc::clone(&handle.urgent), replay.needs_checkpoints());
+    let urgent = Arc::clone(&handle.urgent);
+    let has_gaps = replay.needs_checkpoints();
     let replicas = replay.finish();
     let had_replicas = !replicas.is_empty();
     let router = router.with_journal(handle, replicas);

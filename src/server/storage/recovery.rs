@@ -210,7 +210,8 @@ impl RecoveredDirectory {
                 Some(Ok(Err(_)) | Err(_)) => damage = damage.or(Some(Damage::Record(at))),
             }
         }
-        let (found, expected) = (reader.length(), bytes.unwrap_or(end.max(synced)));
+        let found = reader.length();
+        let expected = bytes.unwrap_or(end.max(synced));
         if end != expected {
             damage = Some(Damage::Length { found, expected });
         }
@@ -248,7 +249,8 @@ fn read_manifest(
     else {
         return Ok(Err(Damage::Record(at)));
     };
-    let (found, expected) = (reader.length(), reader.position());
+    let found = reader.length();
+    let expected = reader.position();
     if found != expected {
         return Ok(Err(Damage::Length { found, expected }));
     }

@@ -157,7 +157,8 @@ fn rejects_another_format_without_modifying_the_directory() {
 #[test]
 fn syncs_every_directory_that_gains_an_entry() {
     let directory = TempDir::new();
-    let (parent, new) = (directory.0.join("a"), directory.0.join("a/b"));
+    let parent = directory.0.join("a");
+    let new = directory.0.join("a/b");
     assert_eq!(data_dir::parents_of_missing(&new), [&parent, &directory.0]);
     data_dir::create(&new).unwrap();
     assert!(data_dir::parents_of_missing(&new).is_empty());

@@ -200,7 +200,8 @@ impl JournalWriter {
         &self,
         work: fn(&mut Disk, &Router) -> io::Result<T>,
     ) -> io::Result<T> {
-        let (disk, router) = (Arc::clone(&self.disk), Arc::clone(&self.router));
+        let disk = Arc::clone(&self.disk);
+        let router = Arc::clone(&self.router);
         let mut done = tokio::task::spawn_blocking(move || {
             let mut disk = locked(&disk);
             work(&mut disk, &router).inspect_err(|_| disk.fail())

@@ -61,7 +61,8 @@ impl Inboxes {
             Ok(response) if response.status == 200 => response.json(),
             _ => Value::Null,
         };
-        let (mut ledger, mut failed) = (self.ledger.lock(), Users::new());
+        let mut ledger = self.ledger.lock();
+        let mut failed = Users::new();
         for (index, (&user, message)) in users.iter().zip(messages).enumerate() {
             if receipts[index]["status"] == "accepted" {
                 ledger.accept(message.number, Instant::now());
@@ -102,7 +103,8 @@ impl Inboxes {
                 .map(|reader| reader.join().expect("a valid page"))
                 .collect()
         });
-        let (mut ledger, mut unavailable) = (self.ledger.lock(), Users::new());
+        let mut ledger = self.ledger.lock();
+        let mut unavailable = Users::new();
         for (user, inbox) in users.into_iter().zip(inboxes) {
             if let Some(stored) = inbox {
                 ledger.check_stored(Stream::Inbox(user), &stored, read_at, &node.id);
@@ -117,7 +119,8 @@ impl Inboxes {
 
     /// Returns the numbers of this cluster's messages in an inbox, or `None` if it is unavailable.
     fn read(&self, admin: SocketAddr, user: User) -> Option<BTreeSet<usize>> {
-        let (mut numbers, mut cursor) = (BTreeSet::new(), Some(String::new()));
+        let mut numbers = BTreeSet::new();
+        let mut cursor = Some(String::new());
         while let Some(before) = cursor {
             let target = format!("/v1/users/user{user}/messages?limit=1000{before}");
             let response = http::get(admin, &target).ok()?;

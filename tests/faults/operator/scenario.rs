@@ -118,7 +118,8 @@ impl Scenario {
 
     pub fn start(&mut self, nodes: &[usize]) {
         for &index in nodes {
-            let (node, host) = (&mut self.cluster.nodes[index], &self.hosts[index]);
+            let node = &mut self.cluster.nodes[index];
+            let host = &self.hosts[index];
             let mut flags: BTreeMap<&str, &str> = self.flags.clone();
             flags.insert("--advertise-peer", &host.address);
             match &host.directory {

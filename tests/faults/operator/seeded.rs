@@ -133,10 +133,8 @@ impl Run {
             for &node in &self.members {
                 let (guard, stopped) = mpsc::channel::<()>();
                 guards.push(guard);
-                let (inboxes, admin) = (
-                    self.scenario.inboxes.clone(),
-                    self.scenario.node(node).admin,
-                );
+                let inboxes = self.scenario.inboxes.clone();
+                let admin = self.scenario.node(node).admin;
                 scope.spawn(move || {
                     while stopped.recv_timeout(2 * ROUND) == Err(RecvTimeoutError::Timeout) {
                         inboxes.write(admin, &all_users());

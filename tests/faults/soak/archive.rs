@@ -124,7 +124,8 @@ impl Expiry {
     /// Streams and senders with a more recent erasure are skipped. Expiring their rows would hide a
     /// node's failure to delete them.
     fn expire(&mut self, age: Duration, due: Option<Instant>) {
-        let (seconds, skipped) = (age.as_secs(), self.erased_since(due));
+        let seconds = age.as_secs();
+        let skipped = self.erased_since(due);
         // Skip locked rows, because waiting for a node's lock could deadlock.
         let rows = self.session.run(&format!(
             "DELETE FROM ringpost_messages WHERE ctid = ANY (ARRAY(\
@@ -145,7 +146,8 @@ impl Expiry {
     /// Returns an SQL condition matching the scopes of all erasures since `time`, or ever if it is
     /// `None`.
     fn erased_since(&self, time: Option<Instant>) -> String {
-        let (mut streams, mut senders) = (Vec::new(), Vec::new());
+        let mut streams = Vec::new();
+        let mut senders = Vec::new();
         for scope in self.ledger.lock().erasures_since(time) {
             match scope {
                 Scope::SentBy(user) => senders.push(self.names.user(user)),
@@ -156,7 +158,8 @@ impl Expiry {
                 }),
             }
         }
-        let (streams, senders) = (streams.join(","), senders.join(","));
+        let streams = streams.join(",");
+        let senders = senders.join(",");
         format!("stream = ANY ('{{{streams}}}') OR sender = ANY ('{{{senders}}}')")
     }
 }

@@ -258,12 +258,16 @@ impl Context {
 
     /// Returns a room's archived messages, oldest first.
     async fn archived(&self, room: &str) -> Vec<MessageView> {
-        let rows = self.archive.rows(room).await.into_iter();
-        let view = rows.map(|(id, text, state)| MessageView {
-            id: step_of(&id),
-            text,
-            state,
-        });
+        let view = self
+            .archive
+            .rows(room)
+            .await
+            .into_iter()
+            .map(|(id, text, state)| MessageView {
+                id: step_of(&id),
+                text,
+                state,
+            });
         view.collect()
     }
 
@@ -324,7 +328,8 @@ impl Context {
         id: Step,
         what: Delivery<'_>,
     ) {
-        let (mut room, now) = (self.room(number_in(stream)), Instant::now());
+        let mut room = self.room(number_in(stream));
+        let now = Instant::now();
         let text = what.text();
         // An erased room no longer has a model. The audits check that it stays empty.
         if stream.strip_prefix("room:") != Some(&room.name) {
@@ -401,7 +406,8 @@ impl Context {
             messages: Vec<Message>,
             more: bool,
         }
-        let (mut all, mut before) = (Vec::new(), String::new());
+        let mut all = Vec::new();
+        let mut before = String::new();
         loop {
             let path = format!("/v1/rooms/{room}/messages?limit=1000{before}");
             let Page { messages, more } = self.call("GET", &path, None).await?;
@@ -505,12 +511,14 @@ impl Driver {
     }
 
     async fn attempt(&self, action: Action, step: Step) -> Result<(), Rejection> {
-        let (context, text) = (&self.context, &step.to_string());
+        let context = &self.context;
+        let text = &step.to_string();
         let (room, hides_history) = {
             let room = self.room();
             (&room.name.clone(), room.hides_history)
         };
-        let (to, id) = (&Recipient::room(room), &request_id(room, step));
+        let to = &Recipient::room(room);
+        let id = &request_id(room, step);
         let member = |user| format!("/v1/rooms/{room}/members/{}", user_name(user));
         let body = &*to_raw_value(text).expect("a string is valid JSON");
         let (user, target, change) = match action {
@@ -540,7 +548,8 @@ impl Driver {
                     .await;
             }
             Action::Append { target, done } => {
-                let (target, text) = (request_id(room, target), format!(" {step}"));
+                let target = request_id(room, target);
+                let text = format!(" {step}");
                 let append =
                     json!({"type": "append", "target": target, "text": text, "done": done});
                 return context.send_as_assistant(room, id, append).await;
@@ -573,7 +582,8 @@ impl Driver {
             } => (user, target, Change::Delete),
             Action::Cancel { by, target } => (by, target, Change::Cancel { author: ASSISTANT }),
         };
-        let (target, options) = (request_id(room, target), ChangeOptions::default().id(id));
+        let target = request_id(room, target);
+        let options = ChangeOptions::default().id(id);
         let receipt = context.clients[user].start_change(to, &target, change, options);
         receipt.await?.await?;
         Ok(())
@@ -582,7 +592,8 @@ impl Driver {
     /// Has a member read all but the last zero to two messages. Every attempt of a step leaves the
     /// same number unread.
     async fn read(&self, user: User, room: &str, step: Step) -> Result<(), Rejection> {
-        let (client, stream) = (&self.context.clients[user], format!("room:{room}"));
+        let client = &self.context.clients[user];
+        let stream = format!("room:{room}");
         let page = client.history(&stream, None, [1, 2, 3][step % 3]).await?;
         let Some(last) = page.messages.first() else {
             return Ok(());
@@ -724,7 +735,8 @@ impl Driver {
 
     /// Checks that an erased room has no members or messages, and that its archive rows disappear.
     async fn audit_erased(&self, generation: usize) {
-        let (context, room) = (&self.context, room_name(self.number, generation));
+        let context = &self.context;
+        let room = room_name(self.number, generation);
         let queries = async { Ok((context.members(&room).await?, context.history(&room).await?)) };
         let Some((members, history)) = self.outside_faults(queries, Instant::now()).await else {
             return;

@@ -98,7 +98,8 @@ impl Eraser {
     /// Searches a stream's entire history. Aborts during a fault, when a node may not know about an
     /// erasure yet.
     fn search(&self, stream: Stream) {
-        let (requested_at, mut before) = (Instant::now(), String::new());
+        let requested_at = Instant::now();
+        let mut before = String::new();
         while !self.ledger.lock().had_fault_since(requested_at) {
             let path = format!("{}?limit=1000{before}", self.path_of(stream));
             let Some(page) = self.call("GET", &path) else {
@@ -133,7 +134,8 @@ impl Eraser {
     /// Sends a request to a random node. Returns the body of a 200, and records anything else as a
     /// rejection.
     fn call(&self, method: &str, path: &str) -> Option<Value> {
-        let (node, requested_at) = (self.rng.range(0..self.nodes.len()), Instant::now());
+        let node = self.rng.range(0..self.nodes.len());
+        let requested_at = Instant::now();
         let reason = match http::call(self.nodes[node], (method, path), &[], b"") {
             Ok(response) if response.status == 200 => return Some(response.json()),
             Ok(response) => response.text(),

@@ -95,7 +95,8 @@ impl fmt::Display for Fault {
 
 /// Measures the current inter-node traffic, in MiB per second.
 pub fn baseline_traffic(network: &Network) -> f64 {
-    let (started_at, bytes) = (Instant::now(), network.bytes());
+    let started_at = Instant::now();
+    let bytes = network.bytes();
     thread::sleep(BASELINE_TIME);
     mib(network.bytes() - bytes) / started_at.elapsed().as_secs_f64()
 }
@@ -109,7 +110,8 @@ pub fn inject(
     baseline_mib: f64,
     load_started_at: Instant,
 ) -> Fault {
-    let (started_at, bytes) = (Instant::now(), network.bytes());
+    let started_at = Instant::now();
+    let bytes = network.bytes();
     let others: Vec<_> = (0..NODES).filter(|&index| index != victim).collect();
     match kind {
         Kind::Kill => {

@@ -192,7 +192,9 @@ impl Users {
             .collect();
         let mut ticks = interval(Duration::from_millis(10));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let (started_at, mut sent, mut from) = (Instant::now(), 0, 0);
+        let started_at = Instant::now();
+        let mut sent = 0;
+        let mut from = 0;
         while started_at.elapsed() < duration {
             ticks.tick().await;
             let due = started_at.elapsed().min(duration).as_millis() * u128::from(rate) / 1000;
@@ -207,13 +209,15 @@ impl Users {
                 let body = to_raw_value(&body[..BODY_BYTES - 2]).expect("a string is valid JSON");
                 let number = self.ledger.lock().send(from, to, Instant::now()).number;
                 let options = SendOptions::default().id(&number.to_string());
-                let (to, ledger) = (self.names.recipient(to), self.ledger.clone());
+                let to = self.names.recipient(to);
+                let ledger = self.ledger.clone();
                 let receipt = client.start_send(&to, &body, options).await;
                 tokio::spawn(async move {
                     match async { receipt?.await }.await {
                         Ok(_) => ledger.lock().accept(number, Instant::now()),
                         Err(error) => {
-                            let (reason, now) = (error.to_string(), Instant::now());
+                            let reason = error.to_string();
+                            let now = Instant::now();
                             ledger
                                 .lock()
                                 .fail(number, &reason, error.is_definite(), now);
@@ -229,7 +233,8 @@ impl Users {
         let Recipient::Room(room) = self.names.recipient(Stream::room_of(user)) else {
             unreachable!("this stream is a room");
         };
-        let (mut bookmarks, mut joined) = (Bookmarks::default(), Some(joined));
+        let mut bookmarks = Bookmarks::default();
+        let mut joined = Some(joined);
         loop {
             let connected_at = Instant::now();
             let client = self.connect(user, bookmarks.inbox.take()).await;
@@ -308,7 +313,8 @@ impl Users {
     /// Consumes a client's events, which also acknowledges them. Never returns.
     async fn read(&self, user: User, client: &Client, connected_at: Instant) {
         while let Some(event) = client.next().await {
-            let (mut ledger, now) = (self.ledger.lock(), Instant::now());
+            let mut ledger = self.ledger.lock();
+            let now = Instant::now();
             match event {
                 Event::Message(received) => {
                     assert_eq!(received.body.len(), BODY_BYTES, "{received:?}");

@@ -138,7 +138,8 @@ fn start_cluster(settings: &Settings) -> Option<(Cluster, Network, Postgres, Web
         login::with_tokens(Cluster::reserve(NODES).with_production_defaults()).with(&flags);
     let (cluster, database) = archive::for_cluster(cluster)?;
     let (mut cluster, webhook) = Webhook::attach(cluster);
-    let (network, all) = (Network::between(&mut cluster), cluster.all());
+    let network = Network::between(&mut cluster);
+    let all = cluster.all();
     let seconds = |duration: Duration| format!("{}s", duration.as_secs());
     for &index in &all {
         let directory = cluster.data_dir(index).display().to_string();
@@ -197,7 +198,9 @@ fn a_cluster_under_load_and_faults_loses_nothing_and_does_not_grow() {
     webhook.serve(Arc::clone(&conversations.context));
     let started_at = Instant::now();
     let monitor = Sampler::new(&cluster, Arc::clone(&conversations.context), started_at);
-    let (is_stopped, mut samples, mut faults) = (AtomicBool::new(false), Vec::new(), Vec::new());
+    let is_stopped = AtomicBool::new(false);
+    let mut samples = Vec::new();
+    let mut faults = Vec::new();
     load.send_for(settings.duration);
 
     let has_run = completes(|| {

@@ -32,8 +32,10 @@ impl Report {
         faults: &[Fault],
         is_finished: bool,
     ) -> Self {
-        let (minutes, rate) = (settings.duration.as_secs_f64() / 60.0, settings.rate);
-        let (interval, flags) = (settings.fault_interval, &settings.flags);
+        let minutes = settings.duration.as_secs_f64() / 60.0;
+        let rate = settings.rate;
+        let interval = settings.fault_interval;
+        let flags = &settings.flags;
         let flags = if flags.is_empty() {
             "no extra flags"
         } else {

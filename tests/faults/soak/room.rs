@@ -308,7 +308,8 @@ impl Room {
     }
 
     fn store(&mut self, author: Author, state: Option<MessageState>, changed: Range<Instant>) {
-        let (id, text) = (self.step, Some(self.step.to_string()));
+        let id = self.step;
+        let text = Some(self.step.to_string());
         let view = MessageView { id, text, state };
         self.messages.insert(
             id,
@@ -415,7 +416,8 @@ impl Room {
             }
         }
         let written = text.and_then(|text| text.rsplit(' ').next()?.parse().ok());
-        let (written, allowed) = (written.unwrap_or(id), self.allowed.get(&user));
+        let written = written.unwrap_or(id);
+        let allowed = self.allowed.get(&user);
         if !allowed
             .into_iter()
             .flatten()
@@ -440,7 +442,8 @@ impl Room {
     /// Describes the first text that is missing from, or wrong in, a member's transcript.
     pub fn transcript_difference(&self) -> Option<String> {
         self.owed().find_map(|(user, member, view)| {
-            let (name, found) = (&self.name, member.transcript.get(&view.id));
+            let name = &self.name;
+            let found = member.transcript.get(&view.id);
             (found != Some(&view.text)).then(|| {
                 let added = member.added;
                 format!("{name}: user {user}, added in step {added}, has {found:?} for {view:?}")
@@ -472,8 +475,10 @@ impl Room {
 
     /// Returns the messages as reconstructed from webhook events, oldest first.
     pub fn at_webhook(&self) -> Vec<MessageView> {
-        let known = self.at_webhook.values();
-        known.map(|(_, view)| view.clone()).collect()
+        self.at_webhook
+            .values()
+            .map(|(_, view)| view.clone())
+            .collect()
     }
 
     /// Describes the first difference between the model and the webhook's or the archive's
@@ -508,7 +513,8 @@ impl Room {
     pub fn check_members(&self, found: &[User], checks: &mut Checks) {
         checks.member_lists += 1;
         checks.removed_members += self.allowed.len() - self.members.len();
-        let (name, members) = (&self.name, self.members.keys());
+        let name = &self.name;
+        let members = self.members.keys();
         if !members.clone().eq(found) {
             let example = format!("{name} has the members {found:?}, not {members:?}");
             checks.violations.add(WRONG_MEMBERS, example);
@@ -581,16 +587,19 @@ impl Room {
                 return checks.violations.add(WRONG_MEMBERS, example);
             }
         };
-        let (unread, expected) = (found.unread, member.unread.len());
-        let all = self.messages.values();
-        let uncertain = all
+        let unread = found.unread;
+        let expected = member.unread.len();
+        let uncertain = self
+            .messages
+            .values()
             .filter(|stored| stored.may_have_timed_out(Instant::now()))
             .count();
         if uncertain == 0 {
             checks.exact_counts += 1;
         }
         if !(expected..=expected + uncertain).contains(&unread) {
-            let (step, ids) = (self.step, &member.unread);
+            let step = self.step;
+            let ids = &member.unread;
             let example = format!(
                 "{name}: in step {step} user {user} has {unread} unread, not {expected}: {ids:?}"
             );
@@ -634,7 +643,8 @@ mod tests {
         let mut room = room_after(&actions, Instant::now());
         let wrong = |room: &Room| {
             [0, 1, 2, 3].map(|unread| {
-                let (mut checks, entry) = (Checks::default(), ListEntry { unread, last: None });
+                let mut checks = Checks::default();
+                let entry = ListEntry { unread, last: None };
                 room.check_list_entry(1, Some(&entry), None, &mut checks);
                 checks.violations.count(WRONG_UNREAD)
             })
@@ -646,7 +656,8 @@ mod tests {
 
     #[test]
     fn text_written_between_two_memberships_is_a_leak() {
-        let (target, done) = (2, false);
+        let target = 2;
+        let done = false;
         let append = Action::Append { target, done };
         let actions = [
             Action::Add(0),
@@ -669,7 +680,8 @@ mod tests {
 
     #[test]
     fn a_transcript_needs_each_append_exactly_once() {
-        let (target, done) = (2, true);
+        let target = 2;
+        let done = true;
         let actions = [
             Action::Add(0),
             Action::Open,
@@ -687,7 +699,8 @@ mod tests {
 
     #[test]
     fn the_webhook_needs_the_final_text_and_ignores_duplicates() {
-        let (author, target) = (Author::User(0), 2);
+        let author = Author::User(0);
+        let target = 2;
         let actions = [
             Action::Add(0),
             Action::Send(0),
@@ -695,9 +708,11 @@ mod tests {
         ];
         let mut room = room_after(&actions, Instant::now());
         assert!(room.feed_difference(&[]).is_some());
-        let (sent, edited) = (("a", "2", None), ("b", "3", Some(MessageState::Edited)));
+        let sent = ("a", "2", None);
+        let edited = ("b", "3", Some(MessageState::Edited));
         let is_correct = [sent, edited, sent].map(|(event, text, state)| {
-            let (id, text) = (target, Some(text.to_owned()));
+            let id = target;
+            let text = Some(text.to_owned());
             room.on_webhook_event(event.to_owned(), 1, MessageView { id, text, state });
             room.feed_difference(&room.at_webhook()).is_none()
         });
@@ -723,8 +738,10 @@ mod tests {
         let room = room_after(&[Action::Open], now);
         let wrong = |seconds, was_calm| {
             [MessageState::Open, MessageState::TimedOut].map(|state| {
-                let (mut checks, at) = (Checks::default(), now + Duration::from_secs(seconds));
-                let (text, state) = (Some("1".to_owned()), Some(state));
+                let mut checks = Checks::default();
+                let at = now + Duration::from_secs(seconds);
+                let text = Some("1".to_owned());
+                let state = Some(state);
                 room.check_history(
                     &[MessageView { id: 1, text, state }],
                     &(at..at),

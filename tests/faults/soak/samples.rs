@@ -71,7 +71,8 @@ impl Sampler {
 
     /// Appends samples until the run stops. Also has the ledger close overdue messages.
     pub fn run(&self, is_stopped: &AtomicBool, samples: &mut Vec<Sample>) {
-        let (mut last, mut printed) = (Sample::default(), Findings::default());
+        let mut last = Sample::default();
+        let mut printed = Findings::default();
         loop {
             thread::sleep(INTERVAL);
             if is_stopped.load(Ordering::Relaxed) {
@@ -115,7 +116,8 @@ impl Sampler {
 }
 
 fn print_progress(sample: &Sample, findings: &Findings) {
-    let (minute, rate) = (sample.at.as_secs_f64() / 60.0, sample.rate);
+    let minute = sample.at.as_secs_f64() / 60.0;
+    let rate = sample.rate;
     let [memory, disk] =
         [sample.memory, sample.disk].map(|nodes| nodes.map(Option::unwrap_or_default));
     let (accepted, [webhook, archive]) = (findings.accepted, sample.lag);

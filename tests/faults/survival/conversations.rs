@@ -281,7 +281,8 @@ impl Driver {
         stream.set_read_timeout(Some(ABANDON_AFTER)).ok()?;
         // Keep waiting as long as the node is running. Abandon the request only if the node was
         // paused at two consecutive checks, and therefore for long enough.
-        let (start, mut was_paused) = (Instant::now(), node.is_paused.load(Ordering::Relaxed));
+        let start = Instant::now();
+        let mut was_paused = node.is_paused.load(Ordering::Relaxed);
         while stream
             .peek(&mut [0])
             .is_err_and(|error| ringpost_testkit::client::is_timeout(&error))
@@ -383,7 +384,8 @@ impl Driver {
                 return;
             }
             Some("message") => {
-                let (text, last) = (text_of(frame), self.seen.last());
+                let text = text_of(frame);
+                let last = self.seen.last();
                 assert!(
                     last.is_none_or(|last| last.0 < text.0),
                     "{frame} after {last:?}"

@@ -83,10 +83,8 @@ impl Scenario {
                 fs::remove_dir_all(self.cluster.data_dir(node)).expect("the directory exists");
             }
             Fault::OldDisk => {
-                let (directory, old) = (
-                    self.cluster.data_dir(node),
-                    self.cluster.directory.join("old"),
-                );
+                let directory = self.cluster.data_dir(node);
+                let old = self.cluster.directory.join("old");
                 self.cluster.snapshot(node, &directory, &old);
                 self.conversations.wait_changes();
                 self.kill(node);

@@ -85,7 +85,8 @@ impl Fleet {
     pub fn finish(mut self, sends: Sends) {
         self.shared.is_sending.store(false, Ordering::Relaxed);
         (ONLINE..ONLINE + OFFLINE).for_each(|user| self.spawn(user));
-        let (ledger, start) = (&self.shared.ledger, Instant::now());
+        let ledger = &self.shared.ledger;
+        let start = Instant::now();
         // On timeout, `close_all` reports whatever is still missing.
         within(SETTLE_TIME, || {
             assert!(
@@ -130,11 +131,13 @@ impl Fleet {
     /// Reports which of a user's missing messages are still in its inbox, to distinguish lost data
     /// from stalled delivery.
     fn diagnose(&self, user: usize, missing: &[usize]) -> String {
-        let (node, name) = (self.shared.nodes[0], name(user));
+        let node = self.shared.nodes[0];
+        let name = name(user);
         // No node knows this epoch, so the server replays the whole inbox.
         let url = format!("ws://{node}/ws?user={name}&epoch=look&offset=0");
         let (mut client, welcome) = Client::welcomed(&url);
-        let (mut found, mut last) = (Vec::new(), None);
+        let mut found = Vec::new();
+        let mut last = None;
         while let Some(message) = client.find(Duration::from_secs(1), |m| m["type"] == "message") {
             last = message["offset"].as_u64();
             if missing.iter().any(|&number| message["body"] == number) {

@@ -162,7 +162,8 @@ fn a_node_finds_the_only_live_seed_among_silent_ones() {
     let Some((mut cluster, hosts)) = reserve_pods(10) else {
         return;
     };
-    let (joining, live) = (0, 9);
+    let joining = 0;
+    let live = 9;
     // These seeds accept connections but never respond.
     let silent: Vec<TcpListener> = cluster.nodes[1..live]
         .iter()

@@ -325,7 +325,8 @@ impl User {
         if message["id"].as_str() != Some(number.to_string().as_str()) {
             self.report_violation(&format!("the ID differs from the body: {message}"));
         }
-        let (to, now) = (Stream::Inbox(self.index), Instant::now());
+        let to = Stream::Inbox(self.index);
+        let now = Instant::now();
         self.shared
             .ledger
             .lock()

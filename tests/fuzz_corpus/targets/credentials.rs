@@ -15,7 +15,8 @@ const NOW: u64 = 1_700_000_000_000;
 pub fn ticket(data: &[u8]) {
     if let Ok(ticket) = std::str::from_utf8(data) {
         assert_not_leaked("ticket", ticket);
-        let (key, me) = (TicketKey([7; 32]), NodeId::new("n2").expect("valid"));
+        let key = TicketKey([7; 32]);
+        let me = NodeId::new("n2").expect("valid");
         let mut spent = SpentTickets::default();
         if let Ok(principal) = key.redeem(ticket, &me, NOW, &mut spent) {
             // A valid ticket cannot be forged without the key, so this must be a corpus seed.

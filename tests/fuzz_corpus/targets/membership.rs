@@ -30,7 +30,8 @@ pub fn membership(data: &[u8]) {
         GossipCodec,
         1,
     );
-    let (mut now, mut received_bytes) = (Duration::ZERO, 0);
+    let mut now = Duration::ZERO;
+    let mut received_bytes = 0;
     let mut rest = data;
     while let [kind, high, low, after @ ..] = rest {
         let length = usize::from(u16::from_be_bytes([*high, *low])).min(after.len());

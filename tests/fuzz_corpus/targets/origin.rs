@@ -11,7 +11,9 @@ pub fn origin(data: &[u8]) {
     };
     let mut lines = text.split('\n');
     let mut line = || lines.next().unwrap_or_default();
-    let (entry, requested, host) = (line(), line(), line());
+    let entry = line();
+    let requested = line();
+    let host = line();
     let Ok(value) = HeaderValue::from_str(requested) else {
         return;
     };
@@ -23,7 +25,8 @@ pub fn origin(data: &[u8]) {
     assert!(!matches!(entry, "*" | "null"));
     if let Ok(echoed) = origin::allowed(&[listed], Some(host), [], &headers) {
         assert_eq!(echoed.as_deref(), Some(requested));
-        let (entry, requested) = (entry.to_ascii_lowercase(), requested.to_ascii_lowercase());
+        let entry = entry.to_ascii_lowercase();
+        let requested = requested.to_ascii_lowercase();
         if let Some((scheme, domain)) = entry.split_once("://*.") {
             let (domain, _) = domain.split_once(':').unwrap_or((domain, ""));
             let requested = requested

@@ -302,9 +302,11 @@ fn the_drawn_ring_matches_the_real_ring() {
     demo.wait_for_all(3);
     let state = get(demo.page, "/api/state?key=alice&key=bob");
     let state = state.unwrap().json();
-    let (ring, cluster) = (&state["ring"], &state["cluster"]);
+    let ring = &state["ring"];
+    let cluster = &state["cluster"];
     assert_eq!(ring["digest"], cluster["digest"]);
-    let (nodes, parts) = (&ring["nodes"], ring["parts"].as_array().unwrap());
+    let nodes = &ring["nodes"];
+    let parts = ring["parts"].as_array().unwrap();
     for member in cluster["members"].as_array().unwrap() {
         let drawn = parts
             .iter()
@@ -415,7 +417,8 @@ fn an_unusable_address_is_reported() {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
-        let (mut out, mut error) = (String::new(), String::new());
+        let mut out = String::new();
+        let mut error = String::new();
         child
             .stdout
             .take()

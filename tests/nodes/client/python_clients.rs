@@ -16,7 +16,8 @@ fn reaches_the_owner(module: &str) {
     let cluster = Cluster::of(3, &["--compression", "auto"]);
     for start in 0..3 {
         for owner in 0..3 {
-            let (from, to) = (cluster.user_of(0, "from+"), cluster.user_of(owner, "to"));
+            let from = cluster.user_of(0, "from+");
+            let to = cluster.user_of(owner, "to");
             let node = &cluster.nodes[start];
             let result: Value = script.run(&[&node.url(&from), &node.url(&to), &to]);
             assert_eq!(result["nodes"][0], "n1", "{result}");

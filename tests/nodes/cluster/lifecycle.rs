@@ -112,7 +112,8 @@ fn sighup_during_startup_does_not_kill_the_node() {
 #[test]
 fn connections_are_rejected_while_the_data_directory_loads() {
     let cluster = Cluster::reserve(1).with_disks("100ms");
-    let (node, directory) = (&cluster.nodes[0], cluster.directory.join("n1"));
+    let node = &cluster.nodes[0];
+    let directory = cluster.directory.join("n1");
     fs::create_dir_all(&directory).unwrap();
     // Nothing writes to this FIFO, so the node blocks on the first file it reads.
     let mkfifo = Command::new("mkfifo")

@@ -69,7 +69,8 @@ impl Nodes {
 
     /// Drains nodes concurrently, with slightly staggered starts.
     fn drain(&mut self, indexes: impl IntoIterator<Item = usize>) {
-        let (runtime, running) = (&self.runtime, &mut self.running);
+        let runtime = &self.runtime;
+        let running = &mut self.running;
         thread::scope(|scope| {
             for node in indexes
                 .into_iter()
@@ -119,8 +120,12 @@ impl Drop for Nodes {
 }
 
 fn incarnations(map_state: &MapState) -> Vec<Incarnation> {
-    let members = map_state.map.members.values();
-    members.map(|member| member.incarnation).collect()
+    map_state
+        .map
+        .members
+        .values()
+        .map(|member| member.incarnation)
+        .collect()
 }
 
 /// Returns, for each member, whether its incarnation is the same in both maps.

@@ -79,7 +79,8 @@ pub fn documents() -> Vec<Document> {
 /// Reads and parses the file at `name`, relative to the repository root.
 pub fn read(name: &str) -> Document {
     let text = fs::read_to_string(root().join(name)).unwrap_or_else(|e| panic!("{name}: {e}"));
-    let (mut blocks, mut anchors) = (Vec::new(), BTreeSet::new());
+    let mut blocks = Vec::new();
+    let mut anchors = BTreeSet::new();
     let mut open: Option<Block> = None;
     for (index, line) in text.lines().enumerate() {
         let fence = line.trim_start().strip_prefix("```");

@@ -228,7 +228,8 @@ impl Fixture {
         let token = signed(json!({"sub": "walker", "users": {"*": "w"}}));
         let url = self.url.replace("wss:", "https:");
         let urls = prefixes.iter().map(|prefix| format!("{url}{prefix}"));
-        let (paths, urls) = (client_paths().join(","), urls.collect::<Vec<_>>().join(" "));
+        let paths = client_paths().join(",");
+        let urls = urls.collect::<Vec<_>>().join(" ");
         let attempts = proxy.stream_attempts();
         let command = format!(
             "STREAM_ATTEMPTS={attempts} NODE_EXTRA_CA_CERTS=ca.pem node paths.mjs {token} {paths} {urls}"
@@ -284,7 +285,8 @@ fn write_certificates(sandbox: &Sandbox) {
     let mut params = CertificateParams::new([sandbox.cluster.ip.to_string()]).expect("an address");
     params.use_authority_key_identifier_extension = true;
     let certificate = params.signed_by(&key, &issuer).expect("a certificate");
-    let (certificate, key) = (certificate.pem(), key.serialize_pem());
+    let certificate = certificate.pem();
+    let key = key.serialize_pem();
     sandbox.write("chat.example.pem", &certificate);
     sandbox.write("chat.example.key", &key);
     sandbox.write("chat.example.both.pem", &(certificate + &key));

@@ -81,7 +81,8 @@ impl Fixture {
     /// Starts a cluster that does not require tokens.
     fn new() -> Self {
         let cluster = Cluster::of(3, &[]);
-        let (user, friend) = (cluster.user_of(1, "alice"), cluster.user_of(0, "bob"));
+        let user = cluster.user_of(1, "alice");
+        let friend = cluster.user_of(0, "bob");
         Self::of(cluster, user, friend, false)
     }
 
@@ -132,7 +133,8 @@ impl Fixture {
         friend.send_json(&send);
         // The receipt and the delivery notice can arrive in either order. An earlier message's
         // notice may be sent again, because a crash can lose its ack.
-        let (mut accepted, mut delivered) = (false, false);
+        let mut accepted = false;
+        let mut delivered = false;
         while !(accepted && delivered) {
             // The client may still be backing off before it reconnects.
             let frame = friend.recv_json(3 * TIMEOUT);
@@ -302,7 +304,8 @@ fn browser_client_requests_a_new_url_after_an_expired_ticket() {
         return skipped("Chromium is not installed (RINGPOST_CHROMIUM)");
     };
     let fixture = Fixture::of(with_tokens(1), "alice".into(), "bob".into(), true);
-    let (node, sandbox) = (&fixture.sandbox.cluster.nodes[0], &fixture.sandbox);
+    let node = &fixture.sandbox.cluster.nodes[0];
+    let sandbox = &fixture.sandbox;
     let located = |credential: &str| {
         let url = json!({"url": format!("ws://{}/ws?hop=1&{credential}", node.listen)});
         format!("HTTP/1.1 200 OK\r\nAccess-Control-Allow-Origin: *\r\n\r\n{url}")

@@ -121,7 +121,8 @@ impl Page {
         if let Some(parameters) = operation["parameters"].as_array() {
             self.start_list("**Parameters**");
             for parameter in parameters {
-                let (name, location) = (text(&parameter["name"]), text(&parameter["in"]));
+                let name = text(&parameter["name"]);
+                let location = text(&parameter["in"]);
                 let schema = &parameter["schema"];
                 let kind = type_label(schema, parameter["required"] == true);
                 self.item(
@@ -171,7 +172,8 @@ impl Page {
             self.line("");
             self.fields(0, schema);
         } else {
-            let (kind, constraints) = (type_name(schema), constraints(schema));
+            let kind = type_name(schema);
+            let constraints = constraints(schema);
             self.paragraphs(&format!("Type: {kind}. {constraints}"));
         }
     }

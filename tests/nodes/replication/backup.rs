@@ -134,7 +134,8 @@ fn send(node: &Node, from: &str, recipients: &[Value], count: usize, bytes: usiz
 
 /// Returns the stored messages of `users/NAME` or `rooms/NAME`, without their positions.
 fn stored(node: &Node, stream: &str) -> Vec<Value> {
-    let (mut all, mut before) = (Vec::new(), String::new());
+    let mut all = Vec::new();
+    let mut before = String::new();
     loop {
         let page = node.call_admin(
             "GET",
@@ -179,7 +180,8 @@ fn content(node: &Node) -> Vec<Vec<Value>> {
 
 #[test]
 fn a_three_node_backup_restores_acks_rooms_and_removals_into_one_or_four_nodes() {
-    let (dir, old) = (BackupDir::new(), Cluster::of(3, &[]));
+    let dir = BackupDir::new();
+    let old = Cluster::of(3, &[]);
     let node = &old.nodes[0];
     fill(node);
     let [bob, cy, lobby] = [
@@ -299,7 +301,8 @@ fn a_0_2_0_backup_restores_acks_members_changes_and_removals() {
 
 #[test]
 fn a_corrupt_file_or_a_nonempty_cluster_fails_without_changes() {
-    let (dir, old) = (BackupDir::new(), Cluster::of(1, &[]));
+    let dir = BackupDir::new();
+    let old = Cluster::of(1, &[]);
     fill(&old.nodes[0]);
     backup(&old.nodes[0], &dir.file()).succeeded();
     drop(old);
@@ -307,7 +310,8 @@ fn a_corrupt_file_or_a_nonempty_cluster_fails_without_changes() {
     let mut damaged = intact.clone();
     damaged[intact.len() - 1000] ^= 1;
     let new = Cluster::of(1, &[]);
-    let (node, bad) = (&new.nodes[0], dir.0.join("bad"));
+    let node = &new.nodes[0];
+    let bad = dir.0.join("bad");
     for (bytes, needle) in [
         (&damaged[..], "is damaged"),
         (&intact[..intact.len() - 1], "is incomplete"),
@@ -325,8 +329,10 @@ fn a_corrupt_file_or_a_nonempty_cluster_fails_without_changes() {
 
 #[test]
 fn a_backup_only_overwrites_backups_or_empty_files_and_follows_symlinks() {
-    let (dir, cluster) = (BackupDir::new(), Cluster::of(1, &[]));
-    let (node, path) = (&cluster.nodes[0], |name: &str| dir.0.join(name));
+    let dir = BackupDir::new();
+    let cluster = Cluster::of(1, &[]);
+    let node = &cluster.nodes[0];
+    let path = |name: &str| dir.0.join(name);
     send(node, "ann", &[json!({"user": "bob"})], 1, 1);
     let read = |name: &str| fs::read(path(name)).expect("the file exists");
     let links = [
@@ -384,7 +390,8 @@ fn a_backup_only_overwrites_backups_or_empty_files_and_follows_symlinks() {
 
 #[test]
 fn a_backup_survives_an_owner_crash_but_fails_without_a_quorum() {
-    let (dir, mut old) = (BackupDir::new(), Cluster::of(3, &[]));
+    let dir = BackupDir::new();
+    let mut old = Cluster::of(3, &[]);
     fill(&old.nodes[0]);
     let before = content(&old.nodes[0]);
     let saving = command("backup", &old.nodes[0], &dir.file());
@@ -446,7 +453,8 @@ fn save_incomplete(node: &Node, file: &Path) {
 
 #[test]
 fn backing_up_a_node_that_never_joined_requires_allow_incomplete() {
-    let (dir, mut with_seeds) = (BackupDir::new(), Cluster::reserve(2));
+    let dir = BackupDir::new();
+    let mut with_seeds = Cluster::reserve(2);
     with_seeds.nodes[0].start();
     save_incomplete(&with_seeds.nodes[0], &dir.file());
     drop(with_seeds);
@@ -497,10 +505,8 @@ fn backing_up_the_last_survivor_requires_allow_incomplete_even_after_a_restart()
 
 #[test]
 fn a_node_with_a_failed_disk_is_backed_up_from_memory() {
-    let (dir, old) = (
-        BackupDir::new(),
-        Cluster::reserve(1).with_disks("always").started(),
-    );
+    let dir = BackupDir::new();
+    let old = Cluster::reserve(1).with_disks("always").started();
     let node = &old.nodes[0];
     let (mut alice, _) = Client::welcomed(&node.url("alice"));
     alice.store_accepted("bob", "before", "1");
@@ -519,7 +525,8 @@ fn a_node_with_a_failed_disk_is_backed_up_from_memory() {
 
 #[test]
 fn a_restore_resumes_after_a_full_node_a_crash_and_an_interruption() {
-    let (dir, old) = (BackupDir::new(), Cluster::of(1, &[]));
+    let dir = BackupDir::new();
+    let old = Cluster::of(1, &[]);
     fill(&old.nodes[0]);
     let before = content(&old.nodes[0]);
     backup(&old.nodes[0], &dir.file()).succeeded();
@@ -563,7 +570,8 @@ fn a_block_is_rejected_for_invalid_json_or_without_a_quorum() {
             is_acked: false,
             reactions: Reactions::default(),
         }];
-        let (stream, keyed) = (StreamKey::from(&bob), Vec::new());
+        let stream = StreamKey::from(&bob);
+        let keyed = Vec::new();
         let block = Block(vec![SavedStream {
             stream,
             messages,
@@ -593,7 +601,8 @@ fn a_block_is_rejected_for_invalid_json_or_without_a_quorum() {
 
 #[test]
 fn both_commands_need_an_api_key_if_the_node_has_keys() {
-    let (dir, cluster) = (BackupDir::new(), Cluster::reserve(1));
+    let dir = BackupDir::new();
+    let cluster = Cluster::reserve(1);
     let keys = dir.0.join("keys");
     fs::write(&keys, "a-key-of-sixteen-characters\n").expect("the file can be written");
     let mut cluster = cluster.with(&["--api-keys-file", keys.to_str().expect("UTF-8")]);

@@ -316,8 +316,8 @@ fn a_durable_node_is_expected_back_after_sigterm_and_its_data_is_not_copied() {
     send_to_all(&cluster.nodes[0], "before", 2);
     let positions = read_all(&cluster.nodes[0], "before");
     let held = |cluster: &Cluster| {
-        let others = cluster.nodes[..2].iter();
-        others
+        cluster.nodes[..2]
+            .iter()
             .map(|node| node.metric("ringpost_streams_held"))
             .collect::<Vec<_>>()
     };

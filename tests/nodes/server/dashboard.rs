@@ -13,7 +13,8 @@ fn client_that_never_reads_responses_is_disconnected() {
     stream.set_nonblocking(true).expect("a non-blocking socket");
     let request = b"GET /dashboard/style.css HTTP/1.1\r\nHost: localhost\r\n\r\n";
     let requests = request.repeat(1024);
-    let (mut at, mut is_full) = (0, false);
+    let mut at = 0;
+    let mut is_full = false;
     wait_until(3 * TIMEOUT, "the connection is closed", || {
         match stream.write(&requests[at..]) {
             Ok(written) => {

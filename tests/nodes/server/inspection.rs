@@ -78,7 +78,8 @@ fn send(client: &mut Client, to: &Value, id: &str) -> Value {
 #[test]
 fn tail_traces_a_users_messages_end_to_end_and_reports_gaps() {
     let mut cluster = Cluster::of(3, &["--max-inbox-messages", "1"]);
-    let (alice, bob) = (cluster.user_of(0, "alice"), cluster.user_of(1, "bob"));
+    let alice = cluster.user_of(0, "alice");
+    let bob = cluster.user_of(1, "bob");
     let mut tail = Tail::open(&cluster.nodes[2], &["--user", &bob]);
     let mut with_bodies = Tail::open(&cluster.nodes[2], &["--user", &alice, "--bodies"]);
     let (mut alice_client, _) = Client::welcomed(&cluster.nodes[0].url(&alice));
@@ -90,7 +91,8 @@ fn tail_traces_a_users_messages_end_to_end_and_reports_gaps() {
     alice_client.deliver(&bob, "typing", "1");
     let (mut bob_client, welcome) = Client::welcomed(&cluster.nodes[1].url(&bob));
     let message = bob_client.expect("message");
-    let (epoch, offset) = (message["epoch"].as_str().unwrap(), &message["offset"]);
+    let epoch = message["epoch"].as_str().unwrap();
+    let offset = &message["offset"];
     bob_client
         .send_json(&json!({"type": "ack", "stream": "inbox", "epoch": epoch, "offset": offset}));
     bob_client.close();
@@ -128,7 +130,8 @@ fn tail_traces_a_users_messages_end_to_end_and_reports_gaps() {
 #[test]
 fn user_command_explains_why_a_message_was_not_delivered() {
     let cluster = Cluster::of(3, &["--max-inbox-messages", "1"]);
-    let (alice, bob) = (cluster.user_of(0, "alice"), cluster.user_of(1, "bob"));
+    let alice = cluster.user_of(0, "alice");
+    let bob = cluster.user_of(1, "bob");
     let node = &cluster.nodes[2];
     node.call_admin("PUT", &format!("/v1/rooms/ticket/members/{bob}"), "{}");
     let handshake = Handshake::to(&cluster.nodes[1].url(&bob)).header("User-Agent", "Phone/7");
@@ -161,10 +164,8 @@ fn user_command_explains_why_a_message_was_not_delivered() {
 #[test]
 fn rooms_from_all_nodes_are_listed_once_busiest_first() {
     let mut cluster = Cluster::of(3, &[]);
-    let (rooms, node) = (
-        [0, 1, 2].map(|index| cluster.user_of(index, "chat")),
-        &cluster.nodes[0],
-    );
+    let rooms = [0, 1, 2].map(|index| cluster.user_of(index, "chat"));
+    let node = &cluster.nodes[0];
     let mut tail = Tail::open(node, &["--room", &rooms[1]]);
     let (mut bob, _) = Client::welcomed(&node.url("bob"));
     for room in [&rooms[1], "empty"] {
@@ -201,10 +202,8 @@ fn config_hides_secrets_and_the_log_filter_changes_on_all_nodes_at_runtime() {
     let cluster = Cluster::reserve(2);
     let file = cluster.directory.join("signing");
     std::fs::write(&file, "hunter2+0123456789abcdef").unwrap();
-    let (url, file) = (
-        "http://127.0.0.1:1/hunter2?key=hunter2",
-        file.to_str().unwrap(),
-    );
+    let url = "http://127.0.0.1:1/hunter2?key=hunter2";
+    let file = file.to_str().unwrap();
     let cluster = cluster
         .with(&["--webhook-url", url, "--webhook-secret-file", file])
         .started();

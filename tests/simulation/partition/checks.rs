@@ -19,11 +19,13 @@ impl World {
     ///
     /// A replica on a stopped machine is skipped, and is checked when its node restarts.
     pub fn check_listed(&mut self, partition: PartitionId) {
-        let (map, ledger) = (self.agreed.map(), &self.ledgers[partition.get()]);
+        let map = self.agreed.map();
+        let ledger = &self.ledgers[partition.get()];
         if ledger.is_recovering {
             return;
         }
-        let (end, empty) = (ledger.history.end(), History::default());
+        let end = ledger.history.end();
+        let empty = History::default();
         let mut histories: Vec<&History> = Vec::new();
         let mut compared = Vec::new();
         for listed in &map.entries.of(partition).listed {
@@ -37,10 +39,8 @@ impl World {
                 continue;
             };
             let replica = node.of(partition).replica();
-            let (history, extent) = (
-                replica.map_or(&empty, PartitionLog::history),
-                replica.map(|replica| &replica.extent),
-            );
+            let history = replica.map_or(&empty, PartitionLog::history);
+            let extent = replica.map(|replica| &replica.extent);
             assert!(
                 ledger.history.is_prefix_of(history),
                 "a listed replica is missing committed operations: {partition:?} {listed:?} {extent:?} of {:?}",
@@ -112,7 +112,8 @@ impl World {
 
     /// Describes the first thing that has not converged yet, or returns `None` if everything has.
     pub fn unsettled(&self) -> Option<String> {
-        let (now, map) = (self.cluster.now, self.agreed.map());
+        let now = self.cluster.now;
+        let map = self.agreed.map();
         let nodes = || self.cluster.nodes.iter().flatten();
         for node in nodes() {
             let sees_all = nodes().all(|other| node.sees(other.process))
@@ -141,7 +142,8 @@ impl World {
 
     fn unsettled_in(&self, partition: PartitionId, desired: &[Process]) -> Option<String> {
         for node in self.cluster.nodes.iter().flatten() {
-            let (slot, id) = (&node.slots[partition.get()], &node.id);
+            let slot = &node.slots[partition.get()];
+            let id = &node.id;
             let is_desired = desired.contains(&node.process);
             let is_in_sync = node
                 .placement

@@ -136,7 +136,8 @@ impl World {
 
     /// Advances a sender, which either sends its next message or retries the current one.
     pub fn send_next(&mut self, index: usize) {
-        let (now, sender) = (self.cluster.now, &mut self.senders[index]);
+        let now = self.cluster.now;
+        let sender = &mut self.senders[index];
         if let Some((request_id, at)) = sender.in_flight {
             let outcome = self
                 .responses
@@ -152,7 +153,9 @@ impl World {
         if sender.remaining == 0 {
             return;
         }
-        let (partition, stream, id) = (sender.partition, sender.stream, sender.id);
+        let partition = sender.partition;
+        let stream = sender.stream;
+        let id = sender.id;
         if sender.in_flight.is_none()
             && let Some(owner) = self.pick_owner(partition)
         {
@@ -189,8 +192,11 @@ impl World {
     ///
     /// Returns the `recovered` flag, or `None` if the node cannot serve the read.
     pub fn read(&mut self, machine: usize, partition: PartitionId, number: usize) -> Option<bool> {
-        let (now, node, key) = (self.cluster.now, self.cluster.node(machine), stream(number));
-        let (ledger, state) = (&self.ledgers[partition.get()], node.of(partition));
+        let now = self.cluster.now;
+        let node = self.cluster.node(machine);
+        let key = stream(number);
+        let ledger = &self.ledgers[partition.get()];
+        let state = node.of(partition);
         let is_up_to_date = node.map_state.map.stamp >= ledger.loss_stamp;
         if !self.cluster.is_responsive(machine) || !node.has_majority(now) || !is_up_to_date {
             return None;
@@ -253,8 +259,10 @@ impl World {
         request: Request,
     ) {
         self.cluster.node_mut(machine).open_requests += 1;
-        let (now, node) = (self.cluster.now, self.cluster.node(machine));
-        let (state, ledger) = (node.of(partition), &mut self.ledgers[partition.get()]);
+        let now = self.cluster.now;
+        let node = self.cluster.node(machine);
+        let state = node.of(partition);
+        let ledger = &mut self.ledgers[partition.get()];
         let waiter = |claim| Waiter { request_id, claim };
         let can_accept = match request {
             Request::Confirm => node.has_majority(now),
@@ -281,7 +289,8 @@ impl World {
                 return self.wait(machine, partition, waiter, 0, Outcome::NotFound);
             }
             Request::Trim(number) => {
-                let (stream, through) = (stream(number), committed.saturating_sub(12));
+                let stream = stream(number);
+                let through = committed.saturating_sub(12);
                 self.append(machine, partition, &Operation::Drop { stream, through });
                 return self.wait(machine, partition, waiter(Claim::Nothing), 0, Outcome::Done);
             }
@@ -311,13 +320,14 @@ impl World {
         number: usize,
         id: u64,
     ) {
-        let (node, stream, message) = (self.cluster.node(machine), stream(number), message(id));
-        let (key, replica) = (
-            message.key(&stream),
-            node.of(partition)
-                .replica()
-                .expect("the node is serving the partition"),
-        );
+        let node = self.cluster.node(machine);
+        let stream = stream(number);
+        let message = message(id);
+        let key = message.key(&stream);
+        let replica = node
+            .of(partition)
+            .replica()
+            .expect("the node is serving the partition");
         let version = replica.next_version(node.members(self.cluster.now, partition).clock);
         let operation = Operation::Append {
             reactions: ringpost_chat::Reactions::default(),
@@ -419,7 +429,8 @@ impl World {
         if !matches!(response.outcome, Outcome::Done | Outcome::NotFound) {
             return;
         }
-        let (node, ledger) = (self.cluster.node(machine), &self.ledgers[partition.get()]);
+        let node = self.cluster.node(machine);
+        let ledger = &self.ledgers[partition.get()];
         // The ledger discards its history at a loss, so it cannot vouch for an owner whose map
         // predates the loss. `Ledger::commit` checks that such an owner commits nothing new.
         let is_before_loss = node.map_state.map.stamp < ledger.loss_stamp;

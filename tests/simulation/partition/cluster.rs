@@ -62,8 +62,9 @@ impl Cluster {
 
     /// Returns the machine that a process runs on, or `None` if the process has stopped.
     pub fn find(&self, process: Process) -> Option<usize> {
-        let mut nodes = self.nodes.iter();
-        nodes.position(|node| node.as_ref().is_some_and(|node| node.process == process))
+        self.nodes
+            .iter()
+            .position(|node| node.as_ref().is_some_and(|node| node.process == process))
     }
 
     /// Returns whether a machine is running a process that is not paused.
@@ -86,7 +87,8 @@ impl Cluster {
     /// Updates a node's view of the membership. Returns the machines that it must open new links
     /// to.
     pub fn gossip(&mut self, machine: usize) -> Vec<usize> {
-        let (now, mut rumors) = (self.now, Vec::new());
+        let now = self.now;
+        let mut rumors = Vec::new();
         for other in 0..self.nodes.len() {
             let rumor = if other == machine || self.can_probe(machine, other) {
                 self.node_mut(machine).last_seen.insert(other, now);
@@ -99,8 +101,11 @@ impl Cluster {
                     is_down: false,
                 })
             } else {
-                let mut known = self.node(machine).rumors.iter();
-                known.find(|rumor| rumor.machine == other).copied()
+                self.node(machine)
+                    .rumors
+                    .iter()
+                    .find(|rumor| rumor.machine == other)
+                    .copied()
             };
             rumors.extend(rumor.map(|rumor| Rumor {
                 is_down: now > self.node(machine).last_seen[&other] + DOWN_MS

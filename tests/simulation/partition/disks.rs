@@ -83,8 +83,10 @@ impl Disk {
 
     fn write_checkpoints(&mut self, node: &Node, now: Millis) {
         const PART_BYTES: usize = 600;
-        let slots = node.slots.iter();
-        let parts = slots.flat_map(|slot| slot.state.checkpoint(now, 0, PART_BYTES));
+        let parts = node
+            .slots
+            .iter()
+            .flat_map(|slot| slot.state.checkpoint(now, 0, PART_BYTES));
         self.records = parts.collect();
     }
 }
@@ -135,7 +137,8 @@ impl World {
     /// Completes a write and runs the steps that were waiting for it.
     pub fn finish_write(&mut self, machine: usize) {
         let now = self.cluster.now;
-        let (node, disk) = (self.cluster.node_mut(machine), &mut self.disks[machine]);
+        let node = self.cluster.node_mut(machine);
+        let disk = &mut self.disks[machine];
         let journal = node.journal.as_ref().expect("the node has a disk");
         let taken = journal.take(usize::MAX, 0);
         journal.set_written(taken.count);

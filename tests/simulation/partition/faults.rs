@@ -23,7 +23,8 @@ pub fn run(seed: u64, is_traced: bool) -> BTreeMap<&'static str, u64> {
     let machines = rng.choose(&[2, 3, 3, 3, 4, 4, 5, 5, 6]);
     let replicas = rng.choose(&[1, 2, 2, 2, 2, 3, 3]);
     let copies_max = u8::try_from(replicas.min(machines)).expect("fits in a u8");
-    let (auto, one) = (MinCopies::Auto, MinCopies::Fixed(1));
+    let auto = MinCopies::Auto;
+    let one = MinCopies::Fixed(1);
     let setup = Setup {
         machines,
         replicas,
@@ -72,7 +73,9 @@ impl World {
         let longest = self.rng.choose(&[500, 4000, 9000]);
         let delay = self.rng.below(longest);
         self.after(delay, Event::Fault);
-        let (one, other, time) = (self.victim(), self.victim(), self.duration());
+        let one = self.victim();
+        let other = self.victim();
+        let time = self.duration();
         let all = 0..self.setup.machines;
         match self.rng.below(28) {
             0..8 => self.fail_node(one),
@@ -119,8 +122,15 @@ impl World {
     /// Picks a machine, preferring those that hold a listed replica.
     fn victim(&mut self) -> usize {
         let partition = PartitionId(u16::from(self.rng.one_in(3)));
-        let listed = self.agreed.map().entries.of(partition).listed.iter();
-        let listed: Vec<usize> = listed.map(|replica| machine_of(&replica.node)).collect();
+        let listed: Vec<usize> = self
+            .agreed
+            .map()
+            .entries
+            .of(partition)
+            .listed
+            .iter()
+            .map(|replica| machine_of(&replica.node))
+            .collect();
         let listed = self.rng.pick(&listed).filter(|_| !self.rng.one_in(4));
         listed.unwrap_or_else(|| self.rng.index(self.setup.machines))
     }
@@ -221,7 +231,8 @@ impl World {
     }
 
     fn partition_network(&mut self, time: Millis) {
-        let (sides, is_one_way) = (self.rng.next(), self.rng.one_in(4));
+        let sides = self.rng.next();
+        let is_one_way = self.rng.one_in(4);
         let is_first_side = |machine: &usize| (sides >> machine) & 1 == 1;
         for one in (0..self.setup.machines).filter(is_first_side) {
             for other in (0..self.setup.machines).filter(|other| !is_first_side(other)) {
@@ -257,7 +268,8 @@ impl World {
         self.senders
             .iter_mut()
             .for_each(|sender| sender.remaining = 2);
-        let (now, machines) = (self.cluster.now, self.setup.machines);
+        let now = self.cluster.now;
+        let machines = self.setup.machines;
         for from in 0..machines {
             for to in 0..machines {
                 let link = &mut self.cluster.links[from][to];

@@ -56,7 +56,8 @@ fn accepted_messages_survive_faults() {
     let first = only.or(env_number("RINGPOST_SIM_FIRST")).unwrap_or(1);
     let runs = only.map_or(env_number("RINGPOST_SIM_RUNS").unwrap_or(RUNS), |_| 1);
     let next = AtomicU64::new(first);
-    let (totals, failures) = (Mutex::new(BTreeMap::new()), Mutex::new(Vec::new()));
+    let totals = Mutex::new(BTreeMap::new());
+    let failures = Mutex::new(Vec::new());
     let work = || {
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);

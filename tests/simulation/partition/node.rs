@@ -119,8 +119,10 @@ pub struct Placement {
 
 impl Placement {
     pub fn new(node: &Node, setup: &Setup) -> Self {
-        let (replicas, min_copies) = (setup.replicas, setup.min_copies);
-        let (map, voters) = (&node.map_state.map, &node.map_state.voters);
+        let replicas = setup.replicas;
+        let min_copies = setup.min_copies;
+        let map = &node.map_state.map;
+        let voters = &node.map_state.voters;
         let live = || node.rumors.iter().filter(|rumor| !rumor.is_down);
         let incarnations = map.members.iter().map(|(id, member)| {
             let process = Process::new(id, member.process);
@@ -250,7 +252,8 @@ impl Node {
     /// Creates a process that has not discovered any peers yet.
     pub fn new(machine: usize, now: Millis) -> Self {
         let id = node_id(machine);
-        let (process, budget) = (Process::new(&id, Generation(now)), Arc::default());
+        let process = Process::new(&id, Generation(now));
+        let budget = Arc::default();
         let slot = |partition| Slot {
             state: Partition::new(partition, process, Arc::clone(&budget)),
             is_active: false,

@@ -491,7 +491,8 @@ fn owner_proposes_again_after_a_rejection() {
         .find(has_replica)
         .expect("another node has a replica");
     let incarnation = |world: &World| world.agreed.map().members[&node_id(proposed)].incarnation;
-    let (gone, before) = (incarnation(&world), world.entry().clone());
+    let gone = incarnation(&world);
+    let before = world.entry().clone();
     world.stop(proposed, StopMode::Crash);
     world.start(proposed);
     world.expect(|world| incarnation(world) != gone);
@@ -527,7 +528,8 @@ fn power_cut_under_sync_always_loses_nothing() {
 fn restarted_node_fetches_only_missed_operations() {
     for place in 0..2 {
         let (mut world, order) = cluster::<3>(2, Storage::Timed);
-        let (restarted, other) = (order[place], order[1 - place]);
+        let restarted = order[place];
+        let other = order[1 - place];
         world.fill_and_delay_repairs(order[0]);
         world.terminate(restarted);
         assert_eq!(

@@ -235,7 +235,8 @@ impl World {
 
     /// Starts a process on a machine, unless one is already running.
     pub fn start(&mut self, machine: usize) {
-        let (now, disk) = (self.cluster.now, &mut self.disks[machine]);
+        let now = self.cluster.now;
+        let disk = &mut self.disks[machine];
         if self.cluster.nodes[machine].is_some() {
             return;
         }
@@ -291,7 +292,8 @@ impl World {
     pub fn drain(&mut self, machine: usize, restarts: bool) {
         let node = self.cluster.nodes[machine].as_mut();
         if let Some(node) = node.filter(|node| node.phase == Phase::Running) {
-            let (process, restarts) = (node.process, restarts && node.journal.is_some());
+            let process = node.process;
+            let restarts = restarts && node.journal.is_some();
             (node.phase, node.restarts) = (Phase::Draining, restarts);
             self.log(|| format!("n{machine} DRAINS, and is expected back: {restarts}"));
             self.after(1000, Event::Drain(process, Phase::Draining));
@@ -327,7 +329,8 @@ impl World {
         partition: PartitionId,
         message: ReplicaMessage,
     ) {
-        let (now, node) = (self.cluster.now, self.cluster.node(from));
+        let now = self.cluster.now;
+        let node = self.cluster.node(from);
         let Some(machine) = self.cluster.find(to).filter(|_| node.sees(to)) else {
             return;
         };
@@ -341,7 +344,8 @@ impl World {
             .rng
             .below(if is_slow { 400 } else { self.setup.latency_ms });
         link.last_arrival = link.last_arrival.max(now + 1 + delay);
-        let (delay, connection) = (link.last_arrival - now, link.connection);
+        let delay = link.last_arrival - now;
+        let connection = link.connection;
         self.after(
             delay,
             Event::Arrive {
@@ -373,7 +377,8 @@ impl World {
     // ---- the partition map ----------------------------------------------------------------------
 
     fn step_consensus(&mut self) {
-        let (now, delay) = (self.cluster.now, 10 + self.rng.below(100));
+        let now = self.cluster.now;
+        let delay = 10 + self.rng.below(100);
         self.after(delay, Event::StepConsensus);
         let time = Duration::from_millis(now);
         for news in self.agreed.step(time, unix_us(now), &self.cluster) {
@@ -447,10 +452,8 @@ impl World {
         node.had_majority = node.has_majority(now);
         let map = Arc::clone(&node.map_state.map);
         for partition in PARTITIONS.all() {
-            let (old, entry) = (
-                self.cluster.node(machine).of(partition).entry(),
-                map.entries.of(partition),
-            );
+            let old = self.cluster.node(machine).of(partition).entry();
+            let entry = map.entries.of(partition);
             if members_changed || !Arc::ptr_eq(old, entry) {
                 self.step(machine, partition, |state, step| state.update(step, entry));
             }
@@ -458,10 +461,8 @@ impl World {
     }
 
     pub fn submit(&mut self, machine: usize, record: Record) {
-        let (now, node) = (
-            Duration::from_millis(self.cluster.now),
-            self.cluster.node(machine),
-        );
+        let now = Duration::from_millis(self.cluster.now);
+        let node = self.cluster.node(machine);
         self.agreed.submit(now, &node.id, record, &self.cluster);
     }
 
@@ -655,7 +656,8 @@ impl World {
                 if let Some(lost) = &mut self.held.proposals {
                     return lost.push(change);
                 }
-                let (unix_us, all) = (unix_us(self.cluster.now), vec![change]);
+                let unix_us = unix_us(self.cluster.now);
+                let all = vec![change];
                 self.submit(machine, Record::Entries(EntryChanges { unix_us, all }));
                 self.maybe_fail_node(machine);
             }

@@ -124,7 +124,8 @@ impl World {
             let ArchiveRequest::Lookup(lookup) = request else {
                 panic!("no simulated client requests the latest messages");
             };
-            let (stream, id) = (&lookup.stream, lookup.target.id());
+            let stream = &lookup.stream;
+            let id = lookup.target.id();
             let unarchived = process.router.read_served(stream, |served, _| {
                 // Include uncommitted messages, as a real node does.
                 let mut records = served.replica.unarchived(stream, u64::MAX);

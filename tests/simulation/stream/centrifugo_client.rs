@@ -206,8 +206,8 @@ impl World {
         let positions = self.centrifugo_client(client).server_side.clone();
         let inbox = Target::User(self.clients[client].user);
         self.observe_inbox_position(id, positions.get(&inbox).copied());
-        let subs = positions.into_iter();
-        let subs: Map<_, _> = subs
+        let subs: Map<_, _> = positions
+            .into_iter()
             .map(|(stream, position)| (channel_of(stream), recovery_from(position)))
             .collect();
         // The node moves the JavaScript SDK to a new position with pushes, but makes the Swift SDK
@@ -286,7 +286,8 @@ impl World {
     }
 
     fn subscribed(&mut self, id: usize, room: usize, reply: &Value) {
-        let (client, result) = (self.connections[id].client, &reply["subscribe"]);
+        let client = self.connections[id].client;
+        let result = &reply["subscribe"];
         let Some(start) = start_of(result) else {
             if reply["error"]["temporary"] != true {
                 self.centrifugo_client(client).client_side.remove(&room);

@@ -326,7 +326,8 @@ impl World {
     }
 
     fn act(&mut self, client: usize) {
-        let (behavior, now) = (self.clients[client].behavior, self.clock.now());
+        let behavior = self.clients[client].behavior;
+        let now = self.clock.now();
         if self.scenario.conversations > 0 {
             self.act_in_conversations(client);
         } else {
@@ -363,7 +364,8 @@ impl World {
 
     fn random_recipient(&mut self) -> Target {
         let scenario = &self.scenario;
-        let (users, rooms) = (scenario.users, scenario.rooms.max(scenario.conversations));
+        let users = scenario.users;
+        let rooms = scenario.rooms.max(scenario.conversations);
         let to_room = if scenario.conversations > 0 {
             0.7
         } else {
@@ -445,7 +447,8 @@ impl World {
     }
 
     fn renew_token(&mut self, client: usize) {
-        let (id, token) = (self.clients[client].next_id(), self.issue_token(client));
+        let id = self.clients[client].next_id();
+        let token = self.issue_token(client);
         let request = json!({"type": "auth", "id": id, "token": token});
         // A new connection is opened with a newer token, so this request must not be retried there.
         self.request(client, Call::RenewToken, RequestKind::AtMostOnce, &request);

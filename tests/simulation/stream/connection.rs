@@ -176,7 +176,8 @@ impl World {
             self.trace.bytes(&text.len().to_le_bytes());
         }
         if self.trace.is_verbose() {
-            let (client, text) = (self.connections[id].client, String::from_utf8_lossy(text));
+            let client = self.connections[id].client;
+            let text = String::from_utf8_lossy(text);
             let text: String = text.replace("____", "").chars().take(1500).collect();
             self.trace.log(format_args!(
                 "client {client}, connection {id} {verb} {text}"

@@ -173,7 +173,8 @@ impl World {
 
     fn record_losses(&mut self, before: &PartitionMap, after: &PartitionMap) {
         for id in self.rings.partitions.all() {
-            let (old, new) = (before.entries.of(id), after.entries.of(id));
+            let old = before.entries.of(id);
+            let new = after.entries.of(id);
             let Some(epoch) = new.loss.filter(|_| new.loss != old.loss) else {
                 continue;
             };

@@ -148,7 +148,8 @@ impl ConsumedStream {
         replica: &PartitionLog,
     ) -> Option<String> {
         for entry in replica.messages(key) {
-            let (stored, received) = (entry.as_of(u64::MAX), self.messages.get(entry.message.id()));
+            let stored = entry.as_of(u64::MAX);
+            let received = self.messages.get(entry.message.id());
             let reactions = entry.reactions_as_of(u64::MAX);
             let is_same = |record: &MessageRecord| {
                 (record.message.state(), record.message.body()) == (stored.state(), stored.body())
@@ -280,10 +281,8 @@ impl World {
         if let (EventKind::Unread { users, record }, Target::Room(room)) =
             (&event.kind, target(&event.stream))
         {
-            let (created_at, text) = (
-                self.time_of(event.at),
-                Text::from_stored(&record.message, &record.reactions),
-            );
+            let created_at = self.time_of(event.at);
+            let text = Text::from_stored(&record.message, &record.reactions);
             if let Err(violation) = self.check_alerted(room, &users[0], created_at, &text) {
                 self.ledger
                     .fail(format!("{violation}, but received {event:?}"));
@@ -298,7 +297,8 @@ impl World {
         }
         let received = backend.streams.entry(event.stream.clone()).or_default();
         if let Some((later, record)) = received.apply(event).zip(event.record()) {
-            let (stream, since) = (target(&event.stream), self.time_of(record.version));
+            let stream = target(&event.stream);
+            let since = self.time_of(record.version);
             if !self.exempt_if_lost(Exemption::EventLost, stream, since)
                 && !self.is_in_gap(consumer, stream, since)
             {

@@ -204,7 +204,8 @@ impl World {
 
     /// Returns whether a client is a recipient of a message but has not received it.
     fn is_missing(&self, id: usize, number: usize) -> bool {
-        let (client, message) = (&self.clients[id], &self.ledger.messages[number]);
+        let client = &self.clients[id];
+        let message = &self.ledger.messages[number];
         let is_recipient = match message.to {
             Target::User(user) => user == client.user,
             Target::Room(room) => {
@@ -219,7 +220,8 @@ impl World {
     }
 
     fn may_be_missing(&mut self, id: usize, number: usize) -> bool {
-        let (client, message) = (&self.clients[id], &self.ledger.messages[number]);
+        let client = &self.clients[id];
+        let message = &self.ledger.messages[number];
         let Sent {
             to,
             created_at,

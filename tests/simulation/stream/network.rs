@@ -108,7 +108,8 @@ impl World {
 
     fn route(&self, stream: usize, is_reply: bool) -> (usize, usize) {
         let stream = &self.streams[stream];
-        let (from, to) = (stream.from.machine, stream.to.machine);
+        let from = stream.from.machine;
+        let to = stream.to.machine;
         if is_reply { (to, from) } else { (from, to) }
     }
 
@@ -199,7 +200,8 @@ impl World {
         let Some(bytes) = self.streams[id].requests.batches.pop_front() else {
             return;
         };
-        let (from, to) = (self.streams[id].from, self.streams[id].to);
+        let from = self.streams[id].from;
+        let to = self.streams[id].to;
         let server = self.streams[id].server.as_ref();
         let server = server.map(|server| (server.number, Arc::clone(&server.replies)));
         let Some(process) = self.process_mut(to) else {
@@ -235,7 +237,9 @@ impl World {
         replies: &Arc<ReplyQueue>,
     ) {
         let stream = &self.streams[id];
-        let (from, to, caller) = (stream.from, stream.to, stream.caller.clone());
+        let from = stream.from;
+        let to = stream.to;
+        let caller = stream.caller.clone();
         self.trace.bytes(bytes);
         let batch = match Requests::decode(bytes) {
             Ok(batch) => batch,
@@ -270,7 +274,9 @@ impl World {
         let Some(bytes) = stream.replies.batches.pop_front() else {
             return;
         };
-        let (from, to, link) = (stream.from, stream.to, Arc::clone(&stream.link));
+        let from = stream.from;
+        let to = stream.to;
+        let link = Arc::clone(&stream.link);
         let opens = !std::mem::replace(&mut stream.open, true);
         let Some(process) = self.process_mut(from) else {
             return;
@@ -336,7 +342,8 @@ impl World {
 
     /// Handles the caller noticing that a stream has ended.
     pub fn stream_lost(&mut self, id: usize) {
-        let (from, link) = (self.streams[id].from, Arc::clone(&self.streams[id].link));
+        let from = self.streams[id].from;
+        let link = Arc::clone(&self.streams[id].link);
         let Some(process) = self.process_mut(from) else {
             return;
         };
@@ -365,7 +372,8 @@ impl World {
     /// Ends a stream if its keepalive pings would have timed out.
     pub fn end_if_silent(&mut self, id: usize) {
         let stream = &self.streams[id];
-        let (from, to) = (stream.from.machine, stream.to.machine);
+        let from = stream.from.machine;
+        let to = stream.to.machine;
         let cut = self.blocked.contains(&(from, to)) || self.blocked.contains(&(to, from));
         if cut || self.is_paused(stream.to) || self.is_paused(stream.from) {
             self.end_stream(id);

@@ -90,8 +90,9 @@ impl Process {
     }
 
     pub fn dialer(&mut self, link: &Arc<PeerLink>) -> Option<&mut Dialer> {
-        let mut dialers = self.dialers.iter_mut();
-        dialers.find(|dialer| Arc::ptr_eq(&dialer.link, link))
+        self.dialers
+            .iter_mut()
+            .find(|dialer| Arc::ptr_eq(&dialer.link, link))
     }
 }
 
@@ -176,8 +177,10 @@ impl World {
         let view = self.rings.view(number, &known, false);
         let first_session = self.rng.random_range(0..1 << 40);
         let tasks = Tasks::new(&self.clock);
-        let (config, clock) = (config(&self.scenario, pid), Arc::clone(&tasks.clock));
-        let (mut router, mut journal) = (Router::new(view, config, first_session, clock), None);
+        let config = config(&self.scenario, pid);
+        let clock = Arc::clone(&tasks.clock);
+        let mut router = Router::new(view, config, first_session, clock);
+        let mut journal = None;
         let directory = self
             .scenario
             .has_disks
@@ -504,12 +507,15 @@ impl World {
         let Some(process) = self.process(pid) else {
             return;
         };
-        let (node, sessions) = (node_id(pid.machine), process.router.stats().session_count());
+        let node = node_id(pid.machine);
+        let sessions = process.router.stats().session_count();
         // A node that was removed after `--max-absence` has nothing to hand off.
         let is_needed =
             process.map_state.map.members.contains_key(&node) && process.router.is_needed();
-        let (under_replicated, leaving) = (process.router.under_replicated(), process.me().leaving);
-        let (restarts, is_done) = (process.me().restarts, sessions == 0 && !is_needed);
+        let under_replicated = process.router.under_replicated();
+        let leaving = process.me().leaving;
+        let restarts = process.me().restarts;
+        let is_done = sessions == 0 && !is_needed;
         if sessions > 0 {
             self.move_sessions(pid);
         } else if is_needed && under_replicated == 0 && !leaving {

@@ -258,7 +258,8 @@ impl World {
     }
 
     fn observe_stored(&mut self, id: usize, delivery: &Delivery<'_>, at: Position, value: &Value) {
-        let (client, pid) = (self.connections[id].client, self.connections[id].pid);
+        let client = self.connections[id].client;
+        let pid = self.connections[id].pid;
         let Some(number) = self.ledger.find(delivery.id) else {
             return self.fail_connection(id, "a message that no client sent", value);
         };

@@ -94,7 +94,8 @@ fn flood_rejects_greedy_users_promptly_and_serves_quiet_users() {
         let during_flood = messages.filter(|message| message.created_at >= 12 * SECOND);
         during_flood.filter(|message| is_counted(message)).count()
     };
-    let (accepted, rejected) = (count(|sent| sent.accepted), count(Sent::is_rejected));
+    let accepted = count(|sent| sent.accepted);
+    let rejected = count(Sent::is_rejected);
     let shed_from_quiet = count(|sent| sent.was_shed && !is_greedy_user(sent.from));
     let summary = format!(
         "{accepted} accepted, {rejected} rejected, {shed_from_quiet} shed from quiet users"

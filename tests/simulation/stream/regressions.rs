@@ -63,7 +63,8 @@ fn removal_is_not_confirmed_without_a_falsely_suspected_owner() {
         .iter()
         .filter(|message| message.accepted);
     let found = accepted.find_map(|message| {
-        let (via, owner) = (owner_of(Target::User(message.from))?, owner_of(message.to)?);
+        let via = owner_of(Target::User(message.from))?;
+        let owner = owner_of(message.to)?;
         (via != owner && Some(via.machine) != coordinator).then_some((message.from, via, owner))
     });
     let (sender, via, owner) = found.expect("some message was sent to another node");

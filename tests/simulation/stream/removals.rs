@@ -68,7 +68,8 @@ pub struct Removal {
 impl World {
     /// Starts a random removal on a random node.
     pub fn begin_removal(&mut self) {
-        let (users, rooms) = (self.scenario.users, self.scenario.rooms);
+        let users = self.scenario.users;
+        let rooms = self.scenario.rooms;
         let scope = match self.rng.random_range(0..3) {
             0 => Scope::SentBy(self.rng.random_range(0..users)),
             1 if rooms > 0 => Scope::AllIn(Target::Room(self.rng.random_range(0..rooms))),
@@ -105,8 +106,9 @@ impl World {
             .map(|process| process.known.clone());
         let removal = &mut self.removals[index];
         // Any step may have written tombstones.
-        let messages = self.ledger.messages.iter_mut();
-        messages
+        self.ledger
+            .messages
+            .iter_mut()
             .filter(|message| removal.scope.covers(message))
             .for_each(|message| message.removable = true);
         let Some(members) = members.filter(|_| self.now < removal.started_at + DEADLINE) else {
@@ -173,7 +175,8 @@ impl World {
         let mut replies = Vec::new();
         for machine in nodes {
             let process = self.machines[machine].process.as_ref()?;
-            let (pid, router) = (process.pid, Arc::clone(&process.router));
+            let pid = process.pid;
+            let router = Arc::clone(&process.router);
             if !self.can_talk(via, pid) {
                 return None;
             }
@@ -234,8 +237,10 @@ impl World {
             .iter()
             .filter(|removal| removal.confirmed_at.is_some())
         {
-            let covered = removal.covered.iter();
-            let streams = covered.map(|number| self.ledger.messages[*number].to.key());
+            let streams = removal
+                .covered
+                .iter()
+                .map(|number| self.ledger.messages[*number].to.key());
             for key in streams.collect::<BTreeSet<_>>() {
                 self.served(&key, |_, replica, _| {
                     let stored = replica

@@ -7,8 +7,9 @@ use super::world::World;
 impl World {
     /// Compares every follower's replica with the owner's, for all partitions.
     pub fn check_replicas_are_equal(&mut self) {
-        let nodes = self.pids().into_iter();
-        let nodes: Vec<_> = nodes
+        let nodes: Vec<_> = self
+            .pids()
+            .into_iter()
             .filter_map(|pid| Some((pid, &self.process(pid)?.router)))
             .collect();
         let mut violation = None;

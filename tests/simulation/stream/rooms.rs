@@ -122,7 +122,8 @@ impl World {
             // Centrifugo apps do not save positions, so `since` can only be the beginning.
             return self.subscribe(client, room, since.map(|_| Position::START));
         }
-        let (id, name) = (self.clients[client].next_id(), room_name(room));
+        let id = self.clients[client].next_id();
+        let name = room_name(room);
         let resumes = since.is_some();
         self.call(client, Call::Join { room, resumes }, |machine, caller| {
             machine.join(&id, name.as_str(), since, caller)
@@ -136,7 +137,8 @@ impl World {
         if app.behavior.uses_centrifugo {
             return self.unsubscribe(client, room);
         }
-        let (id, name) = (app.next_id(), room_name(room));
+        let id = app.next_id();
+        let name = room_name(room);
         self.call(client, Call::Leave, |machine, caller| {
             machine.leave(&id, name.as_str(), caller)
         });
@@ -251,10 +253,8 @@ impl World {
                 continue;
             }
             if let (Some(room), Some(start)) = (room_of(requested), position_of(outcome)) {
-                let (since, recovered) = (
-                    position_of(&requested["since"]),
-                    outcome["recovered"].as_bool(),
-                );
+                let since = position_of(&requested["since"]);
+                let recovered = outcome["recovered"].as_bool();
                 self.observe_join(id, room, since, start, recovered, outcome);
             } else if outcome["error"].is_null() {
                 self.fail_connection(id, "neither a position nor an error for a room", receipt);
@@ -418,7 +418,8 @@ impl World {
             let mut members: BTreeMap<RoomName, BTreeSet<String>> = BTreeMap::new();
             for id in &process.connections {
                 let connection = &self.connections[*id];
-                let (client, observed) = (&self.clients[connection.client], &connection.observed);
+                let client = &self.clients[connection.client];
+                let observed = &connection.observed;
                 if !observed.rooms.keys().eq(client.rooms.keys()) {
                     return Some(format!(
                         "connection {id} is in {:?}, and not in {:?}",
@@ -426,7 +427,8 @@ impl World {
                     ));
                 }
                 for room in observed.rooms.keys() {
-                    let (name, session) = (room_name(*room), observed.session.clone()?);
+                    let name = room_name(*room);
+                    let session = observed.session.clone()?;
                     members
                         .entry(name.clone())
                         .or_default()
@@ -458,8 +460,9 @@ impl World {
                 let mut replica_nodes = view.preference(room.as_str()).take(self.scenario.replicas);
                 let is_replica = replica_nodes.any(|member| member.id == node_id(pid.machine));
                 let report = reports.remove(&room).unwrap_or_default();
-                let known = report.roster.into_iter();
-                let known: BTreeMap<_, BTreeSet<_>> = known
+                let known: BTreeMap<_, BTreeSet<_>> = report
+                    .roster
+                    .into_iter()
                     .map(|(user, nodes)| (user, nodes.into_iter().collect()))
                     .collect();
                 let present = present.get(&room).cloned().unwrap_or_default();
@@ -470,8 +473,10 @@ impl World {
                     ));
                 }
                 let counts = (report.clients.clients, report.clients.users);
-                let known = report.clients.entries.into_iter();
-                let mut known: Vec<_> = known
+                let mut known: Vec<_> = report
+                    .clients
+                    .entries
+                    .into_iter()
                     .map(|entry| (entry.user, entry.session.to_string()))
                     .collect();
                 let sessions = clients.get(&room).filter(|_| is_replica);

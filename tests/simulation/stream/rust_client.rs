@@ -97,7 +97,8 @@ impl World {
     /// connection.
     pub fn request(&mut self, client: usize, call: Call, kind: RequestKind, request: &Value) {
         let id = request["id"].as_str().expect("a request has an ID");
-        let (text, now) = (request.to_string(), self.clock.now());
+        let text = request.to_string();
+        let now = self.clock.now();
         self.call(client, call, |machine, caller| {
             machine.request(now, id, text, kind, caller)
         });
@@ -129,7 +130,8 @@ impl World {
     /// Passes input from a connection to the state machine.
     pub fn rust_client_receives(&mut self, connection: usize, received: Received) {
         self.observe_received(connection, &received);
-        let (client, now) = (self.connections[connection].client, self.clock.now());
+        let client = self.connections[connection].client;
+        let now = self.clock.now();
         let Some(library) = self.rust_client(client) else {
             return;
         };
@@ -137,7 +139,8 @@ impl World {
         let Some(link) = links.find(|link| link.connection == connection) else {
             return;
         };
-        let (node, reason) = (link.node.clone(), String::new());
+        let node = link.node.clone();
+        let reason = String::new();
         let input = match received {
             Received::Upgrade | Received::Ping => Input::Activity,
             Received::Text(text) => Input::text(text),
@@ -236,7 +239,8 @@ impl World {
     }
 
     fn set_timer(&mut self, client: usize) {
-        let (instant, now) = (self.clock.now(), self.now);
+        let instant = self.clock.now();
+        let now = self.now;
         let Some(library) = self.rust_client(client) else {
             return;
         };

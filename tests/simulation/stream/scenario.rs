@@ -395,7 +395,8 @@ impl Scenario {
         if workload != Workload::Messages {
             scenario.use_conversations(rng);
         } else if !scenario.has_large_bodies() && rng.random_bool(0.15) {
-            let (at, time) = (rng.random_range(3..8), rng.random_range(3..6));
+            let at = rng.random_range(3..8);
+            let time = rng.random_range(3..6);
             let flood = Fault::Flood {
                 time: time * SECOND,
             };
@@ -403,7 +404,8 @@ impl Scenario {
         }
         while rng.random_bool(0.3) {
             let at = rng.random_range(2 * SECOND..end);
-            let (machine, time) = (rng.random_range(0..machines), rng.random_range(0..end - at));
+            let machine = rng.random_range(0..machines);
+            let time = rng.random_range(0..end - at);
             scenario
                 .faults
                 .push((at, Fault::Unstable { machine, time }));

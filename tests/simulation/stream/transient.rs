@@ -135,7 +135,8 @@ impl World {
 
     /// Checks a transient message that a node sent on a connection.
     pub fn observe_transient(&mut self, id: usize, delivery: &Delivery<'_>, value: &Value) {
-        let (client, pid) = (self.connections[id].client, self.connections[id].pid);
+        let client = self.connections[id].client;
+        let pid = self.connections[id].pid;
         let number = number_in(delivery.id, "t");
         let Some(number) = number.filter(|number| *number < self.transients.messages.len()) else {
             return self.fail_connection(id, "a transient message that no client sent", value);

@@ -83,8 +83,11 @@ impl Member {
 
     fn requests(&mut self) -> Vec<Value> {
         self.script.advance(REQUEST_DELAY);
-        let writes = self.script.writes().into_iter();
-        writes.map(|(_, text)| text.parse().unwrap()).collect()
+        self.script
+            .writes()
+            .into_iter()
+            .map(|(_, text)| text.parse().unwrap())
+            .collect()
     }
 
     /// Expects exactly one request, of the given type, and returns it.
@@ -477,7 +480,8 @@ fn reassembles_split_surrogate_pairs() {
     let mut member = Member::new();
     let mut open = message("r", 5);
     (open["id"], open["body"], open["state"]) = ("1".into(), "TEXT".into(), "open".into());
-    let (mut again, mut more) = (changed(9), appended(0));
+    let mut again = changed(9);
+    let mut more = appended(0);
     (again["message"], more["text"]) = (open.clone(), "TEXT".into());
     let steps = [
         (&open, r"a\ud83d", "a"),
@@ -551,7 +555,8 @@ fn room_data_and_prefs_preserve_raw_json() {
         first,
         r#"{"type":"prefs","room":"r","alerts":"none","data":{"n":1e400}}"#,
     );
-    let (room, data) = ("r".to_owned(), r#"{"n":1.50}"#.to_owned());
+    let room = "r".to_owned();
+    let data = r#"{"n":1.50}"#.to_owned();
     let prefs = crate::Prefs {
         alerts: crate::Alerts::None,
         data: r#"{"n":1e400}"#.to_owned(),

@@ -143,8 +143,10 @@ fn late_failure_does_not_complete_a_request_awaiting_a_connection() {
     script.welcome(third, "n1");
     script.sent(third, "r1");
     script.sent(third, "r2");
-    let settled = script.outcomes().into_iter();
-    let settled = settled.map(|(number, outcome)| (number, outcome.is_ok()));
+    let settled = script
+        .outcomes()
+        .into_iter()
+        .map(|(number, outcome)| (number, outcome.is_ok()));
     assert_eq!(
         settled.collect::<Vec<_>>(),
         [(number, true), (waiting, true)]

@@ -205,7 +205,8 @@ fn internal_requests_back_off_without_emitting_events() {
 #[test]
 fn retry_after_delays_only_the_node_that_sent_it() {
     let mut script = Script::new(&["a:1", "b:2"], |options| options.keep_trying = true);
-    let (started, first) = (script.now, script.expect_attempt_at("a:1"));
+    let started = script.now;
+    let first = script.expect_attempt_at("a:1");
     script.reject_handshake(first);
     script.advance(Duration::ZERO);
     let second = script.expect_attempt_at("b:2");
@@ -222,7 +223,8 @@ fn retry_after_delays_only_the_node_that_sent_it() {
 #[test]
 fn redirect_to_an_overloaded_node_waits_for_its_retry_delay() {
     let mut script = Script::new(&["a:1"], |options| options.keep_trying = true);
-    let (started, first) = (script.now, script.expect_attempt_at("a:1"));
+    let started = script.now;
+    let first = script.expect_attempt_at("a:1");
     script.redirected(first, "ws://owner:2/ws?hop=1");
     let at_owner = script.expect_attempt_at("owner:2");
     script.text(

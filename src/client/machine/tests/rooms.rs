@@ -92,8 +92,8 @@ fn requested_rooms(request: &str) -> Vec<(String, u64)> {
 }
 
 fn rooms(rooms: &[(&str, u64)]) -> Vec<(String, u64)> {
-    let rooms = rooms.iter();
     rooms
+        .iter()
         .map(|(room, offset)| ((*room).to_owned(), *offset))
         .collect()
 }
@@ -371,7 +371,8 @@ fn rejected_rejoin_is_retried_only_if_temporary() {
     let request = script.one_write(second);
     script.events();
     let error = |retry| format!(r#"{{"code":"x","message":"x","retry":{retry}}}"#);
-    let (no, later) = (error(false), error(true));
+    let no = error(false);
+    let later = error(true);
     let list = format!(r#"{{"room":"a","error":{no}}},{{"room":"r","error":{later}}}"#);
     script.rejoined(second, &request, &list);
     let events = script.events();

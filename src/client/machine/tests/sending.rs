@@ -87,8 +87,10 @@ fn failure_of_a_retry_is_not_definite() {
     for id in ["1", "2", "3"] {
         script.failed(second, id, "unreachable");
     }
-    let outcomes = script.outcomes().into_iter();
-    let definite = outcomes.map(|(number, outcome)| (number, outcome.unwrap_err().is_definite()));
+    let definite = script
+        .outcomes()
+        .into_iter()
+        .map(|(number, outcome)| (number, outcome.unwrap_err().is_definite()));
     let expected = [(retried, false), (new, true), (transient, true)];
     assert_eq!(definite.collect::<Vec<_>>(), expected);
 }
@@ -147,7 +149,8 @@ fn does_not_send_oversized_messages() {
         r#"{"type":"welcome","node":"n1","max_message_bytes":4}"#,
     );
     let number = script.request("four!", true);
-    let (bytes, bytes_max) = (5, 4);
+    let bytes = 5;
+    let bytes_max = 4;
     let error = SendError::TooLarge {
         bytes,
         bytes_max,

@@ -98,7 +98,8 @@ pub(super) fn adopt_reason(own: &Report, other: &Report, unix_ms: u64) -> Option
     }
     // The criteria are compared in order, and the higher rank wins.
     let rank = |report: &Report, opponent: &Report| {
-        let (map, opponent) = (report.map.as_ref()?, opponent.map.as_ref()?);
+        let map = report.map.as_ref()?;
+        let opponent = opponent.map.as_ref()?;
         let lineage = &map.lineage;
         // A node without seeds that restarts bootstraps a new cluster before its old cluster can
         // reach it. The new cluster has a coordinator, while the old one may have lost its quorum
@@ -110,11 +111,13 @@ pub(super) fn adopt_reason(own: &Report, other: &Report, unix_ms: u64) -> Option
                 .electorate
                 .nodes()
                 .contains(&lineage.created_by);
-        let (is_working, size) = (!report.is_stalled, map.head.electorate.nodes().len());
+        let is_working = !report.is_stalled;
+        let size = map.head.electorate.nodes().len();
         let age = Reverse(lineage.created_ms);
         Some((!is_accidental, is_working, size, age, lineage.id))
     };
-    let (their_rank, our_rank) = (rank(other, own)?, rank(own, other)?);
+    let their_rank = rank(other, own)?;
+    let our_rank = rank(own, other)?;
     // A node that has just started has no coordinator, but is not yet reported as stalled. Wait for
     // one or the other, so that a cluster without a quorum is not mistaken for a working one.
     let is_undecided = |report: &Report| !report.has_coordinator && !report.is_stalled;

@@ -435,7 +435,8 @@ impl Bootstrap {
 
     /// Handles a peer's report, which may reveal a better map or a higher ballot.
     fn handle_report(&mut self, env: &Environment, report: Report) {
-        let (node, now) = (report.voter.node.clone(), env.now);
+        let node = report.voter.node.clone();
+        let now = env.now;
         // Ignore nodes that gossip does not consider live. Gossip admits peers and supplies their
         // addresses.
         if env.live.binary_search(&node).is_err() {
@@ -717,7 +718,8 @@ impl Bootstrap {
     /// Starts a ballot if one is needed, enough nodes would participate, and it is this node's
     /// turn.
     fn consider_ballot(&mut self, env: &Environment) {
-        let (now, participation) = (env.now, self.participation(env));
+        let now = env.now;
+        let participation = self.participation(env);
         if participation == Participation::TooFew {
             self.majority_since = None;
             self.due_since = None;
@@ -781,7 +783,8 @@ impl Bootstrap {
     /// Moves a ballot to its next phase if the current one is over. Returns `None` once the ballot
     /// has succeeded or failed.
     fn advance(&mut self, env: &Environment, mut attempt: OwnBallot) -> Option<OwnBallot> {
-        let (now, ballot) = (env.now, attempt.ballot);
+        let now = env.now;
+        let ballot = attempt.ballot;
         let is_complete = attempt.pending.is_empty();
         if attempt.phase == Phase::Start {
             let has_started = |voter: &Voter| !attempt.pending.contains(&voter.node);

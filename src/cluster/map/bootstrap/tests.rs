@@ -138,7 +138,8 @@ impl World {
     /// Restarts a node on a copy of its directory, which makes it a new voter.
     fn start_on_copy(&mut self, number: usize, coverage: Coverage) {
         self.start(number, true);
-        let (unix_ms, node) = (self.unix_ms(), &mut self.nodes[number]);
+        let unix_ms = self.unix_ms();
+        let node = &mut self.nodes[number];
         node.bootstrap.become_new_voter(unix_ms);
         node.tokens[0].coverage = coverage;
     }
@@ -149,7 +150,8 @@ impl World {
 
     fn start(&mut self, number: usize, has_disk: bool) {
         self.now += Duration::from_millis(1);
-        let (unix_ms, node) = (self.unix_ms(), &mut self.nodes[number]);
+        let unix_ms = self.unix_ms();
+        let node = &mut self.nodes[number];
         let mut acceptor = node.bootstrap.acceptor().clone();
         if !has_disk {
             acceptor = blank(node.id.clone(), unix_ms, self.rng.random());
@@ -168,7 +170,8 @@ impl World {
     }
 
     fn reaches(&self, from: usize, to: usize) -> bool {
-        let (from, to) = (&self.nodes[from], &self.nodes[to]);
+        let from = &self.nodes[from];
+        let to = &self.nodes[to];
         from.is_running && to.is_running && from.side == to.side
     }
 
@@ -191,7 +194,8 @@ impl World {
     fn call<T>(&mut self, number: usize, act: impl FnOnce(&mut Bootstrap, &Environment) -> T) -> T {
         let others = (0..self.nodes.len()).filter(|to| *to != number && self.reaches(number, *to));
         let live: Vec<NodeId> = others.map(|other| self.nodes[other].id.clone()).collect();
-        let (unix_ms, node) = (self.unix_ms(), &mut self.nodes[number]);
+        let unix_ms = self.unix_ms();
+        let node = &mut self.nodes[number];
         let env = Environment {
             now: self.now,
             unix_ms,
@@ -402,7 +406,8 @@ fn blank(node: NodeId, since: u64, tag: u64) -> AcceptorState {
 #[test]
 fn converges_safely_on_one_map_after_random_faults() {
     let only = std::env::var("RINGPOST_SEED").map(|seed| seed.parse().unwrap());
-    let (mut exact, mut in_doubt) = (0, 0);
+    let mut exact = 0;
+    let mut in_doubt = 0;
     for seed in only.clone().map_or(0..30, |seed| seed..seed + 1) {
         println!("seed {seed}");
         let count = 2 + usize::try_from(seed % 5).unwrap();

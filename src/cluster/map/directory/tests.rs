@@ -57,7 +57,8 @@ fn allows_loss(map: &PartitionMap) -> bool {
 
 #[test]
 fn a_partition_continues_only_from_its_own_directory_or_a_declared_restore() {
-    let (original, older) = (on_empty(1), on_empty(7));
+    let original = on_empty(1);
+    let older = on_empty(7);
     for (next, continues) in [
         (on_empty(2), false),
         (process("b", 2), false),

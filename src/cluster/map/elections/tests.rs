@@ -76,7 +76,8 @@ impl Cluster {
 
 #[test]
 fn a_new_partition_initially_waits_for_its_preferred_node() {
-    let (map, view) = (map_of(&["a", "b"]), view(&["a", "b", "c"]));
+    let map = map_of(&["a", "b"]);
+    let view = view(&["a", "b", "c"]);
     for awaits_joins in [true, false] {
         let expected = view.partitions.all().filter_map(|partition| {
             let (rank, member) =

@@ -99,11 +99,13 @@ fn an_election_starts_an_epoch_and_keeps_the_listed_replicas() {
     let election = cluster
         .entry()
         .change(PARTITION, Elect(cluster.incarnation("b")));
-    let (unix_us, all) = (300, vec![election]);
+    let unix_us = 300;
+    let all = vec![election];
     cluster
         .0
         .apply(&Record::Entries(EntryChanges { unix_us, all }));
-    let (entry, index) = (cluster.entry(), cluster.0.stamp.index);
+    let entry = cluster.entry();
+    let index = cluster.0.stamp.index;
     let epoch = EpochId {
         started_us: unix_us,
         ..EpochId::numbered(2)

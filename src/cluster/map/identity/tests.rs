@@ -72,7 +72,8 @@ fn only_peers_with_the_same_id_and_history_are_admitted() {
 #[test]
 fn a_new_node_joins_a_cluster_only_if_its_seeds_agree_on_one() {
     let mut filter = PeerFilter::new(true);
-    let (first, second) = (identity(1, &[1]), identity(2, &[2]));
+    let first = identity(1, &[1]);
+    let second = identity(2, &[2]);
     let result = meet(&mut filter, "b", &second, Relation::Unknown);
     assert_eq!(result, Err(Rejection::NotJoined));
     assert!(meet(&mut filter, "c", &first, Relation::Seed).is_err());
@@ -132,7 +133,8 @@ fn both_sides_agree_that_a_directory_was_forced_out() {
             directory: directory.map(DirectoryId),
             ..identity(1, names)
         };
-        let (mut a, mut b) = (filter(&cluster), filter(&returning));
+        let mut a = filter(&cluster);
+        let mut b = filter(&returning);
         let at_a = meet(&mut a, "b", &returning, Relation::Member);
         assert_eq!(meet(&mut b, "a", &cluster, Relation::Seed), at_a);
         assert_eq!(at_a.is_err(), is_out, "{returning:?}");

@@ -31,7 +31,8 @@ fn allows(cache: &ResponseCache, now: Instant, callback: &Callback) -> Option<bo
 
 #[test]
 fn a_callback_contains_the_action_user_target_and_claims() {
-    let (room, bob) = (RoomName::new("r").unwrap(), UserId::new("bob").unwrap());
+    let room = RoomName::new("r").unwrap();
+    let bob = UserId::new("bob").unwrap();
     let to_room = Action::SendToRoom {
         room: &room,
         is_subscriber: false,
@@ -68,11 +69,10 @@ fn a_callback_contains_the_action_user_target_and_claims() {
 
 #[test]
 fn caches_responses_per_callback_until_they_expire() {
-    let (room, other) = (RoomName::new("a").unwrap(), RoomName::new("b").unwrap());
-    let (request, other_request) = (
-        callback(&Action::Join(&room)),
-        callback(&Action::Join(&other)),
-    );
+    let room = RoomName::new("a").unwrap();
+    let other = RoomName::new("b").unwrap();
+    let request = callback(&Action::Join(&room));
+    let other_request = callback(&Action::Join(&other));
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
     let mut cache = ResponseCache::default();
@@ -93,7 +93,8 @@ fn caches_responses_per_callback_until_they_expire() {
 
 #[test]
 fn the_cache_is_bounded() {
-    let (mut cache, now) = (ResponseCache::default(), Instant::now());
+    let mut cache = ResponseCache::default();
+    let now = Instant::now();
     let good = timed(now, r#"{"allow":true,"for_ms":1000}"#);
     for number in 0..CACHE_ENTRIES_MAX + 10 {
         let callback = Callback {
@@ -112,7 +113,8 @@ fn a_denial_or_disconnect_invalidates_the_cached_response() {
     let request = callback(&Action::Join(&RoomName::new("a").unwrap()));
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
-    let (mut cache, yes) = (ResponseCache::default(), r#"{"allow":true,"for_ms":1000}"#);
+    let mut cache = ResponseCache::default();
+    let yes = r#"{"allow":true,"for_ms":1000}"#;
     cache.insert(&request, timed(at(0), yes));
     cache.insert(&request, timed(at(1), r#"{"allow":false}"#));
     assert_eq!(allows(&cache, at(2), &request), None);

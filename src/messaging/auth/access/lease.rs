@@ -267,7 +267,8 @@ mod tests {
     #[test]
     fn a_lease_that_starts_late_leaves_time_for_a_renewal() {
         let start = Instant::now();
-        let (old, late) = (Lease::default(), start + ms(9000));
+        let old = Lease::default();
+        let late = start + ms(9000);
         let ends = |lease: Lease| lease.replacing(old, late).ends_at;
         let with_term = |term| Lease::from_approval(start, ms(term), start);
         assert_eq!(ends(with_term(1000)), Some(late + RESPONSE_TIME_MIN));

@@ -180,7 +180,8 @@ impl Access {
 
     /// Evaluates the settings, rules and token, ignoring membership.
     fn decide_by_rules<'a>(&'a self, subject: &Subject<'_>, action: Action<'a>) -> Decision<'a> {
-        let (grant, is_anonymous) = (action.grant(), subject.user.is_anonymous());
+        let grant = action.grant();
+        let is_anonymous = subject.user.is_anonymous();
         let is_open = self.is_open && !is_anonymous;
         // Rules do not apply to broadcasts, or to users under `--insecure-users`.
         let ruled_grant = grant.as_ref().filter(|_| !is_open);
@@ -650,7 +651,8 @@ impl Rules {
             RulesError::Syntax { line, message }
         })?;
         let reject = |name: &str, reason: &str| {
-            let (name, reason) = (name.to_owned(), reason.to_owned());
+            let name = name.to_owned();
+            let reason = reason.to_owned();
             Err(RulesError::Rule { name, reason })
         };
         if let Some(invalid) = rules

@@ -68,7 +68,9 @@ fn check(
 
 #[test]
 fn a_read_only_member_can_send_only_with_a_token_permission() {
-    let (access, alice, room) = (Access::default(), user("alice"), room("news"));
+    let access = Access::default();
+    let alice = user("alice");
+    let room = room("news");
     for (claims, reason) in [
         (json!({}), "the user is a read-only member"),
         (json!({"rooms": {"news": "w"}}), "the token has a match"),
@@ -92,12 +94,15 @@ fn the_token_decides_when_there_are_no_rules() {
         "rooms": {"ticket:42": "rw", "news:*": "r", "drop": "w", "odd": "read", "older": ["r"]},
         "users": {"support-*": "w"},
     });
-    let (ticket, news, drop) = (room("ticket:42"), room("news:1"), room("drop"));
+    let ticket = room("ticket:42");
+    let news = room("news:1");
+    let drop = room("drop");
     let to = |room, is_subscriber| Action::SendToRoom {
         room,
         is_subscriber,
     };
-    let (support, bob) = (user("support-1"), user("bob"));
+    let support = user("support-1");
+    let bob = user("bob");
     for (action, verdict, reason) in [
         (Action::Join(&ticket), AccessVerdict::Allowed, "has a match"),
         (to(&ticket, false), AccessVerdict::Allowed, "has a match"),
@@ -159,12 +164,10 @@ fn the_token_decides_when_there_are_no_rules() {
 fn the_first_matching_rule_decides_and_its_rejection_is_final() {
     let access = access(RULES);
     let all = json!({"rooms": {"*": "rw"}, "users": {"*": "rw"}, "team": "red"});
-    let (lobby, audit, red, blue) = (
-        room("lobby"),
-        room("audit:1"),
-        room("team:red"),
-        room("team:blue"),
-    );
+    let lobby = room("lobby");
+    let audit = room("audit:1");
+    let red = room("team:red");
+    let blue = room("team:blue");
     let to = |room, is_subscriber| Action::SendToRoom {
         room,
         is_subscriber,
@@ -232,7 +235,8 @@ fn the_first_matching_rule_decides_and_its_rejection_is_final() {
 #[test]
 fn a_rejection_does_not_suggest_a_claim_that_would_match_other_names() {
     for name in ["*", "ticket:*", "{user}"] {
-        let (room, user) = (room(name), user(name));
+        let room = room(name);
+        let user = user(name);
         for (action, claim) in [
             (Action::Join(&room), r#"needs "rooms":{…:"r"}"#),
             (Action::SendToUser(&user), r#"needs "users":{…:"w"}"#),
@@ -268,7 +272,8 @@ fn insecure_users_may_do_everything_except_send_to_everyone() {
         is_open: true,
         ..access(RULES)
     };
-    let (nobody, audit) = (json!(null), room("audit:1"));
+    let nobody = json!(null);
+    let audit = room("audit:1");
     let join = Action::Join(&audit);
     check(
         &access,
@@ -453,7 +458,8 @@ proptest! {
 
     #[test]
     fn a_token_with_the_suggested_claim_is_allowed(name in "[^\\p{C}{}*]{1,20}", is_room: bool) {
-        let (room, user) = (room(&name), user(&name));
+        let room = room(&name);
+        let user = user(&name);
         let action = if is_room { Action::Join(&room) } else { Action::SendToUser(&user) };
         let access = Access::default();
         let (verdict, reason) = decide(&access, &json!({}), action);
@@ -535,7 +541,8 @@ fn verdicts(access: &Access, subject: &Subject<'_>, name: &str, is_subscriber: b
 
 #[test]
 fn open_rules_do_not_override_private_or_user_limited_names() {
-    let (access, alice) = (access(OPEN_RULES), user("alice"));
+    let access = access(OPEN_RULES);
+    let alice = user("alice");
     let claims = SessionClaims::new(
         json!({"rooms": {"$mine": "r", "$asked:mine": "r", "x#eve": "w"}})
             .as_object()
@@ -575,12 +582,14 @@ fn open_rules_do_not_override_private_or_user_limited_names() {
 
 #[test]
 fn history_and_presence_default_to_join() {
-    let (access, alice) = (access(OPEN_RULES), user("alice"));
+    let access = access(OPEN_RULES);
+    let alice = user("alice");
     let subject = Subject::new(&alice, None);
     assert_eq!(verdicts(&access, &subject, "users", false), "ynnn");
     assert_eq!(verdicts(&access, &subject, "users", true), "yyny");
     for (name, asked) in [("asked", "join"), ("archive", "history")] {
-        let (room, is_subscriber) = (&room(name), false);
+        let room = &room(name);
+        let is_subscriber = false;
         let decision = access.decide(
             &subject,
             Action::History {
@@ -603,7 +612,8 @@ fn an_anonymous_client_may_do_only_what_is_public() {
             .as_object()
             .unwrap(),
     );
-    let (subject, private) = (Subject::new(&anonymous, Some(&claims)), room("$x"));
+    let subject = Subject::new(&anonymous, Some(&claims));
+    let private = room("$x");
     for is_open in [false, true] {
         let access = Access {
             is_open,
@@ -664,7 +674,8 @@ fn rule_patterns_match_private_rooms_but_token_patterns_do_not() {
          [[user]]\nname = 'bob'\nsend = 'anyone'",
     );
     let claims = json!({"rooms": {"chat:*": "rw"}});
-    let (alice, session_claims) = (user("alice"), claims.as_object().map(SessionClaims::new));
+    let alice = user("alice");
+    let session_claims = claims.as_object().map(SessionClaims::new);
     let subject = Subject::new(&alice, session_claims.as_ref());
     assert_eq!(verdicts(&access, &subject, "$chat:1", false), "nnnn");
     assert_eq!(verdicts(&access, &subject, "$chat:1", true), "nyyy");
@@ -687,7 +698,8 @@ fn only_an_explicit_key_disables_history_or_presence() {
     let alice = user("alice");
     let subject = Subject::new(&alice, None);
     for name in ["closed", "off", "club", "other"] {
-        let (room, is_subscriber) = (&room(name), false);
+        let room = &room(name);
+        let is_subscriber = false;
         let is_off = |action| access.decide(&subject, action).is_turned_off();
         assert_eq!(
             is_off(Action::History {

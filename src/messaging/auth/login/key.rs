@@ -254,7 +254,8 @@ impl Key {
 
     /// Parses a `SubjectPublicKeyInfo` (RFC 5280, section 4.1).
     fn from_spki(info: &SubjectPublicKeyInfo<'_>) -> Option<Self> {
-        let (kind, key) = (&info.algorithm.algorithm, &info.subject_public_key.data);
+        let kind = &info.algorithm.algorithm;
+        let key = &info.subject_public_key.data;
         let parameters = info.algorithm.parameters.as_ref();
         let curve = parameters.and_then(|parameters| parameters.as_oid().ok());
         if *kind == OID_PKCS1_RSAENCRYPTION {

@@ -83,8 +83,11 @@ impl SessionClaims {
                 .unwrap_or_default()
         };
         let json = serde_json::to_string(claims).expect("claims serialize to JSON");
-        let (json, rooms, users) = (json.into(), permissions("rooms"), permissions("users"));
-        let (info, subs_error) = (options::info(claims), options::subs(claims).err());
+        let json = json.into();
+        let rooms = permissions("rooms");
+        let users = permissions("users");
+        let info = options::info(claims);
+        let subs_error = options::subs(claims).err();
         Self {
             json,
             rooms,
@@ -240,8 +243,10 @@ mod tests {
             "rooms": {"a": "r", "b": "w", "c": "wr", "d": "read", "e": ["r"], "f": ""},
             "users": "*",
         }));
-        let permissions = session_claims.rooms.valid.iter();
-        let permissions: Vec<_> = permissions
+        let permissions: Vec<_> = session_claims
+            .rooms
+            .valid
+            .iter()
             .map(|entry| (&*entry.pattern, entry.read, entry.write))
             .collect();
         assert_eq!(

@@ -194,7 +194,8 @@ impl Schedule {
                 (now, true)
             }
         };
-        let (number, until) = (self.completed + 1, since + WAIT_MAX);
+        let number = self.completed + 1;
+        let until = since + WAIT_MAX;
         (now < until).then_some(Wait {
             number,
             until,
@@ -263,7 +264,8 @@ mod tests {
 
     #[test]
     fn on_demand_fetches_do_not_postpone_periodic_ones() {
-        let (mut schedule, mut periodic) = (Schedule::default(), Vec::new());
+        let mut schedule = Schedule::default();
+        let mut periodic = Vec::new();
         for now in (0..=120).step_by(10).map(Duration::from_secs) {
             schedule.request(now).unwrap();
             if !schedule.begin(now) {

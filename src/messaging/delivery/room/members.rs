@@ -138,7 +138,8 @@ impl<H: Clone, J, R> Room<H, J, R> {
         else {
             return;
         };
-        let (is_served, hidden_before) = (listener.is_served(), listener.hidden_before());
+        let is_served = listener.is_served();
+        let hidden_before = listener.hidden_before();
         let Stage::Live { after, next } = &mut listener.stage else {
             return;
         };
@@ -233,7 +234,8 @@ impl<H: Clone, J, R> Room<H, J, R> {
             .get_mut(&id)
             .filter(|listener| listener.fetch == fetch.number)?;
         listener.fetch = 0;
-        let (member_check, member) = (member_check?, listener.member.as_mut()?);
+        let member_check = member_check?;
+        let member = listener.member.as_mut()?;
         member.needs_check = false;
         member.is_known = matches!(member_check, MemberCheck::Member { .. });
         let before = member.grant;

@@ -290,9 +290,11 @@ proptest! {
         steps in prop::collection::vec((0_u8..5, any::<u32>(), 0_u64..40), 1..300),
     ) {
         let config = QueueConfig { bytes_max: 20 * connected(0).size(), ..CONFIG };
-        let (mut queue, mut health) = (EventQueue::new(config), Health::default());
+        let mut queue = EventQueue::new(config);
+        let mut health = Health::default();
         let mut now = Instant::now();
-        let (mut pushed, mut gone) = (0, 0);
+        let mut pushed = 0;
+        let mut gone = 0;
         for (step, random, seconds) in steps {
             now += Duration::from_secs(seconds);
             if step == 0 {

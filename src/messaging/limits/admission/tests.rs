@@ -176,7 +176,8 @@ proptest! {
         steps in proptest::collection::vec(step(), 0..300),
     ) {
         let mut node = node(8, 3);
-        let (mut now, mut open) = (SECOND, Vec::new());
+        let mut now = SECOND;
+        let mut open = Vec::new();
         for step in steps {
             match step {
                 Operation::Open(n) => {

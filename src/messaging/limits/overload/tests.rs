@@ -123,7 +123,8 @@ fn the_limit_ends_within_four_seconds_of_the_overload() {
 #[test]
 fn rejects_nothing_after_a_pause_or_burst_that_drains() {
     let mut stage = Stage::new();
-    let (offered, mut rejected) = (CAPACITY / 2, 0);
+    let offered = CAPACITY / 2;
+    let mut rejected = 0;
     for (steps, offered, capacity) in [
         (100, offered, CAPACITY),
         (300, offered, 0),
@@ -146,7 +147,8 @@ fn lifts_the_limit_even_if_the_stage_stalls() {
 
 #[test]
 fn a_few_slow_messages_do_not_count_as_overload() {
-    let (backlog, mut now) = (Arc::<MessageBacklog>::default(), Duration::ZERO);
+    let backlog = Arc::<MessageBacklog>::default();
+    let mut now = Duration::ZERO;
     let _waiting = Arc::clone(&backlog).enter(TOLERANCE.limit_min - 1, now);
     for _ in 0..100 {
         now += INTERVAL;

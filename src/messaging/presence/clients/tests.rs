@@ -27,8 +27,10 @@ fn join(clients: &mut TestClients, number: u64, user: &str, profile: Profile) ->
 /// Acknowledges the reports. Returns each one's recipient and users.
 fn ack_all(clients: &mut TestClients, reports: Vec<Report>) -> Vec<String> {
     let ack = |report: Report| {
-        let users = report.members.iter();
-        let users = users.map(|member| format!(" {} {:?}", member.user, member.state));
+        let users = report
+            .members
+            .iter()
+            .map(|member| format!(" {} {:?}", member.user, member.state));
         let text = format!("{}:{}", report.id.holder, users.collect::<String>());
         clients.handle_response(report.id, Outcome::Done);
         text

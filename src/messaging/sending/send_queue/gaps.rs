@@ -174,7 +174,8 @@ impl<S: SenderHandle> Gaps<S> {
         if (!is_failure && self.by_message.is_empty()) || !is_part(message) {
             return;
         }
-        let (gap_key, key) = (gap_key_for(queue, message), message.key(&queue.0));
+        let gap_key = gap_key_for(queue, message);
+        let key = message.key(&queue.0);
         if !is_failure {
             return self.close(&gap_key, number, key, outcome);
         }

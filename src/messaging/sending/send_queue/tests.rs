@@ -465,7 +465,8 @@ fn response_handling_scales_linearly_with_queue_length() {
         let all = || (0..queues).map(|_| busy(40_000 / queues)).sum::<Duration>();
         (0..5).map(|_| all()).min().unwrap()
     };
-    let (short, long) = (best(20), best(1));
+    let short = best(20);
+    let long = best(1);
     // With a linear search per message, the long queue would take 20 times as long as the short
     // ones.
     assert!(long < 10 * short, "{long:?} after {short:?}");

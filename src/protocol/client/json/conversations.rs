@@ -262,7 +262,8 @@ mod tests {
     fn options_have_defaults_and_reject_invalid_fields() {
         let parse = |text: &str| parse_member_options(text.as_bytes());
         assert_eq!(parse(""), Ok(MemberOptions::default()));
-        let (permissions, history) = (Some(Permissions::Read), Some(false));
+        let permissions = Some(Permissions::Read);
+        let history = Some(false);
         let parsed = parse(r#"{"rights":"r","history":false}"#);
         assert_eq!(
             parsed,

@@ -116,11 +116,13 @@ fn reply(reply: &Reply) -> Bytes {
             object(Object::History { id, page })
         }
         Reply::Rooms { id, page } => {
-            let (kind, page) = ("rooms", RoomList::from(page));
+            let kind = "rooms";
+            let page = RoomList::from(page);
             frames([PageReply { kind, id, page }], size)
         }
         Reply::Members { id, room, page } => {
-            let (kind, page) = ("members", MemberList::new(room, page));
+            let kind = "members";
+            let page = MemberList::new(room, page);
             frames([PageReply { kind, id, page }], size)
         }
         Reply::Result { id, body } => {
@@ -137,7 +139,8 @@ fn event(event: &Event) -> Bytes {
     match event {
         Event::Welcome(welcome) => object(welcome_object(welcome)),
         Event::Member { room, user, joined } => {
-            let (room, user) = (room.as_str(), user.as_str());
+            let room = room.as_str();
+            let user = user.as_str();
             object(if *joined {
                 Object::Joined { room, user }
             } else {
@@ -194,7 +197,8 @@ fn event(event: &Event) -> Bytes {
             data: subscribed.terms.data.as_deref().map(CheckedJson),
         }),
         Event::Unsubscribed { room, user } => {
-            let (room, user) = (room.as_str(), user.as_str());
+            let room = room.as_str();
+            let user = user.as_str();
             let fields = ErrorFields::new(ErrorCode::NotAllowed, UNSUBSCRIBED);
             let both = [
                 Object::Left { room, user },

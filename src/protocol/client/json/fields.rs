@@ -68,7 +68,8 @@ impl<'a> Fields<'a> {
         let Some(name) = names.find(|name| !known.contains(name)) else {
             return Ok(());
         };
-        let (name, known) = (Quoted::new(name), known.join(", "));
+        let name = Quoted::new(name);
+        let known = known.join(", ");
         Err(bad(format!("unknown field {name}; the fields are {known}")))
     }
 

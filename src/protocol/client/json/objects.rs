@@ -244,7 +244,8 @@ enum MessageTag {
 
 impl<'a> From<Message<'a>> for MessageObject<'a> {
     fn from(message: Message<'a>) -> Self {
-        let (tags, reactions) = (message.meta.tags, message.meta.reactions);
+        let tags = message.meta.tags;
+        let reactions = message.meta.reactions;
         Self {
             r#type: MessageTag::Message,
             stream: StreamName(message.to),
@@ -340,10 +341,8 @@ impl<'a> From<Message<'a>> for StreamObject<'a> {
         let Some(change) = message.meta.change else {
             return Self::Message(message.into());
         };
-        let (stream, position) = (
-            StreamName(message.to),
-            message.position.map(PositionFields::from),
-        );
+        let stream = StreamName(message.to);
+        let position = message.position.map(PositionFields::from);
         if change.kind.is_reaction() {
             let reaction = ReactionFields::new(&message, change);
             return Self::Reacted(Reacted {

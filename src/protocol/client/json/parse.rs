@@ -245,8 +245,10 @@ fn content<'a>(kind: &str, fields: &Fields<'a>) -> Result<(SendKind, Cow<'a, str
         ),
         "delete" => (SendKind::Delete { target: target()? }, "null"),
         "append" => {
-            let (target, done) = (target()?, fields.flag("done")?.unwrap_or(false));
-            let (parts, text) = (fields.get("parts")?, fields.get("text")?);
+            let target = target()?;
+            let done = fields.flag("done")?.unwrap_or(false);
+            let parts = fields.get("parts")?;
+            let text = fields.get("text")?;
             if parts.is_none() && text.is_none() && !done {
                 return Err(bad("an append needs `text`, `parts` or `done`"));
             }
@@ -260,7 +262,8 @@ fn content<'a>(kind: &str, fields: &Fields<'a>) -> Result<(SendKind, Cow<'a, str
             ));
         }
         "cancel" => {
-            let (target, author) = (target()?, author(fields)?);
+            let target = target()?;
+            let author = author(fields)?;
             (SendKind::Cancel { target, author }, "null")
         }
         "react" => return reaction(fields).map(|(kind, body)| (kind, body.into())),
@@ -294,7 +297,8 @@ fn mentions(list: &str) -> Result<MentionList, Rejection> {
 }
 
 fn prefs<'a>(id: Cow<'a, str>, fields: &Fields<'_>) -> Result<Request<'a>, Rejection> {
-    let (room, patch) = (checked_room(&fields.string("room")?)?, prefs_patch(fields)?);
+    let room = checked_room(&fields.string("room")?)?;
+    let patch = prefs_patch(fields)?;
     Ok(Request::Send(SendRequest::patch(
         id,
         &room,
@@ -433,12 +437,14 @@ fn history<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Rejection> {
         None if stream == "inbox" => None,
         None => return Err(bad("`stream` must be \"inbox\" or \"room:NAME\"")),
     };
-    let (before, since) = (fields.get("before")?, fields.get("since")?);
+    let before = fields.get("before")?;
+    let since = fields.get("since")?;
     if before.is_some() && since.is_some() {
         return Err(bad("`before` excludes `since`"));
     }
     let invalid = |_| bad("a position must be {\"epoch\":…,\"offset\":…}");
-    let (at, anchor) = (before.or(since), fields.get("around")?);
+    let at = before.or(since);
+    let anchor = fields.get("around")?;
     if at.is_some() && anchor.is_some() {
         return Err(bad("`around` excludes `before` and `since`"));
     }
@@ -511,7 +517,8 @@ fn members<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Rejection> {
         query.after = Some(checked_user(&fields.string("after")?)?);
     }
     query.limit = list_limit(fields)?.unwrap_or(query.limit);
-    let (id, room) = (id(fields)?, checked_room(&fields.string("room")?)?);
+    let id = id(fields)?;
+    let room = checked_room(&fields.string("room")?)?;
     Ok(Request::Members { id, room, query })
 }
 

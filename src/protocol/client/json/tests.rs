@@ -568,7 +568,8 @@ fn parses_join_and_leave() {
         assert_eq!(read(&text), Ok(expected), "{text}");
     }
     let leave = r#"{"type":"leave","id":"l","room":"a"}"#;
-    let (id, room) = ("l".into(), room("a"));
+    let id = "l".into();
+    let room = room("a");
     assert_eq!(read(leave), Ok(Request::Leave { id, room }));
     assert_all_rejected("leave", ErrorCode::BadRequest, &[r#""x":1"#]);
 }
@@ -701,7 +702,8 @@ fn assert_texts<T: Into<Outgoing>>(cases: impl IntoIterator<Item = (T, &'static 
     let position_fields = format!(r#""epoch":"{}","offset":12"#, AT.epoch);
     for (outgoing, expected) in cases {
         let outgoing = outgoing.into();
-        let (estimate, size) = (outgoing.size(), encode(&outgoing).len());
+        let estimate = outgoing.size();
+        let size = encode(&outgoing).len();
         assert_eq!(
             text(outgoing),
             expected.replace("POSITION", &position_fields)
@@ -814,7 +816,9 @@ fn encodes_receipts_in_the_documented_format() {
 
 #[test]
 fn encodes_other_replies_in_the_documented_format() {
-    let (id, alice, bob) = (|| RequestId::new("p1"), user("alice"), user("b\"o\\b"));
+    let id = || RequestId::new("p1");
+    let alice = user("alice");
+    let bob = user("b\"o\\b");
     let roster = RosterPage {
         count: 7,
         users: vec![alice.clone()],
@@ -908,7 +912,8 @@ fn welcome_lists_the_position_after_the_node() {
 
 #[test]
 fn encodes_events_in_the_documented_format() {
-    let (bob, lobby) = (|| user("bob"), || room("a\"b"));
+    let bob = || user("bob");
+    let lobby = || room("a\"b");
     let rejection = |code| Rejection::new(code, "no");
     assert_texts([
         (

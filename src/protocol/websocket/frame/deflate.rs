@@ -97,7 +97,8 @@ impl Compressor {
 
     /// Looks up the cache entry for `frame`, creating one if the frame is shared.
     fn cached(&self, frame: &Bytes, is_shared: bool) -> Option<CompressedForm> {
-        let (hash, mut bytes) = (xxh3_64(frame), frame.len());
+        let hash = xxh3_64(frame);
+        let mut bytes = frame.len();
         let mut frames = locked(&self.0);
         for entry in &*frames {
             if entry.hash == hash && entry.frame == frame {
@@ -162,7 +163,8 @@ impl Deflated {
         is_late: impl Fn() -> bool,
     ) -> Result<Event, Violation> {
         // The output so far is `message[..filled]`. The rest is free space, reused across blocks.
-        let (mut message, mut filled) = (Vec::new(), 0);
+        let mut message = Vec::new();
+        let mut filled = 0;
         let mut read = |state: &mut zlib_rs::Inflate, mut input: &[u8]| {
             let mut blocks = 0;
             loop {

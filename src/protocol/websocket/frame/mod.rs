@@ -283,7 +283,8 @@ impl PartialMessage {
 
     fn event(self) -> Result<Event, Violation> {
         if self.is_deflated {
-            let (is_text, payload) = (self.opcode == OpCode::Text, self.bytes.into());
+            let is_text = self.opcode == OpCode::Text;
+            let payload = self.bytes.into();
             return Ok(Event::Deflated(Deflated { is_text, payload }));
         }
         // Release spare capacity, because a message may be retained for a long time.

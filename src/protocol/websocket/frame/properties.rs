@@ -142,7 +142,8 @@ proptest! {
         cuts in vec(any::<Index>(), 0..40),
         closing in proptest::option::of((3000..5000_u16, "\\PC{0,30}")),
     ) {
-        let (mut stream, mut expected) = (Vec::new(), Vec::new());
+        let mut stream = Vec::new();
+        let mut expected = Vec::new();
         for sent in &sent {
             sent.write(&mut stream, &mut expected);
         }

@@ -97,7 +97,8 @@ fn operations() -> Vec<Operation> {
 }
 
 pub fn requests() -> Vec<(&'static str, Request)> {
-    let (partition, consumer) = (PartitionId(300), Consumer::Webhook);
+    let partition = PartitionId(300);
+    let consumer = Consumer::Webhook;
     let content = Chunk {
         streams: vec![StreamState {
             notice: 17,

@@ -150,10 +150,8 @@ fn an_open_message_times_out_after_its_last_append() {
         node.advance(seconds);
         assert!(node.first().is_open());
         node.advance(1);
-        let (message, timed_out) = (
-            node.first().as_of(Offset::MAX),
-            Some(MessageState::TimedOut),
-        );
+        let message = node.first().as_of(Offset::MAX);
+        let timed_out = Some(MessageState::TimedOut);
         assert_eq!((message.body(), message.state()), (r#""ab""#, timed_out));
         let late = change("3", Append, "m", r#""c""#);
         assert_eq!(node.send(&room(), &[late]), [Outcome::Closed(timed_out)]);
@@ -236,10 +234,8 @@ fn a_long_open_message_is_not_copied_on_every_append() {
 fn appends_to_unread_messages_respect_inbox_limits() {
     let mut node = Node::new();
     node.world.config.inboxes.unread_bytes_max = 100;
-    let (inbox, text) = (
-        StreamKey::from(&UserId::new("bob").unwrap()),
-        format!("\"{:60}\"", ""),
-    );
+    let inbox = StreamKey::from(&UserId::new("bob").unwrap());
+    let text = format!("\"{:60}\"", "");
     let messages = [
         open("m", r#""""#),
         change("1", Append, "m", &text),
@@ -341,7 +337,8 @@ impl Chat {
             ..MemberUpdate::default()
         };
         update.grant.hides_history = Some(hides_history);
-        let (name, ctx) = (RoomName::new("r").unwrap(), self.0.world.context());
+        let name = RoomName::new("r").unwrap();
+        let ctx = self.0.world.context();
         self.0
             .partitions
             .change_members(&ctx, &name, &update, |_| ())
@@ -360,7 +357,8 @@ impl Chat {
     }
 
     fn read(&mut self, user: &str, position: Position) {
-        let (name, user) = (RoomName::new("r").unwrap(), UserId::new(user).unwrap());
+        let name = RoomName::new("r").unwrap();
+        let user = UserId::new(user).unwrap();
         self.0
             .partitions
             .mark_read(&self.0.world.context(), &name, &user, position, |_| ())
@@ -512,7 +510,8 @@ fn members_cannot_cancel_or_detect_hidden_open_messages() {
 #[test]
 fn room_list_top_is_the_last_message_or_change() {
     let mut node = Node::new();
-    let (name, bob) = (RoomName::new("r").unwrap(), UserId::new("bob").unwrap());
+    let name = RoomName::new("r").unwrap();
+    let bob = UserId::new("bob").unwrap();
     let mut tops = Vec::new();
     for (message, user) in [
         (open("m", r#""a""#), "ann"),
@@ -552,7 +551,8 @@ fn room_list_top_is_the_last_message_or_change() {
 fn deduplicates_messages_while_stored_and_changes_within_the_window() {
     // A short stream is searched in another way than a long one.
     for others in [0, 40] {
-        let (mut node, ann) = (Node::new(), UserId::new("ann").unwrap());
+        let mut node = Node::new();
+        let ann = UserId::new("ann").unwrap();
         (
             node.world.config.rooms.unread_max,
             node.world.config.rooms.ids_max,
@@ -572,7 +572,8 @@ fn deduplicates_messages_while_stored_and_changes_within_the_window() {
             );
         }
         node.advance(100);
-        let (repeated, done) = (Outcome::Repeated, Outcome::Done);
+        let repeated = Outcome::Repeated;
+        let done = Outcome::Done;
         assert_eq!(
             node.send(&room(), &first),
             [repeated, repeated, done, Outcome::NotFound]
@@ -586,8 +587,10 @@ fn deduplicates_messages_while_stored_and_changes_within_the_window() {
 
 /// Returns a node with two messages that have the id `m`, as a backup can bring them.
 fn with_reused_id() -> Node {
-    let (mut node, ann) = (Node::new(), UserId::new("ann").unwrap());
-    let (partition, ctx) = (node.partition(), node.world.context());
+    let mut node = Node::new();
+    let ann = UserId::new("ann").unwrap();
+    let partition = node.partition();
+    let ctx = node.world.context();
     let saved = |(version, body)| SavedMessage {
         reactions: ringpost_chat::Reactions::default(),
         message: Message::new(&ann, "m", body, 0, false),

@@ -502,10 +502,8 @@ fn a_reused_message_id_gets_a_new_event_id() {
 
 #[test]
 fn inbox_notices_report_the_newest_unread_message() {
-    let (mut node, bob) = (
-        Node::new(&[WebhookEvent::Unread]),
-        StreamKey::Inbox(user("bob")),
-    );
+    let mut node = Node::new(&[WebhookEvent::Unread]);
+    let bob = StreamKey::Inbox(user("bob"));
     let read = node.send(&bob, "read");
     node.advance(5);
     node.set.ack(&node.world.context(), &bob, read);
@@ -657,7 +655,8 @@ fn changes_to_archived_messages_become_a_gap_after_an_hour() {
     node.archive(9);
     node.change(Edit, "a", "2");
     let read = |node: &Node| {
-        let (ctx, from) = (node.world.context(), Resume::After(last));
+        let ctx = node.world.context();
+        let from = Resume::After(last);
         let page = node
             .set
             .history(&ctx, &room(), from, 1000, ringpost_chat::Viewer::default())
@@ -695,7 +694,8 @@ proptest! {
         }
         // This archive never applies the removal.
         node.set.remove(&node.world.context(), &room(), Key::MessagesFrom(user("eve")), TombstoneScope::ALL, |_, _| ()).unwrap();
-        let (mut before, mut found) = (None, Vec::new());
+        let mut before = None;
+        let mut found = Vec::new();
         for (turn, (count, meanwhile, new)) in reads.into_iter().enumerate() {
             let page = node.page(before, count, meanwhile);
             let (records, more) = page.messages();

@@ -71,7 +71,8 @@ impl Node {
     /// Sends and delivers a message. The sender `shop` is a backend.
     fn send(&mut self, from: &str, number: usize, bytes: usize) -> Outcome {
         self.sent += 1;
-        let (id, body) = (self.sent.to_string(), "1".repeat(bytes));
+        let id = self.sent.to_string();
+        let body = "1".repeat(bytes);
         let mut message = Message::new(&UserId::new(from).unwrap(), &id, &body, 0, false);
         if from == "shop" {
             message.set_from_backend();
@@ -86,7 +87,8 @@ impl Node {
             change: Some(MessageChange::new(kind, target)),
             ..Meta::default()
         };
-        let (id, body) = (self.sent.to_string(), format!("{:?}", "a".repeat(bytes)));
+        let id = self.sent.to_string();
+        let body = format!("{:?}", "a".repeat(bytes));
         Message::joined("ann", &id, meta, &body, 0, false)
     }
 
@@ -99,7 +101,8 @@ impl Node {
     }
 
     fn deliver(&mut self, number: usize, message: Message) -> Outcome {
-        let (ctx, to) = (self.world.context(), StreamKey::Room(room(number)));
+        let ctx = self.world.context();
+        let to = StreamKey::Room(room(number));
         self.set
             .append(&ctx, &to, vec![message], None, SendCondition::Always, ());
         let (_, committed) = self.set.of(ctx.partition(&to)).served().unwrap();
@@ -164,7 +167,8 @@ fn conversations_continue_on_a_node_filled_by_a_backend() {
 #[test]
 fn conversations_continue_on_a_node_filled_by_users() {
     let mut node = Node::new();
-    let (mut count, mut outcome) = (0, Outcome::OverNodeShare);
+    let mut count = 0;
+    let mut outcome = Outcome::OverNodeShare;
     while outcome == Outcome::OverNodeShare {
         (count, outcome) = node.fill(&format!("filler{count}"), count);
     }
@@ -216,7 +220,8 @@ fn changes_to_last_messages_respect_the_quota_regardless_of_origin() {
             node.compact();
             Some(outcome).filter(|outcome| *outcome != Outcome::Done)
         });
-        let (case, budget) = ((kind, is_from_backend), &node.world.budget);
+        let case = (kind, is_from_backend);
+        let budget = &node.world.budget;
         assert_eq!(rejection, Some(Outcome::OverNodeShare), "{case:?}");
         assert!(budget.usage().pinned - before <= BUDGET / 10, "{case:?}");
         drop(node.set);
@@ -299,13 +304,11 @@ fn the_last_message_is_pinned_while_its_room_has_members() {
     assert_eq!(history(&node), 2);
     node.add_member(99);
     assert_eq!(history(&node), 1);
-    let (ctx, update) = (
-        node.world.context(),
-        MemberUpdate {
-            remove: vec![UserId::new("member").unwrap()],
-            ..MemberUpdate::default()
-        },
-    );
+    let ctx = node.world.context();
+    let update = MemberUpdate {
+        remove: vec![UserId::new("member").unwrap()],
+        ..MemberUpdate::default()
+    };
     node.set
         .change_members(&ctx, &room(99), &update, |_| ())
         .unwrap();
@@ -314,7 +317,8 @@ fn the_last_message_is_pinned_while_its_room_has_members() {
     let budget = &node.world.budget;
     let (author, _) = Message::new(&UserId::new("ann").unwrap(), "1", "1", 0, false).charge();
     let partition = node.world.context().partition(&StreamKey::Room(room(99)));
-    let (once, replica) = (budget.usage_of(author), node.set.of(partition).replica());
+    let once = budget.usage_of(author);
+    let replica = node.set.of(partition).replica();
     let double = replica.unwrap().duplicate();
     assert_eq!(budget.usage_of(author), once + once);
     drop((double, node.set));

@@ -160,7 +160,8 @@ fn a_change_is_pending_until_the_index_has_its_version() {
     let addition = node.pending();
     node.update(&[], &["ann"]).unwrap();
     let removal = node.pending();
-    let (ctx, ann) = (node.world.context(), user("ann"));
+    let ctx = node.world.context();
+    let ann = user("ann");
     node.set.clear_pending(&ctx, &addition);
     assert_eq!(node.pending(), removal);
     let partition = ctx.view.partition("ann");
@@ -279,7 +280,8 @@ fn restore_recovers_counts_and_old_messages_and_marks_members_pending() {
     old.read("ann", positions[24]).unwrap();
     // That is beyond the age of other rooms.
     old.wait(30);
-    let (partition, place) = (old.partition(), Bookmark::Start);
+    let partition = old.partition();
+    let place = Bookmark::Start;
     let cursor = Cursor {
         backup: 1,
         partition,
@@ -447,7 +449,8 @@ fn a_message_counts_until_its_delete_is_committed() {
     node.send(&stream(), "bob", 3);
     let mut replica = node.replica().duplicate();
     drop(node);
-    let (mut log, before) = (MemberLog::new(replica.end()), replica.end());
+    let mut log = MemberLog::new(replica.end());
+    let before = replica.end();
     let tally: *const _ = replica.tally(&stream()).unwrap();
     for index in 0..2 {
         let entry = replica.messages(&stream()).nth(index).unwrap();
@@ -480,7 +483,8 @@ fn new_messages_count_as_unread_after_the_tally_is_lost() {
     node.update(&["ann"], &[]).unwrap();
     let sent = node.send(&stream(), "bob", 3);
     node.read("ann", sent[2]).unwrap();
-    let (partition, ctx) = (node.partition(), node.world.context());
+    let partition = node.partition();
+    let ctx = node.world.context();
     let loss = vec![
         Operation::Put {
             stream: stream(),
@@ -514,7 +518,8 @@ fn a_mention_counts_exactly_once_while_its_message_is_being_dropped() {
     let through = node.replica().end();
     node.send(&stream(), "bob", 1);
     let mut replica = node.replica().duplicate();
-    let (mut log, before) = (MemberLog::new(replica.end()), replica.end());
+    let mut log = MemberLog::new(replica.end());
+    let before = replica.end();
     let drop = Operation::Drop {
         stream: stream(),
         through,
@@ -562,7 +567,8 @@ fn erasing_a_large_room_uses_constant_memory_and_removes_members_in_batches() {
     }
     // One member is pending already.
     node.update(&["user-7"], &[]).unwrap();
-    let (before, end) = (node.world.budget.usage().pinned, node.replica().end());
+    let before = node.world.budget.usage().pinned;
+    let end = node.replica().end();
     let ctx = node.world.context();
     node.set.erase_room(&ctx, &room(), None, |_, _| ()).unwrap();
     assert!(node.world.budget.usage().pinned < before + 1000);

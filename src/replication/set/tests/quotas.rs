@@ -70,7 +70,8 @@ impl Node {
             add: vec![user("bob")],
             ..MemberUpdate::default()
         };
-        let (ctx, name) = (self.world.context(), RoomName::new("chat").unwrap());
+        let ctx = self.world.context();
+        let name = RoomName::new("chat").unwrap();
         self.set
             .change_members(&ctx, &name, &update, |_| ())
             .unwrap();
@@ -120,7 +121,8 @@ impl Node {
         let outcome = self.send(to, change);
         let lane = self.replica(to).feed.lane(Consumer::Archive, to);
         let written = lane.into_iter().flat_map(|lane| lane.keys().copied());
-        let (ctx, written) = (self.world.context(), written.collect());
+        let ctx = self.world.context();
+        let written = written.collect();
         self.set.settle(&ctx, Consumer::Archive, to, written);
         outcome
     }
@@ -229,7 +231,8 @@ fn deleting_backend_messages_counts_toward_the_users_quota() {
     let mut node = Node::new(Budget::new(1_000_000, 10));
     let lobby = room("lobby");
     let mut outcomes = (0..2000).map(|number| {
-        let (id, body) = (number.to_string(), text(0));
+        let id = number.to_string();
+        let body = text(0);
         let mut message = open(&id, &body);
         message.set_from_backend();
         node.accept(&lobby, message);

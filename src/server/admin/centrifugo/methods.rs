@@ -92,7 +92,8 @@ impl<'a> Call<'a> {
                 }
                 Command::Unsubscribe(target, params) => self.unsubscribe(&target, &params).await,
                 Command::Disconnect(target, params) => {
-                    let (spared, close) = (params.spared()?, params.close()?);
+                    let spared = params.spared()?;
+                    let close = params.close()?;
                     let sessions = target.selection()?.map(|all| Selection { spared, ..all });
                     self.apply_to_sessions(sessions, SessionAction::Close(Some(close)))
                         .await
@@ -303,7 +304,8 @@ impl<'a> Call<'a> {
             }
             tokio::task::yield_now().await;
         }
-        let (messages, top) = (reader.messages(), reader.top());
+        let messages = reader.messages();
+        let top = reader.top();
         Ok(encoded(&results::History {
             publications: messages
                 .iter()

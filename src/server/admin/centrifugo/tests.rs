@@ -87,7 +87,8 @@ fn derives_the_message_id_from_the_idempotency_key() {
 
 #[test]
 fn an_invalid_session_id_selects_no_sessions() {
-    let (one, other) = (SessionId(0xab).to_string(), SessionId(1).to_string());
+    let one = SessionId(0xab).to_string();
+    let other = SessionId(1).to_string();
     for params in [
         json!({"user": "bob", "client": "client"}),
         json!({"user": "bob", "session": "ab"}),
@@ -184,11 +185,15 @@ fn a_type_error_rejects_the_whole_body() {
 #[test]
 fn an_unsupported_method_fails_only_its_own_command() {
     let json = br#"{"commands":[null,{},{"block_user":{}},{"rpc":{}},{"map_publish":{}},{"info":{},"publish":null}]}"#;
-    let commands = Batch::parse(json).unwrap().commands.into_iter();
-    let codes = commands.map(|(_, command)| match command {
-        Command::Rejected(error) => error.code,
-        _ => 0,
-    });
+    let codes =
+        Batch::parse(json)
+            .unwrap()
+            .commands
+            .into_iter()
+            .map(|(_, command)| match command {
+                Command::Rejected(error) => error.code,
+                _ => 0,
+            });
     assert_eq!(codes.collect::<Vec<_>>(), [107, 104, 104, 104, 108, 0]);
 }
 

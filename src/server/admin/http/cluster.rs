@@ -269,7 +269,8 @@ pub(super) async fn cluster(State(admin): AdminState) -> Response {
             seed: seed.to_owned(),
         })
         .collect();
-    let (sessions, guests) = (router.stats().session_count(), router.stats().guest_count());
+    let sessions = router.stats().session_count();
+    let guests = router.stats().guest_count();
     let uneven_zones = topology.view.uneven_zones();
     let unstable = topology.view.members.iter().filter_map(|member| {
         let reason = member

@@ -43,7 +43,8 @@ pub(super) async fn get_room_data(
     RoomPath(room): RoomPath,
 ) -> HandlerResult {
     let data = admin.service.room_data(&room).await?;
-    let (room, data) = (room.as_str(), CheckedJson(data.as_str()));
+    let room = room.as_str();
+    let data = CheckedJson(data.as_str());
     Ok(json(&RoomData { room, data }))
 }
 
@@ -88,7 +89,8 @@ pub(super) async fn patch_room_data(
         .service
         .patch_room_data(&room, &patch, key.as_ref())
         .await?;
-    let (room, data) = (room.as_str(), CheckedJson(data.as_str()));
+    let room = room.as_str();
+    let data = CheckedJson(data.as_str());
     Ok(json(&RoomData { room, data }))
 }
 
@@ -145,6 +147,8 @@ pub(super) async fn patch_prefs(
         .service
         .patch_prefs(&room, &user, &patch, key.as_ref())
         .await?;
-    let (room, user, prefs) = (room.as_str(), user.as_str(), (&prefs).into());
+    let room = room.as_str();
+    let user = user.as_str();
+    let prefs = (&prefs).into();
     Ok(json(&MemberPrefs { room, user, prefs }))
 }

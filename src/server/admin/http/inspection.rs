@@ -80,7 +80,8 @@ pub(super) async fn get_stats(
     let since_ms = since_ms
         .filter(|since_ms| *since_ms < OFFSET_END)
         .ok_or_else(|| bad("`since` must be milliseconds since the Unix epoch"))?;
-    let (now, nodes) = (admin.router.unix_ms(), admin.router.cluster.live_nodes());
+    let now = admin.router.unix_ms();
+    let nodes = admin.router.cluster.live_nodes();
     let survey = admin
         .inspector
         .survey(nodes, &Inspection::Stats(since_ms))

@@ -38,7 +38,8 @@ pub(super) async fn get_members(
     RoomPath(room): RoomPath,
     Query(page): Query<UserPageQuery>,
 ) -> HandlerResult {
-    let (after, limit) = (page.after()?, page.limit());
+    let after = page.after()?;
+    let limit = page.limit();
     let query = MembersQuery { after, limit };
     let members = admin.service.members(&room, query).await?;
     Ok(json(&MemberList::new(&room, &members)))

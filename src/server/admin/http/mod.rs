@@ -224,7 +224,8 @@ async fn check(
     if !DIAGNOSTIC_PATHS.contains(&path) {
         checks.admin.check_available()?;
     }
-    let (method, query) = (endpoint.method.as_str(), request.uri().query());
+    let method = endpoint.method.as_str();
+    let query = request.uri().query();
     check_query(
         method,
         path,

@@ -180,7 +180,8 @@ fn simplify(schema: &mut RefOr<Schema>) {
             }
         }
         RefOr::T(Schema::AllOf(all)) => {
-            let (parts, description) = (take(&mut all.items), all.description.take());
+            let parts = take(&mut all.items);
+            let description = all.description.take();
             *schema = merge_all_of(parts);
             set_description(schema, description);
         }

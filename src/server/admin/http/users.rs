@@ -145,7 +145,8 @@ impl<'a> User<'a> {
 
 impl<'a> Session<'a> {
     fn new(session: &'a UserSession, details: &'a [SessionDetails]) -> Self {
-        let (node, id) = (session.node.as_str(), session.session.to_string());
+        let node = session.node.as_str();
+        let id = session.session.to_string();
         let details = details
             .iter()
             .find(|other| other.node == node && other.session == id);
@@ -321,7 +322,8 @@ mod tests {
             )),
             r#"{"user":"b\"ob","online":false,"sessions":[],"successors":[]}"#
         );
-        let (user, closed) = (bob.as_str(), 3);
+        let user = bob.as_str();
+        let closed = 3;
         assert_eq!(
             encoded(&Closed { user, closed }),
             r#"{"user":"b\"ob","closed":3}"#

@@ -88,7 +88,8 @@ impl Database {
         if locked(&self.schema).replace(schema.clone()).as_ref() != Some(&schema) {
             tracing::info!(node = %self.router.me(), %schema, "using the tables in PostgreSQL");
         }
-        let (begin, cluster) = (begin(statement_timeout), literal(self.cluster()));
+        let begin = begin(statement_timeout);
+        let cluster = literal(self.cluster());
         let begin = format!(
             "{begin}; {set_search_path}; SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}; SELECT ringpost_check({cluster})"
         );
@@ -106,7 +107,8 @@ impl Database {
         let first: Option<String> = session
             .value("SELECT quote_ident(current_schema())")
             .await?;
-        let (mut is_first_taken, mut warning) = (false, None);
+        let mut is_first_taken = false;
+        let mut warning = None;
         for row in session.query(SCHEMAS, &[(&used, Type::TEXT)]).await? {
             let (schema, is_in_path, is_readable): (String, bool, bool) =
                 (row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);

@@ -95,7 +95,8 @@ fn pem(label: &str, der: &[u8]) -> String {
 
 #[test]
 fn nodes_with_the_same_secret_see_each_others_names() {
-    let (one, other) = (with_secrets("n1", &[OLD]), with_secrets("n2", &[OLD]));
+    let one = with_secrets("n1", &[OLD]);
+    let other = with_secrets("n2", &[OLD]);
     let [client, server] = handshake(&one, &other).unwrap();
     assert!(client.contains("n1") && !client.contains("n2"), "{client}");
     assert!(server.contains("n2") && !server.contains("n1"), "{server}");
@@ -126,7 +127,8 @@ fn a_secret_can_be_rotated_in_three_steps() {
 
 #[test]
 fn accepts_only_certificates_from_the_same_ca() {
-    let (ca, other) = (Ca::new("ours"), Ca::new("theirs"));
+    let ca = Ca::new("ours");
+    let other = Ca::new("theirs");
     let n1 = ca.credentials("n1");
     assert!(handshake(&n1, &ca.credentials("n2")).is_ok());
     assert!(handshake(&n1, &other.credentials("n2")).is_err());
@@ -136,7 +138,8 @@ fn accepts_only_certificates_from_the_same_ca() {
 
 #[test]
 fn both_cas_in_one_file_are_accepted() {
-    let (ca, other) = (Ca::new("ours"), Ca::new("theirs"));
+    let ca = Ca::new("ours");
+    let other = Ca::new("theirs");
     let both = file("peer-ca", &format!("{}{}", ca.pem, other.pem));
     let [n1, n2] = [(ca, "n1"), (other, "n2")].map(|(ca, id)| {
         let [_, certificate, key] = ca.files(id, 4000);
@@ -223,7 +226,8 @@ fn the_derived_ca_depends_only_on_the_secret_and_the_cluster() {
 fn a_node_gets_a_new_key_at_every_start() {
     let (_, ca) = derive_ca(OLD, "ringpost").unwrap();
     let node = node("n1");
-    let (one, other) = (issue(&ca, &node).unwrap(), issue(&ca, &node).unwrap());
+    let one = issue(&ca, &node).unwrap();
+    let other = issue(&ca, &node).unwrap();
     assert_ne!(one.1, other.1);
 }
 

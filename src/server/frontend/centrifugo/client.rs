@@ -628,7 +628,8 @@ impl Client {
                 position,
                 valid_ms,
             } => {
-                let (position, at_ms) = (*position, self.clock.unix_ms());
+                let position = *position;
+                let at_ms = self.clock.unix_ms();
                 let end =
                     ChannelEnd::new(DatedPosition { position, at_ms }, *valid_ms, self.random);
                 match stream {

@@ -73,7 +73,8 @@ impl ClaimError {
 #[async_trait::async_trait]
 impl Login for Handshake {
     async fn accept(&self, admitted: &Admitted, mut first: Bytes) -> Result<NewSession, Bytes> {
-        let (server, bytes) = (&admitted.server, first.len());
+        let server = &admitted.server;
+        let bytes = first.len();
         let command = self.format.next_command(&mut first).and_then(Result::ok);
         let Some((id, connect)) = command.and_then(only_connect) else {
             return Err(self.close(BAD_REQUEST, "the first command must be connect"));
@@ -121,7 +122,8 @@ impl Login for Handshake {
         let (client, room_positions) = self
             .new_client(id, &connect, &principal, data.as_deref(), &server.config)
             .map_err(|error| self.close(error.code(), &error.to_string()))?;
-        let (clock, access) = (server.router.clock(), &server.router.config.access);
+        let clock = server.router.clock();
+        let access = &server.router.config.access;
         let client = Client::new(client, clock.clone(), Arc::clone(access));
         let config = SessionConfig {
             principal,
@@ -208,7 +210,8 @@ impl Handshake {
         login_data: Option<&str>,
         config: &Config,
     ) -> Result<(NewClient, Vec<(RoomName, Resume)>), ClaimError> {
-        let (user, sdk) = (&principal.user, Sdk::from_name(&connect.name));
+        let user = &principal.user;
+        let sdk = Sdk::from_name(&connect.name);
         let rooms = token_rooms(principal, config.room.per_session_max)?;
         let positions = conversation_positions(connect, user, &rooms, config.room.per_user_max);
         let stale_rooms = if sdk.forgets_unlisted_channels {
@@ -257,7 +260,8 @@ pub(super) fn connect_limits(others: &FrameLimits) -> FrameLimits {
 /// The session rereads this command, and would otherwise execute the other method even though it
 /// was subject to larger limits or arrived in a URL.
 pub(super) fn only_connect(mut command: Command) -> Option<(u32, Box<ConnectRequest>)> {
-    let (id, connect) = (std::mem::take(&mut command.id), command.connect.take()?);
+    let id = std::mem::take(&mut command.id);
+    let connect = command.connect.take()?;
     (command == Command::default()).then_some((id, connect))
 }
 

@@ -148,7 +148,8 @@ async fn open_stream(
         "GET" => connect_in_url(raw_query)?,
         _ => read_body(client, body, limits.message_bytes_max).await?,
     };
-    let (server, user) = (&client.server, Query::parse(raw_query)?.user);
+    let server = &client.server;
+    let user = Query::parse(raw_query)?.user;
     let commands = server.relay.register();
     let headers = client.login_headers(&head.headers);
     let handshake = Handshake::new(format, user, commands.name(), headers);

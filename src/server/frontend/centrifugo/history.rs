@@ -79,7 +79,8 @@ impl HistoryRead {
             return (other_bytes >= CLIENT_BYTES_MAX)
                 .then(|| rejected(id, ErrorCode::RateLimited, message));
         }
-        let (messages, top) = (self.reader.messages().iter(), self.reader.top());
+        let messages = self.reader.messages().iter();
+        let top = self.reader.top();
         let publications = messages.map(|message| publication(message.view(stream)));
         let result = proto::HistoryResult {
             publications: publications.collect(),

@@ -116,7 +116,8 @@ impl PendingCommands {
         let (request_id, mut slot) = self.by_request_id.remove_entry(request_id)?;
         if slot.duplicates > 0 {
             slot.duplicates -= 1;
-            let (key, method) = (slot.command.key, Method::Publish);
+            let key = slot.command.key;
+            let method = Method::Publish;
             self.by_request_id.insert(request_id, slot);
             return Some(PendingCommand { key, method });
         }

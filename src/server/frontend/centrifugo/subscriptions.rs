@@ -714,7 +714,8 @@ impl Subscriptions {
             subscription.sent = next;
             subscription.send_position(room, next.position, out);
         } else {
-            let (from, to) = (subscription.sent.position, next.position);
+            let from = subscription.sent.position;
+            let to = next.position;
             self.interrupt(room, Some(Skip { from, to }), NEW_POSITION, out);
         }
     }
@@ -815,7 +816,8 @@ impl Subscriptions {
             return self.hold(room, Outgoing::Event(event.clone()), out);
         };
         // A server-side subscription can be renewed only by reconnecting.
-        let (is_server_side, reason) = (subscription.is_server_side(), &*rejection.message);
+        let is_server_side = subscription.is_server_side();
+        let reason = &*rejection.message;
         if rejection.code.retry() {
             // Either messages were lost, or the backend did not reconfirm access in time.
             if is_server_side {
@@ -839,7 +841,8 @@ impl Subscriptions {
 
     /// Starts a server-side subscription to a room that is neither active nor being joined.
     fn begin_server_side(&mut self, subscribed: &Subscribed, now_ms: u64, out: &mut Output<'_>) {
-        let (terms, room) = (&subscribed.terms, &subscribed.terms.room);
+        let terms = &subscribed.terms;
+        let room = &subscribed.terms.room;
         let origin = if subscribed.is_conversation {
             let is_recoverable = self.position_budget.take(room);
             Origin::Conversation { is_recoverable }

@@ -233,7 +233,8 @@ fn inputs(client: &mut TestClient, commands: impl AsRef<[u8]>) -> Vec<Input<'sta
         rooms_max: 10,
     };
     let first = RawMessage::Binary(Bytes::copy_from_slice(commands.as_ref()));
-    let (mut next, mut inputs) = (Some(first), Vec::new());
+    let mut next = Some(first);
+    let mut inputs = Vec::new();
     while let Some(message) = next {
         let command_id = match client.format.next_command(&mut message.payload().clone()) {
             Some(Ok(command)) => command.id,
@@ -277,7 +278,8 @@ fn error_code(client: &mut TestClient, command: &str) -> Value {
         panic!("{command} was accepted");
     };
     let command_id = serde_json::from_str::<Value>(command).unwrap()["id"].take();
-    let (id, rejection) = (command_id.to_string().into(), invalid.rejection);
+    let id = command_id.to_string().into();
+    let rejection = invalid.rejection;
     let mut reply = deliver(client, Reply::Failed { id, rejection }).remove(0);
     assert_eq!(reply["id"], command_id);
     reply["error"]["code"].take()
@@ -307,7 +309,8 @@ fn joined(id: u32, rooms: &[(&str, Option<ErrorCode>)]) -> Reply {
 
 /// Returns the reply to a join that used an expiring token.
 fn joined_with_token(id: u32, name: &str) -> Reply {
-    let (room, outcome) = (room(name), Ok((at(1, 7), None)));
+    let room = room(name);
+    let outcome = Ok((at(1, 7), None));
     Reply::JoinedAll {
         id: id.to_string().into(),
         rooms: vec![JoinedRoom { room, outcome }],
@@ -646,7 +649,8 @@ fn connect_reply_includes_missed_messages_for_a_single_channel() {
 fn connect_succeeds_if_token_channels_exceed_the_users_room_limit() {
     let mut client = client(&json!({"channels": ["news"]}));
     deliver(&mut client, welcome());
-    let (id, rejection) = (CONNECT.to_string().into(), ErrorCode::NotAllowed.into());
+    let id = CONNECT.to_string().into();
+    let rejection = ErrorCode::NotAllowed.into();
     let replies = deliver(&mut client, Reply::OverLimit { id, rejection });
     assert!(replies[0]["connect"]["subs"]["news"].is_null() && !client.protocol.holds_back());
 }
@@ -1128,7 +1132,8 @@ fn backend_subscription_starts_if_the_clients_own_is_rejected() {
     );
 
     let mut client = subscribed_twice();
-    let (room, user) = (room("a"), user("alice"));
+    let room = room("a");
+    let user = user("alice");
     deliver(&mut client, Event::Unsubscribed { room, user });
     assert_eq!(deliver(&mut client, rejection()).len(), 1);
 }
@@ -1169,7 +1174,8 @@ fn deferred_messages_arrive_once_if_the_clients_join_succeeds() {
 
 #[test]
 fn reconnects_if_a_join_times_out_with_a_deferred_subscription() {
-    let (mut client, mut out) = (subscribed_twice(), VecDeque::new());
+    let mut client = subscribed_twice();
+    let mut out = VecDeque::new();
     let late = joined(2, &[("a", Some(ErrorCode::Unreachable))]);
     assert!(client.encode(late, &mut out).is_err());
     let replies = replies(out.make_contiguous());
@@ -1179,7 +1185,8 @@ fn reconnects_if_a_join_times_out_with_a_deferred_subscription() {
 
 #[test]
 fn deferred_messages_are_bounded() {
-    let (mut client, mut out) = (subscribed_twice(), VecDeque::new());
+    let mut client = subscribed_twice();
+    let mut out = VecDeque::new();
     let mut messages = (9..100_000).map(|offset| message("a", 1, offset));
     assert!(messages.any(|message| client.encode(message, &mut out).is_err()));
     assert_eq!(
@@ -1377,7 +1384,8 @@ fn conversation_resumes_if_its_takeover_is_rejected() {
     );
 
     let (mut client, _) = taking_over(&from_offset(7));
-    let (room, user) = (room("a"), user("alice"));
+    let room = room("a");
+    let user = user("alice");
     assert!(deliver(&mut client, Event::Unsubscribed { room, user }).is_empty());
     assert_eq!(
         deliver(&mut client, rejected())[2]["push"]["unsubscribe"]["code"],
@@ -1456,7 +1464,8 @@ fn the_pause_after_connect_is_bounded_in_time_and_bytes() {
 
 #[test]
 fn removing_a_member_after_subscription_expiry_does_not_disconnect() {
-    let (mut client, room) = (paused(), RoomName::new("a").unwrap());
+    let mut client = paused();
+    let room = RoomName::new("a").unwrap();
     end_pause(&mut client);
     request(
         &mut client,
@@ -1478,7 +1487,8 @@ fn commands_with_the_same_id_get_their_own_replies_in_any_order() {
     // Reply to the second command first.
     client.request_ids.get_mut(&5).unwrap().swap(0, 1);
     for field in ["presence_stats", "presence"] {
-        let (id, clients) = ("5".into(), Clients::default());
+        let id = "5".into();
+        let clients = Clients::default();
         let reply = &deliver(&mut client, Reply::Clients { id, clients })[0];
         assert!(reply["id"] == 5 && reply[field].is_object(), "{reply}");
     }

@@ -82,7 +82,8 @@ impl Schedule {
     /// Returns the time at which to move each of `sessions` sessions, evenly spaced and in
     /// ascending order.
     pub fn delays(&self, sessions: usize) -> impl Iterator<Item = Duration> + use<> {
-        let (spread, sessions) = (self.spread, u32::try_from(sessions).unwrap_or(u32::MAX));
+        let spread = self.spread;
+        let sessions = u32::try_from(sessions).unwrap_or(u32::MAX);
         (0..sessions).map(move |index| spread * index / sessions)
     }
 }
@@ -104,16 +105,12 @@ mod tests {
             was_live,
             is_draining,
         };
-        let (live, just_died, long_dead) = (
-            peer(true, true, false),
-            peer(false, true, false),
-            peer(false, false, false),
-        );
-        let (draining, just_left, long_gone) = (
-            peer(true, true, true),
-            peer(false, true, true),
-            peer(false, false, true),
-        );
+        let live = peer(true, true, false);
+        let just_died = peer(false, true, false);
+        let long_dead = peer(false, false, false);
+        let draining = peer(true, true, true);
+        let just_left = peer(false, true, true);
+        let long_gone = peer(false, false, true);
         for (peers, at_first, later) in [
             (&[][..], false, false),
             (&[live, draining, long_dead], true, true),

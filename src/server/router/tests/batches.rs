@@ -47,7 +47,8 @@ fn batched_messages_travel_together_in_order() {
     let (router, _) = with_silent_peer();
     let link = link(&router);
     link.lock().connected();
-    let (local, remote) = (local_user(&router), remote_user(&router));
+    let local = local_user(&router);
+    let remote = remote_user(&router);
     let sender = session(&router, &local);
     sender.outbox().open(None);
     send_all(&router, &sender, [&local, &remote], &["a", "b", "c"]);
@@ -68,7 +69,8 @@ fn batched_messages_travel_together_in_order() {
     // Every message has a receipt.
     let here = written(&sender);
     assert_eq!(here.matches(r#""status":"sent""#).count(), 3, "{here}");
-    let (outcome, body) = (Outcome::Offline, ReplyBody::None);
+    let outcome = Outcome::Offline;
+    let body = ReplyBody::None;
     router.link_reply(
         &link,
         Reply {

@@ -117,7 +117,8 @@ fn drops_subscriptions_of_a_peer_that_reconnects() {
     let (router, clock) = standalone_node(1 << 20);
     bootstrap(&router);
     run_for(&router, &clock, Duration::from_millis(250));
-    let (peer, friend) = (NodeId::new("n2").unwrap(), UserId::new(PREFIX).unwrap());
+    let peer = NodeId::new("n2").unwrap();
+    let friend = UserId::new(PREFIX).unwrap();
     let (outcome, _) = request_from(
         &router,
         "n2",

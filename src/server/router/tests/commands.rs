@@ -54,7 +54,8 @@ fn commands_for_anonymous_clients_are_bounded_and_do_not_block_others() {
 #[tokio::test]
 async fn paced_messages_leave_capacity_for_others() {
     let service = BackendService::new(Arc::new(with_silent_peer().0));
-    let (from, body) = (bob(), format!("\"{}\"", "x".repeat(1 << 20)));
+    let from = bob();
+    let body = format!("\"{}\"", "x".repeat(1 << 20));
     let message = |number: usize| SendRequest {
         id: "id".into(),
         to: Recipient::Stream(StreamKey::Room(

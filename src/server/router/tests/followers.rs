@@ -39,7 +39,8 @@ fn report_mass_join(router: &Router, room: &RoomName, has_follower: bool) {
         }
     });
     let members: Vec<_> = members.collect();
-    let (room, extent) = (room.clone(), ReportScope::Changes);
+    let room = room.clone();
+    let extent = ReportScope::Changes;
     request_from(
         router,
         "n2",
@@ -113,7 +114,8 @@ fn too_many_changes_in_a_tick_report_a_gap_to_followers() {
     report_mass_join(&router, &room, false);
     assert_eq!(router.counters().announcements_skipped.get(), 5000 - 4096);
     let read_gaps = || {
-        let (outbox, mut gaps) = (follower.outbox(), 0);
+        let outbox = follower.outbox();
+        let mut gaps = 0;
         while let Poll::Ready(taken) = outbox.poll_take(&Context::from_waker(Waker::noop())) {
             outbox.written(taken.bytes);
             for outgoing in taken.into_outgoing() {

@@ -115,7 +115,8 @@ impl Chat {
 
     /// Writes the user's index and waits for the announcement to complete.
     fn index_and_announce(&mut self, change: &IndexChange) {
-        let (inbox, owner) = (StreamKey::from(&self.user), &self.pair.nodes[0]);
+        let inbox = StreamKey::from(&self.user);
+        let owner = &self.pair.nodes[0];
         let indexed = owner.with_shard(&inbox, |shard, ctx| {
             shard.streams.write_index(
                 ctx,
@@ -639,7 +640,8 @@ impl Chat {
     /// position.
     fn subscription_events(&mut self, session: &Session) -> (Vec<Received>, Option<Position>) {
         self.pair.run(SECOND);
-        let (mut events, mut position) = (Vec::new(), None);
+        let mut events = Vec::new();
+        let mut position = None;
         while let Poll::Ready(taken) = session
             .outbox()
             .poll_take(&Context::from_waker(Waker::noop()))
@@ -847,7 +849,8 @@ fn rule_change_during_room_discovery_applies_to_the_session() {
         add: vec![chat.user.clone()],
         ..MemberUpdate::default()
     });
-    let (node, reviewed) = (Arc::clone(&chat.pair.nodes[1]), Arc::clone(&session));
+    let node = Arc::clone(&chat.pair.nodes[1]);
+    let reviewed = Arc::clone(&session);
     INTERRUPTION.set(Some(Box::new(move || {
         node.config.access.store(rule("join = 'nobody'"));
         node.review_memberships(&reviewed);
@@ -1076,7 +1079,8 @@ impl Chat {
         pair.latency = 2;
         pair.run(3 * SECOND);
         pair.run_until_settled();
-        let (user, names) = (pair.users[0].clone(), pair.users.clone());
+        let user = pair.users[0].clone();
+        let names = pair.users.clone();
         let mut rooms = names
             .iter()
             .map(|name| RoomName::new(name.as_str()).unwrap());
@@ -1100,7 +1104,8 @@ impl Chat {
             add: vec![user.clone()],
             ..MemberUpdate::default()
         })];
-        let (inbox, owner) = (StreamKey::from(user), &self.pair.nodes[0]);
+        let inbox = StreamKey::from(user);
+        let owner = &self.pair.nodes[0];
         let indexed = owner.with_shard(&inbox, |shard, ctx| {
             shard
                 .streams
@@ -1160,7 +1165,8 @@ fn one_member_is_limited_to_a_quota_of_listeners() {
             node.config.node.room.member_listeners_max = 100;
             node.config.streams.shares.node_percent = percent;
         });
-        let (node, other) = (Arc::clone(&chat.pair.nodes[0]), chat.pair.users[1].clone());
+        let node = Arc::clone(&chat.pair.nodes[0]);
+        let other = chat.pair.users[1].clone();
         chat.index(&other);
         chat.pair.run(SECOND);
         let is_open = |session: &Arc<Session>| session.outbox().close_code().is_none();

@@ -224,7 +224,8 @@ pub(crate) fn is_leaving(router: &Router, session: &Session) -> bool {
 
 /// Sends a request as `peer`, and returns the immediate response, if any.
 fn request_from(router: &Router, peer: &str, request: Request) -> Option<(Outcome, ReplyBody)> {
-    let (node, replies) = (NodeId::new(peer).unwrap(), Arc::default());
+    let node = NodeId::new(peer).unwrap();
+    let replies = Arc::default();
     let generation = Generation(1);
     router.peer_requests(&PeerId { node, generation }, [(1, request)], &replies);
     replies

@@ -78,7 +78,8 @@ fn new_owner_reports_no_user_offline_until_it_knows_all_sessions() {
 fn owner_reports_no_user_offline_after_proposing_a_handoff() {
     let mut pair = Pair::new(1 << 20);
     pair.run_until_settled();
-    let (old_owner, user) = (Arc::clone(&pair.nodes[0]), pair.users[0].clone());
+    let old_owner = Arc::clone(&pair.nodes[0]);
+    let user = pair.users[0].clone();
     pair.is_first_stale = true;
     for node in &pair.nodes {
         let view = Arc::clone(&node.topology().view);
@@ -136,8 +137,10 @@ fn a_new_owner_limits_sessions_once_it_knows_all_of_them() {
 #[test]
 fn new_owner_is_ready_once_peers_register_after_its_election() {
     let (router, _) = with_silent_peer();
-    let (user, own) = (local_user(&router), router.topology().routing());
-    let (mut earlier, mut from_another_map) = (own, own);
+    let user = local_user(&router);
+    let own = router.topology().routing();
+    let mut earlier = own;
+    let mut from_another_map = own;
     earlier.owners.index -= 1;
     from_another_map.owners.map.name += 1;
     for (routing, expected) in [
@@ -155,7 +158,8 @@ fn new_owner_is_ready_once_peers_register_after_its_election() {
 #[test]
 fn sessions_registered_by_a_down_node_are_removed() {
     let (router, _) = with_silent_peer();
-    let (user, peer) = (local_user(&router), link(&router).member.clone());
+    let user = local_user(&router);
+    let peer = link(&router).member.clone();
     router.apply_view(view(&["n1"]));
     let registration = Registration {
         key: StreamKey::from(&user),
@@ -221,7 +225,8 @@ fn a_qos_0_message_waits_until_all_readers_are_known() {
     let reader = session(&router, &user);
     reader.outbox().open(None);
     run_for(&router, &clock, Duration::from_millis(100));
-    let (receipt, message) = (written(&sender), written(&reader));
+    let receipt = written(&sender);
+    let message = written(&reader);
     assert!(receipt.contains(r#""status":"sent""#), "{receipt}");
     assert!(message.contains(r#""id":"m1""#), "{message}");
     router.close(&reader);
@@ -403,7 +408,8 @@ fn missed_commands_are_retained_until_all_are_acknowledged() {
     router.link_connected(link);
     for (seq, request) in link.take_batch(100, 1 << 20) {
         if matches!(request, Request::SessionCommand(_)) && seq > 0 {
-            let (outcome, body) = (Outcome::Done, ReplyBody::Closed(0));
+            let outcome = Outcome::Done;
+            let body = ReplyBody::Closed(0);
             router.link_reply(
                 link,
                 Reply {

@@ -139,7 +139,8 @@ fn pause_drops_pending_messages_from_backends_but_not_from_the_application() {
     let mut pair = Pair::new(1 << 20);
     pair.nodes[0].pause_detector.beat();
     let service = BackendService::new(Arc::clone(&pair.nodes[0]));
-    let (from, to) = (UserId::new("shop").unwrap(), pair.users[0].clone());
+    let from = UserId::new("shop").unwrap();
+    let to = pair.users[0].clone();
     let message = |id: &'static str| SendRequest {
         id: id.into(),
         to: Recipient::Stream(StreamKey::Inbox(to.clone())),

@@ -66,10 +66,8 @@ fn messages(session: &Session) -> Vec<(String, Position)> {
 #[test]
 fn unknown_position_replays_only_unread_inbox_messages() {
     let (router, clock) = started();
-    let (bob, first) = (
-        session(&router, &user("bob")),
-        open(&router, "alice", Resume::Unread),
-    );
+    let bob = session(&router, &user("bob"));
+    let first = open(&router, "alice", Resume::Unread);
     let mut batches = Batches::default();
     for id in ["read", "unread"] {
         let send = SendRequest {
@@ -166,7 +164,8 @@ fn only_token_rooms_are_joined_while_the_outbox_is_full() {
     for (is_token_join, expected) in [(true, &[None, None][..]), (false, &[])] {
         let (router, clock) = started();
         let alice = open(&router, "alice", Resume::Unread);
-        let (id, body) = ("r".into(), "1".repeat(PACED_BYTES).into());
+        let id = "r".into();
+        let body = "1".repeat(PACED_BYTES).into();
         alice.push_paced(Reply::Result { id, body }.into());
         let mut joining = router
             .begin_join(&alice, recovering_join(), is_token_join)

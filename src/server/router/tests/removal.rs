@@ -126,7 +126,9 @@ fn a_removal_with_an_unfinished_part_fails() {
     first.another(3, Version(2)).settle(Outcome::Done);
     drop(first.another(5, Version(1)));
     first.settle(Outcome::Done);
-    let (messages, next, version) = (8, 0, Version(2));
+    let messages = 8;
+    let next = 0;
+    let version = Version(2);
     let response = receiver.try_recv();
     assert_eq!(
         response,

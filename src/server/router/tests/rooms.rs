@@ -84,7 +84,8 @@ fn with_shard_blocked<T: std::marker::Send>(
 fn a_leave_during_a_join_wins() {
     let (router, _) = with_silent_peer();
     let router = Arc::new(router);
-    let (alice, room) = (session(&router, &local_user(&router)), lobby());
+    let alice = session(&router, &local_user(&router));
+    let room = lobby();
     let join = || join_for_handler(&router, &alice, &room).unwrap();
     let mut joined = with_shard_blocked(&router, &alice, &room, join, true, || {
         assert!(alice.leave(&room));
@@ -97,7 +98,8 @@ fn a_leave_during_a_join_wins() {
 fn a_join_during_a_leave_wins() {
     let (router, _) = with_silent_peer();
     let router = Arc::new(router);
-    let (alice, room) = (session(&router, &local_user(&router)), lobby());
+    let alice = session(&router, &local_user(&router));
+    let room = lobby();
     let _joined = join_for_handler(&router, &alice, &room).unwrap();
     let leave = || router.leave(&alice, &room);
     let was_there = with_shard_blocked(&router, &alice, &room, leave, false, || {
@@ -113,7 +115,8 @@ fn a_join_during_a_leave_wins() {
 fn closing_session_leaves_despite_a_concurrent_join() {
     let (router, _) = with_silent_peer();
     let router = Arc::new(router);
-    let (alice, room) = (session(&router, &local_user(&router)), lobby());
+    let alice = session(&router, &local_user(&router));
+    let room = lobby();
     let _joined = join_for_handler(&router, &alice, &room).unwrap();
     let close = || router.close(&alice);
     with_shard_blocked(&router, &alice, &room, close, false, || {
@@ -268,8 +271,10 @@ fn join_merged_with_a_multi_room_join_delivers_nothing_before_its_reply() {
         let answer = JoinReplyTo::Program(oneshot::channel().0);
         router.enter(&alice, joins, answer).unwrap()
     };
-    let (mut list, mut single) = (begin(&["a", "b"]), begin(&["a"]));
-    let (first_room, other_room) = (list.next_room().unwrap().1, list.next_room().unwrap().1);
+    let mut list = begin(&["a", "b"]);
+    let mut single = begin(&["a"]);
+    let first_room = list.next_room().unwrap().1;
+    let other_room = list.next_room().unwrap().1;
     let mut again = single.next_room().unwrap().1;
     again.take_over(first_room);
     let joined = Some((Position::START, None));

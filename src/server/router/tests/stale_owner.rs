@@ -31,7 +31,8 @@ struct Requests {
 
 impl Requests {
     fn new(pair: &Pair, session: Arc<Session>) -> Self {
-        let (node, user) = (&pair.nodes[0], session.user());
+        let node = &pair.nodes[0];
+        let user = session.user();
         let room = RoomName::new(user.as_str()).unwrap();
         node.history(&session, "h", None, Page::default(), None);
         let to = Recipient::Stream(StreamKey::Room(room.clone()));
@@ -39,7 +40,8 @@ impl Requests {
         edit.meta.kind = SendKind::Edit { target: "m".into() };
         node.send(&session, &edit);
         let (done, members) = oneshot::channel();
-        let (after, limit) = (None, 10);
+        let after = None;
+        let limit = 10;
         let caller = Caller::new(move |page| _ = done.send(Result::is_ok(&page)));
         node.call_conversations(
             Call::ListMembers(room, MembersQuery { after, limit }, None, caller),

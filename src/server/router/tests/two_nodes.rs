@@ -231,10 +231,8 @@ fn inboxes_with_a_silent_replica_count_as_under_replicated() {
 fn full_queue_does_not_block_replication() {
     let mut pair = Pair::new(4096);
     pair.run_until_settled();
-    let (peer, far) = (
-        link(&pair.nodes[0]),
-        pair.clock.now() + Duration::from_secs(60),
-    );
+    let peer = link(&pair.nodes[0]);
+    let far = pair.clock.now() + Duration::from_secs(60);
     let key = StreamKey::from(pair.sender.user());
     let notice = || Request::Unregister(key.clone(), pair.sender.id());
     while peer.push(notice(), None, far).is_ok() {}
@@ -258,8 +256,10 @@ impl Wake for Woken {
 #[test]
 fn link_sender_is_woken_by_a_request_and_when_the_window_opens() {
     let pair = Pair::new(1 << 20);
-    let (node, woken) = (&pair.nodes[0], Arc::<Woken>::default());
-    let (link, waker) = (link(node), Waker::from(Arc::clone(&woken)));
+    let node = &pair.nodes[0];
+    let woken = Arc::<Woken>::default();
+    let link = link(node);
+    let waker = Waker::from(Arc::clone(&woken));
     let next = || link.poll_batch(&Context::from_waker(&waker), usize::MAX, usize::MAX);
     let was_woken = || woken.0.swap(false, Ordering::Relaxed);
     let timeout = node.config.node.limits.request_timeout;
@@ -272,7 +272,8 @@ fn link_sender_is_woken_by_a_request_and_when_the_window_opens() {
             condition: SendCondition::Always,
             trace: None,
         };
-        let (origin, deadline) = (Continuation::DISCARD, pair.clock.now() + wait);
+        let origin = Continuation::DISCARD;
+        let deadline = pair.clock.now() + wait;
         link.push(Request::Append(append), Some(origin), deadline)
             .unwrap();
     };
@@ -288,7 +289,9 @@ fn link_sender_is_woken_by_a_request_and_when_the_window_opens() {
         was_woken();
     };
     fill();
-    let (seq, outcome, body) = (batch[0].0, Outcome::Done, ReplyBody::None);
+    let seq = batch[0].0;
+    let outcome = Outcome::Done;
+    let body = ReplyBody::None;
     node.link_reply(
         &link,
         Reply {

@@ -154,7 +154,8 @@ fn session_with_an_unknown_position_must_reconnect_after_an_outage() {
 fn replays_lists_and_member_sends_fail_fast_while_unavailable() {
     let node = Node::new();
     node.lose_majority();
-    let (bob, room) = (node.session("bob"), RoomName::new("lobby").unwrap());
+    let bob = node.session("bob");
+    let room = RoomName::new("lobby").unwrap();
     assert_eq!(fields(&bob, "/type"), ["welcome"]);
 
     node.join(&bob, &[&room], Some(Resume::After(Position::START)));
@@ -178,7 +179,8 @@ fn replays_lists_and_member_sends_fail_fast_while_unavailable() {
 fn subscriber_to_an_unavailable_room_receives_transient_messages_then_a_gap() {
     let node = Node::new();
     node.lose_majority();
-    let (bob, room) = (node.session("bob"), RoomName::new("lobby").unwrap());
+    let bob = node.session("bob");
+    let room = RoomName::new("lobby").unwrap();
     assert_eq!(fields(&bob, "/type"), ["welcome"]);
     node.join(&bob, &[&room], None);
     node.run(SECOND);

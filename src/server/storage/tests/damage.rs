@@ -44,7 +44,8 @@ enum Corruption {
 }
 
 fn corruption() -> impl Strategy<Value = Corruption> {
-    let (position, bytes) = (any::<Index>, || prop::collection::vec(any::<u8>(), 0..99));
+    let position = any::<Index>;
+    let bytes = || prop::collection::vec(any::<u8>(), 0..99);
     prop_oneof![
         (position(), 0..8_u8).prop_map(|(at, bit)| Corruption::Flip(at, bit)),
         position().prop_map(Corruption::Truncate),
@@ -198,7 +199,8 @@ fn a_torn_write_is_not_a_loss() {
     for cut in [1, 30] {
         let directory = TempDir::new();
         let mut node = populated_node(&directory);
-        let (name, confirmed) = (last_journal(&directory), node.bodies());
+        let name = last_journal(&directory);
+        let confirmed = node.bodies();
         let before = directory.contents().remove(&name).unwrap();
         node.send(
             0,

@@ -28,7 +28,8 @@ fn operations() -> Vec<Operation> {
     let inbox = || StreamKey::from(&alice);
     let room = || StreamKey::Room(RoomName::new("lobby").unwrap());
     let append = |stream: StreamKey, number: u64| {
-        let (id, body) = (format!("m{number}"), format!("\"text {number}\""));
+        let id = format!("m{number}");
+        let body = format!("\"text {number}\"");
         let mut message = Message::new(&alice, &id, &body, 5 * number, number == 3);
         if number == 4 {
             message.set_from_backend();

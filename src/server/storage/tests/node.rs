@@ -156,10 +156,12 @@ impl Node {
         let journal = Arc::new(Journal::new(is_strict));
         let mut replay = Replay::new(&journal, &Arc::default(), 0);
         let found = recovery::read(&directory.0, &header, &mut replay).unwrap();
-        let (loss, has_gaps) = (found.loss, replay.needs_checkpoints());
+        let loss = found.loss;
+        let has_gaps = replay.needs_checkpoints();
         let damaged = found.damaged.iter().map(|(name, _)| name.clone()).collect();
-        let all = replay.finish().into_iter();
-        let all: BTreeMap<_, _> = all
+        let all: BTreeMap<_, _> = replay
+            .finish()
+            .into_iter()
             .map(|(id, mut replicas)| (id, replicas.remove(0)))
             .collect();
         let requests = Arc::<Compactions>::default();
@@ -185,7 +187,8 @@ impl Node {
     }
 
     fn apply(&mut self, partition: u16, operation: impl FnOnce(u64) -> Operation) {
-        let (partition, journal) = (PartitionId(partition), &self.replicas.journal);
+        let partition = PartitionId(partition);
+        let journal = &self.replicas.journal;
         let replica = self.replicas.all.entry(partition).or_insert_with(|| {
             let mut replica = PartitionLog::new(&Arc::default());
             replica.record(0, journal, partition);

@@ -34,15 +34,18 @@ fn read(client: &mut Client, at: &Value) {
 #[test]
 fn mentions_track_edits_and_alerts_control_the_unread_total() {
     let cluster = Cluster::of(2, &[]);
-    let (one, two) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let one = &cluster.nodes[0];
+    let two = &cluster.nodes[1];
     add_members(one, &["ann", "bob", "cy"]);
-    let (mut ann, mut bob) = (session_at(one, "ann"), session_at(two, "bob"));
+    let mut ann = session_at(one, "ann");
+    let mut bob = session_at(two, "bob");
     let say = |id, mentions| json!({"type": "send", "id": id, "body": 1, "mentions": mentions});
     let edit =
         |id, mentions| json!({"type": "edit", "target": id, "body": 2, "mentions": mentions});
     expect_accepted(&mut ann, say("1", json!(["bob", "ann", "bob"])));
     expect_accepted(&mut ann, say("2", json!([])));
-    let (first, second) = (event(&mut bob, "message"), event(&mut bob, "message"));
+    let first = event(&mut bob, "message");
+    let second = event(&mut bob, "message");
     let mut mentioned: Vec<String> = serde_json::from_value(first["mentions"].clone()).unwrap();
     mentioned.sort();
     assert_eq!(mentioned, ["ann", "bob"]);
@@ -106,7 +109,8 @@ fn mentions_track_edits_and_alerts_control_the_unread_total() {
 #[test]
 fn mentions_and_the_last_message_survive_history_trimming() {
     let cluster = Cluster::of(2, &["--max-conversation-messages", "5"]);
-    let (one, two) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let one = &cluster.nodes[0];
+    let two = &cluster.nodes[1];
     add_members(one, &["bob"]);
     let mut bob = session_at(two, "bob");
     let mention = |id| json!({"id": id, "body": 1, "mentions": ["bob"]});

@@ -82,7 +82,8 @@ fn large_messages_neither_displace_the_target_nor_block_paging() {
 #[test]
 fn a_deleted_message_is_shown_and_a_hidden_one_is_not_found() {
     let cluster = Cluster::of(1, &[]);
-    let (node, room) = (&cluster.nodes[0], json!({"room": "r"}));
+    let node = &cluster.nodes[0];
+    let room = json!({"room": "r"});
     node.post_numbered(&room, 0..3);
     node.call_admin("PUT", "/v1/rooms/r/members/bob", r#"{"history":false}"#);
     node.post_numbered(&room, 3..6);

@@ -29,7 +29,8 @@ fn next(client: &mut Client) -> Value {
 }
 
 fn post(cluster: &Cluster, index: usize, message: &Value) -> u16 {
-    let (address, body) = (cluster.nodes[index].admin, message.to_string());
+    let address = cluster.nodes[index].admin;
+    let body = message.to_string();
     let response = http::call(address, ("POST", "/v1/send"), &[], body.as_bytes());
     response.expect("a response").status
 }
@@ -37,11 +38,10 @@ fn post(cluster: &Cluster, index: usize, message: &Value) -> u16 {
 #[test]
 fn room_and_inbox_readers_get_every_change_and_history_has_the_result() {
     let cluster = Cluster::of(2, &[]);
-    let (name, room) = (cluster.user_of(0, "bob"), cluster.user_of(0, "room"));
-    let (mut ann, mut bob) = (
-        connect(&cluster, 1, "ann", ""),
-        connect(&cluster, 1, &name, ""),
-    );
+    let name = cluster.user_of(0, "bob");
+    let room = cluster.user_of(0, "room");
+    let mut ann = connect(&cluster, 1, "ann", "");
+    let mut bob = connect(&cluster, 1, &name, "");
     assert_eq!(
         request_outcome(
             &mut bob,
@@ -138,7 +138,8 @@ fn room_and_inbox_readers_get_every_change_and_history_has_the_result() {
 fn an_open_message_survives_failover_and_a_resuming_client_gets_all_of_it() {
     let mut cluster = Cluster::of(3, &[]);
     let name = cluster.user_of(0, "bob");
-    let (to, mut ann) = (json!({"user": name}), connect(&cluster, 1, "ann", ""));
+    let to = json!({"user": name});
+    let mut ann = connect(&cluster, 1, "ann", "");
     let mut bob = connect(&cluster, 2, &name, "");
     assert_eq!(
         request_outcome(
@@ -241,7 +242,8 @@ fn a_session_with_too_many_failed_appends_is_closed() {
 fn an_append_over_the_rate_or_size_limit_leaves_no_gap() {
     let flags = "--message-rate 100 --message-burst 20 --max-open-message-bytes 1024";
     let cluster = Cluster::of(1, &flags.split(' ').collect::<Vec<_>>());
-    let (to, mut ann) = (json!({"room": "r"}), connect(&cluster, 0, "ann", ""));
+    let to = json!({"room": "r"});
+    let mut ann = connect(&cluster, 0, "ann", "");
     let append = |id: usize, text: &str| {
         let id = id.to_string();
         json!({"type": "append", "to": to, "id": id, "target": "m", "text": text})

@@ -27,7 +27,8 @@ fn rejection(node: &Node, method: &str, target: &str, body: &Value) -> String {
 
 #[track_caller]
 fn patch_with_key(node: &Node, target: &str, key: &str, body: &Value) -> Value {
-    let (target, body) = (format!("/v1/{target}"), body.to_string());
+    let target = format!("/v1/{target}");
+    let body = body.to_string();
     let headers = [("Idempotency-Key", key)];
     let response = http::call(node.admin, ("PATCH", &target), &headers, body.as_bytes());
     let response = response.expect("a response");
@@ -45,7 +46,8 @@ fn skip_to(client: &mut Client, expected: &Value) {
 #[test]
 fn room_data_is_patched_by_key_and_kept_until_the_room_is_erased() {
     let cluster = Cluster::of(2, &[]);
-    let (one, two) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let one = &cluster.nodes[0];
+    let two = &cluster.nodes[1];
     let title = json!({"title": "Tea"});
     assert_eq!(rejection(one, "PATCH", DATA, &title), "404 not_found");
     assert_eq!(rejection(two, "GET", DATA, &Value::Null), "404 not_found");
@@ -102,8 +104,10 @@ fn room_data_is_patched_by_key_and_kept_until_the_room_is_erased() {
 #[test]
 fn member_data_is_replaced_whole_and_removed_with_the_membership() {
     let cluster = Cluster::of(2, &[]);
-    let (one, two) = (&cluster.nodes[0], &cluster.nodes[1]);
-    let (member, guest) = ("rooms/r/members/bob", json!({"role": "guest"}));
+    let one = &cluster.nodes[0];
+    let two = &cluster.nodes[1];
+    let member = "rooms/r/members/bob";
+    let guest = json!({"role": "guest"});
     let update = json!({"add": ["bob", "cy"], "data": guest});
     ok(one, "PATCH", "rooms/r/members", &update);
     add_members(two, &["ann", "cy"]);
@@ -145,7 +149,8 @@ fn member_data_is_replaced_whole_and_removed_with_the_membership() {
 #[test]
 fn prefs_are_ordered_private_and_removed_with_the_membership() {
     let cluster = Cluster::of(2, &[]);
-    let (one, two) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let one = &cluster.nodes[0];
+    let two = &cluster.nodes[1];
     add_members(one, &["bob"]);
     ok(one, "PUT", "rooms/r/members/ann", &json!({"rights": "r"}));
     let defaults = json!({"alerts": "all", "data": {}});

@@ -70,7 +70,8 @@ fn contains_text(directory: &Path, text: &str) -> bool {
 #[test]
 fn changes_survive_crashes_and_a_backup_and_old_text_is_erased() {
     let mut old = Cluster::reserve(1).with_disks("always").started();
-    let (directory, file) = (old.directory.join("n1"), old.directory.join("backup"));
+    let directory = old.directory.join("n1");
+    let file = old.directory.join("backup");
     let contains_text = |text| contains_text(&directory, text);
     let node = &mut old.nodes[0];
     node.call_admin(
@@ -190,7 +191,8 @@ fn assert_filled(node: &Node, has_eve: bool) {
 #[test]
 fn data_prefs_and_reactions_survive_crashes_and_a_backup_unless_their_user_is_erased() {
     let mut old = Cluster::reserve(1).with_disks("always").started();
-    let (directory, file) = (old.directory.join("n1"), old.directory.join("backup"));
+    let directory = old.directory.join("n1");
+    let file = old.directory.join("backup");
     let node = &mut old.nodes[0];
     let undone = fill_room(node);
     // The first restart replays the journal; the second loads a checkpoint.

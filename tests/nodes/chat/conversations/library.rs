@@ -27,7 +27,8 @@ fn a_handle_supports_data_prefs_mentions_reactions_and_parts() {
         ring.handle(0),
         ["bot", "bob"].map(|id| UserId::new(id).unwrap()),
     );
-    let (room, data) = (handle.room(&name), |json| Data::parse(json).unwrap());
+    let room = handle.room(&name);
+    let data = |json| Data::parse(json).unwrap();
     let prefs = PrefsPatch {
         alerts: Some(Alerts::Mentions),
         data: data(r#"{"pinned":true}"#),
@@ -81,7 +82,8 @@ fn a_handle_supports_data_prefs_mentions_reactions_and_parts() {
     let append = |change| handle.change(&bot, &name, "answer", change);
     let parts = |json| append(Change::AppendParts(body(json)));
     let react = |reaction: &str, on| {
-        let (author, reaction) = (Some(bot.clone()), reaction.to_owned());
+        let author = Some(bot.clone());
+        let reaction = reaction.to_owned();
         let change = Change::React {
             author,
             name: reaction,

@@ -215,7 +215,8 @@ fn an_addition_delayed_by_a_paused_owner_does_not_undo_a_later_removal() {
 fn a_lost_index_is_rebuilt_from_the_rooms() {
     let mut cluster = Cluster::of(3, &["--replicas", "1"]);
     cluster.wait_settled(4 * TIMEOUT);
-    let (room, user) = (cluster.user_of(0, "room"), cluster.user_of(2, "user"));
+    let room = cluster.user_of(0, "room");
+    let user = cluster.user_of(2, "user");
     ok_no_body(
         &cluster.nodes[0],
         "PUT",
@@ -239,7 +240,8 @@ fn a_lost_index_is_rebuilt_from_the_rooms() {
 fn a_removal_reaches_the_index_even_if_its_request_failed() {
     let mut cluster = Cluster::of(3, &["--request-timeout", "1s", "--max-rooms-per-user", "1"]);
     cluster.wait_settled(4 * TIMEOUT);
-    let (room, user) = (cluster.user_of(0, "room"), cluster.user_of(2, "user"));
+    let room = cluster.user_of(0, "room");
+    let user = cluster.user_of(2, "user");
     ok_no_body(
         &cluster.nodes[0],
         "PUT",

@@ -21,7 +21,8 @@ fn readers_and_the_feed_get_each_reaction_once_without_the_body() {
     let receiver = Receiver::start(SocketAddr::new(cluster.ip, 0), |_| 204);
     let flags = ["--webhook-events=reacted,changed"];
     let cluster = start_with_webhook(cluster, receiver.address, &flags);
-    let (one, two) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let one = &cluster.nodes[0];
+    let two = &cluster.nodes[1];
     add_members(one, &["ann", "bob"]);
     let mut sessions = [session_at(one, "ann"), session_at(two, "bob")];
     post(one, "ann", json!({"id": "m", "body": "hello"}));
@@ -55,7 +56,8 @@ fn readers_and_the_feed_get_each_reaction_once_without_the_body() {
         frames
     });
     assert_eq!((ann_frames.len(), &ann_frames[..4]), (5, &bob_frames[..]));
-    let (webhooks, mut offset) = (receiver.wait_for("room:r", 5), &message["offset"]);
+    let webhooks = receiver.wait_for("room:r", 5);
+    let mut offset = &message["offset"];
     for ((frame, webhook), (from, name, on, count)) in ann_frames.iter().zip(&webhooks).zip(steps) {
         assert!(frame["offset"].as_u64() > offset.as_u64(), "{frame}");
         offset = &frame["offset"];
@@ -133,7 +135,8 @@ fn a_page_lists_the_first_twenty_users_of_a_reaction_plus_the_reader() {
 fn a_rejected_reaction_changes_nothing() {
     let rules = "[[room]]\nname = \"*\"\njoin = \"anyone\"\nsend = \"members\"\n";
     let cluster = Cluster::reserve(2).with_rules(rules).started();
-    let (one, two) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let one = &cluster.nodes[0];
+    let two = &cluster.nodes[1];
     add_members(one, &["ann"]);
     post(one, "ann", json!({"id": "hidden", "body": 1}));
     ok(
@@ -155,7 +158,8 @@ fn a_rejected_reaction_changes_nothing() {
         let name = number.to_string();
         post(one, &format!("u{number}"), react("twenty", &name, true));
     }
-    let (before, mut ann) = (messages(one), session_at(one, "ann"));
+    let before = messages(one);
+    let mut ann = session_at(one, "ann");
     let with = |field: &str, value: Value| {
         let mut request = react("twenty", "1", true);
         request[field] = value;

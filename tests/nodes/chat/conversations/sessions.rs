@@ -45,8 +45,10 @@ fn assert_no_message(node: &Node, user: &str, client: &mut Client) {
 fn no_message_is_lost_between_a_welcome_or_addition_and_the_subscription() {
     let cluster = Cluster::of(3, &[]);
     cluster.wait_settled(4 * TIMEOUT);
-    let (backend, room) = (&cluster.nodes[0], cluster.user_of(0, "room"));
-    let (started, stop) = (AtomicU64::new(0), AtomicBool::new(false));
+    let backend = &cluster.nodes[0];
+    let room = cluster.user_of(0, "room");
+    let started = AtomicU64::new(0);
+    let stop = AtomicBool::new(false);
     let mut sessions = Vec::new();
     thread::scope(|scope| {
         scope.spawn(|| {
@@ -91,7 +93,8 @@ fn membership_grants_access_and_its_changes_are_events() {
     let cluster = Cluster::reserve(2).with(&["--jwt-keys", keys.name()]);
     let cluster = cluster.with_rules(rules).started();
     cluster.wait_settled(4 * TIMEOUT);
-    let (node, room) = (&cluster.nodes[0], "room".to_owned());
+    let node = &cluster.nodes[0];
+    let room = "room".to_owned();
     let without_claims = |node: &Node, user| {
         let token = issuer.sign(&json!({"sub": user, "exp": now() + 600}));
         let address = node.listen;
@@ -180,7 +183,8 @@ fn change_members_while_away(
             *client = session_at(&cluster.nodes[2], user);
         }
     }
-    let (node, id) = (&cluster.nodes[0], &cluster.nodes[2].id);
+    let node = &cluster.nodes[0];
+    let id = &cluster.nodes[2].id;
     wait_until(
         6 * TIMEOUT,
         "the other nodes have taken it off the ring",

@@ -108,7 +108,8 @@ fn notify_reports_delivery_to_all_of_the_senders_sessions() {
         .map(|index| session_at(&cluster, index, &alice, "").0)
         .collect();
     for (round, reads_at) in [0, 1, 2].into_iter().enumerate() {
-        let (notified, quiet) = (format!("notified{round}"), format!("quiet{round}"));
+        let notified = format!("notified{round}");
+        let quiet = format!("quiet{round}");
         let body = json!({"type":"send","id":notified,"to":{"user":bob},"notify":true,"body":1});
         alice_sessions[round].send_json(&body);
         let receipt = alice_sessions[round].reply_to(&notified, RECEIPT_TIMEOUT);

@@ -19,7 +19,8 @@ fn large(to: &Value, id: &str) -> Value {
 
 /// Returns the IDs of all stored messages in an inbox or room, oldest first.
 fn stored(client: &mut Client, stream: &str) -> Vec<String> {
-    let (mut ids, mut before) = (Vec::new(), None::<Position>);
+    let mut ids = Vec::new();
+    let mut before = None::<Position>;
     loop {
         let mut request = json!({"type":"history","id":"h","stream":stream,"limit":100});
         if let Some(Position { epoch, offset }) = before {
@@ -111,10 +112,8 @@ fn idle_rooms_are_evicted_after_their_owner_leaves() {
             send_all(node, (0..10).map(message));
         }
     };
-    let (old, new) = (
-        cluster.users_of(1, "old", 15),
-        cluster.users_of(0, "new", 30),
-    );
+    let old = cluster.users_of(1, "old", 15);
+    let new = cluster.users_of(0, "new", 30);
     fill(&cluster.nodes[0], &old);
     cluster.nodes[1].signal(ringpost_testkit::node::Signal::Terminate);
     cluster.nodes[1].wait_exit(RECEIPT_TIMEOUT);

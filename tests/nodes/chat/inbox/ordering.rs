@@ -18,7 +18,8 @@ fn pipelined_messages_keep_their_order_and_get_one_receipt_each() {
     let (mut guest, _) = session_at(&cluster, 2, &bob, "");
     let names = ["alice", "carol"];
     std::thread::scope(|scope| {
-        let (cluster, bob) = (&cluster, &bob);
+        let cluster = &cluster;
+        let bob = &bob;
         for (name, index) in names.iter().zip([0, 1]) {
             scope.spawn(move || {
                 let (mut sender, _) = session_at(cluster, index, name, "");

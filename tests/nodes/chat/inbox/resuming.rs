@@ -190,8 +190,10 @@ fn a_client_that_returns_after_all_its_messages_have_expired_is_not_recovered() 
     drop(client);
     alice.store_accepted(&bob, "m1", "1");
     wait_until(3 * TIMEOUT, "all nodes have dropped the inbox", || {
-        let mut nodes = cluster.nodes.iter();
-        nodes.all(|node| node.metric("ringpost_streams_held") == 0)
+        cluster
+            .nodes
+            .iter()
+            .all(|node| node.metric("ringpost_streams_held") == 0)
     });
     let query = Position::of(&welcome).query();
     for index in 0..2 {

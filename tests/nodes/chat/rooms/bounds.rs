@@ -45,8 +45,10 @@ fn a_join_is_not_recovered_after_the_only_message_of_the_room_expired() {
     leave(&mut client, "lobby");
     send(&mut session_at(&cluster, 1, "eve"), "lobby", "m1");
     wait_until(3 * TIMEOUT, "no node has the message", || {
-        let mut nodes = cluster.nodes.iter();
-        nodes.all(|node| node.metric("ringpost_streams_held") == 0)
+        cluster
+            .nodes
+            .iter()
+            .all(|node| node.metric("ringpost_streams_held") == 0)
     });
     assert!(!join_since(&mut client, "lobby", &start).1);
 }
@@ -63,8 +65,9 @@ fn an_empty_room_is_removed_after_its_history_expired() {
         send(&mut sender, room, room);
     }
     let owned = || -> u64 {
-        let nodes = cluster.nodes.iter();
-        nodes
+        cluster
+            .nodes
+            .iter()
             .map(|node| node.metric("ringpost_streams_owned"))
             .sum()
     };

@@ -112,10 +112,8 @@ fn an_open_loop_holds_its_rate() {
     assert_clean(&report);
     assert_eq!(number(&report, "/rate"), 500);
     // The run lasts 2 s. The last few messages may be scheduled too late to be sent.
-    let (sent, not_sent) = (
-        number(&report, "/total/sent"),
-        number(&report, "/total/not_sent"),
-    );
+    let sent = number(&report, "/total/sent");
+    let not_sent = number(&report, "/total/not_sent");
     assert_eq!(sent + not_sent, 1000, "{report}");
     let late = Duration::from_millis(2) * u32::try_from(not_sent).unwrap();
     assert!(late < scaled(Duration::from_millis(200)), "{report}");
@@ -139,10 +137,8 @@ fn an_open_loop_with_qos_0_loads_a_room_at_its_rate() {
          --duration 1s",
     );
     assert_clean_fan_out(&report, 10);
-    let (sent, not_sent) = (
-        number(&report, "/total/sent"),
-        number(&report, "/total/not_sent"),
-    );
+    let sent = number(&report, "/total/sent");
+    let not_sent = number(&report, "/total/not_sent");
     assert_eq!(sent + not_sent, 200, "{report}");
 }
 
@@ -367,7 +363,8 @@ fn a_receiver_sends_acks_and_resumes_from_its_position() {
     let _permit = cluster_permit();
     let acks = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&acks);
-    let (mut offset, mut moved) = (0, false);
+    let mut offset = 0;
+    let mut moved = false;
     let positioned = move |request: &Value| {
         if request["type"] == "ack" {
             seen.lock().unwrap().push(request.clone());
@@ -387,7 +384,8 @@ fn a_receiver_sends_acks_and_resumes_from_its_position() {
     let (code, report, error) = run_against(&node, "5s");
     assert_eq!(code, 0, "{error} {report}");
     let acks = acks.lock().unwrap();
-    let (mut acked, mut steps) = (0, Vec::new());
+    let mut acked = 0;
+    let mut steps = Vec::new();
     for ack in acks.iter() {
         let offset = ack["offset"].as_u64().expect("an offset");
         let expected = json!({"type": "ack", "stream": "inbox", "epoch": "e-1", "offset": offset});

@@ -104,7 +104,9 @@ fn errors_for_a_wrong_port_or_scheme_include_a_hint() {
     ];
     for node in nodes.map(|more| Serving::start(&more)) {
         let at = |key: &str| node.ready[key].as_str().unwrap().replace("ws://", "");
-        let (client, peer, admin) = (at("url"), at("peer"), at("admin"));
+        let client = at("url");
+        let peer = at("peer");
+        let admin = at("admin");
         for (line, words) in [
             (
                 format!("send --node {admin} --from a --to b hi"),

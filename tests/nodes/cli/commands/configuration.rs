@@ -166,8 +166,9 @@ fn the_webhook_secret_is_not_printed() {
 
 /// Returns stderr without its warning lines.
 fn without_warnings(error: &str) -> String {
-    let lines = error.lines();
-    let others = lines.filter(|line| !line.starts_with("# warning: "));
+    let others = error
+        .lines()
+        .filter(|line| !line.starts_with("# warning: "));
     others.collect()
 }
 

@@ -18,8 +18,10 @@ fn compose() -> Value {
 
 /// Converts a YAML sequence of strings to a vector.
 fn list(value: &Value) -> Vec<String> {
-    let items = value.as_sequence().unwrap().iter();
-    items
+    value
+        .as_sequence()
+        .unwrap()
+        .iter()
         .map(|item| item.as_str().unwrap().to_owned())
         .collect()
 }
@@ -27,7 +29,8 @@ fn list(value: &Value) -> Vec<String> {
 /// Returns a node's effective settings. `env_file` supplies the variables that the Compose file
 /// declares without a value.
 fn settings_of(node: &str, env_file: &str) -> toml::Table {
-    let (compose, directory) = (compose(), Directory::new());
+    let compose = compose();
+    let directory = Directory::new();
     let service = &compose["services"][node];
     for name in list(&service["secrets"]) {
         let text = match name.as_str() {
@@ -137,7 +140,8 @@ fn backup_and_restore_jobs_run_on_demand_and_round_trip() {
         list(&job["command"])
     });
     assert!(compose["volumes"].get("backups").is_some());
-    let (node, keys) = ("http://n1:7201", "/run/secrets/api_keys");
+    let node = "http://n1:7201";
+    let keys = "/run/secrets/api_keys";
     assert_backup_round_trips(&jobs, node, keys, "/var/lib/ringpost");
 }
 

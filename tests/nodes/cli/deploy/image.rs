@@ -23,8 +23,9 @@ pub fn instructions() -> Vec<(String, String)> {
 
 /// Returns the arguments of the last instruction with this name.
 pub fn instruction(name: &str) -> String {
-    let all = instructions().into_iter();
-    let mut named = all.filter(|(instruction, _)| instruction == name);
+    let mut named = instructions()
+        .into_iter()
+        .filter(|(instruction, _)| instruction == name);
     let (_, rest) = named.next_back().unwrap_or_else(|| panic!("no {name}"));
     rest
 }

@@ -77,8 +77,9 @@ impl Objects {
     }
 
     pub fn find(&self, kind: &str, name: &str) -> Option<&Value> {
-        let mut all = self.0.iter();
-        all.find(|object| object["kind"] == kind && object["metadata"]["name"] == name)
+        self.0
+            .iter()
+            .find(|object| object["kind"] == kind && object["metadata"]["name"] == name)
     }
 
     #[track_caller]
@@ -431,7 +432,8 @@ fn backup_jobs_can_reach_the_nodes_and_do_not_match_their_labels() {
             .filter(|object| object["kind"] == "CronJob")
         {
             let pod = &job["spec"]["jobTemplate"]["spec"]["template"];
-            let (labels, spec) = (&pod["metadata"]["labels"], &pod["spec"]);
+            let labels = &pod["metadata"]["labels"];
+            let spec = &pod["spec"];
             let name = "app.kubernetes.io/name";
             assert_ne!(labels[name], objects.pod()["metadata"]["labels"][name]);
             let policy = objects.object("NetworkPolicy", "ringpost");
@@ -479,7 +481,8 @@ fn each_claim_is_mounted_on_install_so_that_helm_can_wait_for_it() {
             let job = of_kind("Job").next().expect("a job that runs on install");
             assert!(job["metadata"]["annotations"]["helm.sh/hook"].is_null());
             let pod = &job["spec"]["template"]["spec"];
-            let (volume, container) = (&pod["volumes"][0], &pod["containers"][0]);
+            let volume = &pod["volumes"][0];
+            let container = &pod["containers"][0];
             assert_eq!(
                 volume["persistentVolumeClaim"]["claimName"],
                 claim["metadata"]["name"]

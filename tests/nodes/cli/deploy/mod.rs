@@ -180,10 +180,8 @@ fn assert_job_completes_scale_down(
     for surplus in &mut cluster.nodes[staying..] {
         surplus.signal(Signal::Terminate);
     }
-    let (admin, key_file) = (
-        format!("http://{}", cluster.nodes[0].admin),
-        format!("{}/keys", directory.path()),
-    );
+    let admin = format!("http://{}", cluster.nodes[0].admin);
+    let key_file = format!("{}/keys", directory.path());
     // Like a real job's pod, start only after the signals have arrived. The second run simulates a
     // later upgrade that keeps the same node count.
     wait_until(scaled(TIMEOUT), "the surplus nodes are draining", || {

@@ -130,7 +130,8 @@ async fn survives_drains_behind_a_load_balancer_without_redirects() {
             .unwrap()
     };
     // The clients land on different nodes, at least one of which does not own its user.
-    let (alice, bob) = (connect("alice").await, connect("bob").await);
+    let alice = connect("alice").await;
+    let bob = connect("bob").await;
     let to = Recipient::user("bob");
     let mut sent = 0;
     for drained in [None, Some("n1"), Some("n2")] {

@@ -108,7 +108,8 @@ async fn acks_messages_and_resumes_without_loss_or_duplicates() {
 
 #[tokio::test]
 async fn move_keeps_the_old_connection_until_the_new_one_is_welcomed() {
-    let (old_server, new_server) = (Server::start().await, Server::start().await);
+    let old_server = Server::start().await;
+    let new_server = Server::start().await;
     let position = json!({"epoch": "e", "offset": 0});
     let (client, mut old) = old_server.client(fast_options("alice"), position).await;
     connected(&client).await;
@@ -162,7 +163,8 @@ async fn move_keeps_the_old_connection_until_the_new_one_is_welcomed() {
 
 #[tokio::test]
 async fn new_node_determines_the_outcome_of_messages_retried_after_a_move() {
-    let (old_server, new_server) = (Server::start().await, Server::start().await);
+    let old_server = Server::start().await;
+    let new_server = Server::start().await;
     let (client, mut old) = old_server.client(fast_options("alice"), json!({})).await;
     connected(&client).await;
     let mut receipts = Vec::new();
@@ -200,7 +202,8 @@ async fn new_node_determines_the_outcome_of_messages_retried_after_a_move() {
 
 #[tokio::test]
 async fn follows_every_redirect_form_without_leaking_the_token() {
-    let (entry_node, owner) = (Server::start().await, Server::start().await);
+    let entry_node = Server::start().await;
+    let owner = Server::start().await;
     let address = &owner.address;
     for location in [
         format!("Location: //{address}/ws?x=1\r\n"),
@@ -430,7 +433,8 @@ async fn close_completes_even_if_the_node_stops_reading() {
     options.close_timeout = Duration::ZERO;
     let (client, _unread) = server.client(options, json!({})).await;
     // 24 MB in total, which exceeds both sockets' buffers.
-    let (bob, body) = (bob(), "x".repeat(60_000));
+    let bob = bob();
+    let body = "x".repeat(60_000);
     let mut receipts = Vec::new();
     for _ in 0..400 {
         let receipt = client.start_send(&bob, &body, SendOptions::default());

@@ -132,8 +132,10 @@ impl Cluster {
 
     /// Removes a running node from the cluster and returns it.
     pub fn take(&mut self, id: &str) -> Node {
-        let mut nodes = self.nodes.iter_mut();
-        let node = nodes.find_map(|node| node.take_if(|node| node.ready().id.as_str() == id));
+        let node = self
+            .nodes
+            .iter_mut()
+            .find_map(|node| node.take_if(|node| node.ready().id.as_str() == id));
         node.expect("the node should be running")
     }
 }

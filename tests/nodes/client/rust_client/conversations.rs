@@ -68,10 +68,8 @@ async fn final_text(client: &Client) -> String {
 async fn member_catches_up_on_messages_and_changes_and_marks_them_read() {
     let cluster = Cluster::start().await;
     let proxy = Proxy::load_balancer(&cluster.urls()).await;
-    let (alice, bob) = (
-        connect_via(&proxy, "alice").await,
-        cluster.client("bob").await,
-    );
+    let alice = connect_via(&proxy, "alice").await;
+    let bob = cluster.client("bob").await;
     add_member(&cluster, "alice").await;
     event(&alice, "her membership", |event| {
         matches!(event, Event::Member { user, is_member: true, .. } if user == "alice")
@@ -130,10 +128,8 @@ async fn streamed_text_arrives_intact_when_both_sides_reconnect() {
     let cluster = Cluster::start().await;
     add_member(&cluster, "alice").await;
     let proxy = Proxy::load_balancer(&cluster.urls()).await;
-    let (alice, bot) = (
-        connect_via(&proxy, "alice").await,
-        connect_via(&proxy, "bot").await,
-    );
+    let alice = connect_via(&proxy, "alice").await;
+    let bot = connect_via(&proxy, "bot").await;
     let words: Vec<_> = (0..120).map(|number| format!(" {number}")).collect();
     let to = ticket();
     let write = async {
@@ -141,10 +137,8 @@ async fn streamed_text_arrives_intact_when_both_sides_reconnect() {
         for (index, words) in words.chunks(3).enumerate() {
             let mut receipts = Vec::new();
             for text in words {
-                let (change, options) = (
-                    Change::Append { text, done: false },
-                    ChangeOptions::default(),
-                );
+                let change = Change::Append { text, done: false };
+                let options = ChangeOptions::default();
                 receipts.push(bot.start_change(&to, "a", change, options).await.unwrap());
             }
             if index % 10 == 5 {

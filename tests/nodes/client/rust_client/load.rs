@@ -21,7 +21,8 @@ pub struct Writer {
 impl Writer {
     pub fn start(name: &'static str, client: Client, to: Recipient) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let (sender, stopped) = (client.clone(), Arc::clone(&stop));
+        let sender = client.clone();
+        let stopped = Arc::clone(&stop);
         let task = tokio::spawn(async move {
             let mut receipts = Vec::new();
             // Throttle the writer, so that the inbox does not fill up while its user reconnects.

@@ -32,7 +32,8 @@ impl Proxy {
             loop {
                 let (mut client, _) = listener.accept().await.unwrap();
                 nodes.rotate_left(1);
-                let (nodes, mut cut) = (nodes.clone(), source.subscribe());
+                let nodes = nodes.clone();
+                let mut cut = source.subscribe();
                 tokio::spawn(async move {
                     let Some(mut node) = connect_to_any(&nodes).await else {
                         let _ = client.write_all(BAD_GATEWAY).await;

@@ -34,7 +34,8 @@ async fn owner_of(cluster: &Cluster, room: &str) -> String {
 #[tokio::test]
 async fn room_messages_reach_only_current_subscribers() {
     let cluster = Cluster::start().await;
-    let (alice, bob) = (cluster.client("alice").await, cluster.client("bob").await);
+    let alice = cluster.client("alice").await;
+    let bob = cluster.client("bob").await;
     let joined = join(&alice, "lobby").await;
     assert_eq!(joined.recovered, None);
     join(&bob, "lobby").await;
@@ -128,7 +129,8 @@ async fn lists_room_presence_by_page_or_in_full() {
 #[tokio::test]
 async fn broadcasts_reach_all_clients_only_if_enabled() {
     let cluster = Cluster::start_with(|config| config.clients_may_broadcast = true).await;
-    let (alice, bob) = (cluster.client("alice").await, cluster.client("bob").await);
+    let alice = cluster.client("alice").await;
+    let bob = cluster.client("bob").await;
     let sent = send(&alice, &Recipient::Everyone, "all", SendOptions::default()).await;
     assert_eq!(sent, 0);
     for client in [&alice, &bob] {
@@ -190,7 +192,8 @@ async fn subscribers_miss_nothing_during_a_crash_and_a_drain() {
     let mut others = ["n1", "n2", "n3"]
         .into_iter()
         .filter(|node| *node != killed);
-    let (drained, stays) = (others.next().unwrap(), others.next().unwrap());
+    let drained = others.next().unwrap();
+    let stays = others.next().unwrap();
     let mut one = subscriber_at(&cluster, &killed).await;
     let mut two = subscriber_at(&cluster, drained).await;
     let mut three = subscriber_at(&cluster, stays).await;

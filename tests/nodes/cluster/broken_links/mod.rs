@@ -99,7 +99,8 @@ fn assert_no_node_was_down(cluster: &Cluster) {
 #[test]
 fn messages_are_relayed_as_soon_as_a_link_breaks() {
     let (cluster, network) = started(3);
-    let (mut alice, mut bob) = (User::connect(&cluster, 0), User::connect(&cluster, 1));
+    let mut alice = User::connect(&cluster, 0);
+    let mut bob = User::connect(&cluster, 1);
     for (id, fault, directions, relayed) in [
         ("dropped", Fault::Drop, &BOTH_DIRECTIONS[..], [1, 1, 0]),
         ("rejected", Fault::Reject, &BOTH_DIRECTIONS[..1], [1, 0, 0]),
@@ -130,7 +131,8 @@ fn a_node_joins_even_if_one_member_is_unreachable() {
     }
     network.start(&mut cluster, &[1]);
     wait_relayed(&cluster, &[1, 1, 0]);
-    let (mut alice, mut bob) = (User::connect(&cluster, 0), User::connect(&cluster, 1));
+    let mut alice = User::connect(&cluster, 0);
+    let mut bob = User::connect(&cluster, 1);
     alice.assert_reaches(&mut bob, "there");
     bob.assert_reaches(&mut alice, "back");
     for user in &users {
@@ -178,7 +180,8 @@ fn stream_until(from: &mut User, to: &mut User, is_done: impl Fn() -> bool) {
 #[test]
 fn a_link_switches_relays_and_returns_to_the_direct_route_without_interruption() {
     let (mut cluster, network) = started(4);
-    let (mut alice, mut bob) = (User::connect(&cluster, 0), User::connect(&cluster, 1));
+    let mut alice = User::connect(&cluster, 0);
+    let mut bob = User::connect(&cluster, 1);
     network.cut(Fault::Reject, &BOTH_DIRECTIONS[..1]);
     wait_relayed(&cluster, &[1, 0, 0, 0]);
     let count = |cluster: &Cluster, needle: &str| {
@@ -190,7 +193,8 @@ fn a_link_switches_relays_and_returns_to_the_direct_route_without_interruption()
     let last = log.lines().rfind(|line| line.contains("link is relayed"));
     let is_n4 = last.is_some_and(|line| line.contains("relay=n4"));
     let relay = if is_n4 { 3 } else { 2 };
-    let (down_before, relayed_before) = (count(&cluster, "is down"), count(&cluster, "is relayed"));
+    let down_before = count(&cluster, "is down");
+    let relayed_before = count(&cluster, "is relayed");
 
     // An open session keeps the relay draining for a while.
     let _session = User::connect(&cluster, relay);

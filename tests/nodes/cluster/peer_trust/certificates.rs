@@ -62,7 +62,8 @@ fn nodes_with_certificates_from_one_ca_form_a_cluster() {
 
 #[test]
 fn a_node_with_a_certificate_from_another_ca_cannot_join() {
-    let (ours, theirs) = (Ca::new("ours"), Ca::new("theirs"));
+    let ours = Ca::new("ours");
+    let theirs = Ca::new("theirs");
     let mut cluster = cluster_and_outsider(2, &ours);
     // The outsider trusts our CA, so only its own certificate is at fault.
     set_certificate(&mut cluster, 2, &ours, &theirs);
@@ -99,7 +100,8 @@ fn a_certificate_is_valid_only_for_its_own_node() {
 
 #[test]
 fn peers_without_a_valid_certificate_are_rejected() {
-    let (ca, theirs) = (Ca::new("ours"), Ca::new("theirs"));
+    let ca = Ca::new("ours");
+    let theirs = Ca::new("theirs");
     let cluster = cluster_and_outsider(1, &ca);
     let foreign = theirs.issue("n2");
     peer::runtime().block_on(async {

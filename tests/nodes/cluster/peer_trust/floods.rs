@@ -80,7 +80,9 @@ fn flood(address: SocketAddr, next: fn(u32) -> Vec<u8>, read_timeout: Duration) 
         .expect("a valid timeout");
     let mut chunk = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     chunk.extend(frame(SETTINGS, 0, 0, &[]));
-    let (started_at, mut sent, mut number) = (Instant::now(), 0, 0);
+    let started_at = Instant::now();
+    let mut sent = 0;
+    let mut number = 0;
     let mut closed = false;
     while sent < FLOOD_BYTES && started_at.elapsed() < FLOOD_TIME && !closed {
         while chunk.len() < 64 * 1024 {

@@ -190,7 +190,8 @@ fn links_run_on_the_network_threads() {
     let before = times();
     flood(node, 500);
     let after = times();
-    let (network, gossip) = (after[0] - before[0], after[1] - before[1]);
+    let network = after[0] - before[0];
+    let gossip = after[1] - before[1];
     assert!(
         network > 2 * gossip,
         "network: {network} ns, gossip: {gossip} ns"

@@ -147,7 +147,8 @@ impl tower_service::Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let (tls, name) = (self.tls.clone(), self.name.clone());
+        let tls = self.tls.clone();
+        let name = self.name.clone();
         Box::pin(async move {
             let address = uri.authority().expect("the URL has an address").as_str();
             let stream = TcpStream::connect(address).await?;

@@ -64,7 +64,8 @@ fn assert_rotation_was_seamless(cluster: &Cluster, traffic: Traffic) {
 
 #[test]
 fn the_secret_can_be_rotated_node_by_node_under_traffic() {
-    let (old, new) = (secret("old"), secret("new"));
+    let old = secret("old");
+    let new = secret("new");
     let mut cluster = Cluster::reserve(4).with_seeds(3);
     for index in 0..3 {
         set_secrets(&mut cluster, index, std::slice::from_ref(&old));
@@ -94,7 +95,8 @@ fn the_secret_can_be_rotated_node_by_node_under_traffic() {
 
 #[test]
 fn the_ca_can_be_rotated_file_by_file_under_traffic() {
-    let (old, new) = (Ca::new("old"), Ca::new("new"));
+    let old = Ca::new("old");
+    let new = Ca::new("new");
     let mut cluster = Cluster::reserve(3);
     for index in 0..3 {
         set_certificate(&mut cluster, index, &old, &old);

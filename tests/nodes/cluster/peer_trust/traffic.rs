@@ -34,7 +34,8 @@ impl Traffic {
         let read = Arc::new(AtomicUsize::new(0));
         let stop_writer = Arc::new(AtomicBool::new(false));
         let stop_reader = Arc::new(AtomicBool::new(false));
-        let (counter, stop) = (Arc::clone(&sent), Arc::clone(&stop_writer));
+        let counter = Arc::clone(&sent);
+        let stop = Arc::clone(&stop_writer);
         let writer = thread::spawn(move || {
             let mut longest = Duration::ZERO;
             while !stop.load(Ordering::Relaxed) {
@@ -48,7 +49,8 @@ impl Traffic {
             }
             longest
         });
-        let (counter, stop) = (Arc::clone(&read), Arc::clone(&stop_reader));
+        let counter = Arc::clone(&read);
+        let stop = Arc::clone(&stop_reader);
         let reader = thread::spawn(move || {
             // Each message must arrive once, and in order.
             while let Some(message) = next(&mut reader, &stop) {

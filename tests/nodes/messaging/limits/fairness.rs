@@ -65,7 +65,8 @@ fn assert_others_are_served(bytes: &[u8], pause: Duration) {
     wait_until(TIMEOUT, "the floods are throttled", is_throttled);
     // Scheduling and timers are not charged to the user, so the node uses somewhat more CPU than
     // the budget allows.
-    let (start, cpu_before) = (Instant::now(), node.cpu_time());
+    let start = Instant::now();
+    let cpu_before = node.cpu_time();
     thread::sleep(Duration::from_secs(2));
     let load = node
         .cpu_time()

@@ -40,7 +40,8 @@ fn serves_sixteen_pipelined_history_requests() {
 #[test]
 fn history_cost_accumulates_across_a_users_sessions_and_reconnects() {
     let cluster = Cluster::of(1, &DEFAULT_RATE);
-    let (node, request) = (&cluster.nodes[0], fill_room(&cluster, 0));
+    let node = &cluster.nodes[0];
+    let request = fill_room(&cluster, 0);
     // No single session comes close to the burst limit.
     wait_until(3 * TIMEOUT, "the user is throttled", || {
         for _ in 0..50 {

@@ -57,8 +57,10 @@ fn flood_with(
     should_stop: impl Fn(&Value) -> bool,
 ) -> Vec<Value> {
     client.send_texts(&(0..WINDOW).map(&text).collect::<Vec<_>>());
-    let (mut receipts, mut in_flight) = (vec![Value::Null; WINDOW], WINDOW);
-    let (mut is_sending, started_at) = (true, Instant::now());
+    let mut receipts = vec![Value::Null; WINDOW];
+    let mut in_flight = WINDOW;
+    let mut is_sending = true;
+    let started_at = Instant::now();
     while in_flight > 0 {
         let receipt = client.recv_json(RECEIPT_TIMEOUT);
         is_sending &= !should_stop(&receipt);
@@ -92,7 +94,8 @@ fn assert_is_overload(receipt: &Value) {
 #[test]
 fn shed_message_is_not_stored_and_later_ones_do_not_overtake_its_retry() {
     let (cluster, _network) = slow_cluster();
-    let (node, to) = (&cluster.nodes[0], cluster.user_of(1, "reader"));
+    let node = &cluster.nodes[0];
+    let to = cluster.user_of(1, "reader");
     let mut greedy = session_at(node, "greedy");
     let receipts = flood(&mut greedy, &to, is_rejection);
     let first = receipts.iter().position(is_rejection).unwrap();
@@ -112,7 +115,8 @@ fn shed_message_is_not_stored_and_later_ones_do_not_overtake_its_retry() {
 #[test]
 fn client_that_never_retries_a_shed_message_can_send_others_later() {
     let (cluster, _network) = slow_cluster();
-    let (mut greedy, to) = (session_at(&cluster.nodes[0], "greedy"), "reader");
+    let mut greedy = session_at(&cluster.nodes[0], "greedy");
+    let to = "reader";
     let count = flood(&mut greedy, to, is_rejection).len();
     let mut numbers = count..;
     wait_until(TIMEOUT, "a new message is accepted", || {
@@ -157,7 +161,8 @@ fn qos_0_flood_is_partly_shed_and_then_accepted_again() {
 #[test]
 fn quiet_users_and_backends_are_served_while_greedy_users_are_shed() {
     let (cluster, _network) = slow_cluster();
-    let (node, to) = (&cluster.nodes[0], &cluster.user_of(1, "reader"));
+    let node = &cluster.nodes[0];
+    let to = &cluster.user_of(1, "reader");
     let shed = || node.metric("ringpost_requests_shed_total");
     let is_done = &AtomicBool::new(false);
     thread::scope(|scope| {
@@ -171,7 +176,9 @@ fn quiet_users_and_backends_are_served_while_greedy_users_are_shed() {
         wait_until(RECEIPT_TIMEOUT, "the initial backlog clears", || {
             !is_rejection(&quiet.store(to, "first", "1"))
         });
-        let (mut rejected, shed_before, mut numbers) = (BTreeSet::new(), shed(), 0..);
+        let mut rejected = BTreeSet::new();
+        let shed_before = shed();
+        let mut numbers = 0..;
         while shed() < shed_before + 10 * WINDOW as u64 {
             let id = format!("q{}", numbers.next().unwrap());
             let message = json!({"from": "shop", "to": {"user": to}, "id": id, "body": 1});
@@ -193,7 +200,8 @@ fn quiet_users_and_backends_are_served_while_greedy_users_are_shed() {
 #[test]
 fn centrifugo_batch_preserves_order_after_a_shed_message() {
     let (cluster, _network) = slow_cluster();
-    let (node, to) = (&cluster.nodes[0], &cluster.user_of(1, "reader"));
+    let node = &cluster.nodes[0];
+    let to = &cluster.user_of(1, "reader");
     let publish = json!({"publish": {"channel": format!("#{to}"), "data": 1}});
     // The broadcast makes the backend the busiest sender.
     let channels: Vec<_> = (0..20_000).map(|number| format!("#u{number}")).collect();

@@ -104,7 +104,8 @@ fn evicts_the_oldest_unfinished_requests() {
     let large = "x".repeat(60_000);
     let mut open = Vec::new();
     for path in ["/emulation", "/connection/http_stream", "/connection/sse"] {
-        let (before, request) = (evicted(), post(path, &large));
+        let before = evicted();
+        let request = post(path, &large);
         for _ in 0..50 {
             let mut stream = TcpStream::connect(node.listen).unwrap();
             let _ = stream.write_all(&request.as_bytes()[..request.len() - 1]);
@@ -113,7 +114,8 @@ fn evicts_the_oldest_unfinished_requests() {
         wait_until(TIMEOUT, path, || evicted() >= before + 16);
     }
     drop(open);
-    let (address, fragment) = (node.listen.to_string(), ClientFrame::text(&large).more());
+    let address = node.listen.to_string();
+    let fragment = ClientFrame::text(&large).more();
     let start_message = || {
         let mut socket = RawWs::connect(&address, "/connection/websocket").unwrap();
         let _ = socket.send(&fragment);
@@ -132,10 +134,8 @@ fn rejects_a_first_message_with_too_many_deflate_blocks() {
     let cluster = Cluster::of(1, &["--compression", "auto"]);
     let address = cluster.nodes[0].listen.to_string();
     let close_code_for = |empty_blocks| {
-        let (path, offer) = (
-            "/connection/websocket?user=a",
-            ("Sec-WebSocket-Extensions", "permessage-deflate"),
-        );
+        let path = "/connection/websocket?user=a";
+        let offer = ("Sec-WebSocket-Extensions", "permessage-deflate");
         let mut socket = RawWs::connect_with(&address, path, &[offer]).unwrap();
         // Uncompressed DEFLATE blocks (RFC 1951, section 3.2.4): several empty ones, then one with
         // the 21-byte command.

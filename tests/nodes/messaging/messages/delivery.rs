@@ -65,7 +65,8 @@ fn delivers_between_every_pair_of_nodes() {
         .collect();
     for from in 0..3 {
         for to in 0..3 {
-            let (recipient, id) = (users[to].0.clone(), format!("m-{from}-{to}"));
+            let recipient = users[to].0.clone();
+            let id = format!("m-{from}-{to}");
             let sender = &mut users[from].1;
             assert_eq!(sender.deliver(&recipient, &id, "[1, 2]"), "sent");
             let name = users[from].0.clone();
@@ -114,7 +115,8 @@ fn every_session_receives_each_message_once() {
 #[test]
 fn guest_session_sends_and_receives() {
     let cluster = Cluster::of(3, &[]);
-    let (bob, alice) = (cluster.user_of(1, "bob"), cluster.user_of(2, "alice"));
+    let bob = cluster.user_of(1, "bob");
+    let alice = cluster.user_of(2, "alice");
     let mut bob_client = session_at(&cluster, 0, &bob);
     for index in 0..3 {
         let mut alice_client = session_at(&cluster, index, &alice);
@@ -129,9 +131,11 @@ fn guest_session_sends_and_receives() {
 #[test]
 fn messages_from_one_sender_arrive_in_order() {
     let cluster = Cluster::of(3, &[]);
-    let (alice, bob) = (cluster.user_of(0, "alice"), cluster.user_of(1, "bob"));
+    let alice = cluster.user_of(0, "alice");
+    let bob = cluster.user_of(1, "bob");
     let mut alice_client = Client::welcomed(&cluster.nodes[0].url(&alice)).0;
-    let (mut at_owner, mut guest) = (session_at(&cluster, 1, &bob), session_at(&cluster, 2, &bob));
+    let mut at_owner = session_at(&cluster, 1, &bob);
+    let mut guest = session_at(&cluster, 2, &bob);
     for number in 0..500 {
         alice_client.send_to(&bob, &format!("m{number}"), &number.to_string());
     }
@@ -150,7 +154,8 @@ fn messages_from_one_sender_arrive_in_order() {
 #[test]
 fn bodies_are_delivered_byte_for_byte() {
     let cluster = Cluster::of(3, &[]);
-    let (alice, bob) = (cluster.user_of(0, "alice"), cluster.user_of(1, "bob"));
+    let alice = cluster.user_of(0, "alice");
+    let bob = cluster.user_of(1, "bob");
     let mut alice_client = Client::welcomed(&cluster.nodes[0].url(&alice)).0;
     let mut sessions = [
         session_at(&cluster, 1, &bob),

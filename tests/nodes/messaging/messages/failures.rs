@@ -120,7 +120,8 @@ fn client_that_ignores_pings_is_closed_with_4408() {
     assert!(matches!(ping, Some(Event::Ping(_))), "{ping:?}");
     let (_, code) = silent.read_to_close(2 * TIMEOUT);
     assert_eq!(code, Some(4408));
-    let (mut responsive, mut chatty) = (connect("answering").0, connect("talking").0);
+    let mut responsive = connect("answering").0;
+    let mut chatty = connect("talking").0;
     chatty.replies_to_pings = false;
     let start = Instant::now();
     while start.elapsed() < Duration::from_secs(10) {

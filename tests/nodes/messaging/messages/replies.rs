@@ -13,7 +13,8 @@ fn rejected_requests_get_one_reply_with_their_id_and_an_error_code() {
     let cluster = Cluster::of(2, &[]);
     let (mut client, _) = Client::welcomed(&cluster.nodes[0].url("alice"));
     let to = json!({"user": "alice"});
-    let (local, remote) = (cluster.user_of(0, "off"), cluster.user_of(1, "off"));
+    let local = cluster.user_of(0, "off");
+    let remote = cluster.user_of(1, "off");
     let cases = [
         (
             json!({"type":"send","to":{"user":local},"qos":0,"body":1}),
@@ -77,10 +78,8 @@ fn rejected_requests_get_one_reply_with_their_id_and_an_error_code() {
         assert_eq!(reply["error"]["retry"], retry, "{request}: {reply}");
         client.assert_quiet_and_alive();
     }
-    let (without_id, long) = (
-        json!({"type":"send","to":to,"qos":0,"body":1}),
-        "i".repeat(65),
-    );
+    let without_id = json!({"type":"send","to":to,"qos":0,"body":1});
+    let long = "i".repeat(65);
     for id in [json!(null), json!(7), json!(""), json!(long)] {
         let mut request = without_id.clone();
         request["id"] = id;
@@ -184,13 +183,15 @@ fn send_fragmented(client: &mut Client, text: &str, count: usize) {
 #[test]
 fn message_one_byte_over_the_limit_closes_the_connection_with_1009() {
     let cluster = Cluster::of(2, &[]);
-    let (alice, bob) = (cluster.user_of(0, "alice"), cluster.user_of(1, "bob"));
+    let alice = cluster.user_of(0, "alice");
+    let bob = cluster.user_of(1, "bob");
     let (mut bob_client, welcome) = Client::welcomed(&cluster.nodes[1].url(&bob));
     let limit = welcome["max_message_bytes"]
         .as_u64()
         .expect("the limit is a number");
     let limit = usize::try_from(limit).expect("the limit fits in `usize`");
-    let (at_limit, over_limit) = (send_of_size(limit, &bob), send_of_size(limit + 1, &bob));
+    let at_limit = send_of_size(limit, &bob);
+    let over_limit = send_of_size(limit + 1, &bob);
     for fragments in [1, 3] {
         let mut alice_client = Client::welcomed(&cluster.nodes[0].url(&alice)).0;
         send_fragmented(&mut alice_client, &at_limit, fragments);
@@ -213,7 +214,8 @@ fn qos_0_send_without_an_id_is_delivered_without_a_receipt() {
     let cluster = Cluster::of(2, &[]);
     let (mut alice, _) = Client::welcomed(&cluster.nodes[0].url("alice"));
     for node in 0..2 {
-        let (bob, away) = (cluster.user_of(node, "bob"), cluster.user_of(node, "away"));
+        let bob = cluster.user_of(node, "bob");
+        let away = cluster.user_of(node, "away");
         let (mut bob_client, _) = Client::welcomed(&cluster.nodes[node].url(&bob));
         for body in 1..3 {
             alice.send_json(&json!({"type":"send","to":{"user":bob},"qos":0,"body":body}));
@@ -245,7 +247,8 @@ fn large_message_does_not_overtake_a_small_one_in_the_same_read() {
     let mut client = RawWs::connect(&address, "/ws?user=alice").expect("the handshake succeeds");
     for (small, large) in [(0, 0), (0, 1), (1, 1)] {
         let send = |(name, qos, bytes): (&str, u8, usize)| {
-            let (id, body) = (format!("{name}{small}{large}"), "x".repeat(bytes));
+            let id = format!("{name}{small}{large}");
+            let body = "x".repeat(bytes);
             let send = json!({"type":"send","id":id,"to":{"user":"alice"},"qos":qos,"body":body});
             ClientFrame::text(send.to_string()).encode()
         };

@@ -70,7 +70,8 @@ fn subscriber_on_any_node_receives_each_change_once() {
 fn quick_reconnects_and_unsubscribed_users_cause_no_events() {
     let cluster = Cluster::of(2, &[]);
     let mut watcher = session(&cluster, 0, "watcher");
-    let (user, fence) = (cluster.user_of(1, "a"), cluster.user_of(1, "b"));
+    let user = cluster.user_of(1, "a");
+    let fence = cluster.user_of(1, "b");
     let mut first = Some(session(&cluster, 1, &user));
     let request = json!({"type":"presence","id":"p","users":[user, fence],"subscribe":true});
     assert_eq!(send_request(&mut watcher, &request)["online"][&user], true);
@@ -213,7 +214,8 @@ fn room_count_is_correct_after_a_reconnect() {
 fn room_count_is_correct_after_the_owner_crashes() {
     let mut cluster = Cluster::of(3, &[]);
     let owner = cluster.owner("lobby");
-    let (one, other) = ((owner + 1) % 3, (owner + 2) % 3);
+    let one = (owner + 1) % 3;
+    let other = (owner + 2) % 3;
     let _stay = [member(&cluster, one, "ann"), member(&cluster, other, "bob")];
     let lost = member(&cluster, owner, "cyd");
     let mut watcher = session(&cluster, one, "watcher");
@@ -231,7 +233,8 @@ fn room_count_is_correct_after_the_owner_crashes() {
 fn client_that_ignores_pings_is_reported_as_offline() {
     let args = ["--heartbeat-interval", "4s", "--heartbeat-timeout", "4s"];
     let cluster = Cluster::of(2, &args);
-    let (user, room) = (cluster.user_of(0, "user"), cluster.user_of(1, "room"));
+    let user = cluster.user_of(0, "user");
+    let room = cluster.user_of(1, "room");
     let mut silent = session(&cluster, 0, &user);
     silent.send_json(&json!({"type":"join","id":"j","room":room}));
     assert_eq!(silent.reply_to("j", TIMEOUT)["status"], "joined");

@@ -30,7 +30,8 @@ fn race(cluster: &Cluster, user: &str) -> (Vec<Client>, Vec<Option<u16>>) {
             .map(|thread| thread.join().expect("the client connects"))
             .collect()
     });
-    let (mut welcomed, mut rejected) = (Vec::new(), Vec::new());
+    let mut welcomed = Vec::new();
+    let mut rejected = Vec::new();
     for result in all {
         match result {
             Ok(client) => welcomed.push(client),
@@ -70,8 +71,9 @@ fn limit_holds_when_sessions_open_concurrently_on_all_nodes() {
         assert_eq!((more.len(), rejected.len()), (1, 9));
     }
     for name in ["sessions_over_limit", "handshakes_refused"] {
-        let nodes = cluster.nodes.iter();
-        let rejected: u64 = nodes
+        let rejected: u64 = cluster
+            .nodes
+            .iter()
             .map(|node| node.metric(&format!("ringpost_{name}_total")))
             .sum();
         assert_eq!(rejected, 3 * (7 + 9), "{name}");
@@ -132,7 +134,8 @@ fn requests_before_the_welcome_are_queued_and_dropped_on_rejection() {
     // Keep the other node from marking the paused one as down.
     let flags = ["--max-sessions-per-user", "1", "--suspicion-timeout", "30s"];
     let mut cluster = Cluster::of(2, &flags);
-    let (full, free) = (cluster.user_of(0, "full"), cluster.user_of(0, "free"));
+    let full = cluster.user_of(0, "full");
+    let free = cluster.user_of(0, "free");
     let mut first = Client::welcomed(&cluster.nodes[0].url(&full)).0;
     let mut bob = Client::welcomed(&cluster.nodes[1].url(&cluster.user_of(1, "bob"))).0;
     let room = cluster.user_of(1, "room");

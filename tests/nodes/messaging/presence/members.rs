@@ -37,10 +37,8 @@ impl Chat {
     }
 
     fn connect(&self, user: &str) -> Client {
-        let (url, token) = (
-            self.cluster.nodes[0].url(user),
-            self.token(user, &json!({})),
-        );
+        let url = self.cluster.nodes[0].url(user);
+        let token = self.token(user, &json!({}));
         Client::welcomed(&format!("{url}&redirect=never&token={token}")).0
     }
 

@@ -194,7 +194,8 @@ pub(super) fn assert_left(client: &mut Client, user: &str, room: &str, words: &s
         let next = client.find(TIMEOUT, |message| message["type"] != "message");
         next.expect("an event")
     };
-    let (left, error) = (next(), next());
+    let left = next();
+    let error = next();
     assert_eq!(left, json!({"type": "left", "room": room, "user": user}));
     assert_eq!(
         (&error["type"], &error["room"], &error["code"]),
@@ -214,10 +215,8 @@ fn rules_override_tokens_and_are_reloaded() {
         .with_rules(&rule("anyone"))
         .started();
     let all = json!({"rooms": {"*": "rw"}});
-    let (mut alice, mut bob) = (
-        session(&cluster, 0, &issuer, "alice", &json!({})),
-        session(&cluster, 0, &issuer, "bob", &all),
-    );
+    let mut alice = session(&cluster, 0, &issuer, "alice", &json!({}));
+    let mut bob = session(&cluster, 0, &issuer, "bob", &all);
     let lobby = json!({"room": "lobby"});
     assert_rejected(&send(&mut alice, &lobby), "join it first");
     assert_rejected(&send(&mut bob, &lobby), "join it first");
@@ -248,11 +247,13 @@ pub(super) fn backend(
 ) -> (SocketAddr, Callbacks) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("the listener is bound");
-    let (received, respond) = (Callbacks::default(), Arc::new(respond));
+    let received = Callbacks::default();
+    let respond = Arc::new(respond);
     let callbacks = Arc::clone(&received);
     thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
-            let (received, respond) = (Arc::clone(&received), Arc::clone(&respond));
+            let received = Arc::clone(&received);
+            let respond = Arc::clone(&respond);
             thread::spawn(move || while serve(&stream, &received, &*respond).is_some() {});
         }
     });
@@ -275,7 +276,8 @@ fn serve(
     respond: &dyn Fn(&Value) -> String,
 ) -> Option<()> {
     let mut reader = BufReader::new(stream);
-    let (mut length, mut is_signed) = (0, false);
+    let mut length = 0;
+    let mut is_signed = false;
     loop {
         let mut line = String::new();
         if reader.read_line(&mut line).ok()? == 0 {

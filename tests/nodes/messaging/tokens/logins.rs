@@ -104,7 +104,8 @@ fn welcomed(handshake: &Handshake) -> (Client, Value) {
 #[test]
 fn login_callback_forwards_only_listed_headers_from_allowed_origins() {
     let (cluster, received) = start_with_logins(1, &[], respond_by_cookie);
-    let (node, alice) = (&cluster.nodes[0], || with_cookie(&cluster, "user=alice"));
+    let node = &cluster.nodes[0];
+    let alice = || with_cookie(&cluster, "user=alice");
     assert_eq!(
         status(&alice().header("Origin", "https://evil.example")),
         403
@@ -147,7 +148,8 @@ fn login_callback_forwards_only_listed_headers_from_allowed_origins() {
 
 #[test]
 fn pending_logins_are_capped_and_do_not_block_authenticated_users() {
-    let (gate, waiting) = (Arc::new(RwLock::new(())), Arc::new(AtomicUsize::new(0)));
+    let gate = Arc::new(RwLock::new(()));
+    let waiting = Arc::new(AtomicUsize::new(0));
     let closed = gate.write().unwrap();
     let shared = (Arc::clone(&gate), Arc::clone(&waiting));
     let args = [
@@ -185,7 +187,8 @@ fn pending_logins_are_capped_and_do_not_block_authenticated_users() {
 
 #[test]
 fn aborted_login_keeps_its_callback_slot() {
-    let (gate, waiting) = (Arc::new(RwLock::new(())), Arc::new(AtomicUsize::new(0)));
+    let gate = Arc::new(RwLock::new(()));
+    let waiting = Arc::new(AtomicUsize::new(0));
     let closed = gate.write().unwrap();
     let shared = (Arc::clone(&gate), Arc::clone(&waiting));
     let args = ["--exempt-networks", "10.0.0.0/8", "--access-timeout", "30s"];
@@ -274,7 +277,8 @@ fn cookie_logs_in_an_sse_session() {
          Host: node\r\nOrigin: {ORIGIN}\r\nCookie: user=alice\r\n\r\n"
     );
     stream.write_all(request.as_bytes()).unwrap();
-    let (mut text, mut buffer) = (String::new(), [0; 1024]);
+    let mut text = String::new();
+    let mut buffer = [0; 1024];
     while !text.contains("\"#alice\"") {
         let count = stream.read(&mut buffer).expect(&text);
         assert_ne!(count, 0, "{text}");

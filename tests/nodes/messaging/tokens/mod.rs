@@ -52,8 +52,10 @@ fn user_of(cluster: &Cluster, issuer: &Issuer, node: usize) -> String {
     // Nodes exchange ticket keys shortly after their links come up.
     wait_until(TIMEOUT, "all nodes have exchanged ticket keys", || {
         let can_locate = |at: &Node, number| located(at, &user(number)).status == 200;
-        let mut nodes = cluster.nodes.iter();
-        nodes.all(|at| (0..30).all(|number| can_locate(at, number)))
+        cluster
+            .nodes
+            .iter()
+            .all(|at| (0..30).all(|number| can_locate(at, number)))
     });
     (0..10_000)
         .map(user)
@@ -151,7 +153,9 @@ fn redirect_ticket_is_valid_once_for_one_node_and_user() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(3, &keys, &[]);
-    let (start, owner, third) = (&cluster.nodes[0], &cluster.nodes[1], &cluster.nodes[2]);
+    let start = &cluster.nodes[0];
+    let owner = &cluster.nodes[1];
+    let third = &cluster.nodes[2];
     let user = user_of(&cluster, &issuer, 1);
     let token = issuer.token(&user, 60);
     let redirected = || {
@@ -266,7 +270,8 @@ fn browser_gets_a_ticket_from_locate_or_the_redirect_message() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(2, &keys, &[]);
-    let (start, owner) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let start = &cluster.nodes[0];
+    let owner = &cluster.nodes[1];
     for (node, at) in [(start, 0), (owner, 1)] {
         let user = user_of(&cluster, &issuer, at);
         let header = bearer(&issuer.token(&user, 60));
@@ -369,7 +374,8 @@ fn renewing_the_token_keeps_the_session_open() {
 
 #[test]
 fn changed_keys_are_reloaded_and_a_broken_file_is_ignored() {
-    let (old, new) = (Issuer::new("old"), Issuer::new("new"));
+    let old = Issuer::new("old");
+    let new = Issuer::new("new");
     let keys = KeyFile::of(&[&old]);
     let cluster = cluster(1, &keys, &[]);
     let node = &cluster.nodes[0];

@@ -50,7 +50,8 @@ fn centrifuge(node: &Node, token: &str) -> (Client, Value) {
 #[test]
 fn new_keys_work_on_first_use_and_withdrawn_keys_stop_working() {
     let [first, second, third, fourth, own] = ["1", "2", "3", "4", "own"].map(Issuer::new);
-    let (provider, file) = (Provider::start(), KeyFile::of(&[&own]));
+    let provider = Provider::start();
+    let file = KeyFile::of(&[&own]);
     provider.publish(&[&first], LONG_MAX_AGE);
     let keys = format!("{},{}", provider.url("/keys"), file.name());
     let cluster = Cluster::of(1, &["--jwt-keys", &keys]);
@@ -111,7 +112,8 @@ fn new_key_with_an_old_kid_works_immediately_and_forgeries_cause_few_fetches() {
 
 #[test]
 fn unknown_keys_cause_few_fetches_and_then_fail_temporarily() {
-    let (provider, known) = (Provider::start(), Issuer::new("known"));
+    let provider = Provider::start();
+    let known = Issuer::new("known");
     provider.publish(&[&known], LONG_MAX_AGE);
     let cluster = Cluster::of(1, &["--jwt-keys", &provider.url("/keys")]);
     let node = &cluster.nodes[0];
@@ -169,7 +171,8 @@ fn cached_keys_survive_a_provider_outage_and_a_restart() {
     cluster.wait_settled(3 * TIMEOUT);
     let node = &cluster.nodes[0];
     wait_for_keys(node);
-    let (good, unknown) = (old.token("alice", 600), new.token("alice", 600));
+    let good = old.token("alice", 600);
+    let unknown = new.token("alice", 600);
     let mut native = with_header(&url(node, ""), &good)
         .connect()
         .expect("the key was saved");
@@ -204,8 +207,10 @@ fn cached_keys_survive_a_provider_outage_and_a_restart() {
 #[test]
 fn issuers_keys_verify_only_its_own_tokens() {
     const DISCOVERY: &str = "/realm/.well-known/openid-configuration";
-    let (provider, shared) = (Provider::start(), Issuer::new("k"));
-    let (ours, theirs) = (provider.url("/realm"), provider.url("/other"));
+    let provider = Provider::start();
+    let shared = Issuer::new("k");
+    let ours = provider.url("/realm");
+    let theirs = provider.url("/other");
     let describe = |issuer: &str| {
         let document = json!({"issuer": issuer, "jwks_uri": provider.url("/keys")});
         provider.respond(DISCOVERY, "200 OK", &document.to_string());

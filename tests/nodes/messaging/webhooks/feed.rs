@@ -15,7 +15,8 @@ const ALL: &str = "--webhook-events=message,changed,member,read,removed";
 #[test]
 fn conversation_events_are_reported_in_order() {
     let (cluster, receiver) = cluster_and_receiver(2, &[ALL], |_| 204);
-    let (node, to) = (&cluster.nodes[0], json!({"room": "r"}));
+    let node = &cluster.nodes[0];
+    let to = json!({"room": "r"});
     node.call_admin("PUT", "/v1/rooms/r/members/bob", "");
     let (mut bob, _) = session_at(node, "bob");
     let body = r#"{"text" : "gut\u0065n Tag", "n":1.0}"#;
@@ -27,7 +28,8 @@ fn conversation_events_are_reported_in_order() {
         );
     }
     let message = bob.expect("message");
-    let (epoch, offset) = (&message["epoch"], &message["offset"]);
+    let epoch = &message["epoch"];
+    let offset = &message["offset"];
     for request in [
         json!({"type": "read", "id": "r1", "room": "r", "epoch": epoch, "offset": offset}),
         json!({"type": "send", "id": "m2", "to": to, "body": "a", "open": true}),
@@ -187,7 +189,8 @@ fn flood_in_a_shared_room_does_not_evict_other_senders_events_on_either_replica(
 fn unread_for_many_members_is_stored_once_and_delivered_per_member() {
     let flags = ["--webhook-events=unread", "--unread-after=1s"];
     let (cluster, address) = cluster_and_dead_receiver(2, &flags);
-    let (node, body) = (&cluster.nodes[0], "x".repeat(10_000));
+    let node = &cluster.nodes[0];
+    let body = "x".repeat(10_000);
     let members: Vec<_> = (100..250).map(|number| format!("u{number}")).collect();
     node.call_admin(
         "PATCH",

@@ -144,7 +144,8 @@ impl Receiver {
 
     /// Returns the accepted events for one user or stream, without duplicates.
     pub fn events_of(&self, name: &str) -> Vec<Value> {
-        let (all, mut seen) = (self.events().into_iter(), HashSet::new());
+        let all = self.events().into_iter();
+        let mut seen = HashSet::new();
         let matching = all.filter(|event| event["user"] == name || event["stream"] == name);
         matching
             .filter(|event| seen.insert(event["id"].to_string()))

@@ -103,7 +103,8 @@ fn a_batch_returns_one_receipt_per_recipient() {
         let outcomes = receipts
             .iter()
             .map(|receipt| (receipt.status(), receipt.duplicate));
-        let (accepted, failed) = (api::Status::Accepted, api::Status::Failed);
+        let accepted = api::Status::Accepted;
+        let failed = api::Status::Failed;
         let expected = [
             (accepted, false),
             (failed, false),

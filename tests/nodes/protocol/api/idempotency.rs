@@ -110,7 +110,8 @@ fn a_key_survives_a_restart_and_is_scoped_to_its_endpoint() {
 #[test]
 fn a_key_expires_after_the_dedupe_window() {
     let cluster = Cluster::of(1, &["--request-timeout", "1s", "--dedupe-window", "2s"]);
-    let (node, clear) = (&cluster.nodes[0], "/v1/rooms/lobby/messages");
+    let node = &cluster.nodes[0];
+    let clear = "/v1/rooms/lobby/messages";
     assert_eq!(removed(node, clear, "k"), 0);
     store(node, "shop", &json!({"room": "lobby"}), "new");
     wait_until(3 * TIMEOUT, "the key has expired", || {
@@ -126,8 +127,10 @@ fn a_keyed_removal_covers_messages_accepted_by_a_node_with_a_faster_clock() {
     let mut cluster = Cluster::reserve(2);
     cluster.nodes[0].runner = runner;
     let cluster = cluster.started();
-    let (spammer, bob) = (cluster.user_of(0, "spammer"), cluster.user_of(1, "bob"));
-    let (node, sent) = (&cluster.nodes[0], format!("/v1/users/{spammer}/sent"));
+    let spammer = cluster.user_of(0, "spammer");
+    let bob = cluster.user_of(1, "bob");
+    let node = &cluster.nodes[0];
+    let sent = format!("/v1/users/{spammer}/sent");
     store(node, &spammer, &json!({"user": bob}), "old");
     assert_eq!(removed(node, &sent, "k"), 1);
     store(node, &spammer, &json!({"user": spammer}), "new");

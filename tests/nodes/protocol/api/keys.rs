@@ -76,7 +76,8 @@ fn all_endpoints_require_a_key_except_health_and_the_dashboard_page() {
         ("GET", "/healthz/../metrics"),
     ];
     let wrong = bearer("wrong-key-0123456789abcdef");
-    let (good, basic) = (bearer(KEY), format!("Basic {KEY}"));
+    let good = bearer(KEY);
+    let basic = format!("Basic {KEY}");
     let mut rejected = 0;
     for call in calls {
         for keys in [

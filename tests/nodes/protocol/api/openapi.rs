@@ -105,7 +105,8 @@ fn the_server_has_exactly_the_documented_paths_and_methods() {
 #[test]
 fn endpoints_reject_unknown_parameters_without_side_effects() {
     let cluster = Cluster::of(1, &[]);
-    let (node, root) = (&cluster.nodes[0], spec());
+    let node = &cluster.nodes[0];
+    let root = spec();
     let mut bob = super::session_at(&cluster, 0, "bob").0;
     let to = |to, id| json!({"from": "bob", "to": to, "id": id, "body": 1});
     let stored = [json!({"user": "bob"}), json!({"room": "lobby"})].map(|target| to(target, "m1"));
@@ -228,12 +229,12 @@ fn responses_match_their_schemas() {
 #[test]
 fn data_prefs_and_reaction_payloads_match_their_schemas() {
     let cluster = Cluster::of(1, &[]);
-    let (node, root) = (&cluster.nodes[0], spec());
-    let (data, prefs) = (
-        "/v1/rooms/{room}/data",
-        "/v1/rooms/{room}/members/{user}/prefs",
-    );
-    let (small, large) = (json!({"a": [1], "b": null}), json!({"a": "x".repeat(9000)}));
+    let node = &cluster.nodes[0];
+    let root = spec();
+    let data = "/v1/rooms/{room}/data";
+    let prefs = "/v1/rooms/{room}/members/{user}/prefs";
+    let small = json!({"a": [1], "b": null});
+    let large = json!({"a": "x".repeat(9000)});
     let from_ann = |mut request: Value| {
         (request["from"], request["to"]) = (json!("ann"), json!({"room": "lobby"}));
         request
@@ -285,7 +286,8 @@ fn data_prefs_and_reaction_payloads_match_their_schemas() {
 
 #[test]
 fn missing_or_undocumented_fields_fail_validation() {
-    let (root, fault) = (spec(), json!({"$ref": "#/components/schemas/Fault"}));
+    let root = spec();
+    let fault = json!({"$ref": "#/components/schemas/Fault"});
     let check = |error: Value| validate(&root, &fault, &json!({"error": error}));
     assert_eq!(
         check(json!({"code": "offline", "message": "", "retry": true})),

@@ -33,7 +33,8 @@ fn a_backend_reaches_a_room_and_everyone_from_any_node() {
         join(client, "lobby");
     }
     for (index, node) in cluster.nodes.iter().enumerate() {
-        let (stored, transient) = (format!("kept-{index}"), format!("unkept-{index}"));
+        let stored = format!("kept-{index}");
+        let transient = format!("unkept-{index}");
         let to = json!({"room":"lobby"});
         let request = json!({"from":"shop","to":to,"id":stored,"body":index});
         assert_eq!(send(node, &request).1["status"], "accepted");

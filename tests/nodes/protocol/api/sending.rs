@@ -242,13 +242,14 @@ fn the_owner_logs_the_traceparent_of_a_message() {
     for (id, qos) in [("unkept", 0), ("kept", 1)] {
         let mut message = message("shop", &bob, id, &json!(1));
         message["qos"] = json!(qos);
-        let (admin, body) = (cluster.nodes[0].admin, message.to_string());
+        let admin = cluster.nodes[0].admin;
+        let body = message.to_string();
         let response = http::call(admin, ("POST", "/v1/send"), &headers, body.as_bytes());
         assert_eq!(response.expect("a response").status, 200);
         wait_until(TIMEOUT, "the traceparent is logged", || {
             let log = cluster.nodes[1].log_text();
-            let mut lines = log.lines();
-            lines.any(|line| line.contains(parent) && line.contains(&format!("\"{id}\"")))
+            log.lines()
+                .any(|line| line.contains(parent) && line.contains(&format!("\"{id}\"")))
         });
     }
 }

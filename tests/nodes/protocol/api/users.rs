@@ -69,7 +69,8 @@ fn every_node_lists_all_sessions_of_a_user() {
         "user": bob, "online": false, "sessions": [], "owner": owner["owner"],
         "successors": owner["successors"],
     });
-    let (before, brief) = (now_ms(), format!("/v1/users/{bob}?details=false"));
+    let before = now_ms();
+    let brief = format!("/v1/users/{bob}?details=false");
     for node in &cluster.nodes {
         assert_eq!(node.get_admin(&brief).json(), offline);
     }
@@ -173,7 +174,8 @@ fn a_lookup_returns_503_if_the_owner_is_unresponsive() {
 #[test]
 fn stored_messages_are_paginated() {
     let cluster = Cluster::of(2, &[]);
-    let (node, bob) = (&cluster.nodes[0], cluster.user_of(1, "bob"));
+    let node = &cluster.nodes[0];
+    let bob = cluster.user_of(1, "bob");
     for number in 1..=5 {
         let message = format!(
             r#"{{"from":"shop","to":{{"user":"{bob}"}},"id":"m{number}","body":[ {number} ]}}"#

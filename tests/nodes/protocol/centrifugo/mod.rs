@@ -91,7 +91,8 @@ impl Traffic {
         let script = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo").join(file));
         sandbox.write(file, &script.expect("the script exists"));
         let mut start = |index: usize, encoding| {
-            let (user, peer) = (Self::USERS[index], Self::USERS[1 - index]);
+            let user = Self::USERS[index];
+            let peer = Self::USERS[1 - index];
             let permissions = json!({"sub": user, "rooms": {"talk": "rw"}, "users": {peer: "w"}});
             let address = sandbox.cluster.nodes[index].listen;
             let url = format!("{}://{address}/connection/{}", urls[index].0, urls[index].1);

@@ -40,8 +40,12 @@ fn start(scenario: &str) -> Option<(Sandbox, Running)> {
     let mut sandbox = Sandbox::new(cluster.started());
     let script = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo/presence.mjs"));
     sandbox.write("presence.mjs", &script.expect("the script exists"));
-    let nodes = sandbox.cluster.nodes.iter();
-    let nodes: Vec<_> = nodes.map(|node| node.listen.to_string()).collect();
+    let nodes: Vec<_> = sandbox
+        .cluster
+        .nodes
+        .iter()
+        .map(|node| node.listen.to_string())
+        .collect();
     let nodes = nodes.join(" ");
     let running = sandbox.start(&format!("node presence.mjs {scenario} '{SECRET}' {nodes}"));
     Some((sandbox, running))

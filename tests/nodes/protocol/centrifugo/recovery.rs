@@ -23,7 +23,9 @@ fn run_scenario(cluster: Cluster, scenario: &str, arguments: &[&str], expected: 
     let script = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo/recovery.mjs"));
     sandbox.write("recovery.mjs", &script.expect("the script exists"));
     let node = &sandbox.cluster.nodes[0];
-    let (listen, admin, arguments) = (node.listen, node.admin, arguments.join(" "));
+    let listen = node.listen;
+    let admin = node.admin;
+    let arguments = arguments.join(" ");
     let mut running = sandbox.start(&format!(
         "node recovery.mjs {scenario} {listen} {admin} {arguments}"
     ));
@@ -96,11 +98,13 @@ fn subscription_callbacks_run_concurrently_and_include_their_data() {
     let cluster = accepting_tokens(Cluster::reserve(1));
     let secret = cluster.write_rules("").with_file_name("webhook-secret");
     fs::write(&secret, SECRET).expect("the directory is writable");
-    let (url, secret) = (format!("http://{backend}/"), secret.display().to_string());
+    let url = format!("http://{backend}/");
+    let secret = secret.display().to_string();
     let cluster = cluster
         .with_rules("[[room]]\nname = \"*\"\njoin = \"backend\"\n")
         .with(&["--access-url", &url, "--webhook-secret-file", &secret]);
-    let (port, token) = (backend.port().to_string(), signed(json!({"sub": "alice"})));
+    let port = backend.port().to_string();
+    let token = signed(json!({"sub": "alice"}));
     let expected = "subscribed 29\nrejected [\"room7\"]\nrenewed with data true\n";
     run_scenario(cluster, "backend", &[&port, &token], expected);
 }

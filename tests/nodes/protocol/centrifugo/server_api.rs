@@ -76,7 +76,8 @@ fn the_server_api_requires_a_key_and_honors_the_error_mode() {
     wait_until(TIMEOUT, "the node is ready", || {
         node.get_admin("/readyz").status == 200
     });
-    let (key, scheme) = (("X-API-Key", KEY), format!("apikey {KEY}"));
+    let key = ("X-API-Key", KEY);
+    let scheme = format!("apikey {KEY}");
     let in_query = format!("/api/info?api_key={KEY}");
     let transport = ("X-Centrifugo-Error-Mode", "transport");
     for (path, headers, body, status) in [
@@ -202,7 +203,8 @@ fn a_node_declared_down_applies_only_the_unsubscribes_it_missed() {
 
 #[test]
 fn an_unsubscribe_cancels_a_join_that_is_awaiting_authorization() {
-    let (barrier, is_first) = (Arc::new(Barrier::new(2)), AtomicBool::new(true));
+    let barrier = Arc::new(Barrier::new(2));
+    let is_first = AtomicBool::new(true);
     let backend_barrier = Arc::clone(&barrier);
     let (cluster, _) = start_with_logins(1, &["--access-timeout", "30s"], move |_| {
         let allow = is_first.swap(false, Ordering::Relaxed);

@@ -263,7 +263,8 @@ fn raw_handler_defines_its_own_protocol() {
         assert_eq!(hello.as_deref(), Some("hello alice"));
         client
     };
-    let (mut alice, mut unlucky) = (connect(), connect());
+    let mut alice = connect();
+    let mut unlucky = connect();
     alice.send_text("x");
     assert_eq!(alice.text(TIMEOUT).as_deref(), Some("x"));
     alice.send_text("where");
@@ -337,7 +338,8 @@ fn raw_client_that_sends_too_fast_is_closed_with_4429() {
         let url = format!("{}/ws?user={user}", ring.url(0));
         Client::connect(&url).unwrap()
     };
-    let (mut client, mut other) = (connect("alice"), connect("bob"));
+    let mut client = connect("alice");
+    let mut other = connect("bob");
     // The node allows a burst of 1,000 frames. Beyond that it closes the session, because a raw
     // protocol has no receipts with which to reject individual messages.
     for _ in 0..3_000 {

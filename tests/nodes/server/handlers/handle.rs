@@ -25,7 +25,8 @@ fn sends_to_users_on_any_node_in_order() {
     let shop = user("shop");
     for node in 0..3 {
         let name = ring.user_of(node, "bob");
-        let (mut client, handle) = (ring.client(&name), ring.handle(0));
+        let mut client = ring.client(&name);
+        let handle = ring.handle(0);
         let receipts = ring.runtime.block_on(async {
             // Deliberately not awaited: the message must still be sent, and in order.
             handle.send(&shop, &user(&name), "one");
@@ -52,7 +53,9 @@ fn sends_to_users_on_any_node_in_order() {
 #[test]
 fn returns_receipts() {
     let ring = Ring::plain(1);
-    let (handle, shop, bob) = (ring.handle(0), user("shop"), user("bob"));
+    let handle = ring.handle(0);
+    let shop = user("shop");
+    let bob = user("bob");
     let options = |id: &str, qos| SendOptions {
         id: Some(id.to_owned()),
         qos,
@@ -70,7 +73,8 @@ fn returns_receipts() {
         let to_another = handle
             .send_with(&shop, &shop, "x", options("2", None))
             .await;
-        let (copies, duplicate) = (1, false);
+        let copies = 1;
+        let duplicate = false;
         assert_eq!(to_another, Receipt::Accepted { copies, duplicate });
         let stored = Some(Qos::AtLeastOnce);
         let everyone = Recipient::Everyone;
@@ -88,7 +92,9 @@ fn returns_receipts() {
 #[test]
 fn sends_to_rooms_and_to_everyone() {
     let ring = Ring::plain(3);
-    let (handle, shop, lobby) = (ring.handle(1), user("shop"), room("lobby"));
+    let handle = ring.handle(1);
+    let shop = user("shop");
+    let lobby = room("lobby");
     let names: Vec<_> = (0..3).map(|node| ring.user_of(node, "member")).collect();
     let mut members: Vec<_> = names.iter().map(|name| ring.client(name)).collect();
     for member in &mut members {
@@ -126,11 +132,16 @@ fn sends_to_rooms_and_to_everyone() {
 #[test]
 fn reads_inbox_and_room_history() {
     let ring = Ring::plain(3);
-    let (handle, shop, lobby) = (ring.handle(1), user("shop"), room("lobby"));
-    let (bob, lobby) = (user(&ring.user_of(0, "bob")), handle.room(&lobby));
+    let handle = ring.handle(1);
+    let shop = user("shop");
+    let lobby = room("lobby");
+    let bob = user(&ring.user_of(0, "bob"));
+    let lobby = handle.room(&lobby);
     let bodies = |page: &Messages| -> Vec<String> {
-        let all = page.messages.iter();
-        all.map(|stored| stored.message.body().to_owned()).collect()
+        page.messages
+            .iter()
+            .map(|stored| stored.message.body().to_owned())
+            .collect()
     };
     ring.runtime.block_on(async {
         for number in 0..4 {
@@ -164,10 +175,12 @@ fn lists_and_closes_a_users_sessions() {
     let ring = Ring::plain(3);
     for node in 0..3 {
         let name = ring.user_of(node, "bob");
-        let (bob, handle) = (user(&name), ring.handle(0));
+        let bob = user(&name);
+        let handle = ring.handle(0);
         let sessions = || ring.runtime.block_on(handle.sessions_of(&bob)).unwrap();
         assert_eq!(sessions(), []);
-        let (mut phone, mut laptop) = (ring.client(&name), ring.client(&name));
+        let mut phone = ring.client(&name);
+        let mut laptop = ring.client(&name);
         assert_eq!(sessions().len(), 2);
         assert!(
             sessions()
@@ -185,7 +198,8 @@ fn lists_and_closes_a_users_sessions() {
 #[test]
 fn removes_stored_messages() {
     let ring = Ring::plain(3);
-    let (bob, eve) = (user(&ring.user_of(1, "bob")), user("eve"));
+    let bob = user(&ring.user_of(1, "bob"));
+    let eve = user("eve");
     let handle = ring.handle(0);
     let lobby = handle.room(&room("lobby"));
     ring.runtime.block_on(async {
@@ -214,7 +228,8 @@ fn fails_after_the_node_has_stopped() {
 #[test]
 fn manages_a_conversation_and_changes_its_messages() {
     let ring = Ring::plain(1);
-    let (handle, name) = (ring.handle(0), room("ticket"));
+    let handle = ring.handle(0);
+    let name = room("ticket");
     let (ticket, [ann, bob, bot]) = (handle.room(&name), ["ann", "bob", "bot"].map(user));
     let list = async |user| handle.rooms_of(user, RoomsQuery::default()).await.unwrap();
     ring.runtime.block_on(async {

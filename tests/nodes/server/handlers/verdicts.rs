@@ -29,7 +29,8 @@ fn run_command(client: &mut Client, id: &str, command: &str) -> String {
 #[test]
 fn passed_message_arrives_unchanged() {
     let (ring, ..) = Script::start(3);
-    let (mut alice, mut bob) = (ring.client("alice"), ring.client("bob"));
+    let mut alice = ring.client("alice");
+    let mut bob = ring.client("bob");
     alice.send_text(r#"{"type":"send","id":"1","to":{"user":"bob"},"body":{"a": 1.0 }}"#);
     assert_eq!(alice.reply_to("1", TIMEOUT)["status"], "accepted");
     let text = bob.text(TIMEOUT).unwrap();
@@ -39,7 +40,8 @@ fn passed_message_arrives_unchanged() {
 #[test]
 fn rejected_message_fails_with_the_handlers_error_code() {
     let (ring, ..) = Script::start(1);
-    let (mut alice, mut bob) = (ring.client("alice"), ring.client("bob"));
+    let mut alice = ring.client("alice");
+    let mut bob = ring.client("bob");
     alice.send_json(&text_message(&json!({"user": "bob"}), "1", "reject"));
     let error = &alice.reply_to("1", TIMEOUT)["error"];
     let expected = json!({"code": "not_allowed", "message": "not that", "retry": false});
@@ -99,7 +101,8 @@ fn rewritten_message_keeps_its_id_and_goes_to_the_new_recipient() {
 #[test]
 fn message_rewritten_over_the_size_limit_fails() {
     let (ring, ..) = Script::start(1);
-    let (mut alice, mut bob) = (ring.client("alice"), ring.client("bob"));
+    let mut alice = ring.client("alice");
+    let mut bob = ring.client("bob");
     // Including its quotes, the first body is one byte over the limit, and the second is exactly at
     // it.
     for (id, length) in [("1", 65_535), ("2", 65_534)] {
@@ -143,7 +146,8 @@ fn handler_can_broadcast_even_though_clients_cannot() {
 #[test]
 fn handler_reply_reaches_only_its_own_session() {
     let (ring, ..) = Script::start(1);
-    let (mut phone, mut laptop) = (ring.client("alice"), ring.client("alice"));
+    let mut phone = ring.client("alice");
+    let mut laptop = ring.client("alice");
     assert_eq!(run_command(&mut phone, "1", "count"), "1");
     laptop.assert_quiet_and_alive();
 }
@@ -151,7 +155,8 @@ fn handler_reply_reaches_only_its_own_session() {
 #[test]
 fn each_session_has_its_own_state() {
     let (ring, ..) = Script::start(1);
-    let (mut phone, mut laptop) = (ring.client("alice"), ring.client("alice"));
+    let mut phone = ring.client("alice");
+    let mut laptop = ring.client("alice");
     for expected in 1..=3 {
         assert_eq!(
             run_command(&mut phone, &expected.to_string(), "count"),
@@ -178,7 +183,8 @@ fn session_reports_the_client_address_from_a_trusted_proxy() {
 fn handler_can_join_and_leave_rooms_for_a_session() {
     let (ring, ..) = Script::start(3);
     let [alice, bob] = [ring.user_of(0, "alice"), ring.user_of(1, "bob")];
-    let (mut alice, mut bob) = (ring.client(&alice), ring.client(&bob));
+    let mut alice = ring.client(&alice);
+    let mut bob = ring.client(&bob);
     assert_eq!(run_command(&mut alice, "1", "join lobby"), "Ok(())");
     bob.send_json(&text_message(&json!({"room": "lobby"}), "m1", "hello"));
     assert_eq!(bob.reply_to("m1", TIMEOUT)["status"], "accepted");
@@ -196,7 +202,8 @@ fn handler_can_join_and_leave_rooms_for_a_session() {
 #[test]
 fn client_cannot_join_a_room_that_the_handler_rejects() {
     let (ring, ..) = Script::start(1);
-    let (mut alice, mut boss) = (ring.client("alice"), ring.client("boss"));
+    let mut alice = ring.client("alice");
+    let mut boss = ring.client("boss");
     let join = json!({"type": "join", "id": "1", "room": "staff"});
     alice.send_json(&join);
     let error = &alice.reply_to("1", TIMEOUT)["error"];

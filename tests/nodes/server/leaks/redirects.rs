@@ -54,7 +54,8 @@ fn assert_safe_response(response: &Response, owner: &Node, what: &str) {
 fn clients_cannot_change_the_host_in_a_redirect() {
     let cluster = Cluster::of(2, &[]);
     let user = cluster.user_of(1, "u");
-    let (node, owner) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let node = &cluster.nodes[0];
+    let owner = &cluster.nodes[1];
     let plain = format!("/ws?user={user}&redirect=http");
     for fields in [
         "Host: evil.example\r\n",
@@ -103,7 +104,8 @@ fn clients_cannot_change_the_host_in_a_redirect() {
 fn clients_cannot_inject_response_headers() {
     let cluster = Cluster::of(2, &[]);
     let user = cluster.user_of(1, "u");
-    let (node, owner) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let node = &cluster.nodes[0];
+    let owner = &cluster.nodes[1];
     for text in [
         "%0d%0aSet-Cookie:%20evil=1",
         "%0aSet-Cookie:%20evil=1",

@@ -52,8 +52,11 @@ fn metrics_in(text: &str) -> BTreeSet<String> {
 fn alerts() -> Vec<Alert> {
     let rules: Rules =
         serde_yaml_ng::from_str(&read(ALERTS)).expect("valid YAML with known fields");
-    let groups = rules.groups.into_iter();
-    groups.flat_map(|group| group.rules).collect()
+    rules
+        .groups
+        .into_iter()
+        .flat_map(|group| group.rules)
+        .collect()
 }
 
 /// A Prometheus rule file. Like Prometheus, these types reject unknown fields.
@@ -177,7 +180,8 @@ fn dashboard_panels_do_not_overlap() {
     let panels = dashboard["panels"]
         .as_array()
         .expect("`panels` is an array");
-    let (mut ids, mut cells) = (BTreeSet::new(), BTreeSet::new());
+    let mut ids = BTreeSet::new();
+    let mut cells = BTreeSet::new();
     for panel in panels {
         assert!(
             ids.insert(panel["id"].as_u64().expect("a panel has an ID")),

@@ -274,7 +274,8 @@ fn database_outage_only_makes_old_history_unavailable() {
     wait_archived(&cluster);
     database.crash();
     post(&cluster, 10..20);
-    let (node, mut ann) = (&cluster.nodes[0], connect(&cluster, "ann"));
+    let node = &cluster.nodes[0];
+    let mut ann = connect(&cluster, "ann");
     let recent = page(&mut ann, 5, None);
     assert_eq!(
         (&recent["messages"][0]["body"], &recent["more"]),
@@ -331,7 +332,8 @@ fn id_reused_after_the_dedupe_window_adds_a_row_and_a_delete_covers_both() {
     else {
         return;
     };
-    let (mut ann, mut sql) = (connect(&cluster, "ann"), database.session());
+    let mut ann = connect(&cluster, "ann");
+    let mut sql = database.session();
     post(&cluster, 0..10);
     let again = json!({"type": "send", "id": "0", "to": {"room": "r"}, "body": 99});
     wait_until(3 * TIMEOUT, "the ID leaves the dedupe window", || {

@@ -185,7 +185,8 @@ fn migration_backs_off_from_a_lock_and_retries() {
         return;
     };
     database.start();
-    let (mut sql, mut dump) = (database.session(), database.session());
+    let mut sql = database.session();
+    let mut dump = database.session();
     sql.run(include_str!(
         "../../../../src/server/backend/postgres/migrations/1_outbox.sql"
     ));

@@ -34,7 +34,8 @@ fn serves_without_the_database_until_its_certificate_is_trusted() {
     };
     let certified =
         || generate_simple_self_signed([cluster.ip.to_string()]).expect("a certificate");
-    let (own, foreign) = (certified(), certified());
+    let own = certified();
+    let foreign = certified();
     database.write("cert.pem", &own.cert.pem());
     database.write("key.pem", &own.signing_key.serialize_pem());
     database.configure("ssl = on\nssl_cert_file = '../cert.pem'\nssl_key_file = '../key.pem'");
@@ -44,7 +45,8 @@ fn serves_without_the_database_until_its_certificate_is_trusted() {
     let cluster = cluster.with(&["--postgres-ca", &ca.display().to_string()]);
     let cluster = database.as_outbox_of(cluster, "verify-full").started();
 
-    let (node, mut bob) = (&cluster.nodes[0], connect(&cluster, "bob"));
+    let node = &cluster.nodes[0];
+    let mut bob = connect(&cluster, "bob");
     node.wait_for_log("set --postgres-ca to its root certificate");
     assert!(node.metric("ringpost_postgres_errors_total") > 0);
     node.call_admin("POST", "/v1/send", &message("bob", "direct").to_string());
@@ -66,10 +68,8 @@ fn trusts_a_certificate_made_as_in_the_postgresql_manual() {
     let Some(database) = Postgres::for_cluster(&cluster) else {
         return;
     };
-    let (mut parameters, key) = (
-        CertificateParams::default(),
-        KeyPair::generate().expect("a key"),
-    );
+    let mut parameters = CertificateParams::default();
+    let key = KeyPair::generate().expect("a key");
     parameters
         .distinguished_name
         .push(DnType::CommonName, cluster.ip.to_string());

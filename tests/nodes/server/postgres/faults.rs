@@ -13,7 +13,8 @@ const ROWS: usize = 4000;
 
 /// Commits numbered messages from several senders, round-robin across the rooms.
 fn insert(sql: &mut Psql, numbers: Range<usize>) {
-    let (first, last) = (numbers.start, numbers.end - 1);
+    let first = numbers.start;
+    let last = numbers.end - 1;
     sql.run(&format!(
         "INSERT INTO ringpost_outbox (message)
          SELECT json_build_object('from', 's' || n % 7, 'to', json_build_object('room', 'r' || n % {ROOMS}), 'id', n::text, 'body', n)
@@ -70,7 +71,8 @@ fn another_node_takes_over_from_a_paused_relay() {
     let Some((mut cluster, database)) = with_outbox(3, &[]) else {
         return;
     };
-    let (mut sql, relay) = (database.session(), relay_of(&cluster));
+    let mut sql = database.session();
+    let relay = relay_of(&cluster);
     cluster.nodes[relay].signal(Signal::Stop);
     insert(&mut sql, 0..100);
     sql.wait_sent();
@@ -85,7 +87,8 @@ fn long_backlog_does_not_starve_a_short_one() {
     let Some((cluster, database)) = with_outbox(1, &[]) else {
         return;
     };
-    let (mut sql, mut bob) = (database.session(), connect(&cluster, "bob"));
+    let mut sql = database.session();
+    let mut bob = connect(&cluster, "bob");
     // The trigger records how many messages are still waiting when bob's is sent.
     sql.run(&format!(
         "CREATE TABLE remaining (messages bigint);
@@ -108,7 +111,8 @@ fn temporarily_undeletable_row_is_delivered_once() {
     let Some((cluster, database)) = with_outbox(1, &[]) else {
         return;
     };
-    let (mut sql, mut bob) = (database.session(), connect(&cluster, "bob"));
+    let mut sql = database.session();
+    let mut bob = connect(&cluster, "bob");
     sql.run(
         "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';
          CREATE TRIGGER fail BEFORE DELETE ON ringpost_outbox EXECUTE FUNCTION fail()",

@@ -15,7 +15,8 @@ fn only_committed_rows_are_sent_and_open_transactions_block_nothing() {
     let Some((mut cluster, database)) = with_outbox(1, &[]) else {
         return;
     };
-    let (mut slow, mut quick) = (database.session(), database.session());
+    let mut slow = database.session();
+    let mut quick = database.session();
     slow.run("BEGIN");
     slow.insert(message("bob", "late-1"));
     // The open transaction does not block a node's startup either.
@@ -40,9 +41,11 @@ fn unsendable_message_moves_to_the_failed_table_with_a_reason() {
     let Some((cluster, database)) = with_outbox(1, &[]) else {
         return;
     };
-    let (mut sql, mut bob) = (database.session(), connect(&cluster, "bob"));
+    let mut sql = database.session();
+    let mut bob = connect(&cluster, "bob");
     let edit = json!({"type": "edit", "from": "shop", "to": {"user": "bob"}, "id": "e", "target": "none", "body": 1});
-    let (mut odd_field, mut odd_body) = (message("bob", "odd"), message("bob", "last"));
+    let mut odd_field = message("bob", "odd");
+    let mut odd_body = message("bob", "last");
     (odd_field["\0"], odd_body["body"]) = (1.into(), "\0".into());
     sql.run("BEGIN; INSERT INTO ringpost_outbox (message) VALUES (repeat('x', 5000000))");
     sql.insert("no JSON");
@@ -75,7 +78,8 @@ fn full_inbox_blocks_only_its_own_messages_and_keeps_their_order() {
     let Some((cluster, database)) = with_outbox(1, &["--max-inbox-messages", "2"]) else {
         return;
     };
-    let (mut sql, mut carol) = (database.session(), connect(&cluster, "carol"));
+    let mut sql = database.session();
+    let mut carol = connect(&cluster, "carol");
     let to_both =
         json!({"from": "shop", "to": {"users": ["bob", "carol"]}, "id": "both", "body": 1});
     // A full inbox still accepts deletes, so one that jumped the queue would miss its target.
@@ -123,10 +127,8 @@ fn assert_example_sends(mut interpreter: Command, file: &str, before: &str, afte
     database
         .session()
         .run("CREATE TABLE orders (id integer, state text)");
-    let (host, port) = (
-        database.address.ip().to_string(),
-        database.address.port().to_string(),
-    );
+    let host = database.address.ip().to_string();
+    let port = database.address.port().to_string();
     interpreter.envs([
         ("PGHOST", &*host),
         ("PGPORT", &port),
@@ -176,7 +178,8 @@ fn migration_guide_trigger_forwards_centrifugo_outbox_rows() {
     let Some((cluster, database)) = with_outbox(1, &[]) else {
         return;
     };
-    let (mut sql, mut bob) = (database.session(), connect(&cluster, "bob"));
+    let mut sql = database.session();
+    let mut bob = connect(&cluster, "bob");
     bob.request(&json!({"type": "join", "id": "j", "room": "chat:1"}));
     sql.run("CREATE TABLE centrifugo_outbox (id bigserial PRIMARY KEY, method text NOT NULL, payload jsonb NOT NULL)");
     sql.run(&documented(

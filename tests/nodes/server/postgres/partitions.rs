@@ -86,7 +86,8 @@ fn messages_wait_for_a_missing_partition_but_not_for_a_dropped_one() {
     let Some((cluster, database)) = with_archive(Cluster::reserve(1)) else {
         return;
     };
-    let (node, mut sql) = (&cluster.nodes[0], database.session());
+    let node = &cluster.nodes[0];
+    let mut sql = database.session();
     post(&cluster, "old");
     post(&cluster, "leaver");
     wait_archived(&cluster);

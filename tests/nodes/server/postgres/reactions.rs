@@ -181,7 +181,8 @@ fn one_users_lookup_backlog_is_not_mistaken_for_overload() {
     let Some((cluster, _database)) = small_cluster(1, &["--overload-delay", "100ms"]) else {
         return;
     };
-    let (mut mallory, mut alice) = (connect(&cluster, "mallory"), connect(&cluster, "alice"));
+    let mut mallory = connect(&cluster, "mallory");
+    let mut alice = connect(&cluster, "alice");
     // Each reaction waits for an archive lookup and a retry, and later messages queue behind it.
     let to = json!({"room": "own"});
     let mut rounds = (0..).map(|round| {

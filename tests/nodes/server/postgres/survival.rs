@@ -22,7 +22,8 @@ const ROWS: usize = 300;
 
 /// Posts a batch, retrying on each node in turn until every message is accepted.
 fn post(nodes: &[SocketAddr], batch: &Value) {
-    let (mut nodes, body) = (nodes.iter().cycle(), batch.to_string());
+    let mut nodes = nodes.iter().cycle();
+    let body = batch.to_string();
     wait_until(12 * TIMEOUT, "the messages are accepted", || {
         let result = http::call(
             *nodes.next().expect("a node"),
@@ -69,7 +70,8 @@ fn every_accepted_message_has_one_row_and_one_event_after_all_components_crash()
     let mut cluster =
         start_with_webhook(database.as_outbox_of(cluster, "disable"), address, &flags);
     let nodes: Vec<_> = cluster.nodes.iter().map(|node| node.admin).collect();
-    let (written, mut rows) = (&AtomicUsize::new(0), 0);
+    let written = &AtomicUsize::new(0);
+    let mut rows = 0;
     let mut commit_rows = || {
         database.session().run(&format!(
             "INSERT INTO ringpost_outbox (message)
@@ -115,7 +117,8 @@ fn every_accepted_message_has_one_row_and_one_event_after_all_components_crash()
         database.start();
         (events, Receiver::start(address, |_| 204))
     });
-    let (written, mut sql) = (written.load(Ordering::Relaxed), database.session());
+    let written = written.load(Ordering::Relaxed);
+    let mut sql = database.session();
     sql.wait_sent();
     wait_until(6 * TIMEOUT, "the feed is empty", || {
         cluster

@@ -88,7 +88,8 @@ fn serve(shared: &Mutex<Shared>, mut stream: TcpStream) -> Option<()> {
     shared.lock().unwrap().connections += 1;
     let mut stream = BufReader::new(StreamOwned::new(tls, stream));
     loop {
-        let (mut request_line, mut length) = (String::new(), 0);
+        let mut request_line = String::new();
+        let mut length = 0;
         loop {
             let mut line = String::new();
             if stream.read_line(&mut line).ok()? == 0 {

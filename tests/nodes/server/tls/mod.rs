@@ -35,7 +35,8 @@ impl TlsNode {
         let cluster = Cluster::reserve(1).with(flags);
         let authority = Authority::new();
         let file = |name: &str| cluster.directory.join(name);
-        let (cert, key) = (file("cert.pem"), file("key.pem"));
+        let cert = file("cert.pem");
+        let key = file("key.pem");
         let cluster = {
             let paths = [&cert, &key].map(|path: &PathBuf| path.display().to_string());
             cluster.with(&["--tls-cert", &paths[0], "--tls-key", &paths[1]])
@@ -338,7 +339,8 @@ fn invalid_certificates_and_keys_are_rejected_at_startup() {
     let authority = Authority::new();
     let good = authority.issue(cluster.ip);
     let another = authority.issue(cluster.ip);
-    let (cert, key) = (cluster.directory.join("c"), cluster.directory.join("k"));
+    let cert = cluster.directory.join("c");
+    let key = cluster.directory.join("k");
     let node = &cluster.nodes[0];
     let in_one_line = good.key_pem.replace('\n', " ");
     let leaked = &good.key_pem.lines().nth(1).unwrap()[..16];

@@ -20,7 +20,8 @@ fn with_https_url(
     trusted: &Authority,
 ) -> (Cluster, PathBuf) {
     let file = |name: &str| cluster.directory.join(name);
-    let (ca, secret) = (file("ca.pem"), file("secret"));
+    let ca = file("ca.pem");
+    let secret = file("secret");
     write(&ca, &trusted.pem());
     write(&secret, "whsec_SecretOfTheTestedBackend");
     let [ca_flag, secret] = [&ca, &secret].map(|path| path.display().to_string());
@@ -112,8 +113,8 @@ fn rejected_certificate_is_logged_and_events_are_sent_after_renewal() {
         let prefix = format!("no connection to {}: ", backend.address);
         wait_until(TIMEOUT, &format!("the log contains: {words}"), || {
             let log = node.log_text();
-            let mut lines = log.lines();
-            lines.any(|line| line.contains(&prefix) && line.contains(words))
+            log.lines()
+                .any(|line| line.contains(&prefix) && line.contains(words))
         });
         assert!(node.metric("ringpost_webhook_requests_retried_total") > 0);
         assert_eq!(backend.requests(), []);
@@ -170,15 +171,15 @@ fn path(path: &Path) -> &str {
 
 #[test]
 fn keys_are_only_fetched_from_a_trusted_server() {
-    let (cluster, issuer) = (Cluster::reserve(1), Issuer::new("k"));
-    let (authority, ca) = (Authority::new(), cluster.directory.join("ca.pem"));
+    let cluster = Cluster::reserve(1);
+    let issuer = Issuer::new("k");
+    let authority = Authority::new();
+    let ca = cluster.directory.join("ca.pem");
     let provider = Backend::start(cluster.ip, &Authority::new().issue(cluster.ip));
     provider.respond_with(json!({"keys": [issuer.jwk()]}).to_string());
     write(&ca, &authority.pem());
-    let (url, ca) = (
-        format!("https://{}/keys", provider.address),
-        ca.display().to_string(),
-    );
+    let url = format!("https://{}/keys", provider.address);
+    let ca = ca.display().to_string();
     let cluster = cluster
         .with(&["--jwt-keys", &url, "--https-ca", &ca])
         .started();

@@ -72,11 +72,10 @@ impl World {
     }
 
     fn choose_call(&mut self) -> (Kind, Vec<(usize, usize)>) {
-        let (rooms, users) = (self.chat.rooms.len(), self.scenario.users);
-        let (room, user) = (
-            self.rng.random_range(0..rooms),
-            self.rng.random_range(0..users),
-        );
+        let rooms = self.chat.rooms.len();
+        let users = self.scenario.users;
+        let room = self.rng.random_range(0..rooms);
+        let user = self.rng.random_range(0..users);
         let change = match self.rng.random_range(0..100) {
             0 => {
                 return (
@@ -109,10 +108,12 @@ impl World {
         else {
             return;
         };
-        let (via, router) = (process.pid, Arc::clone(&process.router));
+        let via = process.pid;
+        let router = Arc::clone(&process.router);
         self.trace
             .log(format_args!("== backend calls {via:?}: {kind:?}"));
-        let (outcome, span) = (Arc::new(OnceLock::new()), Span::begin(self.now));
+        let outcome = Arc::new(OnceLock::new());
+        let span = Span::begin(self.now);
         let reply = Arc::clone(&outcome);
         let reply = move |succeeded| reply.set(succeeded).expect("a call completes once");
         let mut effect = Change::Remove;
@@ -179,7 +180,8 @@ impl World {
 }
 
 fn update_for(user: usize, change: Change) -> MemberUpdate {
-    let (users, mut options) = (vec![user_id(user)], MemberOptions::default());
+    let users = vec![user_id(user)];
+    let mut options = MemberOptions::default();
     let update = match change {
         Change::Add {
             hides_history,

@@ -139,7 +139,8 @@ impl World {
     }
 
     fn check_stored(&mut self, number: usize, stored: &Stored) -> Result<(), String> {
-        let (now, loss) = (self.now, self.last_loss(Target::Room(number)));
+        let now = self.now;
+        let loss = self.last_loss(Target::Room(number));
         for (message, text) in &stored.texts {
             if let Err(violation) = self.check_message(number, *message, now, text) {
                 let known = &self.chat.rooms[number].messages[*message];
@@ -185,7 +186,8 @@ impl World {
         listed_since: u64,
     ) -> Result<(), String> {
         let loss = self.last_loss(Target::Room(number));
-        let (user, device) = (self.clients[client].user, &self.chat.devices[client]);
+        let user = self.clients[client].user;
+        let device = &self.chat.devices[client];
         let list = device.list.as_ref().filter(|list| list.1 >= listed_since);
         let (list, _) = list.ok_or("received no room list")?;
         if !device.writes.is_empty() {
@@ -199,7 +201,8 @@ impl World {
             let list = list.to_string();
             // The room's owner repairs a lost index immediately only if it is notified of the loss.
             // Otherwise the repair can take up to a day.
-            let (index, now) = (self.last_loss(Target::User(user)), self.now);
+            let index = self.last_loss(Target::User(user));
+            let now = self.now;
             let membership = self.chat.rooms[number].membership(user, now, now, loss);
             let owner = self.served(&Target::Room(number).key(), |owner, _, _| owner.pid);
             let missed_notice = membership.may_be_lost_in(index)
@@ -229,7 +232,8 @@ impl World {
     /// the final message of the run.
     fn check_texts(&mut self, client: usize, number: usize, stored: &Stored) -> Result<(), String> {
         let loss = self.last_loss(Target::Room(number));
-        let (room, empty) = (&self.chat.rooms[number], View::default());
+        let room = &self.chat.rooms[number];
+        let empty = View::default();
         let view = self.chat.devices[client]
             .views
             .get(&number)
@@ -242,7 +246,8 @@ impl World {
         };
         let mut exemptions = Vec::new();
         for (number, message) in room.messages.iter().enumerate() {
-            let (actual, text) = (view.texts.get(&number), stored.texts.get(&number));
+            let actual = view.texts.get(&number);
+            let text = stored.texts.get(&number);
             let is_valid = match text {
                 Some(_) => actual == text && !view.miscounted.contains(&number),
                 None => actual.is_some() || !room.keeps(message, self.now, loss),

@@ -49,7 +49,8 @@ impl World {
             .filter_map(|name| number_in(text_of(name), "r"))
             .collect();
         for room in (0..self.chat.rooms.len()).filter(|room| !unavailable.contains(room)) {
-            let (entry, loss) = (entry_for(list, room), self.last_loss(Target::Room(room)));
+            let entry = entry_for(list, room);
+            let loss = self.last_loss(Target::Room(room));
             if entry.is_some() {
                 self.view(client, room);
             }
@@ -112,7 +113,8 @@ impl World {
         requested_at: u64,
         last: &Value,
     ) -> Result<(), String> {
-        let (number, text) = (message_number(text_of(&last["id"])), Text::from_json(last));
+        let number = message_number(text_of(&last["id"]));
+        let text = Text::from_json(last);
         let checked =
             self.chat.rooms[room].messages[number].check_preview(&text, requested_at, loss);
         checked.map_err(|violation| format!("invalid preview: {violation:?}"))?;
@@ -179,7 +181,8 @@ impl World {
         let membership = room.membership(user, requested_at, self.now, loss);
         let read_before = membership.counts_from(loss);
         // After a loss, a message may be stored twice.
-        let (most, is_lost) = (2 * room.messages.len(), loss.is_since(read_before));
+        let most = 2 * room.messages.len();
+        let is_lost = loss.is_since(read_before);
         let is_valid = allowed_unread.contains(&unread)
             || (*allowed_unread.end()..=most).contains(&unread)
                 && self.exempt(Exemption::StateLost, is_lost);

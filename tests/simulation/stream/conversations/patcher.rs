@@ -82,10 +82,8 @@ impl World {
         if self.pending_patches(Some(client)).len() >= self.clients[client].behavior.window {
             return;
         }
-        let (room, user) = (
-            self.rng.random_range(0..self.chat.rooms.len()),
-            self.clients[client].user,
-        );
+        let room = self.rng.random_range(0..self.chat.rooms.len());
+        let user = self.clients[client].user;
         // The protocol requires retries to precede new requests. A duplicate between two new
         // requests could let the second overtake the first.
         if self.pending_patches(Some(client)).is_empty()
@@ -144,7 +142,8 @@ impl World {
             name,
         };
         let name = REACTIONS[self.rng.random_range(0..2)];
-        let (on, off) = ((field(name), Value::Bool(true)), (field(name), Value::Null));
+        let on = (field(name), Value::Bool(true));
+        let off = (field(name), Value::Null);
         match self.rng.random_range(0..20) {
             0 => REACTIONS
                 .map(|name| (field(name), Value::Bool(true)))
@@ -216,10 +215,8 @@ impl World {
         number: usize,
         error: Option<&SendError>,
     ) {
-        let (code, patch) = (
-            error.map(code_of),
-            &mut self.chat.rooms[room].patches.all[number],
-        );
+        let code = error.map(code_of);
+        let patch = &mut self.chat.rooms[room].patches.all[number];
         if error.is_some_and(|error| !error.is_definite()) {
             patch.span.attempts += 1;
         }
@@ -227,7 +224,8 @@ impl World {
             return;
         }
         patch.settle(self.now, code.is_none());
-        let (field, started_at) = (patch.values[0].0, patch.span.started_at);
+        let field = patch.values[0].0;
+        let started_at = patch.span.started_at;
         let is_allowed = match (field, code) {
             (_, Some("inbox_full")) => self.chat.rooms[room].may_drop,
             (Field::Reaction { message, .. }, _) => {
@@ -254,11 +252,10 @@ impl World {
         started_at: u64,
         code: Option<&str>,
     ) -> bool {
-        let (room, loss) = (
-            &self.chat.rooms[number],
-            self.last_loss(Target::Room(number)),
-        );
-        let (message, user) = (&room.messages[target], self.clients[client].user);
+        let room = &self.chat.rooms[number];
+        let loss = self.last_loss(Target::Room(number));
+        let message = &room.messages[target];
+        let user = self.clients[client].user;
         let token_may_write = self.permission(client, number).may_write();
         // Under memory pressure the archive may have a gap, and miss a message or its deletion.
         let is_archived = self.scenario.has_feed && self.scenario.memory >= MEMORY_AMPLE;
@@ -334,7 +331,8 @@ impl World {
     fn send_data(&mut self, via: Pid, room: usize, number: usize) {
         let patch = &mut self.chat.rooms[room].patches.all[number];
         patch.span.attempts += 1;
-        let (id, body) = (patch_id(room, number), data_of(patch).to_string());
+        let id = patch_id(room, number);
+        let body = data_of(patch).to_string();
         self.trace
             .log(format_args!("== {via:?} receives patch {id}: {body}"));
         let send = SendRequest::patch(id.into(), &room_name(room), SendKind::RoomData, body);
@@ -356,10 +354,8 @@ impl World {
     }
 
     fn handle_data_receipt(&mut self, number: usize, patch: usize, receipt: &Receipt) {
-        let (loss, room) = (
-            self.last_loss(Target::Room(number)),
-            &mut self.chat.rooms[number],
-        );
+        let loss = self.last_loss(Target::Room(number));
+        let room = &mut self.chat.rooms[number];
         let Patch {
             is_pending, span, ..
         } = room.patches.all[patch];

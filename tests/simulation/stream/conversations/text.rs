@@ -86,7 +86,8 @@ fn users_in(list: &Value) -> impl Iterator<Item = usize> {
 
 impl Text {
     pub fn new(state: &str, body: &str) -> Self {
-        let (start, end) = (body.find(PADDING), body.rfind(PADDING));
+        let start = body.find(PADDING);
+        let end = body.rfind(PADDING);
         let body = match start.zip(end) {
             Some((start, end)) => {
                 format!("{}+{}{}", &body[..start], end + 1 - start, &body[end + 1..])
@@ -218,8 +219,9 @@ impl Message {
 
     /// Returns the sets of mentioned users that a read issued at `requested_at` may observe.
     pub fn possible_mentions(&self, requested_at: u64, loss: LastLoss) -> Vec<&BTreeSet<usize>> {
-        let edits = self.edited_mentions.iter();
-        let edits: Vec<_> = edits
+        let edits: Vec<_> = self
+            .edited_mentions
+            .iter()
             .map(|(number, users)| Assignment::new(users, self.revisions[*number].1))
             .collect();
         possible(&self.mentions, &edits, requested_at, loss)
@@ -312,8 +314,9 @@ impl Message {
         now: u64,
         loss: LastLoss,
     ) -> Result<(), TextError> {
-        let appends = self.revisions.iter();
-        let appends = appends
+        let appends = self
+            .revisions
+            .iter()
             .take_while(|revision| matches!(revision.0, Revision::Append | Revision::Finish));
         let appends: Vec<&(Revision, Span)> = appends.collect();
         let mut words = text.body.split(' ');

@@ -78,10 +78,8 @@ impl World {
         value: &Value,
         requested_at: u64,
     ) -> bool {
-        let (room, loss) = (
-            &self.chat.rooms[number],
-            self.last_loss(Target::Room(number)),
-        );
+        let room = &self.chat.rooms[number];
+        let loss = self.last_loss(Target::Room(number));
         let all = room.patches.assignments(field);
         let was_reordered = |patch: &Assignment<Value>| {
             let (
@@ -203,7 +201,8 @@ impl World {
         requested_at: u64,
         data: &Value,
     ) -> Result<(), String> {
-        let (loss, room) = (self.last_loss(Target::Room(room)), &self.chat.rooms[room]);
+        let loss = self.last_loss(Target::Room(room));
+        let room = &self.chat.rooms[room];
         let allowed = room.member_data(user, requested_at, loss);
         if allowed.len() == 1 && allowed[0] != json!({}) {
             self.chat.checks.exact_data += 1;
@@ -237,10 +236,8 @@ impl World {
     /// Checks a `room` or `prefs` event, or records a `member` event.
     pub fn observe_data_event(&mut self, id: usize, event: &Value) {
         let client = self.connections[id].client;
-        let (room, user) = (
-            number_in(text_of(&event["room"]), "r").expect("a room"),
-            self.clients[client].user,
-        );
+        let room = number_in(text_of(&event["room"]), "r").expect("a room");
+        let user = self.clients[client].user;
         let live = self.connections[id].observed.data.entry(room).or_default();
         let shown = match text_of(&event["type"]) {
             "room" => room_fields(&event["data"]),
@@ -282,7 +279,8 @@ impl World {
     pub(super) fn check_final_data(&mut self, room: usize) -> Result<(), String> {
         let key = Target::Room(room).key();
         let read = |replica: &PartitionLog| {
-            let (mut fields, mut members) = (room_fields(&Value::Null), BTreeMap::new());
+            let mut fields = room_fields(&Value::Null);
+            let mut members = BTreeMap::new();
             for (name, state, _) in replica.keyed_of(&key, None) {
                 match (name, &state.value) {
                     (Key::Data, Stored::Data(data)) => {
@@ -291,10 +289,8 @@ impl World {
                     (Key::Member(id), Stored::Member(member))
                         if replica.member(&key, id).is_some() =>
                     {
-                        let (user, prefs) = (
-                            number_in(id.as_str(), "u").expect("a user"),
-                            &member.details.prefs,
-                        );
+                        let user = number_in(id.as_str(), "u").expect("a user");
+                        let prefs = &member.details.prefs;
                         let prefs =
                             json!({"alerts": prefs.alerts, "data": parsed(prefs.data.as_str())});
                         fields.extend(prefs_fields(user, &prefs));
@@ -330,16 +326,13 @@ impl World {
         let Some(id) = self.welcomed_connection(client) else {
             return Ok(());
         };
-        let (observed, empty) = (&self.connections[id].observed, LiveData::default());
+        let observed = &self.connections[id].observed;
+        let empty = LiveData::default();
         let live = observed.data.get(&number).unwrap_or(&empty);
-        let (since, user) = (
-            observed.welcomed_at.max(live.listed_at),
-            self.clients[client].user,
-        );
-        let (room, loss) = (
-            &self.chat.rooms[number],
-            self.last_loss(Target::Room(number)),
-        );
+        let since = observed.welcomed_at.max(live.listed_at);
+        let user = self.clients[client].user;
+        let room = &self.chat.rooms[number];
+        let loss = self.last_loss(Target::Room(number));
         for (field, value) in stored {
             let is_own = match *field {
                 Field::PrefsData { user: of, .. } | Field::Alerts { user: of } => of == user,

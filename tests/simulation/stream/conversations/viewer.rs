@@ -90,8 +90,7 @@ fn text_in(message: &client::Message) -> Text {
         Some(MessageState::Deleted) => "deleted",
         Some(_) => "unknown",
     };
-    let groups = message.reactions.iter();
-    let groups = groups.map(|(name, group)| {
+    let groups = message.reactions.iter().map(|(name, group)| {
         (
             name.clone(),
             json!({"count": group.count, "users": group.users}),
@@ -373,10 +372,8 @@ impl World {
         requested_at: u64,
         entries: &[Value],
     ) {
-        let (room, loss) = (
-            &self.chat.rooms[number],
-            self.last_loss(Target::Room(number)),
-        );
+        let room = &self.chat.rooms[number];
+        let loss = self.last_loss(Target::Room(number));
         let user = self.clients[self.connections[id].client].user;
         let ids = entries.iter().map(|entry| self.delivery_of(id, entry).id);
         let present: BTreeSet<_> = ids.map(message_number).collect();
@@ -403,7 +400,8 @@ impl World {
         value: &Value,
     ) {
         self.check_visible(id, room, entry, value);
-        let (client, number) = (self.connections[id].client, message_number(entry.id));
+        let client = self.connections[id].client;
+        let number = message_number(entry.id);
         // A subscription replays what its client missed, so only sessions that rely on membership
         // receive each message exactly once.
         let subscribes = self.permission(client, room).may_read()
@@ -434,11 +432,10 @@ impl World {
     /// Checks that a message sent at `sent_at` did not overtake one that the node had to push to
     /// this member's session.
     fn check_none_skipped(&mut self, id: usize, number: usize, sent_at: u64, value: &Value) {
-        let (connection, room) = (&self.connections[id], &self.chat.rooms[number]);
-        let (user, loss) = (
-            self.clients[connection.client].user,
-            self.last_loss(Target::Room(number)),
-        );
+        let connection = &self.connections[id];
+        let room = &self.chat.rooms[number];
+        let user = self.clients[connection.client].user;
+        let loss = self.last_loss(Target::Room(number));
         let live = &connection.observed.conversations[&number];
         let since = connection.observed.welcomed_at.max(live.gap_at);
         let skipped = room
@@ -463,11 +460,10 @@ impl World {
     /// Checks a message's offset, and that the recipient is allowed to see it: it must not be
     /// hidden, and the recipient needs a membership or read permission.
     fn check_visible(&mut self, id: usize, room: usize, entry: &Delivery<'_>, value: &Value) {
-        let (client, number) = (self.connections[id].client, message_number(entry.id));
-        let (user, loss) = (
-            self.clients[client].user,
-            self.last_loss(Target::Room(room)),
-        );
+        let client = self.connections[id].client;
+        let number = message_number(entry.id);
+        let user = self.clients[client].user;
+        let loss = self.last_loss(Target::Room(room));
         let message = &self.chat.rooms[room].messages[number];
         let started_at = message.sent.started_at;
         let is_hidden =

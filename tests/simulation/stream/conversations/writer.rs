@@ -137,7 +137,8 @@ impl World {
     pub(super) fn send_message(&mut self, client: usize, room: usize) {
         let message = self.chat.rooms[room].messages.len();
         let first_word = Text::new("", &self.first_body(message)).body;
-        let (is_open, mentions) = (self.rng.random_bool(0.3), self.choose_mentions());
+        let is_open = self.rng.random_bool(0.3);
+        let mentions = self.choose_mentions();
         self.chat.rooms[room].messages.push(Message {
             first_word,
             client,
@@ -262,7 +263,8 @@ impl World {
         write: Write,
         error: Option<&SendError>,
     ) {
-        let (code, now) = (error.map(code_of), self.now);
+        let code = error.map(code_of);
+        let now = self.now;
         let span = self.fact_of(write);
         if error.is_some_and(|error| !error.is_definite()) {
             // The library either retried on its own or does not know what happened to this attempt.
@@ -276,7 +278,8 @@ impl World {
         }
         // A rejection is conclusive only if no earlier attempt can still be in flight.
         span.is_rejected = code.is_some() && span.attempts == 1;
-        let (started_at, loss) = (span.started_at, self.last_loss(Target::Room(write.room)));
+        let started_at = span.started_at;
+        let loss = self.last_loss(Target::Room(write.room));
         self.chat.devices[client]
             .writes
             .retain(|other| *other != write);
@@ -293,10 +296,8 @@ impl World {
     /// sessions can know it. Sessions find their rooms in the user's index, which a loss may have
     /// erased.
     pub fn is_known_member(&self, client: usize, room: usize, since: u64) -> bool {
-        let (user, loss) = (
-            self.clients[client].user,
-            self.last_loss(Target::Room(room)),
-        );
+        let user = self.clients[client].user;
+        let loss = self.last_loss(Target::Room(room));
         let membership = self.chat.rooms[room].membership(user, since, self.now, loss);
         membership.is_member && !membership.may_be_lost_in(self.last_loss(Target::User(user)))
     }
@@ -309,10 +310,8 @@ impl World {
 
     /// Returns whether a client's user may have been a member at any time since `since`.
     pub fn may_be_member(&self, client: usize, room: usize, since: u64) -> bool {
-        let (user, loss) = (
-            self.clients[client].user,
-            self.last_loss(Target::Room(room)),
-        );
+        let user = self.clients[client].user;
+        let loss = self.last_loss(Target::Room(room));
         self.chat.rooms[room]
             .membership(user, since, self.now, loss)
             .may_be_member
@@ -331,7 +330,8 @@ impl World {
         let message = &room.messages[write.message];
         let token_may_write = self.permission(client, write.room).may_write();
         let is_lost = loss.is_since(message.sent.started_at);
-        let (is_cancel, user) = (write.part == Part::Cancel, self.clients[client].user);
+        let is_cancel = write.part == Part::Cancel;
+        let user = self.clients[client].user;
         match (write.part, code) {
             (_, None) => token_may_write || self.may_be_member(client, write.room, started_at),
             (part, Some("not_allowed")) => {

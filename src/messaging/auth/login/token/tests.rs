@@ -358,7 +358,8 @@ fn a_subject_may_be_a_number_or_absent() {
 
 #[test]
 fn expire_at_ends_the_session_and_exp_only_the_token() {
-    let (issuer, trust) = (Issuer::with_secret(), UserAuthConfig::default());
+    let issuer = Issuer::with_secret();
+    let trust = UserAuthConfig::default();
     let alice = UserId::new("alice").unwrap();
     let seconds = NOW / 1000;
     for (exp, expire_at, expected) in [
@@ -394,10 +395,12 @@ fn expire_at_ends_the_session_and_exp_only_the_token() {
 
 #[test]
 fn a_subscription_token_without_a_user_is_only_for_anonymous_clients() {
-    let (issuer, alice) = (Issuer::with_secret(), UserId::new("alice").unwrap());
+    let issuer = Issuer::with_secret();
+    let alice = UserId::new("alice").unwrap();
     let is_valid = |sub: &str, user| {
         let token = issuer.sign(None, &json!({"sub": sub, "channel": "news"}));
-        let (keyring, trust) = (issuer.keyring(), UserAuthConfig::default());
+        let keyring = issuer.keyring();
+        let trust = UserAuthConfig::default();
         let claims = keyring.check_signature(&token).unwrap();
         claims
             .validate_subscription(user, "news", &trust, NOW)
@@ -526,7 +529,8 @@ fn key_set_for(issuer: &Issuer, name: Option<&str>) -> Arc<KeySet> {
 
 #[test]
 fn shared_keys_verify_only_tokens_from_trusted_issuers() {
-    let (shared, mut keyring) = (Issuer::new(Algorithm::ES256), Keyring::default());
+    let shared = Issuer::new(Algorithm::ES256);
+    let mut keyring = Keyring::default();
     keyring.add(key_set_for(&shared, Some("https://id/a")));
     keyring.add(key_set_for(&shared, Some("https://id/b")));
     let verify_issuer = |iss: Value| {
@@ -574,10 +578,8 @@ fn keys_from_another_source_do_not_prevent_a_fetch() {
 #[test]
 fn fetches_only_keys_that_the_provider_could_have() {
     let [known, new] = [Algorithm::ES256; 2].map(Issuer::new);
-    let (own, set) = (
-        Issuer::with_secret(),
-        key_set_for(&known, Some("https://id")),
-    );
+    let own = Issuer::with_secret();
+    let set = key_set_for(&known, Some("https://id"));
     let mut keyring = own.keyring();
     keyring.add(Arc::clone(&set));
     let is_fetched = |issuer: &Issuer, kid, iss: &str| {
@@ -699,10 +701,8 @@ fn unusual_claims_round_trip_through_tokens_and_tickets() {
         let principal = verify(&keyring, &Issuer::with_secret().sign(None, &claims)).unwrap();
         let session_claims = principal.claims.as_ref().unwrap();
         assert_eq!(Value::from(session_claims.to_map()), claims);
-        let (key, node) = (
-            TicketKey([1; 32]),
-            ringpost_base::id::NodeId::new("n1").unwrap(),
-        );
+        let key = TicketKey([1; 32]);
+        let node = ringpost_base::id::NodeId::new("n1").unwrap();
         let ticket = key.issue(&principal, &node, NOW + 1, 1).unwrap();
         let redeemed = key.redeem(&ticket, &node, NOW, &mut SpentTickets::default());
         assert_eq!(redeemed, Ok(principal));

@@ -34,7 +34,8 @@ struct Shown {
 
 impl Shown {
     fn of(message: &Message) -> Self {
-        let (state, body) = (message.state(), message.body().to_owned());
+        let state = message.state();
+        let body = message.body().to_owned();
         Self { state, body }
     }
 
@@ -142,8 +143,10 @@ impl Replicas {
         use ChangeKind::{Append, Cancel, Delete, Edit, Finish};
         // Long texts force deliveries to be truncated.
         let padding = "x".repeat(if rng.random_ratio(1, 12) { 17_000 } else { 0 });
-        let (id, text) = (time.to_string(), format!("\"{time}\\n{padding}\""));
-        let (latest, version) = (self.latest(), Version(time));
+        let id = time.to_string();
+        let text = format!("\"{time}\\n{padding}\"");
+        let latest = self.latest();
+        let version = Version(time);
         let nth = rng.random_range(0..5);
         let Some((target, before)) = latest
             .iter()
@@ -291,7 +294,8 @@ impl Reader {
 
     /// Reads one page, like a session that is catching up.
     fn read_page(&mut self, replicas: &Replicas, bytes_max: usize) {
-        let (served, resumed) = (replicas.served(), replicas.resume(self.position));
+        let served = replicas.served();
+        let resumed = replicas.resume(self.position);
         let (page, upto) = next_messages(&served, resumed.cursor, None, bytes_max, |_| ());
         self.apply(replicas, &page, 0);
         (self.position, self.live) = (served.position(upto), None);
@@ -339,7 +343,8 @@ impl Reader {
 
 /// Runs one random history. Returns how many appends reached the readers as appends.
 fn play(seed: u64) -> usize {
-    let (mut rng, budget) = (StdRng::seed_from_u64(seed), Arc::new(Budget::default()));
+    let mut rng = StdRng::seed_from_u64(seed);
+    let budget = Arc::new(Budget::default());
     let mut copy = PartitionLog::new(&budget);
     copy.open(EpochId::numbered(1), false);
     let mut readers = [(); 3].map(|()| Reader {

@@ -125,7 +125,8 @@ impl Harness {
     }
 
     fn push_part(&mut self, part: Message) {
-        let (queue, parts) = (self.queue.clone(), [(self.sender.clone(), part)]);
+        let queue = self.queue.clone();
+        let parts = [(self.sender.clone(), part)];
         let deadline = self.now + at(1000);
         self.send_queues
             .push(queue, parts, SendCondition::Always, None, deadline);
@@ -186,10 +187,8 @@ fn traced_appends_do_not_wait_for_each_other() {
     let mut harness = Harness::opened();
     for id in ["a", "b", "c"] {
         let trace = TraceContext::parse("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01");
-        let (queue, parts) = (
-            harness.queue.clone(),
-            [(harness.sender.clone(), part("m", id))],
-        );
+        let queue = harness.queue.clone();
+        let parts = [(harness.sender.clone(), part("m", id))];
         let trace = Some(Box::new(trace.unwrap()));
         harness
             .send_queues
@@ -316,15 +315,19 @@ fn session_gaps_have_their_own_limit_and_end_with_the_session() {
 fn rejections_retries_and_losses_never_leave_a_hole() {
     const TEXTS: [&str; 2] = ["mabcdefghijk", "0123456789"];
     for seed in 0..400 {
-        let (mut rng, mut harness) = (StdRng::seed_from_u64(seed), Harness::new());
-        let (mut started, mut attempts, mut responses) = ([0; 2], Vec::new(), Vec::new());
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut harness = Harness::new();
+        let mut started = [0; 2];
+        let mut attempts = Vec::new();
+        let mut responses = Vec::new();
         let stored = |owner: &Owner, text: &str| -> String {
             let ids = owner.ids.iter().map(String::as_str);
             ids.filter(|id| text.contains(id)).collect()
         };
         for _ in 0..200 {
             let which = rng.random_range(0..2);
-            let (text, next) = (TEXTS[which], stored(&harness.owner, TEXTS[which]).len());
+            let text = TEXTS[which];
+            let next = stored(&harness.owner, TEXTS[which]).len();
             match rng.random_range(0..20) {
                 step @ 0..8 => {
                     let place = [started[which], next, rng.random_range(0..=started[which])];

@@ -64,7 +64,8 @@ fn assert_survives_flood(count: usize, next: impl Fn(usize) -> (StreamKey, Messa
         node.trim_to(FEED_QUOTA);
     }
     assert!(node.world.budget.feed_usage().expendable_bytes <= FEED_QUOTA);
-    let (mut kept, mut flood) = (0, 0);
+    let mut kept = 0;
+    let mut flood = 0;
     for event in waiting(&node) {
         match (&event.kind, event.record()) {
             (EventKind::Gap(gap), _) => flood += usize::try_from(gap.count).unwrap(),
@@ -238,7 +239,8 @@ fn a_rejected_unread_event_is_not_substituted() {
     node.append(&room(), message("eve", "b", 1));
     node.advance(20);
     let lane = node.replica(&room()).feed.lane(Webhook, &room()).unwrap();
-    let (offset, ctx) = (*lane.keys().next().unwrap(), node.world.context());
+    let offset = *lane.keys().next().unwrap();
+    let ctx = node.world.context();
     node.set.drop_part(&ctx, Webhook, &room(), offset, 0, true);
     node.advance(20);
     assert_eq!(node.take_webhooks(&room()), ["gap 1"]);
@@ -279,7 +281,8 @@ fn scan_time(members: usize, messages: usize) -> Duration {
         through,
         is_displaced: false,
     };
-    let (clock, body_bytes_max) = (Version::default(), 1000);
+    let clock = Version::default();
+    let body_bytes_max = 1000;
     let context = NoticeContext {
         clock,
         body_bytes_max,

@@ -246,7 +246,8 @@ impl Archive {
         }
         // First, so that a long feed is not searched while the database is away.
         let database = self.reader().await?;
-        let (router, stream) = (&self.router, page.query.stream.clone());
+        let router = &self.router;
+        let stream = page.query.stream.clone();
         if page.search_offset().is_some() {
             router.read_served(&stream, |served, _| page.search_feed(served))?;
         }

@@ -55,7 +55,8 @@ impl Permits {
         user: Option<&UserId>,
         time: Duration,
     ) -> Result<Permit<'_>, PermitError> {
-        let (deadline, mut user_permit) = (Instant::now() + time, None);
+        let deadline = Instant::now() + time;
+        let mut user_permit = None;
         if let Some(own) = user.map(|user| self.user_semaphore(user.account())) {
             if Arc::strong_count(&own) > USER_REQUESTS_MAX {
                 return Err(PermitError::TooMany);

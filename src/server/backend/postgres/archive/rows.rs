@@ -184,7 +184,9 @@ impl Batch {
         dedupe_ms: Millis,
         oldest: Version,
     ) -> Self {
-        let (mut removals, mut gaps, mut too_old) = (Vec::new(), gaps.to_vec(), 0);
+        let mut removals = Vec::new();
+        let mut gaps = gaps.to_vec();
+        let mut too_old = 0;
         let mut records = Vec::<(&StreamKey, MessageKey, MessageRecord)>::new();
         let mut indexes = HashMap::<MessageKey, Vec<usize>>::new();
         for event in events {

@@ -213,7 +213,9 @@ pub(super) async fn near(
         by("moved_epoch", "moved_offset"),
     ]
     .join(" UNION ALL ");
-    let (stream, first, last) = (stream.full_name(), bigint(first), bigint(last));
+    let stream = stream.full_name();
+    let first = bigint(first);
+    let last = bigint(last);
     let rows = database
         .query(
             &statement,

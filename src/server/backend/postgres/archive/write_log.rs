@@ -237,7 +237,8 @@ impl WriteLog {
 
     /// Returns the next transaction that the archive needs, within these limits. A single event may exceed `bytes_max`.
     pub fn next_repair(&self, events_max: usize, bytes_max: usize) -> Option<Repair> {
-        let (mut events, mut bytes) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut bytes = 0;
         for event in self.to_rewrite.iter().take(events_max) {
             if bytes < bytes_max {
                 bytes += event.size();
@@ -287,7 +288,8 @@ mod tests {
 
     /// Returns the event with this number, which is also its time.
     fn event(class: Class, number: u64, text_bytes: usize) -> Arc<FeedEvent> {
-        let (user, at) = (UserId::new("ann").unwrap(), Version::at_ms(number));
+        let user = UserId::new("ann").unwrap();
+        let at = Version::at_ms(number);
         let record = |message| MessageRecord {
             cause: None,
             reactions: ringpost_chat::Reactions::default(),

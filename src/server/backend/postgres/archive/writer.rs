@@ -81,7 +81,8 @@ impl Writer<'_> {
     async fn write_feed(mut self) {
         let router = &self.archive.router;
         let mut reader = FeedReader::new(Arc::clone(router), Consumer::Archive, 0, 1, QUEUE);
-        let (mut health, mut next_survey) = (Health::default(), Instant::now());
+        let mut health = Health::default();
+        let mut next_survey = Instant::now();
         // Only a write ends an outage, because a read-only database still answers surveys. A refused row is no outage, because
         // other rows are still written.
         let mut is_in_outage = false;
@@ -149,7 +150,8 @@ impl Writer<'_> {
             name,
             ..
         } = self.archive;
-        let (dedupe_ms, now_ms) = (router.config.streams.ids_ms, router.unix_ms());
+        let dedupe_ms = router.config.streams.ids_ms;
+        let now_ms = router.unix_ms();
         let times = events.iter().map(|event| event.at.unix_ms());
         let last_ms = times
             .chain(gaps.iter().map(|gap| gap.first_ts))
@@ -190,20 +192,21 @@ impl Writer<'_> {
     }
 
     async fn survey_and_repair(&mut self) -> Result<(), DatabaseError> {
-        let (archive, router) = (self.archive, &self.archive.router);
+        let archive = self.archive;
+        let router = &self.archive.router;
         let watched = self.monitor.rows().map(|row| row.writer.as_str());
         let watched = watched.chain([archive.name.as_str()]).collect();
         let survey = tables::survey(&archive.writers, watched).await?;
         let own = self.compare_own(&survey).await?;
         let is_live = |writer: &str| {
             let topology = router.topology();
-            let mut members = topology.view.members.iter();
-            members.any(|member| {
+            topology.view.members.iter().any(|member| {
                 member.state != MemberState::Down
                     && process_name(&member.id, member.generation) == writer
             })
         };
-        let (now, unix_ms) = (router.clock().since_start(), router.unix_ms());
+        let now = router.clock().since_start();
+        let unix_ms = router.unix_ms();
         let observed = self
             .monitor
             .observe(now, unix_ms, &survey.writers, &archive.name, is_live);
@@ -234,7 +237,8 @@ impl Writer<'_> {
     async fn compare_own(&mut self, survey: &Survey) -> Result<Option<Missing>, DatabaseError> {
         let Archive { writers, name, .. } = self.archive;
         let mut row = survey.writers.iter().find(|row| row.writer == *name);
-        let (written, evicted_ms) = (self.log.count(), self.log.evicted_ms());
+        let written = self.log.count();
+        let evicted_ms = self.log.evicted_ms();
         let is_complete = row.map_or(0, |row| row.events) >= written;
         let is_replaced = self.table.is_some_and(|table| table != survey.table);
         // A new table is mostly a copy, which may lack the last rows. Otherwise it has none of them.
@@ -268,15 +272,20 @@ impl Writer<'_> {
     /// Returns the erasures of users that the cluster remembers. The node that has archived one may be gone with its log,
     /// and this node must not bring that user's messages back.
     fn erasures(&self) -> Vec<Arc<FeedEvent>> {
-        let marks = self.archive.router.removals.marks().into_iter();
-        let events = marks.map(|tombstone| FeedEvent {
-            stream: StreamKey::Inbox(tombstone.sender),
-            at: tombstone.version,
-            kind: EventKind::Removed {
-                key: Key::Sent,
-                version: tombstone.version,
-            },
-        });
+        let events = self
+            .archive
+            .router
+            .removals
+            .marks()
+            .into_iter()
+            .map(|tombstone| FeedEvent {
+                stream: StreamKey::Inbox(tombstone.sender),
+                at: tombstone.version,
+                kind: EventKind::Removed {
+                    key: Key::Sent,
+                    version: tombstone.version,
+                },
+            });
         events.map(Arc::new).collect()
     }
 

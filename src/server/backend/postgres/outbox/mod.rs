@@ -231,7 +231,8 @@ impl OutboxRelay {
 
     /// Runs one round of waiting messages. Returns false if none were due.
     async fn send_waiting(&self, queue: Queue) -> Result<bool, DatabaseError> {
-        let (started_at, read_at) = (Instant::now(), self.router.since_start());
+        let started_at = Instant::now();
+        let read_at = self.router.since_start();
         let mut round = self.next_round(queue).await?;
         // The query visits every waiting stream, so limit it to a quarter of the connection's time.
         let next_search = started_at + 4 * started_at.elapsed();

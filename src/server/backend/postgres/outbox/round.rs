@@ -122,7 +122,8 @@ impl Round {
     /// Builds a round from a prefix of `rows`, stopping once [`MESSAGES_MAX`] or [`BYTES_MAX`] is
     /// reached. A row is never split across rounds.
     pub fn new(rows: Vec<OutboxRow>, message_bytes_max: usize) -> Self {
-        let (mut round, mut bytes) = (Self::default(), 0);
+        let mut round = Self::default();
+        let mut bytes = 0;
         for OutboxRow {
             id,
             fingerprint,

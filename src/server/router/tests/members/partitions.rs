@@ -210,7 +210,8 @@ fn subscribers_and_watchers_recover_missed_joins_and_leaves() {
             .config
             .access
             .store(rule("join = 'anyone'"));
-        let (leaver, _stayer) = (subscriber(&mut chat, 2), subscriber(&mut chat, 3));
+        let leaver = subscriber(&mut chat, 2);
+        let _stayer = subscriber(&mut chat, 3);
         let session = chat.connect();
         let room = chat.room.as_str();
         chat.request(
