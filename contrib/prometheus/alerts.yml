@@ -1,8 +1,11 @@
-# Alerts for a Ringpost cluster. Prometheus needs one job named "ringpost", with the admin address of every node as a
-# target. For several clusters, give each a label and add that label to the `by` clauses. The page in `runbook_url`
-# describes how to react to each alert. Tests: `promtool test rules alerts_test.yml`.
+# Prometheus alerting rules for a Ringpost cluster.
 #
-# Generated from src/base/metrics/alerts/rules.rs by `just alerts`. Change your own copy as you like.
+# The rules expect a scrape job named "ringpost" that targets every node's admin port. To monitor
+# several clusters, add a label that identifies the cluster and include it in the `by` clauses.
+# Each `runbook_url` explains how to respond. To test the rules, run
+# `promtool test rules alerts_test.yml`.
+#
+# Generated from src/base/metrics/alerts/rules.rs by `just generate`. Adapt your own copy as needed.
 groups:
   - name: ringpost-cluster
     rules:
@@ -13,7 +16,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} cannot be scraped"
-          description: "The node is down, its admin address cannot be reached, or Prometheus has no valid API key."
+          description: "The node is down, its admin port is unreachable, or Prometheus lacks a valid API key."
           runbook_url: docs/reference/alerts.md#alert-ringpostnodedown
 
       - alert: RingpostNotReady
@@ -23,7 +26,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} is not ready for clients"
-          description: "The node has not found its cluster, is cut off from it, has not taken over its users yet, or is draining."
+          description: "The node is draining, has not found its cluster, is isolated from it, or is still taking over partitions."
           runbook_url: docs/reference/alerts.md#alert-ringpostnotready
 
       - alert: RingpostNoMajority
@@ -32,8 +35,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} cannot reach a majority of the voters"
-          description: "The node stores no messages until enough voters are back or have been removed."
+          summary: "{{ $labels.instance }} cannot reach a quorum of voters"
+          description: "The node cannot store messages until enough voters return or are removed."
           runbook_url: docs/reference/alerts.md#alert-ringpostnomajority
 
       - alert: RingpostPartitionsUnavailable
@@ -43,7 +46,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $value }} partitions are unavailable for {{ $labels.instance }}"
-          description: "Requests for their stored messages fail until a node with an in-sync copy is back or has been removed."
+          description: "Requests for their stored messages fail until a node with an in-sync replica returns or is removed."
           runbook_url: docs/reference/alerts.md#alert-ringpostpartitionsunavailable
 
       - alert: RingpostViewsDiffer
@@ -52,8 +55,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The nodes of {{ $labels.job }} do not agree about which nodes are alive"
-          description: "The network is split, or some nodes reach each other in one direction only."
+          summary: "Nodes in {{ $labels.job }} disagree about which nodes are alive"
+          description: "The network is partitioned, or some links work in only one direction."
           runbook_url: docs/reference/alerts.md#alert-ringpostviewsdiffer
 
       - alert: RingpostClusterConflict
@@ -62,8 +65,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} rejects a peer because of a cluster conflict"
-          description: "The peer has another cluster ID or a diverged history, or one of the two was forced out."
+          summary: "{{ $labels.instance }} is rejecting a peer because of a cluster conflict"
+          description: "The peer has a different cluster ID or a diverged history, or one of the two nodes was forced out."
           runbook_url: docs/reference/alerts.md#alert-ringpostclusterconflict
 
       - alert: RingpostBootstrapWaiting
@@ -73,7 +76,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} is waiting for other nodes before the first bootstrap"
-          description: "The node stores nothing until its seeds and --min-members nodes are running."
+          description: "The node cannot store messages until its seeds and --min-members nodes are running."
           runbook_url: docs/reference/alerts.md#alert-ringpostbootstrapwaiting
 
       - alert: RingpostDirectoryMissing
@@ -91,8 +94,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} reports that an operator accepted a data loss"
-          description: "A node or a data directory was given up with --accept-loss or --force in the last hour."
+          summary: "{{ $labels.instance }} reports that an operator accepted data loss"
+          description: "A node or data directory was removed with --accept-loss or --force in the last hour."
           runbook_url: docs/reference/alerts.md#alert-ringpostlossaccepted
 
       - alert: RingpostMembersSuspect
@@ -102,7 +105,7 @@ groups:
           severity: warning
         annotations:
           summary: "Some nodes keep missing their health probes"
-          description: "A node is overloaded or paused, or the network loses packets."
+          description: "A node is overloaded or paused, or the network is dropping packets."
           runbook_url: docs/reference/alerts.md#alert-ringpostmemberssuspect
 
       - alert: RingpostLinkDown
@@ -111,8 +114,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} cannot pass messages to another live node"
-          description: "Gossip still reaches that node, but the connection for messages fails, both directly and through other nodes."
+          summary: "{{ $labels.instance }} has no link to another live node"
+          description: "Gossip still reaches the peer, but the connection for messages is failing, both directly and through relays."
           runbook_url: docs/reference/alerts.md#alert-ringpostlinkdown
 
       - alert: RingpostLinkRelayed
@@ -121,8 +124,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} reaches another node only through a third one"
-          description: "Messages arrive, but the direct connection between two nodes fails."
+          summary: "{{ $labels.instance }} can reach a peer only through a relay"
+          description: "Messages are being delivered, but the direct connection between two nodes is failing."
           runbook_url: docs/reference/alerts.md#alert-ringpostlinkrelayed
 
       - alert: RingpostUnderReplicated
@@ -131,8 +134,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $value }} inboxes and rooms of {{ $labels.instance }} have too few copies"
-          description: "If the node dies now, accepted messages may be lost."
+          summary: "{{ $value }} inboxes and rooms on {{ $labels.instance }} are under-replicated"
+          description: "If the node fails now, accepted messages may be lost."
           runbook_url: docs/reference/alerts.md#alert-ringpostunderreplicated
 
       - alert: RingpostHoldersPassedOver
@@ -140,8 +143,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has passed over a replica that was too slow"
-          description: "The replica's node is alive, but did not confirm copies in time. Another node takes them for now."
+          summary: "{{ $labels.instance }} bypassed a slow replica"
+          description: "The replica is up but did not acknowledge writes in time. A temporary replica has taken its place."
           runbook_url: docs/reference/alerts.md#alert-ringpostholderspassedover
 
       - alert: RingpostPeersRefused
@@ -150,8 +153,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} refuses connections at its peer address"
-          description: "The caller has another cluster name or secret, has a certificate that does not match, or is not a node at all."
+          summary: "{{ $labels.instance }} is rejecting peer connections"
+          description: "The caller has a mismatched cluster name, secret or certificate, or is not a Ringpost node."
           runbook_url: docs/reference/alerts.md#alert-ringpostpeersrefused
 
       - alert: RingpostVersionsDiffer
@@ -160,8 +163,8 @@ groups:
         labels:
           severity: info
         annotations:
-          summary: "The nodes of {{ $labels.job }} run different versions"
-          description: "An upgrade has not been finished."
+          summary: "Nodes in {{ $labels.job }} are running different versions"
+          description: "An upgrade has not been completed."
           runbook_url: docs/reference/alerts.md#alert-ringpostversionsdiffer
 
   - name: ringpost-messages
@@ -172,8 +175,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Messages fail at {{ $labels.job }}: more than 1 in 100 ends as unreachable or unknown"
-          description: "Senders get errors: their messages did not arrive, or may not have arrived."
+          summary: "More than 1% of messages on {{ $labels.job }} are failing as unreachable or unknown"
+          description: "Senders are receiving errors because their messages were not, or may not have been, delivered."
           runbook_url: docs/reference/alerts.md#alert-ringpostmessagesfail
 
       - alert: RingpostDeliverySlow
@@ -182,8 +185,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Messages {{ if eq $labels.path `local` }}within a node{{ end }}{{ if eq $labels.path `hop` }}between nodes{{ end }}{{ if eq $labels.path `guest` }}to clients on other nodes{{ end }} are slow: 1 in 100 takes over {{ $value | humanizeDuration }}"
-          description: "Nodes or the network between them are overloaded, or a replica is slow."
+          summary: "Messages {{ if eq $labels.path `local` }}within a node{{ end }}{{ if eq $labels.path `hop` }}between nodes{{ end }}{{ if eq $labels.path `guest` }}to clients on other nodes{{ end }} are slow: p99 latency is over {{ $value | humanizeDuration }}"
+          description: "The nodes or the network between them are overloaded, or a replica is slow."
           runbook_url: docs/reference/alerts.md#alert-ringpostdeliveryslow
 
       - alert: RingpostReplicationSlow
@@ -192,8 +195,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Replication from {{ $labels.instance }} is slow: 1 in 100 copies takes over {{ $value | humanizeDuration }}"
-          description: "Every stored message waits for its copies, so receipts are slow, too."
+          summary: "Replication from {{ $labels.instance }} is slow: p99 latency is over {{ $value | humanizeDuration }}"
+          description: "Every stored message waits for its replicas, so receipts are also delayed."
           runbook_url: docs/reference/alerts.md#alert-ringpostreplicationslow
 
       - alert: RingpostPeerQueueFull
@@ -202,8 +205,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The queue from {{ $labels.instance }} to another node is full"
-          description: "Further messages are refused or wait. The other node, or the network to it, is too slow."
+          summary: "The queue from {{ $labels.instance }} to a peer is full"
+          description: "Further messages are rejected or delayed. The peer or the network path to it is too slow."
           runbook_url: docs/reference/alerts.md#alert-ringpostpeerqueuefull
 
       - alert: RingpostInboxesFull
@@ -212,8 +215,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Messages are refused because their recipients' inboxes are full"
-          description: "Users are away, or their clients do not acknowledge messages."
+          summary: "Messages are being rejected because inboxes are full"
+          description: "Users are offline, or their clients are not acknowledging messages."
           runbook_url: docs/reference/alerts.md#alert-ringpostinboxesfull
 
       - alert: RingpostMessagesExpire
@@ -222,8 +225,8 @@ groups:
         labels:
           severity: info
         annotations:
-          summary: "Stored messages expire before they are read"
-          description: "Their recipients did not acknowledge them within --inbox-age, so they are dropped."
+          summary: "Stored messages are expiring unread"
+          description: "Recipients did not acknowledge the messages within --inbox-age, so they were dropped."
           runbook_url: docs/reference/alerts.md#alert-ringpostmessagesexpire
 
       - alert: RingpostWebhooksDropped
@@ -232,7 +235,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has dropped webhook events"
-          description: "The webhook's receiver refuses them, or was unreachable for too long."
+          description: "The webhook receiver is rejecting them, or was unreachable for too long."
           runbook_url: docs/reference/alerts.md#alert-ringpostwebhooksdropped
 
       - alert: RingpostWebhooksStuck
@@ -241,8 +244,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The webhook accepts no events from {{ $labels.instance }}: its queue has {{ $value }}"
-          description: "Events are dropped when they have waited too long, or when too many wait."
+          summary: "The webhook receiver is not accepting events from {{ $labels.instance }} ({{ $value }} queued)"
+          description: "Events will be dropped if they wait too long or the queue overflows."
           runbook_url: docs/reference/alerts.md#alert-ringpostwebhooksstuck
 
   - name: ringpost-node
@@ -253,8 +256,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} refuses clients: it has reached --max-connections"
-          description: "Add nodes, or raise --max-connections if there is memory for more."
+          summary: "{{ $labels.instance }} has reached --max-connections and is rejecting clients"
+          description: "Add nodes, or raise --max-connections if there is enough memory."
           runbook_url: docs/reference/alerts.md#alert-ringpostoverconnectionlimit
 
       - alert: RingpostOverloaded
@@ -263,8 +266,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} refuses requests: the cluster has more work than it can do"
-          description: "Add nodes or processors, or look for a slow disk. The node's log names the node for which messages wait."
+          summary: "{{ $labels.instance }} is shedding requests because the cluster is overloaded"
+          description: "Add nodes or CPUs, or look for a slow disk. The node's log identifies the slow owner."
           runbook_url: docs/reference/alerts.md#alert-ringpostoverloaded
 
       - alert: RingpostSlowReaders
@@ -273,8 +276,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} disconnects clients that read too slowly"
-          description: "The clients, or their networks, cannot keep up with the messages that are sent to them."
+          summary: "{{ $labels.instance }} is disconnecting slow clients"
+          description: "The clients or their networks cannot keep up with incoming messages."
           runbook_url: docs/reference/alerts.md#alert-ringpostslowreaders
 
       - alert: RingpostManyUnauthorized
@@ -283,8 +286,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} refuses many tokens"
-          description: "Keys were changed at the issuer or at the nodes only, clocks differ, or an attacker guesses tokens."
+          summary: "{{ $labels.instance }} is rejecting many tokens"
+          description: "A key was rotated on only one side, clocks are skewed, or an attacker is guessing tokens."
           runbook_url: docs/reference/alerts.md#alert-ringpostmanyunauthorized
 
       - alert: RingpostKeyReloadFailed
@@ -293,8 +296,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} cannot use changed keys or certificates"
-          description: "The node still uses the old ones, which may expire soon."
+          summary: "{{ $labels.instance }} cannot reload keys or certificates"
+          description: "The node is still using the previous ones, which may expire soon."
           runbook_url: docs/reference/alerts.md#alert-ringpostkeyreloadfailed
 
       - alert: RingpostKeyFetchFailing
@@ -303,8 +306,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} cannot fetch the keys of an identity provider"
-          description: "The node still uses the last keys that it got, and refuses tokens that are signed with a newer key."
+          summary: "{{ $labels.instance }} cannot fetch keys from an identity provider"
+          description: "The node is using cached keys, and rejects tokens signed with newer ones."
           runbook_url: docs/reference/alerts.md#alert-ringpostkeyfetchfailing
 
       - alert: RingpostNoKeys
@@ -313,8 +316,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} has no keys of an identity provider"
-          description: "No user of that provider can connect to this node."
+          summary: "{{ $labels.instance }} has no keys for an identity provider"
+          description: "Users of that provider cannot connect to this node."
           runbook_url: docs/reference/alerts.md#alert-ringpostnokeys
 
       - alert: RingpostHandlerPanics
@@ -322,8 +325,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The program's handler has panicked on {{ $labels.instance }}"
-          description: "Each panic closes the session in which it happened."
+          summary: "The application's handler panicked on {{ $labels.instance }}"
+          description: "Each panic closes the affected session."
           runbook_url: docs/reference/alerts.md#alert-ringposthandlerpanics
 
       - alert: RingpostFileDescriptors
@@ -332,8 +335,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} has used over 80 % of its file descriptors"
-          description: "When none is left, the node cannot accept connections."
+          summary: "{{ $labels.instance }} is using over 80% of its file descriptors"
+          description: "Once they run out, the node cannot accept connections."
           runbook_url: docs/reference/alerts.md#alert-ringpostfiledescriptors
 
       - alert: RingpostAcceptErrors
@@ -343,7 +346,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} cannot accept connections"
-          description: "Most often the node has reached its limit of open files."
+          description: "The node has most likely reached its open file limit."
           runbook_url: docs/reference/alerts.md#alert-ringpostaccepterrors
 
       - alert: RingpostDiskFailed
@@ -352,7 +355,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The disk of {{ $labels.instance }} is full, hung or failing"
+          summary: "The disk on {{ $labels.instance }} is full, hung or failing"
           description: "The node cannot persist messages, and does not vote while it cannot write its Raft log."
           runbook_url: docs/reference/alerts.md#alert-ringpostdiskfailed
 
@@ -362,7 +365,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} cannot use its data directory"
-          description: "The disk is full, has failed or is damaged. Messages may not survive a restart of all nodes."
+          description: "The disk is full, failing or corrupted. Messages may not survive a restart of all nodes."
           runbook_url: docs/reference/alerts.md#alert-ringpostdiskerrors
 
       - alert: RingpostNetworkStalled
@@ -370,8 +373,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The network threads of {{ $labels.instance }} have stalled"
-          description: "Other nodes have served its users during that time."
+          summary: "The network threads on {{ $labels.instance }} stalled"
+          description: "Other nodes served its users in the meantime."
           runbook_url: docs/reference/alerts.md#alert-ringpostnetworkstalled
 
       - alert: RingpostConnectionPanics
@@ -379,7 +382,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A panic has ended a connection of {{ $labels.instance }}"
+          summary: "A panic ended a connection on {{ $labels.instance }}"
           description: "This is a bug in Ringpost. The node keeps running."
           runbook_url: docs/reference/alerts.md#alert-ringpostconnectionpanics
 
@@ -388,8 +391,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} drops lines of its log"
-          description: "The program that reads the node's standard error is too slow, or has closed it."
+          summary: "{{ $labels.instance }} is dropping log lines"
+          description: "The node's standard error is closed or is being read too slowly."
           runbook_url: docs/reference/alerts.md#alert-ringpostloglinesdropped
 
       - alert: RingpostBackendUnanswered
@@ -398,8 +401,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The backend at --access-url does not answer {{ $labels.instance }}"
-          description: "Clients' requests fail if they need a decision of the backend."
+          summary: "The backend at --access-url is not responding to {{ $labels.instance }}"
+          description: "Client requests that depend on a callback are failing."
           runbook_url: docs/reference/alerts.md#alert-ringpostbackendunanswered
 
       - alert: RingpostRecordsRefused
@@ -408,8 +411,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} refuses gossip about another node"
-          description: "That node advertises an invalid address, has a wrong clock, or sends invalid gossip."
+          summary: "{{ $labels.instance }} is rejecting gossip about another node"
+          description: "The other node advertises an invalid address, has a skewed clock, or is sending invalid gossip."
           runbook_url: docs/reference/alerts.md#alert-ringpostrecordsrefused
 
       - alert: RingpostRoomMessagesDropped
@@ -418,8 +421,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} drops room messages with qos 0"
-          description: "A room gets more messages than this node can pass on to its members."
+          summary: "{{ $labels.instance }} is dropping transient room messages"
+          description: "A room is receiving messages faster than this node can fan them out."
           runbook_url: docs/reference/alerts.md#alert-ringpostroommessagesdropped
 
       - alert: RingpostPostgresFailing
@@ -428,7 +431,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} cannot use PostgreSQL"
+          summary: "PostgreSQL operations are failing on {{ $labels.instance }}"
           description: "The database is unreachable, slow or full. The archive and the outbox may fall behind."
           runbook_url: docs/reference/alerts.md#alert-ringpostpostgresfailing
 
@@ -438,8 +441,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The webhook is behind: an event of {{ $labels.instance }} has waited {{ $value | humanizeDuration }}"
-          description: "The receiver is unreachable or too slow. When waiting events fill --max-feed-share, those of the busiest senders are dropped."
+          summary: "The webhook is behind: an event on {{ $labels.instance }} has waited {{ $value | humanizeDuration }}"
+          description: "The receiver is unreachable or too slow. Once the backlog reaches --max-feed-share, events from the busiest senders are dropped."
           runbook_url: docs/reference/alerts.md#alert-ringpostfeedlags
 
       - alert: RingpostArchiveLags
@@ -448,8 +451,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The archive is behind: an event of {{ $labels.instance }} has waited {{ $value | humanizeDuration }}"
-          description: "The database is unreachable or too slow. When waiting events fill --max-feed-share, those of the busiest senders are dropped."
+          summary: "The archive is behind: an event on {{ $labels.instance }} has waited {{ $value | humanizeDuration }}"
+          description: "The database is unreachable or too slow. Once the backlog reaches --max-feed-share, events from the busiest senders are dropped."
           runbook_url: docs/reference/alerts.md#alert-ringpostarchivelags
 
       - alert: RingpostFeedGap
@@ -457,8 +460,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has dropped events that waited for the webhook or the archive"
-          description: "The webhook or the archive will never get these events."
+          summary: "{{ $labels.instance }} has dropped events from the event feed"
+          description: "The webhook or the archive will never receive these events."
           runbook_url: docs/reference/alerts.md#alert-ringpostfeedgap
 
       - alert: RingpostArchiveUnanswered
@@ -467,8 +470,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} cannot read the archive in time"
-          description: "Clients get no old history, and cannot change old messages."
+          summary: "Archive reads are timing out on {{ $labels.instance }}"
+          description: "Clients cannot fetch or change archived messages."
           runbook_url: docs/reference/alerts.md#alert-ringpostarchiveunanswered
 
       - alert: RingpostOutboxLags
@@ -478,7 +481,7 @@ groups:
           severity: warning
         annotations:
           summary: "The outbox is behind: a message has waited {{ $value | humanizeDuration }}"
-          description: "A recipient's inbox is full, or the backend inserts rows faster than they are sent."
+          description: "A recipient's inbox is full, or the backend is inserting rows faster than they can be sent."
           runbook_url: docs/reference/alerts.md#alert-ringpostoutboxlags
 
       - alert: RingpostOutboxFailed
@@ -486,11 +489,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has given up messages of the outbox"
-          description: "These messages can never be sent. The database has them in its table of failed messages, with the reasons."
+          summary: "Outbox messages have failed permanently on {{ $labels.instance }}"
+          description: "The messages can never be sent. The table of failed messages lists them with the reasons."
           runbook_url: docs/reference/alerts.md#alert-ringpostoutboxfailed
 
-      # Set the expected number of nodes, and remove the comment signs.
+      # Set the expected number of nodes, and then uncomment this rule.
       # - alert: RingpostTooFewNodes
       #   expr: max by (job) (ringpost_members_alive) < 3
       #   for: 5m
@@ -498,5 +501,5 @@ groups:
       #     severity: warning
       #   annotations:
       #     summary: "{{ $labels.job }} has only {{ $value }} nodes"
-      #     description: "A node is down, cannot be reached, or was not started again."
+      #     description: "A node is down or unreachable, or was never restarted."
       #     runbook_url: docs/reference/alerts.md#alert-ringposttoofewnodes

@@ -1,3 +1,6 @@
+//! Tests for how `ringpost serve` merges flags, the configuration file and defaults, and for the
+//! errors that it reports.
+
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -8,13 +11,13 @@ use ringpost::{Config, Node};
 use super::*;
 
 /// Name prefix of the temporary configuration files.
-const FILE: &str = "ringpost-settings-";
+const FILE_PREFIX: &str = "ringpost-settings-";
 
 /// Parses and validates flags and a configuration file, as `ringpost serve` does.
 fn load(line: &str, toml: &str) -> Result<(Config, Settings), Failure> {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
-    let name = format!("{FILE}{}-{count}.toml", std::process::id());
+    let name = format!("{FILE_PREFIX}{}-{count}.toml", std::process::id());
     let file = std::env::temp_dir().join(name);
     std::fs::write(&file, toml).unwrap();
     let words = ["ringpost", "serve", "--config", file.to_str().unwrap()];
@@ -29,12 +32,15 @@ fn load(line: &str, toml: &str) -> Result<(Config, Settings), Failure> {
     Ok((args.node, settings))
 }
 
-const VALID: &str = "--id n1 --insecure-users";
+/// The flags that a node needs in order to pass validation.
+const MINIMAL_FLAGS: &str = "--id n1 --insecure-users";
 
 #[test]
 fn the_memory_limit_only_changes_defaults() {
+    // Parses `flags` under a 2 GiB memory limit. Returns the inbox byte limit, the connection
+    // limit, and whether the printed settings attribute the connection limit to the memory limit.
     let within_2_gib = |flags: &str| {
-        let line = format!("ringpost serve {VALID} {flags}");
+        let line = format!("ringpost serve {MINIMAL_FLAGS} {flags}");
         let words = line.split_whitespace().map(OsString::from);
         let Ok((Cli::Serve(args), settings)) = Settings::read(words, Some(2 << 30)) else {
             panic!("{line} was rejected");
@@ -48,6 +54,8 @@ fn the_memory_limit_only_changes_defaults() {
             settings.to_toml().contains(line),
         )
     };
+    // Each flag overrides one limit. The other keeps its default for 2 GiB: 32,768 connections, or
+    // 1 GiB of inbox data.
     assert_eq!(
         within_2_gib("--max-node-inbox-bytes 5000000"),
         (5_000_000, 32_768, true)
@@ -58,7 +66,7 @@ fn the_memory_limit_only_changes_defaults() {
 #[test]
 fn flags_override_the_file_and_the_file_overrides_defaults() {
     let (config, settings) = load(
-        &format!("{VALID} --weight 3"),
+        &format!("{MINIMAL_FLAGS} --weight 3"),
         "weight = 2\ndrain_timeout = 5\nseeds = ['a:1', 'b:2']\nallowed_origins = 'http://a'",
     )
     .unwrap();
@@ -68,14 +76,14 @@ fn flags_override_the_file_and_the_file_overrides_defaults() {
     assert_eq!(config.allowed_origins, ["http://a"]);
     assert_eq!(config.rebalance_rate, 100);
     assert_eq!(settings.source("weight").as_deref(), Some("flag"));
-    assert!(settings.source("seeds").unwrap().contains(FILE));
+    assert!(settings.source("seeds").unwrap().contains(FILE_PREFIX));
     assert_eq!(settings.source("rebalance_rate"), None);
 }
 
 #[test]
 fn inbox_settings_come_from_flags_and_the_file() {
     let (config, settings) = load(
-        &format!("{VALID} --replicas 3 --inbox-age 30d --max-inbox-messages 7"),
+        &format!("{MINIMAL_FLAGS} --replicas 3 --inbox-age 30d --max-inbox-messages 7"),
         "replicas = 2\nmin_copies = 2\nmax_inbox_bytes = 70000\ndedupe_window = '30m'\n\
          max_dedupe_ids = 9\nmax_node_inbox_bytes = 80000\nmax_pending_sends = 5\n\
          max_user_node_share = 1\nmax_user_inbox_share = 2",
@@ -125,47 +133,51 @@ fn an_error_is_one_line_with_the_key_the_value_and_a_hint() {
             "--insecure-users = false|--jwt-keys|--jwt-secret-file",
         ),
         (
-            VALID,
+            MINIMAL_FLAGS,
             "weight = 0",
             "--weight = 0 (|ringpost-settings-|1 to 64",
         ),
-        (VALID, "weight = 70000", "--weight = 70000|2^16"),
-        (VALID, "weight = -1", "--weight = -1|whole number"),
-        (VALID, "weight = [1]", "--weight = [1]|a number"),
-        (VALID, "seed = []", "seed = []|no such key|mean seeds?"),
+        (MINIMAL_FLAGS, "weight = 70000", "--weight = 70000|2^16"),
+        (MINIMAL_FLAGS, "weight = -1", "--weight = -1|whole number"),
+        (MINIMAL_FLAGS, "weight = [1]", "--weight = [1]|a number"),
         (
-            VALID,
+            MINIMAL_FLAGS,
+            "seed = []",
+            "seed = []|no such key|mean seeds?",
+        ),
+        (
+            MINIMAL_FLAGS,
             "peer-listen = 'x'",
             "peer-listen = |mean peer_listen?",
         ),
         (
-            VALID,
+            MINIMAL_FLAGS,
             "colour = 'red'",
             "colour = \"red\"|no such key|ringpost serve --help-all",
         ),
         (
-            VALID,
+            MINIMAL_FLAGS,
             "listen = 'localhost'",
             "--listen = localhost|127.0.0.1:7001",
         ),
-        (VALID, "seeds = [1]", "--seeds = [1]|string"),
+        (MINIMAL_FLAGS, "seeds = [1]", "--seeds = [1]|string"),
         (
-            VALID,
+            MINIMAL_FLAGS,
             "drain_timeout = 'soon'",
             "--drain-timeout = soon|30s",
         ),
         (
-            VALID,
+            MINIMAL_FLAGS,
             "redirect = 'always'",
             "--redirect = always|auto or never",
         ),
         (
-            VALID,
+            MINIMAL_FLAGS,
             "redirect_location = '//'",
             "--redirect-location = //|absolute",
         ),
         (
-            VALID,
+            MINIMAL_FLAGS,
             "log_format = 'xml'",
             "--log-format = xml|text or json",
         ),
@@ -175,13 +187,13 @@ fn an_error_is_one_line_with_the_key_the_value_and_a_hint() {
             "= 400ms|two probe periods, 500ms",
         ),
         (
-            VALID,
+            MINIMAL_FLAGS,
             "replicas = 3\nmin_copies = 4",
             "--min-copies = 4 (|ringpost-settings-|--replicas, 3",
         ),
-        (VALID, "replicas = 300", "--replicas = 300|2^8"),
+        (MINIMAL_FLAGS, "replicas = 300", "--replicas = 300|2^8"),
         (
-            VALID,
+            MINIMAL_FLAGS,
             "request_timeout = '6m'",
             "--dedupe-window = 10m|two request timeouts, 12m",
         ),
@@ -196,7 +208,7 @@ fn an_error_is_one_line_with_the_key_the_value_and_a_hint() {
             "= http://a|ws or wss",
         ),
         (
-            VALID,
+            MINIMAL_FLAGS,
             "webhook_events = ['connected', 'gone']",
             "--webhook-events = connected,gone|inbox_full",
         ),
@@ -215,7 +227,7 @@ fn an_error_is_one_line_with_the_key_the_value_and_a_hint() {
 #[test]
 fn the_printed_configuration_round_trips() {
     let line = format!(
-        "{VALID} --seeds a:1,b:2 --advertise-url wss://n1 --probe-timeout 0.2 --log-format json \
+        "{MINIMAL_FLAGS} --seeds a:1,b:2 --advertise-url wss://n1 --probe-timeout 0.2 --log-format json \
          --redirect-location absolute --drain-timeout 0 --inbox-age 36h"
     );
     let values = |settings: Settings| -> toml::Table { settings.to_toml().parse().unwrap() };

@@ -77,6 +77,7 @@ pub fn node(id: &str, generation: u64) -> Identity {
     })
 }
 
+/// Creates the membership state of the node `id`, with one seed.
 fn membership(id: &str, generation: u64) -> Membership<TableCodec> {
     let config = GossipConfig::default();
     Membership::new(
@@ -121,6 +122,8 @@ fn state(membership: &Membership<TableCodec>, id: &str) -> Option<MemberState> {
     membership.view().member(&id).map(|member| member.state)
 }
 
+/// Drains outputs until one reports that this process was replaced, and returns the generation of
+/// its replacement.
 fn replaced_by(membership: &mut Membership<TableCodec>) -> Option<Generation> {
     std::iter::from_fn(|| membership.poll_output()).find_map(|output| match output {
         Output::Replaced { by, .. } => Some(by),
@@ -131,6 +134,7 @@ fn replaced_by(membership: &mut Membership<TableCodec>) -> Option<Generation> {
 #[test]
 fn only_a_new_node_accepts_records_of_unknown_dead_nodes() {
     let mut newcomer = membership("n1", 1);
+    // The first response is accepted in full. By the second, the node has joined.
     receive(&mut newcomer, "n2", vec![Record::down(node("n3", 1))]);
     assert_eq!(state(&newcomer, "n3"), Some(MemberState::Down));
     receive(&mut newcomer, "n2", vec![Record::down(node("n4", 1))]);
@@ -266,6 +270,7 @@ fn a_suspect_is_notified_until_it_refutes_the_suspicion() {
 fn a_restarted_node_takes_a_higher_generation_than_its_previous_process() {
     let same_address = Record::alive(node("n1", 9));
     let elsewhere = node("n1", 9).revised(|parts| parts.peer = "other:7101".into());
+    // The cluster remembers generation 9, so the node must advance from 5 to 10.
     for (accepted, former) in [
         (true, same_address),
         (true, Record::down(elsewhere.clone())),
@@ -432,6 +437,7 @@ fn senders_with_invalid_records_are_ignored() {
     receive_from(&mut membership, invalid, members.to_vec());
     assert_eq!(membership.view().members.len(), 1);
     assert!(!membership.view().accepted);
+    // One rejection each for the packet, the exchange request and the exchange response.
     assert_eq!(
         membership.take_rejected().map(|rejected| rejected.count),
         Some(3)
@@ -472,6 +478,7 @@ fn a_duplicate_node_id_must_be_confirmed_first_hand() {
             .iter()
             .any(|output| matches!(output, Output::Replaced { .. }))
     );
+    // Only a response from the duplicate itself stops this process.
     receive_from(&mut membership, duplicate, Vec::new());
     assert_eq!(replaced_by(&mut membership), Some(Generation(9)));
 }
@@ -496,8 +503,8 @@ fn identities_with_the_same_id_have_exactly_one_winner() {
         elsewhere.clone(),
         elsewhere.revised(|_| {}),
     ];
-    for (at, one) in all.iter().enumerate() {
-        for other in &all[at + 1..] {
+    for (index, one) in all.iter().enumerate() {
+        for other in &all[index + 1..] {
             let wins = [one.win_addr_conflict(other), other.win_addr_conflict(one)];
             assert_ne!(wins[0], wins[1], "{one:?} {other:?}");
         }
@@ -506,12 +513,14 @@ fn identities_with_the_same_id_have_exactly_one_winner() {
 
 const MS: Duration = Duration::from_millis(1);
 
-fn after(runtime: &mut FocaRuntime, after: Duration, timer: Timer<Identity>) {
+/// Schedules `timer` to fire after the given delay.
+fn schedule_timer(runtime: &mut FocaRuntime, after: Duration, timer: Timer<Identity>) {
     let mut runtime = runtime;
     Runtime::submit_after(&mut runtime, timer, after);
 }
 
-fn due(runtime: &mut FocaRuntime, now: Duration) -> Vec<Timer<Identity>> {
+/// Sets the clock to `now` and drains the timers that are due.
+fn take_due_timers(runtime: &mut FocaRuntime, now: Duration) -> Vec<Timer<Identity>> {
     runtime.set_now(now);
     std::iter::from_fn(|| runtime.due_timer()).collect()
 }
@@ -519,13 +528,13 @@ fn due(runtime: &mut FocaRuntime, now: Duration) -> Vec<Timer<Identity>> {
 #[test]
 fn timers_fire_in_deadline_order() {
     let mut runtime = FocaRuntime::default();
-    after(&mut runtime, 30 * MS, Timer::PeriodicGossip(1));
-    after(&mut runtime, 10 * MS, Timer::PeriodicGossip(2));
-    after(&mut runtime, 20 * MS, Timer::PeriodicGossip(3));
+    schedule_timer(&mut runtime, 30 * MS, Timer::PeriodicGossip(1));
+    schedule_timer(&mut runtime, 10 * MS, Timer::PeriodicGossip(2));
+    schedule_timer(&mut runtime, 20 * MS, Timer::PeriodicGossip(3));
     assert_eq!(runtime.next_timer(), Some(10 * MS));
-    assert_eq!(due(&mut runtime, 9 * MS), []);
+    assert_eq!(take_due_timers(&mut runtime, 9 * MS), []);
     let both = [Timer::PeriodicGossip(2), Timer::PeriodicGossip(3)];
-    assert_eq!(due(&mut runtime, 29 * MS), both);
+    assert_eq!(take_due_timers(&mut runtime, 29 * MS), both);
     assert_eq!(runtime.next_timer(), Some(30 * MS));
 }
 
@@ -537,31 +546,35 @@ fn an_indirect_probe_comes_before_the_next_probe_at_the_same_time() {
         probed_id,
         token: 0,
     };
-    after(&mut runtime, MS, Timer::ProbeRandomMember(0));
-    after(&mut runtime, MS, indirect.clone());
+    schedule_timer(&mut runtime, MS, Timer::ProbeRandomMember(0));
+    schedule_timer(&mut runtime, MS, indirect.clone());
     let both = [indirect, Timer::ProbeRandomMember(0)];
-    assert_eq!(due(&mut runtime, MS), both);
+    assert_eq!(take_due_timers(&mut runtime, MS), both);
 }
 
 #[test]
 fn a_long_pause_postpones_all_timers() {
     let mut runtime = FocaRuntime::default();
-    after(&mut runtime, 100 * MS, Timer::PeriodicGossip(1));
-    after(&mut runtime, 300 * MS, Timer::PeriodicGossip(2));
+    schedule_timer(&mut runtime, 100 * MS, Timer::PeriodicGossip(1));
+    schedule_timer(&mut runtime, 300 * MS, Timer::PeriodicGossip(2));
+    // The first timer is 1000 ms late, so the second moves from 300 ms to 1300 ms.
     runtime.set_now(1100 * MS);
     runtime.postpone_late_timers();
-    assert_eq!(due(&mut runtime, 1100 * MS), [Timer::PeriodicGossip(1)]);
+    assert_eq!(
+        take_due_timers(&mut runtime, 1100 * MS),
+        [Timer::PeriodicGossip(1)]
+    );
     assert_eq!(runtime.next_timer(), Some(1300 * MS));
 }
 
 #[test]
 fn a_short_delay_does_not_postpone_timers() {
     let mut runtime = FocaRuntime::default();
-    after(&mut runtime, 100 * MS, Timer::PeriodicGossip(1));
-    after(&mut runtime, 300 * MS, Timer::PeriodicGossip(2));
+    schedule_timer(&mut runtime, 100 * MS, Timer::PeriodicGossip(1));
+    schedule_timer(&mut runtime, 300 * MS, Timer::PeriodicGossip(2));
     runtime.set_now(200 * MS);
     runtime.postpone_late_timers();
-    assert_eq!(due(&mut runtime, 300 * MS).len(), 2);
+    assert_eq!(take_due_timers(&mut runtime, 300 * MS).len(), 2);
 }
 
 #[test]
@@ -569,7 +582,8 @@ fn the_clock_never_goes_backwards() {
     let mut runtime = FocaRuntime::default();
     runtime.set_now(5 * MS);
     runtime.set_now(3 * MS);
-    after(&mut runtime, MS, Timer::PeriodicGossip(1));
+    schedule_timer(&mut runtime, MS, Timer::PeriodicGossip(1));
+    // The delay of 1 ms counts from 5 ms, not from 3 ms.
     assert_eq!(runtime.next_timer(), Some(6 * MS));
 }
 
@@ -609,17 +623,27 @@ fn valid_records_are_accepted() {
 
 #[test]
 fn a_generation_may_be_a_day_ahead() {
-    let of = |generation| check(|member| member.generation = Generation(generation));
-    assert_eq!(of(1), Ok(()));
-    assert_eq!(of(CLOCK + DAY_MS), Ok(()));
+    let check_generation = |generation| check(|member| member.generation = Generation(generation));
+    assert_eq!(check_generation(1), Ok(()));
+    assert_eq!(check_generation(CLOCK + DAY_MS), Ok(()));
     assert!(
-        of(CLOCK + DAY_MS + 1)
+        check_generation(CLOCK + DAY_MS + 1)
             .unwrap_err()
             .to_string()
             .contains("ahead")
     );
-    assert!(of(0).unwrap_err().to_string().contains("1 to 2^53"));
-    assert!(of(1 << 53).unwrap_err().to_string().contains("1 to 2^53"));
+    assert!(
+        check_generation(0)
+            .unwrap_err()
+            .to_string()
+            .contains("1 to 2^53")
+    );
+    assert!(
+        check_generation(1 << 53)
+            .unwrap_err()
+            .to_string()
+            .contains("1 to 2^53")
+    );
     let without_a_clock = RecordFilter::new(node("me", 1));
     assert_eq!(without_a_clock.check(&node("n1", (1 << 53) - 1)), Ok(()));
 }

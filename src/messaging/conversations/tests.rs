@@ -81,6 +81,8 @@ impl Addition {
     clippy::unnecessary_wraps,
     reason = "matches the signature that `run` expects"
 )]
+/// Simulates owners on which every step succeeds. Reservations return version 7, and an update
+/// above that version returns a count of 2.
 fn accept_all(_: &NodeId, step: &Step) -> Option<StepResult> {
     Some(Ok(match step {
         Step::Reserve { .. } => StepOutput::Version(Version(7)),
@@ -101,6 +103,7 @@ fn updates_room_once_every_user_has_a_slot() {
 #[test]
 fn failed_reservation_releases_other_slots_and_skips_update() {
     let mut call = Addition::begin();
+    // n2 rejects its reservation, so only the slot on n1 needs to be released.
     let n2_is_full = |node: &NodeId, step: &Step| match node.as_str() {
         "n2" => Some(Err(Outcome::TooMany)),
         _ => accept_all(node, step),
@@ -115,6 +118,7 @@ fn failed_reservation_releases_other_slots_and_skips_update() {
 #[test]
 fn lost_update_is_retried_only_once_it_can_no_longer_arrive() {
     let mut call = Addition::begin();
+    // Lose the update. It could still arrive within `DELAY_MAX`, so the retry must wait that long.
     call.run(|node, step| accept_all(node, step).filter(|_| !step.takes_new_version()));
     call.wait(DELAY_MAX / 2);
     assert_eq!(call.run(accept_all), [""; 0]);
@@ -140,6 +144,7 @@ fn batch_completes_when_all_steps_finish_or_sender_times_out() {
     let Ok([Effect::Step { .. }, Effect::Step { then, .. }]) = <[_; 2]>::try_from(effects) else {
         panic!("expected one effect per step");
     };
+    // Only the second step completes. After the timeout, the first is reported as unknown.
     conversations.resume(&node.ctx(), then, owner::response(Ok(StepOutput::Count(3))));
     assert!(conversations.next_effect().is_none());
 

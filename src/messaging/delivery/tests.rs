@@ -31,6 +31,7 @@ fn at(offset: u64) -> Position {
     }
 }
 
+/// Returns the owner's response to a successful registration at `offset`.
 fn registered_at(offset: u64, checks_members: bool) -> Response {
     Response::done(ReplyBody::Registered {
         position: at(offset),
@@ -47,7 +48,7 @@ fn registration_in<A>(request: &PeerRequest<A>) -> &Registration {
 }
 
 /// Builds a delivery of the messages after `after`, up to `last`. Each message's ID is its offset.
-fn delivery(registration: &Registration, after: u64, last: u64) -> Delivery {
+fn build_delivery(registration: &Registration, after: u64, last: u64) -> Delivery {
     let from = UserId::new("sender").unwrap();
     let message = |offset: u64| {
         (
@@ -69,7 +70,7 @@ fn delivery(registration: &Registration, after: u64, last: u64) -> Delivery {
 // ---- Readers ------------------------------------------------------------------------------------
 
 /// Opens one reader for a user owned by `n2`.
-fn one_reader(node: &TestNode, generation: Generation) -> (Readers<()>, StreamKey) {
+fn open_one_reader(node: &TestNode, generation: Generation) -> (Readers<()>, StreamKey) {
     let mut readers = Readers::new(generation);
     let key = StreamKey::from(&node.user_at("n2"));
     readers.open(
@@ -85,9 +86,11 @@ fn one_reader(node: &TestNode, generation: Generation) -> (Readers<()>, StreamKe
 fn reader_moves_its_registration_to_new_owner() {
     let pair = TestNode::among(&["n1", "n2"]);
     let alone = TestNode::among(&["n1"]);
-    let (mut readers, key) = one_reader(&pair, GENERATION);
+    let (mut readers, key) = open_one_reader(&pair, GENERATION);
     let mut nonce = 0;
     let mut former = None;
+    // Ownership moves from n2 to n1 and back. Each move unregisters from the former owner and
+    // registers with a higher nonce.
     for (node, owner) in [(&pair, "n2"), (&alone, "n1"), (&pair, "n2")] {
         assert_eq!(
             readers.with_new_owner(&node.ctx()),
@@ -113,7 +116,7 @@ fn reader_moves_its_registration_to_new_owner() {
 #[test]
 fn moving_session_reregisters_with_grace_period() {
     let node = TestNode::among(&["n1", "n2"]);
-    let (mut readers, key) = one_reader(&node, GENERATION);
+    let (mut readers, key) = open_one_reader(&node, GENERATION);
     let first = readers
         .register(&node.ctx(), &key, SessionId(1))
         .unwrap()
@@ -121,18 +124,20 @@ fn moving_session_reregisters_with_grace_period() {
     assert!(registration_in(&first).new && registration_in(&first).leaving_ms == 0);
     readers.handle_response(&node.ctx(), &first.then.unwrap(), &registered_at(0, false));
     readers.get_mut(&key, SessionId(1)).unwrap().departure = Departure::Planned;
-    let again = readers
+    let reregistration = readers
         .register(&node.ctx(), &key, SessionId(1))
         .unwrap()
         .register;
-    assert!(!registration_in(&again).new && registration_in(&again).leaving_ms > 1000);
+    assert!(
+        !registration_in(&reregistration).new && registration_in(&reregistration).leaving_ms > 1000
+    );
 }
 
 #[test]
 fn restarted_node_does_not_reuse_nonces() {
     let node = TestNode::among(&["n1", "n2"]);
     let first_nonce = |generation| {
-        let (mut readers, key) = one_reader(&node, generation);
+        let (mut readers, key) = open_one_reader(&node, generation);
         registration_in(
             &readers
                 .register(&node.ctx(), &key, SessionId(1))
@@ -150,6 +155,7 @@ fn quiet_readers_are_spread_over_each_period() {
     let mut readers = Readers::new(GENERATION);
     readers.next_quiet(&node.ctx(), |_| true);
     let mut registrations = Vec::new();
+    // Open ten readers. The filter below excludes the last one, whose handle is `b`.
     for (number, handle) in "aaaaaaaaab".chars().enumerate() {
         let key = StreamKey::from(&UserId::new(&format!("u{number}")).unwrap());
         readers.open(
@@ -181,9 +187,11 @@ fn quiet_readers_are_spread_over_each_period() {
     assert_eq!(period(&mut readers), [0; 10]);
     assert!(
         readers
-            .handle_delivery(&delivery(&registrations[2], 0, 1), |_| true)
+            .handle_delivery(&build_delivery(&registrations[2], 0, 1), |_| true)
             .is_ok()
     );
+    // One reader is due per tenth of a period. Reader 2 just received a delivery, so it is skipped
+    // in this period but not in the next.
     assert_eq!(period(&mut readers), [1, 1, 0, 1, 1, 1, 1, 1, 1, 0]);
     assert_eq!(period(&mut readers), [1, 1, 1, 1, 1, 1, 1, 1, 1, 0]);
 }
@@ -238,6 +246,7 @@ fn inbox(name: &str) -> StreamKey {
 fn user_is_online_while_any_subscriber_remains() {
     let mut owner = Owner::new();
     let bob = inbox("bob");
+    // One registration is a duplicate, so there are three subscribers. The two on n2 are guests.
     for reader in [("n1", 1), ("n2", 1), ("n2", 1), ("n2", 9)] {
         owner.register(&bob, reader, 1);
     }
@@ -258,6 +267,8 @@ fn user_is_online_while_any_subscriber_remains() {
 fn ignores_stale_registration() {
     let mut owner = Owner::new();
     let bob = inbox("bob");
+    // Nonce 2 arrives after nonce 3 and must be ignored. The helper copies the nonce to `since_ms`,
+    // which shows which registration won.
     for nonce in [1, 3, 2] {
         owner.register(&bob, ("n2", 1), nonce);
     }
@@ -288,6 +299,7 @@ fn removes_only_subscribers_on_dead_nodes() {
     ] {
         owner.register(&key, (node, 1), 1);
     }
+    // n2 dies. Only the subscribers on n1 and n3 remain, and the one on n3 is a guest.
     let lost = owner
         .subscribers
         .remove_dead_nodes(&TestNode::among(&["n1", "n3"]).ctx());
@@ -326,7 +338,7 @@ fn replaced_session_stays_subscribed_if_its_node_is_unreachable() {
 // ---- Inboxes and member sessions ----------------------------------------------------------------
 
 /// Opens a session for a user owned by `n2`, and returns its registration request.
-fn open(
+fn open_session(
     node: &TestNode,
 ) -> (
     Inboxes<TestSession>,
@@ -349,11 +361,11 @@ fn open(
 #[test]
 fn session_skips_duplicates_and_reregisters_after_gap() {
     let node = TestNode::among(&["n1", "n2"]);
-    let (mut inboxes, session, request) = open(&node);
+    let (mut inboxes, session, request) = open_session(&node);
     let ctx = node.ctx();
     let registration = registration_in(&request).clone();
     assert_eq!(
-        inboxes.handle_delivery(&ctx, &delivery(&registration, 0, 2)),
+        inboxes.handle_delivery(&ctx, &build_delivery(&registration, 0, 2)),
         Outcome::Busy
     );
     inboxes.resume(&ctx, &request.then.unwrap(), &registered_at(0, false));
@@ -362,24 +374,30 @@ fn session_skips_duplicates_and_reregisters_after_gap() {
         Some(inboxes::Effect::Registered(_))
     ));
 
-    let outcomes = [(0, 2), (0, 3), (5, 6)]
-        .map(|(after, last)| inboxes.handle_delivery(&ctx, &delivery(&registration, after, last)));
+    // The second delivery repeats messages 1 and 2. The third skips 4 and 5, so the session must
+    // register again after offset 3.
+    let outcomes = [(0, 2), (0, 3), (5, 6)].map(|(after, last)| {
+        inboxes.handle_delivery(&ctx, &build_delivery(&registration, after, last))
+    });
     assert_eq!(
         outcomes,
         [Outcome::Done, Outcome::Done, Outcome::OutOfOrder]
     );
     assert_eq!(session.read("id"), ["1", "2", "3"]);
     inboxes.tick(&ctx, false);
-    let Some(inboxes::Effect::Request(again)) = inboxes.next_effect() else {
+    let Some(inboxes::Effect::Request(reregistration)) = inboxes.next_effect() else {
         panic!("expected the session to register again");
     };
-    assert_eq!(registration_in(&again).resume, Some(Resume::After(at(3))));
+    assert_eq!(
+        registration_in(&reregistration).resume,
+        Some(Resume::After(at(3)))
+    );
 }
 
 #[test]
 fn session_over_user_limit_is_closed_and_removed() {
     let node = TestNode::among(&["n1", "n2"]);
-    let (mut inboxes, session, request) = open(&node);
+    let (mut inboxes, session, request) = open_session(&node);
     inboxes.resume(
         &node.ctx(),
         &request.then.unwrap(),
@@ -397,7 +415,7 @@ fn welcome_waits_for_membership_checks_until_timeout() {
     use member_sessions::Effect;
     for owner_responds in [true, false] {
         let mut node = TestNode::among(&["n1", "n2"]);
-        let (mut inboxes, session, request) = open(&node);
+        let (mut inboxes, session, request) = open_session(&node);
         inboxes.resume(&node.ctx(), &request.then.unwrap(), &registered_at(0, true));
         let Some(inboxes::Effect::Registered(registered)) = inboxes.next_effect() else {
             panic!("expected the session to be registered");
@@ -519,7 +537,7 @@ impl Member {
     /// Delivers the messages after `after`, up to `last`, with a membership change at offset
     /// `changed_at`.
     fn deliver(&mut self, after: u64, last: u64, changed_at: u64, kind: UpdateKind) {
-        let mut delivery = delivery(&self.registration, after, last);
+        let mut delivery = build_delivery(&self.registration, after, last);
         delivery.members = Some(Box::new(MemberDelta {
             changes: vec![MemberEvent {
                 offset: changed_at,
@@ -541,6 +559,7 @@ impl Member {
     }
 }
 
+/// Returns a check result that grants read-write membership since `version`.
 fn member_since(version: u64) -> MemberCheck {
     let grant = MemberGrant {
         permissions: Permissions::ReadWrite,
@@ -560,6 +579,7 @@ fn member_since(version: u64) -> MemberCheck {
 fn member_receives_messages_only_up_to_removal() {
     let mut member = Member::new();
     assert!(member.check(member_since(1)));
+    // Deliver messages 1-4, with the user removed at offset 2.
     member.deliver(0, 4, 2, UpdateKind::Removed);
     member.check(MemberCheck::Removed);
     assert_eq!(member.session.read("id"), ["1", "2"]);
@@ -570,9 +590,11 @@ fn member_receives_messages_only_up_to_removal() {
 fn session_accepts_new_membership_after_room_lost_old_one() {
     let mut member = Member::new();
     member.check(member_since(1));
+    // The owner no longer knows the member, but the session keeps its membership for now.
     member.deliver(0, 1, 1, UpdateKind::Permissions);
     member.check(MemberCheck::Unknown);
     assert_eq!(member.member_since(), Some(1));
+    // The user is added again, and the new membership replaces the old one.
     member.deliver(1, 2, 2, UpdateKind::Added);
     member.check(member_since(5));
     assert_eq!(member.member_since(), Some(5));

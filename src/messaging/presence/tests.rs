@@ -59,6 +59,7 @@ fn user_joins_with_first_session_and_leaves_with_last() {
     let mut presence = Presence::default();
     let room = node.room_at("n1");
     let alice = UserId::new("alice").unwrap();
+    // Every session is reported to n2, but only the first announces the user (`alice true`).
     let mut join = |id| {
         presence.join(
             &node.ctx(),
@@ -75,6 +76,7 @@ fn user_joins_with_first_session_and_leaves_with_last() {
     assert_eq!(join(2), ["report to n2", "confirmed"]);
     assert_eq!(presence.user_count(&room), 1);
 
+    // The user leaves (`alice false`) only with the last session.
     presence.leave(&node.ctx(), &room, SessionId(1), PresenceState::Left);
     assert!(!run_effects(&node, &mut presence).contains(&"alice false".to_owned()));
     presence.leave(&node.ctx(), &room, SessionId(2), PresenceState::Left);
@@ -116,6 +118,8 @@ fn online_query_needs_responses_from_all_owners() {
         let (mut queries, (sender, result)) = (Queries::default(), std::sync::mpsc::channel());
         let caller = Caller::new(move |online| sender.send(online).unwrap());
         queries.begin(&node.ctx(), Query::Online(users.clone(), caller));
+        // The query completes only after both responses. If n2's is missing, the entire query
+        // fails.
         for body in [ReplyBody::Online(vec![true]), n2_response] {
             assert!(result.try_recv().is_err());
             let pending = queries.next_request().unwrap().then.unwrap();

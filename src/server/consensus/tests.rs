@@ -1,3 +1,9 @@
+//! Tests for the encoding of consensus messages and for recovery of the Raft log from its file.
+//!
+//! The fixtures describe one log: a snapshot at index 4 in term 1, followed by entries 5-7 in term
+//! 2. `position(term, index)` and `id(term, index)` refer to its entries. Most other numbers are
+//! arbitrary, but `golden.txt` depends on them.
+
 use std::fmt::Write as _;
 use std::sync::Arc;
 
@@ -247,9 +253,15 @@ fn messages_round_trip_and_match_the_golden_encoding() {
         assert_eq!(format!("{:?}", T::decode(&bytes).unwrap()), before);
         bytes
     }
-    let requests = requests().into_iter().map(|one| ("request", encoded(one)));
-    let replies = replies().into_iter().map(|one| ("reply", encoded(one)));
-    let file = file().into_iter().map(|one| ("file", one.encode_to_vec()));
+    let requests = requests()
+        .into_iter()
+        .map(|message| ("request", encoded(message)));
+    let replies = replies()
+        .into_iter()
+        .map(|message| ("reply", encoded(message)));
+    let file = file()
+        .into_iter()
+        .map(|message| ("file", message.encode_to_vec()));
     let mut found = String::new();
     for (name, bytes) in requests.chain(replies).chain(file) {
         write!(found, "{name}: ").unwrap();
@@ -269,6 +281,9 @@ fn invalid_append_requests_are_rejected() {
             other => panic!("{other:?}"),
         }
     }
+    // Each forgery breaks one rule. In order: a gap in the entries, a previous entry from a later
+    // term, a vote older than the entries, an uncommitted vote, no voter sets, an empty voter set,
+    // and a learner that is also a voter.
     let forgeries: [fn(&mut proto::request::Append); 7] = [
         |append| drop(append.entries.remove(1)),
         |append| append.previous = Some(id(3, 4).into_raft_proto()),
@@ -294,6 +309,7 @@ fn recovery_restores_the_acceptor_state_vote_and_untruncated_entries() {
     );
     let log = found.log.unwrap();
     assert_eq!((&log.vote, &log.applied), (&vote(), &snapshot()));
+    // Entry 7 was truncated, so the log ends at entry 6, which changed the learner to "d".
     let head = Head {
         position: position(2, 6),
         electorate: electorate("d").into(),
@@ -313,6 +329,7 @@ fn a_file_with_a_gap_is_damaged_and_keeps_its_prefix() {
 #[test]
 fn entries_superseded_by_a_snapshot_are_discarded() {
     let mut log = recovered(file()).log.unwrap();
+    // A snapshot from term 3 supersedes the entries from term 2, even those with a higher index.
     log.applied.head.position = position(3, 5);
     assert_eq!(log.head().position, position(3, 5));
     assert!(log.compacted().entries.is_empty());
@@ -323,6 +340,7 @@ fn a_paused_voter_keeps_its_vote_and_its_later_entries_when_it_catches_up() {
     let log = recovered(file()).log.unwrap();
     let mut committed = snapshot();
     committed.head.position = position(2, 5);
+    // Catch up to index 5. The second, older snapshot (index 4) must have no effect.
     let resumed = log.caught_up(committed.clone()).caught_up(snapshot());
     assert_eq!(resumed.head().position, position(2, 6));
     assert_eq!((resumed.vote, resumed.applied), (vote(), committed));

@@ -14,12 +14,13 @@ use super::*;
 /// Timeout for every wait, generous enough for a heavily loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn start(id: &str, threads: u16, seed: Option<&Node>) -> Node {
-    let any = SocketAddr::from(([127, 0, 0, 1], 0));
+/// Starts a node with `threads` network threads. If `seed` is given, the node joins its cluster.
+async fn start_node(id: &str, threads: u16, seed: Option<&Node>) -> Node {
+    let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
     let mut config = Config::new(NodeId::new(id).unwrap());
-    config.listen = any;
-    config.peer_listen = any;
-    config.admin_listen = any;
+    config.listen = any_port;
+    config.peer_listen = any_port;
+    config.admin_listen = any_port;
     config.insecure_users = true;
     config.threads = Some(threads);
     config
@@ -28,14 +29,18 @@ async fn start(id: &str, threads: u16, seed: Option<&Node>) -> Node {
     Node::start(config).await.unwrap()
 }
 
-async fn until(what: &str, condition: impl Fn() -> bool) {
+async fn wait_until(description: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        assert!(
+            Instant::now() < deadline,
+            "timed out waiting until {description}"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
+/// Returns the state of `node` in the membership view of `observer`.
 fn state_seen_by(observer: &Node, node: &Node) -> Option<MemberState> {
     let topology = observer.handle.router.topology();
     topology
@@ -45,7 +50,7 @@ fn state_seen_by(observer: &Node, node: &Node) -> Option<MemberState> {
 }
 
 /// Sends a `GET` request to the admin port, and returns the response status.
-fn status(node: &Node, path: &str) -> u16 {
+fn admin_status(node: &Node, path: &str) -> u16 {
     let mut stream = TcpStream::connect(&node.ready.admin).unwrap();
     write!(stream, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
     let mut response = String::new();
@@ -64,16 +69,16 @@ async fn wait_for_failure(node: &Node) -> (&'static str, String) {
     let runtimes = [&node.network, &node.control, &node.gossip];
     let has_ended =
         |threads: &&Threads| threads.owner.as_ref().is_some_and(JoinHandle::is_finished);
-    until("the threads have ended", || runtimes.iter().all(has_ended)).await;
+    wait_until("the threads have ended", || runtimes.iter().all(has_ended)).await;
     node.drain().await;
     (task, message)
 }
 
 #[tokio::test]
 async fn panic_under_a_shard_lock_stops_only_that_node() {
-    let first = start("n1", 1, None).await;
-    let second = start("n2", 1, Some(&first)).await;
-    until("n2 is a member", || {
+    let first = start_node("n1", 1, None).await;
+    let second = start_node("n2", 1, Some(&first)).await;
+    wait_until("n2 is a member", || {
         state_seen_by(&first, &second).is_some()
     })
     .await;
@@ -84,13 +89,13 @@ async fn panic_under_a_shard_lock_stops_only_that_node() {
     assert!(std::panic::catch_unwind(panics).is_err());
     assert_eq!(wait_for_failure(&second).await.1, POISONED);
     let is_down = || state_seen_by(&first, &second) == Some(MemberState::Down);
-    until("n2 is down", is_down).await;
+    wait_until("n2 is down", is_down).await;
     assert_eq!(first.supervisor.failure(), None);
 }
 
 #[tokio::test]
 async fn panic_in_an_essential_task_or_its_helper_stops_the_node() {
-    let node = start("n1", 1, None).await;
+    let node = start_node("n1", 1, None).await;
     node.tasks.spawn_essential("test", async {
         let helper = tokio::task::spawn_blocking(|| panic!("on purpose"));
         let _: Result<(), _> = crate::runtime::supervisor::propagate_panic(helper.await);
@@ -103,11 +108,13 @@ async fn panic_in_an_essential_task_or_its_helper_stops_the_node() {
 
 #[tokio::test]
 async fn connection_panic_stops_the_node_only_if_it_poisons_a_lock() {
-    let node = start("n1", 1, None).await;
+    let node = start_node("n1", 1, None).await;
+    // A panic that holds no lock is counted, and the node stays healthy.
     let panics = || node.handle.router.counters().connection_panics.get();
     node.tasks.spawn(async { panic!("on purpose") });
-    until("the panic is counted", || panics() == 1).await;
-    assert_eq!(status(&node, "/healthz"), 200);
+    wait_until("the panic is counted", || panics() == 1).await;
+    assert_eq!(admin_status(&node, "/healthz"), 200);
+    // The first task poisons the lock, and the second one finds it poisoned.
     let shared = Arc::new(Mutex::new(()));
     for _ in 0..2 {
         let shared = Arc::clone(&shared);
@@ -124,43 +131,45 @@ async fn connection_panic_stops_the_node_only_if_it_poisons_a_lock() {
 
 #[tokio::test]
 async fn node_is_unhealthy_and_down_while_a_network_thread_is_stalled() {
-    let first = start("n1", 1, None).await;
+    let first = start_node("n1", 1, None).await;
     let stalling = [
-        start("n2", 1, Some(&first)).await,
-        start("n3", 2, Some(&first)).await,
+        start_node("n2", 1, Some(&first)).await,
+        start_node("n3", 2, Some(&first)).await,
     ];
     let all_in_state = |state| {
         stalling
             .iter()
             .all(|node| state_seen_by(&first, node) == Some(state))
     };
-    until("all are members", || all_in_state(MemberState::Alive)).await;
+    wait_until("all are members", || all_in_state(MemberState::Alive)).await;
+    // Block one network thread on each node until `holds` is dropped. This is the only thread of
+    // n2, and one of two on n3.
     let holds = stalling.each_ref().map(|node| {
         let (hold, released) = std::sync::mpsc::channel::<()>();
         node.network.handle.spawn(async move { released.recv() });
         hold
     });
-    until("both are down", || all_in_state(MemberState::Down)).await;
+    wait_until("both are down", || all_in_state(MemberState::Down)).await;
     for node in &stalling {
         for path in ["/healthz", "/readyz", "/v1/users/bob"] {
-            assert_eq!(status(node, path), 503, "{path}");
+            assert_eq!(admin_status(node, path), 503, "{path}");
         }
     }
-    assert_eq!(status(&first, "/healthz"), 200);
+    assert_eq!(admin_status(&first, "/healthz"), 200);
     drop(holds);
-    until("both are members again", || {
+    wait_until("both are members again", || {
         all_in_state(MemberState::Alive)
     })
     .await;
     for node in &stalling {
-        assert_eq!(status(node, "/healthz"), 200);
+        assert_eq!(admin_status(node, "/healthz"), 200);
         assert_eq!(node.handle.router.counters().network_stalls.get(), 1);
     }
 }
 
 #[tokio::test]
 async fn busy_network_thread_is_not_reported_as_stalled() {
-    let node = start("n1", 1, None).await;
+    let node = start_node("n1", 1, None).await;
     let working = node.network.handle.spawn(async {
         let end = Instant::now() + Duration::from_secs(7);
         while Instant::now() < end {

@@ -442,6 +442,8 @@ mod tests {
         schedule("alice", 2);
         assert!(permissions.wait_until_due().now_or_never().is_some());
         let mut waiting = pin!(permissions.wait_until_due());
+        // Bob's check is later than Alice's, so the wait continues. Carol's is earlier and
+        // interrupts it.
         schedule("bob", 3);
         assert!(waiting.as_mut().now_or_never().is_none());
         schedule("carol", 0);

@@ -318,6 +318,8 @@ mod tests {
         let mut all = Forwarded::default();
         let large = 100_000;
         let max = 250_000;
+        // The arrays are session IDs. Session 1 is rejected at its second large request, and
+        // session 3 because it would take the total over `max`.
         assert_eq!(all.begin([1; 16], large, max), Ok(()));
         assert_eq!(all.begin([1; 16], large, max), Err(Outcome::Busy));
         assert_eq!(all.begin([2; 16], large, max), Ok(()));
@@ -325,6 +327,8 @@ mod tests {
         all.end([1; 16], large, Outcome::Offline);
         all.end([2; 16], large, Outcome::Done);
         assert_eq!((all.bytes, all.by_session.len()), (0, 0));
+        // Session 1 is remembered as offline. With nothing in flight, even an oversized request is
+        // accepted.
         assert_eq!(all.begin([1; 16], 1, max), Err(Outcome::Offline));
         assert_eq!(all.begin([2; 16], 2 * max, max), Ok(()));
     }

@@ -1,5 +1,9 @@
-//! Tests that use a real file system, covering crashes at every step, corruption, restores, and
-//! failed or stalled disks.
+//! Storage tests that use a real file system.
+//!
+//! The tests in this file call [`open`] as a starting node does. It replays the data directory into
+//! a router and returns the [`JournalWriter`], the task that writes later changes to disk. The
+//! submodules use a hand-stepped node instead (see `node`) to cover `compaction`, `damage` and the
+//! on-disk `format`.
 
 mod compaction;
 mod damage;
@@ -26,11 +30,12 @@ use crate::runtime::clock::SystemClock;
 use crate::service::BackendService;
 
 /// Returns the router of a single-node cluster.
-fn node(config: &Config) -> Router {
+fn new_router(config: &Config) -> Router {
     let settings = RouterConfig::new(config, Arc::default());
     Router::new(view(&["n1"]), settings, 1, Arc::new(SystemClock))
 }
 
+/// Sends a message with the given ID to bob's inbox, and returns a receiver for its receipt.
 fn send(node: &Arc<Router>, id: &str) -> oneshot::Receiver<BackendReceipt> {
     let user = UserId::new("bob").unwrap();
     let message = SendRequest {
@@ -50,7 +55,7 @@ async fn rejects_messages_only_while_the_disk_is_stalled() {
     let mut config = Config::new(NodeId::new("n1").unwrap());
     let directory = TempDir::new();
     (config.data_dir, config.sync) = (Some(directory.0.clone()), DiskSync::Always);
-    let (node, journal_writer) = open(node(&config), &config).unwrap();
+    let (node, journal_writer) = open(new_router(&config), &config).unwrap();
     let journal_writer = journal_writer.unwrap();
     let journal = Arc::clone(&journal_writer.journal);
     // Holding this lock simulates a stalled disk.
@@ -68,14 +73,16 @@ async fn rejects_messages_only_while_the_disk_is_stalled() {
     let before = send(&node, "before").await.unwrap().receipt;
     assert!(matches!(before, Receipt::Accepted { .. }), "{before:?}");
 
+    // Stall the disk until `stall` is dropped.
     let (stall, resume) = std::sync::mpsc::channel::<()>();
-    let (has_stalled, stalls) = oneshot::channel();
-    let stalled = std::thread::spawn(move || {
+    let (has_stalled, stall_started) = oneshot::channel();
+    let lock_holder = std::thread::spawn(move || {
         let _stalled = locked(&disk);
         has_stalled.send(()).unwrap();
         let _ = resume.recv();
     });
-    stalls.await.unwrap();
+    stall_started.await.unwrap();
+    // A message sent before the node detects the stall waits. One sent afterward is rejected.
     let mut written_late = send(&node, "written late");
     let start = Instant::now();
     while !journal.rejects() {
@@ -95,8 +102,9 @@ async fn rejects_messages_only_while_the_disk_is_stalled() {
     );
     assert!(is_rejected, "{rejected:?}");
     assert_eq!(written_late.try_recv().unwrap_err(), TryRecvError::Empty);
+    // Once the disk resumes, both the waiting message and new ones are accepted.
     drop(stall);
-    stalled.join().unwrap();
+    lock_holder.join().unwrap();
     let written_late = written_late.await.unwrap().receipt;
     assert!(
         matches!(written_late, Receipt::Accepted { .. }),
@@ -114,13 +122,15 @@ async fn reports_and_replaces_a_deleted_file_at_shutdown() {
     let mut config = Config::new(NodeId::new("n1").unwrap());
     let directory = TempDir::new();
     config.data_dir = Some(directory.0.clone());
-    let (first, journal_writer) = open(node(&config), &config).unwrap();
+    let (first, journal_writer) = open(new_router(&config), &config).unwrap();
     std::fs::remove_file(directory.0.join(&directory.names("journal")[0])).unwrap();
+    // The token is already canceled, so the writer shuts down immediately.
     let stop = CancellationToken::new();
     stop.cancel();
     journal_writer.unwrap().run(stop).await;
     assert_eq!(first.counters().disk_errors.get(), 1);
-    let (_, journal_writer) = open(node(&config), &config).unwrap();
+    // The next start finds nothing missing.
+    let (_, journal_writer) = open(new_router(&config), &config).unwrap();
     assert_eq!(
         journal_writer.unwrap().coverage,
         ringpost_cluster::map::Coverage::Complete
@@ -134,7 +144,10 @@ fn rejects_another_format_without_modifying_the_directory() {
     config.data_dir = Some(directory.0.clone());
     let assert_rejected = |expected: &str| {
         let before = directory.contents();
-        let at_start = open(node(&config), &config).err().unwrap().to_string();
+        let at_start = open(new_router(&config), &config)
+            .err()
+            .unwrap()
+            .to_string();
         let at_check = check(&directory.0, &config).unwrap_err().to_string();
         for error in [at_start, at_check] {
             assert!(error.contains(expected), "{error}");

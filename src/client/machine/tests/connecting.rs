@@ -26,18 +26,18 @@ fn disabling_redirects_sends_redirect_never() {
 fn follows_http_and_in_band_redirects_without_the_token() {
     let mut script = Script::new(&["a:1"], |_| {});
     let first = script.expect_attempt_at("a:1");
-    script.redirected(first, "//b:2/ws?user=alice&hop=1");
+    script.receive_redirect(first, "//b:2/ws?user=alice&hop=1");
     let (second, target, path, is_configured) = script.expect_attempt();
     assert_eq!((target.as_str(), is_configured), ("b:2", false));
     assert_eq!(path, "/ws?user=alice&hop=1");
     let redirect = r#"{"type":"redirect","url":"ws://c:3/ws?ticket=t","reason":"not_owner"}"#;
-    script.text(second, redirect);
+    script.receive_text(second, redirect);
     assert!(script.outputs.contains(&Output::Close(second)));
     let third = script.expect_attempt_at("c:3");
-    script.closed(second, 4307);
+    script.receive_close(second, 4307);
     script.welcome(third, "n3");
     assert_eq!(script.machine.stats.redirects, 2);
-    let events = script.events();
+    let events = script.take_events();
     assert!(
         matches!(&events[..], [Event::Redirected { to, .. }, Event::Redirected { .. },
             Event::Connected { node, .. }] if to == "b:2" && node == "n3"),
@@ -48,11 +48,12 @@ fn follows_http_and_in_band_redirects_without_the_token() {
 #[test]
 fn follows_at_most_five_consecutive_redirects() {
     let mut script = Script::new(&["a:1"], |_| {});
+    // The sixth redirect exceeds the limit.
     for _ in 0..=5 {
         let connection = script.expect_attempt().0;
-        script.redirected(connection, "/ws?x");
+        script.receive_redirect(connection, "/ws?x");
     }
-    assert_eq!(script.outputs(), []);
+    assert_eq!(script.take_outputs(), []);
     let end = script.end().unwrap().to_string();
     assert_eq!(end, "a:1 redirected more than 5 times");
 }
@@ -67,7 +68,7 @@ fn initial_connect_tries_each_node_once() {
     assert_eq!(script.end(), None);
     script.input(second, Input::Ended(connect_error()));
     assert_eq!(script.end(), Some(&connect_error()));
-    assert_eq!(script.events(), [Event::Ended(connect_error())]);
+    assert_eq!(script.take_events(), [Event::Ended(connect_error())]);
 }
 
 #[test]
@@ -107,6 +108,7 @@ fn keep_trying_backs_off_after_each_round() {
         longest = longest.max(wait);
         script.advance_to_deadline();
     }
+    // Individual waits are jittered, so check only that the longest has grown.
     assert!(longest > 5 * SECOND, "{longest:?}");
 }
 
@@ -114,7 +116,7 @@ fn keep_trying_backs_off_after_each_round() {
 fn node_restarts_do_not_increase_the_backoff() {
     let (mut script, mut connection) = Script::welcomed(|_| {});
     for _ in 0..10 {
-        script.closed(connection, 1012);
+        script.receive_close(connection, 1012);
         let wait = script.machine.next_deadline().unwrap() - script.now;
         assert!(wait <= SECOND, "{wait:?}");
         script.advance_to_deadline();
@@ -128,15 +130,16 @@ fn flapping_increases_the_backoff_until_a_connection_is_stable() {
     let (mut script, mut connection) = Script::welcomed(|_| {});
     let mut longest = Duration::ZERO;
     for _ in 0..10 {
-        script.closed(connection, 1009);
+        script.receive_close(connection, 1009);
         longest = longest.max(script.machine.next_deadline().unwrap() - script.now);
         script.advance_to_deadline();
         connection = script.expect_attempt_at("a:1");
         script.welcome_at(connection, "e", 0);
     }
     assert!(longest > 5 * SECOND, "{longest:?}");
+    // A connection that lasts for `STABLE_AFTER` resets the backoff.
     script.advance(10 * SECOND);
-    script.closed(connection, 1000);
+    script.receive_close(connection, 1000);
     assert!(script.machine.next_deadline().unwrap() - script.now <= SECOND);
 }
 
@@ -145,7 +148,7 @@ fn a_connection_without_a_welcome_times_out() {
     let mut script = Script::new(&["a:1"], |_| {});
     let first = script.expect_attempt_at("a:1");
     script.advance_to_deadline();
-    assert_eq!(script.outputs(), [Output::Close(first)]);
+    assert_eq!(script.take_outputs(), [Output::Close(first)]);
     let end = script.end().unwrap();
     assert!(matches!(end, Error::Timeout { .. }), "{end}");
 }
@@ -170,9 +173,9 @@ fn close_code_determines_whether_to_reconnect() {
         (4511, false),
     ] {
         let (mut script, connection) = Script::welcomed(|_| {});
-        script.events();
-        script.closed(connection, code);
-        let events = script.events();
+        script.take_events();
+        script.receive_close(connection, code);
+        let events = script.take_events();
         if should_reconnect {
             assert!(
                 matches!(&events[..], [Event::Disconnected { .. }]),
@@ -194,10 +197,10 @@ fn close_code_determines_whether_to_reconnect() {
 fn reconnects_through_the_configured_nodes() {
     let mut script = Script::new(&["a:1"], |_| {});
     let first = script.expect_attempt_at("a:1");
-    script.redirected(first, "//b:2/ws?hop=1");
+    script.receive_redirect(first, "//b:2/ws?hop=1");
     let second = script.expect_attempt_at("b:2");
     script.welcome_at(second, "e", 3);
-    script.message(second, "1", Some(4));
+    script.receive_message(second, "1", Some(4));
     script.disconnect(second);
     script.advance_to_deadline();
     let (_, target, path, is_configured) = script.expect_attempt();
@@ -223,7 +226,7 @@ fn rejected_ticket_falls_back_to_the_configured_nodes() {
     script.disconnect(connection);
     script.advance_to_deadline();
     let next = script.expect_attempt_at("a:1");
-    script.redirected(next, "//b:2/ws?ticket=spent");
+    script.receive_redirect(next, "//b:2/ws?ticket=spent");
     let next = script.expect_attempt_at("b:2");
     script.input(next, Input::Ended(rejection(401)));
     assert_eq!(script.end(), None);
@@ -235,12 +238,12 @@ fn rejected_ticket_falls_back_to_the_configured_nodes() {
 fn waits_for_the_close_frame_after_a_handshake_error() {
     let mut script = Script::new(&["a:1"], |options| options.keep_trying = true);
     let first = script.expect_attempt_at("a:1");
-    script.text(
+    script.receive_text(
         first,
         r#"{"type":"error","code":"not_allowed","message":"no"}"#,
     );
-    assert_eq!(script.outputs(), []);
-    script.closed(first, 4503);
+    assert_eq!(script.take_outputs(), []);
+    script.receive_close(first, 4503);
     let end = script.end().unwrap().to_string();
     assert_eq!(end, "a:1 closed the connection with 4503");
 }
@@ -248,16 +251,17 @@ fn waits_for_the_close_frame_after_a_handshake_error() {
 #[test]
 fn drops_and_counts_duplicates_after_a_reconnect() {
     let (mut script, first) = Script::welcomed(|_| {});
-    script.message(first, "1", Some(1));
-    script.message(first, "2", Some(2));
+    script.receive_message(first, "1", Some(1));
+    script.receive_message(first, "2", Some(2));
     script.disconnect(first);
     script.advance_to_deadline();
     let second = script.expect_attempt_at("a:1");
+    // The new epoch replays messages 1 and 2, which the client recognizes by their IDs.
     script.welcome_at(second, "f", 0);
-    script.message(second, "1", Some(1));
-    script.message(second, "2", Some(2));
-    script.message(second, "3", Some(3));
-    assert_eq!(script.messages(), ["1", "2", "3"]);
+    script.receive_message(second, "1", Some(1));
+    script.receive_message(second, "2", Some(2));
+    script.receive_message(second, "3", Some(3));
+    assert_eq!(script.take_message_ids(), ["1", "2", "3"]);
     let stats = script.machine.stats;
     assert_eq!((stats.duplicates_dropped, stats.reconnects), (2, 1));
 }
@@ -268,7 +272,7 @@ fn does_not_add_the_position_to_a_redirect_url_twice() {
         options.resume = Some(Position::new("e", 5));
     });
     let first = script.expect_attempt_at("a:1");
-    script.redirected(first, "//b:2/ws?epoch=e&offset=5&hop=1");
+    script.receive_redirect(first, "//b:2/ws?epoch=e&offset=5&hop=1");
     assert_eq!(script.expect_attempt().2, "/ws?epoch=e&offset=5&hop=1");
 }
 
@@ -276,7 +280,7 @@ fn does_not_add_the_position_to_a_redirect_url_twice() {
 fn bad_redirect_error_omits_the_ticket() {
     let mut script = Script::new(&["a:1"], |_| {});
     let first = script.expect_attempt_at("a:1");
-    script.redirected(first, "ftp://b/ws?ticket=secret");
+    script.receive_redirect(first, "ftp://b/ws?ticket=secret");
     let end = script.end().unwrap().to_string();
     assert!(end.contains("ftp://b/ws") && !end.contains("secret"));
 }
@@ -286,9 +290,10 @@ fn tries_another_node_first_after_a_ping_timeout() {
     let mut script = Script::new(&["a:1", "b:2"], |_| {});
     let first = script.expect_attempt_at("a:1");
     script.welcome(first, "n1");
+    // The client pings after 30 s of silence, and the ping times out 10 s later.
     script.advance(30 * SECOND);
     script.advance(10 * SECOND);
-    assert_eq!(script.outputs().last(), Some(&Output::Close(first)));
+    assert_eq!(script.take_outputs().last(), Some(&Output::Close(first)));
     script.advance_to_deadline();
     script.expect_attempt_at("b:2");
 }

@@ -8,10 +8,12 @@ use super::*;
 /// Longer than the interval between two batches of catch-up requests.
 const REQUEST_DELAY: Duration = Duration::from_millis(200);
 
+/// Returns the position at `offset` in epoch `e`.
 fn at(offset: u64) -> Value {
     json!({"epoch": "e", "offset": offset})
 }
 
+/// Returns a message stored in `room` at `offset`. The offset doubles as its ID.
 fn message(room: &str, offset: u64) -> Value {
     json!({"type": "message", "stream": format!("room:{room}"), "epoch": "e", "offset": offset,
         "id": offset.to_string(), "from": "bob", "to": {"room": room}, "body": ""})
@@ -35,6 +37,8 @@ fn listed(room: &str, read: u64, top: u64) -> Value {
     listed_from(room, read, top, top)
 }
 
+/// Returns a room list item. `read` is the user's read position, `top` is the end of the stream,
+/// and live entries begin after `start`.
 fn listed_from(room: &str, read: u64, top: u64, start: u64) -> Value {
     json!({"room": room, "rights": "rw", "unread": 0, "read": at(read), "top": at(top), "start": at(start),
         "last": message(room, top)})
@@ -56,7 +60,7 @@ impl Member {
     fn with_read_position(read: u64) -> Self {
         let (script, connection) = Script::welcomed(|options| options.catch_up = true);
         let mut member = Self { script, connection };
-        member.list(json!({"rooms": [listed("r", read, 4)]}));
+        member.reply_with_room_list(json!({"rooms": [listed("r", read, 4)]}));
         assert!(member.requests().is_empty() && member.entries().is_empty());
         member
     }
@@ -68,7 +72,8 @@ impl Member {
     }
 
     fn receive(&mut self, message: &Value) {
-        self.script.text(self.connection, &message.to_string());
+        self.script
+            .receive_text(self.connection, &message.to_string());
     }
 
     /// Notifies the client that its user was added to `room`, with live entries starting after
@@ -81,17 +86,18 @@ impl Member {
         self.receive(&json!({"type": "member", "room": room, "user": "alice", "member": false}));
     }
 
+    /// Waits for the next batch of catch-up requests and returns it.
     fn requests(&mut self) -> Vec<Value> {
         self.script.advance(REQUEST_DELAY);
         self.script
-            .writes()
+            .take_writes()
             .into_iter()
             .map(|(_, text)| text.parse().unwrap())
             .collect()
     }
 
     /// Expects exactly one request, of the given type, and returns it.
-    fn request(&mut self, kind: &str) -> Value {
+    fn expect_request(&mut self, kind: &str) -> Value {
         let mut requests = self.requests();
         assert!(
             matches!(&requests[..], [request] if request["type"] == kind),
@@ -109,25 +115,27 @@ impl Member {
 
     fn reject(&mut self, request: &Value, retry: bool) {
         let id = request["id"].as_str().unwrap();
-        self.script.rejected(self.connection, id, retry);
+        self.script.reject_request(self.connection, id, retry);
     }
 
     /// Expects a room list request, replies to it, and returns the request.
-    fn list(&mut self, reply: Value) -> Value {
-        let request = self.request("rooms");
+    fn reply_with_room_list(&mut self, reply: Value) -> Value {
+        let request = self.expect_request("rooms");
         self.respond(&request, reply);
         request
     }
 
     /// Expects a request for the history after `offset`, and returns it.
     fn expect_history_since(&mut self, offset: u64) -> Value {
-        let request = self.request("history");
+        let request = self.expect_request("history");
         assert_eq!(request["since"], at(offset));
         assert_eq!(request["changes"], true);
         request
     }
 
-    fn page(&mut self, request: &Value, entries: &[Value], end: u64, more: bool) {
+    /// Replies to a history request with `entries`, up to the offset `end`. `more` indicates that
+    /// another page follows.
+    fn reply_with_page(&mut self, request: &Value, entries: &[Value], end: u64, more: bool) {
         let page = json!({"epoch": "e", "offset": end, "messages": entries, "more": more, "recovered": true});
         self.respond(request, page);
     }
@@ -145,7 +153,7 @@ impl Member {
         };
         let entries: Vec<_> = self
             .script
-            .events()
+            .take_events()
             .into_iter()
             .filter_map(summarize)
             .collect();
@@ -158,14 +166,16 @@ fn missed_entries_arrive_once_and_before_live_entries() {
     let mut member = Member::new();
     member.receive(&message("r", 5));
     member.reconnect();
-    let list = member.request("rooms");
+    let list = member.expect_request("rooms");
+    // This live message must wait, because the client has received nothing after offset 5.
     member.receive(&message("r", 8));
     member.respond(&list, json!({"rooms": [listed("r", 0, 8)]}));
     let request = member.expect_history_since(5);
-    member.page(&request, &[message("r", 6)], 6, true);
+    member.reply_with_page(&request, &[message("r", 6)], 6, true);
     let request = member.expect_history_since(6);
     member.receive(&appended(9));
-    member.page(&request, &[message("r", 8), changed(10)], 10, false);
+    member.reply_with_page(&request, &[message("r", 8), changed(10)], 10, false);
+    // The history already covered offsets 9 and 10, so only the append at 11 is delivered.
     member.receive(&appended(10));
     member.receive(&appended(11));
     assert_eq!(member.entries(), "m5 m6 m8 c10 a11");
@@ -176,13 +186,14 @@ fn missed_entries_arrive_once_and_before_live_entries() {
 fn live_entry_that_overtakes_the_last_page_triggers_another_fetch() {
     let mut member = Member::new();
     member.reconnect();
-    member.list(json!({"rooms": [listed("r", 0, 5)]}));
+    member.reply_with_room_list(json!({"rooms": [listed("r", 0, 5)]}));
     let request = member.expect_history_since(4);
+    // The last page ends at offset 5, short of this live entry, so the client fetches again.
     member.receive(&appended(6));
-    member.page(&request, &[message("r", 5)], 5, false);
+    member.reply_with_page(&request, &[message("r", 5)], 5, false);
     member.receive(&appended(7));
     let request = member.expect_history_since(5);
-    member.page(&request, &[changed(7)], 7, false);
+    member.reply_with_page(&request, &[changed(7)], 7, false);
     member.receive(&appended(8));
     assert_eq!(member.entries(), "m5 c7 a8");
 }
@@ -191,7 +202,7 @@ fn live_entry_that_overtakes_the_last_page_triggers_another_fetch() {
 fn idle_room_is_not_fetched_until_its_epoch_changes() {
     let mut member = Member::new();
     member.reconnect();
-    member.list(json!({"rooms": [listed("r", 0, 4)]}));
+    member.reply_with_room_list(json!({"rooms": [listed("r", 0, 4)]}));
     assert!(member.requests().is_empty());
     let mut entry = appended(4);
     entry["epoch"] = "f".into();
@@ -202,11 +213,12 @@ fn idle_room_is_not_fetched_until_its_epoch_changes() {
 
 #[test]
 fn room_added_while_offline_starts_at_the_first_unread_or_skipped_entry() {
+    // Catch-up starts at the read position or just before live message 7, whichever is earlier.
     for (read, since) in [(2, 2), (9, 6)] {
         let mut member = Member::new();
         member.reconnect();
         member.receive(&message("new", 7));
-        member.list(json!({"rooms": [listed("new", read, 9), listed("r", 0, 4)]}));
+        member.reply_with_room_list(json!({"rooms": [listed("new", read, 9), listed("r", 0, 4)]}));
         assert_eq!(member.expect_history_since(since)["stream"], "room:new");
         assert_eq!(member.entries(), "");
     }
@@ -216,12 +228,15 @@ fn room_added_while_offline_starts_at_the_first_unread_or_skipped_entry() {
 fn room_list_is_paginated_and_refetched_while_rooms_are_unavailable() {
     let mut member = Member::new();
     member.reconnect();
-    let request = member.request("rooms");
+    let request = member.expect_request("rooms");
     member.reject(&request, true);
-    member.list(json!({"rooms": [], "unavailable": ["r"], "next": "n"}));
-    assert_eq!(member.list(json!({"rooms": []}))["after"], "n");
+    member.reply_with_room_list(json!({"rooms": [], "unavailable": ["r"], "next": "n"}));
+    assert_eq!(
+        member.reply_with_room_list(json!({"rooms": []}))["after"],
+        "n"
+    );
     member.script.advance(SECOND);
-    let again = member.list(json!({"rooms": [listed("r", 0, 5)]}));
+    let again = member.reply_with_room_list(json!({"rooms": [listed("r", 0, 5)]}));
     assert_eq!(again["after"], Value::Null);
     member.expect_history_since(4);
 }
@@ -230,13 +245,16 @@ fn room_list_is_paginated_and_refetched_while_rooms_are_unavailable() {
 fn expired_or_rejected_history_is_reported_as_a_gap() {
     let mut member = Member::new();
     member.reconnect();
-    member.list(json!({"rooms": [listed("r", 0, 9)]}));
+    member.reply_with_room_list(json!({"rooms": [listed("r", 0, 9)]}));
     let request = member.expect_history_since(4);
+    // A temporary rejection is retried from the same position.
     member.reject(&request, true);
     let request = member.expect_history_since(4);
+    // First gap: the start of the requested range has expired.
     let page = json!({"epoch": "e", "offset": 8, "messages": [message("r", 8)], "more": true, "recovered": false});
     member.respond(&request, page);
     let request = member.expect_history_since(8);
+    // Second gap: the rest of the range is rejected permanently.
     member.reject(&request, false);
     member.receive(&message("r", 10));
     assert_eq!(member.entries(), "gap m8 gap m10");
@@ -249,12 +267,13 @@ fn limits_concurrent_history_requests() {
     let rooms: Vec<_> = (0..20)
         .map(|number| listed(&number.to_string(), 0, 1))
         .collect();
-    member.list(json!({"rooms": rooms}));
+    member.reply_with_room_list(json!({"rooms": rooms}));
+    // The 20 rooms are fetched at most 8 at a time.
     for expected in [8, 8, 4, 0] {
         let requests = member.requests();
         assert_eq!(requests.len(), expected);
         for request in requests {
-            member.page(&request, &[], 1, false);
+            member.reply_with_page(&request, &[], 1, false);
         }
     }
 }
@@ -264,7 +283,7 @@ fn room_missing_from_the_list_is_untracked_without_a_fetch() {
     let mut member = Member::new();
     for _ in 0..2 {
         member.reconnect();
-        member.list(json!({"rooms": []}));
+        member.reply_with_room_list(json!({"rooms": []}));
         assert!(member.requests().is_empty());
     }
     assert_eq!(member.script.machine.catch_up.position("r"), None);
@@ -278,9 +297,9 @@ fn new_memberships_and_backend_subscriptions_deliver_immediately() {
     member.receive(&message("b", 2));
     // Until a list shows otherwise, this could be a permission change for an existing membership.
     member.add_to("a", 6);
-    member.list(json!({"rooms": []}));
+    member.reply_with_room_list(json!({"rooms": []}));
     let request = member.expect_history_since(6);
-    member.page(&request, &[], 6, false);
+    member.reply_with_page(&request, &[], 6, false);
     member.add_to("c", 6);
     member.receive(&message("a", 7));
     member.receive(&message("c", 8));
@@ -293,9 +312,9 @@ fn new_member_catches_up_on_messages_read_elsewhere() {
     member.add_to("a", 3);
     assert!(member.requests().is_empty());
     member.reconnect();
-    member.list(json!({"rooms": [listed("a", 7, 7), listed("r", 0, 4)]}));
+    member.reply_with_room_list(json!({"rooms": [listed("a", 7, 7), listed("r", 0, 4)]}));
     let request = member.expect_history_since(3);
-    member.page(&request, &[message("a", 7)], 7, false);
+    member.reply_with_page(&request, &[message("a", 7)], 7, false);
     assert_eq!(member.entries(), "m7");
 }
 
@@ -304,18 +323,18 @@ fn joining_and_leaving_a_conversation_causes_no_loss_or_duplicates() {
     let mut member = Member::new();
     member.receive(&message("r", 5));
     member.script.join("j", "r", None);
-    assert_eq!(member.request("join")["since"], at(5));
+    assert_eq!(member.expect_request("join")["since"], at(5));
     member.receive(&message("r", 6));
     member.receive(&appended(7));
-    member.script.joined(member.connection, "j", 5);
+    member.script.confirm_join(member.connection, "j", 5);
     for entry in [message("r", 6), changed(7), message("r", 8)] {
         member.receive(&entry);
     }
     member.script.leave("l", "r");
-    member.script.outputs();
+    member.script.take_outputs();
     member.receive(&message("r", 9));
     let request = member.expect_history_since(8);
-    member.page(&request, &[message("r", 9)], 9, false);
+    member.reply_with_page(&request, &[message("r", 9)], 9, false);
     assert_eq!(member.entries(), "m5 m6 a7 m8 m9");
 }
 
@@ -324,7 +343,7 @@ fn rejoin_includes_conversations_and_skips_live_entries_until_confirmed() {
     let mut member = Member::new();
     for room in ["a", "r", "z"] {
         member.script.join(room, room, None);
-        member.script.joined(member.connection, room, 4);
+        member.script.confirm_join(member.connection, room, 4);
     }
     member.reconnect();
     let requests = member.requests();
@@ -332,7 +351,7 @@ fn rejoin_includes_conversations_and_skips_live_entries_until_confirmed() {
     assert_eq!(requests[0]["rooms"], json!(rooms));
     member.receive(&message("r", 6));
     let id = requests[0]["id"].as_str().unwrap();
-    member.script.joined(member.connection, id, 4);
+    member.script.confirm_join(member.connection, id, 4);
     member.receive(&changed(5));
     member.receive(&message("r", 6));
     assert_eq!(member.entries(), "c5 m6");
@@ -343,12 +362,12 @@ fn rejoin_loses_no_changes_when_the_membership_is_unknown() {
     let (script, connection) = Script::welcomed(|_| {});
     let mut member = Member { script, connection };
     member.script.join("j", "r", None);
-    member.script.joined(connection, "j", 5);
+    member.script.confirm_join(connection, "j", 5);
     member.reconnect();
-    let request = member.request("join");
+    let request = member.expect_request("join");
     member.receive(&message("r", 9));
     let id = request["id"].as_str().unwrap();
-    member.script.joined(member.connection, id, 5);
+    member.script.confirm_join(member.connection, id, 5);
     for entry in [message("r", 6), changed(8), message("r", 9)] {
         member.receive(&entry);
     }
@@ -378,6 +397,7 @@ fn buffered_entries_follow_the_gap_if_history_is_rejected() {
 fn buffer_keeps_the_newest_entries_and_is_released_on_removal() {
     let mut member = Member::new();
     member.reconnect();
+    // The buffer holds 1024 entries, so the oldest two of these 1026 are dropped.
     for offset in 5..=1030 {
         member.receive(&message("r", offset));
     }
@@ -392,11 +412,11 @@ fn delivers_messages_overtaken_by_the_first_list_even_if_read() {
     for read in [7, 2] {
         let (script, connection) = Script::welcomed(|options| options.catch_up = true);
         let mut member = Member { script, connection };
-        member.list(json!({"rooms": [listed_from("r", read, 7, 5)]}));
+        member.reply_with_room_list(json!({"rooms": [listed_from("r", read, 7, 5)]}));
         member.reconnect();
-        member.list(json!({"rooms": [listed("r", 7, 7)]}));
+        member.reply_with_room_list(json!({"rooms": [listed("r", 7, 7)]}));
         let request = member.expect_history_since(5);
-        member.page(&request, &[message("r", 6), message("r", 7)], 7, false);
+        member.reply_with_page(&request, &[message("r", 6), message("r", 7)], 7, false);
         assert_eq!(member.entries(), "m6 m7");
     }
 }
@@ -405,7 +425,7 @@ fn delivers_messages_overtaken_by_the_first_list_even_if_read() {
 fn fetches_a_new_rooms_messages_overtaken_by_a_later_list() {
     let mut member = Member::new();
     member.reconnect();
-    member.list(json!({"rooms": [listed_from("new", 7, 7, 5)]}));
+    member.reply_with_room_list(json!({"rooms": [listed_from("new", 7, 7, 5)]}));
     member.expect_history_since(5);
 }
 
@@ -415,10 +435,10 @@ fn room_list_is_refetched_until_every_room_has_a_start() {
     let mut member = Member { script, connection };
     let mut room = listed("r", 7, 7);
     room["start"].take();
-    member.list(json!({"rooms": [room]}));
-    member.list(json!({"rooms": [listed_from("r", 7, 7, 5)]}));
+    member.reply_with_room_list(json!({"rooms": [room]}));
+    member.reply_with_room_list(json!({"rooms": [listed_from("r", 7, 7, 5)]}));
     member.reconnect();
-    member.list(json!({"rooms": [listed("r", 7, 7)]}));
+    member.reply_with_room_list(json!({"rooms": [listed("r", 7, 7)]}));
     member.expect_history_since(5);
 }
 
@@ -426,7 +446,7 @@ fn room_list_is_refetched_until_every_room_has_a_start() {
 fn join_includes_a_position_only_if_the_member_has_one_or_is_behind() {
     let mut member = Member::with_read_position(2);
     member.script.join("j", "r", None);
-    assert_eq!(member.request("join")["since"], Value::Null);
+    assert_eq!(member.expect_request("join")["since"], Value::Null);
     member.reconnect();
     assert_eq!(member.requests()[0]["since"], at(4));
 }
@@ -452,7 +472,7 @@ fn active_rooms_catch_up_before_idle_ones() {
         .map(|number| listed(&number.to_string(), 0, 1))
         .collect();
     rooms.push(listed("r", 0, 5));
-    member.list(json!({"rooms": rooms}));
+    member.reply_with_room_list(json!({"rooms": rooms}));
     member.receive(&message("r", 6));
     assert_eq!(member.requests()[0]["stream"], "room:r");
 }
@@ -466,7 +486,7 @@ fn permission_change_causes_no_extra_request_or_loss() {
     for room in ["r", "new"] {
         member.add_to(room, 9);
     }
-    member.list(json!({"rooms": [listed("new", 2, 9), listed("r", 0, 9)]}));
+    member.reply_with_room_list(json!({"rooms": [listed("new", 2, 9), listed("r", 0, 9)]}));
     let requests = member.requests();
     let since: Vec<_> = requests
         .iter()
@@ -497,8 +517,8 @@ fn reassembles_split_surrogate_pairs() {
         let mut entry = entry.clone();
         entry["offset"] = offset.into();
         let text = entry.to_string().replace("TEXT", json);
-        member.script.text(member.connection, &text);
-        let text = match member.script.event().unwrap() {
+        member.script.receive_text(member.connection, &text);
+        let text = match member.script.take_event().unwrap() {
             Event::Message(message) | Event::Changed(Changed { message, .. }) => message.text(),
             Event::Appended(appended) => Some(appended.text),
             other => panic!("{other:?}"),
@@ -510,18 +530,20 @@ fn reassembles_split_surrogate_pairs() {
 #[test]
 fn inbox_changes_are_deduplicated_and_acked() {
     let (mut script, first) = Script::welcomed(|_| {});
-    script.events();
+    script.take_events();
     let mut entry = appended(3);
     entry["stream"] = "inbox".into();
     for _ in 0..2 {
-        script.text(first, &entry.to_string());
+        script.receive_text(first, &entry.to_string());
     }
     script.advance(SECOND);
-    assert_eq!(script.writes(), [], "the change has not been consumed");
-    assert!(matches!(&script.events()[..], [Event::Appended(appended)] if appended.text == "x"));
+    assert_eq!(script.take_writes(), [], "the change has not been consumed");
+    assert!(
+        matches!(&script.take_events()[..], [Event::Appended(appended)] if appended.text == "x")
+    );
     script.advance(SECOND);
     let ack = r#"{"type":"ack","stream":"inbox","epoch":"e","offset":3}"#;
-    assert_eq!(script.writes(), [(first, ack.to_owned())]);
+    assert_eq!(script.take_writes(), [(first, ack.to_owned())]);
 }
 
 #[test]
@@ -531,7 +553,7 @@ fn reactions_are_deduplicated_and_advance_the_position() {
     member.receive(&reacted(5));
     assert_eq!(member.entries(), "r5");
     member.reconnect();
-    member.list(json!({"rooms": [listed("r", 4, 6)]}));
+    member.reply_with_room_list(json!({"rooms": [listed("r", 4, 6)]}));
     let request = member.expect_history_since(5);
     member.receive(&reacted(7));
     assert_eq!(
@@ -539,9 +561,9 @@ fn reactions_are_deduplicated_and_advance_the_position() {
         "",
         "the reaction must wait for the missed entries"
     );
-    member.page(&request, &[changed(6)], 6, false);
+    member.reply_with_page(&request, &[changed(6)], 6, false);
     let request = member.expect_history_since(6);
-    member.page(&request, &[changed(7)], 7, false);
+    member.reply_with_page(&request, &[changed(7)], 7, false);
     member.receive(&reacted(8));
     assert_eq!(member.entries(), "c6 c7 r8");
 }
@@ -549,9 +571,9 @@ fn reactions_are_deduplicated_and_advance_the_position() {
 #[test]
 fn room_data_and_prefs_preserve_raw_json() {
     let (mut script, first) = Script::welcomed(|_| {});
-    script.events();
-    script.text(first, r#"{"type":"room","room":"r","data":{"n":1.50}}"#);
-    script.text(
+    script.take_events();
+    script.receive_text(first, r#"{"type":"room","room":"r","data":{"n":1.50}}"#);
+    script.receive_text(
         first,
         r#"{"type":"prefs","room":"r","alerts":"none","data":{"n":1e400}}"#,
     );
@@ -565,5 +587,8 @@ fn room_data_and_prefs_preserve_raw_json() {
         room: room.clone(),
         data,
     };
-    assert_eq!(script.events(), [room_data, Event::Prefs { room, prefs }]);
+    assert_eq!(
+        script.take_events(),
+        [room_data, Event::Prefs { room, prefs }]
+    );
 }

@@ -78,6 +78,7 @@ impl Script {
         (script, connection)
     }
 
+    /// Advances the clock by `time` and fires every timer that becomes due.
     fn advance(&mut self, time: Duration) {
         self.now += time;
         self.machine.tick(self.now);
@@ -97,6 +98,7 @@ impl Script {
         self.advance(deadline.saturating_duration_since(self.now));
     }
 
+    /// Records the machine's connection attempts, writes, results and closes in `outputs`.
     fn collect(&mut self) {
         if let Some(attempt) = self.machine.attempt.take() {
             self.queues.insert(attempt.id, attempt.texts);
@@ -143,7 +145,7 @@ impl Script {
     }
 
     /// Responds to a connection's handshake with a redirect.
-    fn redirected(&mut self, connection: ConnectionId, url: &str) {
+    fn receive_redirect(&mut self, connection: ConnectionId, url: &str) {
         self.queues.remove(&connection);
         let redirect = Redirect {
             url: url.to_owned(),
@@ -153,6 +155,7 @@ impl Script {
         self.input(connection, redirect);
     }
 
+    /// Returns the error that stopped the client, if it has stopped.
     fn end(&self) -> Option<&Error> {
         self.machine.end.as_ref()
     }
@@ -171,19 +174,21 @@ impl Script {
         Ok(self.last_request)
     }
 
-    fn text(&mut self, connection: ConnectionId, text: &str) {
+    /// Delivers `text` to the client as a WebSocket text frame.
+    fn receive_text(&mut self, connection: ConnectionId, text: &str) {
         self.input(connection, Input::Text(parse(text), text.to_owned()));
     }
 
+    /// Completes the handshake with a `welcome` from `node` that sets a 20 s heartbeat.
     fn welcome(&mut self, connection: ConnectionId, node: &str) {
         let text = format!(r#"{{"type":"welcome","node":"{node}","heartbeat_ms":20000}}"#);
-        self.text(connection, &text);
+        self.receive_text(connection, &text);
     }
 
     /// Advances the clock until the client reconnects, and returns the new connection before its
     /// `welcome`.
     fn await_reconnect(&mut self) -> ConnectionId {
-        self.outputs();
+        self.take_outputs();
         while !self
             .outputs
             .iter()
@@ -194,42 +199,48 @@ impl Script {
         self.expect_attempt_at("a:1")
     }
 
+    /// Completes the handshake with a `welcome` that resumes the inbox at `epoch` and `offset`.
     fn welcome_at(&mut self, connection: ConnectionId, epoch: &str, offset: u64) {
         let text = format!(
             r#"{{"type":"welcome","node":"n","epoch":"{epoch}","offset":{offset},"recovered":true}}"#
         );
-        self.text(connection, &text);
+        self.receive_text(connection, &text);
     }
 
-    fn message(&mut self, connection: ConnectionId, id: &str, offset: Option<u64>) {
+    /// Delivers the inbox message `id`. It is stored at `offset`, or transient if that is `None`.
+    fn receive_message(&mut self, connection: ConnectionId, id: &str, offset: Option<u64>) {
         let position = offset.map_or(String::new(), |offset| {
             format!(r#""epoch":"e","offset":{offset},"#)
         });
         let text = format!(
             r#"{{"type":"message","stream":"inbox",{position}"id":"{id}","from":"bob","to":{{"user":"alice"}},"body":1,"ts":1}}"#
         );
-        self.text(connection, &text);
+        self.receive_text(connection, &text);
     }
 
-    fn sent(&mut self, connection: ConnectionId, id: &str) {
+    /// Delivers a `sent` receipt for the request `id`.
+    fn receive_sent_receipt(&mut self, connection: ConnectionId, id: &str) {
         let text = format!(r#"{{"type":"receipt","id":"{id}","status":"sent"}}"#);
-        self.text(connection, &text);
+        self.receive_text(connection, &text);
     }
 
-    fn failed(&mut self, connection: ConnectionId, id: &str, code: &str) {
+    /// Delivers a `failed` receipt for the request `id`, with the retryable error `code`.
+    fn receive_failed_receipt(&mut self, connection: ConnectionId, id: &str, code: &str) {
         let text = format!(
             r#"{{"type":"receipt","id":"{id}","status":"failed","error":{{"code":"{code}","message":"x","retry":true}}}}"#
         );
-        self.text(connection, &text);
+        self.receive_text(connection, &text);
     }
 
+    /// Breaks the connection without a close frame.
     fn disconnect(&mut self, connection: ConnectionId) {
         let node = "a:1".parse().unwrap();
         let reason = "gone".to_owned();
         self.input(connection, Input::Ended(Error::Broken { node, reason }));
     }
 
-    fn closed(&mut self, connection: ConnectionId, code: u16) {
+    /// Closes the connection from the node's side with the close code `code`.
+    fn receive_close(&mut self, connection: ConnectionId, code: u16) {
         let node = "a:1".parse().unwrap();
         let reason = String::new();
         self.input(
@@ -238,48 +249,57 @@ impl Script {
         );
     }
 
-    fn request(&mut self, id: &str, retryable: bool) -> u64 {
+    /// Submits the request `id` and returns its number. A `retryable` request is resent after a
+    /// reconnect. Otherwise it is sent at most once, like a transient message.
+    fn submit_request(&mut self, id: &str, retryable: bool) -> u64 {
         let kind = if retryable {
             RequestKind::Other
         } else {
             RequestKind::AtMostOnce
         };
-        self.try_request(id, kind).unwrap()
+        self.try_submit_request(id, kind).unwrap()
     }
 
     /// Submits a request that uses its ID as its text.
-    fn try_request(&mut self, id: &str, kind: RequestKind) -> Result<u64, SendError> {
+    fn try_submit_request(&mut self, id: &str, kind: RequestKind) -> Result<u64, SendError> {
         let now = self.now;
         self.submit(|machine, caller| machine.request(now, id, id.to_owned(), kind, caller))
     }
 
     /// Drains the outputs and returns the request results.
-    fn outcomes(&mut self) -> Vec<(u64, RequestResult)> {
+    fn take_outcomes(&mut self) -> Vec<(u64, RequestResult)> {
         let settled = |output| match output {
             Output::Settle(number, outcome) => Some((number, outcome)),
             _ => None,
         };
-        self.outputs().into_iter().filter_map(settled).collect()
+        self.take_outputs()
+            .into_iter()
+            .filter_map(settled)
+            .collect()
     }
 
-    fn outputs(&mut self) -> Vec<Output> {
+    /// Drains the outputs. Tests ignore the result to discard the outputs of their setup.
+    fn take_outputs(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.outputs)
     }
 
     /// Drains the outputs and returns the sent messages, each with its connection.
-    fn writes(&mut self) -> Vec<(ConnectionId, String)> {
+    fn take_writes(&mut self) -> Vec<(ConnectionId, String)> {
         let written = |output| match output {
             Output::Write(connection, text) => Some((connection, text)),
             _ => None,
         };
-        self.outputs().into_iter().filter_map(written).collect()
+        self.take_outputs()
+            .into_iter()
+            .filter_map(written)
+            .collect()
     }
 
     /// Drains the outputs, which must include exactly one connection attempt. Returns its ID, its
     /// node, its path and whether the node is a configured one.
     fn expect_attempt(&mut self) -> (ConnectionId, String, String, bool) {
         let mut found = Vec::new();
-        for output in self.outputs() {
+        for output in self.take_outputs() {
             if let Output::Connect {
                 connection,
                 target,
@@ -300,23 +320,24 @@ impl Script {
         connection
     }
 
-    fn event(&mut self) -> Option<Event> {
+    /// Consumes the next event, as the application would.
+    fn take_event(&mut self) -> Option<Event> {
         let event = self.machine.take_event(self.now);
         self.collect();
         event
     }
 
-    fn events(&mut self) -> Vec<Event> {
-        std::iter::from_fn(|| self.event()).collect()
+    fn take_events(&mut self) -> Vec<Event> {
+        std::iter::from_fn(|| self.take_event()).collect()
     }
 
     /// Drains the events and returns the message IDs.
-    fn messages(&mut self) -> Vec<String> {
+    fn take_message_ids(&mut self) -> Vec<String> {
         let id = |event| match event {
             Event::Message(Message { id, .. }) => Some(id),
             _ => None,
         };
-        self.events().into_iter().filter_map(id).collect()
+        self.take_events().into_iter().filter_map(id).collect()
     }
 }
 
@@ -340,16 +361,19 @@ fn rejection(status: u16) -> Error {
 #[test]
 fn pings_a_silent_node_and_then_reconnects() {
     let (mut script, first) = Script::welcomed(|_| {});
+    // The node is silent for 1.5 heartbeats, so the client pings it.
     script.advance(30 * SECOND);
     let ping = r#"{"type":"ping"}"#.to_owned();
-    assert_eq!(script.writes(), [(first, ping.clone())]);
+    assert_eq!(script.take_writes(), [(first, ping.clone())]);
+    // Any activity counts as a response, so the 10 s ping timeout does not fire.
     script.input(first, Input::Activity);
     script.advance(10 * SECOND);
-    assert_eq!(script.outputs(), []);
+    assert_eq!(script.take_outputs(), []);
+    // After another 30 s of silence, the second ping goes unanswered and times out.
     script.advance(20 * SECOND);
-    assert_eq!(script.writes(), [(first, ping)]);
+    assert_eq!(script.take_writes(), [(first, ping)]);
     script.advance(10 * SECOND);
-    assert_eq!(script.outputs(), [Output::Close(first)]);
+    assert_eq!(script.take_outputs(), [Output::Close(first)]);
     script.advance_to_deadline();
     script.expect_attempt_at("a:1");
 }
@@ -357,92 +381,97 @@ fn pings_a_silent_node_and_then_reconnects() {
 #[test]
 fn full_event_queue_pauses_reads_but_not_pings() {
     let (mut script, first) = Script::welcomed(|options| options.queued_events_max = 2);
-    script.event();
-    script.message(first, "1", None);
+    script.take_event();
+    script.receive_message(first, "1", None);
     assert!(script.machine.has_event_capacity());
-    script.message(first, "2", None);
+    script.receive_message(first, "2", None);
     assert!(!script.machine.has_event_capacity());
-    script.outputs();
+    script.take_outputs();
     for _ in 0..5 {
         script.advance(5 * SECOND);
-        assert_eq!(script.writes(), [(first, r#"{"type":"ping"}"#.to_owned())]);
+        assert_eq!(
+            script.take_writes(),
+            [(first, r#"{"type":"ping"}"#.to_owned())]
+        );
     }
-    script.event();
+    script.take_event();
     assert!(script.machine.has_event_capacity());
     script.advance(20 * SECOND);
-    assert_eq!(script.outputs(), []);
+    assert_eq!(script.take_outputs(), []);
 }
 
 #[test]
 fn batches_acks_and_flushes_them_on_close() {
     let (mut script, first) = Script::welcomed(|_| {});
-    script.outputs();
+    script.take_outputs();
     for (id, offset) in [("1", 1), ("2", 2), ("3", 3)] {
-        script.message(first, id, Some(offset));
+        script.receive_message(first, id, Some(offset));
     }
     script.advance(SECOND);
-    assert_eq!(script.outputs(), [], "no message has been consumed");
+    assert_eq!(script.take_outputs(), [], "no message has been consumed");
+    // Consume the `Connected` event and the first two messages. One ack covers both.
     for _ in 0..3 {
-        script.event();
+        script.take_event();
     }
     script.advance(Duration::from_millis(100));
     let ack =
         |offset| format!(r#"{{"type":"ack","stream":"inbox","epoch":"e","offset":{offset}}}"#);
-    assert_eq!(script.writes(), [(first, ack(2))]);
-    assert_eq!(script.messages(), ["3"]);
+    assert_eq!(script.take_writes(), [(first, ack(2))]);
+    assert_eq!(script.take_message_ids(), ["3"]);
+    // Closing sends the last ack without waiting for the ack delay.
     script.machine.close(script.now);
     script.collect();
     let expected = Output::Write(first, ack(3));
-    assert_eq!(script.outputs(), [expected, Output::Close(first)]);
+    assert_eq!(script.take_outputs(), [expected, Output::Close(first)]);
 }
 
 #[test]
 fn sends_only_explicit_acks_without_auto_ack() {
     let (mut script, first) = Script::welcomed(|options| options.auto_ack = false);
-    script.message(first, "1", Some(1));
-    assert_eq!(script.messages(), ["1"]);
-    script.outputs();
+    script.receive_message(first, "1", Some(1));
+    assert_eq!(script.take_message_ids(), ["1"]);
+    script.take_outputs();
     script.advance(SECOND);
-    assert_eq!(script.outputs(), []);
+    assert_eq!(script.take_outputs(), []);
     let position = Position::new("e", 1);
     script.machine.acks.schedule(script.now, position);
     script.advance(SECOND);
-    assert_eq!(script.writes().len(), 1);
+    assert_eq!(script.take_writes().len(), 1);
 }
 
 #[test]
 fn resends_the_last_ack_after_a_reconnect() {
     let (mut script, first) = Script::welcomed(|_| {});
-    script.message(first, "1", Some(1));
-    script.messages();
+    script.receive_message(first, "1", Some(1));
+    script.take_message_ids();
     script.advance(SECOND);
-    assert_eq!(script.writes().len(), 1);
+    assert_eq!(script.take_writes().len(), 1);
     script.disconnect(first);
     script.advance_to_deadline();
     let second = script.expect_attempt_at("a:1");
     script.welcome(second, "n1");
     let ack = r#"{"type":"ack","stream":"inbox","epoch":"e","offset":1}"#;
-    assert_eq!(script.writes(), [(second, ack.to_owned())]);
+    assert_eq!(script.take_writes(), [(second, ack.to_owned())]);
 }
 
 #[test]
 fn errors_and_unknown_messages_become_events() {
     let (mut script, first) = Script::welcomed(|_| {});
-    script.events();
-    script.text(
+    script.take_events();
+    script.receive_text(
         first,
         r#"{"type":"error","code":"bad_request","message":"x"}"#,
     );
-    script.text(first, r#"{"type":"news"}"#);
-    script.text(first, "what?");
-    let events = script.events();
+    script.receive_text(first, r#"{"type":"news"}"#);
+    script.receive_text(first, "what?");
+    let events = script.take_events();
     assert!(
         matches!(&events[..], [Event::Error { code, .. }, Event::Other(json), Event::Error { .. }]
             if code == "bad_request" && json.contains("news")),
         "{events:?}"
     );
-    script.message(first, "1", None);
-    assert_eq!(script.messages(), ["1"]);
+    script.receive_message(first, "1", None);
+    assert_eq!(script.take_message_ids(), ["1"]);
 }
 
 #[test]
@@ -452,12 +481,12 @@ fn huge_durations_do_not_overflow() {
         options.close_timeout = Duration::MAX;
         options.backoff_first = Duration::MAX;
     });
-    let later = format!(
+    let redirect = format!(
         r#"{{"type":"redirect","url":"/ws","reason":"moved","after_ms":{0}}}"#,
         u64::MAX
     );
-    script.text(first, &later);
-    script.request("1", true);
+    script.receive_text(first, &redirect);
+    script.submit_request("1", true);
     script.machine.close(script.now);
     script.disconnect(first);
     assert!(script.machine.next_deadline().is_some());
@@ -471,13 +500,13 @@ fn huge_durations_do_not_overflow() {
     script.advance_to_deadline();
     script.expect_attempt_at("a:1");
 
-    let next = format!(
+    let welcome = format!(
         r#"{{"type":"welcome","node":"n","heartbeat_ms":{}}}"#,
         u64::MAX
     );
     let mut script = Script::new(&["a:1"], |_| {});
     let connection = script.expect_attempt_at("a:1");
-    script.text(connection, &next);
+    script.receive_text(connection, &welcome);
     assert!(script.machine.next_deadline().is_some());
 }
 
@@ -485,10 +514,11 @@ fn huge_durations_do_not_overflow() {
 fn full_event_queue_drops_notices_but_not_the_final_event() {
     let (mut script, first) = Script::welcomed(|options| options.queued_events_max = 1);
     for _ in 0..100 {
-        script.text(first, r#"{"type":"news"}"#);
+        script.receive_text(first, r#"{"type":"news"}"#);
     }
-    script.closed(first, 4510);
-    let events = script.events();
+    script.receive_close(first, 4510);
+    let events = script.take_events();
+    // The queue's capacity, the headroom for notices, and the final event.
     assert_eq!(events.len(), 1 + NOTICE_HEADROOM + 1);
     assert!(matches!(events.last(), Some(Event::Ended(_))));
 }

@@ -6,12 +6,13 @@ const REDIRECT: &str =
     r#"{"type":"redirect","url":"ws://b:2/ws?user=alice&hop=1","reason":"moved","after_ms":350}"#;
 
 /// Creates a client that is partway through a move. Returns it with its old and new connections.
-fn moving() -> (Script, ConnectionId, ConnectionId) {
+fn client_mid_move() -> (Script, ConnectionId, ConnectionId) {
     let (mut script, old) = Script::welcomed(|_| {});
-    script.message(old, "m5", Some(5));
-    script.text(old, REDIRECT);
-    script.messages();
-    script.outputs();
+    script.receive_message(old, "m5", Some(5));
+    script.receive_text(old, REDIRECT);
+    script.take_message_ids();
+    script.take_outputs();
+    // The redirect asks for a delay of 350 ms, so the move must not start yet.
     script.advance(Duration::from_millis(349));
     assert!(
         !script
@@ -19,7 +20,8 @@ fn moving() -> (Script, ConnectionId, ConnectionId) {
             .iter()
             .any(|o| matches!(o, Output::Connect { .. }))
     );
-    script.message(old, "m6", Some(6));
+    // The new connection must resume after this message, which arrives during the delay.
+    script.receive_message(old, "m6", Some(6));
     script.advance(Duration::from_millis(1));
     let (new, target, path, _) = script.expect_attempt();
     assert_eq!(target, "b:2");
@@ -29,22 +31,22 @@ fn moving() -> (Script, ConnectionId, ConnectionId) {
 
 #[test]
 fn uses_the_old_connection_until_the_new_one_is_welcomed() {
-    let (mut script, old, new) = moving();
-    script.request("r1", false);
-    script.message(old, "m7", Some(7));
-    assert_eq!(script.writes(), [(old, "r1".to_owned())]);
+    let (mut script, old, new) = client_mid_move();
+    script.submit_request("r1", false);
+    script.receive_message(old, "m7", Some(7));
+    assert_eq!(script.take_writes(), [(old, "r1".to_owned())]);
     script.welcome_at(new, "e", 6);
-    script.outputs();
-    script.request("r2", false);
-    assert_eq!(script.writes(), [(new, "r2".to_owned())]);
+    script.take_outputs();
+    script.submit_request("r2", false);
+    assert_eq!(script.take_writes(), [(new, "r2".to_owned())]);
     // Stored messages are redelivered on the new connection, but transient ones arrive only on the
     // old one.
-    script.message(old, "m8", Some(8));
-    script.message(old, "q1", None);
-    script.message(new, "m7", Some(7));
-    script.message(new, "m8", Some(8));
-    script.message(new, "m9", Some(9));
-    assert_eq!(script.messages(), ["m6", "m7", "q1", "m8", "m9"]);
+    script.receive_message(old, "m8", Some(8));
+    script.receive_message(old, "q1", None);
+    script.receive_message(new, "m7", Some(7));
+    script.receive_message(new, "m8", Some(8));
+    script.receive_message(new, "m9", Some(9));
+    assert_eq!(script.take_message_ids(), ["m6", "m7", "q1", "m8", "m9"]);
     assert_eq!(
         script.machine.inbox.consumed.as_ref(),
         Some(&Position::new("e", 9))
@@ -54,29 +56,30 @@ fn uses_the_old_connection_until_the_new_one_is_welcomed() {
 
 #[test]
 fn old_connection_lingers_for_a_transient_receipt() {
-    let (mut script, old, new) = moving();
-    let number = script.request("r1", false);
+    let (mut script, old, new) = client_mid_move();
+    let number = script.submit_request("r1", false);
     script.welcome(new, "n2");
     script.advance(2 * SECOND);
-    script.outputs();
-    script.sent(old, "r1");
-    let outputs = script.outputs();
+    script.take_outputs();
+    script.receive_sent_receipt(old, "r1");
+    let outputs = script.take_outputs();
     assert!(
         matches!(&outputs[..], [Output::Settle(n, Ok(_))] if *n == number),
         "{outputs:?}"
     );
     script.advance_to_deadline();
-    assert_eq!(script.outputs(), [Output::Close(old)]);
+    assert_eq!(script.take_outputs(), [Output::Close(old)]);
 }
 
 #[test]
 fn outcome_is_unknown_if_the_receipt_misses_the_linger_deadline() {
-    let (mut script, old, new) = moving();
-    let number = script.request("r1", false);
+    let (mut script, old, new) = client_mid_move();
+    let number = script.submit_request("r1", false);
     script.welcome(new, "n2");
-    script.outputs();
+    script.take_outputs();
+    // The old connection lingers for at most `LINGER_MAX`.
     script.advance(5 * SECOND);
-    let outputs = script.outputs();
+    let outputs = script.take_outputs();
     assert!(
         matches!(&outputs[..], [Output::Settle(n, Err(SendError::Unknown(_))), Output::Close(c)]
             if *c == old && *n == number),
@@ -86,15 +89,15 @@ fn outcome_is_unknown_if_the_receipt_misses_the_linger_deadline() {
 
 #[test]
 fn first_receipt_completes_a_retried_message() {
-    let (mut script, old, new) = moving();
-    let number = script.request("r1", true);
-    script.outputs();
+    let (mut script, old, new) = client_mid_move();
+    let number = script.submit_request("r1", true);
+    script.take_outputs();
     script.welcome(new, "n2");
-    let written = script.writes();
+    let written = script.take_writes();
     assert!(written.contains(&(new, "r1".to_owned())), "{written:?}");
-    script.sent(old, "r1");
-    script.sent(new, "r1");
-    let outputs = script.outputs();
+    script.receive_sent_receipt(old, "r1");
+    script.receive_sent_receipt(new, "r1");
+    let outputs = script.take_outputs();
     assert!(
         matches!(&outputs[..], [Output::Settle(n, Ok(_))] if *n == number),
         "{outputs:?}"
@@ -103,23 +106,25 @@ fn first_receipt_completes_a_retried_message() {
 
 #[test]
 fn failure_on_the_old_connection_does_not_complete_a_retried_request() {
-    let (mut script, old, new) = moving();
-    let accepted = script.request("r1", true);
-    let failed = script.request("r2", true);
-    let transient = script.request("r3", false);
+    let (mut script, old, new) = client_mid_move();
+    let accepted = script.submit_request("r1", true);
+    let failed = script.submit_request("r2", true);
+    let transient = script.submit_request("r3", false);
     script.welcome(new, "n2");
-    script.outputs();
+    script.take_outputs();
     for id in ["r1", "r2", "r3"] {
-        script.failed(old, id, "unreachable");
+        script.receive_failed_receipt(old, id, "unreachable");
     }
-    let outcomes = script.outcomes();
+    // Only `r3` fails. The other two were resent and await receipts on the new connection.
+    let outcomes = script.take_outcomes();
     assert!(
         matches!(&outcomes[..], [(n, Err(error))] if *n == transient && error.is_definite()),
         "{outcomes:?}"
     );
-    script.sent(new, "r1");
-    script.failed(new, "r2", "rate_limited");
-    let outcomes = script.outcomes();
+    // The failure of `r2` is not definite, because it was sent twice.
+    script.receive_sent_receipt(new, "r1");
+    script.receive_failed_receipt(new, "r2", "rate_limited");
+    let outcomes = script.take_outcomes();
     assert!(
         matches!(&outcomes[..], [(n, Ok(_)), (m, Err(error))]
             if *n == accepted && *m == failed && !error.is_definite()),
@@ -129,22 +134,22 @@ fn failure_on_the_old_connection_does_not_complete_a_retried_request() {
 
 #[test]
 fn late_failure_does_not_complete_a_request_awaiting_a_connection() {
-    let (mut script, old, new) = moving();
-    let number = script.request("r1", true);
+    let (mut script, old, new) = client_mid_move();
+    let number = script.submit_request("r1", true);
     script.welcome(new, "n2");
     script.disconnect(new);
-    let waiting = script.request("r2", true);
-    script.outputs();
+    let waiting = script.submit_request("r2", true);
+    script.take_outputs();
     for id in ["r1", "r2"] {
-        script.failed(old, id, "unreachable");
+        script.receive_failed_receipt(old, id, "unreachable");
     }
-    assert_eq!(script.outputs(), []);
+    assert_eq!(script.take_outputs(), []);
     let third = script.await_reconnect();
     script.welcome(third, "n1");
-    script.sent(third, "r1");
-    script.sent(third, "r2");
+    script.receive_sent_receipt(third, "r1");
+    script.receive_sent_receipt(third, "r2");
     let settled = script
-        .outcomes()
+        .take_outcomes()
         .into_iter()
         .map(|(number, outcome)| (number, outcome.is_ok()));
     assert_eq!(
@@ -155,13 +160,13 @@ fn late_failure_does_not_complete_a_request_awaiting_a_connection() {
 
 #[test]
 fn query_rejected_on_the_old_connection_succeeds_on_the_new_one() {
-    let (mut script, old, new) = moving();
-    let number = script.request("p", true);
+    let (mut script, old, new) = client_mid_move();
+    let number = script.submit_request("p", true);
     script.welcome(new, "n2");
-    script.failed(old, "p", "rate_limited");
-    script.outputs();
-    script.text(new, r#"{"type":"presence","id":"p","online":{"bob":true}}"#);
-    let outcomes = script.outcomes();
+    script.receive_failed_receipt(old, "p", "rate_limited");
+    script.take_outputs();
+    script.receive_text(new, r#"{"type":"presence","id":"p","online":{"bob":true}}"#);
+    let outcomes = script.take_outcomes();
     assert!(
         matches!(&outcomes[..], [(n, Ok(reply))] if *n == number && reply.online.is_some()),
         "{outcomes:?}"
@@ -171,41 +176,42 @@ fn query_rejected_on_the_old_connection_succeeds_on_the_new_one() {
 #[test]
 fn moves_immediately_if_the_node_closes_early() {
     let (mut script, old) = Script::welcomed(|_| {});
-    script.text(old, REDIRECT);
-    script.closed(old, 4307);
+    script.receive_text(old, REDIRECT);
+    script.receive_close(old, 4307);
     script.expect_attempt_at("b:2");
 }
 
 #[test]
 fn failed_move_keeps_the_connection_and_tries_the_configured_nodes() {
-    let (mut script, old, new) = moving();
+    let (mut script, old, new) = client_mid_move();
     script.input(new, Input::Ended(rejection(401)));
     script.advance(Duration::ZERO);
     let next = script.expect_attempt_at("a:1");
     script.input(next, Input::Ended(connect_error()));
     assert_eq!(script.end(), None);
-    script.request("r1", false);
-    assert_eq!(script.writes(), [(old, "r1".to_owned())]);
+    script.submit_request("r1", false);
+    assert_eq!(script.take_writes(), [(old, "r1".to_owned())]);
     script.advance_to_deadline();
     script.expect_attempt_at("a:1");
 }
 
 #[test]
 fn being_replaced_by_its_own_new_session_does_not_stop_the_client() {
-    let (mut script, old, new) = moving();
-    script.closed(old, 4511);
+    let (mut script, old, new) = client_mid_move();
+    // Close code 4511 (replaced) would be fatal outside a move.
+    script.receive_close(old, 4511);
     assert_eq!(script.end(), None);
     script.welcome(new, "n2");
-    script.request("r1", false);
-    assert_eq!(script.writes().last(), Some(&(new, "r1".to_owned())));
+    script.submit_request("r1", false);
+    assert_eq!(script.take_writes().last(), Some(&(new, "r1".to_owned())));
 }
 
 #[test]
 fn losing_the_old_connection_does_not_interrupt_a_move() {
-    let (mut script, old, new) = moving();
+    let (mut script, old, new) = client_mid_move();
     script.disconnect(old);
-    assert_eq!(script.outputs(), []);
+    assert_eq!(script.take_outputs(), []);
     script.welcome(new, "n2");
-    script.message(new, "m7", Some(7));
-    assert_eq!(script.messages(), ["m6", "m7"]);
+    script.receive_message(new, "m7", Some(7));
+    assert_eq!(script.take_message_ids(), ["m6", "m7"]);
 }

@@ -132,7 +132,7 @@ impl World {
 
     /// Applies the machine's outputs to the model and checks them.
     fn process_outputs(&mut self) {
-        for output in self.script.outputs() {
+        for output in self.script.take_outputs() {
             match output {
                 Output::Connect {
                     connection, path, ..
@@ -223,7 +223,7 @@ impl World {
             let offset = peer.cursor;
             let id = offset.to_string();
             self.script.input(connection, Input::Activity);
-            self.script.message(connection, &id, Some(offset));
+            self.script.receive_message(connection, &id, Some(offset));
         }
     }
 
@@ -238,7 +238,8 @@ impl World {
             let offset = *cursor;
             self.script.input(connection, Input::Activity);
             let id = offset.to_string();
-            self.script.in_room(connection, "r", &id, Some(offset));
+            self.script
+                .receive_room_message(connection, "r", &id, Some(offset));
         }
     }
 
@@ -248,7 +249,7 @@ impl World {
                 .stream_and_position()
                 .is_some_and(|found| room_name(found.0) == Some(CHAT))
         };
-        match self.script.event() {
+        match self.script.take_event() {
             Some(event) if is_chat_event(&event) => self.chat.apply(event),
             Some(Event::Message(message)) => {
                 let id = message.id.parse().unwrap();
@@ -277,7 +278,7 @@ impl World {
         if entry["type"] == "message" && current.is_some_and(|current| current.id == connection) {
             self.chat.received.insert(entry["offset"].as_u64().unwrap());
         }
-        self.script.text(connection, &entry.to_string());
+        self.script.receive_text(connection, &entry.to_string());
         true
     }
 
@@ -349,7 +350,7 @@ impl World {
                 json!({"type": "receipt", "id": id, "status": "left"})
             }
             "rooms" | "history" if self.random.random_bool(0.1) => {
-                return self.script.rejected(connection, id, true);
+                return self.script.reject_request(connection, id, true);
             }
             "rooms" => {
                 // A client that received no list on its first connection has to start from the read
@@ -361,7 +362,7 @@ impl World {
                 self.chat.list(id, top, &self.peers[&connection].in_chat)
             }
             "history" if self.mode == Mode::NoHistory => {
-                return self.script.rejected(connection, id, false);
+                return self.script.reject_request(connection, id, false);
             }
             "history" => {
                 let since = request["since"]["offset"].as_u64().unwrap();
@@ -370,13 +371,15 @@ impl World {
             }
             other => panic!("{other}"),
         };
-        self.script.text(connection, &reply.to_string());
+        self.script.receive_text(connection, &reply.to_string());
     }
 
     fn send_request(&mut self) {
         self.last_id += 1;
         let retryable = self.random.random_bool(0.5);
-        let number = self.script.request(&self.last_id.to_string(), retryable);
+        let number = self
+            .script
+            .submit_request(&self.last_id.to_string(), retryable);
         self.requests.insert(number, (self.last_id, retryable));
     }
 
@@ -404,7 +407,7 @@ impl World {
         if self.random.random_bool(0.1) {
             self.rejected.insert(id);
             self.script
-                .failed(connection, &id.to_string(), "unreachable");
+                .receive_failed_receipt(connection, &id.to_string(), "unreachable");
             return;
         }
         self.accepted.insert(id);
@@ -413,7 +416,8 @@ impl World {
             self.peers.remove(&connection);
             self.script.disconnect(connection);
         } else {
-            self.script.sent(connection, &id.to_string());
+            self.script
+                .receive_sent_receipt(connection, &id.to_string());
         }
     }
 
@@ -426,7 +430,7 @@ impl World {
             6..8 => {
                 self.peers.remove(&connection);
                 let url = "//c:3/ws?user=alice&hop=1";
-                self.script.redirected(connection, url);
+                self.script.receive_redirect(connection, url);
             }
             _ => {
                 self.peers.remove(&connection);
@@ -449,7 +453,7 @@ impl World {
             let text = format!(
                 r#"{{"type":"redirect","url":"ws://c:3/ws","reason":"moved","after_ms":{after_ms}}}"#
             );
-            self.script.text(connection, &text);
+            self.script.receive_text(connection, &text);
         }
     }
 
@@ -460,7 +464,7 @@ impl World {
             if self.random.random_bool(0.5) {
                 self.script.disconnect(connection);
             } else {
-                self.script.closed(connection, 4307);
+                self.script.receive_close(connection, 4307);
             }
         }
     }

@@ -4,7 +4,8 @@ use serde_json::json;
 use super::*;
 use crate::auth::login::SessionClaims;
 
-fn callback(action: &Action<'_>) -> Callback {
+/// Builds the authorization callback for `action` by user `alice` of team `red`.
+fn build_callback(action: &Action<'_>) -> Callback {
     let claims = json!({"sub": "alice", "team": "red"});
     let claims = SessionClaims::new(claims.as_object().unwrap());
     let user = UserId::new("alice").unwrap();
@@ -17,7 +18,7 @@ fn parse_response(text: &str) -> AuthorizationResponse {
 }
 
 /// Returns a response that was requested and received at the same instant.
-fn timed(at: Instant, text: &str) -> TimedResponse {
+fn response_at(at: Instant, text: &str) -> TimedResponse {
     TimedResponse {
         response: parse_response(text),
         requested_at: at,
@@ -25,7 +26,8 @@ fn timed(at: Instant, text: &str) -> TimedResponse {
     }
 }
 
-fn allows(cache: &ResponseCache, now: Instant, callback: &Callback) -> Option<bool> {
+/// Returns the cached `allow` value for `callback` at `now`, or `None` on a cache miss.
+fn cached_verdict(cache: &ResponseCache, now: Instant, callback: &Callback) -> Option<bool> {
     cache.get(now, callback).map(|cached| cached.response.allow)
 }
 
@@ -59,7 +61,7 @@ fn a_callback_contains_the_action_user_target_and_claims() {
             r#"{"action":"presence","user":"alice","to":"bob","#,
         ),
     ] {
-        let body = callback(&action).body;
+        let body = build_callback(&action).body;
         assert_eq!(
             body,
             format!(r#"{start}"claims":{{"sub":"alice","team":"red"}}}}"#)
@@ -71,22 +73,27 @@ fn a_callback_contains_the_action_user_target_and_claims() {
 fn caches_responses_per_callback_until_they_expire() {
     let room = RoomName::new("a").unwrap();
     let other = RoomName::new("b").unwrap();
-    let request = callback(&Action::Join(&room));
-    let other_request = callback(&Action::Join(&other));
+    let request = build_callback(&Action::Join(&room));
+    let other_request = build_callback(&Action::Join(&other));
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
     let mut cache = ResponseCache::default();
-    cache.insert(&request, timed(at(5), r#"{"allow":true}"#));
-    assert_eq!(allows(&cache, at(5), &request), None);
-    let no = r#"{"allow":false,"for_ms":10,"more":1}"#;
-    cache.insert(&request, timed(at(5), no));
-    assert_eq!(allows(&cache, at(14), &request), Some(false));
-    assert_eq!(allows(&cache, at(15), &request), None);
-    assert_eq!(allows(&cache, at(5), &other_request), None);
-    for bad in ["", "{}", r#"{"allow":1}"#, r#"{"allow":true,"for_ms":-1}"#] {
+    // A response without `for_ms` is not cached.
+    cache.insert(&request, response_at(at(5), r#"{"allow":true}"#));
+    assert_eq!(cached_verdict(&cache, at(5), &request), None);
+    // Denials are cached too, and unknown fields are ignored. This one arrives at 5 ms and is valid
+    // for 10 ms, so it expires at 15 ms.
+    let denial = r#"{"allow":false,"for_ms":10,"more":1}"#;
+    cache.insert(&request, response_at(at(5), denial));
+    assert_eq!(cached_verdict(&cache, at(14), &request), Some(false));
+    assert_eq!(cached_verdict(&cache, at(15), &request), None);
+    // A callback for another room does not share the entry.
+    assert_eq!(cached_verdict(&cache, at(5), &other_request), None);
+    // `allow` is a required boolean, and `for_ms` cannot be negative.
+    for malformed in ["", "{}", r#"{"allow":1}"#, r#"{"allow":true,"for_ms":-1}"#] {
         assert!(
-            serde_json::from_str::<AuthorizationResponse>(bad).is_err(),
-            "{bad}"
+            serde_json::from_str::<AuthorizationResponse>(malformed).is_err(),
+            "{malformed}"
         );
     }
 }
@@ -95,43 +102,48 @@ fn caches_responses_per_callback_until_they_expire() {
 fn the_cache_is_bounded() {
     let mut cache = ResponseCache::default();
     let now = Instant::now();
-    let good = timed(now, r#"{"allow":true,"for_ms":1000}"#);
+    let grant = response_at(now, r#"{"allow":true,"for_ms":1000}"#);
     for number in 0..CACHE_ENTRIES_MAX + 10 {
         let callback = Callback {
             user: UserId::new("alice").unwrap(),
             body: number.to_string().into(),
             action: String::new(),
         };
-        cache.insert(&callback, good);
-        assert_eq!(allows(&cache, now, &callback), Some(true));
+        cache.insert(&callback, grant);
+        assert_eq!(cached_verdict(&cache, now, &callback), Some(true));
     }
+    // The cache was cleared when it overflowed, so only the last 10 entries remain.
     assert_eq!(cache.by_digest.len(), 10);
 }
 
 #[test]
 fn a_denial_or_disconnect_invalidates_the_cached_response() {
-    let request = callback(&Action::Join(&RoomName::new("a").unwrap()));
+    let request = build_callback(&Action::Join(&RoomName::new("a").unwrap()));
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
     let mut cache = ResponseCache::default();
-    let yes = r#"{"allow":true,"for_ms":1000}"#;
-    cache.insert(&request, timed(at(0), yes));
-    cache.insert(&request, timed(at(1), r#"{"allow":false}"#));
-    assert_eq!(allows(&cache, at(2), &request), None);
+    let grant = r#"{"allow":true,"for_ms":1000}"#;
+    cache.insert(&request, response_at(at(0), grant));
+    // A newer denial replaces the cached grant, even though it is not cacheable itself.
+    cache.insert(&request, response_at(at(1), r#"{"allow":false}"#));
+    assert_eq!(cached_verdict(&cache, at(2), &request), None);
     // This response is still in flight when the user's sessions are closed.
-    let late = TimedResponse {
+    let stale_response = TimedResponse {
         received_at: at(5),
-        ..timed(at(3), yes)
+        ..response_at(at(3), grant)
     };
     cache.invalidate(at(4), &request.user);
-    cache.insert(&request, late);
-    assert_eq!(allows(&cache, at(6), &request), None);
+    cache.insert(&request, stale_response);
+    assert_eq!(cached_verdict(&cache, at(6), &request), None);
+    // Overflow the per-user invalidation table. The last call replaces it with a global cutoff and
+    // then adds its own entry. The global cutoff must still cover alice's stale response.
     for number in 0..CACHE_ENTRIES_MAX {
         cache.invalidate(at(4), &UserId::new(&number.to_string()).unwrap());
     }
     assert_eq!(cache.invalidated_at.len(), 1);
-    cache.insert(&request, late);
-    assert_eq!(allows(&cache, at(6), &request), None);
-    cache.insert(&request, timed(at(7), yes));
-    assert_eq!(allows(&cache, at(8), &request), Some(true));
+    cache.insert(&request, stale_response);
+    assert_eq!(cached_verdict(&cache, at(6), &request), None);
+    // A response to a callback sent after the cutoff is cached as usual.
+    cache.insert(&request, response_at(at(7), grant));
+    assert_eq!(cached_verdict(&cache, at(8), &request), Some(true));
 }

@@ -29,6 +29,7 @@ name = "support-*"
 send = "anyone"
 "#;
 
+/// Creates an access policy from the contents of a TOML rules file.
 fn access(rules: &str) -> Access {
     Access {
         rules: Rules::parse(rules).unwrap(),
@@ -53,8 +54,10 @@ fn decide(access: &Access, claims: &Value, action: Action<'_>) -> (AccessVerdict
     (decision.verdict, decision.to_string())
 }
 
+/// Asserts that `action` by `alice` with `claims` yields `verdict`, and that the explanation
+/// contains `reason`.
 #[track_caller]
-fn check(
+fn assert_decision(
     access: &Access,
     claims: &Value,
     action: Action<'_>,
@@ -94,6 +97,8 @@ fn the_token_decides_when_there_are_no_rules() {
         "rooms": {"ticket:42": "rw", "news:*": "r", "drop": "w", "odd": "read", "older": ["r"]},
         "users": {"support-*": "w"},
     });
+    // `odd` and `older` have malformed permissions, which grant nothing. Each rejection suggests
+    // the claim or flag that would allow the action.
     let ticket = room("ticket:42");
     let news = room("news:1");
     let drop = room("drop");
@@ -156,13 +161,14 @@ fn the_token_decides_when_there_are_no_rules() {
             "--clients-may-broadcast",
         ),
     ] {
-        check(&access, &claims, action, verdict, reason);
+        assert_decision(&access, &claims, action, verdict, reason);
     }
 }
 
 #[test]
 fn the_first_matching_rule_decides_and_its_rejection_is_final() {
     let access = access(RULES);
+    // This token grants everything, but cannot override a rule's rejection.
     let all = json!({"rooms": {"*": "rw"}, "users": {"*": "rw"}, "team": "red"});
     let lobby = room("lobby");
     let audit = room("audit:1");
@@ -228,12 +234,13 @@ fn the_first_matching_rule_decides_and_its_rejection_is_final() {
             "the token needs",
         ),
     ] {
-        check(&access, claims, action, verdict, reason);
+        assert_decision(&access, claims, action, verdict, reason);
     }
 }
 
 #[test]
 fn a_rejection_does_not_suggest_a_claim_that_would_match_other_names() {
+    // Copied into a token, these names would be interpreted as patterns.
     for name in ["*", "ticket:*", "{user}"] {
         let room = room(name);
         let user = user(name);
@@ -275,7 +282,7 @@ fn insecure_users_may_do_everything_except_send_to_everyone() {
     let nobody = json!(null);
     let audit = room("audit:1");
     let join = Action::Join(&audit);
-    check(
+    assert_decision(
         &access,
         &nobody,
         join,
@@ -283,7 +290,7 @@ fn insecure_users_may_do_everything_except_send_to_everyone() {
         "--insecure-users",
     );
     let everyone = Action::SendToEveryone;
-    check(
+    assert_decision(
         &access,
         &nobody,
         everyone,
@@ -291,7 +298,7 @@ fn insecure_users_may_do_everything_except_send_to_everyone() {
         "--clients-may-broadcast",
     );
     access.clients_may_broadcast = true;
-    check(
+    assert_decision(
         &access,
         &nobody,
         everyone,
@@ -312,7 +319,7 @@ fn parses_the_claims_lazily_and_at_most_once() {
     let time_with = |rules: String| {
         let access = access(&rules);
         let started = Instant::now();
-        check(
+        assert_decision(
             &access,
             &claims,
             Action::Join(&room),
@@ -321,6 +328,8 @@ fn parses_the_claims_lazily_and_at_most_once() {
         );
         started.elapsed()
     };
+    // Parsing once per rule would take about 10,000 times the baseline. A factor of 1,000 leaves a
+    // margin for timing noise.
     let one_parse = time_with(rules("", 1));
     for start in ["", "another "] {
         let time = time_with(rules(start, 10_000));
@@ -365,6 +374,7 @@ fn room_options_come_from_the_first_matching_rule() {
     let rules = access(RULES).rules;
     let lobby = rules.options_of("lobby").unwrap();
     assert_eq!((lobby.messages, lobby.bytes), (Some(500), None));
+    // The rule specifies 30 days, or 720 hours.
     assert_eq!(lobby.age.map(|age| age.as_secs()), Some(720 * 3600));
     assert_eq!(rules.options_of("audit:1").unwrap().announce, Some(false));
     assert!(rules.options_of("team:any").is_some());
@@ -374,7 +384,7 @@ fn room_options_come_from_the_first_matching_rule() {
 #[test]
 fn parse_errors_identify_the_line_or_rule() {
     assert_eq!(Rules::parse(""), Ok(Rules::default()));
-    for (text, words) in [
+    for (text, expected) in [
         (
             "[[room]]\nname = \"a\"\njoin = \"all\"",
             "line 3: unknown variant `all`",
@@ -417,7 +427,7 @@ fn parse_errors_identify_the_line_or_rule() {
         ("room", "line 1"),
     ] {
         let reason = Rules::parse(text).unwrap_err().to_string();
-        assert!(reason.contains(words), "{text}: {reason}");
+        assert!(reason.contains(expected), "{text}: {reason}");
     }
 }
 
@@ -548,6 +558,8 @@ fn open_rules_do_not_override_private_or_user_limited_names() {
             .as_object()
             .unwrap(),
     );
+    // A `$` prefix makes a room private, and a `#` suffix limits it to the listed users. The
+    // letters are the verdicts for join, history, presence and send.
     let subject = Subject::new(&alice, Some(&claims));
     for (name, is_subscriber, expected) in [
         ("$secret", false, "nnnn"),
@@ -575,6 +587,7 @@ fn open_rules_do_not_override_private_or_user_limited_names() {
             "{name}"
         );
     }
+    // A subscription token does grant access to a private room.
     let secret = room("$secret");
     let with_token = access.decide_on(Basis::SubscriptionToken, &subject, Action::Join(&secret));
     assert_eq!(with_token.verdict, AccessVerdict::Allowed);
@@ -587,7 +600,8 @@ fn history_and_presence_default_to_join() {
     let subject = Subject::new(&alice, None);
     assert_eq!(verdicts(&access, &subject, "users", false), "ynnn");
     assert_eq!(verdicts(&access, &subject, "users", true), "yyny");
-    for (name, asked) in [("asked", "join"), ("archive", "history")] {
+    // The callback is for `join` if the rule inherits `history`, and for `history` if it sets it.
+    for (name, callback_action) in [("asked", "join"), ("archive", "history")] {
         let room = &room(name);
         let is_subscriber = false;
         let decision = access.decide(
@@ -599,7 +613,7 @@ fn history_and_presence_default_to_join() {
         );
         assert_eq!(
             (decision.verdict, decision.action.kind()),
-            (AccessVerdict::AskBackend, asked)
+            (AccessVerdict::AskBackend, callback_action)
         );
     }
 }
@@ -614,6 +628,7 @@ fn an_anonymous_client_may_do_only_what_is_public() {
     );
     let subject = Subject::new(&anonymous, Some(&claims));
     let private = room("$x");
+    // Neither wildcard claims nor `--insecure-users` grant an anonymous client anything extra.
     for is_open in [false, true] {
         let access = Access {
             is_open,

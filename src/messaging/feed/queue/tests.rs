@@ -38,6 +38,8 @@ impl Queueable for Event {
     }
 }
 
+/// Returns an event from sender `from` in the lane of user `to`. `number` identifies it in
+/// assertions.
 fn event(number: u64, from: &str, to: &str, body: &str) -> Event {
     let [from, user] = [from, to].map(|name| UserId::new(name).unwrap());
     Event {
@@ -48,21 +50,22 @@ fn event(number: u64, from: &str, to: &str, body: &str) -> Event {
     }
 }
 
-fn connected(number: u64) -> Event {
+/// Returns an empty event whose sender and lane are both `bob`.
+fn bob_event(number: u64) -> Event {
     event(number, "bob", "bob", "")
 }
 
 /// Returns a queue with `count` events, numbered from 0.
-fn filled(config: QueueConfig, now: Instant, count: u64) -> EventQueue<Event> {
+fn queue_with_events(config: QueueConfig, now: Instant, count: u64) -> EventQueue<Event> {
     let mut queue = EventQueue::new(config);
     for number in 0..count {
-        assert_eq!(queue.push(now, connected(number)), Pushed::Queued);
+        assert_eq!(queue.push(now, bob_event(number)), Pushed::Queued);
     }
     queue
 }
 
 /// Takes the next batch, and returns its event numbers.
-fn sent(queue: &mut EventQueue<Event>, now: Instant) -> Vec<u64> {
+fn take_batch(queue: &mut EventQueue<Event>, now: Instant) -> Vec<u64> {
     match queue.next(now) {
         Next::Send(batch) => batch.iter().map(|event| event.number).collect(),
         Next::Wait(_) | Next::Nothing => Vec::new(),
@@ -79,15 +82,15 @@ const RETRY: Response = Response::Retry(Duration::ZERO);
 #[test]
 fn events_queued_during_request_go_in_next_batch() {
     let now = Instant::now();
-    let mut queue = filled(CONFIG, now, 2);
-    assert_eq!(sent(&mut queue, now), [0, 1]);
-    queue.push(now, connected(2));
+    let mut queue = queue_with_events(CONFIG, now, 2);
+    assert_eq!(take_batch(&mut queue, now), [0, 1]);
+    queue.push(now, bob_event(2));
     let settled = settle(&mut queue, now, Response::Accepted, 0);
     assert_eq!(
         (settled.sent, settled.dropped, settled.will_retry),
         (2, 0, false)
     );
-    assert_eq!(sent(&mut queue, now), [2]);
+    assert_eq!(take_batch(&mut queue, now), [2]);
     settle(&mut queue, now, Response::Accepted, 0);
     assert_eq!(queue.next(now), Next::Nothing);
     assert_eq!(queue.len(), 0);
@@ -96,10 +99,11 @@ fn events_queued_during_request_go_in_next_batch() {
 #[test]
 fn unreachable_receiver_is_retried_with_exponential_backoff() {
     let mut now = Instant::now();
-    let mut queue = filled(CONFIG, now, 3);
+    let mut queue = queue_with_events(CONFIG, now, 3);
     let mut waits = Vec::new();
     for _ in 0..8 {
-        assert_eq!(sent(&mut queue, now), [0, 1, 2]);
+        assert_eq!(take_batch(&mut queue, now), [0, 1, 2]);
+        // `u32::MAX` selects the longest jittered delay.
         assert!(settle(&mut queue, now, Response::Unreachable, u32::MAX).will_retry);
         let Next::Wait(until) = queue.next(now) else {
             panic!("expected the queue to back off");
@@ -107,12 +111,14 @@ fn unreachable_receiver_is_retried_with_exponential_backoff() {
         waits.push((until - now).as_millis());
         now = until;
     }
+    // The delay starts at `RETRY_FIRST` and doubles until it reaches `RETRY_MAX`.
     assert_eq!(waits, [500, 1000, 2000, 4000, 8000, 16000, 30000, 30000]);
     // The receiver recovers.
-    assert_eq!(sent(&mut queue, now).len(), 3);
+    assert_eq!(take_batch(&mut queue, now).len(), 3);
     settle(&mut queue, now, Response::Accepted, 0);
-    queue.push(now, connected(3));
-    assert_eq!(sent(&mut queue, now), [3]);
+    queue.push(now, bob_event(3));
+    assert_eq!(take_batch(&mut queue, now), [3]);
+    // A random value of 0 selects the shortest delay.
     settle(&mut queue, now, RETRY, 0);
     assert_eq!(queue.next(now), Next::Wait(now + RETRY_MIN));
 }
@@ -131,15 +137,17 @@ fn honors_retry_after_within_bounds() {
     for status in [408, 429, 503] {
         assert_eq!(Response::from_status(status, None), RETRY, "{status}");
     }
+    // A 500 counts as a request to retry only if it includes `Retry-After`.
     assert_eq!(Response::from_status(500, None), Response::Rejected);
     assert_eq!(Response::from_status(500, Some("0")), RETRY);
     let seconds = |text| Response::from_status(503, Some(text));
     assert_eq!(seconds("7"), Response::Retry(Duration::from_secs(7)));
+    // Long delays are capped, and the HTTP date form is ignored.
     assert_eq!(seconds("86400"), Response::Retry(RETRY_MAX));
     assert_eq!(seconds("Fri, 31 Dec 1999 23:59:59 GMT"), RETRY);
     let now = Instant::now();
-    let mut queue = filled(CONFIG, now, 1);
-    sent(&mut queue, now);
+    let mut queue = queue_with_events(CONFIG, now, 1);
+    take_batch(&mut queue, now);
     settle(&mut queue, now, seconds("7"), 0);
     assert_eq!(queue.next(now), Next::Wait(now + Duration::from_secs(7)));
 }
@@ -147,19 +155,21 @@ fn honors_retry_after_within_bounds() {
 #[test]
 fn failed_request_drops_only_expired_events() {
     let start = Instant::now();
-    let mut queue = filled(CONFIG, start, 2);
-    queue.push(start + Duration::from_secs(1), connected(2));
-    let later = start + CONFIG.retry_for;
+    let mut queue = queue_with_events(CONFIG, start, 2);
+    // Event 2 is one second younger than events 0 and 1, so it survives the first failure.
+    queue.push(start + Duration::from_secs(1), bob_event(2));
+    let expires_at = start + CONFIG.retry_for;
     // Even expired events get one attempt.
-    assert_eq!(sent(&mut queue, later), [0, 1, 2]);
-    let settled = settle(&mut queue, later, Response::Unreachable, 0);
+    assert_eq!(take_batch(&mut queue, expires_at), [0, 1, 2]);
+    let settled = settle(&mut queue, expires_at, Response::Unreachable, 0);
     assert_eq!(
         (settled.sent, settled.dropped, settled.will_retry),
         (0, 2, true)
     );
-    let later = later + Duration::from_secs(1);
-    assert_eq!(sent(&mut queue, later), [2]);
-    let settled = settle(&mut queue, later, Response::Unreachable, 0);
+    // Event 2 has now expired too, so the next failure drops it.
+    let expires_at = expires_at + Duration::from_secs(1);
+    assert_eq!(take_batch(&mut queue, expires_at), [2]);
+    let settled = settle(&mut queue, expires_at, Response::Unreachable, 0);
     assert_eq!((settled.dropped, settled.will_retry), (1, false));
     assert_eq!(queue.len(), 0);
     assert_eq!(queue.bytes, 0);
@@ -169,14 +179,15 @@ fn failed_request_drops_only_expired_events() {
 fn full_queue_drops_newest_events_of_heaviest_sender() {
     let now = Instant::now();
     let config = QueueConfig {
-        bytes_max: 3 * connected(0).size(),
+        bytes_max: 3 * bob_event(0).size(),
         ..CONFIG
     };
-    let mut queue = filled(config, now, 3);
+    let mut queue = queue_with_events(config, now, 3);
     let ann_event = |number| event(number, "ann", "ann", "");
+    // Bob fills the queue, so Ann's event displaces his newest (2). He cannot displace hers.
     assert_eq!(queue.push(now, ann_event(3)), Pushed::Displaced(1));
-    assert_eq!(queue.push(now, connected(4)), Pushed::Full);
-    assert_eq!(sent(&mut queue, now), [0, 1, 3]);
+    assert_eq!(queue.push(now, bob_event(4)), Pushed::Full);
+    assert_eq!(take_batch(&mut queue, now), [0, 1, 3]);
     assert_eq!(
         queue.push(now, ann_event(5)),
         Pushed::Full,
@@ -187,11 +198,12 @@ fn full_queue_drops_newest_events_of_heaviest_sender() {
 #[test]
 fn heaviest_sender_loses_events_even_after_it_stops() {
     let now = Instant::now();
-    let bytes_max = 20 * connected(0).size();
+    let bytes_max = 20 * bob_event(0).size();
     let mut queue = EventQueue::new(QueueConfig {
         bytes_max,
         ..CONFIG
     });
+    // Two senders flood the 20 slots. Then 16 other users each displace one of their events.
     for from in ["eve", "mallory"] {
         (0..20).for_each(|number| _ = queue.push(now, event(number, from, from, "")));
     }
@@ -207,37 +219,39 @@ fn heaviest_sender_loses_events_even_after_it_stops() {
             .filter(|event| event.from.as_str() == from)
             .count()
     });
+    // The remaining 20 - 16 = 4 slots are split evenly between the two heavy senders.
     assert_eq!(left, [2, 2]);
 }
 
 #[test]
 fn full_queue_drops_new_events_until_batch_is_settled() {
     let now = Instant::now();
-    let size = connected(0).size();
+    let size = bob_event(0).size();
     let config = QueueConfig {
         bytes_max: 3 * size,
         ..CONFIG
     };
-    let mut queue = filled(config, now, 3);
-    assert_eq!(queue.push(now, connected(3)), Pushed::Full);
-    assert_eq!(sent(&mut queue, now), [0, 1, 2]);
+    let mut queue = queue_with_events(config, now, 3);
+    assert_eq!(queue.push(now, bob_event(3)), Pushed::Full);
+    assert_eq!(take_batch(&mut queue, now), [0, 1, 2]);
     assert_eq!(
-        queue.push(now, connected(4)),
+        queue.push(now, bob_event(4)),
         Pushed::Full,
         "the batch is in flight"
     );
     settle(&mut queue, now, Response::Accepted, 0);
-    assert_eq!(queue.push(now, connected(5)), Pushed::Queued);
-    assert_eq!(sent(&mut queue, now), [5]);
+    assert_eq!(queue.push(now, bob_event(5)), Pushed::Queued);
+    assert_eq!(take_batch(&mut queue, now), [5]);
 }
 
 #[test]
 fn batch_is_bounded_but_allows_one_oversized_event() {
     let now = Instant::now();
-    let mut queue = filled(CONFIG, now, 150);
-    assert_eq!(sent(&mut queue, now).len(), CONFIG.batch_events_max);
+    // 150 events make one full batch and a remainder of 50.
+    let mut queue = queue_with_events(CONFIG, now, 150);
+    assert_eq!(take_batch(&mut queue, now).len(), CONFIG.batch_events_max);
     settle(&mut queue, now, Response::Accepted, 0);
-    assert_eq!(sent(&mut queue, now).len(), 50);
+    assert_eq!(take_batch(&mut queue, now).len(), 50);
     settle(&mut queue, now, Response::Accepted, 0);
     for (number, bytes) in [
         (0, CONFIG.batch_bytes_max * 2),
@@ -246,8 +260,9 @@ fn batch_is_bounded_but_allows_one_oversized_event() {
     ] {
         queue.push(now, event(number, "alice", "bob", &"1".repeat(bytes)));
     }
+    // Event 0 exceeds the byte limit and is sent alone. Events 1 and 2 fit in one batch.
     for expected in [&[0][..], &[1, 2]] {
-        assert_eq!(sent(&mut queue, now), expected);
+        assert_eq!(take_batch(&mut queue, now), expected);
         settle(&mut queue, now, Response::Accepted, 0);
     }
 }
@@ -269,12 +284,13 @@ fn throttles_full_inbox_events_per_user() {
 #[test]
 fn shutdown_skips_backoff_and_counts_dropped_events() {
     let now = Instant::now();
-    let mut queue = filled(CONFIG, now, 2);
-    sent(&mut queue, now);
+    let mut queue = queue_with_events(CONFIG, now, 2);
+    take_batch(&mut queue, now);
     settle(&mut queue, now, Response::Retry(RETRY_MAX), 0);
     assert!(matches!(queue.next(now), Next::Wait(_)));
+    // After a failure, retries start with a batch of one. Both events still count as dropped.
     queue.cancel_backoff();
-    assert_eq!(sent(&mut queue, now), [0]);
+    assert_eq!(take_batch(&mut queue, now), [0]);
     assert_eq!(queue.drop_all(), 2);
     // A response that arrives afterward is ignored.
     assert_eq!(
@@ -289,20 +305,22 @@ proptest! {
     fn lanes_stay_ordered_and_events_count_once_for_any_responses(
         steps in prop::collection::vec((0_u8..5, any::<u32>(), 0_u64..40), 1..300),
     ) {
-        let config = QueueConfig { bytes_max: 20 * connected(0).size(), ..CONFIG };
+        let config = QueueConfig { bytes_max: 20 * bob_event(0).size(), ..CONFIG };
         let mut queue = EventQueue::new(config);
         let mut health = Health::default();
         let mut now = Instant::now();
         let mut pushed = 0;
-        let mut gone = 0;
+        let mut removed = 0;
         for (step, random, seconds) in steps {
             now += Duration::from_secs(seconds);
+            // Step 0 pushes up to four events between random users. Steps 1-4 send a batch and
+            // settle it with one of the four responses.
             if step == 0 {
                 for bits in (0..random % 5).map(|turn| random >> (4 * turn + 4)) {
                     let [from, to] = [bits & 3, bits >> 2 & 3].map(|user| user.to_string());
                     match queue.push(now, event(pushed as u64, &from, &to, "1")) {
                         Pushed::Queued => pushed += 1,
-                        Pushed::Displaced(count) => (pushed, gone) = (pushed + 1, gone + count),
+                        Pushed::Displaced(count) => (pushed, removed) = (pushed + 1, removed + count),
                         Pushed::Full => {}
                         Pushed::Duplicate => panic!("unexpected duplicate"),
                     }
@@ -316,9 +334,9 @@ proptest! {
                 }
                 let verdicts = [Response::Accepted, Response::Rejected, RETRY, Response::Unreachable];
                 let settled = queue.settle(now, verdicts[usize::from(step) - 1], &mut health, random);
-                gone += settled.sent + settled.dropped;
+                removed += settled.sent + settled.dropped;
             }
-            prop_assert_eq!(queue.len(), pushed - gone);
+            prop_assert_eq!(queue.len(), pushed - removed);
             prop_assert!(queue.bytes <= config.bytes_max);
             prop_assert_eq!(queue.bytes, queue.senders.values().map(|sender| sender.bytes).sum::<usize>());
             prop_assert!(queue.events.iter().all(|queued| queued.failures.is_none() || queue.suspicion(queued) > 0));

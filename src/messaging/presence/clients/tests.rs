@@ -76,6 +76,8 @@ fn user_is_new_until_owner_confirms_a_session() {
         ["n1: a Present", "n2: a Present"]
     );
 
+    // The report of `b`'s join is not acknowledged, so `b` is still `Joined` in the next full
+    // report. Only after that report is acknowledged does `b` become `Present`.
     let failed = join(&mut clients, 3, "b", Profile::default()).remove(0);
     assert_eq!(
         clients.handle_response(failed.id, Outcome::Unknown),
@@ -99,6 +101,7 @@ fn new_holders_get_full_reports_and_former_holders_empty_ones() {
     ack_all(&mut clients, first);
     clients.update_holders(|_| nodes(&["n1", "n2"]));
     assert_eq!(clients.take_full_reports(), []);
+    // The room moves from n1 and n2 to n2 and n3. n1 receives an empty report, and then no more.
     clients.update_holders(|_| nodes(&["n2", "n3"]));
     assert_eq!(
         ack_full_reports(&mut clients),
@@ -121,7 +124,7 @@ fn new_holders_get_full_reports_and_former_holders_empty_ones() {
 
 /// Returns a room with 200 followers whose info spans four reports. `n1` needs a full report, and
 /// only session 1 is unconfirmed.
-fn with_large_infos() -> TestClients {
+fn clients_with_large_infos() -> TestClients {
     let mut clients = TestClients::default();
     let profile = Profile::from(ProfileFields {
         session_info: Some("1".repeat(2048).into()),
@@ -151,7 +154,7 @@ fn sessions_with_info(report: &Report) -> Vec<u64> {
 
 #[test]
 fn full_report_lists_all_sessions_and_large_info_follows_in_parts() {
-    let mut clients = with_large_infos();
+    let mut clients = clients_with_large_infos();
     let first = clients.take_full_reports().remove(0);
     assert_eq!(
         (first.extent, first.members.len()),
@@ -174,6 +177,7 @@ fn full_report_lists_all_sessions_and_large_info_follows_in_parts() {
         all.extend(sessions_with_info(&part));
         next = clients.handle_response(part.id, Outcome::Done).1;
     }
+    // Every session except 0, which left, had its info sent exactly once.
     all.sort_unstable();
     assert_eq!(all, (1..200).collect::<Vec<_>>());
     assert!(clients.chains.is_empty() && clients.outdated.is_empty());
@@ -184,7 +188,7 @@ fn full_report_lists_all_sessions_and_large_info_follows_in_parts() {
 
 #[test]
 fn one_chain_is_in_flight_per_holder() {
-    let mut clients = with_large_infos();
+    let mut clients = clients_with_large_infos();
     let only_report = |clients: &mut TestClients| {
         let [report] = clients.take_full_reports().try_into().unwrap();
         report.id

@@ -24,14 +24,21 @@ fn lobby() -> RoomName {
 
 const NOW: Duration = Duration::from_secs(100);
 
-fn report(rosters: &mut Rosters, by: &str, users: &[(&str, PresenceState)]) -> Vec<(String, bool)> {
-    report_at(NOW, rosters, by, false, users)
+/// Applies an incremental report of `users` from `reporter` at `NOW`. Returns the announced user
+/// changes as `(user, joined)` pairs.
+fn report(
+    rosters: &mut Rosters,
+    reporter: &str,
+    users: &[(&str, PresenceState)],
+) -> Vec<(String, bool)> {
+    report_at(NOW, rosters, reporter, false, users)
 }
 
+/// Like `report`, but at `now`. If `is_full` is set, the report replaces the node's earlier ones.
 fn report_at(
     now: Duration,
     rosters: &mut Rosters,
-    by: &str,
+    reporter: &str,
     is_full: bool,
     users: &[(&str, PresenceState)],
 ) -> Vec<(String, bool)> {
@@ -41,7 +48,7 @@ fn report_at(
         state: *state,
         ..client(1, *state, None)
     });
-    let extent = if is_full {
+    let scope = if is_full {
         ReportScope::Full
     } else {
         ReportScope::Changes
@@ -50,12 +57,13 @@ fn report_at(
         now,
         &lobby(),
         false,
-        &peer(by),
-        extent,
+        &peer(reporter),
+        scope,
         &users.collect::<Vec<_>>(),
     ))
 }
 
+/// Extracts the user changes as `(user, joined)` pairs, ignoring client changes.
 fn names(changes: Vec<Change>) -> Vec<(String, bool)> {
     let users = changes.into_iter().filter_map(|change| match change.who {
         Who::User(user) => Some((user.as_str().to_owned(), change.joined)),
@@ -64,7 +72,8 @@ fn names(changes: Vec<Change>) -> Vec<(String, bool)> {
     users.collect()
 }
 
-fn present(rosters: &Rosters) -> Vec<String> {
+/// Returns the users listed in the lobby, and checks that the reported count matches.
+fn present_users(rosters: &Rosters) -> Vec<String> {
     let page = rosters.page(&lobby(), None, 100);
     assert_eq!(page.count, page.users.len() as u64);
     page.users.iter().map(|u| u.as_str().to_owned()).collect()
@@ -93,12 +102,12 @@ fn user_reported_by_several_nodes_joins_once() {
         report(&mut rosters, "n1", &[("a", PresenceState::Left)]),
         []
     );
-    assert_eq!(present(&rosters), ["a"]);
+    assert_eq!(present_users(&rosters), ["a"]);
     assert_eq!(
         report(&mut rosters, "n2", &[("a", PresenceState::Left)]),
         [left("a")]
     );
-    assert!(present(&rosters).is_empty() && rosters.all().next().is_none());
+    assert!(present_users(&rosters).is_empty() && rosters.all().next().is_none());
 }
 
 #[test]
@@ -108,7 +117,7 @@ fn existing_users_are_not_announced() {
         report(&mut rosters, "n1", &[("a", PresenceState::Present)]),
         []
     );
-    assert_eq!(present(&rosters), ["a"]);
+    assert_eq!(present_users(&rosters), ["a"]);
     assert_eq!(
         report(&mut rosters, "n1", &[("a", PresenceState::Left)]),
         [left("a")]
@@ -123,25 +132,29 @@ fn user_who_reconnects_in_time_does_not_leave() {
         report(&mut rosters, "n1", &[("a", PresenceState::Disconnected)]),
         []
     );
-    assert!(present(&rosters).is_empty(), "the user is gone");
-    let soon = NOW + LEAVE_AFTER / 2;
-    assert!(rosters.expire(soon).is_empty());
+    assert!(present_users(&rosters).is_empty(), "the user is gone");
+    // The user reconnects to another node within the grace period, so nothing is announced.
+    let within_grace = NOW + LEAVE_AFTER / 2;
+    assert!(rosters.expire(within_grace).is_empty());
     assert_eq!(
         report(&mut rosters, "n2", &[("a", PresenceState::Joined)]),
         []
     );
     assert!(rosters.expire(NOW + LEAVE_AFTER).is_empty());
-    assert_eq!(present(&rosters), ["a"]);
+    assert_eq!(present_users(&rosters), ["a"]);
     // The user disconnects again, which restarts the grace period.
     report_at(
-        soon,
+        within_grace,
         &mut rosters,
         "n2",
         false,
         &[("a", PresenceState::Disconnected)],
     );
     assert!(rosters.expire(NOW + LEAVE_AFTER).is_empty());
-    assert_eq!(names(rosters.expire(soon + LEAVE_AFTER)), [left("a")]);
+    assert_eq!(
+        names(rosters.expire(within_grace + LEAVE_AFTER)),
+        [left("a")]
+    );
     assert!(rosters.all().next().is_none());
 }
 
@@ -158,12 +171,14 @@ fn removes_users_missing_from_full_report() {
         "n2",
         &[("b", PresenceState::Joined), ("c", PresenceState::Joined)],
     );
+    // n1's full report omits `a` and `b`. n2 still reports `b`, so only `a` leaves, after the grace
+    // period.
     let full = [("d", PresenceState::Joined)];
     assert_eq!(
         report_at(NOW, &mut rosters, "n1", true, &full),
         [joined("d")]
     );
-    assert_eq!(present(&rosters), ["b", "c", "d"]);
+    assert_eq!(present_users(&rosters), ["b", "c", "d"]);
     assert_eq!(names(rosters.expire(NOW + LEAVE_AFTER)), [left("a")]);
 }
 
@@ -176,8 +191,9 @@ fn removes_users_of_dead_node() {
         &[("a", PresenceState::Joined), ("b", PresenceState::Joined)],
     );
     report(&mut rosters, "n2", &[("b", PresenceState::Joined)]);
+    // n1 dies. `b` is also connected to n2, so only `a` leaves, after the grace period.
     rosters.retain_nodes(NOW, |name, _| *name != node("n1"));
-    assert_eq!(present(&rosters), ["b"]);
+    assert_eq!(present_users(&rosters), ["b"]);
     assert_eq!(names(rosters.expire(NOW + LEAVE_AFTER)), [left("a")]);
 }
 
@@ -198,6 +214,8 @@ fn paginates_room_users() {
             .map(|&name| name.to_owned())
             .collect::<Vec<_>>()
     };
+    // A page is `(total, users, more)`. The total is 4 because `b` has disconnected, but `b` still
+    // works as a cursor.
     assert_eq!(page(None, 2), (4, names(&["a", "c"]), true));
     assert_eq!(page(Some("c"), 2), (4, names(&["d", "e"]), false));
     assert_eq!(page(Some("b"), 1), (4, names(&["c"]), true));
@@ -260,22 +278,25 @@ fn format_changes(changes: &[Change]) -> String {
     parts.collect::<Vec<_>>().join(" ")
 }
 
+/// Applies a report from `reporter` of user `a`'s sessions, given as `(session ID, state)` pairs.
+/// Returns the announced changes, formatted by `format_changes`.
 fn apply_report(
     rosters: &mut Rosters,
-    by: &str,
-    extent: ReportScope,
+    reporter: &str,
+    scope: ReportScope,
     members: &[(u64, PresenceState)],
 ) -> String {
     let members = members.iter().map(|(id, state)| client(*id, *state, None));
     let members = members.collect::<Vec<_>>();
-    format_changes(&rosters.update(NOW, &lobby(), false, &peer(by), extent, &members))
+    format_changes(&rosters.update(NOW, &lobby(), false, &peer(reporter), scope, &members))
 }
 
 #[test]
 fn user_joins_with_first_client_and_leaves_after_last() {
     let mut rosters = Rosters::default();
-    let mut change =
-        |by, id, state| apply_report(&mut rosters, by, ReportScope::Changes, &[(id, state)]);
+    let mut change = |reporter, id, state| {
+        apply_report(&mut rosters, reporter, ReportScope::Changes, &[(id, state)])
+    };
     assert_eq!(change("n1", 1, PresenceState::Joined), "+a +1");
     assert_eq!(change("n1", 2, PresenceState::Joined), "+2");
     assert_eq!(
@@ -288,6 +309,7 @@ fn user_joins_with_first_client_and_leaves_after_last() {
         "",
         "known to an earlier owner"
     );
+    // Clients leave immediately. The user leaves one grace period after the last client is lost.
     assert_eq!(change("n1", 1, PresenceState::Left), "-1");
     assert_eq!(change("n1", 2, PresenceState::Disconnected), "-2");
     assert_eq!(
@@ -300,20 +322,22 @@ fn user_joins_with_first_client_and_leaves_after_last() {
 #[test]
 fn only_unreported_clients_leave_after_reconnect() {
     let mut rosters = Rosters::default();
-    let came = [1, 2].map(|id| (id, PresenceState::Joined));
-    apply_report(&mut rosters, "n1", ReportScope::Changes, &came);
+    let joins = [1, 2].map(|id| (id, PresenceState::Joined));
+    apply_report(&mut rosters, "n1", ReportScope::Changes, &joins);
     apply_report(
         &mut rosters,
         "n2",
         ReportScope::Changes,
         &[(3, PresenceState::Joined)],
     );
+    // Both nodes are in doubt. n1 then confirms only session 1, so session 2 leaves immediately. n2
+    // never reports again, so session 3 leaves when the grace period ends.
     for name in ["n1", "n2"] {
         rosters.mark_in_doubt(NOW, &node(name));
     }
-    assert!(present(&rosters).is_empty());
+    assert!(present_users(&rosters).is_empty());
     assert_eq!(
-        apply_report(&mut rosters, "n1", ReportScope::Full, &came[..1]),
+        apply_report(&mut rosters, "n1", ReportScope::Full, &joins[..1]),
         "-2"
     );
     assert_eq!(format_changes(&rosters.expire(NOW + LEAVE_AFTER / 2)), "");
@@ -351,6 +375,8 @@ fn bounds_lists_omits_hidden_clients_and_counts_followers() {
         is_hidden,
         ..ProfileFields::default()
     };
+    // Session 1 is a visible follower, session 2 is a hidden follower, and session 3 has no
+    // profile.
     let members = [Some(follower(false)), Some(follower(true)), None];
     let members = (1..)
         .zip(members)
@@ -371,12 +397,17 @@ fn bounds_lists_omits_hidden_clients_and_counts_followers() {
         ReportScope::Full,
         &[1, 2, 3].map(|id| (id, PresenceState::Present)),
     );
+    // The hidden session counts as a follower, but only sessions 1 and 3 are listed.
     assert_eq!(rosters.followers(&lobby()), [(node("n1"), 2)]);
     let all = rosters.clients(&lobby(), LIST_BYTES_MAX);
     assert_eq!((all.clients, all.users, all.entries.len()), (2, 1, 2));
     assert_eq!(*all.entries[0].profile, follower(false));
-    let some = rosters.clients(&lobby(), u32::try_from(all.size() - 1).unwrap());
-    assert_eq!((some.clients, &some.entries[..]), (2, &all.entries[..1]));
+    // A limit one byte too small omits the last entry, but does not change the count.
+    let truncated = rosters.clients(&lobby(), u32::try_from(all.size() - 1).unwrap());
+    assert_eq!(
+        (truncated.clients, &truncated.entries[..]),
+        (2, &all.entries[..1])
+    );
     apply_report(
         &mut rosters,
         "n1",
@@ -395,11 +426,19 @@ fn restarted_node_loses_only_clients_of_previous_generation() {
         ReportScope::Changes,
         &[(1, PresenceState::Joined)],
     );
-    let mut again = peer("n1");
-    again.generation = Generation(2);
+    // n1 restarts and reports session 2. Only session 1 belongs to the old generation.
+    let mut restarted = peer("n1");
+    restarted.generation = Generation(2);
     let members = [client(2, PresenceState::Joined, None)];
-    rosters.update(NOW, &lobby(), false, &again, ReportScope::Changes, &members);
-    let lost = rosters.retain_nodes(NOW, |_, generation| generation == again.generation);
+    rosters.update(
+        NOW,
+        &lobby(),
+        false,
+        &restarted,
+        ReportScope::Changes,
+        &members,
+    );
+    let lost = rosters.retain_nodes(NOW, |_, generation| generation == restarted.generation);
     assert_eq!(format_changes(&lost.changes), "-1");
     assert_eq!(Vec::from_iter(lost.nodes), [node("n1")]);
 }
@@ -427,6 +466,7 @@ fn clients_of_node_presumed_dead_rejoin_served_room() {
         format_changes(&rosters.retain_nodes(NOW, |_, _| false).changes),
         "-1"
     );
+    // Within the grace period only the client rejoins. After it, the user rejoins too.
     assert_eq!(report(&mut rosters, true), "+1");
     rosters.retain_nodes(NOW, |_, _| false);
     assert_eq!(format_changes(&rosters.expire(NOW + LEAVE_AFTER)), "-a");
@@ -453,6 +493,7 @@ fn client_with_deferred_info_counts_immediately_but_is_announced_later() {
             &[member],
         ))
     };
+    // Session 1 is counted, but only its user is announced while its info is pending.
     assert_eq!(report(&mut rosters, 1, None), "+a");
     assert_eq!(rosters.clients(&lobby(), 0).clients, 1);
     assert_eq!(rosters.followers(&lobby()), [(node("n1"), 1)]);

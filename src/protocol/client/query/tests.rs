@@ -5,7 +5,8 @@ use ringpost_chat::{EpochId, Position};
 
 use super::*;
 
-fn user(raw: &str) -> Option<String> {
+/// Parses a query string and returns its `user` parameter.
+fn parse_user(raw: &str) -> Option<String> {
     let query = Query::parse(raw).unwrap_or_else(|error| panic!("{raw}: {error}"));
     query.user.map(|user| user.as_str().to_owned())
 }
@@ -24,7 +25,7 @@ fn users_are_form_decoded() {
         ("User=alice", None),
         ("x=1&x=2&y", None),
     ] {
-        assert_eq!(user(raw).as_deref(), name, "{raw}");
+        assert_eq!(parse_user(raw).as_deref(), name, "{raw}");
     }
 }
 
@@ -40,6 +41,7 @@ fn all_known_parameters_are_parsed() {
         resume: Resume::Unknown,
     };
     assert_eq!(Query::parse(raw), Ok(query));
+    // Only the presence of `hop` matters, not its value.
     assert!(Query::parse("hop").unwrap().hop);
     assert!(Query::parse("hop=0").unwrap().hop);
     assert!(!Query::parse("hops=1").unwrap().hop);
@@ -49,21 +51,25 @@ fn all_known_parameters_are_parsed() {
 fn invalid_queries_are_rejected() {
     let long = format!("user={}", "a".repeat(257));
     for raw in [
+        // Duplicate parameters.
         "user=a&user=a",
         "user=a&%75ser=b",
         "token=a&token=a",
         "ticket=a&ticket=a",
         "hop=1&hop=1",
         "redirect=http&redirect=http",
+        // Malformed percent escapes.
         "user=%",
         "user=%4",
         "user=%4x",
         "user=%+1",
         "x=%zz",
         "%=1",
+        // Invalid UTF-8.
         "user=%ff",
         "x=%C3",
         "user=%C3+%AB",
+        // Invalid values.
         "user=",
         "user",
         "user=%00",
@@ -71,6 +77,7 @@ fn invalid_queries_are_rejected() {
         "redirect=",
         "redirect=HTTP",
         "redirect=http+",
+        // Invalid positions. Offsets must be below 2^53.
         "epoch=&offset=1",
         "epoch=a.b&offset=1",
         "epoch=0&epoch=0&offset=1",
@@ -125,6 +132,7 @@ fn errors_do_not_contain_the_token() {
 
 #[test]
 fn redirect_query_preserves_client_parameters() {
+    // A redirect removes `redirect`, `token` and `ticket`, and appends a single `hop=1`.
     for (raw, onward) in [
         ("user=alice", "user=alice&hop=1"),
         ("", "hop=1"),
@@ -191,9 +199,9 @@ proptest! {
         prop_assert_eq!(original.resume == Resume::Unread, position.is_none());
         let expected = Query { hop: true, redirect: None, token: None, ..original };
         prop_assert_eq!(expected.user.as_ref().map(UserId::as_str), Some(&*name));
-        let later = Query { resume: Resume::Unread, ..expected.clone() };
+        let without_position = Query { resume: Resume::Unread, ..expected.clone() };
         prop_assert_eq!(Query::parse(&onward), Ok(expected));
-        prop_assert_eq!(Query::parse(&Query::onward_without_position(&raw)), Ok(later));
+        prop_assert_eq!(Query::parse(&Query::onward_without_position(&raw)), Ok(without_position));
         prop_assert_eq!(Query::onward(&onward), onward);
     }
 

@@ -467,14 +467,14 @@ fn masking_an_encoded_frame_yields_a_client_frame() {
 
 #[test]
 fn first_limits_apply_only_to_the_first_message() {
-    let later = FrameLimits {
+    let subsequent_limits = FrameLimits {
         message_bytes_max: 2,
         ..LIMITS
     };
     let mut stream = [frame(0x89, b""), frame(0x81, b"abc"), frame(0x81, b"abc")].concat();
     // The second message is rejected based on its header alone.
     stream.pop();
-    let events = Decoder::new(false).decode_with_first(&LIMITS, &later, &mut stream);
+    let events = Decoder::new(false).decode_with_first(&LIMITS, &subsequent_limits, &mut stream);
     assert_eq!(events[1], Ok(text("abc")));
     assert!(matches!(events[2..], [Err(_)]), "{events:?}");
 }

@@ -8,8 +8,8 @@ use super::*;
 const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
 
 /// Returns the headers of a valid handshake, minus those in `without` and plus those in `with`.
-fn fields(without: &[&str], with: &[(&str, &str)]) -> HeaderMap {
-    let good = [
+fn handshake_headers(without: &[&str], with: &[(&str, &str)]) -> HeaderMap {
+    let valid = [
         ("host", "server.example.com"),
         ("upgrade", "websocket"),
         ("connection", "Upgrade"),
@@ -17,7 +17,7 @@ fn fields(without: &[&str], with: &[(&str, &str)]) -> HeaderMap {
         ("sec-websocket-version", "13"),
     ];
     let mut headers = HeaderMap::new();
-    let kept = good.iter().filter(|(name, _)| !without.contains(name));
+    let kept = valid.iter().filter(|(name, _)| !without.contains(name));
     for (name, value) in kept.chain(with) {
         let name = HeaderName::from_bytes(name.as_bytes()).unwrap();
         headers.append(name, HeaderValue::from_str(value).unwrap());
@@ -31,8 +31,9 @@ fn head(method: Method, version: Version, headers: HeaderMap) -> Parts {
     head
 }
 
-fn check(without: &[&str], with: &[(&str, &str)]) -> Result<Upgrade, HandshakeError> {
-    let headers = fields(without, with);
+/// Validates a `GET` handshake after removing the headers in `without` and adding those in `with`.
+fn check_handshake(without: &[&str], with: &[(&str, &str)]) -> Result<Upgrade, HandshakeError> {
+    let headers = handshake_headers(without, with);
     check_upgrade(
         &head(Method::GET, Version::HTTP_11, headers),
         &[SUBPROTOCOL_JSON],
@@ -41,7 +42,8 @@ fn check(without: &[&str], with: &[(&str, &str)]) -> Result<Upgrade, HandshakeEr
 
 #[test]
 fn accepts_the_rfc_example() {
-    let upgrade = check(&[], &[]).unwrap();
+    let upgrade = check_handshake(&[], &[]).unwrap();
+    // `KEY` and this accept value are the example from RFC 6455, section 1.3.
     assert_eq!(upgrade.accept(), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
     assert_eq!(upgrade.subprotocol, None);
 }
@@ -61,13 +63,14 @@ fn header_tokens_are_found_in_any_case_and_on_any_line() {
         ("sec-websocket-key", &["AAAAAAAAAAAAAAAAAAAAAB=="]),
     ] {
         let with: Vec<_> = values.iter().map(|value| (name, *value)).collect();
-        let upgrade = check(&[name], &with);
+        let upgrade = check_handshake(&[name], &with);
         assert!(upgrade.is_ok(), "{name} {values:?}: {upgrade:?}");
     }
 }
 
 #[test]
 fn each_handshake_error_has_its_status() {
+    // Each case replaces one header of a valid handshake, with one header line per value.
     for (status, name, values) in [
         (400, "host", &[][..]),
         (400, "host", &["a", "a"]),
@@ -99,11 +102,12 @@ fn each_handshake_error_has_its_status() {
         (400, "sec-websocket-key", &["dGhlIHNhbXBsZSBub25jZ!=="]),
     ] {
         let with: Vec<_> = values.iter().map(|value| (name, *value)).collect();
-        let rejection = check(&[name], &with).unwrap_err();
+        let rejection = check_handshake(&[name], &with).unwrap_err();
         assert_eq!(rejection.status, status, "{name} {values:?}");
-        let has = |field: &(&str, &str)| error_headers(rejection.status).contains(field);
-        assert_eq!(has(&("sec-websocket-version", "13")), status == 426);
-        assert_eq!(has(&("upgrade", "websocket")), status == 426);
+        // Only a 426 response advertises the supported protocol and version.
+        let has_header = |field: &(&str, &str)| error_headers(rejection.status).contains(field);
+        assert_eq!(has_header(&("sec-websocket-version", "13")), status == 426);
+        assert_eq!(has_header(&("upgrade", "websocket")), status == 426);
     }
 }
 
@@ -111,12 +115,12 @@ fn each_handshake_error_has_its_status() {
 fn other_methods_and_http_1_0_are_rejected() {
     for method in ["POST", "HEAD", "get", "OPTIONS"] {
         let method = Method::from_bytes(method.as_bytes()).unwrap();
-        let other = head(method, Version::HTTP_11, fields(&[], &[]));
+        let other = head(method, Version::HTTP_11, handshake_headers(&[], &[]));
         let rejection = check_upgrade(&other, &[SUBPROTOCOL_JSON]).unwrap_err();
         assert_eq!(rejection.status, 405);
         assert_eq!(error_headers(rejection.status), [("allow", "GET")]);
     }
-    let old = head(Method::GET, Version::HTTP_10, fields(&[], &[]));
+    let old = head(Method::GET, Version::HTTP_10, handshake_headers(&[], &[]));
     assert_eq!(
         check_upgrade(&old, &[SUBPROTOCOL_JSON]).unwrap_err().status,
         400
@@ -140,7 +144,7 @@ fn only_the_json_subprotocol_is_selected() {
             .iter()
             .map(|o| ("sec-websocket-protocol", *o))
             .collect();
-        let upgrade = check(&[], &with).unwrap();
+        let upgrade = check_handshake(&[], &with).unwrap();
         assert_eq!(upgrade.subprotocol, selected, "{offered:?}");
     }
 }
@@ -151,13 +155,13 @@ proptest! {
         values in prop::collection::vec(
             (0..8_usize, prop::collection::vec(any::<u8>(), 0..30)), 0..12,
         ),
-        good in any::<bool>(),
+        valid in any::<bool>(),
     ) {
         let names = [
             HOST, UPGRADE, CONNECTION, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION,
             SEC_WEBSOCKET_PROTOCOL, CONTENT_LENGTH, TRANSFER_ENCODING,
         ];
-        let mut headers = if good { fields(&[], &[]) } else { HeaderMap::new() };
+        let mut headers = if valid { handshake_headers(&[], &[]) } else { HeaderMap::new() };
         for (name, value) in values {
             if let Ok(value) = HeaderValue::from_bytes(&value) {
                 headers.append(names[name].clone(), value);
@@ -215,6 +219,8 @@ fn other_schemes_are_ignored_and_two_tokens_are_rejected() {
     }
 }
 
+/// Negotiates compression for the given `Sec-WebSocket-Extensions` lines. Returns the window bits
+/// and the response's parameters after the fixed prefix.
 fn negotiate(lines: &[&'static str]) -> Option<(u8, String)> {
     let mut headers = HeaderMap::new();
     for line in lines {
@@ -228,21 +234,34 @@ fn negotiate(lines: &[&'static str]) -> Option<(u8, String)> {
 
 #[test]
 fn the_first_valid_compression_offer_is_accepted() {
-    let all = Some((15, String::new()));
-    let nine = Some((9, "; server_max_window_bits=9".to_owned()));
+    // Unless the client limits the server's window, the maximum of 15 bits is used.
+    let default_window = Some((15, String::new()));
+    let small_window = Some((9, "; server_max_window_bits=9".to_owned()));
     for (offer, expected) in [
-        ("permessage-deflate", &all),
-        ("permessage-deflate; client_max_window_bits", &all),
+        ("permessage-deflate", &default_window),
+        (
+            "permessage-deflate; client_max_window_bits",
+            &default_window,
+        ),
         (
             "permessage-deflate;client_no_context_takeover;client_max_window_bits=8",
-            &all,
+            &default_window,
         ),
-        ("permessage-deflate; server_max_window_bits=9", &nine),
-        ("permessage-deflate; server_max_window_bits = \"9\"", &nine),
-        ("x-webkit-deflate-frame, permessage-deflate", &all),
+        (
+            "permessage-deflate; server_max_window_bits=9",
+            &small_window,
+        ),
+        (
+            "permessage-deflate; server_max_window_bits = \"9\"",
+            &small_window,
+        ),
+        (
+            "x-webkit-deflate-frame, permessage-deflate",
+            &default_window,
+        ),
         (
             "permessage-deflate; server_max_window_bits=16, permessage-deflate",
-            &all,
+            &default_window,
         ),
         ("permessage-bzip2", &None),
         ("permessage-deflate; server_max_window_bits", &None),
@@ -259,5 +278,8 @@ fn the_first_valid_compression_offer_is_accepted() {
         assert_eq!(negotiate(&[offer]), *expected, "{offer}");
     }
     assert_eq!(negotiate(&[]), None);
-    assert_eq!(negotiate(&["permessage-bzip2", "permessage-deflate"]), all);
+    assert_eq!(
+        negotiate(&["permessage-bzip2", "permessage-deflate"]),
+        default_window
+    );
 }

@@ -1,3 +1,8 @@
+//! Tests for parsing and validating commands of the Centrifugo-compatible server API.
+//!
+//! The expected errors are Centrifugo's numeric codes, mainly 106 (limit exceeded), 107 (bad
+//! request) and 108 (a feature that Ringpost does not support). [`ApiError`] lists them all.
+
 use ringpost_base::id::{RoomName, SessionId};
 use ringpost_protocol::api::sessions::{Selection, SessionAction, Subscription};
 use ringpost_protocol::client::{Qos, SendRequest};
@@ -9,18 +14,20 @@ use super::*;
 
 const NOW_MS: u64 = 1_000_000;
 
-fn code<T>(result: Result<T, ApiError>) -> Option<u32> {
+fn error_code<T>(result: Result<T, ApiError>) -> Option<u32> {
     result.err().map(|error| error.code)
 }
 
-fn message(json: &str) -> Result<SendRequest<'_>, ApiError> {
+/// Parses the parameters of a `publish` command, with a size limit of 20 bytes.
+fn parse_publish(json: &str) -> Result<SendRequest<'_>, ApiError> {
     match Command::parse("publish", json.as_bytes()) {
         Ok(Command::Publish(params)) => params.message(20),
         other => panic!("{other:?}"),
     }
 }
 
-fn subscription(params: &Value) -> Result<Subscription, ApiError> {
+/// Parses the parameters of a `subscribe` command for the room `r`.
+fn parse_subscribe(params: &Value) -> Result<Subscription, ApiError> {
     match Command::parse("subscribe", params.to_string().as_bytes()) {
         Ok(Command::Subscribe(_, params)) => {
             params.subscription(RoomName::new("r").unwrap(), NOW_MS, 20)
@@ -29,7 +36,8 @@ fn subscription(params: &Value) -> Result<Subscription, ApiError> {
     }
 }
 
-fn selection(params: &Value) -> Result<Option<Selection>, ApiError> {
+/// Parses the parameters of a `refresh` command, and returns the sessions that it targets.
+fn parse_selection(params: &Value) -> Result<Option<Selection>, ApiError> {
     match Command::parse("refresh", params.to_string().as_bytes()) {
         Ok(Command::Refresh(target, _)) => target.selection(),
         other => panic!("{other:?}"),
@@ -44,13 +52,16 @@ fn passes_data_through_verbatim_and_prefers_base64() {
             r#"{"a": 1.0}"#,
         ),
         (r#"{"data":null}"#, "null"),
+        // `WzJd` is `[2]` in Base64.
         (r#"{"data":1,"b64data":"WzJd"}"#, "[2]"),
         (r#"{"data":1,"b64data":""}"#, "1"),
     ] {
-        assert_eq!(message(json).unwrap().body, body);
+        assert_eq!(parse_publish(json).unwrap().body, body);
     }
     assert_eq!(
-        message(r#"{"data":1,"skip_history":true}"#).unwrap().qos,
+        parse_publish(r#"{"data":1,"skip_history":true}"#)
+            .unwrap()
+            .qos,
         Qos::AtMostOnce
     );
 }
@@ -60,13 +71,15 @@ fn rejects_invalid_and_unsupported_publications() {
     for (json, expected) in [
         ("{}", 107),
         (r#"{"b64data":"!"}"#, 107),
+        // Valid Base64, but the content (the byte 0xff, then `a`) is not JSON.
         (r#"{"b64data":"/w=="}"#, 108),
         (r#"{"b64data":"YQ=="}"#, 108),
         (r#"{"data":1,"version":1}"#, 108),
         (r#"{"data":1,"version_epoch":"e"}"#, 108),
+        // 21 bytes including the quotes, one over the limit.
         (r#"{"data":"1234567890123456789"}"#, 106),
     ] {
-        assert_eq!(code(message(json)), Some(expected), "{json}");
+        assert_eq!(error_code(parse_publish(json)), Some(expected), "{json}");
     }
 }
 
@@ -74,14 +87,15 @@ fn rejects_invalid_and_unsupported_publications() {
 fn derives_the_message_id_from_the_idempotency_key() {
     let id = |key: &str| {
         let json = json!({"data": 1, "idempotency_key": key}).to_string();
-        message(&json).unwrap().id.into_owned()
+        parse_publish(&json).unwrap().id.into_owned()
     };
     let long = "k".repeat(1000);
     assert_eq!(id("order-1"), "order-1");
     assert_eq!(id(&long), id(&long));
     assert!(id(&long).len() <= 64 && id(&long) != id(&long[1..]));
     assert_ne!(id(""), id(""));
-    let transient = message(r#"{"data":1,"skip_history":true,"idempotency_key":"k"}"#).unwrap();
+    let transient =
+        parse_publish(r#"{"data":1,"skip_history":true,"idempotency_key":"k"}"#).unwrap();
     assert_eq!((&*transient.id, transient.qos), ("k", Qos::AtMostOnce));
 }
 
@@ -94,17 +108,20 @@ fn an_invalid_session_id_selects_no_sessions() {
         json!({"user": "bob", "session": "ab"}),
         json!({"user": "bob", "client": one, "session": other}),
     ] {
-        assert_eq!(selection(&params), Ok(None), "{params}");
+        assert_eq!(parse_selection(&params), Ok(None), "{params}");
     }
-    let both = selection(&json!({"user": "bob", "client": one, "session": one}));
+    let both = parse_selection(&json!({"user": "bob", "client": one, "session": one}));
     assert_eq!(both.unwrap().unwrap().only, Some(SessionId(0xab)));
     assert_eq!(
-        selection(&json!({"user": "", "client": ""})),
+        parse_selection(&json!({"user": "", "client": ""})),
         Ok(Some(Selection::of(None)))
     );
-    assert_eq!(code(selection(&json!({"all_users": true}))), Some(108));
     assert_eq!(
-        code(selection(&json!({"user": "bob", "label_filter": {}}))),
+        error_code(parse_selection(&json!({"all_users": true}))),
+        Some(108)
+    );
+    assert_eq!(
+        error_code(parse_selection(&json!({"user": "bob", "label_filter": {}}))),
         Some(108)
     );
 }
@@ -125,10 +142,10 @@ fn translates_close_codes_for_both_protocols() {
     assert_eq!(with(3011), Ok((1013, 3011, "r".into())));
     assert_eq!(with(4501), Ok((4501, 4501, "r".into())));
     for invalid in [1000, 2999, 5000, 65_536 + 4000] {
-        assert_eq!(code(with(invalid)), Some(107), "{invalid}");
+        assert_eq!(error_code(with(invalid)), Some(107), "{invalid}");
     }
     assert_eq!(
-        code(close(json!({"disconnect": {"reason": "r".repeat(124)}}))),
+        error_code(close(json!({"disconnect": {"reason": "r".repeat(124)}}))),
         Some(107)
     );
 }
@@ -151,10 +168,10 @@ fn an_expiry_in_the_past_closes_the_connection() {
             ..
         }
     ));
-    let end = |at: i64| subscription(&json!({"expire_at": at})).map(|sub| sub.expires_at);
+    let end = |at: i64| parse_subscribe(&json!({"expire_at": at})).map(|sub| sub.expires_at);
     assert_eq!(end(2000), Ok(Some(2_000_000)));
     assert_eq!(end(i64::MAX), Ok(Some((1 << 53) - 1)));
-    assert_eq!(code(end(1)), Some(107));
+    assert_eq!(error_code(end(1)), Some(107));
 }
 
 #[test]

@@ -7,14 +7,15 @@ use rustls::{ClientConnection, ServerConnection};
 
 use super::*;
 
-const OLD: &str = "old-0123456789abcdef0123456789abcdef";
-const NEW: &str = "new-0123456789abcdef0123456789abcdef";
+const OLD_SECRET: &str = "old-0123456789abcdef0123456789abcdef";
+const NEW_SECRET: &str = "new-0123456789abcdef0123456789abcdef";
 
 fn node(id: &str) -> NodeId {
     NodeId::new(id).unwrap()
 }
 
-fn with_secrets(id: &str, secrets: &[&str]) -> Credentials {
+/// Derives the credentials of node `id` from a secret file that lists `secrets`, one per line.
+fn credentials_from_secrets(id: &str, secrets: &[&str]) -> Credentials {
     Credentials::from_secret(secrets.join("\n").as_bytes(), "ringpost", &node(id)).unwrap()
 }
 
@@ -95,8 +96,8 @@ fn pem(label: &str, der: &[u8]) -> String {
 
 #[test]
 fn nodes_with_the_same_secret_see_each_others_names() {
-    let one = with_secrets("n1", &[OLD]);
-    let other = with_secrets("n2", &[OLD]);
+    let one = credentials_from_secrets("n1", &[OLD_SECRET]);
+    let other = credentials_from_secrets("n2", &[OLD_SECRET]);
     let [client, server] = handshake(&one, &other).unwrap();
     assert!(client.contains("n1") && !client.contains("n2"), "{client}");
     assert!(server.contains("n2") && !server.contains("n1"), "{server}");
@@ -104,9 +105,10 @@ fn nodes_with_the_same_secret_see_each_others_names() {
 
 #[test]
 fn another_secret_or_another_cluster_is_rejected_on_both_sides() {
-    let one = with_secrets("n1", &[OLD]);
-    let elsewhere = Credentials::from_secret(OLD.as_bytes(), "other", &node("n2")).unwrap();
-    for other in [with_secrets("n2", &[NEW]), elsewhere] {
+    let one = credentials_from_secrets("n1", &[OLD_SECRET]);
+    let other_cluster =
+        Credentials::from_secret(OLD_SECRET.as_bytes(), "other", &node("n2")).unwrap();
+    for other in [credentials_from_secrets("n2", &[NEW_SECRET]), other_cluster] {
         assert!(handshake(&one, &other).is_err());
         assert!(handshake(&other, &one).is_err());
     }
@@ -114,8 +116,13 @@ fn another_secret_or_another_cluster_is_rejected_on_both_sides() {
 
 #[test]
 fn a_secret_can_be_rotated_in_three_steps() {
-    let steps = [&[OLD][..], &[OLD, NEW], &[NEW, OLD], &[NEW]];
-    let at = |id, step: usize| with_secrets(id, steps[step]);
+    let steps = [
+        &[OLD_SECRET][..],
+        &[OLD_SECRET, NEW_SECRET],
+        &[NEW_SECRET, OLD_SECRET],
+        &[NEW_SECRET],
+    ];
+    let at = |id, step: usize| credentials_from_secrets(id, steps[step]);
     for (step, next) in [(0, 1), (1, 2), (2, 3)] {
         for (one, other) in [(step, next), (next, step), (step, step)] {
             let result = handshake(&at("n1", one), &at("n2", other));
@@ -133,7 +140,7 @@ fn accepts_only_certificates_from_the_same_ca() {
     assert!(handshake(&n1, &ca.credentials("n2")).is_ok());
     assert!(handshake(&n1, &other.credentials("n2")).is_err());
     assert!(handshake(&other.credentials("n2"), &n1).is_err());
-    assert!(handshake(&with_secrets("n2", &[OLD]), &n1).is_err());
+    assert!(handshake(&credentials_from_secrets("n2", &[OLD_SECRET]), &n1).is_err());
 }
 
 #[test]
@@ -160,7 +167,7 @@ fn an_expired_certificate_is_rejected() {
 
 #[test]
 fn a_client_without_a_certificate_is_rejected() {
-    let mut anonymous = with_secrets("n2", &[OLD]);
+    let mut anonymous = credentials_from_secrets("n2", &[OLD_SECRET]);
     let verifier = NodeVerifier {
         roots: Arc::clone(&anonymous.roots),
         algorithms: ring::default_provider().signature_verification_algorithms,
@@ -172,7 +179,8 @@ fn a_client_without_a_certificate_is_rejected() {
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
     anonymous.client = Arc::new(client);
-    let rejected = handshake(&anonymous, &with_secrets("n1", &[OLD])).unwrap_err();
+    let rejected =
+        handshake(&anonymous, &credentials_from_secrets("n1", &[OLD_SECRET])).unwrap_err();
     assert!(
         matches!(rejected, rustls::Error::NoCertificatesPresented),
         "{rejected}"
@@ -215,16 +223,16 @@ fn the_derived_ca_depends_only_on_the_secret_and_the_cluster() {
         let (certificate, _) = derive_ca(secret, cluster).unwrap();
         certificate
     };
-    let one = ca(OLD, "ringpost");
-    assert_eq!(one, ca(OLD, "ringpost"));
-    let longer = format!("{OLD}x");
+    let one = ca(OLD_SECRET, "ringpost");
+    assert_eq!(one, ca(OLD_SECRET, "ringpost"));
+    let longer = format!("{OLD_SECRET}x");
     assert_ne!(one, ca(&longer, "ringpost"));
-    assert_ne!(one, ca(OLD, "other"));
+    assert_ne!(one, ca(OLD_SECRET, "other"));
 }
 
 #[test]
 fn a_node_gets_a_new_key_at_every_start() {
-    let (_, ca) = derive_ca(OLD, "ringpost").unwrap();
+    let (_, ca) = derive_ca(OLD_SECRET, "ringpost").unwrap();
     let node = node("n1");
     let one = issue(&ca, &node).unwrap();
     let other = issue(&ca, &node).unwrap();

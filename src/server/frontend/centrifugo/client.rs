@@ -15,6 +15,9 @@ use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::util::hidden::Hidden;
 use ringpost_messaging::auth::access::Access;
 use ringpost_protocol::client::centrifugo::parse_channel;
+use ringpost_protocol::client::centrifugo::proto::{
+    Command, HistoryRequest, SubRefreshRequest, SubscribeRequest,
+};
 use ringpost_protocol::client::json::objects::{CheckedJson, Object};
 use ringpost_protocol::client::{
     Abort, ClientProtocol, Close, Decoded, Event, Input, InvalidRequest, Join, JoinRoom, Outgoing,
@@ -35,7 +38,6 @@ use super::output::{Output, Phase};
 use super::pause::Pause;
 use super::pending::{CommandKey, Method, PendingCommand, PendingCommands};
 use super::positions::{ChannelEnd, DatedPosition};
-use super::proto::{Command, HistoryRequest, SubRefreshRequest, SubscribeRequest};
 use super::replies;
 use super::sdk::Sdk;
 use super::subscriptions::{Deferred, Subscriptions};

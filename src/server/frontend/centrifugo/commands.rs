@@ -10,6 +10,9 @@ use bytes::Bytes;
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_protocol::client::centrifugo::parse_channel;
+use ringpost_protocol::client::centrifugo::proto::{
+    Command, PublishRequest, RpcRequest, SubscribeRequest,
+};
 use ringpost_protocol::client::json::{parse_prefs, parse_react, parse_read, parse_rooms};
 use ringpost_protocol::client::{
     BodyError, Byline, Call, JOIN_DATA_BYTES_MAX, Qos, REQUEST_ID_BYTES_MAX, Recipient, Request,
@@ -19,7 +22,6 @@ use ringpost_protocol::client::{
 use super::errors::{CommandError, bad_request, not_allowed};
 use super::format::Format;
 use super::pending::{CommandKey, Method};
-use super::proto::{Command, PublishRequest, RpcRequest, SubscribeRequest};
 
 /// A command's request, paired with the context needed to translate its reply.
 pub(super) type Translated = Result<(Request<'static>, Method), CommandError>;

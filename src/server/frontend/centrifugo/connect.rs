@@ -12,6 +12,7 @@ use ringpost_messaging::auth::login::{
     LoginDetails, LoginHeaders, OptionError, Principal, TokenError,
 };
 use ringpost_protocol::client::JoinRoom;
+use ringpost_protocol::client::centrifugo::proto::{Command, ConnectRequest, SubscribeRequest};
 use ringpost_protocol::client::centrifugo::{channel_name, parse_channel};
 use ringpost_protocol::websocket::frame::FrameLimits;
 
@@ -23,7 +24,6 @@ use super::messages::{
     BAD_REQUEST, CHANNEL_LIMIT, CONNECTION_EXPIRED, INVALID_TOKEN, STALE, rejected, token_expired,
 };
 use super::positions::{POSITIONS_BYTES_MAX, PositionBudget, StaleRooms, recovers_from};
-use super::proto::{Command, ConnectRequest, SubscribeRequest};
 use super::sdk::Sdk;
 use super::subscriptions::Subscriptions;
 use crate::frontend::admitted::Admitted;

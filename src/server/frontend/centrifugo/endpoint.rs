@@ -9,13 +9,13 @@ use hyper::header::CONTENT_TYPE;
 use hyper::http::request::Parts;
 use prost::Message as _;
 use ringpost_base::id::NodeId;
+use ringpost_protocol::client::centrifugo::proto::EmulationRequest;
 use ringpost_protocol::client::query::Query;
 use ringpost_protocol::websocket::frame::Event;
 use ringpost_protocol::websocket::handshake::{self, HandshakeError};
 
 use super::connect::{Handshake, connect_limits};
 use super::format::Format;
-use super::proto::EmulationRequest;
 use crate::frontend::admitted::Admitted;
 use crate::frontend::driver;
 use crate::frontend::endpoint::{AfterUpgrade, Endpoint, EndpointResponse};

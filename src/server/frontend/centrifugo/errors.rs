@@ -3,10 +3,10 @@
 use std::borrow::Cow;
 
 use ringpost_base::error::{ErrorCode, Rejection};
+use ringpost_protocol::client::centrifugo::proto;
 use ringpost_protocol::client::centrifugo::{UNKNOWN_CHANNEL, UNRECOVERABLE_POSITION};
 
 use super::messages::{ALREADY_SUBSCRIBED, failed};
-use super::proto;
 
 /// A Centrifugo-specific error that has no corresponding [`ErrorCode`]. None of these is retryable.
 #[derive(Debug, Clone, Copy)]

@@ -5,13 +5,13 @@ use bytes::{Buf as _, Bytes};
 use memchr::memchr2;
 use prost::Message as _;
 use ringpost_base::error::CloseCode;
+use ringpost_protocol::client::centrifugo::proto::{Command, Reply};
 use ringpost_protocol::client::json::objects;
 use ringpost_protocol::websocket::frame;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::messages::disconnected;
-use super::proto::{Command, Reply};
 
 /// Bytes to reserve for a reply, sized for `publish`. Other replies are rare enough that
 /// reallocating is fine.

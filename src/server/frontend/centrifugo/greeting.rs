@@ -7,11 +7,11 @@
 use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_messaging::auth::login::SubscriptionOptions;
 use ringpost_protocol::client::centrifugo::channel_name;
+use ringpost_protocol::client::centrifugo::proto::{self, ConnectResult, SubscribeResult};
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::client::{JoinRoom, Welcome};
 
 use super::messages::{VERSION, data, reply_with, subscribed, time_to_live};
-use super::proto::{self, ConnectResult, SubscribeResult};
 
 /// A `connect` reply under construction.
 #[derive(Debug)]

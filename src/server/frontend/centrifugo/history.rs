@@ -7,12 +7,12 @@ use std::borrow::Cow;
 
 use ringpost_base::error::ErrorCode;
 use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_protocol::client::centrifugo::proto::{self, HistoryRequest};
 use ringpost_protocol::client::centrifugo::{HistoryError, HistoryReader};
 use ringpost_protocol::client::{Messages, PAGE_MESSAGES_MAX, Request};
 
 use super::errors::{CommandError, ProtocolError, bad_request};
 use super::messages::{publication, rejected, reply_with};
-use super::proto::{self, HistoryRequest};
 
 /// Stop reading pages once a reply holds this many bytes of messages. Common WebSocket libraries
 /// reject messages larger than 1 MiB.

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use ringpost_base::id::StreamKey;
 use ringpost_chat::{Position, Resume};
+use ringpost_protocol::client::centrifugo::proto;
 use ringpost_protocol::client::presence::ClientChanges;
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::client::{Shared, StoredMessages};
 
 use super::output::Output;
 use super::positions::{ChannelEnd, DatedPosition, position_before};
-use super::proto;
 use crate::runtime::clock::NodeClock;
 
 /// Minimum interval between acknowledgment pings. A reloaded browser tab may therefore receive the

@@ -5,14 +5,13 @@ use bytes::Bytes;
 use ringpost_base::error::ErrorCode;
 use ringpost_base::id::{RoomName, SessionId, StreamKey};
 use ringpost_chat::Position;
+use ringpost_protocol::client::centrifugo::proto::{self, Push, Reply};
 use ringpost_protocol::client::centrifugo::{channel_name, error_number, publication_tags};
 use ringpost_protocol::client::json::objects::{self, Object, ReactionFields};
 use ringpost_protocol::client::presence::{ClientChanges, ClientEntry, Clients};
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::client::{Message, Subscribed};
 use serde::Serialize;
-
-use super::proto::{self, Push, Reply};
 
 /// The server version reported to clients.
 pub(super) const VERSION: &str = concat!("ringpost ", env!("CARGO_PKG_VERSION"));

@@ -43,6 +43,4 @@ mod subscriptions;
 #[cfg(test)]
 mod tests;
 
-use ringpost_protocol::client::centrifugo::proto;
-
 pub(super) use self::endpoint::Centrifugo;

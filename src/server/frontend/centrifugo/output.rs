@@ -7,6 +7,7 @@ use bytes::Bytes;
 use ringpost_base::error::CloseCode;
 use ringpost_base::id::StreamKey;
 use ringpost_chat::Position;
+use ringpost_protocol::client::centrifugo::proto;
 use ringpost_protocol::client::presence::ClientChanges;
 use ringpost_protocol::client::{Abort, Close, Shared, StoredMessages, TransientMessages};
 use ringpost_protocol::websocket::frame;
@@ -16,7 +17,6 @@ use super::messages::{
     CONNECTION_EXPIRED, NEW_POSITION, RECONNECT, delivered, disconnected, joins_or_leaves,
     rejected, repositioned, token_expired,
 };
-use super::proto;
 use super::sdk::Sdk;
 
 /// The error that ends a session after its client has been told to reconnect.

@@ -11,9 +11,9 @@ use ringpost_base::id::RoomName;
 use ringpost_chat::{Position, Resume};
 use ringpost_protocol::client::StoredMessage;
 use ringpost_protocol::client::centrifugo::parse_position;
+use ringpost_protocol::client::centrifugo::proto::SubscribeRequest;
 
 use super::format::Format;
-use super::proto::SubscribeRequest;
 
 /// Extra bytes allowed in a `connect` command for the positions in its `subs` field. This is enough
 /// for 2,000 channels with 35-byte names.

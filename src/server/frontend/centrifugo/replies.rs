@@ -2,6 +2,7 @@
 
 use ringpost_base::error::ErrorCode;
 use ringpost_protocol::client::centrifugo::error_number;
+use ringpost_protocol::client::centrifugo::proto;
 use ringpost_protocol::client::json::conversations::RoomList;
 use ringpost_protocol::client::json::objects::Status;
 use ringpost_protocol::client::{Receipt, Reply};
@@ -11,7 +12,6 @@ use super::messages::{
     subscribed,
 };
 use super::pending::Method;
-use super::proto;
 
 /// Builds the reply to the command `id`, which invoked `method`.
 pub(super) fn translate(id: u32, method: &Method, reply: &Reply) -> proto::Reply {

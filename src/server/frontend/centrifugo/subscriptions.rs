@@ -24,6 +24,7 @@ use std::collections::HashMap;
 use ringpost_base::error::Rejection;
 use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_chat::{Position, Resume};
+use ringpost_protocol::client::centrifugo::proto::{SubscribeRequest, SubscribeResult};
 use ringpost_protocol::client::presence::ClientChanges;
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::client::{
@@ -42,7 +43,6 @@ use super::pending::{CommandKey, Method};
 use super::positions::{
     ChannelEnd, DatedPosition, PositionBudget, StaleRooms, position_before, recovers_from,
 };
-use super::proto::{SubscribeRequest, SubscribeResult};
 use super::replies;
 
 /// Maximum bytes held across all of a client's [`Deferred`] subscriptions. Above this limit,

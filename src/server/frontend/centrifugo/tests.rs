@@ -1,3 +1,18 @@
+//! Tests for the translation between Centrifugo's client protocol and Ringpost sessions.
+//!
+//! There is no network and no real session: each test plays both sides of a [`Client`].
+//! [`request`] and [`inputs`] feed it commands from the SDK. [`deliver`] feeds it a
+//! reply or event from the session, and returns the JSON that the SDK would receive. A Centrifugo
+//! *channel* is a room, or a user's inbox if its name is `#user`. A ping and a pong are both the
+//! empty object `{}`, and a pong acknowledges the inbox messages sent before its ping.
+//!
+//! The assertions use Centrifugo's numeric codes. The most common are:
+//!
+//! - Errors: 100 internal, 103 permission denied, 105 already subscribed, 106 limit exceeded, 107
+//!   bad request, 108 not available, 109 token expired, 111 too many requests, and 112
+//!   unrecoverable position.
+//! - Unsubscribe pushes: 2000 ends the subscription, and 2500 makes the SDK resubscribe.
+
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
@@ -9,6 +24,7 @@ use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use ringpost_chat::{EpochId, Position, Resume};
 use ringpost_messaging::auth::login::{LoginHeaders, OptionError, Principal, SessionClaims};
 use ringpost_protocol::api::sessions::Subscription;
+use ringpost_protocol::client::centrifugo::proto::{self, Command, ConnectRequest, PublishRequest};
 use ringpost_protocol::client::presence::{
     ClientChanges, ClientEntry, Clients, JoinPresence, Profile,
 };
@@ -22,7 +38,6 @@ use serde_json::{Value, json};
 use super::client::Client;
 use super::connect::{ClaimError, Handshake, conversation_positions, only_connect, token_rooms};
 use super::format::Format;
-use super::proto::{self, Command, ConnectRequest, PublishRequest};
 use crate::runtime::clock::{Clock, NodeClock, SystemClock};
 
 const NOW_MS: u64 = 1_000_000;
@@ -48,11 +63,13 @@ fn room(name: &str) -> RoomName {
     RoomName::new(name).unwrap()
 }
 
+/// Returns the position at `offset` in epoch number `round + 1`.
 fn at(round: u32, offset: u64) -> Position {
     let epoch = EpochId::numbered(round + 1);
     Position { epoch, offset }
 }
 
+/// Returns the epoch of `at(round, _)` as it appears on the wire.
 fn epoch(round: u32) -> String {
     at(round, 0).epoch.to_string()
 }
@@ -170,6 +187,7 @@ fn client_with_format(format: Format) -> TestClient {
     TestClient::new(format, &json!({}), &json!({}), &config())
 }
 
+/// Returns the session's first event. The inbox starts at `at(1, 4)`, so its next offset is 5.
 fn welcome() -> Event {
     Event::Welcome(Box::new(Welcome {
         user: user("alice"),
@@ -183,12 +201,12 @@ fn welcome() -> Event {
     }))
 }
 
-fn connected() -> TestClient {
-    connected_as("")
+fn connected_client() -> TestClient {
+    connected_client_named("")
 }
 
 /// Returns a connected client that uses the SDK `name`.
-fn connected_as(name: &str) -> TestClient {
+fn connected_client_named(name: &str) -> TestClient {
     let mut client = client_named(name, &json!({}));
     let connect = &deliver(&mut client, welcome())[0]["connect"];
     assert_eq!(connect["client"], SessionId(31).to_string());
@@ -200,14 +218,14 @@ fn connected_as(name: &str) -> TestClient {
 }
 
 /// Encodes `outgoing`, and returns the raw buffers sent to the client.
-fn buffers(client: &mut TestClient, outgoing: impl Into<Outgoing>) -> Vec<Bytes> {
+fn deliver_raw(client: &mut TestClient, outgoing: impl Into<Outgoing>) -> Vec<Bytes> {
     let mut out = VecDeque::new();
     client.encode(outgoing, &mut out).unwrap();
     out.into()
 }
 
 /// Parses the JSON in WebSocket frames or server-sent events.
-fn replies(buffers: &[Bytes]) -> Vec<Value> {
+fn parse_replies(buffers: &[Bytes]) -> Vec<Value> {
     let mut texts = Vec::new();
     for buffer in buffers {
         if buffer.starts_with(b"data: ") {
@@ -223,7 +241,7 @@ fn replies(buffers: &[Bytes]) -> Vec<Value> {
 
 /// Encodes `outgoing`, and returns the replies that the client receives.
 fn deliver(client: &mut TestClient, outgoing: impl Into<Outgoing>) -> Vec<Value> {
-    replies(&buffers(client, outgoing))
+    parse_replies(&deliver_raw(client, outgoing))
 }
 
 /// Decodes all commands in one message into session inputs.
@@ -286,14 +304,16 @@ fn error_code(client: &mut TestClient, command: &str) -> Value {
 }
 
 /// Sends a pong, and returns the offset that it acknowledges.
-fn pong(client: &mut TestClient) -> Option<u64> {
+fn send_pong(client: &mut TestClient) -> Option<u64> {
     match inputs(client, "{}")[..] {
         [Input::Alive { ack }] => ack.map(|at| at.offset),
         ref other => panic!("{other:?}"),
     }
 }
 
-fn joined(id: u32, rooms: &[(&str, Option<ErrorCode>)]) -> Reply {
+/// Returns the session's reply to join command `id`. Each room either fails with the given error or
+/// is joined at `at(1, 7)`.
+fn join_reply(id: u32, rooms: &[(&str, Option<ErrorCode>)]) -> Reply {
     let rooms = rooms.iter().map(|(name, error)| JoinedRoom {
         room: room(name),
         outcome: error.map_or(Ok((at(1, 7), None)), |code| Err(Rejection::new(code, "x"))),
@@ -320,7 +340,8 @@ fn joined_with_token(id: u32, name: &str) -> Reply {
     }
 }
 
-fn failed(id: u32, code: ErrorCode, message: &'static str) -> Reply {
+/// Returns the session's rejection of command `id`.
+fn failure_reply(id: u32, code: ErrorCode, message: &'static str) -> Reply {
     Reply::Failed {
         id: id.to_string().into(),
         rejection: Rejection::new(code, message),
@@ -334,12 +355,13 @@ fn room_error(name: &str, code: ErrorCode) -> Event {
     }
 }
 
+/// Subscribes to the room `name` and completes the join at `at(1, 7)`, so its next offset is 8.
 fn subscribe(client: &mut TestClient, name: &str) {
     request(
         client,
         json!({"id": 2, "subscribe": {"channel": name}}).to_string(),
     );
-    let result = &deliver(client, joined(2, &[(name, None)]))[0]["subscribe"];
+    let result = &deliver(client, join_reply(2, &[(name, None)]))[0]["subscribe"];
     assert_eq!(
         (&result["epoch"], &result["offset"]),
         (&json!(epoch(1)), &json!(7))
@@ -353,6 +375,7 @@ fn message_with(name: &str, position: Position, body: &str) -> Outgoing {
     Outgoing::Stored(Shared::new(StoredMessages::one(&stream, position, message)))
 }
 
+/// Returns a message at `at(round, offset)` in the room `name`, or in the inbox if `name` is empty.
 fn message(name: &str, round: u32, offset: u64) -> Outgoing {
     message_with(name, at(round, offset), r#"{"n": 1.0}"#)
 }
@@ -362,7 +385,10 @@ fn publication_includes_the_message_metadata() {
     let publication_for = |meta| {
         let message = ringpost_chat::Message::joined("bob", "m", meta, "[1,\n2]", 0, false);
         let messages = StoredMessages::one(&(&user("alice")).into(), at(1, 5), message);
-        let replies = deliver(&mut connected(), Outgoing::Stored(Shared::new(messages)));
+        let replies = deliver(
+            &mut connected_client(),
+            Outgoing::Stored(Shared::new(messages)),
+        );
         let mut publication = replies[0]["push"]["pub"].as_object().unwrap().clone();
         assert_eq!(publication.remove("data"), Some(json!([1, 2])));
         publication.remove("offset");
@@ -401,12 +427,14 @@ fn shared_message_is_encoded_once_per_format() {
         Format::EventStream,
         Format::ProtobufStream,
     ];
+    // Two clients per format receive the same message. Equal pointers prove that they share a
+    // buffer.
     let [first, second] = [(); 2].map(|()| {
         formats.map(|format| {
             let mut client = client_with_format(format);
-            buffers(&mut client, welcome());
-            buffers(&mut client, subscribed_by_backend("a"));
-            buffers(&mut client, message.clone()).remove(0)
+            deliver_raw(&mut client, welcome());
+            deliver_raw(&mut client, subscribed_by_backend("a"));
+            deliver_raw(&mut client, message.clone()).remove(0)
         })
     });
     assert_eq!(
@@ -422,13 +450,14 @@ fn shared_message_is_encoded_once_per_format() {
 
 #[test]
 fn epoch_change_resubscribes_from_the_last_position() {
-    let mut client = connected();
+    let mut client = connected_client();
     subscribe(&mut client, "a");
     let push = &deliver(&mut client, message("a", 1, 8))[0]["push"];
     assert_eq!(
         (&push["channel"], &push["pub"]["offset"]),
         (&json!("a"), &json!(8))
     );
+    // A message from a new epoch is not delivered. The client is told to resubscribe instead.
     let push = &deliver(&mut client, message("a", 2, 9))[0]["push"];
     assert_eq!(push["unsubscribe"]["code"], 2500);
     // Later messages are withheld until the client resubscribes.
@@ -452,7 +481,7 @@ fn epoch_change_repositions_server_side_subscriptions() {
     assert!(deliver(&mut client, message("", 1, 5)).is_empty() && client.protocol.holds_back());
     let replies = deliver(
         &mut client,
-        joined(
+        join_reply(
             CONNECT,
             &[("news", None), ("shut", Some(ErrorCode::NotAllowed))],
         ),
@@ -461,6 +490,8 @@ fn epoch_change_repositions_server_side_subscriptions() {
     assert_eq!(subs.keys().collect::<Vec<_>>(), ["#alice", "news"]);
     assert_eq!(replies[1]["push"]["pub"]["offset"], 5);
     assert!(!client.protocol.holds_back());
+    // After an epoch change, the server unsubscribes the client, subscribes it again just before
+    // the new message (offset 8), and then delivers the message.
     for (name, channel) in [("news", "news"), ("", "#alice")] {
         let replies = deliver(&mut client, message(name, 2, 9));
         assert_eq!(replies[0]["push"]["unsubscribe"]["code"], 2500);
@@ -510,8 +541,8 @@ fn invalid_token_channels_are_never_silently_ignored() {
 fn connect_fails_temporarily_if_a_server_channel_does() {
     let code = ErrorCode::Unreachable;
     for reply in [
-        joined(CONNECT, &[("a", Some(code))]),
-        failed(CONNECT, code, "x"),
+        join_reply(CONNECT, &[("a", Some(code))]),
+        failure_reply(CONNECT, code, "x"),
     ] {
         let mut client = client(&json!({"channels": ["a"]}));
         deliver(&mut client, welcome());
@@ -519,7 +550,7 @@ fn connect_fails_temporarily_if_a_server_channel_does() {
         let abort = client.encode(reply, &mut out).unwrap_err();
         assert_eq!(abort.code, CloseCode::TryLater);
         let failed = json!({"id": 1, "error": {"code": 100, "message": "x", "temporary": true}});
-        assert_eq!(replies(out.make_contiguous()), [failed]);
+        assert_eq!(parse_replies(out.make_contiguous()), [failed]);
         for outgoing in [message("", 1, 5), Outgoing::Ping] {
             let mut out = VecDeque::new();
             assert!(client.encode(outgoing, &mut out).is_err() && out.is_empty());
@@ -528,35 +559,42 @@ fn connect_fails_temporarily_if_a_server_channel_does() {
 }
 
 /// Counts the pings in `replies`.
-fn pings(replies: &[Value]) -> usize {
+fn count_pings(replies: &[Value]) -> usize {
     replies.iter().filter(|reply| **reply == json!({})).count()
 }
 
 #[test]
 fn inbox_messages_are_acknowledged_within_a_second() {
-    let mut client = connected();
+    let mut client = connected_client();
     assert_eq!(client.protocol.deadline(), None);
-    assert_eq!(pings(&deliver(&mut client, message("", 1, 5))), 1);
-    assert_eq!((pong(&mut client), pong(&mut client)), (Some(5), None));
+    assert_eq!(count_pings(&deliver(&mut client, message("", 1, 5))), 1);
+    // The first pong acknowledges offset 5. The second has no matching ping.
+    assert_eq!(
+        (send_pong(&mut client), send_pong(&mut client)),
+        (Some(5), None)
+    );
     // The next ping waits until the interval has elapsed.
-    assert_eq!(pings(&deliver(&mut client, message("", 1, 6))), 0);
+    assert_eq!(count_pings(&deliver(&mut client, message("", 1, 6))), 0);
     assert!(client.reach_deadline());
-    assert_eq!(buffers(&mut client, Outgoing::Ping), [frame::text(b"{}")]);
+    assert_eq!(
+        deliver_raw(&mut client, Outgoing::Ping),
+        [frame::text(b"{}")]
+    );
     // No ping is sent while one is outstanding, but the message is still acknowledged later.
     deliver(&mut client, message("", 1, 7));
     assert!(!client.reach_deadline());
-    assert_eq!(pong(&mut client), Some(6));
+    assert_eq!(send_pong(&mut client), Some(6));
     assert!(client.reach_deadline());
     deliver(&mut client, Outgoing::Ping);
-    assert_eq!(pong(&mut client), Some(7));
+    assert_eq!(send_pong(&mut client), Some(7));
     // A burst of messages triggers a ping early.
     let replies = (8..108).flat_map(|offset| deliver(&mut client, message("", 1, offset)));
-    assert_eq!(pings(&replies.collect::<Vec<_>>()), 1);
+    assert_eq!(count_pings(&replies.collect::<Vec<_>>()), 1);
 }
 
 #[test]
 fn idle_client_has_no_deadline() {
-    let mut client = connected();
+    let mut client = connected_client();
     deliver(&mut client, message("", 1, 5));
     assert!(!client.reach_deadline());
     assert_eq!(client.protocol.deadline(), None);
@@ -564,20 +602,20 @@ fn idle_client_has_no_deadline() {
 
 #[test]
 fn late_pong_does_not_acknowledge_newer_messages() {
-    let mut client = connected();
+    let mut client = connected_client();
     deliver(&mut client, message("", 1, 5));
     deliver(&mut client, Outgoing::Ping);
-    assert_eq!(pong(&mut client), Some(5));
+    assert_eq!(send_pong(&mut client), Some(5));
     deliver(&mut client, message("", 1, 6));
     deliver(&mut client, Outgoing::Ping);
     // This pong is for the second ping, which was sent before the message.
-    assert_eq!(pong(&mut client), None);
-    assert_eq!(pong(&mut client), Some(6));
+    assert_eq!(send_pong(&mut client), None);
+    assert_eq!(send_pong(&mut client), Some(6));
 }
 
 /// Returns a position event for a channel that has been quiet up to `offset`. An empty `name` means
 /// alice's inbox.
-fn quiet(name: &str, offset: u64, valid_ms: u64) -> Event {
+fn quiet_position(name: &str, offset: u64, valid_ms: u64) -> Event {
     Event::Position {
         stream: RoomName::new(name).map_or(StreamKey::Inbox(user("alice")), StreamKey::Room),
         position: at(1, offset),
@@ -587,18 +625,18 @@ fn quiet(name: &str, offset: u64, valid_ms: u64) -> Event {
 
 #[test]
 fn only_an_old_position_in_a_quiet_channel_is_replaced() {
-    let mut client = connected();
+    let mut client = connected_client();
     subscribe(&mut client, "a");
     for name in ["a", ""] {
-        assert!(deliver(&mut client, quiet(name, 20, 4000)).is_empty());
+        assert!(deliver(&mut client, quiet_position(name, 20, 4000)).is_empty());
         // The message's age is about `NOW_MS`.
         deliver(&mut client, message(name, 1, 21));
-        assert!(deliver(&mut client, quiet(name, 21, NOW_MS)).is_empty());
-        assert!(deliver(&mut client, quiet(name, 30, 5 * NOW_MS)).is_empty());
+        assert!(deliver(&mut client, quiet_position(name, 21, NOW_MS)).is_empty());
+        assert!(deliver(&mut client, quiet_position(name, 30, 5 * NOW_MS)).is_empty());
     }
-    let replies = deliver(&mut client, quiet("", 30, NOW_MS));
+    let replies = deliver(&mut client, quiet_position("", 30, NOW_MS));
     assert_eq!(replies[1]["push"]["subscribe"]["offset"], 30);
-    let replies = deliver(&mut client, quiet("a", 30, NOW_MS));
+    let replies = deliver(&mut client, quiet_position("a", 30, NOW_MS));
     assert_eq!(replies[0]["push"]["unsubscribe"]["code"], 2500);
     let again = json!({"id": 3, "subscribe": {"channel": "a", "recover": true, "epoch": epoch(1), "offset": 21}});
     let Request::Join(join) = request(&mut client, again.to_string()) else {
@@ -609,10 +647,10 @@ fn only_an_old_position_in_a_quiet_channel_is_replaced() {
 
 #[test]
 fn required_recovery_fails_after_a_gap_and_leaves_the_room() {
-    let mut client = connected();
+    let mut client = connected_client();
     let command = r#"{"id":2,"subscribe":{"channel":"a","recover":true,"epoch":"x","flag":3}}"#;
     request(&mut client, command);
-    let mut reply = joined(2, &[("a", None)]);
+    let mut reply = join_reply(2, &[("a", None)]);
     if let Reply::JoinedAll { rooms, .. } = &mut reply {
         rooms[0].outcome = Ok((at(1, 7), Some(false)));
     }
@@ -628,9 +666,10 @@ fn connect_reply_includes_missed_messages_for_a_single_channel() {
     deliver(&mut client, welcome());
     let again = inputs(&mut client, r#"{"id":2,"subscribe":{"channel":"news"}}"#);
     assert_eq!(rejection(&again[0]), ErrorCode::BadRequest);
-    let (mut reply, Outgoing::Stored(stored)) =
-        (joined(CONNECT, &[("news", None)]), message("news", 1, 8))
-    else {
+    let (mut reply, Outgoing::Stored(stored)) = (
+        join_reply(CONNECT, &[("news", None)]),
+        message("news", 1, 8),
+    ) else {
         unreachable!();
     };
     if let Reply::JoinedAll { missed, .. } = &mut reply {
@@ -641,7 +680,7 @@ fn connect_reply_includes_missed_messages_for_a_single_channel() {
         replies[0]["connect"]["subs"]["news"]["publications"][0]["offset"],
         8
     );
-    let again = deliver(&mut client, failed(2, ErrorCode::BadRequest, "x"));
+    let again = deliver(&mut client, failure_reply(2, ErrorCode::BadRequest, "x"));
     assert_eq!(again[0]["error"]["code"], 105);
 }
 
@@ -657,20 +696,20 @@ fn connect_succeeds_if_token_channels_exceed_the_users_room_limit() {
 
 #[test]
 fn sdk_without_subscribe_push_reconnects_without_acknowledging() {
-    let mut client = connected_as(OLD_SDK);
+    let mut client = connected_client_named(OLD_SDK);
     let mut out = VecDeque::new();
     for outgoing in [message("", 2, 9), Outgoing::Ping] {
         let abort = client.encode(outgoing, &mut out).unwrap_err();
         assert_eq!(abort.code, CloseCode::Restart);
     }
-    let replies = replies(out.make_contiguous());
+    let replies = parse_replies(out.make_contiguous());
     assert_eq!(replies.len(), 1);
     assert_eq!(replies[0]["push"]["disconnect"]["code"], 3010);
 }
 
 #[test]
 fn session_leaves_the_room_if_resubscribing_is_rejected() {
-    let mut client = connected();
+    let mut client = connected_client();
     subscribe(&mut client, "a");
     deliver(&mut client, message("a", 2, 9));
     request(
@@ -679,7 +718,7 @@ fn session_leaves_the_room_if_resubscribing_is_rejected() {
     );
     deliver(
         &mut client,
-        joined(3, &[("a", Some(ErrorCode::NotAllowed))]),
+        join_reply(3, &[("a", Some(ErrorCode::NotAllowed))]),
     );
     let leave = client.take_own_request().unwrap();
     assert!(matches!(leave, Request::Leave { .. }) && leave.is_rate_exempt());
@@ -687,7 +726,7 @@ fn session_leaves_the_room_if_resubscribing_is_rejected() {
 
 #[test]
 fn rejects_unsupported_commands_with_the_right_code() {
-    let mut client = connected();
+    let mut client = connected_client();
     let large = "x".repeat(3000);
     for (name, fields, code) in [
         ("subscribe", json!({"channel": "a", "type": 1}), 108),
@@ -729,7 +768,7 @@ fn rejects_unsupported_commands_with_the_right_code() {
 
 #[test]
 fn retried_publish_reuses_the_message_id() {
-    let mut client = connected();
+    let mut client = connected_client();
     let mut publish = |id| {
         let publish = json!({"id": id, "publish": {"channel": "a", "data": 1}});
         request(&mut client, publish.to_string())
@@ -774,7 +813,7 @@ fn published_data_must_be_one_json_value_within_the_limits() {
 
 #[test]
 fn decodes_batched_commands_up_to_malformed_json() {
-    let mut client = connected();
+    let mut client = connected_client();
     let commands = r#"{"id":1,"connect":{}} {"id":7,"ping":{}}
         {} {"id":8,"publish":{"channel":null}} {"id":9,"future":{}} {"id":10,"connect":{}} 5 x{}"#;
     let inputs = inputs(&mut client, commands);
@@ -796,7 +835,7 @@ fn decodes_batched_commands_up_to_malformed_json() {
 
 #[test]
 fn rejects_duplicate_subscriptions_and_keeps_no_state_after_errors() {
-    let mut client = connected();
+    let mut client = connected_client();
     let first = request(
         &mut client,
         r#"{"id":2,"subscribe":{"channel":"a","token":"t"}}"#,
@@ -814,7 +853,7 @@ fn rejects_duplicate_subscriptions_and_keeps_no_state_after_errors() {
 
     request(&mut client, r#"{"id":4,"subscribe":{"channel":"b"}}"#);
     assert_eq!(
-        deliver(&mut client, failed(4, ErrorCode::RateLimited, "x"))[0]["error"]["code"],
+        deliver(&mut client, failure_reply(4, ErrorCode::RateLimited, "x"))[0]["error"]["code"],
         111
     );
     for name in ["", "#bob", &"x".repeat(300)] {
@@ -826,8 +865,8 @@ fn rejects_duplicate_subscriptions_and_keeps_no_state_after_errors() {
 
 #[test]
 fn replies_never_contain_line_breaks() {
-    let buffers = buffers(
-        &mut connected(),
+    let buffers = deliver_raw(
+        &mut connected_client(),
         message_with("", at(1, 5), "{\"n\":\r\n1}"),
     );
     assert!(
@@ -836,12 +875,15 @@ fn replies_never_contain_line_breaks() {
             .iter()
             .any(|byte| b"\r\n".contains(byte))
     );
-    assert_eq!(replies(&buffers)[0]["push"]["pub"]["data"], json!({"n": 1}));
+    assert_eq!(
+        parse_replies(&buffers)[0]["push"]["pub"]["data"],
+        json!({"n": 1})
+    );
 }
 
 #[test]
 fn error_codes_do_not_depend_on_the_message_text() {
-    let mut client = connected();
+    let mut client = connected_client();
     let expired = "the token has expired";
     let rejection = Rejection::new(ErrorCode::NotAllowed, expired);
     let receipt = |code: ErrorCode| Reply::Receipts {
@@ -849,7 +891,7 @@ fn error_codes_do_not_depend_on_the_message_text() {
         receipt: Receipt::from(code),
     };
     for (reply, number, temporary) in [
-        (failed(6, ErrorCode::NotAllowed, expired), 103, false),
+        (failure_reply(6, ErrorCode::NotAllowed, expired), 103, false),
         (
             Reply::TokenExpired {
                 id: "6".into(),
@@ -878,10 +920,13 @@ fn error_codes_do_not_depend_on_the_message_text() {
 fn expired_token_makes_the_client_reconnect() {
     let close = Close::new(4501, "the token has expired");
     let expected = [frame::close(Some(3005), "connection expired")];
-    assert_eq!(buffers(&mut connected(), close.clone()), expected);
+    assert_eq!(
+        deliver_raw(&mut connected_client(), close.clone()),
+        expected
+    );
     let error = Some(ErrorCode::NotAllowed);
-    let rejected = buffers(&mut client(&json!({})), Close { error, ..close });
-    assert_eq!(replies(&rejected[..1])[0]["error"]["code"], 109);
+    let rejected = deliver_raw(&mut client(&json!({})), Close { error, ..close });
+    assert_eq!(parse_replies(&rejected[..1])[0]["error"]["code"], 109);
     assert_eq!(rejected[1..], expected);
 }
 
@@ -889,7 +934,7 @@ fn expired_token_makes_the_client_reconnect() {
 fn two_pending_subscriptions_need_different_ids() {
     let commands = r#"{"id":5,"subscribe":{"channel":"a","token":"t"}}
         {"id":5,"subscribe":{"channel":"b"}}"#;
-    let inputs = inputs(&mut connected(), commands);
+    let inputs = inputs(&mut connected_client(), commands);
     assert!(matches!(
         inputs[0],
         Input::Request(Request::JoinWithToken { .. })
@@ -899,7 +944,7 @@ fn two_pending_subscriptions_need_different_ids() {
 
 #[test]
 fn resubscribes_if_the_backend_does_not_reconfirm_access() {
-    let mut client = connected();
+    let mut client = connected_client();
     subscribe(&mut client, "a");
     let push = &deliver(&mut client, room_error("a", ErrorCode::Unreachable))[0]["push"];
     assert_eq!(push["unsubscribe"]["code"], 2500);
@@ -907,7 +952,7 @@ fn resubscribes_if_the_backend_does_not_reconfirm_access() {
 
 #[test]
 fn dropped_events_renew_subscriptions_that_follow_joins() {
-    let mut client = connected();
+    let mut client = connected_client();
     subscribe(&mut client, "a");
     subscribe(&mut client, "b");
     deliver(&mut client, alice_joined(StreamKey::Room(room("b"))));
@@ -928,10 +973,10 @@ fn alice_joined(stream: StreamKey) -> Event {
 
 /// Returns a client that has received a join in its inbox, in the token's room `news` and in `a`,
 /// but not in `b`.
-fn follower(sdk: &str) -> TestClient {
+fn client_following_joins(sdk: &str) -> TestClient {
     let mut client = client_named(sdk, &json!({"channels": ["news"]}));
     deliver(&mut client, welcome());
-    deliver(&mut client, joined(CONNECT, &[("news", None)]));
+    deliver(&mut client, join_reply(CONNECT, &[("news", None)]));
     subscribe(&mut client, "a");
     subscribe(&mut client, "b");
     let rooms = ["news", "a"].map(|name| StreamKey::Room(room(name)));
@@ -960,14 +1005,14 @@ fn resubscribed(client: &mut TestClient, event: Event) -> String {
 #[test]
 fn dropped_events_renew_server_side_subscriptions_in_place() {
     assert_eq!(
-        resubscribed(&mut follower(""), Event::EventsDropped),
+        resubscribed(&mut client_following_joins(""), Event::EventsDropped),
         "+#alice@4 +news@7 -#alice -a -news"
     );
 }
 
 #[test]
 fn presence_gap_renews_only_the_affected_subscription() {
-    let mut client = follower("");
+    let mut client = client_following_joins("");
     let pushes = ["a", "news", "other"].map(|name| {
         let gap = ClientChanges::gap(StreamKey::Room(room(name)));
         resubscribed(&mut client, Event::Clients(Shared::new(gap)))
@@ -977,7 +1022,7 @@ fn presence_gap_renews_only_the_affected_subscription() {
 
 #[test]
 fn new_owner_of_a_quiet_channel_renews_only_followers() {
-    let mut client = follower("");
+    let mut client = client_following_joins("");
     let mut pushes = |round| {
         ["a", "b", "news", ""].map(|name| {
             let event = Event::Position {
@@ -996,7 +1041,7 @@ fn new_owner_of_a_quiet_channel_renews_only_followers() {
 
 #[test]
 fn lost_joins_and_leaves_never_force_a_reconnect() {
-    let mut client = follower(OLD_SDK);
+    let mut client = client_following_joins(OLD_SDK);
     assert_eq!(resubscribed(&mut client, Event::EventsDropped), "-a");
     for stream in [
         StreamKey::Room(room("news")),
@@ -1015,7 +1060,7 @@ fn lost_joins_and_leaves_never_force_a_reconnect() {
 
 #[test]
 fn implicit_follower_keeps_following_after_resubscribing() {
-    let mut client = follower(OLD_SDK);
+    let mut client = client_following_joins(OLD_SDK);
     for _ in 0..2 {
         assert_eq!(resubscribed(&mut client, Event::EventsDropped), "-a");
         subscribe(&mut client, "a");
@@ -1043,7 +1088,7 @@ fn token_expiry_applies_only_to_its_own_subscription() {
         deliver(client, room_error("a", ErrorCode::NotAllowed))[0]["push"]["unsubscribe"]["code"]
             .clone()
     };
-    let mut client = connected();
+    let mut client = connected_client();
     inputs(
         &mut client,
         r#"{"id":2,"subscribe":{"channel":"a","token":"t"}}
@@ -1053,12 +1098,12 @@ fn token_expiry_applies_only_to_its_own_subscription() {
     );
     deliver(&mut client, joined_with_token(2, "a"));
     deliver(&mut client, renewed());
-    let replies = deliver(&mut client, joined(5, &[("a", None)]));
+    let replies = deliver(&mut client, join_reply(5, &[("a", None)]));
     assert_ne!(replies[0]["subscribe"]["expires"], true);
     assert_eq!(code_after_losing_room(&mut client), 2000);
 
     request(&mut client, r#"{"id":6,"subscribe":{"channel":"a"}}"#);
-    deliver(&mut client, joined(6, &[("a", None)]));
+    deliver(&mut client, join_reply(6, &[("a", None)]));
     request(
         &mut client,
         r#"{"id":3,"sub_refresh":{"channel":"a","token":"t"}}"#,
@@ -1087,7 +1132,7 @@ fn subscribed_by_backend(name: &str) -> Event {
 
 #[test]
 fn repositioning_a_backend_subscription_never_forces_a_reconnect() {
-    let mut client = connected_as(OLD_SDK);
+    let mut client = connected_client_named(OLD_SDK);
     deliver(&mut client, subscribed_by_backend("a"));
     let later = Event::Position {
         stream: StreamKey::Room(room("a")),
@@ -1108,7 +1153,7 @@ fn subscribed_twice() -> TestClient {
 
 /// Like [`subscribed_twice`], but with the given `subscribe` fields.
 fn subscribed_twice_with(fields: &Value) -> TestClient {
-    let mut client = connected();
+    let mut client = connected_client();
     request(
         &mut client,
         json!({"id": 2, "subscribe": fields}).to_string(),
@@ -1120,7 +1165,7 @@ fn subscribed_twice_with(fields: &Value) -> TestClient {
 
 #[test]
 fn backend_subscription_starts_if_the_clients_own_is_rejected() {
-    let rejection = || joined(2, &[("a", Some(ErrorCode::NotAllowed))]);
+    let rejection = || join_reply(2, &[("a", Some(ErrorCode::NotAllowed))]);
     let mut client = subscribed_twice();
     let replies = deliver(&mut client, rejection());
     assert_eq!(replies[0]["error"]["code"], 103);
@@ -1151,7 +1196,7 @@ fn deferred_messages_arrive_once_if_the_clients_join_succeeds() {
         let mut fields = from_offset(7);
         fields["recover"] = is_recovering.into();
         let mut client = subscribed_twice_with(&fields);
-        let mut reply = joined(2, &[("a", None)]);
+        let mut reply = join_reply(2, &[("a", None)]);
         if let Reply::JoinedAll { rooms, missed, .. } = &mut reply {
             rooms[0].outcome = Ok(start);
             if let Some(Outgoing::Stored(stored)) = in_reply.map(|offset| message("a", 1, offset)) {
@@ -1176,9 +1221,9 @@ fn deferred_messages_arrive_once_if_the_clients_join_succeeds() {
 fn reconnects_if_a_join_times_out_with_a_deferred_subscription() {
     let mut client = subscribed_twice();
     let mut out = VecDeque::new();
-    let late = joined(2, &[("a", Some(ErrorCode::Unreachable))]);
+    let late = join_reply(2, &[("a", Some(ErrorCode::Unreachable))]);
     assert!(client.encode(late, &mut out).is_err());
-    let replies = replies(out.make_contiguous());
+    let replies = parse_replies(out.make_contiguous());
     assert_eq!(replies[1]["push"]["disconnect"]["code"], 3010);
     assert!(client.protocol.is_blank());
 }
@@ -1190,12 +1235,12 @@ fn deferred_messages_are_bounded() {
     let mut messages = (9..100_000).map(|offset| message("a", 1, offset));
     assert!(messages.any(|message| client.encode(message, &mut out).is_err()));
     assert_eq!(
-        replies(out.make_contiguous())[0]["push"]["disconnect"]["code"],
+        parse_replies(out.make_contiguous())[0]["push"]["disconnect"]["code"],
         3010
     );
     // The deferred subscription was dropped, so there is nothing to fall back to when the client's
     // own is rejected.
-    deliver(&mut client, failed(2, ErrorCode::NotAllowed, "x"));
+    deliver(&mut client, failure_reply(2, ErrorCode::NotAllowed, "x"));
     assert!(client.protocol.is_blank());
 }
 
@@ -1240,7 +1285,7 @@ fn recoverable_conversations_are_limited_by_the_position_budget() {
     deliver(&mut client, welcome());
     let replies = deliver(
         &mut client,
-        joined(CONNECT, &[("a", None), ("b", None), ("c", None)]),
+        join_reply(CONNECT, &[("a", None), ("b", None), ("c", None)]),
     );
     let is_recoverable = |name: &str| replies[0]["connect"]["subs"][name]["recoverable"] == true;
     assert_eq!(["a", "b", "c"].map(is_recoverable), [true, true, false]);
@@ -1257,7 +1302,7 @@ fn recoverable_conversations_are_limited_by_the_position_budget() {
 
 #[test]
 fn built_in_rpcs_become_requests_and_others_become_calls() {
-    let mut client = connected();
+    let mut client = connected_client();
     let rpc = |method: &str, data: Value| {
         json!({"id": 5, "rpc": {"method": method, "data": data}}).to_string()
     };
@@ -1310,7 +1355,7 @@ fn stale_conversation_is_unsubscribed_before_it_is_subscribed() {
             .protocol
             .add_conversations(conversations(["a".into()]));
         deliver(&mut client, welcome());
-        deliver(&mut client, joined(CONNECT, &[("a", None)]));
+        deliver(&mut client, join_reply(CONNECT, &[("a", None)]));
         end_pause(&mut client);
         deliver(&mut client, room_error("a", ErrorCode::NotAllowed));
         let pushes = ["late", "a", "new"].map(|name| deliver(&mut client, new_conversation(name)));
@@ -1324,7 +1369,7 @@ fn stale_conversation_is_unsubscribed_before_it_is_subscribed() {
 
 /// Returns a client at offset 8 in conversation `a`, with a takeover (command 2) pending.
 fn taking_over(fields: &Value) -> (TestClient, Option<Resume>) {
-    let mut client = connected();
+    let mut client = connected_client();
     deliver(&mut client, new_conversation("a"));
     deliver(&mut client, message("a", 1, 8));
     let command = json!({"id": 2, "subscribe": fields}).to_string();
@@ -1337,7 +1382,7 @@ fn taking_over(fields: &Value) -> (TestClient, Option<Resume>) {
 
 /// Returns the reply to a join of room `a` that recovers the messages after `offset`, up to 9.
 fn recovered(id: u32, offset: u64) -> Reply {
-    let mut reply = joined(id, &[("a", None)]);
+    let mut reply = join_reply(id, &[("a", None)]);
     if let Reply::JoinedAll { rooms, missed, .. } = &mut reply {
         rooms[0].outcome = Ok((at(1, offset), Some(true)));
         for offset in offset + 1..=9 {
@@ -1374,7 +1419,7 @@ fn takeover_starts_from_the_clients_or_the_conversations_position() {
 
 #[test]
 fn conversation_resumes_if_its_takeover_is_rejected() {
-    let rejected = || failed(2, ErrorCode::NotAllowed, "x");
+    let rejected = || failure_reply(2, ErrorCode::NotAllowed, "x");
     let (mut client, _) = taking_over(&from_offset(7));
     let replies = deliver(&mut client, rejected());
     assert!(replies.len() == 2 && replies[1]["push"]["pub"]["offset"] == 9);
@@ -1395,7 +1440,7 @@ fn conversation_resumes_if_its_takeover_is_rejected() {
 
 #[test]
 fn takeover_reconnects_only_if_rejected_after_an_overflow() {
-    let rejected = failed(2, ErrorCode::NotAllowed, "x");
+    let rejected = failure_reply(2, ErrorCode::NotAllowed, "x");
     for (reply, continues) in [(recovered(2, 7), true), (rejected, false)] {
         let (mut client, _) = taking_over(&from_offset(7));
         for offset in 10..10_000 {
@@ -1431,7 +1476,7 @@ fn paused() -> TestClient {
 #[test]
 fn conversation_messages_are_held_until_the_sdk_can_take_over() {
     let resume = |client: &mut TestClient| {
-        pong(client);
+        send_pong(client);
         assert!(client.protocol.on_deadline(SystemClock.now()));
         deliver(client, Outgoing::Ping)
     };
@@ -1459,7 +1504,9 @@ fn the_pause_after_connect_is_bounded_in_time_and_bytes() {
     let mut client = paused();
     assert_eq!(end_pause(&mut client).len(), 3);
     let mut client = paused();
-    assert!((10..100_000).any(|offset| !buffers(&mut client, message("a", 1, offset)).is_empty()));
+    assert!(
+        (10..100_000).any(|offset| !deliver_raw(&mut client, message("a", 1, offset)).is_empty())
+    );
 }
 
 #[test]
@@ -1480,7 +1527,7 @@ fn removing_a_member_after_subscription_expiry_does_not_disconnect() {
 
 #[test]
 fn commands_with_the_same_id_get_their_own_replies_in_any_order() {
-    let mut client = connected();
+    let mut client = connected_client();
     let commands =
         r#"{"id":5,"presence":{"channel":"a"}} {"id":5,"presence_stats":{"channel":"a"}}"#;
     inputs(&mut client, commands);
@@ -1497,7 +1544,7 @@ fn commands_with_the_same_id_get_their_own_replies_in_any_order() {
 
 #[test]
 fn every_publish_retry_gets_a_reply() {
-    let mut client = connected();
+    let mut client = connected_client();
     for id in [5, 5, 6, 5] {
         let publish = json!({"id": id, "publish": {"channel": "a", "data": 1}});
         request(&mut client, publish.to_string());
@@ -1516,7 +1563,7 @@ fn every_publish_retry_gets_a_reply() {
 #[test]
 fn published_message_id_format_is_stable() {
     let publish = request(
-        &mut connected(),
+        &mut connected_client(),
         r#"{"id":57,"publish":{"channel":"a","data":1}}"#,
     );
     let random = publish.id().unwrap().strip_prefix("m57.").unwrap();
@@ -1525,12 +1572,15 @@ fn published_message_id_format_is_stable() {
 
 #[test]
 fn late_reply_to_an_abandoned_subscribe_does_not_affect_the_next() {
-    let mut client = connected();
+    let mut client = connected_client();
     let commands = r#"{"id":2,"subscribe":{"channel":"a"}} {"id":3,"unsubscribe":{"channel":"a"}}
         {"id":2,"subscribe":{"channel":"a"}}"#;
     inputs(&mut client, commands);
-    deliver(&mut client, joined(2, &[("a", Some(ErrorCode::Unknown))]));
-    deliver(&mut client, joined(2, &[("a", None)]));
+    deliver(
+        &mut client,
+        join_reply(2, &[("a", Some(ErrorCode::Unknown))]),
+    );
+    deliver(&mut client, join_reply(2, &[("a", None)]));
     assert!(
         client.take_own_request().is_none(),
         "the session must stay in the room"
@@ -1540,10 +1590,13 @@ fn late_reply_to_an_abandoned_subscribe_does_not_affect_the_next() {
 
 #[test]
 fn refreshed_position_survives_an_intervening_backend_subscription() {
-    let mut client = connected();
+    let mut client = connected_client();
     subscribe(&mut client, "a");
     deliver(&mut client, message("a", 1, 8));
-    assert_eq!(resubscribed(&mut client, quiet("a", 30, NOW_MS)), "-a");
+    assert_eq!(
+        resubscribed(&mut client, quiet_position("a", 30, NOW_MS)),
+        "-a"
+    );
     deliver(&mut client, subscribed_by_backend("a"));
     deliver(&mut client, room_error("a", ErrorCode::NotAllowed));
     let again = json!({"id": 3, "subscribe": from_offset(8)}).to_string();

@@ -1,3 +1,6 @@
+//! Tests for how a draining node (n1) disposes of its sessions. It normally redirects each session
+//! to the node that now owns the user (n2), and closes the session if that is impossible.
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,7 +12,7 @@ use crate::router::tests::{is_leaving, session, view, with_silent_peer};
 use crate::router::{Router, Session};
 
 /// Returns a node that has left the ring, with 100 sessions whose users another node owns.
-fn draining() -> (Arc<Router>, Drain, Vec<Arc<Session>>) {
+fn start_draining() -> (Arc<Router>, Drain, Vec<Arc<Session>>) {
     let router = Arc::new(with_silent_peer().0);
     let current = view(&["n1", "n2"]);
     let mut members = current.members.clone();
@@ -22,7 +25,7 @@ fn draining() -> (Arc<Router>, Drain, Vec<Arc<Session>>) {
     (router, drain, sessions)
 }
 
-async fn until(condition: impl Fn() -> bool) {
+async fn wait_until(condition: impl Fn() -> bool) {
     while !condition() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -30,7 +33,7 @@ async fn until(condition: impl Fn() -> bool) {
 
 #[tokio::test]
 async fn closes_sessions_gradually_if_their_owner_is_unreachable() {
-    let (router, drain, sessions) = draining();
+    let (router, drain, sessions) = start_draining();
     let topology = router.topology();
     let n2 = topology.link(&NodeId::new("n2").unwrap()).unwrap();
     n2.set_reachable(false);
@@ -48,11 +51,12 @@ async fn closes_sessions_gradually_if_their_owner_is_unreachable() {
     };
     // The schedule spreads these sessions over no more than a second.
     let drain = drain.move_sessions(Instant::now() + Duration::from_secs(20));
+    // Make n2 reachable again after 10 closes. The remaining sessions must then be redirected.
     let recovery = async {
-        until(|| closed() >= 10).await;
+        wait_until(|| closed() >= 10).await;
         n2.set_reachable(true);
         let before = closed();
-        until(|| closed() + redirected() == sessions.len()).await;
+        wait_until(|| closed() + redirected() == sessions.len()).await;
         (before, closed())
     };
     tokio::select! {
@@ -71,12 +75,14 @@ async fn closes_sessions_gradually_if_their_owner_is_unreachable() {
 
 #[tokio::test]
 async fn closes_sessions_immediately_if_no_other_node_remains() {
-    let (router, drain, sessions) = draining();
+    let (router, drain, sessions) = start_draining();
     let current = Arc::clone(&router.topology().view);
     let mut members = current.members.clone();
+    // n2 starts draining as well, which leaves no node to redirect to.
     members[1].draining = true;
     router.apply_view(Arc::new(current.with_members(members)));
     let drain = drain.move_sessions(Instant::now() + Duration::from_secs(20));
+    // Poll the drain exactly once.
     tokio::select! {
         biased;
         () = drain => panic!("the sessions are still open"),

@@ -9,11 +9,11 @@ use ringpost_protocol::link::{Contents, Envelope};
 use ringpost_protocol::link::{Reply, ReplyBody, Request};
 
 use super::counting::{link, message, remote_user};
-use super::{local_user, session, with_silent_peer, written};
+use super::{local_user, session, take_output, with_silent_peer};
 use crate::router::{Batches, PeerLink, Router, Session};
 
 /// Returns a node, its connected link, a user owned by the peer, and a session for a local user.
-fn linked() -> (Router, Arc<PeerLink>, UserId, Arc<Session>) {
+fn node_with_connected_peer() -> (Router, Arc<PeerLink>, UserId, Arc<Session>) {
     let (router, _) = with_silent_peer();
     let link = link(&router);
     link.lock().connected();
@@ -53,6 +53,7 @@ fn batched_messages_travel_together_in_order() {
     sender.outbox().open(None);
     send_all(&router, &sender, [&local, &remote], &["a", "b", "c"]);
     let batch = link.take_batch(10, 1 << 20);
+    // The remote user's three messages share one envelope.
     let [(seq, Request::Envelope(envelope))] = &batch[..] else {
         panic!("{batch:?}");
     };
@@ -62,13 +63,15 @@ fn batched_messages_travel_together_in_order() {
         .collect();
     assert_eq!(ids, ["a", "b", "c"]);
     assert_eq!((envelope.messages(), envelope.body_bytes()), (3, 15));
+    // Six messages came in: three were delivered locally, and three were forwarded.
     let counters = router.counters();
     assert_eq!(counters.messages_in.get(), 6);
     assert_eq!(counters.messages_out.get(), 3);
     assert_eq!(counters.forwarded.get(), 3);
     // Every message has a receipt.
-    let here = written(&sender);
+    let here = take_output(&sender);
     assert_eq!(here.matches(r#""status":"sent""#).count(), 3, "{here}");
+    // The peer reports its user as offline. That one reply fails all three forwarded messages.
     let outcome = Outcome::Offline;
     let body = ReplyBody::None;
     router.link_reply(
@@ -80,14 +83,14 @@ fn batched_messages_travel_together_in_order() {
             body,
         },
     );
-    let failed = written(&sender);
+    let failed = take_output(&sender);
     assert_eq!(failed.matches(r#""code":"offline""#).count(), 3, "{failed}");
     assert_eq!(counters.offline.get(), 3);
 }
 
 #[test]
 fn generated_ids_are_distinct() {
-    let (router, link, remote, sender) = linked();
+    let (router, link, remote, sender) = node_with_connected_peer();
     let mut batches = Batches::default();
     for body in ["1", "2"] {
         let send = SendRequest {
@@ -112,9 +115,10 @@ fn generated_ids_are_distinct() {
 
 #[test]
 fn messages_without_an_id_need_no_reply_but_failures_are_counted() {
-    let (router, link, remote, sender) = linked();
+    let (router, link, remote, sender) = node_with_connected_peer();
     send_all(&router, &sender, [&remote, &remote], &["", ""]);
     let batch = link.take_batch(10, 1 << 20);
+    // Two IDs times two recipients make four messages. Sequence number 0 requests no reply.
     assert!(matches!(&batch[..], [(0, Request::Envelope(envelope))] if envelope.messages() == 4));
     // With the link down and its queue full, every message fails.
     drop(link.lock().disconnected());
@@ -129,7 +133,7 @@ fn messages_without_an_id_need_no_reply_but_failures_are_counted() {
 
 #[test]
 fn messages_to_one_recipient_stay_in_order() {
-    let (router, link, remote, sender) = linked();
+    let (router, link, remote, sender) = node_with_connected_peer();
     let mut batches = Batches::default();
     let to = || Recipient::from(&remote);
     for (id, qos, echo) in [
@@ -150,6 +154,7 @@ fn messages_to_one_recipient_stay_in_order() {
     }
     router.flush(&sender, &mut batches);
     let batch = link.take_batch(10, 1 << 20);
+    // Only adjacent messages of the same kind are merged, so the seven become six requests.
     let kinds = batch.iter().map(|(seq, request)| match request {
         Request::Envelope(_) if *seq == 0 => "unnamed",
         Request::Envelope(it) if it.except.is_some() => "without echo",
@@ -165,7 +170,8 @@ fn messages_to_one_recipient_stay_in_order() {
 
 #[test]
 fn large_batches_are_split() {
-    let (router, link, remote, sender) = linked();
+    let (router, link, remote, sender) = node_with_connected_peer();
+    // 1,000 messages for one recipient must be split across requests of bounded size.
     send_all(&router, &sender, [&remote, &remote], &[""; 500]);
     let batch = link.take_batch(100, 1 << 20);
     let sizes = batch.iter().map(|(_, request)| request.size());
@@ -174,8 +180,9 @@ fn large_batches_are_split() {
 
 #[test]
 fn reused_id_does_not_mute_the_earlier_message() {
-    let (router, _, remote, sender) = linked();
+    let (router, _, remote, sender) = node_with_connected_peer();
     let to = [Recipient::from(&remote), Recipient::from(sender.user())];
+    // Use the ID `m` twice: with echo for the remote user, then without echo for the sender.
     for (to, echo) in to.into_iter().zip([true, false]) {
         let send = SendRequest {
             echo,
@@ -189,7 +196,7 @@ fn reused_id_does_not_mute_the_earlier_message() {
 
 #[test]
 fn disabling_echo_does_not_mute_the_id_in_other_streams() {
-    let (router, _, _, sender) = linked();
+    let (router, _, _, sender) = node_with_connected_peer();
     let room = |name| StreamKey::Room(ringpost_base::id::RoomName::new(name).unwrap());
     let send = SendRequest {
         echo: false,

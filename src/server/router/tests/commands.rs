@@ -17,6 +17,7 @@ fn bob() -> UserId {
     UserId::new("bob").unwrap()
 }
 
+/// Builds a command that closes all of Bob's sessions with the close code `code`.
 fn close(code: u16) -> SessionCommand {
     let close = CustomClose {
         code,
@@ -42,13 +43,15 @@ fn commands_for_anonymous_clients_are_bounded_and_do_not_block_others() {
         sessions: Selection::of(None),
         ..close(4501)
     };
-    let mut answers = (0..1000).map(|_| submit(for_anonymous.clone()).try_recv());
+    // Submit commands for anonymous clients until one is rejected as `Busy`.
+    let mut responses = (0..1000).map(|_| submit(for_anonymous.clone()).try_recv());
     assert_eq!(
-        answers.find_map(Result::ok),
+        responses.find_map(Result::ok),
         Some((Outcome::Busy, ReplyBody::None))
     );
-    let answer = submit(close(4501)).try_recv();
-    assert_eq!(answer, Ok((Outcome::Done, ReplyBody::Closed(0))));
+    // A command for a named user still runs. Bob has no sessions, so it closes none.
+    let response = submit(close(4501)).try_recv();
+    assert_eq!(response, Ok((Outcome::Done, ReplyBody::Closed(0))));
 }
 
 #[tokio::test]
@@ -76,6 +79,7 @@ async fn paced_messages_leave_capacity_for_others() {
     for send in &mut paced {
         assert!(tokio::task::unconstrained(send).now_or_never().is_none());
     }
+    // An immediate receipt would be a rejection. There is none, so the message was queued.
     let receipt = service.send(&from, &message(100), None).try_recv();
     assert!(receipt.is_err(), "{receipt:?}");
 }
@@ -91,6 +95,7 @@ fn unsubscribe_invalidates_only_joins_of_its_room() {
     assert!(may_enter(&rooms[..]));
     session.note_unsubscribe(Some(&rooms[0]));
     assert!(!may_enter(&rooms[..]) && may_enter(&rooms[1..]));
+    // `None` unsubscribes from every room.
     session.note_unsubscribe(None);
     assert!(!may_enter(&rooms[1..]));
 }

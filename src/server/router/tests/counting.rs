@@ -30,6 +30,7 @@ pub(super) fn remote_user(router: &Router) -> UserId {
     remote.next().unwrap()
 }
 
+/// Builds a send request with a 5-byte body.
 pub(super) fn message(id: &str, to: Recipient, qos: Qos) -> SendRequest<'_> {
     SendRequest {
         id: id.into(),
@@ -42,6 +43,7 @@ pub(super) fn message(id: &str, to: Recipient, qos: Qos) -> SendRequest<'_> {
     }
 }
 
+/// Returns the link to the node's first peer.
 pub(super) fn link(router: &Router) -> Arc<PeerLink> {
     let topology = router.topology();
     Arc::clone(topology.links().next().unwrap())
@@ -76,10 +78,12 @@ fn a_stored_message_is_forwarded_once_but_each_rejection_is_counted() {
         let send = message(id, Recipient::Stream(to.clone()), Qos::AtLeastOnce);
         router.send(&sender, &send);
     }
+    // The first message (5 bytes) fills the queue, which rejects the second.
     assert_eq!(forward_counts(&router), (1, 5, 1));
     for _ in 0..10 {
         run_for(&router, &clock, Duration::from_millis(100));
     }
+    // Each retry of the second message was rejected and counted again.
     let (messages, bytes, full) = forward_counts(&router);
     assert_eq!((messages, bytes), (1, 5));
     assert!(full > 5, "{full}");
@@ -94,6 +98,7 @@ fn a_qos_0_message_rejected_by_a_full_queue_does_not_count_as_forwarded() {
         let send = message(id, Recipient::Stream(to.clone()), Qos::AtMostOnce);
         router.send(&sender, &send);
     }
+    // Only the first message (5 bytes) fits. The other two are rejected.
     assert_eq!(forward_counts(&router), (1, 5, 2));
 }
 
@@ -114,8 +119,9 @@ fn a_delivery_notice_does_not_count_as_a_message() {
     link(&router).lock().connected();
     let local = local_user(&router);
     let remote = remote_user(&router);
-    let here = session(&router, &local);
-    here.outbox().open(None);
+    let local_session = session(&router, &local);
+    local_session.outbox().open(None);
+    // Routes a message of `body_bytes` bytes, or a delivery notice if that is 0.
     let route = |to: &UserId, body_bytes| {
         let payload = if body_bytes == 0 {
             Contents::Delivered {
@@ -170,6 +176,7 @@ fn full_window_is_counted_once_until_the_next_reply() {
         outcome: Outcome::Done,
         body: ReplyBody::None,
     };
+    // One reply frees one slot in the window.
     router.link_reply(&link, reply(1));
     assert_eq!(link.take_batch(100, 1 << 20).len(), 1);
     assert_eq!(full(), 2, "the second message is blocked again");
@@ -203,8 +210,8 @@ fn histograms_record_durations_by_path() {
         Request::Envelope(_) => (*seq, Duration::from_secs(1), ReplyBody::None),
         other => panic!("{other:?}"),
     });
-    for (seq, took, body) in kinds {
-        clock.advance(took);
+    for (seq, latency, body) in kinds {
+        clock.advance(latency);
         let outcome = Outcome::Done;
         router.link_reply(
             &link,
@@ -238,14 +245,15 @@ fn histograms_record_durations_by_path() {
     assert_eq!(summary(&timings.receipts[1]), (1, 2.0));
     assert_eq!(summary(&timings.receipts[0]), (2, 3.0));
     assert_eq!(summary(&timings.replication), (0, 0.0));
-    let within = |seconds: f64| BOUNDS.partition_point(|bound| *bound < seconds);
+    let bucket_index = |seconds: f64| BOUNDS.partition_point(|bound| *bound < seconds);
     let hops = timings.hop.get().buckets;
-    assert_eq!((hops[within(2.0)], hops[within(3.0)]), (1, 1));
+    assert_eq!((hops[bucket_index(2.0)], hops[bucket_index(3.0)]), (1, 1));
 }
 
 #[test]
 fn suspicion_is_counted_again_only_after_the_member_recovers() {
     let (router, _) = with_silent_peer();
+    // Applies a view with `n2` in `state`, and returns the number of suspicions so far.
     let publish = |state| {
         let known = view(&["n1", "n2", "n3"]);
         let members = known.members.iter().map(|member| Member {
@@ -264,11 +272,12 @@ fn suspicion_is_counted_again_only_after_the_member_recovers() {
     assert_eq!(states.map(publish), [0, 1, 1, 1, 2, 2]);
 }
 
-fn sources(folder: &File, all: &mut String) {
+/// Appends every Rust file under `folder` to `all`, with whitespace removed.
+fn append_sources(folder: &File, all: &mut String) {
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            sources(&path, all);
+            append_sources(&path, all);
         } else if path.extension().is_some_and(|kind| kind == "rs") {
             let text = fs::read_to_string(&path).unwrap();
             all.extend(text.chars().filter(|c| !c.is_whitespace()));
@@ -279,7 +288,7 @@ fn sources(folder: &File, all: &mut String) {
 #[test]
 fn every_counter_is_used() {
     let mut all = String::new();
-    sources(&File::new(env!("CARGO_MANIFEST_DIR")).join(".."), &mut all);
+    append_sources(&File::new(env!("CARGO_MANIFEST_DIR")).join(".."), &mut all);
     // A counter is either incremented directly or selected from among several.
     let is_counted = |name: &str| {
         let suffixes = [".inc(", ".inc_by(", ")", ",", ";"];

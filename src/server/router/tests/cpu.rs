@@ -27,10 +27,12 @@ fn assert_is_charged(request: impl Fn(&Router, &Arc<Session>, RoomName)) {
     let room = rooms.find(|room| !node.topology().is_mine(room.as_str()));
     let [user, bystander] = [0, 1].map(|index| session(&node, &pair.users[index]));
     pair.run(Duration::from_secs(2));
+    // Discard the welcome.
     read(&user);
 
     pair.cpu_of_second = Duration::from_secs(1);
     request(&node, &user, room.unwrap());
+    // `charge(0)` returns the current debt. Nothing is charged until the reply arrives.
     assert!(user.charge(0).is_zero());
     pair.run(Duration::from_millis(500));
     assert_eq!(read(&user).len(), 1);

@@ -8,6 +8,7 @@ use ringpost_protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRe
 use super::{bootstrap, run_for, session, standalone_node};
 
 const LISTENERS: u64 = 500;
+/// The most listeners that one fan-out turn may deliver to.
 const TURN_MAX: u64 = 100;
 
 #[test]
@@ -45,15 +46,16 @@ fn large_rooms_fan_out_in_small_turns() {
             meta: SendMeta::default(),
         };
         router.send(&listeners[0], &send);
-        let mut last = before;
+        // Run one turn at a time, and check how many deliveries each one adds.
+        let mut delivered_so_far = before;
         loop {
-            let new = delivered() - last;
+            let new = delivered() - delivered_so_far;
             assert!(new <= TURN_MAX, "{new} listeners in one turn");
-            last += new;
+            delivered_so_far += new;
             if !router.fan_out_next() {
                 break;
             }
         }
-        assert_eq!(last - before, LISTENERS);
+        assert_eq!(delivered_so_far - before, LISTENERS);
     }
 }

@@ -62,11 +62,13 @@ fn announcements_never_fill_a_link_and_the_gap_is_reported_later() {
         .find(|name| router.topology().is_mine(name.as_str()))
         .unwrap();
     report_mass_join(&router, &room, true);
+    // Even after 5,000 joins, the link's queue has space for other requests.
     for number in 0..50 {
         let request = Request::Unregister(StreamKey::Room(room.clone()), SessionId(number));
         assert!(link.push(request, None, router.deadline()).is_ok());
     }
-    let sent = || {
+    // Drains the link and returns, for each announcement, whether it reports a gap.
+    let take_gap_flags = || {
         let requests = link.take_batch(usize::MAX, usize::MAX).into_iter();
         let changes = requests.filter_map(|(_, request)| match request {
             Request::Clients(changes) => Some(changes.is_gap()),
@@ -80,13 +82,15 @@ fn announcements_never_fill_a_link_and_the_gap_is_reported_later() {
     };
 
     announce_gaps();
+    // The queue still holds the announcements that were not skipped, but no gap yet.
     let skipped = router.counters().announcements_skipped.get();
     assert_eq!(
-        sent(),
+        take_gap_flags(),
         vec![false; 5000 - usize::try_from(skipped).unwrap()]
     );
+    // Now that the queue has drained, a single gap stands in for all skipped announcements.
     announce_gaps();
-    assert_eq!(sent(), [true]);
+    assert_eq!(take_gap_flags(), [true]);
 }
 
 #[test]
@@ -112,8 +116,9 @@ fn too_many_changes_in_a_tick_report_a_gap_to_followers() {
     router.join_next(&mut router.begin_join(&follower, join, false).unwrap());
     router.tick();
     report_mass_join(&router, &room, false);
+    // Only 4,096 changes are announced in one tick. The rest are skipped.
     assert_eq!(router.counters().announcements_skipped.get(), 5000 - 4096);
-    let read_gaps = || {
+    let count_gaps = || {
         let outbox = follower.outbox();
         let mut gaps = 0;
         while let Poll::Ready(taken) = outbox.poll_take(&Context::from_waker(Waker::noop())) {
@@ -127,9 +132,10 @@ fn too_many_changes_in_a_tick_report_a_gap_to_followers() {
         }
         gaps
     };
-    assert_eq!(read_gaps(), 0);
+    // The gap is reported on the next tick.
+    assert_eq!(count_gaps(), 0);
     router.tick();
-    assert_eq!(read_gaps(), 1);
+    assert_eq!(count_gaps(), 1);
 }
 
 #[test]

@@ -31,14 +31,15 @@ use tokio::sync::oneshot;
 use super::counting::{message, remote_user};
 use super::slow_readers::read;
 use super::two_nodes::Pair;
-use super::{INTERRUPTION, request_self, session, written};
+use super::{INTERRUPTION, request_self, session, take_output};
 use crate::router::continuation::Continuation;
 use crate::router::replies::ReplyTo;
 use crate::router::{MemberStatus, Recovery, Router, Session, SessionConfig};
 use crate::session::{self, ClientSession, SessionContext};
 
 const SECOND: Duration = Duration::from_secs(1);
-const MOMENT: Duration = Duration::from_millis(10);
+/// One step of the simulated network.
+const STEP: Duration = Duration::from_millis(10);
 /// Time for the first node to read a room index and check its rooms. Its replica must confirm each
 /// response.
 const CONFIRMED: Duration = Duration::from_millis(150);
@@ -49,10 +50,11 @@ struct Chat {
     pair: Pair,
     room: RoomName,
     user: UserId,
+    /// The number of messages sent so far, which is also the ID of the latest one.
     sent: u32,
 }
 
-fn nobody() -> Continuation {
+fn discard_reply() -> Continuation {
     Continuation::DISCARD
 }
 
@@ -84,14 +86,14 @@ impl Chat {
     }
 
     /// Updates the room's members, and returns the resulting index change.
-    fn write(&self, update: &MemberUpdate) -> IndexChange {
+    fn update_members(&self, update: &MemberUpdate) -> IndexChange {
         let mut changes = Vec::new();
         let written = self.pair.nodes[0].with_shard(&self.key(), |shard, ctx| {
             shard
                 .streams
                 .change_members(ctx, &self.room, update, |applied| {
                     changes = applied;
-                    nobody()
+                    discard_reply()
                 })
         });
         written.unwrap();
@@ -99,8 +101,9 @@ impl Chat {
     }
 
     /// Adds the user and waits for the announcement to complete, sending messages throughout.
+    /// `hides_history` hides the messages sent before the addition from the new member.
     fn add(&mut self, hides_history: bool) {
-        let change = self.write(&MemberUpdate {
+        let change = self.update_members(&MemberUpdate {
             add: vec![self.user.clone()],
             grant: Grant {
                 data: None,
@@ -109,7 +112,7 @@ impl Chat {
             },
             ..MemberUpdate::default()
         });
-        self.talk(10);
+        self.send_stored_messages(10);
         self.index_and_announce(&change);
     }
 
@@ -122,7 +125,7 @@ impl Chat {
                 ctx,
                 ctx.partition(&inbox),
                 std::slice::from_ref(change),
-                nobody,
+                discard_reply,
             )
         });
         indexed.unwrap();
@@ -139,26 +142,27 @@ impl Chat {
             shard.subscribers.announce(ctx, &announcement, done.into());
         });
         while !is_done.load(Ordering::Relaxed) {
-            self.talk(1);
+            self.send_stored_messages(1);
         }
     }
 
     /// Removes the user from the room, without an announcement.
     fn remove(&self) {
-        self.write(&MemberUpdate {
+        self.update_members(&MemberUpdate {
             remove: vec![self.user.clone()],
             ..MemberUpdate::default()
         });
     }
 
     /// Sends one stored message per step, with increasing IDs.
-    fn talk(&mut self, count: u32) {
+    fn send_stored_messages(&mut self, count: u32) {
         for _ in 0..count {
             self.send(Qos::AtLeastOnce);
-            self.pair.run(MOMENT);
+            self.pair.run(STEP);
         }
     }
 
+    /// Sends one message to the room from the first node, without advancing the clock.
     fn send(&mut self, qos: Qos) {
         self.sent += 1;
         let id = self.sent.to_string();
@@ -166,6 +170,7 @@ impl Chat {
         self.pair.nodes[0].send(&self.pair.sender, &send);
     }
 
+    /// Opens a session for the user on the second node, and runs for one second.
     fn connect(&mut self) -> Arc<Session> {
         let session = session(&self.pair.nodes[1], &self.user);
         self.pair.run(SECOND);
@@ -191,8 +196,8 @@ impl Chat {
                 .build();
             runtime.unwrap().block_on(async {
                 while rest.as_mut().now_or_never().is_none() {
-                    self.pair.run(MOMENT);
-                    tokio::time::advance(MOMENT).await;
+                    self.pair.run(STEP);
+                    tokio::time::advance(STEP).await;
                 }
             });
         }
@@ -200,7 +205,7 @@ impl Chat {
     }
 
     /// Sends to the room as a client, and returns the receipt's status or error code.
-    fn say(&mut self, session: &Arc<Session>, qos: u8) -> Value {
+    fn send_as_client(&mut self, session: &Arc<Session>, qos: u8) -> Value {
         let to = json!({"room": self.room.as_str()});
         self.request(
             session,
@@ -215,6 +220,7 @@ impl Chat {
     }
 
     /// Returns a chat with the given access rules, and a session for the member.
+    /// If `joins` is set, the session also joins the room explicitly.
     fn with_member(access: Arc<Access>, joins: bool) -> (Self, Arc<Session>) {
         let mut chat = Self::new();
         chat.pair.nodes[1].config.access.store(access);
@@ -226,14 +232,14 @@ impl Chat {
                 json!({"type": "join", "room": chat.room.as_str()}),
             );
         }
-        assert_eq!(chat.say(&session, 1), "accepted");
+        assert_eq!(chat.send_as_client(&session, 1), "accepted");
         assert_eq!(session.is_in(&chat.room), joins);
         (chat, session)
     }
 
     /// Runs for one second, and returns the message IDs and `member` events that a session
     /// received.
-    fn received(&mut self, session: &Session) -> (Vec<u32>, Vec<bool>) {
+    fn run_and_receive(&mut self, session: &Session) -> (Vec<u32>, Vec<bool>) {
         self.pair.run(SECOND);
         let frames = read(session);
         let of = |kind: &'static str| frames.iter().filter(move |frame| frame["type"] == kind);
@@ -250,6 +256,7 @@ fn rule(keys: &str) -> Arc<Access> {
     })
 }
 
+/// Parses a message's numeric ID.
 fn number(message: &Value) -> u32 {
     message["id"].as_str().unwrap().parse().unwrap()
 }
@@ -262,11 +269,13 @@ fn member_receives_each_message_after_the_welcome_once() {
     chat.pair.run(SECOND);
     let session = session(&chat.pair.nodes[1], &chat.user);
     while session.outbox().is_held() {
-        chat.talk(1);
+        chat.send_stored_messages(1);
     }
     let welcomed = chat.sent;
-    chat.talk(20);
-    let (ids, events) = chat.received(&session);
+    chat.send_stored_messages(20);
+    let (ids, events) = chat.run_and_receive(&session);
+    // Delivery starts after the session opens, and no later than the first message after the
+    // welcome.
     assert!(before < ids[0] && ids[0] <= welcomed + 1, "{ids:?}");
     assert_eq!(ids, (ids[0]..=chat.sent).collect::<Vec<_>>());
     assert!(events.is_empty());
@@ -277,7 +286,7 @@ fn member_receives_each_message_after_the_welcome_once() {
 fn added_member_receives_each_message_once_across_join_and_leave() {
     let mut chat = Chat::new();
     let session = chat.connect();
-    chat.talk(5);
+    chat.send_stored_messages(5);
     chat.add(false);
     assert!(session.member_status(&chat.room).grant().is_some());
     let node = Arc::clone(&chat.pair.nodes[1]);
@@ -290,11 +299,12 @@ fn added_member_receives_each_message_once_across_join_and_leave() {
     };
     let mut joining = node.begin_join(&session, join, false).unwrap();
     while node.join_next(&mut joining) {}
-    chat.talk(20);
+    chat.send_stored_messages(20);
     node.leave(&session, &chat.room);
-    chat.talk(10);
+    chat.send_stored_messages(10);
+    // Messages 1-5 predate the membership. The addition produces one `member` event.
     assert_eq!(
-        chat.received(&session),
+        chat.run_and_receive(&session),
         ((6..=chat.sent).collect(), vec![true])
     );
 }
@@ -302,7 +312,7 @@ fn added_member_receives_each_message_once_across_join_and_leave() {
 #[test]
 fn open_session_learns_of_an_older_membership_indexed_late() {
     let mut chat = Chat::new();
-    let change = chat.write(&MemberUpdate {
+    let change = chat.update_members(&MemberUpdate {
         add: vec![chat.user.clone()],
         ..MemberUpdate::default()
     });
@@ -316,7 +326,7 @@ fn open_session_learns_of_an_older_membership_indexed_late() {
     let session = chat.connect();
     assert_eq!(session.member_status(&chat.room), MemberStatus::NoMember);
     chat.index_and_announce(&change);
-    assert_eq!(chat.received(&session).1, [true]);
+    assert_eq!(chat.run_and_receive(&session).1, [true]);
 }
 
 #[test]
@@ -330,13 +340,13 @@ fn late_membership_reports_a_gap_if_messages_were_dropped() {
         }));
         let mut session = chat.connect();
         let add = |chat: &Chat, user: &UserId| {
-            chat.write(&MemberUpdate {
+            chat.update_members(&MemberUpdate {
                 add: vec![user.clone()],
                 ..MemberUpdate::default()
             })
         };
         add(&chat, &UserId::new("other").unwrap());
-        chat.talk(60);
+        chat.send_stored_messages(60);
         chat.pair.run(SECOND);
         let change = add(&chat, &chat.user);
         // Otherwise, the room's owner would write the index and announce the addition in time.
@@ -350,7 +360,7 @@ fn late_membership_reports_a_gap_if_messages_were_dropped() {
             session = chat.connect();
             chat.pair.clock.advance_wall_clock(5000);
         }
-        chat.talk(since_addition);
+        chat.send_stored_messages(since_addition);
         chat.index_and_announce(&change);
         chat.pair.run(SECOND);
         let frames = read(&session);
@@ -362,6 +372,7 @@ fn late_membership_reports_a_gap_if_messages_were_dropped() {
 
 #[test]
 fn delayed_room_reports_a_gap_if_messages_were_dropped() {
+    // With `read_max` at 50, a backlog of 5 messages can be replayed, but one of 60 cannot.
     for (meanwhile, has_gap) in [(5, false), (60, true)] {
         let mut chat = Chat::of(Pair::of(1 << 20, |mut node| {
             node.config.streams.conversations.read_max = 50;
@@ -372,10 +383,10 @@ fn delayed_room_reports_a_gap_if_messages_were_dropped() {
         chat.pair.drops = |request| matches!(request, Request::Query(PeerQuery::Membership { .. }));
         let session = chat.connect();
         while session.outbox().is_held() {
-            chat.pair.run(MOMENT);
+            chat.pair.run(STEP);
         }
         chat.pair.clock.advance_wall_clock(5000);
-        chat.talk(meanwhile);
+        chat.send_stored_messages(meanwhile);
         chat.pair.drops = |_| false;
         chat.pair.run(15 * SECOND);
         let frames = read(&session);
@@ -391,10 +402,10 @@ fn session_receives_its_start_position_in_a_room() {
     for is_open in [true, false] {
         let mut chat = Chat::new();
         let open = is_open.then(|| chat.connect());
-        chat.talk(5);
+        chat.send_stored_messages(5);
         chat.add(false);
         let session = open.unwrap_or_else(|| session(&chat.pair.nodes[1], &chat.user));
-        chat.talk(30);
+        chat.send_stored_messages(30);
         chat.request(&session, json!({"type": "rooms"}));
         chat.pair.run(SECOND);
         let frames = read(&session);
@@ -427,14 +438,14 @@ fn removed_member_receives_no_later_messages_at_any_latency() {
         chat.add(false);
         let session = chat.connect();
         chat.pair.latency = latency;
-        chat.talk(3);
+        chat.send_stored_messages(3);
         chat.remove();
         let last = chat.sent;
-        chat.talk(20);
+        chat.send_stored_messages(20);
         chat.pair.latency = 2;
         chat.pair.run(20 * SECOND);
-        chat.talk(3);
-        let (ids, events) = chat.received(&session);
+        chat.send_stored_messages(3);
+        let (ids, events) = chat.run_and_receive(&session);
         assert!(ids.iter().all(|id| *id <= last), "{latency}: {ids:?}");
         assert_eq!(events, [false], "{latency}");
         assert!(
@@ -454,15 +465,15 @@ fn no_transient_message_overtakes_a_removal() {
     chat.add(false);
     let session = chat.connect();
     chat.send(Qos::AtMostOnce);
-    assert_eq!(chat.received(&session).0, [chat.sent]);
+    assert_eq!(chat.run_and_receive(&session).0, [chat.sent]);
     // This message is still being delivered when the removal commits, so the removal waits for the
     // next delivery.
-    chat.talk(1);
+    chat.send_stored_messages(1);
     let stored = chat.sent;
     chat.remove();
-    chat.pair.run(6 * MOMENT);
+    chat.pair.run(6 * STEP);
     chat.send(Qos::AtMostOnce);
-    assert_eq!(chat.received(&session), (vec![stored], vec![false]));
+    assert_eq!(chat.run_and_receive(&session), (vec![stored], vec![false]));
 }
 
 #[test]
@@ -471,11 +482,12 @@ fn readded_member_receives_nothing_sent_while_removed() {
     chat.add(false);
     let session = chat.connect();
     chat.remove();
-    chat.talk(2);
+    chat.send_stored_messages(2);
     let last = chat.sent;
     chat.add(false);
-    let (ids, events) = chat.received(&session);
+    let (ids, events) = chat.run_and_receive(&session);
     assert_eq!(ids, (last + 1..=chat.sent).collect::<Vec<_>>());
+    // One `member` event for the removal, and one for the second addition.
     assert_eq!(events, [false, true]);
 }
 
@@ -493,7 +505,7 @@ fn only_actual_permission_changes_notify_and_only_the_affected_user() {
         (Some(&other), Permissions::Read, false, 1),
         (Some(&other), Permissions::ReadWrite, false, 0),
     ] {
-        chat.write(&MemberUpdate {
+        chat.update_members(&MemberUpdate {
             add: vec![user.unwrap_or(&chat.user).clone()],
             grant: Grant {
                 data: None,
@@ -502,10 +514,10 @@ fn only_actual_permission_changes_notify_and_only_the_affected_user() {
             },
             ..MemberUpdate::default()
         });
-        chat.talk(1);
+        chat.send_stored_messages(1);
         let expected = (vec![chat.sent], vec![true; events]);
         assert_eq!(
-            chat.received(&session),
+            chat.run_and_receive(&session),
             expected,
             "{user:?} {permissions:?}"
         );
@@ -515,7 +527,7 @@ fn only_actual_permission_changes_notify_and_only_the_affected_user() {
 #[test]
 fn pages_omit_hidden_messages() {
     let mut chat = Chat::new();
-    chat.talk(5);
+    chat.send_stored_messages(5);
     chat.add(true);
     let session = chat.connect();
     read(&session);
@@ -536,6 +548,7 @@ fn pages_omit_hidden_messages() {
             .iter()
             .map(number)
             .collect();
+        // Messages 1-5 were sent before the addition, so they are hidden.
         assert_eq!(ids, (6..=chat.sent).collect::<Vec<_>>());
     }
 }
@@ -555,11 +568,11 @@ fn quiet_room_announces_new_members_after_changes_to_other_rooms_expire() {
         ..MemberUpdate::default()
     };
     let own = std::mem::replace(&mut chat.room, neighbor);
-    chat.write(&update);
+    chat.update_members(&update);
     chat.room = own;
     chat.pair.run(6 * SECOND);
-    chat.write(&update);
-    assert_eq!(chat.received(&session).1, [true]);
+    chat.update_members(&update);
+    assert_eq!(chat.run_and_receive(&session).1, [true]);
 }
 
 #[test]
@@ -572,7 +585,7 @@ fn index_repair_includes_a_member_with_an_uncommitted_read() {
         let end = conversation.position(conversation.committed);
         shard
             .streams
-            .mark_read(ctx, &chat.room, &chat.user, end, |_| nobody())
+            .mark_read(ctx, &chat.room, &chat.user, end, |_| discard_reply())
             .unwrap();
         shard
             .streams
@@ -622,7 +635,7 @@ impl Chat {
             if test(session.member_status(&self.room)) {
                 return;
             }
-            self.pair.run(MOMENT);
+            self.pair.run(STEP);
         }
         panic!("{:?}", session.member_status(&self.room));
     }
@@ -680,9 +693,9 @@ fn subscribed_with(ids: std::ops::RangeInclusive<u32>) -> Vec<Received> {
 fn each_membership_creates_one_subscription_with_all_later_messages() {
     let mut chat = Chat::new();
     let session = chat.subscribe_late(None);
-    chat.talk(5);
+    chat.send_stored_messages(5);
     chat.add(false);
-    chat.talk(5);
+    chat.send_stored_messages(5);
     assert_eq!(
         chat.subscription_events(&session).0,
         subscribed_with(6..=chat.sent)
@@ -690,7 +703,7 @@ fn each_membership_creates_one_subscription_with_all_later_messages() {
     assert_eq!(session.subscriptions(Subscriptions::count).rooms, 0);
 
     chat.remove();
-    chat.talk(2);
+    chat.send_stored_messages(2);
     let last = chat.sent;
     chat.add(false);
     let (events, _) = chat.subscription_events(&session);
@@ -710,10 +723,10 @@ fn conversation_found_late_resumes_from_the_client_position() {
     chat.add(false);
     let (had, (_, position)) = (chat.sent, chat.subscription_events(&first));
     chat.pair.nodes[1].close(&first);
-    chat.talk(3);
+    chat.send_stored_messages(3);
     chat.pair.run(3 * SECOND);
     let second = chat.subscribe_late(position);
-    chat.talk(2);
+    chat.send_stored_messages(2);
     assert_eq!(
         chat.subscription_events(&second).0,
         subscribed_with(had + 1..=chat.sent)
@@ -770,10 +783,10 @@ fn check_revokes_a_join_based_on_an_ended_membership() {
     chat.lease(&unconfirmed, Basis::Membership, false);
     while node.join_next(&mut joining) {}
     assert!(unconfirmed.is_in(&chat.room));
-    chat.talk(30);
+    chat.send_stored_messages(30);
     for session in [confirmed, unconfirmed] {
         assert!(!session.is_in(&chat.room));
-        let frames = written(&session);
+        let frames = take_output(&session);
         assert!(frames.contains("no longer a member"), "{frames}");
         assert!(!frames.contains(r#""type":"message""#), "{frames}");
     }
@@ -786,14 +799,14 @@ fn expired_subscription_continues_as_a_conversation() {
     chat.add(false);
     session.change_subscriptions(|all| all.set_room_info(&chat.room, Some("1".into())));
     chat.lease(&session, Basis::Backend, true);
-    chat.talk(5);
+    chat.send_stored_messages(5);
     assert_eq!(
         chat.subscription_events(&session).0,
         subscribed_with(1..=chat.sent)
     );
     assert_eq!(session.subscriptions(|all| all.room_info(&chat.room)), None);
     chat.remove();
-    chat.talk(2);
+    chat.send_stored_messages(2);
     assert_eq!(chat.subscription_events(&session).0, [Received::Ended]);
 }
 
@@ -820,7 +833,7 @@ fn nobody_rule_ends_a_conversation() {
         .access
         .store(rule("join = 'nobody'"));
     chat.lease(&session, Basis::SubscriptionToken, true);
-    chat.talk(2);
+    chat.send_stored_messages(2);
     assert_eq!(chat.subscription_events(&session).0, [Received::Ended]);
 }
 
@@ -832,12 +845,12 @@ fn events_omit_other_users_when_presence_is_disabled() {
         chat.pair.nodes[1].config.access.store(rules);
         chat.add(false);
         let session = chat.connect();
-        chat.write(&MemberUpdate {
+        chat.update_members(&MemberUpdate {
             add: vec![chat.pair.users[2].clone()],
             ..MemberUpdate::default()
         });
         chat.remove();
-        assert_eq!(chat.received(&session).1, events, "{presence}");
+        assert_eq!(chat.run_and_receive(&session).1, events, "{presence}");
     }
 }
 
@@ -845,7 +858,7 @@ fn events_omit_other_users_when_presence_is_disabled() {
 fn rule_change_during_room_discovery_applies_to_the_session() {
     let mut chat = Chat::new();
     let session = chat.connect();
-    let change = chat.write(&MemberUpdate {
+    let change = chat.update_members(&MemberUpdate {
         add: vec![chat.user.clone()],
         ..MemberUpdate::default()
     });
@@ -864,8 +877,8 @@ fn rule_change_during_room_discovery_applies_to_the_session() {
             .rooms
             .handle_hint(ctx, &session, &chat.room, hint, None);
     });
-    chat.talk(30);
-    assert_eq!(chat.received(&session), (vec![], vec![true]));
+    chat.send_stored_messages(30);
+    assert_eq!(chat.run_and_receive(&session), (vec![], vec![true]));
 }
 
 #[test]
@@ -892,7 +905,7 @@ fn owner_enforces_a_revocation_before_the_session_node_knows() {
             for (qos, status) in [(0, "sent"), (1, "accepted")] {
                 let (mut chat, session) = Chat::with_member(Arc::clone(&access), joins);
                 if is_reader {
-                    chat.write(&MemberUpdate {
+                    chat.update_members(&MemberUpdate {
                         add: vec![chat.user.clone()],
                         grant: Grant {
                             data: None,
@@ -905,7 +918,11 @@ fn owner_enforces_a_revocation_before_the_session_node_knows() {
                     chat.remove();
                 }
                 let expected = if may_send { status } else { "not_allowed" };
-                assert_eq!(chat.say(&session, qos), expected, "{case} {is_reader}");
+                assert_eq!(
+                    chat.send_as_client(&session, qos),
+                    expected,
+                    "{case} {is_reader}"
+                );
             }
         }
     }
@@ -926,10 +943,10 @@ fn membership_subscription_does_not_allow_sends_to_a_restricted_room() {
         &session,
         json!({"type": "join", "room": chat.room.as_str()}),
     );
-    assert_eq!(chat.say(&session, 1), "accepted");
+    assert_eq!(chat.send_as_client(&session, 1), "accepted");
     assert!(session.has_joined_as_member(&chat.room));
     chat.remove();
-    assert_eq!(chat.say(&session, 1), "not_allowed");
+    assert_eq!(chat.send_as_client(&session, 1), "not_allowed");
 }
 
 #[test]
@@ -938,10 +955,10 @@ fn subscription_grants_nothing_while_its_membership_is_ending() {
     chat.remove();
     while session.member_status(&chat.room) != MemberStatus::Changing {
         assert_ne!(session.member_status(&chat.room), MemberStatus::NoMember);
-        chat.pair.run(MOMENT);
+        chat.pair.run(STEP);
     }
-    assert_eq!(chat.say(&session, 1), "unreachable");
-    assert_eq!(chat.say(&session, 1), "not_allowed");
+    assert_eq!(chat.send_as_client(&session, 1), "unreachable");
+    assert_eq!(chat.send_as_client(&session, 1), "not_allowed");
 }
 
 #[test]
@@ -951,15 +968,18 @@ fn late_delivery_does_not_leak_edits_to_a_removed_member() {
     let session = chat.connect();
     // The owner retries a rejected delivery with the messages' current contents.
     chat.pair.rejects = |request| matches!(request, Request::Deliver(_));
-    chat.talk(2);
+    chat.send_stored_messages(2);
     chat.remove();
     let mut edit = message("edit", Recipient::Stream(chat.key()), Qos::AtLeastOnce);
     let target = chat.sent.to_string().as_str().into();
     edit.meta.kind = SendKind::Edit { target };
     chat.pair.nodes[0].send(&chat.pair.sender, &edit);
-    chat.pair.run(20 * MOMENT);
+    chat.pair.run(20 * STEP);
     chat.pair.rejects = |_| false;
-    assert_eq!(chat.received(&session), (vec![chat.sent - 1], vec![false]));
+    assert_eq!(
+        chat.run_and_receive(&session),
+        (vec![chat.sent - 1], vec![false])
+    );
 }
 
 #[test]
@@ -975,7 +995,7 @@ fn rejects_member_sessions_over_the_listener_limit() {
         .each_ref()
         .map(|session| session.outbox().close_code());
     assert_eq!(codes, [None, None, Some(1013)]);
-    assert!(!written(&sessions[2]).contains("welcome"));
+    assert!(!take_output(&sessions[2]).contains("welcome"));
     assert!(!sessions[2].has_connected_event());
     assert_eq!(node.counters().sessions_over_limit.get(), 1);
     node.close(&sessions[0]);
@@ -1035,7 +1055,7 @@ fn room_list_reports_unavailable_rooms_and_returns_the_rest() {
     chat.pair.nodes[1].with_shard(&StreamKey::Room(far.clone()), |shard, ctx| {
         shard
             .streams
-            .change_members(ctx, &far, &update, |_| nobody())
+            .change_members(ctx, &far, &update, |_| discard_reply())
             .unwrap();
     });
     chat.add(false);
@@ -1100,7 +1120,7 @@ impl Chat {
 
     /// Adds a user to the room and writes its index, without an announcement.
     fn index(&self, user: &UserId) {
-        let changes = [self.write(&MemberUpdate {
+        let changes = [self.update_members(&MemberUpdate {
             add: vec![user.clone()],
             ..MemberUpdate::default()
         })];
@@ -1109,7 +1129,7 @@ impl Chat {
         let indexed = owner.with_shard(&inbox, |shard, ctx| {
             shard
                 .streams
-                .write_index(ctx, ctx.partition(&inbox), &changes, nobody)
+                .write_index(ctx, ctx.partition(&inbox), &changes, discard_reply)
         });
         indexed.unwrap();
     }

@@ -204,7 +204,7 @@ pub(crate) fn session(router: &Router, user: &UserId) -> Arc<Session> {
 }
 
 /// Takes the next batch from a session's outbox, encoded as JSON.
-fn written(session: &Session) -> String {
+fn take_output(session: &Session) -> String {
     let taken = session
         .outbox()
         .poll_take(&Context::from_waker(Waker::noop()));

@@ -13,6 +13,7 @@ fn a_guest_stays_if_its_owner_shares_a_url_with_another_node() {
         let (router, clock) = with_silent_peer();
         let known = view(&["n1", "n2", "n3"]);
         let mut members = known.members.clone();
+        // Give `n2` a URL that is equivalent to that of `n3`.
         if shared {
             members[1].url = "ws://N3:2/".into();
         }

@@ -15,24 +15,26 @@ use ringpost_protocol::link::{PeerQuery, Registration, Reply, ReplyBody, Request
 use super::counting::{link, remote_user};
 use super::two_nodes::Pair;
 use super::{
-    local_user, request_from, request_self, run_for, session, view, with_silent_peer,
-    with_silent_peer_queue, written,
+    local_user, request_from, request_self, run_for, session, take_output, view, with_silent_peer,
+    with_silent_peer_queue,
 };
 use crate::router::Router;
 
-fn other() -> NodeId {
+fn peer_id() -> NodeId {
     NodeId::new("n2").unwrap()
 }
 
 /// Asks a user's owner whether the user is online.
-fn ask_online(router: &Router, user: &UserId) -> (Outcome, ReplyBody) {
+fn query_online(router: &Router, user: &UserId) -> (Outcome, ReplyBody) {
     let query = PeerQuery::Online(vec![user.clone()]);
     let mut response = request_self(router, Request::Query(query));
     response.try_recv().unwrap()
 }
 
 /// Registers a session hosted by the peer.
-fn registered(
+/// `session` is the session ID. `new` is false if the previous owner already accepted the session.
+/// Returns the immediate response.
+fn register_guest(
     router: &Router,
     user: &UserId,
     session: u64,
@@ -53,7 +55,7 @@ fn registered(
     request_from(router, "n2", Request::Register(registration)).unwrap()
 }
 
-fn at(offset: u64) -> Position {
+fn position_at(offset: u64) -> Position {
     let epoch = EpochId::ZERO;
     Position { epoch, offset }
 }
@@ -65,12 +67,12 @@ fn new_owner_reports_no_user_offline_until_it_knows_all_sessions() {
     let reply_to = session(&router, &user);
     reply_to.outbox().open(None);
     router.query_presence(Query::online(&reply_to, "p", vec![user.clone()]), None);
-    let reply = written(&reply_to);
+    let reply = take_output(&reply_to);
     assert!(reply.contains(r#""code":"unreachable""#), "{reply}");
     let sessions =
         request_self(&router, Request::Query(PeerQuery::Sessions(user.clone()))).try_recv();
     assert_eq!(sessions, Ok((Outcome::NotOwner, ReplyBody::None)));
-    let online = ask_online(&router, &user);
+    let online = query_online(&router, &user);
     assert_eq!(online, (Outcome::NotOwner, ReplyBody::None));
 }
 
@@ -88,9 +90,9 @@ fn owner_reports_no_user_offline_after_proposing_a_handoff() {
         node.apply_view(Arc::new(view.with_members(members)));
     }
     let offline = (Outcome::Done, ReplyBody::Online(vec![false]));
-    assert_eq!(ask_online(&old_owner, &user), offline);
+    assert_eq!(query_online(&old_owner, &user), offline);
     pair.run(Duration::from_secs(2));
-    let online = ask_online(&old_owner, &user);
+    let online = query_online(&old_owner, &user);
     assert_eq!(online, (Outcome::NotOwner, ReplyBody::None));
 }
 
@@ -123,12 +125,12 @@ fn a_new_owner_limits_sessions_once_it_knows_all_of_them() {
     router.tick();
     assert!(sessions.iter().all(|session| session.outbox().is_held()));
     // The previous owner accepted this session on the peer.
-    let (outcome, _) = registered(&router, &user, 1 << 40, false, None);
+    let (outcome, _) = register_guest(&router, &user, 1 << 40, false, None);
     assert_eq!(outcome, Outcome::Done);
     // The peer never responds, so this node stops waiting for it.
     run_for(&router, &clock, Duration::from_secs(10));
     for session in &sessions {
-        let rejected = written(session);
+        let rejected = take_output(session);
         assert!(rejected.contains("as many sessions"), "{rejected}");
     }
     assert_eq!(router.stats().guest_count(), 1);
@@ -138,20 +140,21 @@ fn a_new_owner_limits_sessions_once_it_knows_all_of_them() {
 fn new_owner_is_ready_once_peers_register_after_its_election() {
     let (router, _) = with_silent_peer();
     let user = local_user(&router);
-    let own = router.topology().routing();
-    let mut earlier = own;
-    let mut from_another_map = own;
+    let current = router.topology().routing();
+    let mut earlier = current;
+    let mut from_another_map = current;
     earlier.owners.index -= 1;
     from_another_map.owners.map.name += 1;
+    // Reports for an earlier ownership or for another map do not count. Only the current one does.
     for (routing, expected) in [
         (earlier, (Outcome::NotOwner, ReplyBody::None)),
         (from_another_map, (Outcome::NotOwner, ReplyBody::None)),
-        (own, (Outcome::Done, ReplyBody::Online(vec![false]))),
+        (current, (Outcome::Done, ReplyBody::Online(vec![false]))),
     ] {
         let batch = [(0, Request::Registered(routing))];
         router.peer_requests(&link(&router).member, batch, &Arc::default());
         router.tick();
-        assert_eq!(ask_online(&router, &user), expected, "{routing:?}");
+        assert_eq!(query_online(&router, &user), expected, "{routing:?}");
     }
 }
 
@@ -219,25 +222,27 @@ fn a_qos_0_message_waits_until_all_readers_are_known() {
         };
         router.send(&sender, &send);
     };
+    // The message waits while the readers are unknown, and is delivered once one connects.
     send("m1");
     run_for(&router, &clock, Duration::from_millis(100));
-    assert_eq!(written(&sender), "");
+    assert_eq!(take_output(&sender), "");
     let reader = session(&router, &user);
     reader.outbox().open(None);
     run_for(&router, &clock, Duration::from_millis(100));
-    let receipt = written(&sender);
-    let message = written(&reader);
+    let receipt = take_output(&sender);
+    let message = take_output(&reader);
     assert!(receipt.contains(r#""status":"sent""#), "{receipt}");
     assert!(message.contains(r#""id":"m1""#), "{message}");
     router.close(&reader);
     send("m2");
-    assert_eq!(written(&sender), "");
+    assert_eq!(take_output(&sender), "");
     // The peer never responds.
     run_for(&router, &clock, Duration::from_secs(10));
-    let receipt = written(&sender);
+    let receipt = take_output(&sender);
     assert!(receipt.contains(r#""code":"unreachable""#), "{receipt}");
+    // The owner has stopped waiting for the peer, so it now reports the user as offline.
     send("m3");
-    let receipt = written(&sender);
+    let receipt = take_output(&sender);
     assert!(receipt.contains(r#""code":"offline""#), "{receipt}");
 }
 
@@ -251,18 +256,18 @@ fn a_user_is_not_reported_as_gone_before_all_sessions_are_known() {
     router
         .watch(&watcher, std::slice::from_ref(&inbox), true)
         .unwrap();
-    registered(&router, &user, 1 << 40, false, None);
-    let changes = |time| {
+    register_guest(&router, &user, 1 << 40, false, None);
+    let run_and_take_output = |time| {
         run_for(&router, &clock, Duration::from_millis(time));
-        written(&watcher)
+        take_output(&watcher)
     };
-    let online = changes(100);
+    let online = run_and_take_output(100);
     assert!(online.contains(r#""online":true"#), "{online}");
     // The peer will register its guests again.
-    router.peer_opened(&other());
-    assert_eq!(changes(100), "");
-    assert_eq!(changes(2000), "");
-    let offline = changes(10_000);
+    router.peer_opened(&peer_id());
+    assert_eq!(run_and_take_output(100), "");
+    assert_eq!(run_and_take_output(2000), "");
+    let offline = run_and_take_output(10_000);
     assert!(offline.contains(r#""online":false"#), "{offline}");
 }
 
@@ -271,7 +276,8 @@ fn a_guest_accepted_by_the_previous_owner_counts_before_its_stream_is_served() {
     let (router, clock) = with_silent_peer();
     let user = local_user(&router);
     let inbox = StreamKey::from(&user);
-    let registered = |session, new| registered(&router, &user, session, new, Some(Resume::Unread));
+    let register_guest =
+        |session, new| register_guest(&router, &user, session, new, Some(Resume::Unread));
     let busy = (Outcome::Busy, ReplyBody::None);
     let guests = || {
         let report = router.with_shard(&inbox, |shard, ctx| {
@@ -285,17 +291,20 @@ fn a_guest_accepted_by_the_previous_owner_counts_before_its_stream_is_served() {
             .map(|guest| guest.session.0)
             .collect::<Vec<_>>()
     };
-    assert_eq!(registered(1 << 41, true), busy);
+    // Both registrations are answered with `Busy`, but the already accepted session is tracked, and
+    // only once even if its registration is retried.
+    assert_eq!(register_guest(1 << 41, true), busy);
     assert!(guests().is_empty());
     for _ in 0..2 {
-        assert_eq!(registered(1 << 40, false), busy);
+        assert_eq!(register_guest(1 << 40, false), busy);
         assert_eq!(guests(), [1 << 40]);
     }
     run_for(&router, &clock, Duration::from_secs(10));
-    let online = ask_online(&router, &user);
+    let online = query_online(&router, &user);
     assert_eq!(online, (Outcome::Done, ReplyBody::Online(vec![true])));
+    // The guest uses up the limit of one session per user.
     let one_more = session(&router, &user);
-    let rejected = written(&one_more);
+    let rejected = take_output(&one_more);
     assert!(rejected.contains("as many sessions"), "{rejected}");
 }
 
@@ -311,7 +320,7 @@ fn failed_fetch_is_retried_on_the_next_tick_only() {
     let user = local_user(&router);
     for id in ["j1", "j2"] {
         let member = session(&router, &user);
-        let since = Some(Resume::After(at(1)));
+        let since = Some(Resume::After(position_at(1)));
         let join = Join {
             id: id.into(),
             rooms: vec![JoinRoom::new(room.clone(), since)],
@@ -330,7 +339,7 @@ fn failed_fetch_is_retried_on_the_next_tick_only() {
         for (seq, request) in link.take_batch(100, 1 << 20) {
             let body = match request {
                 Request::Register(_) => ReplyBody::Registered {
-                    position: at(5),
+                    position: position_at(5),
                     recovered: None,
                     checks_members: false,
                 },
@@ -354,8 +363,11 @@ fn failed_fetch_is_retried_on_the_next_tick_only() {
         }
         fetches
     };
+    // The first call completes the registrations. Each of the two sessions then fetches history,
+    // because it is at offset 1 and the room is at offset 5.
     assert!(pending_fetches().is_empty());
     let fetches = pending_fetches();
+    // Below, the first fetch fails with `Busy` and the second succeeds.
     assert_eq!(fetches.len(), 2);
     router.link_reply(
         link,
@@ -367,10 +379,10 @@ fn failed_fetch_is_retried_on_the_next_tick_only() {
         },
     );
     let page = StreamHistory {
-        position: at(1),
+        position: position_at(1),
         recovered: true,
         messages: Vec::new(),
-        upto: at(5),
+        upto: position_at(5),
         top: 5,
     };
     router.link_reply(
@@ -404,7 +416,7 @@ fn missed_commands_are_retained_until_all_are_acknowledged() {
     }
     router.apply_view(view(&["n1", "n2"]));
     let topology = router.topology();
-    let link = topology.link(&other()).unwrap();
+    let link = topology.link(&peer_id()).unwrap();
     router.link_connected(link);
     for (seq, request) in link.take_batch(100, 1 << 20) {
         if matches!(request, Request::SessionCommand(_)) && seq > 0 {
@@ -421,5 +433,6 @@ fn missed_commands_are_retained_until_all_are_acknowledged() {
             );
         }
     }
+    // Not every command was acknowledged, so all three are still retained.
     assert_eq!(router.cluster.missed_by(&link.member).len(), 3);
 }

@@ -26,6 +26,7 @@ fn stall(clock: &ManualClock, time: Duration) {
     clock.advance(time);
 }
 
+/// Advances the clock by `time`, with a pause detector beat at every `BEAT` interval.
 fn beat_for(router: &Router, clock: &ManualClock, time: Duration) {
     for _ in 0..time.as_millis() / BEAT.as_millis() {
         stall(clock, BEAT);
@@ -41,7 +42,8 @@ fn run(pair: &mut Pair, time: Duration) {
     }
 }
 
-fn running() -> (Arc<Router>, Arc<ManualClock>) {
+/// Starts a standalone node whose pause detector has recorded its first beat.
+fn start_node() -> (Arc<Router>, Arc<ManualClock>) {
     let (router, clock) = standalone_node(1 << 20);
     router.cluster.bootstrap();
     router.pause_detector.beat();
@@ -50,13 +52,15 @@ fn running() -> (Arc<Router>, Arc<ManualClock>) {
 
 #[test]
 fn requests_are_stale_until_the_backlog_of_a_pause_is_read() {
-    let (router, clock) = running();
+    let (router, clock) = start_node();
     let before = router.since_start();
     stall(&clock, DELAY_MAX);
     assert!(
         router.pause_detector.has_just_resumed(),
         "before the overdue beat"
     );
+    // Half a second after the pause, the node may still be reading requests that queued up during
+    // it.
     beat_for(&router, &clock, SECOND / 2);
     let in_backlog = router.since_start();
     assert!(router.pause_detector.has_just_resumed());
@@ -68,7 +72,7 @@ fn requests_are_stale_until_the_backlog_of_a_pause_is_read() {
 
 #[test]
 fn beats_are_fast_only_in_the_backlog_of_a_pause() {
-    let (router, clock) = running();
+    let (router, clock) = start_node();
     assert!(router.pause_detector.beat() > BEAT);
     stall(&clock, DELAY_MAX);
     assert_eq!(router.pause_detector.beat(), BEAT);
@@ -78,9 +82,10 @@ fn beats_are_fast_only_in_the_backlog_of_a_pause() {
 
 #[test]
 fn late_beats_are_not_a_pause() {
-    let (router, clock) = running();
+    let (router, clock) = start_node();
     let before = router.since_start();
     for _ in 0..10 {
+        // Each delay is just below the threshold, and the delays do not add up.
         stall(&clock, DELAY_MAX * 9 / 10);
         assert!(!router.pause_detector.is_stale(before));
         router.pause_detector.beat();
@@ -89,24 +94,25 @@ fn late_beats_are_not_a_pause() {
 
 #[test]
 fn detects_a_pause_from_the_wall_clock_alone() {
-    let (router, clock) = running();
+    let (router, clock) = start_node();
     clock.advance_wall_clock(60_000);
     assert!(router.pause_detector.has_just_resumed());
 }
 
 #[test]
 fn pause_aborts_a_pending_request() {
-    let (router, clock) = running();
+    let (router, clock) = start_node();
     let service = BackendService::new(Arc::clone(&router));
-    let (answer, answered) = oneshot::channel::<()>();
-    let steps = async { answered.await.map(|()| "the next step") };
+    let (reply_sender, reply_receiver) = oneshot::channel::<()>();
+    let steps = async { reply_receiver.await.map(|()| "the next step") };
     let mut call = pin!(service.unless_stale(router.since_start(), steps));
     assert!(call.as_mut().now_or_never().is_none());
     stall(&clock, DELAY_MAX);
     beat_for(&router, &clock, 5 * SECOND);
-    answer.send(()).unwrap();
-    let ended = call.now_or_never().unwrap();
-    assert_eq!(ended.unwrap_err().code, ErrorCode::Unknown);
+    // The reply arrives after the pause, so the request fails instead of continuing.
+    reply_sender.send(()).unwrap();
+    let outcome = call.now_or_never().unwrap();
+    assert_eq!(outcome.unwrap_err().code, ErrorCode::Unknown);
     assert_eq!(router.counters().api_stale_calls.get(), 1);
 }
 

@@ -16,7 +16,8 @@ use ringpost_protocol::client::{
 use super::{ManualClock, bootstrap, run_for, session, standalone_node};
 use crate::router::{Batches, PACED_BYTES, Recovery, Router, Session, SessionConfig};
 
-fn started() -> (Router, Arc<ManualClock>) {
+/// Starts a standalone node that is ready to serve.
+fn start_node() -> (Router, Arc<ManualClock>) {
     let (router, clock) = standalone_node(1 << 20);
     bootstrap(&router);
     run_for(&router, &clock, Duration::from_millis(250));
@@ -27,6 +28,7 @@ fn user(name: &str) -> UserId {
     UserId::new(name).unwrap()
 }
 
+/// Opens an all-or-nothing session for the user `name`, resuming the inbox from `resume`.
 fn open(router: &Router, name: &str, resume: Resume) -> Arc<Session> {
     router.open(SessionConfig {
         principal: Principal::without_token(user(name)),
@@ -41,6 +43,7 @@ fn open(router: &Router, name: &str, resume: Resume) -> Arc<Session> {
     })
 }
 
+/// Takes the next batch from a session's outbox.
 fn read(session: &Session) -> Vec<Outgoing> {
     match session
         .outbox()
@@ -52,7 +55,7 @@ fn read(session: &Session) -> Vec<Outgoing> {
 }
 
 /// Returns the IDs and positions of the stored messages queued for a session.
-fn messages(session: &Session) -> Vec<(String, Position)> {
+fn take_stored_messages(session: &Session) -> Vec<(String, Position)> {
     let mut all = Vec::new();
     for outgoing in read(session) {
         if let Outgoing::Stored(stored) = outgoing {
@@ -65,7 +68,7 @@ fn messages(session: &Session) -> Vec<(String, Position)> {
 
 #[test]
 fn unknown_position_replays_only_unread_inbox_messages() {
-    let (router, clock) = started();
+    let (router, clock) = start_node();
     let bob = session(&router, &user("bob"));
     let first = open(&router, "alice", Resume::Unread);
     let mut batches = Batches::default();
@@ -83,7 +86,8 @@ fn unknown_position_replays_only_unread_inbox_messages() {
     }
     router.flush(&bob, &mut batches);
     run_for(&router, &clock, Duration::from_millis(250));
-    router.ack(&first, messages(&first)[0].1);
+    // Ack only the first message, then reconnect with a position from an unknown epoch.
+    router.ack(&first, take_stored_messages(&first)[0].1);
     router.close(&first);
     let epoch = EpochId::numbered(78);
     let second = open(
@@ -92,13 +96,16 @@ fn unknown_position_replays_only_unread_inbox_messages() {
         Resume::After(Position { epoch, offset: 1 }),
     );
     run_for(&router, &clock, Duration::from_millis(250));
-    let ids: Vec<_> = messages(&second).into_iter().map(|(id, _)| id).collect();
+    let ids: Vec<_> = take_stored_messages(&second)
+        .into_iter()
+        .map(|(id, _)| id)
+        .collect();
     assert_eq!(ids, ["unread"]);
 }
 
 #[test]
 fn only_all_or_nothing_sessions_receive_positions_for_quiet_streams() {
-    let (router, clock) = started();
+    let (router, clock) = start_node();
     let lobby = RoomName::new("lobby").unwrap();
     let sessions = [
         open(&router, "alice", Resume::Unread),
@@ -162,10 +169,11 @@ fn join_errors(session: &Session) -> Vec<Option<ErrorCode>> {
 #[test]
 fn only_token_rooms_are_joined_while_the_outbox_is_full() {
     for (is_token_join, expected) in [(true, &[None, None][..]), (false, &[])] {
-        let (router, clock) = started();
+        let (router, clock) = start_node();
         let alice = open(&router, "alice", Resume::Unread);
         let id = "r".into();
         let body = "1".repeat(PACED_BYTES).into();
+        // Fill the outbox with one large reply before joining.
         alice.push_paced(Reply::Result { id, body }.into());
         let mut joining = router
             .begin_join(&alice, recovering_join(), is_token_join)
@@ -179,11 +187,12 @@ fn only_token_rooms_are_joined_while_the_outbox_is_full() {
 #[test]
 fn token_room_lost_before_the_reply_has_a_retryable_error() {
     for (is_token_join, first) in [(true, Some(ErrorCode::Unreachable)), (false, None)] {
-        let (router, clock) = started();
+        let (router, clock) = start_node();
         let alice = open(&router, "alice", Resume::Unread);
         let mut joining = router
             .begin_join(&alice, recovering_join(), is_token_join)
             .unwrap();
+        // Join room `a`, and leave it again before room `b` is joined and the reply is sent.
         router.join_next(&mut joining);
         run_for(&router, &clock, Duration::from_millis(250));
         assert!(router.leave(&alice, &RoomName::new("a").unwrap()));

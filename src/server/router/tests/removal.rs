@@ -39,7 +39,7 @@ const INBOXES: u64 = 100;
 
 /// Stores one sender's message in each of [`INBOXES`] inboxes and runs the first step of their
 /// removal. Returns the node, the tombstone, and the number of messages removed so far.
-fn after_the_first_step() -> (Router, SenderTombstone, u64) {
+fn start_removal() -> (Router, SenderTombstone, u64) {
     let (mut router, _) = standalone_node(1 << 20);
     bootstrap(&router);
     let spammer = UserId::new("spammer").unwrap();
@@ -83,22 +83,24 @@ fn after_the_first_step() -> (Router, SenderTombstone, u64) {
     let Ok((Outcome::Done, ReplyBody::Removed { messages, next, .. })) = first else {
         panic!("the first step failed");
     };
+    // The stepping clock cut the step short, so part of the search remains.
     assert!(messages < INBOXES && next > 0);
     (router, mark, messages)
 }
 
 #[tokio::test]
 async fn the_messages_of_one_sender_are_removed_in_small_steps() {
-    let (router, mark, removed) = after_the_first_step();
+    let (router, mark, removed) = start_removal();
     let removal = Removal::SentBy(mark.sender);
     let service = BackendService::new(Arc::new(router));
+    // The first call removes the remaining messages, and a second finds nothing.
     assert_eq!(service.remove(&removal, None).await, Ok(INBOXES - removed));
     assert_eq!(service.remove(&removal, None).await, Ok(0));
 }
 
 #[test]
 fn node_finishes_an_abandoned_search() {
-    let (router, ..) = after_the_first_step();
+    let (router, ..) = start_removal();
     router.tick();
     assert_ne!(router.stats().stream_counts().held, 0);
     // Every read advances this clock.
@@ -110,7 +112,7 @@ fn node_finishes_an_abandoned_search() {
 
 #[test]
 fn node_finishes_an_open_search_when_a_peer_sends_its_tombstone() {
-    let (router, mark, _) = after_the_first_step();
+    let (router, mark, _) = start_removal();
     request_from(&router, "n2", Request::SenderTombstones(vec![mark]));
     assert_eq!(router.stats().stream_counts().held, 0);
 }
@@ -123,6 +125,8 @@ fn a_removal_with_an_unfinished_part_fails() {
             reply_to.send((outcome, body)).unwrap();
         },
     )));
+    // Two parts remove 3 and 5 messages, but the second is dropped without settling. The response
+    // reports the total and the highest version, with an unknown outcome.
     first.another(3, Version(2)).settle(Outcome::Done);
     drop(first.another(5, Version(1)));
     first.settle(Outcome::Done);

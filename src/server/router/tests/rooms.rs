@@ -25,6 +25,7 @@ use crate::session::Permissions;
 /// A generous upper bound on the time another thread needs to reach the shard lock.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Starts a join on behalf of a handler. The receiver yields the join's result.
 fn join_for_handler(
     router: &Arc<Router>,
     session: &Arc<Session>,
@@ -36,8 +37,8 @@ fn join_for_handler(
 /// Adds rooms to a session's subscriptions without joining them.
 fn enter(router: &Router, session: &Arc<Session>, rooms: &[RoomName]) -> Result<(), Rejection> {
     let joins = rooms.iter().map(|room| JoinRoom::new(room.clone(), None));
-    let answer = JoinReplyTo::Program(oneshot::channel().0);
-    router.enter(session, joins.collect(), answer).map(drop)
+    let reply = JoinReplyTo::Program(oneshot::channel().0);
+    router.enter(session, joins.collect(), reply).map(drop)
 }
 
 fn lobby() -> RoomName {
@@ -51,6 +52,7 @@ fn remote_room(router: &Router) -> RoomName {
     remote.next().unwrap()
 }
 
+/// Returns the sessions that the router lists as listeners of `room`.
 fn members(router: &Router, room: &RoomName) -> Vec<SessionId> {
     let mut reports = router.stats().room_reports();
     reports.remove(room).unwrap_or_default().members
@@ -87,6 +89,7 @@ fn a_leave_during_a_join_wins() {
     let alice = session(&router, &local_user(&router));
     let room = lobby();
     let join = || join_for_handler(&router, &alice, &room).unwrap();
+    // The join has updated the session but is blocked on the shard lock when the session leaves.
     let mut joined = with_shard_blocked(&router, &alice, &room, join, true, || {
         assert!(alice.leave(&room));
     });
@@ -102,10 +105,11 @@ fn a_join_during_a_leave_wins() {
     let room = lobby();
     let _joined = join_for_handler(&router, &alice, &room).unwrap();
     let leave = || router.leave(&alice, &room);
-    let was_there = with_shard_blocked(&router, &alice, &room, leave, false, || {
+    // The leave has updated the session but is blocked on the shard lock when the session rejoins.
+    let was_joined = with_shard_blocked(&router, &alice, &room, leave, false, || {
         assert!(alice.change_subscriptions(|all| all.enter(&[lobby()], 1)));
     });
-    assert!(was_there);
+    assert!(was_joined);
     assert_eq!(members(&router, &room), [alice.id()]);
     router.close(&alice);
     assert_eq!(members(&router, &room), []);
@@ -155,6 +159,7 @@ fn node_drops_its_users_from_a_roster_it_no_longer_holds() {
 #[test]
 fn room_limit_spans_all_sessions_of_a_user() {
     let (mut router, _) = with_silent_peer();
+    // Allow two rooms per session, and three across all of the user's sessions.
     router.config.node.limits.sessions_per_user_max = 3;
     router.config.node.room.per_session_max = 2;
     router.config.streams.node_bytes_max = 3 * ROOM_BYTES;
@@ -165,6 +170,7 @@ fn room_limit_spans_all_sessions_of_a_user() {
     assert_eq!((enter(&first, 1), enter(&first, 2)), (Ok(()), Ok(())));
     let rejected = |message| Err(Rejection::new(ErrorCode::NotAllowed, message));
     assert_eq!(enter(&first, 3), rejected("at most 2 rooms in one session"));
+    // Room 1 counts again for the second session, which brings the user to the limit of three.
     assert_eq!(enter(&second, 1), Ok(()));
     let user_limit = "at most 3 rooms in all sessions of one user at a node";
     assert_eq!(enter(&second, 2), rejected(user_limit));
@@ -173,6 +179,7 @@ fn room_limit_spans_all_sessions_of_a_user() {
         Ok(()),
         "the session is in the room already"
     );
+    // Leaving a room frees quota, and so does closing a session.
     assert!(first.leave(&room(1)));
     assert_eq!(enter(&second, 2), Ok(()));
     router.close(&first);
@@ -184,6 +191,7 @@ fn room_limit_spans_all_sessions_of_a_user() {
 fn presence_subscriptions_and_rooms_share_one_quota() {
     let (mut router, _) = with_silent_peer();
     router.config.node.room.per_session_max = 2;
+    // The quota is 1,502 entries. Two rooms leave 1,500 for presence subscriptions.
     router.config.streams.node_bytes_max = 1502 * ROOM_BYTES;
     let user = local_user(&router);
     let [first, second] = [(); 2].map(|()| session(&router, &user));
@@ -195,6 +203,7 @@ fn presence_subscriptions_and_rooms_share_one_quota() {
     assert_eq!(router.watch(&first, &keys, true), Ok(()));
     let message = "at most 1500 presence subscriptions in all sessions of one user at a node";
     let rejected = Err(Rejection::new(ErrorCode::NotAllowed, message));
+    // The first session holds 1,000 subscriptions, so exactly 500 more fit.
     assert_eq!(router.watch(&second, &keys[..501], true), rejected);
     assert_eq!(router.watch(&second, &keys[..500], true), Ok(()));
     assert!(enter(&router, &second, &rooms[..1]).is_err());
@@ -231,13 +240,14 @@ fn session_can_rejoin_immediately_after_a_join_times_out() {
     let waker = Waker::from(Arc::clone(&join_waker));
     let mut cx = Context::from_waker(&waker);
     assert_eq!(Pin::new(&mut joined).poll(&mut cx), Poll::Pending);
+    // The owner never responds. The session must be out of the room before the caller is woken.
     clock.advance(Duration::from_secs(60));
     router.tick();
-    let late = Poll::Ready(Ok(Err(ErrorCode::Unreachable)));
-    assert_eq!(Pin::new(&mut joined).poll(&mut cx), late);
+    let timed_out = Poll::Ready(Ok(Err(ErrorCode::Unreachable)));
+    assert_eq!(Pin::new(&mut joined).poll(&mut cx), timed_out);
     assert!(join_waker.has_left.load(Ordering::SeqCst));
     assert_eq!(members(&router, &room), []);
-    let _again = join_for_handler(&router, &alice, &room).unwrap();
+    let _rejoined = join_for_handler(&router, &alice, &room).unwrap();
     assert_eq!(members(&router, &room), [alice.id()]);
 }
 
@@ -249,15 +259,17 @@ fn concurrent_joins_share_the_first_deadline() {
     let alice = session(&router, &local_user(&router));
     let join = || join_for_handler(&router, &alice, &room).unwrap();
     let timeout = router.config.node.limits.request_timeout;
+    // Start one join now, and two more halfway through its timeout.
     let mut joined = vec![join()];
     clock.advance(timeout / 2);
     joined.extend([join(), join()]);
     router.tick();
-    assert!(joined.iter_mut().all(|answer| answer.try_recv().is_err()));
+    assert!(joined.iter_mut().all(|reply| reply.try_recv().is_err()));
+    // The first join's deadline fails all three.
     clock.advance(timeout / 2);
     router.tick();
-    let late = Ok(Err(ErrorCode::Unreachable));
-    assert!(joined.iter_mut().all(|answer| answer.try_recv() == late));
+    let timed_out = Ok(Err(ErrorCode::Unreachable));
+    assert!(joined.iter_mut().all(|reply| reply.try_recv() == timed_out));
     assert_eq!(members(&router, &room), []);
 }
 
@@ -265,20 +277,20 @@ fn concurrent_joins_share_the_first_deadline() {
 fn join_merged_with_a_multi_room_join_delivers_nothing_before_its_reply() {
     let (router, _) = with_silent_peer();
     let alice = session(&router, &local_user(&router));
-    let begin = |rooms: &[&str]| {
+    let begin_join = |rooms: &[&str]| {
         let rooms = rooms.iter().map(|name| RoomName::new(name).unwrap());
         let joins = rooms.map(|room| JoinRoom::new(room, None)).collect();
-        let answer = JoinReplyTo::Program(oneshot::channel().0);
-        router.enter(&alice, joins, answer).unwrap()
+        let reply = JoinReplyTo::Program(oneshot::channel().0);
+        router.enter(&alice, joins, reply).unwrap()
     };
-    let mut list = begin(&["a", "b"]);
-    let mut single = begin(&["a"]);
+    let mut list = begin_join(&["a", "b"]);
+    let mut single = begin_join(&["a"]);
     let first_room = list.next_room().unwrap().1;
     let other_room = list.next_room().unwrap().1;
-    let mut again = single.next_room().unwrap().1;
-    again.take_over(first_room);
+    let mut repeated_join = single.next_room().unwrap().1;
+    repeated_join.take_over(first_room);
     let joined = Some((Position::START, None));
-    assert!(!again.try_complete(joined));
+    assert!(!repeated_join.try_complete(joined));
     assert!(other_room.try_complete(joined));
-    assert!(again.try_complete(None));
+    assert!(repeated_join.try_complete(None));
 }

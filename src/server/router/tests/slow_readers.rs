@@ -16,9 +16,12 @@ use serde_json::Value;
 use super::{ManualClock, bootstrap, run_for, session, standalone_node};
 use crate::router::{Router, Session};
 
+/// The outbox limit. It equals about 13 message bodies.
 const OUTBOX_BYTES: usize = 128 * 1024;
+/// The size of each test message's body, excluding its quotes.
 const BODY_BYTES: usize = 10_000;
 
+/// A standalone node with two sessions.
 struct Node {
     router: Router,
     clock: Arc<ManualClock>,
@@ -54,6 +57,7 @@ pub(super) fn read(session: &Session) -> Vec<Value> {
 }
 
 impl Node {
+    /// Starts the node and both sessions, with empty outboxes.
     fn new() -> Self {
         let (mut router, clock) = standalone_node(1 << 20);
         router.config.node.limits.outbound_bytes_max = OUTBOX_BYTES;
@@ -67,16 +71,19 @@ impl Node {
             sender,
             reader,
         };
-        node.join(&node.reader, None);
+        node.join_lobby(&node.reader, None);
+        // Discard the welcome frames and the join reply.
         read(&node.sender);
         read(&node.reader);
         node
     }
 
-    fn join(&self, session: &Arc<Session>, since: Option<Resume>) {
+    /// Joins `session` to the lobby, resuming from `since` if it is set.
+    fn join_lobby(&self, session: &Arc<Session>, since: Option<Resume>) {
         self.join_all(session, &[lobby()], since);
     }
 
+    /// Joins `session` to `rooms` in one request with the ID `j`.
     fn join_all(&self, session: &Arc<Session>, rooms: &[RoomName], since: Option<Resume>) {
         let join = Join {
             id: "j".into(),
@@ -93,7 +100,7 @@ impl Node {
     }
 
     /// Sends large messages with IDs counting up from 0. Returns their receipts.
-    fn send(&self, count: usize, to: &Recipient, qos: Qos) -> Vec<Value> {
+    fn send_large_messages(&self, count: usize, to: &Recipient, qos: Qos) -> Vec<Value> {
         let body = format!("\"{}\"", "x".repeat(BODY_BYTES));
         for id in 0..count {
             let send = SendRequest {
@@ -138,21 +145,25 @@ fn transient_messages_are_dropped_and_counted_and_leave_space_for_stored_ones() 
         if to == Recipient::Everyone {
             node.router.close(&node.sender);
         }
-        node.send(50, &to, Qos::AtMostOnce);
+        // 50 messages are about four times the outbox limit, so some must be dropped.
+        node.send_large_messages(50, &to, Qos::AtMostOnce);
         assert!(!node.reader.outbox().is_closing(), "{to:?}");
-        node.send(1, &inbox, Qos::AtLeastOnce);
-        let mut got = read(&node.reader);
-        assert!(got.pop().unwrap()["offset"].is_u64(), "{to:?}");
+        // A stored message still fits. It arrives last, and is recognizable by its offset.
+        node.send_large_messages(1, &inbox, Qos::AtLeastOnce);
+        let mut received = read(&node.reader);
+        assert!(received.pop().unwrap()["offset"].is_u64(), "{to:?}");
         let dropped = node.router.counters().slow_reader_messages_dropped.get();
         assert!(dropped > 0);
-        assert_eq!(got.len() as u64 + dropped, 50, "{to:?}");
+        // Every transient message was either delivered or counted as dropped.
+        assert_eq!(received.len() as u64 + dropped, 50, "{to:?}");
     }
 }
 
 #[test]
 fn only_delivered_transient_messages_count_as_sent() {
     let node = Node::new();
-    let receipts = node.send(50, &node.reader.user().into(), Qos::AtMostOnce);
+    let receipts = node.send_large_messages(50, &node.reader.user().into(), Qos::AtMostOnce);
+    // The first receipts belong to the delivered messages, and the rest to the dropped ones.
     let (sent, failed) = receipts.split_at(read(&node.reader).len());
     assert!(sent.iter().all(|frame| frame["status"] == "sent"));
     assert!(
@@ -166,9 +177,11 @@ fn only_delivered_transient_messages_count_as_sent() {
 #[test]
 fn lagging_listener_catches_up_from_history() {
     let node = Node::new();
-    node.send(60, &Recipient::from(&lobby()), Qos::AtLeastOnce);
+    node.send_large_messages(60, &Recipient::from(&lobby()), Qos::AtLeastOnce);
+    // About 600 KB were sent, but live delivery stopped before all of it was queued.
     assert!(node.reader.outbox().bytes() < 2 * OUTBOX_BYTES);
     assert_eq!(node.router.counters().slow_reader_catch_ups.get(), 1);
+    // Once the client reads again, it receives all 60 messages in order.
     let ids: Vec<_> = node
         .catch_up()
         .iter()
@@ -181,31 +194,39 @@ fn lagging_listener_catches_up_from_history() {
 #[test]
 fn listener_behind_the_history_sees_a_gap_and_stays_joined() {
     let node = Node::new();
-    node.send(200, &Recipient::from(&lobby()), Qos::AtLeastOnce);
-    let got = node.catch_up();
-    let gaps = got
+    // Send more than the room's history retains, so that the reader cannot catch up fully.
+    node.send_large_messages(200, &Recipient::from(&lobby()), Qos::AtLeastOnce);
+    let received = node.catch_up();
+    // The gap is reported once, and delivery continues through the last message.
+    let gaps = received
         .iter()
         .filter(|frame| frame["code"] == "unknown" && frame["room"] == "lobby");
     assert_eq!(gaps.count(), 1);
-    assert_eq!(got.last().unwrap()["id"], "199");
+    assert_eq!(received.last().unwrap()["id"], "199");
 }
 
 #[test]
 fn only_events_displace_events_and_the_client_is_notified() {
     let node = Node::new();
-    node.send(50, &Recipient::from(&lobby()), Qos::AtMostOnce);
+    node.send_large_messages(50, &Recipient::from(&lobby()), Qos::AtMostOnce);
+    // The outbox is now full of transient messages. A long user ID makes each event large.
     let visitor = session(&node.router, &UserId::new(&"v".repeat(250)).unwrap());
     for _ in 0..300 {
-        node.join(&visitor, None);
+        node.join_lobby(&visitor, None);
         node.router.leave(&visitor, &lobby());
     }
-    let got = read(&node.reader);
-    let events = got.iter().filter(|frame| frame["room"] == "lobby").count() as u64;
+    let received = read(&node.reader);
+    let events = received
+        .iter()
+        .filter(|frame| frame["room"] == "lobby")
+        .count() as u64;
     let dropped = node.router.counters().slow_reader_events_dropped.get();
     assert!(events > 100 && dropped > 100);
+    // 300 joins and 300 leaves were each either delivered or counted as dropped.
     assert_eq!(events + dropped, 600);
     assert_eq!(
-        got.iter()
+        received
+            .iter()
             .filter(|frame| frame["code"] == "unknown")
             .count(),
         1
@@ -216,10 +237,11 @@ fn only_events_displace_events_and_the_client_is_notified() {
 fn stalled_client_is_closed_only_after_frames_were_dropped() {
     let node = Node::new();
     let is_closed_after = |count| {
-        node.send(count, &Recipient::from(&lobby()), Qos::AtMostOnce);
+        node.send_large_messages(count, &Recipient::from(&lobby()), Qos::AtMostOnce);
         node.reader.outbox().close_if_overrun();
         node.reader.outbox().close_code() == Some(4413)
     };
+    // Five messages fit in the outbox. Another 50 overflow it.
     assert!(!is_closed_after(5));
     assert!(is_closed_after(50));
 }
@@ -227,22 +249,24 @@ fn stalled_client_is_closed_only_after_frames_were_dropped() {
 #[test]
 fn pages_that_arrive_together_are_all_queued() {
     let node = Node::new();
-    node.send(10, &Recipient::from(&lobby()), Qos::AtLeastOnce);
+    node.send_large_messages(10, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     for _ in 0..16 {
         node.router
             .history(&node.sender, "h", Some(lobby()), Page::default(), None);
     }
     node.sender.send_reply(Reply::Left { id: "l".into() });
+    // All 16 history pages arrive, plus the final reply.
     assert_eq!(read(&node.sender).len(), 17);
 }
 
 #[test]
 fn user_over_budget_catches_up_later() {
     let node = Node::new();
-    node.send(3, &Recipient::from(&lobby()), Qos::AtLeastOnce);
+    node.send_large_messages(3, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     read(&node.reader);
+    // Exhaust the user's budget, then request a replay. It is deferred until the budget recovers.
     node.reader.charge(u32::MAX);
-    node.join(&node.reader, Some(Resume::Unknown));
+    node.join_lobby(&node.reader, Some(Resume::Unknown));
     assert!(node.catch_up().is_empty());
     run_for(&node.router, &node.clock, Duration::from_secs(6));
     assert_eq!(node.catch_up().len(), 4);
@@ -252,6 +276,7 @@ fn user_over_budget_catches_up_later() {
 fn the_measured_time_of_a_page_is_charged_to_the_user_across_reconnects() {
     let node = Node::new();
     let user = UserId::new("busy").unwrap();
+    // Fetches 300 pages, each from a new session of the same user, and returns the final debt.
     let debt_after_pages = |cpu_time| {
         super::CPU_PER_READING.set(cpu_time);
         let mut debt = Duration::ZERO;
@@ -268,7 +293,8 @@ fn the_measured_time_of_a_page_is_charged_to_the_user_across_reconnects() {
     assert!(!debt_after_pages(Duration::from_millis(1)).is_zero());
 }
 
-fn messages(replies: &[Value]) -> usize {
+/// Counts the frames of type `message`.
+fn count_messages(replies: &[Value]) -> usize {
     replies
         .iter()
         .filter(|frame| frame["type"] == "message")
@@ -289,24 +315,25 @@ fn drain(node: &Node) -> Vec<Value> {
 #[test]
 fn lagging_listener_catches_up_regardless_of_its_budget() {
     let node = Node::new();
-    node.send(60, &Recipient::from(&lobby()), Qos::AtLeastOnce);
+    node.send_large_messages(60, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     node.reader.charge(u32::MAX);
-    assert_eq!(messages(&node.catch_up()), 60);
+    assert_eq!(count_messages(&node.catch_up()), 60);
 }
 
 #[test]
 fn replay_progresses_while_the_user_stays_in_debt() {
     let node = Node::new();
-    node.send(20, &Recipient::from(&lobby()), Qos::AtLeastOnce);
+    node.send_large_messages(20, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     node.catch_up();
-    node.join(&node.reader, Some(Resume::Unknown));
-    let mut got = 0;
+    node.join_lobby(&node.reader, Some(Resume::Unknown));
+    // Exhaust the budget before each step, for 20 s. The replay must still deliver everything.
+    let mut received = 0;
     for _ in 0..80 {
         node.reader.charge(u32::MAX);
         run_for(&node.router, &node.clock, Duration::from_millis(250));
-        got += messages(&read(&node.reader));
+        received += count_messages(&read(&node.reader));
     }
-    assert_eq!(got, 20);
+    assert_eq!(received, 20);
 }
 
 #[test]
@@ -316,7 +343,7 @@ fn refetched_first_pages_do_not_block_a_large_join() {
         .map(|n| RoomName::new(&format!("r{n}")).unwrap())
         .collect();
     for room in &rooms {
-        node.send(7, &Recipient::from(room), Qos::AtLeastOnce);
+        node.send_large_messages(7, &Recipient::from(room), Qos::AtLeastOnce);
     }
     let user = UserId::new("tabs").unwrap();
     for _ in 0..5 {
@@ -333,15 +360,21 @@ fn rooms_and_inbox_take_turns_when_the_outbox_drains() {
     let node = Node::new();
     let quiet = RoomName::new("quiet").unwrap();
     node.join_all(&node.reader, std::slice::from_ref(&quiet), None);
-    node.send(90, &Recipient::from(&lobby()), Qos::AtLeastOnce);
-    node.send(1, &Recipient::from(&quiet), Qos::AtLeastOnce);
+    node.send_large_messages(90, &Recipient::from(&lobby()), Qos::AtLeastOnce);
+    node.send_large_messages(1, &Recipient::from(&quiet), Qos::AtLeastOnce);
     node.sender.release_id("0");
-    node.send(1, &node.reader.user().into(), Qos::AtLeastOnce);
+    node.send_large_messages(1, &node.reader.user().into(), Qos::AtLeastOnce);
     run_for(&node.router, &node.clock, Duration::from_millis(50));
-    let got = drain(&node);
-    assert_eq!(messages(&got), 92);
+    let received = drain(&node);
+    // 90 messages in the lobby, one in the quiet room, and one in the inbox.
+    assert_eq!(count_messages(&received), 92);
+    // Each of the three streams starts with ID 0. All three must arrive early, instead of waiting
+    // behind the lobby's backlog.
     assert_eq!(
-        got[..45].iter().filter(|frame| frame["id"] == "0").count(),
+        received[..45]
+            .iter()
+            .filter(|frame| frame["id"] == "0")
+            .count(),
         3
     );
     assert!(!node.router.stats().room_reports()[&lobby()].is_unsettled);
@@ -353,10 +386,11 @@ fn lagging_listeners_share_a_page_budget_per_tick() {
     let listener = |n| session(&node.router, &UserId::new(&format!("m{n}")).unwrap());
     let listeners: Vec<_> = (0..150).map(listener).collect();
     for listener in &listeners {
-        node.join(listener, None);
+        node.join_lobby(listener, None);
     }
-    node.send(60, &Recipient::from(&lobby()), Qos::AtLeastOnce);
-    let take = |listener: &Arc<Session>| {
+    node.send_large_messages(60, &Recipient::from(&lobby()), Qos::AtLeastOnce);
+    // Empties a listener's outbox, and returns whether it contained anything.
+    let discard_output = |listener: &Arc<Session>| {
         let bytes = listener.outbox().bytes();
         let cx = Context::from_waker(Waker::noop());
         while let Poll::Ready(taken) = listener.outbox().poll_take(&cx) {
@@ -364,17 +398,18 @@ fn lagging_listeners_share_a_page_budget_per_tick() {
         }
         bytes > 0
     };
-    assert!(listeners.iter().all(take));
+    assert!(listeners.iter().all(discard_output));
     let mut pages = vec![0; listeners.len()];
     for _ in 0..4 {
         node.router.tick();
         let before: usize = pages.iter().sum();
         for (listener, pages) in listeners.iter().zip(&mut pages) {
-            *pages += usize::from(take(listener));
+            *pages += usize::from(discard_output(listener));
         }
         // The first tick also has the previous tick's unused budget.
         assert!(pages.iter().sum::<usize>() - before <= if before == 0 { 128 } else { 64 });
     }
+    // After four ticks, each of the 150 listeners has received at least one page.
     assert!(pages.iter().all(|pages| *pages > 0), "{pages:?}");
 }
 
@@ -386,6 +421,7 @@ fn handler_messages_are_dropped_for_a_slow_reader() {
         node.router
             .send_to_session(&node.reader, node.sender.user(), "m", &body)
     };
+    // `send_to_session` returns whether it queued the message. Exactly those messages arrive.
     let taken = (0..50).filter(send_to_session).count();
     assert!(taken < 50 && !node.reader.outbox().is_closing());
     assert_eq!(read(&node.reader).len(), taken);

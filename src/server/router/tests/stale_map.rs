@@ -11,7 +11,7 @@ use ringpost_protocol::link::{PeerQuery, ReplyBody, Request};
 
 use super::counting::message;
 use super::two_nodes::Pair;
-use super::{map_of, publish, request_self, session, view_of, written};
+use super::{map_of, publish, request_self, session, take_output, view_of};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -52,7 +52,7 @@ fn transient_messages_presence_and_redirects_work_with_an_old_map_or_none() {
         }
         pair.run(SECOND);
         for (session, other) in sessions.iter().zip([1, 0]) {
-            let frames = written(session);
+            let frames = take_output(session);
             let online = format!(r#""{}":true"#, pair.users[other].as_str());
             for expected in [r#""status":"sent""#, r#""body":12345"#, &online] {
                 assert!(frames.contains(expected), "{expected} in {frames}");

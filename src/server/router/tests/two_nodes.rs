@@ -22,6 +22,7 @@ use crate::router::{ReplyQueue, Router, Session};
 use crate::runtime::clock::Clock as _;
 use crate::service::Readiness;
 
+/// The simulated time per step. Nodes tick on every fifth step.
 const STEP: Duration = Duration::from_millis(10);
 
 /// A request or reply in flight to a node.
@@ -30,6 +31,7 @@ enum Packet {
     Reply(Reply),
 }
 
+/// Two nodes, `n1` and `n2`, that share a clock and are connected by a simulated network.
 pub(super) struct Pair {
     pub nodes: [Arc<Router>; 2],
     pub clock: Arc<ManualClock>,
@@ -153,6 +155,7 @@ impl Pair {
         }
     }
 
+    /// Runs until neither node reports under-replication. Panics after 30 s of simulated time.
     pub fn run_until_settled(&mut self) {
         while self.nodes.iter().any(|node| node.under_replicated() > 0) {
             assert!(self.steps < 3000, "the nodes did not settle within 30 s");
@@ -174,8 +177,8 @@ fn nodes_become_ready_once_replicated_and_stay_ready() {
     let mut pair = Pair::new(1 << 20);
     pair.run(Duration::from_millis(200));
     let readiness = pair.nodes.clone().map(Readiness::new);
-    let why = readiness[0].why_not_ready();
-    assert_eq!(why, Some("streams are being taken over"));
+    let reason = readiness[0].why_not_ready();
+    assert_eq!(reason, Some("streams are being taken over"));
     pair.run_until_settled();
     // A node counts its missing replicas on every fourth tick.
     pair.run(4 * TICK);
@@ -183,6 +186,7 @@ fn nodes_become_ready_once_replicated_and_stay_ready() {
         readiness.each_ref().map(Readiness::why_not_ready),
         [None; 2]
     );
+    // Ordinary replication lag must not count as under-replication.
     for _ in 0..100 {
         pair.send();
         pair.run(Duration::from_millis(20));
@@ -190,16 +194,18 @@ fn nodes_become_ready_once_replicated_and_stay_ready() {
     }
     pair.run(Duration::from_secs(1));
     assert_eq!(pair.nodes[0].counters().accepted.get(), 100);
-    let copies = pair
+    // Each message created an inbox, and both nodes hold a replica of each.
+    let streams_held = pair
         .nodes
         .each_ref()
         .map(|node| node.stats().stream_counts().held);
-    assert_eq!(copies, [100; 2]);
+    assert_eq!(streams_held, [100; 2]);
 }
 
 #[test]
 fn nodes_settle_even_if_replies_take_seconds() {
     let mut pair = Pair::new(1 << 20);
+    // 120 steps of 10 ms each way make a round trip of 2.4 s.
     pair.latency = 120;
     pair.run_until_settled();
 }
@@ -232,19 +238,22 @@ fn full_queue_does_not_block_replication() {
     let mut pair = Pair::new(4096);
     pair.run_until_settled();
     let peer = link(&pair.nodes[0]);
-    let far = pair.clock.now() + Duration::from_secs(60);
+    let distant_deadline = pair.clock.now() + Duration::from_secs(60);
     let key = StreamKey::from(pair.sender.user());
     let notice = || Request::Unregister(key.clone(), pair.sender.id());
-    while peer.push(notice(), None, far).is_ok() {}
+    // Fill the queue to the peer, then send a stored message.
+    while peer.push(notice(), None, distant_deadline).is_ok() {}
     pair.send();
     pair.run(Duration::from_secs(1));
     let counters = pair.nodes[0].counters();
+    // The message was accepted without bypassing the follower, which now holds the inbox.
     let counted = (counters.accepted.get(), counters.holders_passed_over.get());
     assert_eq!(counted, (1, 0));
     assert_eq!(pair.nodes[1].stats().stream_counts().held, 1);
 }
 
 #[derive(Default)]
+/// A waker that records whether it was woken.
 struct Woken(AtomicBool);
 
 impl Wake for Woken {
@@ -283,12 +292,13 @@ fn link_sender_is_woken_by_a_request_and_when_the_window_opens() {
     let Poll::Ready(batch) = next() else {
         panic!("the window is open")
     };
-    let fill = || {
+    // Queues another request, polls until the link is pending, and clears the waker's flag.
+    let fill_window = || {
         send(2 * timeout);
         while next().is_ready() {}
         was_woken();
     };
-    fill();
+    fill_window();
     let seq = batch[0].0;
     let outcome = Outcome::Done;
     let body = ReplyBody::None;
@@ -306,7 +316,7 @@ fn link_sender_is_woken_by_a_request_and_when_the_window_opens() {
     // wakes the sender.
     pair.clock.advance(timeout.saturating_sub(STEP));
     (0..10).for_each(|_| node.tick());
-    fill();
+    fill_window();
     pair.clock.advance(STEP);
     node.tick();
     assert!(was_woken(), "after a timeout");

@@ -25,6 +25,7 @@ use crate::router::{Recovery, Router, Session, SessionConfig};
 
 const SECOND: Duration = Duration::from_secs(1);
 
+/// A standalone node whose quorum can be taken away and restored.
 struct Node {
     router: Router,
     clock: Arc<ManualClock>,
@@ -42,6 +43,7 @@ impl Node {
         run_for(&self.router, &self.clock, time);
     }
 
+    /// Expires the node's lease, and runs until the node considers itself cut off.
     fn lose_majority(&self) {
         let map_state = self.router.topology().map_state.clone();
         self.router.apply_map_state(MapState {
@@ -52,6 +54,7 @@ impl Node {
         assert!(self.router.cluster.is_cut_off());
     }
 
+    /// Republishes the partition map, which renews the lease, and runs for 4 s.
     fn regain_majority(&self) {
         publish(map_of(&self.router), &[&self.router]);
         self.run(4 * SECOND);
@@ -61,6 +64,7 @@ impl Node {
         session(&self.router, &user(name))
     }
 
+    /// Joins `session` to `rooms` in one request, resuming from `since` if it is set.
     fn join(&self, session: &Arc<Session>, rooms: &[&RoomName], since: Option<Resume>) {
         let to_join = |room: &&RoomName| JoinRoom::new((*room).clone(), since);
         let join = Join {
@@ -90,7 +94,8 @@ fn to_bob() -> Recipient {
 }
 
 /// Drains a session's outbox and returns one field from each frame.
-fn fields(session: &Session, pointer: &str) -> Vec<Value> {
+/// `pointer` is a JSON pointer. Frames that lack the field yield `null`.
+fn drain_field(session: &Session, pointer: &str) -> Vec<Value> {
     let field = |frame: &Value| frame.pointer(pointer).cloned().unwrap_or_default();
     read(session).iter().map(field).collect()
 }
@@ -98,15 +103,17 @@ fn fields(session: &Session, pointer: &str) -> Vec<Value> {
 #[test]
 fn quorum_loss_closes_existing_sessions_once() {
     let node = Node::new();
-    let before = node.session("alice");
+    let existing_session = node.session("alice");
     node.lose_majority();
-    let after = node.session("bob");
-    assert!(!before.outbox().is_closing());
+    let new_session = node.session("bob");
+    // The existing session is closed only after a grace period.
+    assert!(!existing_session.outbox().is_closing());
     node.run(7 * SECOND);
     let try_later = CloseCode::TryLater.number();
-    assert_eq!(before.outbox().close_code(), Some(try_later));
+    assert_eq!(existing_session.outbox().close_code(), Some(try_later));
+    // The session opened during the outage stays open, so only one close is counted.
     node.run(20 * SECOND);
-    assert!(!after.outbox().is_held() && !after.outbox().is_closing());
+    assert!(!new_session.outbox().is_held() && !new_session.outbox().is_closing());
     assert_eq!(node.router.counters().sessions_cut_off.get(), 1);
 }
 
@@ -117,15 +124,17 @@ fn unavailable_inbox_delivers_transient_messages_now_and_stored_ones_later() {
     node.router.send(&node.session("alice"), &stored);
     node.lose_majority();
     let bob = node.session("bob");
-    assert_eq!(fields(&bob, "/epoch"), [Value::Null]);
+    // The welcome has no epoch, because the inbox is unavailable.
+    assert_eq!(drain_field(&bob, "/epoch"), [Value::Null]);
     let transient = message("transient", to_bob(), Qos::AtMostOnce);
     node.router.send(&node.session("carol"), &transient);
+    // An unchanged nonce shows that the session does not register again while it waits.
     let nonce = node.nonce(&bob);
     node.run(5 * SECOND);
     assert_eq!(node.nonce(&bob), nonce);
-    assert_eq!(fields(&bob, "/id"), ["transient"]);
+    assert_eq!(drain_field(&bob, "/id"), ["transient"]);
     node.regain_majority();
-    assert_eq!(fields(&bob, "/id"), ["stored"]);
+    assert_eq!(drain_field(&bob, "/id"), ["stored"]);
 }
 
 #[test]
@@ -144,7 +153,7 @@ fn session_with_an_unknown_position_must_reconnect_after_an_outage() {
             room_positions: Vec::new(),
             recovery,
         });
-        assert_eq!(fields(&bob, "/recovered"), [Value::Null]);
+        assert_eq!(drain_field(&bob, "/recovered"), [Value::Null]);
         node.regain_majority();
         assert_eq!(bob.outbox().close_code(), Some(CloseCode::Restart.number()));
     }
@@ -156,22 +165,23 @@ fn replays_lists_and_member_sends_fail_fast_while_unavailable() {
     node.lose_majority();
     let bob = node.session("bob");
     let room = RoomName::new("lobby").unwrap();
-    assert_eq!(fields(&bob, "/type"), ["welcome"]);
+    assert_eq!(drain_field(&bob, "/type"), ["welcome"]);
 
     node.join(&bob, &[&room], Some(Resume::After(Position::START)));
     let mut send = message("m", Recipient::from(&room), Qos::AtMostOnce);
     send.meta.condition = SendCondition::Writer;
     node.router.send(&bob, &send);
-    let (done, mut listed) = oneshot::channel();
+    let (reply_sender, mut listed) = oneshot::channel();
     let caller = Caller::new(|page: Result<_, Rejection>| {
-        _ = done.send(page.err().map(|rejection| rejection.code));
+        _ = reply_sender.send(page.err().map(|rejection| rejection.code));
     });
     node.router.call_conversations(
         Call::ListRooms(user("bob"), RoomsQuery::default().into(), None, caller),
         None,
     );
     node.router.tick();
-    assert_eq!(fields(&bob, "/error/code"), ["unreachable"; 2]);
+    // Both the join and the send fail after a single tick, without the clock advancing.
+    assert_eq!(drain_field(&bob, "/error/code"), ["unreachable"; 2]);
     assert_eq!(listed.try_recv(), Ok(Some(ErrorCode::Unreachable)));
 }
 
@@ -181,10 +191,10 @@ fn subscriber_to_an_unavailable_room_receives_transient_messages_then_a_gap() {
     node.lose_majority();
     let bob = node.session("bob");
     let room = RoomName::new("lobby").unwrap();
-    assert_eq!(fields(&bob, "/type"), ["welcome"]);
+    assert_eq!(drain_field(&bob, "/type"), ["welcome"]);
     node.join(&bob, &[&room], None);
     node.run(SECOND);
-    assert_eq!(fields(&bob, "/status"), ["joined"]);
+    assert_eq!(drain_field(&bob, "/status"), ["joined"]);
 
     let send = |id, qos| {
         let message = message(id, Recipient::from(&room), qos);
@@ -192,11 +202,11 @@ fn subscriber_to_an_unavailable_room_receives_transient_messages_then_a_gap() {
         node.run(SECOND);
     };
     send("transient", Qos::AtMostOnce);
-    assert_eq!(fields(&bob, "/id"), ["transient"]);
+    assert_eq!(drain_field(&bob, "/id"), ["transient"]);
     node.regain_majority();
-    assert_eq!(fields(&bob, "/code"), ["unknown"]);
+    assert_eq!(drain_field(&bob, "/code"), ["unknown"]);
     send("stored", Qos::AtLeastOnce);
-    assert_eq!(fields(&bob, "/id"), ["stored"]);
+    assert_eq!(drain_field(&bob, "/id"), ["stored"]);
 }
 
 #[test]
@@ -210,7 +220,7 @@ fn unavailable_room_stays_joined_if_other_rooms_take_until_the_deadline() {
     node.clock
         .advance(node.router.config.node.limits.request_timeout);
     node.run(SECOND);
-    assert_eq!(fields(&bob, "/rooms/1/epoch").pop(), Some("0".into()));
+    assert_eq!(drain_field(&bob, "/rooms/1/epoch").pop(), Some("0".into()));
     let reports = node.router.stats().room_reports();
     assert!(rooms.iter().all(|room| reports[room].members == [bob.id()]));
 }
@@ -222,13 +232,13 @@ fn each_room_reports_its_gap_if_it_recovers_right_after_the_receipt() {
     let bob = node.session("bob");
     let rooms = ["a", "b"].map(|name| RoomName::new(name).unwrap());
     node.join(&bob, &rooms.each_ref(), None);
-    let is_answered = |_: &u8| {
+    let tick_and_check_joined = |_: &u8| {
         node.router.tick();
-        fields(&bob, "/status").contains(&"joined".into())
+        drain_field(&bob, "/status").contains(&"joined".into())
     };
-    assert!((0..100).find(is_answered).is_some());
+    assert!((0..100).find(tick_and_check_joined).is_some());
     node.regain_majority();
-    assert_eq!(fields(&bob, "/code"), ["unknown"; 2]);
+    assert_eq!(drain_field(&bob, "/code"), ["unknown"; 2]);
 }
 
 /// Otherwise, it would mistake its peers' first reports for new joins, and announce clients that

@@ -1,5 +1,14 @@
-//! Compaction erases removed data, reclaims space and repairs files, and loses nothing if the node
-//! crashes partway through.
+//! Tests that compaction erases removed data, reclaims space and repairs files, and loses nothing
+//! if the node crashes partway through.
+//!
+//! Changes are appended to a *journal* file, so a removed message stays on disk at first. A
+//! *compaction* starts a new journal, writes a *checkpoint* (a snapshot) for each group of
+//! partitions that has changed, and deletes the older journals. It runs in steps of about 1 MiB,
+//! when an operator requests it, when the journals grow large, or in time to erase removed data
+//! within [`INTERVAL`]. A *repair* is a compaction that rebuilds the files from memory after a disk
+//! failure.
+//!
+//! Dropping a [`Node`] simulates a crash, and [`Node::loss`] reports on the previous run.
 
 use std::fs;
 
@@ -12,22 +21,24 @@ fn start_node() -> (TempDir, Node) {
     (directory, node)
 }
 
-/// Stops the node with `end`, then checks that it restarts with the same messages and reports no
-/// loss.
+/// Stops the node with `shut_down` (`drop` for a crash), then checks that it restarts with the same
+/// messages and reports no loss.
 #[track_caller]
-fn assert_nothing_is_lost(node: Node, directory: &TempDir, end: fn(Node)) {
+fn assert_nothing_is_lost(node: Node, directory: &TempDir, shut_down: fn(Node)) {
     let before = node.bodies();
-    end(node);
+    shut_down(node);
     let node = Node::start(directory);
     assert_eq!((node.bodies(), node.loss), (before, None));
 }
 
 #[test]
 fn a_crash_at_any_compaction_step_loses_nothing_under_load() {
-    let large = "1".repeat(50_000);
+    let large_body = "1".repeat(50_000);
+    // Crash after one step, then after two, and so on, until the compaction finishes first.
     for steps in 1.. {
         let (directory, mut node) = start_node();
-        (0..70).for_each(|_| node.send(1, &large));
+        // Partition 1 holds 3.5 MB, so its checkpoint takes several steps.
+        (0..70).for_each(|_| node.send(1, &large_body));
         for partition in [0, 2, 65] {
             node.send(partition, "early");
         }
@@ -48,6 +59,7 @@ fn a_crash_at_any_compaction_step_loses_nothing_under_load() {
         assert!(node.bodies() == before, "after {steps} steps");
         node.settle();
         assert_eq!(directory.names("journal").len(), 1);
+        // Partitions 1 and 65 share a group, so four partitions need three checkpoints.
         assert_eq!(directory.names("checkpoint").len(), 3);
         if !is_busy {
             assert!(steps > 4, "the large replica was written in a single step");
@@ -69,6 +81,7 @@ fn erases_removed_data_in_time_and_rewrites_only_changed_groups() {
     assert!(
         directory.contains_text("in a checkpoint") && directory.contains_text("in the journal")
     );
+    // Compaction starts half an interval after a removal, leaving the other half for it to run.
     node.replicas.now += INTERVAL / 2;
     node.settle();
     assert!(
@@ -76,6 +89,7 @@ fn erases_removed_data_in_time_and_rewrites_only_changed_groups() {
     );
     assert_eq!(directory.names("checkpoint-02"), unchanged);
 
+    // Without a removal, the passage of time alone does not trigger a compaction.
     node.send(1, "nothing is removed");
     node.settle();
     let before = directory.contents();
@@ -99,10 +113,12 @@ fn erases_data_after_a_crash_if_only_a_checkpoint_has_the_removal() {
     let (directory, mut node) = start_node();
     node.send(1, "early");
     node.request_compaction();
+    // The first commit starts the compaction, so the secret goes into the new journal.
     node.disk.commit(&node.replicas).unwrap();
     node.send(1, "secret");
     node.disk.commit(&node.replicas).unwrap();
     node.remove(1, 0);
+    // Finish without another commit: the checkpoint reflects the removal, but the journal does not.
     while !node.disk.compact(&node.replicas).unwrap() {}
     drop(node);
     assert!(directory.contains_text("secret"));
@@ -113,8 +129,9 @@ fn erases_data_after_a_crash_if_only_a_checkpoint_has_the_removal() {
 #[test]
 fn a_requested_compaction_covers_unwritten_removals() {
     let (directory, mut node) = start_node();
-    let large = "1".repeat(50_000);
-    (0..100).for_each(|_| node.send(0, &large));
+    let large_body = "1".repeat(50_000);
+    // Queue 5 MB, more than one 4 MiB commit takes, so the removal misses the first commit.
+    (0..100).for_each(|_| node.send(0, &large_body));
     node.send(1, "secret");
     node.remove(1, 0);
     node.compact();
@@ -125,12 +142,12 @@ fn a_requested_compaction_covers_unwritten_removals() {
 #[test]
 fn disk_usage_is_bounded_under_steady_load() {
     let (directory, mut node) = start_node();
-    let large = "1".repeat(50_000);
+    let large_body = "1".repeat(50_000);
     let mut peak_bytes = 0;
     // Push 150 MB through 8 MB of replicas.
     for _ in 0..38 {
         for partition in 0..80 {
-            node.send(partition, &large);
+            node.send(partition, &large_body);
             node.remove(partition, 2);
         }
         node.step();
@@ -142,6 +159,8 @@ fn disk_usage_is_bounded_under_steady_load() {
 #[test]
 fn many_restarts_leave_few_files() {
     let directory = TempDir::new();
+    // Each start adds a journal. A sealed journal counts as at least 1 MiB toward the 32 MiB
+    // compaction threshold, so only about 32 accumulate.
     (0..80).for_each(|_| Node::start(&directory).stop());
     assert!(directory.names("journal").len() < 40);
 }
@@ -162,6 +181,7 @@ fn reports_nothing_as_written_until_a_repair_finishes() {
         assert_eq!(node.replicas.journal.written(), written);
         assert_eq!(directory.names("journal").len(), 2);
     }
+    // A crash at this point, simulated on a copy, recovers only what preceded the first failure.
     let crashed = Node::start(&directory.copy());
     assert_eq!(crashed.damaged, [""; 0]);
     assert_eq!(crashed.bodies()[&3], ["before"]);
@@ -175,6 +195,8 @@ fn a_repair_rewrites_deleted_checkpoints() {
     let (directory, mut node) = start_node();
     node.send(1, "old");
     node.compact();
+    // Commits fail while the directory is missing. Once it is back, the repair must also rewrite
+    // partition 1, which has not changed.
     fs::remove_dir_all(&directory.0).unwrap();
     node.send(2, "new");
     for _ in 0..2 {
@@ -188,6 +210,7 @@ fn a_repair_rewrites_deleted_checkpoints() {
 
 #[test]
 fn detects_a_deleted_file_periodically_on_compaction_and_at_shutdown() {
+    // Each detector triggers one check for deleted files, and returns true if the check failed.
     let detectors: [fn(&mut Node) -> bool; 3] = [
         |node| {
             node.replicas.now += INTERVAL / 10;

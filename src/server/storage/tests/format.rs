@@ -1,4 +1,9 @@
 //! Round-trips every kind of file, change and operation through the disk.
+//!
+//! A replica reaches the disk in two forms: as a snapshot in a *checkpoint* file, and as individual
+//! changes in a *journal* file. The test builds three replicas (one checkpointed, one journaled,
+//! and one filled from a [`Chunk`] of another replica's state), reads the directory back as startup
+//! recovery does, and compares the result with the replicas in memory.
 
 use std::sync::Arc;
 
@@ -15,6 +20,7 @@ use crate::storage::recovery;
 /// The node's clock reading for all changes.
 const NOW: u64 = 1000;
 
+/// Creates an empty replica in epoch `round + 1` that records its changes in `journal`.
 fn new_replica(journal: &Arc<Journal>, partition: u16, round: u32) -> PartitionLog {
     let mut log = PartitionLog::new(&Arc::default());
     log.record(NOW, journal, PartitionId(partition));
@@ -87,7 +93,7 @@ fn operations() -> Vec<Operation> {
 }
 
 /// Populates a directory with every kind of file and change, and returns the running node.
-fn write(directory: &TempDir) -> Node {
+fn populate_directory(directory: &TempDir) -> Node {
     let mut node = Node::start(directory);
     let journal = Arc::clone(&node.replicas.journal);
     // The first replica ends up in a checkpoint, and the second stays in the journal.
@@ -107,14 +113,15 @@ fn write(directory: &TempDir) -> Node {
     let mut replica = PartitionLog::new(&Arc::default());
     replica.record(NOW, &journal, PartitionId(3));
     replica.skip_to(owner.history(), owner.end());
-    replica.add(NOW, content(owner));
+    replica.add(NOW, to_chunk(owner));
     drop(former);
     node.replicas.all.insert(PartitionId(3), replica);
     node.settle();
     node
 }
 
-fn content(log: &PartitionLog) -> Chunk {
+/// Returns a replica's entire content as one chunk.
+fn to_chunk(log: &PartitionLog) -> Chunk {
     let keys = log.changed_after(0);
     Chunk {
         streams: keys
@@ -131,24 +138,26 @@ fn content(log: &PartitionLog) -> Chunk {
 #[test]
 fn round_trips_a_data_directory() {
     let directory = TempDir::new();
-    let expected = write(&directory).replicas.all;
+    let expected = populate_directory(&directory).replicas.all;
     let mut replay = Replay::new(&Arc::default(), &Arc::default(), 0);
     let found = recovery::read(&directory.0, &header(), &mut replay).unwrap();
+    // The two files are the checkpoint for partition 1 and the journal.
     assert_eq!((found.damaged, found.files.len()), (Vec::new(), 2));
     assert!(!replay.needs_checkpoints());
-    let read = replay.finish();
-    assert!(read.keys().eq(expected.keys()));
+    let recovered = replay.finish();
+    assert!(recovered.keys().eq(expected.keys()));
     let state = |log: &PartitionLog| {
-        let kept: Vec<_> = log.retained_after(0).cloned().collect();
-        (log.extent.clone(), kept, content(log))
+        let retained: Vec<_> = log.retained_after(0).cloned().collect();
+        (log.extent.clone(), retained, to_chunk(log))
     };
-    for (partition, replicas) in &read {
+    for (partition, replicas) in &recovered {
         let states: Vec<_> = replicas.iter().map(state).collect();
         assert_eq!(states, [state(&expected[partition])], "{partition:?}");
         let entries = replicas[0]
             .streams()
             .flat_map(|(_, stream)| stream.after(0));
         let bodies: Vec<_> = entries.map(|entry| entry.message.body()).collect();
+        // `operations` drops message 1, evicts message 2, and removes message 5 from the room.
         assert_eq!(bodies, ["\"text 3\"", "\"text 4\""]);
     }
 }

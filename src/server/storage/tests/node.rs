@@ -1,5 +1,10 @@
-//! A test node without a router or writer task. Tests modify its replicas directly and step its
-//! disk by hand.
+//! Fixtures for the storage tests: a temporary data directory and a minimal node.
+//!
+//! In production, the router changes the replicas (the in-memory state of each partition), each
+//! change is queued in the [`Journal`], and a writer task drives the [`Disk`] that persists the
+//! queue. The test [`Node`] has no router or writer task. A test changes its replicas directly,
+//! advances its clock by hand, and calls [`Node::step`] or [`Node::settle`] to write. It can
+//! therefore crash the node between any two steps.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,6 +26,7 @@ use crate::storage::disk::{Disk, Settings, Source};
 use crate::storage::error::FORMAT;
 use crate::storage::recovery::{self, LossReason};
 
+/// The test node's `--compact-interval`: the time within which removed data must leave the disk.
 pub const INTERVAL: Duration = Duration::from_secs(100);
 
 /// A temporary directory that is deleted on drop.
@@ -59,16 +65,19 @@ impl TempDir {
         entries.map(read).collect()
     }
 
+    /// Returns the sorted names of the files that start with `prefix`.
     pub fn names(&self, prefix: &str) -> Vec<String> {
         let names = self.contents().into_keys();
         names.filter(|name| name.starts_with(prefix)).collect()
     }
 
+    /// Returns true if any file contains `text`.
     pub fn contains_text(&self, text: &str) -> bool {
         let contains = |bytes: &Vec<u8>| memchr::memmem::find(bytes, text.as_bytes()).is_some();
         self.contents().values().any(contains)
     }
 
+    /// Returns the total size of all files.
     pub fn bytes(&self) -> u64 {
         let entries = fs::read_dir(&self.0).unwrap().map(Result::unwrap);
         entries.map(|entry| entry.metadata().unwrap().len()).sum()
@@ -102,6 +111,7 @@ impl Drop for TempDir {
 pub struct Replicas {
     pub journal: Arc<Journal>,
     pub all: BTreeMap<PartitionId, PartitionLog>,
+    /// The monotonic clock. It starts at zero and moves only when a test advances it.
     pub now: Duration,
 }
 
@@ -126,7 +136,9 @@ pub struct Node {
     pub replicas: Replicas,
     pub disk: Disk,
     requests: Arc<Compactions>,
+    /// Why the previous run may have lost data, as determined by recovery when this node started.
     pub loss: Option<LossReason>,
+    /// The names of the files that recovery found damaged when this node started.
     pub damaged: Vec<String>,
 }
 
@@ -151,6 +163,7 @@ impl Node {
         Self::start_with(directory, true)
     }
 
+    /// Recovers `directory` and starts a node on it. `is_strict` selects `--sync always`.
     pub fn start_with(directory: &TempDir, is_strict: bool) -> Self {
         let header = header();
         let journal = Arc::new(Journal::new(is_strict));
@@ -186,6 +199,8 @@ impl Node {
         }
     }
 
+    /// Applies an operation to a partition, creating its replica if needed. `operation` receives
+    /// the end offset of the log.
     fn apply(&mut self, partition: u16, operation: impl FnOnce(u64) -> Operation) {
         let partition = PartitionId(partition);
         let journal = &self.replicas.journal;
@@ -199,6 +214,7 @@ impl Node {
         replica.commit(offset);
     }
 
+    /// Appends a message to a partition in memory. A later step writes it to disk.
     pub fn send(&mut self, partition: u16, body: &str) {
         self.apply(partition, |end| {
             let from = UserId::new("alice").unwrap();
@@ -252,6 +268,7 @@ impl Node {
         commit.has_more || commit.is_compaction_running
     }
 
+    /// Steps until every change is on disk and no compaction is running.
     pub fn settle(&mut self) {
         while self.step() {}
         assert_eq!(
@@ -260,10 +277,12 @@ impl Node {
         );
     }
 
+    /// Requests a compaction as an operator would, without running it. Returns the request number.
     pub fn request_compaction(&self) -> u64 {
         self.requests.requested.fetch_add(1, Ordering::AcqRel) + 1
     }
 
+    /// Requests a compaction and steps until it has finished.
     pub fn compact(&mut self) {
         let request = self.request_compaction();
         while self.requests.done.load(Ordering::Acquire) < request {
@@ -271,6 +290,7 @@ impl Node {
         }
     }
 
+    /// Writes all pending changes and shuts down cleanly.
     pub fn stop(mut self) {
         self.settle();
         self.disk.close(&self.replicas).unwrap();

@@ -62,12 +62,12 @@ fn without_a_session_placeholders_match_any_characters() {
 
 #[test]
 fn rejects_misspelled_placeholders() {
-    for good in ["", "*", "a{user}b", "{claim:team}-*", "a}b"] {
-        assert_eq!(check(good), Ok(()), "{good}");
+    for valid in ["", "*", "a{user}b", "{claim:team}-*", "a}b"] {
+        assert_eq!(check(valid), Ok(()), "{valid}");
     }
-    for bad in ["{usr}", "a{claim:}", "{user", "{claims:team}", "{{user}}"] {
-        let reason = check(bad).unwrap_err().to_string();
-        assert!(reason.contains("{claim:NAME}"), "{bad}: {reason}");
+    for malformed in ["{usr}", "a{claim:}", "{user", "{claims:team}", "{{user}}"] {
+        let reason = check(malformed).unwrap_err().to_string();
+        assert!(reason.contains("{claim:NAME}"), "{malformed}: {reason}");
     }
 }
 

@@ -241,8 +241,8 @@ fn a_token_without_a_signature_is_rejected() {
             assert!(verify(&keyring, &token).is_err(), "{alg}");
         }
     }
-    let good = Issuer::with_secret().sign(None, &json!({"sub": "alice"}));
-    let cut = good.rsplit_once('.').unwrap().0;
+    let valid = Issuer::with_secret().sign(None, &json!({"sub": "alice"}));
+    let cut = valid.rsplit_once('.').unwrap().0;
     assert!(verify(&keyring, &format!("{cut}.")).is_err());
 }
 
@@ -304,8 +304,8 @@ fn audience_and_issuer_are_checked_if_configured() {
         let token = issuer.sign(None, &claims);
         issuer.keyring().verify(&token, &policy, NOW).map(drop)
     };
-    let good = json!({"sub": "a", "aud": ["x", "mail"], "iss": "https://id"});
-    assert_eq!(validate(good), Ok(()));
+    let valid = json!({"sub": "a", "aud": ["x", "mail"], "iss": "https://id"});
+    assert_eq!(validate(valid), Ok(()));
     let with = |aud: Value, iss: Value| validate(json!({"sub": "a", "aud": aud, "iss": iss}));
     assert_eq!(with(json!("chat"), json!("https://id")), Ok(()));
     assert_eq!(
@@ -578,9 +578,9 @@ fn keys_from_another_source_do_not_prevent_a_fetch() {
 #[test]
 fn fetches_only_keys_that_the_provider_could_have() {
     let [known, new] = [Algorithm::ES256; 2].map(Issuer::new);
-    let own = Issuer::with_secret();
+    let secret_issuer = Issuer::with_secret();
     let set = key_set_for(&known, Some("https://id"));
-    let mut keyring = own.keyring();
+    let mut keyring = secret_issuer.keyring();
     keyring.add(Arc::clone(&set));
     let is_fetched = |issuer: &Issuer, kid, iss: &str| {
         is_worth_a_fetch(&keyring, &set, &issuer.sign(kid, &json!({"iss": iss})))
@@ -590,7 +590,7 @@ fn fetches_only_keys_that_the_provider_could_have() {
     assert!(!is_fetched(&new, Some("2"), "https://other"));
     assert!(!is_fetched(&known, None, "https://id"));
     assert!(
-        !is_fetched(&own, Some("2"), "https://id"),
+        !is_fetched(&secret_issuer, Some("2"), "https://id"),
         "signed with the secret"
     );
     let other_type = Issuer::new(Algorithm::EdDSA);
@@ -599,7 +599,7 @@ fn fetches_only_keys_that_the_provider_could_have() {
     }
     let mut without_secret = Keyring::default();
     without_secret.add(Arc::clone(&set));
-    let token = own.sign(None, &json!({"iss": "https://id"}));
+    let token = secret_issuer.sign(None, &json!({"iss": "https://id"}));
     assert!(!is_worth_a_fetch(&without_secret, &set, &token));
 }
 

@@ -330,10 +330,10 @@ fn rejections_retries_and_losses_never_leave_a_hole() {
             let next = stored(&harness.owner, TEXTS[which]).len();
             match rng.random_range(0..20) {
                 step @ 0..8 => {
-                    let place = [started[which], next, rng.random_range(0..=started[which])];
-                    let place = place[rng.random_range(0..3)].min(text.len() - 1);
-                    started[which] = started[which].max(place + 1);
-                    let part = part(&text[..1], &text[place..=place]);
+                    let part_index = [started[which], next, rng.random_range(0..=started[which])];
+                    let part_index = part_index[rng.random_range(0..3)].min(text.len() - 1);
+                    started[which] = started[which].max(part_index + 1);
+                    let part = part(&text[..1], &text[part_index..=part_index]);
                     if step < 2 {
                         harness.reject_part(&part);
                     } else {

@@ -3,6 +3,7 @@ use proptest::prelude::*;
 
 use super::*;
 
+/// Returns request headers with one `Origin` header per entry.
 fn headers(origins: &[&str]) -> HeaderMap {
     let mut headers = HeaderMap::new();
     for origin in origins {
@@ -11,6 +12,8 @@ fn headers(origins: &[&str]) -> HeaderMap {
     headers
 }
 
+/// Returns whether the allowlist `list` accepts `origin`. The request host and the only member are
+/// both `elsewhere`, which must be ignored when an allowlist is configured.
 fn allowed_by_list(list: &[&str], origin: &str) -> bool {
     let list: Vec<AllowedOrigin> = list.iter().map(|entry| entry.parse().unwrap()).collect();
     let result = allowed(
@@ -25,6 +28,8 @@ fn allowed_by_list(list: &[&str], origin: &str) -> bool {
     result.is_ok()
 }
 
+/// Returns whether `origin` is accepted without an allowlist, given the request's `Host` header and
+/// the URLs of the cluster's `members`.
 fn allowed_by_host(host: Option<&str>, members: &[&str], origin: &str) -> bool {
     allowed(&[], host, members.iter().copied(), &headers(&[origin])).is_ok()
 }
@@ -36,6 +41,7 @@ fn a_listed_origin_must_match_in_scheme_host_and_port() {
         "http://localhost:3000",
         "http://[::1]:80",
     ];
+    // Case, default ports and IPv6 notation are normalized before the comparison.
     for (origin, expected) in [
         ("https://chat.example.com", true),
         ("https://chat.example.com:443", true),
@@ -105,6 +111,7 @@ fn default_allows_the_request_host_and_member_hosts() {
         "wss://n3.example.com/",
         "ws://[2001:db8::1]:7003",
     ];
+    // Without an allowlist, only the host is compared. The scheme and port are ignored.
     for (host, origin, expected) in [
         (Some("n1:7001"), "http://n1", true),
         (Some("n1:7001"), "https://N1:9999", true),
@@ -162,6 +169,7 @@ fn invalid_origins_are_rejected_with_and_without_a_list() {
         assert!(!allowed_by_host(Some("n1"), &[], origin), "{origin}");
         assert!(!allowed_by_list(&["http://n1"], origin), "{origin}");
     }
+    // Multiple `Origin` headers are rejected even if each would be allowed.
     let twice = headers(&["http://n1", "http://n1"]);
     let rejected = allowed(&[], Some("n1"), [], &twice).unwrap_err();
     assert_eq!(rejected.status, 403);

@@ -67,7 +67,7 @@ fn replaced_owner_relays_no_transient_messages_to_or_from_a_removed_member() {
     let other = subscriber(&mut chat, 2);
     chat.send(Qos::AtMostOnce);
     for session in [&member, &other] {
-        assert_eq!(chat.received(session).0, [chat.sent]);
+        assert_eq!(chat.run_and_receive(session).0, [chat.sent]);
     }
 
     replace_owner(&mut chat.pair);
@@ -78,17 +78,17 @@ fn replaced_owner_relays_no_transient_messages_to_or_from_a_removed_member() {
     chat.pair.nodes[1].with_shard(&chat.key(), |shard, ctx| {
         shard
             .streams
-            .change_members(ctx, &chat.room, &removal, |_| nobody())
+            .change_members(ctx, &chat.room, &removal, |_| discard_reply())
             .unwrap();
     });
     chat.send(Qos::AtMostOnce);
     chat.pair.run(10 * SECOND);
-    assert_eq!(chat.received(&member).0, [0; 0]);
+    assert_eq!(chat.run_and_receive(&member).0, [0; 0]);
 
     let mut send = message("0", Recipient::Stream(chat.key()), Qos::AtMostOnce);
     send.meta.condition = SendCondition::Writer;
     chat.pair.nodes[0].send(&member, &send);
-    assert_eq!(chat.received(&other).0, [chat.sent]);
+    assert_eq!(chat.run_and_receive(&other).0, [chat.sent]);
     assert_eq!(values(&member, "/error/code"), ["unreachable"]);
 }
 
@@ -107,10 +107,10 @@ fn transient_messages_keep_their_order_across_confirmations() {
     let first = chat.sent + 1;
     for _ in 0..20 {
         chat.send(Qos::AtMostOnce);
-        chat.pair.run(MOMENT);
+        chat.pair.run(STEP);
     }
     assert_eq!(
-        chat.received(&session).0,
+        chat.run_and_receive(&session).0,
         (first..=chat.sent).collect::<Vec<_>>()
     );
 }
@@ -119,15 +119,15 @@ fn transient_messages_keep_their_order_across_confirmations() {
 fn session_that_missed_its_addition_can_retry() {
     let mut chat = Chat::new();
     let session = chat.connect();
-    assert_eq!(chat.say(&session, 1), "not_allowed");
+    assert_eq!(chat.send_as_client(&session, 1), "not_allowed");
     chat.pair.drops = |request| matches!(request, Request::Deliver(_) | Request::Announce(_));
-    let change = chat.write(&adding(&chat.user, Permissions::ReadWrite));
+    let change = chat.update_members(&adding(&chat.user, Permissions::ReadWrite));
     chat.pair.run(SECOND);
     assert_eq!(session.member_status(&chat.room), MemberStatus::NoMember);
-    assert_eq!(chat.say(&session, 1), "unreachable");
+    assert_eq!(chat.send_as_client(&session, 1), "unreachable");
 
     chat.pair.is_silent = true;
-    assert_eq!(chat.say(&session, 0), "unreachable");
+    assert_eq!(chat.send_as_client(&session, 0), "unreachable");
     let room = chat.room.as_str();
     let requests = [
         json!({"type": "join", "room": room}),
@@ -143,19 +143,19 @@ fn session_that_missed_its_addition_can_retry() {
     reconnect(&mut chat.pair);
     chat.pair.run(5 * SECOND);
     chat.index_and_announce(&change);
-    assert_eq!(chat.say(&session, 1), "accepted");
+    assert_eq!(chat.send_as_client(&session, 1), "accepted");
 }
 
 #[test]
 fn reader_that_missed_its_promotion_can_retry() {
     let (mut chat, session) = Chat::with_member(Arc::default(), false);
-    chat.write(&adding(&chat.user, Permissions::Read));
+    chat.update_members(&adding(&chat.user, Permissions::Read));
     chat.pair.run(SECOND);
-    assert_eq!(chat.say(&session, 1), "not_allowed");
+    assert_eq!(chat.send_as_client(&session, 1), "not_allowed");
     chat.pair.drops = |request| matches!(request, Request::Deliver(_) | Request::Announce(_));
-    chat.write(&adding(&chat.user, Permissions::ReadWrite));
+    chat.update_members(&adding(&chat.user, Permissions::ReadWrite));
     chat.pair.run(SECOND);
-    assert_eq!(chat.say(&session, 1), "unreachable");
+    assert_eq!(chat.send_as_client(&session, 1), "unreachable");
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn rejection_needs_replica_confirmation_if_a_membership_could_overturn_it() {
         chat.pair.nodes[1].config.access.store(access);
         let session = chat.connect();
         chat.pair.drops = |request| matches!(request, Request::Replica(..));
-        assert_eq!(chat.say(&session, 1), code);
+        assert_eq!(chat.send_as_client(&session, 1), code);
     }
 }
 
@@ -177,7 +177,7 @@ fn member_is_notified_of_missed_member_events() {
     for recover in [reconnect, replace_owner] {
         let (mut chat, session) = Chat::with_member(Arc::default(), false);
         chat.pair.drops = |request| matches!(request, Request::Deliver(_));
-        chat.write(&adding(&chat.pair.users[2], Permissions::ReadWrite));
+        chat.update_members(&adding(&chat.pair.users[2], Permissions::ReadWrite));
         chat.pair.run(8 * SECOND);
         recover(&mut chat.pair);
         chat.pair.run(3 * SECOND);
@@ -195,7 +195,7 @@ fn member_is_notified_of_missed_member_events() {
 fn a_failover_reports_no_missed_events_if_there_were_none() {
     let (mut chat, session) = Chat::with_member(Arc::default(), false);
     // This write changes nothing, so it emits no event.
-    chat.write(&adding(&chat.user, Permissions::ReadWrite));
+    chat.update_members(&adding(&chat.user, Permissions::ReadWrite));
     chat.pair.run(8 * SECOND);
     replace_owner(&mut chat.pair);
     chat.pair.run(3 * SECOND);
