@@ -34,7 +34,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     (
         "protocol",
-        &["wire", "link", "inspect", "api client", "websocket"],
+        &["wire", "link", "inspect", "api", "client", "websocket"],
     ),
     ("cluster", &["map", "epoch membership", "ring"]),
     (

@@ -213,15 +213,20 @@ fn an_error_is_one_line_with_the_key_the_value_and_a_hint() {
             "--webhook-events = connected,gone|inbox_full",
         ),
     ] {
-        let error = load(line, toml).unwrap_err().message;
-        for word in words.split('|') {
-            assert!(
-                error.contains(word),
-                "{line} {toml}: {error:?} without {word:?}"
-            );
-        }
-        assert!(!error.contains('\n'), "{error:?}");
+        assert_one_line_error(line, toml, words);
     }
+}
+
+/// Asserts that loading fails with a single line that contains each of the `|`-separated `words`.
+fn assert_one_line_error(line: &str, toml: &str, words: &str) {
+    let error = load(line, toml).unwrap_err().message;
+    for word in words.split('|') {
+        assert!(
+            error.contains(word),
+            "{line} {toml}: {error:?} without {word:?}"
+        );
+    }
+    assert!(!error.contains('\n'), "{error:?}");
 }
 
 #[test]

@@ -145,7 +145,7 @@ impl Reader {
 
     /// Returns `true` if the reader has finished with every event that it knows about.
     pub fn is_idle(&self) -> bool {
-        self.queue.len() == 0 && self.turns.is_empty()
+        self.queue.is_empty() && self.turns.is_empty()
     }
 
     /// Returns the next batch, if one is due. The caller must then call [`Self::settle`].

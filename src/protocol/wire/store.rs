@@ -166,8 +166,7 @@ impl Wire for MessageKey {
     fn into_proto(self) -> Self::Proto {
         let key = u128::from_be_bytes(self.0);
         #[expect(clippy::cast_possible_truncation, reason = "each half is cut out")]
-        let high = (key >> 64) as u64;
-        let low = key as u64;
+        let (high, low) = ((key >> 64) as u64, key as u64);
         proto::MessageKey { high, low }
     }
 

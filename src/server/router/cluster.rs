@@ -433,7 +433,7 @@ impl Cluster {
     /// Returns whether this node once had a quorum and is now cut off. A draining node does not
     /// count, because it resigns as a voter deliberately.
     pub(super) fn has_lost_majority(&self) -> bool {
-        self.is_cut_off() && self.majority.ever_had_majority() && !self.is_draining()
+        self.is_cut_off() && self.majority.was_ever_reached() && !self.is_draining()
     }
 
     /// Returns whether this node has been cut off long enough that its clients should try other

@@ -142,14 +142,8 @@ fn every_accepted_message_has_one_row_and_one_event_after_all_components_crash()
     assert_eq!(reported.len(), ROOMS + 1);
     for (stream, reported) in reported {
         let numbers = 0..if stream == "room:shop" { rows } else { written };
-        assert_eq!(
-            reported,
-            numbers
-                .clone()
-                .map(|number| number.to_string())
-                .collect::<Vec<_>>(),
-            "{stream}"
-        );
+        let expected: Vec<_> = numbers.clone().map(|number| number.to_string()).collect();
+        assert_eq!(reported, expected, "{stream}");
         let row = |number: usize| match stream {
             "room:shop" => format!("{number}|{number}"),
             _ if number.is_multiple_of(3) => format!(r#"{number}|"last""#),
