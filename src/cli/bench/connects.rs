@@ -82,18 +82,7 @@ pub async fn run(args: &BenchArgs, progress: &mut Progress) -> CommandResult {
     progress.during(work, progress_line).await;
 
     let counts = counts.take();
-    let mut disconnects = Codes::new();
-    for client in &counts.clients {
-        // An idle session produces so few events that all of them are still buffered.
-        let mut events = iter::from_fn(|| client.next().now_or_never().flatten());
-        let end = events.find_map(|event| match event {
-            Event::Disconnected { error, .. } | Event::Ended(error) => Some(code(&error)),
-            _ => None,
-        });
-        if let Some(code) = end {
-            *disconnects.entry(code).or_default() += 1;
-        }
-    }
+    let disconnects = count_disconnects(&counts.clients);
     join_all(counts.clients.iter().map(Client::close)).await;
     let stats = stats(&counts.clients);
     let redirects = stats.redirects - stats.moves;
@@ -135,4 +124,21 @@ pub async fn run(args: &BenchArgs, progress: &mut Progress) -> CommandResult {
         0 => Err(format!("no connection could be opened{}", counts.last_error).into()),
         _ => Ok(ExitCode::SUCCESS),
     }
+}
+
+/// Counts the clients that have lost their connection, by error code.
+fn count_disconnects(clients: &[Client]) -> Codes {
+    let mut disconnects = Codes::new();
+    for client in clients {
+        // An idle session produces so few events that all of them are still buffered.
+        let mut events = iter::from_fn(|| client.next().now_or_never().flatten());
+        let end = events.find_map(|event| match event {
+            Event::Disconnected { error, .. } | Event::Ended(error) => Some(code(&error)),
+            _ => None,
+        });
+        if let Some(code) = end {
+            *disconnects.entry(code).or_default() += 1;
+        }
+    }
+    disconnects
 }
