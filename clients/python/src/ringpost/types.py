@@ -7,42 +7,50 @@ from typing_extensions import NotRequired, TypedDict
 
 
 class AcceptedLoss(TypedDict):
+    """A record of an operator abandoning a node's data."""
+
     node: str
+    """The node whose data was abandoned."""
     ts: int
-    """When it was accepted, in milliseconds since the Unix epoch."""
+    """When the loss was accepted, in milliseconds since the Unix epoch."""
     partitions: int
-    """The partitions that may have had a replica there."""
+    """The number of partitions that may have had a replica on the node."""
 
 
 class Alert(TypedDict):
-    """A rule of `contrib/prometheus/alerts.yml` whose condition holds on this node."""
+    """A pending or firing alert on this node, as defined in `contrib/prometheus/alerts.yml`."""
 
     name: str
     severity: Literal["critical", "warning", "info"]
     firing: bool
-    """Whether the condition has held for as long as the rule demands. Until then Prometheus calls it pending."""
+    """Whether the condition has held for the rule's required duration. Until then, the alert is pending."""
     active_seconds: int
     summary: str
     description: str
 
 
 Alerts: TypeAlias = Literal["all", "mentions", "none"]
-"""Which unread messages of a room count in the total, and cause the event `unread`."""
+"""Which of a room's unread messages count toward the total and trigger the `unread` event."""
 
 
 class Bootstrap(TypedDict):
+    """The status of a bootstrap."""
+
     cluster_id: NotRequired[str]
-    """Absent until the cluster exists."""
+    """The cluster ID. Absent until the cluster exists."""
 
 
 class Closed(TypedDict):
+    """The result of disconnecting a user."""
+
     user: str
+    """The user ID."""
     closed: int
-    """How many sessions were closed."""
+    """The number of sessions that were closed."""
 
 
 class ClusterBootstrap(TypedDict):
-    """What the first bootstrap is waiting for. Absent if it is not waiting."""
+    """What the cluster's first bootstrap is waiting for. Absent if it is not waiting."""
 
     missing_seeds: list[str]
     """The seed addresses that have not responded."""
@@ -51,25 +59,31 @@ class ClusterBootstrap(TypedDict):
 
 
 class ClusterConflict(TypedDict):
+    """A peer that was rejected because its cluster identity conflicts with this node's."""
+
     node: str
+    """The peer's node ID."""
     address: str
-    """Its peer address, or only its IP address if it was the caller."""
+    """The peer's address, or only its IP address if the peer opened the connection."""
     cluster_id: str
+    """The peer's cluster ID."""
     reason: Literal["other_cluster", "diverged", "forced_out"]
-    """`diverged`: both sides have continued the same cluster separately. `forced_out`: the cluster has continued without the data directory of that node, or of this one."""
+    """Why the peer was rejected. `other_cluster`: it belongs to a different cluster. `diverged`: the two sides continued the same cluster independently. `forced_out`: the cluster has continued without the peer's data directory, or without this node's."""
 
 
 class Compacted(TypedDict):
+    """The result of a compaction."""
+
     nodes: list[str]
-    """The ids of the nodes that are done, sorted. A node that is down is not among them."""
+    """The sorted IDs of the nodes that finished compacting. Nodes that are down are not included."""
 
 
 Data: TypeAlias = dict[str, Any]
-"""A JSON object that the node stores and does not interpret."""
+"""A JSON object that the node stores without interpreting it."""
 
 
 class Error(TypedDict):
-    """The fields of an error."""
+    """The details of an error."""
 
     code: Literal[
         "bad_request",
@@ -87,89 +101,120 @@ class Error(TypedDict):
     ]
     message: str
     retry: bool
-    """The same request may succeed later."""
+    """Whether the same request may succeed later."""
     retry_after_ms: NotRequired[int]
-    """Only if the node is overloaded: it has done nothing, and wants the request again after this time. A response with the status 429 or 503 has the same time as `Retry-After`, in whole seconds."""
+    """How long to wait before retrying, in milliseconds. Present only if the node is overloaded, in which case the request had no effect. A 429 or 503 response also has this delay in its `Retry-After` header, in whole seconds."""
     state: NotRequired[Literal["open", "cancelled", "edited", "deleted", "timed_out"]]
-    """With `closed`: the state of the message. Absent if it is complete."""
+    """For the code `closed`, the state of the message. Omitted if the message is complete."""
 
 
 class FailedReceipt(TypedDict):
+    """The receipt for a message that failed."""
+
     type: Literal["receipt"]
     id: NotRequired[str]
-    """Absent if the message had no valid one."""
+    """The message ID. Absent if the message had no valid ID."""
     status: Literal["failed"]
     error: Error
+    """The reason the message failed."""
 
 
 class FailedSeed(TypedDict):
+    """A seed that this node cannot reach."""
+
     reason: str
+    """A description of the failure."""
     seed: str
-    """As it is configured."""
+    """The seed address, as configured."""
 
 
 class Fault(TypedDict):
-    """The whole request was refused."""
+    """The response body when an entire request fails."""
 
     error: Error
+    """The reason the request failed."""
 
 
 class HistoryTop(TypedDict):
-    """The messages have all their changes up to this position, and no later ones."""
+    """The messages include all changes up to this position, and none after it."""
 
     epoch: str
     offset: int
 
 
 class Inbox(TypedDict):
-    """The state of the user's inbox. Absent if nothing is stored for the user."""
+    """The state of a user's inbox."""
 
     epoch: str
+    """The epoch of the inbox's current position."""
     offset: int
-    """The last message that was accepted."""
+    """The offset of the last accepted message."""
     acked: int
-    """The user has acknowledged everything up to this offset."""
+    """The offset up to which the user has acknowledged all messages."""
     waiting: int
-    """Stored messages that the user has not acknowledged."""
+    """The number of stored messages that the user has not acknowledged."""
 
 
 class Member(TypedDict):
+    """A node in the cluster."""
+
     id: str
+    """The node ID."""
     generation: int
+    """Identifies the node's current process. Increases on every restart."""
     state: Literal["alive", "suspect", "down"]
+    """The node's state, according to the failure detector."""
     draining: bool
+    """Whether the node is shutting down gracefully."""
     url: str
+    """The URL at which clients reach the node."""
     peer: str
+    """The address at which other nodes reach the node."""
     weight: int
+    """The node's weight on the ring, relative to other nodes."""
     zone: NotRequired[str]
     """The node's `--zone`. Absent if it has none."""
     share: float
+    """The fraction of all users that the node should own, from 0 to 1."""
     under_replicated: int
+    """The number of under-replicated streams that the node last reported."""
     disk: NotRequired[Literal["ok", "failed"]]
-    """`failed` if the disk is full, hung or reports errors. Absent without a data directory."""
+    """`failed` if the disk is full, hung or returning errors. Absent if the node has no data directory."""
 
 
 class MemberCount(TypedDict):
+    """The result of a bulk membership update."""
+
     room: str
+    """The room name."""
     count: int
-    """Number of members after the change."""
+    """The number of members after the update."""
 
 
 class MemberPrefs(TypedDict):
+    """A member's private settings for a room."""
+
     alerts: Alerts
     data: Data
     room: str
+    """The room name."""
     user: str
+    """The user ID."""
 
 
 class Membership(TypedDict):
+    """The result of adding or removing a member."""
+
     room: str
+    """The room name."""
     user: str
+    """The user ID."""
     member: bool
+    """Whether the user is now a member."""
 
 
 Missing: TypeAlias = list[str]
-"""Live members that have not answered within two seconds. For a user or room also those that are down."""
+"""The IDs of live nodes that did not respond within two seconds. For a user or room, this also includes nodes that are down."""
 
 
 Name: TypeAlias = str
@@ -177,97 +222,112 @@ Name: TypeAlias = str
 
 
 class NodeRemoval(TypedDict):
-    """A member, and the numbers of partitions that depend on it."""
+    """The progress of a node removal, and how many partitions depend on the node."""
 
     member: str
+    """The node ID."""
     state: Literal["live", "leaving", "absent", "gone"]
-    """`gone`: the node is not a member. With `accept_loss` or `force`, a running node is `absent` while its previous data directory is missing."""
+    """The node's state. `gone` means that it is not a member. With `accept_loss` or `force`, a running node is reported as `absent` while its previous data directory is missing."""
     generation: NotRequired[int]
-    """That of the member's last process. Absent if it is gone."""
+    """The generation of the member's most recent process. Absent if the state is `gone`."""
     copies: int
-    """The partitions of which it has a copy."""
+    """The number of partitions that have a replica on this member."""
     only_copies: int
-    """Those of which no other member has an in-sync copy."""
+    """The number of those partitions that have no in-sync replica on any other member."""
     shared_with_absent: int
-    """Those whose other in-sync copies are all on absent members."""
+    """The number of those partitions whose other in-sync replicas are all on absent members."""
 
 
 class Partitions(TypedDict):
+    """Partition counts that summarize the cluster's health."""
+
     total: int
+    """The total number of partitions."""
     unavailable: int
-    """Partitions without a live owner that is in sync."""
+    """The number of partitions without a live, in-sync owner."""
     at_risk: int
-    """Partitions without an in-sync replica on a running node. They can lose data if the absent nodes and the missing directories are given up."""
+    """The number of partitions with no in-sync replica on a running node. These can lose data if the absent nodes and missing directories are abandoned."""
     waiting_for: dict[str, int]
-    """For each member, the unavailable partitions that wait for it. A partition may wait for one of several."""
+    """The number of unavailable partitions that are waiting for each member. A partition may be waiting for any one of several members."""
     copying: dict[str, int]
-    """For each live member, the partitions that it should hold and in which it is not in sync yet."""
+    """For each live member, the number of partitions that it should hold but has not finished syncing."""
 
 
 class Position(TypedDict):
-    """The fields of a position."""
+    """A position in a stream."""
 
     epoch: str
     offset: int
 
 
 class Prefs(TypedDict):
-    """A member's own settings for a room."""
+    """A member's private preferences for a room."""
 
     alerts: Alerts
     data: Data
 
 
 class PrefsPatch(TypedDict):
+    """An update to a member's preferences."""
+
     alerts: NotRequired[Alerts]
-    """Without it the member keeps what it has."""
+    """Which unread messages count toward the user's total and trigger `unread` events. Unchanged if omitted."""
     data: NotRequired[Data]
-    """Each key replaces the old one, and `null` removes it."""
+    """Private data for the member, limited to 1 KiB in total. Each key replaces the existing value, and `null` removes the key."""
 
 
 class Reaction(TypedDict):
-    """The users who have one reaction."""
+    """The users who reacted to a message with the same reaction."""
 
     count: int
-    """Their number."""
+    """The total number of users."""
     users: list[str]
-    """The first 20 of them. A client's page also has the client's own user, if that is a later one."""
+    """The first 20 users. In a page fetched by a client, this also includes the client's own user if they reacted later."""
 
 
 class Receipt(TypedDict):
+    """The receipt for a message that was sent successfully."""
+
     type: Literal["receipt"]
     id: str
+    """The message ID."""
     status: Literal["accepted", "sent"]
-    """`accepted`: stored (qos 1). `sent`: given to at least one session (qos 0)."""
+    """`accepted` if the message was stored (`qos` 1), or `sent` if it was handed to at least one session (`qos` 0)."""
     copies: NotRequired[int]
-    """With `accepted`: how many nodes have stored the message."""
+    """For `accepted`: the number of nodes that stored the message."""
     duplicate: NotRequired[Literal[True]]
-    """With `accepted`: the message was accepted before, and is not delivered again."""
+    """For `accepted`: present if the message was a duplicate, which is not delivered again."""
 
 
 class Recipient(TypedDict):
-    """Has either `user` or `room`."""
+    """The recipient of a message. Contains either `user` or `room`."""
 
     user: NotRequired[str]
     room: NotRequired[str]
 
 
 class Removed(TypedDict):
+    """The result of a removal or erasure."""
+
     user: NotRequired[str]
-    """The user that the call named."""
+    """The user ID, if the request was for a user."""
     room: NotRequired[str]
-    """The room that the call named."""
+    """The room name, if the request was for a room."""
     removed: int
-    """How many messages were removed."""
+    """The number of messages that were removed."""
 
 
 Rights: TypeAlias = Literal["rw", "r"]
-"""A member with `r` may not send."""
+"""A member's permissions: `rw` to read and send, or `r` for read-only access."""
 
 
 class RoomData(TypedDict):
+    """A room's data."""
+
     room: str
+    """The room name."""
     data: Data
+    """The JSON object attached to the room."""
 
 
 class RoomMembersMember(TypedDict):
@@ -278,83 +338,90 @@ class RoomMembersMember(TypedDict):
 
 
 class RoomMembers(TypedDict):
-    """The fields of a page of the members of a room."""
+    """A page of a room's members."""
 
     room: str
     count: int
-    """Number of members on all pages."""
+    """The total number of members across all pages."""
     members: list[RoomMembersMember]
-    """The members of this page."""
+    """The members on this page."""
     next: NotRequired[str]
-    """The `after` of the next page. Absent on the last page."""
+    """Pass this as `after` to fetch the next page. Omitted on the last page."""
 
 
 class Sample(TypedDict):
-    """Counts cover the `span_ms` before `at`. The other values are those at `at`."""
+    """One data point. Counts cover the `span_ms` leading up to `at`, and gauges are as of `at`."""
 
     received: int
-    """Messages from clients and backends."""
+    """The number of messages received from clients and backends."""
     delivered: int
-    """Messages queued for sessions."""
+    """The number of messages queued for sessions."""
     forwarded: int
-    """Messages queued for other nodes."""
+    """The number of messages queued for other nodes."""
     cpu_ms: int
-    """0 outside of Linux."""
+    """Always 0 on platforms other than Linux."""
     latency: dict[str, int]
-    """Receipts by the index of their bucket. Unlike percentiles, buckets of several nodes can be added."""
+    """The number of receipts per latency bucket, keyed by bucket index. Unlike percentiles, buckets can be summed across nodes."""
     refusals: dict[str, int]
-    """By error code."""
+    """The number of failed requests, keyed by error code."""
     at: int
-    """Milliseconds since the Unix epoch, a multiple of 5000."""
+    """The sample time in milliseconds since the Unix epoch. Always a multiple of 5000."""
     span_ms: int
-    """The time that the counts cover: more than one step if the node stood still."""
+    """The period that the counts cover. It is longer than 5 s if the node was paused."""
     sessions: int
     members_alive: int
     stored_bytes: int
     limit_bytes: int
-    """The budget for `stored_bytes`."""
+    """The memory budget for `stored_bytes`."""
     resident_bytes: int
-    """0 outside of Linux."""
+    """Always 0 on platforms other than Linux."""
     webhook_lag_ms: int
     archive_lag_ms: int
 
 
 class Session(TypedDict):
+    """One client connection. `address`, `user_agent`, `protocol`, `rooms`, `room_count` and `queued_bytes` are only present with `details`, and only if the session's node responded."""
+
     address: NotRequired[str]
-    """The IP address and port of the client. This and the following need `details`, and an answer of its node."""
+    """The client's IP address and port."""
     user_agent: NotRequired[str]
+    """The client's `User-Agent` header."""
     protocol: NotRequired[str]
+    """The protocol that the client uses."""
     rooms: NotRequired[list[str]]
-    """Up to 100 of its rooms."""
+    """Up to 100 of the rooms that the session has joined."""
     room_count: NotRequired[int]
+    """The total number of rooms that the session has joined."""
     queued_bytes: NotRequired[int]
-    """Replies and stored messages that wait to be written to it."""
+    """The size of the replies and stored messages waiting to be written to the client."""
     node: str
-    """The node that it is connected to."""
+    """The node that the session is connected to."""
     session: str
-    """Its id, as in its `welcome`."""
+    """The session ID, as sent to the client in `welcome`."""
     since: int
-    """When it connected, in milliseconds since the Unix epoch; 0 if that is not known."""
+    """When the session connected, in milliseconds since the Unix epoch, or 0 if unknown."""
 
 
 class StatsNodes(TypedDict):
-    """One node's part of `GET /v1/stats`."""
+    """One node's entry in the response to `GET /v1/stats`."""
 
     version: str
     latency_bounds: list[float]
-    """Upper bounds of the buckets, in seconds. One more bucket has no bound."""
+    """The upper bounds of the latency buckets, in seconds. An additional final bucket is unbounded."""
     samples: list[Sample]
-    """One for every 5 s, the oldest first."""
+    """One sample per 5 s, oldest first."""
     alerts: list[Alert]
 
 
 class Stats(TypedDict):
+    """Recent metric samples and alerts from all nodes."""
+
     now: int
-    """The time of the node that answers, in milliseconds since the Unix epoch."""
+    """The current time on the node that served the request, in milliseconds since the Unix epoch."""
     nodes: dict[str, StatsNodes]
-    """By node id."""
+    """Each node's report, keyed by node ID."""
     missing: list[str]
-    """Live members that did not answer."""
+    """The IDs of live nodes that did not respond."""
 
 
 StoredMessage = TypedDict(
@@ -383,45 +450,48 @@ class UserRoom(TypedDict):
     room: str
     rights: Rights
     unread: int
-    """Number of others' messages after `read`, also those that are no longer stored. One that grows counts from its end."""
+    """The number of messages from other users after `read`, including any that are no longer stored. A streamed message counts at the position where it ended."""
     mentions: int
-    """Number of those that mention the user."""
+    """The number of unread messages that mention the user."""
     read: Position
     top: Position
-    """The position for which the other fields are true."""
+    """The other fields describe the room as of this position."""
     data: Data
     prefs: Prefs
     added_ts: int
     """When the user became a member, in milliseconds since the Unix epoch."""
     last: NotRequired[StoredMessage]
-    """The last message that is not silent, with a body of at most 512 bytes. Absent if the member may see none."""
+    """The last non-silent message, with a body of at most 512 bytes. Omitted if the member cannot see any."""
 
 
 class UserRooms(TypedDict):
-    """The fields of a page of the rooms of a user."""
+    """A page of a user's room list."""
 
     unread: int
-    """Number of unread messages in the rooms of all pages, as far as the `alerts` of each room count them."""
+    """The total number of unread messages across all pages, subject to each room's `alerts`."""
     rooms: list[UserRoom]
-    """Rooms without `last` come last."""
+    """The rooms, most recent first. Sorted by `last.ts`, or by `added_ts` if there is no `last`."""
     next: NotRequired[str]
-    """The `after` of the next page. Absent on the last page."""
+    """Pass this as `after` to fetch the next page. Omitted on the last page."""
     unavailable: NotRequired[list[str]]
-    """Rooms that wait for absent nodes, or whose owners did not answer within 5 s. They are on no page, and do not count in `unread`. Absent if there are none."""
+    """Rooms whose nodes are down or did not respond within 5 seconds. They are excluded from all pages and from `unread`. Omitted if empty."""
 
 
 class ToUser(TypedDict):
     user: Name
+    """The recipient's user ID."""
 
 
 class ToUsers(TypedDict):
-    """Short for a list of single messages, one for each user, with a receipt for each. Each user sees only itself in `to`. A request has at most 1,000 messages, counted in this way."""
+    """Shorthand for one message per user, each with its own receipt. Each recipient sees only their own ID in `to`. Every user counts toward the limit of 1,000 messages per request."""
 
     users: list[str]
+    """The recipients' user IDs."""
 
 
 class ToRoom(TypedDict):
     room: Name
+    """The room name."""
 
 
 MessageToUsers = TypedDict(
@@ -479,26 +549,28 @@ class ListRoomsParametersQuery(TypedDict):
 
 
 class ListRoomsResponseRoom(TypedDict):
-    """A room, as its owner knows it."""
+    """A summary of a room, as reported by its owner."""
 
     owner: str
     members: int
     stored: int
-    """Messages in memory."""
+    """The number of messages in memory."""
     per_minute: int
-    """Number of stored messages from the last minute."""
+    """The number of stored messages from the last minute."""
     last_at: NotRequired[int]
-    """Time of the last one, in milliseconds since the Unix epoch."""
+    """The time of the last stored message, in milliseconds since the Unix epoch."""
     room: str
     users: int
-    """Users who have joined."""
+    """The number of users who have joined."""
 
 
 class ListRoomsResponse(TypedDict):
     rooms: list[ListRoomsResponseRoom]
+    """The rooms, busiest first."""
     total: int
-    """The number of all rooms with this prefix."""
+    """The total number of rooms that match the prefix."""
     missing: Missing
+    """The nodes whose rooms are missing from the list."""
 
 
 class GetRoomParametersQuery(TypedDict):
@@ -542,11 +614,13 @@ class GetStatsParametersQuery(TypedDict):
 
 class GetConfigResponse(TypedDict):
     missing: Missing
+    """The nodes that did not respond."""
     node: str
+    """The ID of the node that served the request."""
     others: dict[str, dict[str, Any]]
-    """For each other node the settings that differ."""
+    """For each other node, the settings that differ from `settings`."""
     settings: dict[str, Any]
-    """By their keys in a file, and `log_filter`."""
+    """This node's settings, keyed as in a configuration file, plus `log_filter`."""
 
 
 class SetLogFilterParametersQuery(TypedDict):
@@ -555,12 +629,14 @@ class SetLogFilterParametersQuery(TypedDict):
 
 class SetLogFilterRequest(TypedDict):
     filter: str
-    """As in `RUST_LOG`, but each module needs a level. An empty one brings back that of the start."""
+    """A filter in `RUST_LOG` syntax, except that every module needs an explicit level. An empty string restores the filter from startup."""
 
 
 class SetLogFilterResponse(TypedDict):
     missing: Missing
+    """The nodes that did not respond."""
     nodes: dict[str, str]
+    """Each node's new filter, keyed by node ID."""
 
 
 Activity = TypedDict(
@@ -587,117 +663,138 @@ Activity = TypedDict(
 
 
 class Cluster(TypedDict):
+    """One node's view of the cluster."""
+
     node: str
-    """The node that answers."""
+    """The ID of the node that served the request."""
     cluster_id: NotRequired[str]
     """The cluster ID, as 16 hex digits. Absent until this node belongs to a cluster."""
     bootstrap: NotRequired[ClusterBootstrap]
-    """What the first bootstrap is waiting for. Absent if it is not waiting."""
+    """What the cluster's first bootstrap is waiting for. Absent if it is not waiting."""
     digest: str
-    """A fingerprint of the ring. Nodes with equal digests agree about every user."""
+    """A fingerprint of the ring. Nodes with the same digest agree on the placement of every user."""
     sessions: int
+    """The number of sessions on this node."""
     guests: int
-    """Sessions on other nodes of users that this node owns."""
+    """The number of guest sessions: sessions on other nodes whose users this node owns."""
     coordinator: NotRequired[str]
-    """The node that coordinates the partition map. Absent while this node knows of none."""
+    """The node that coordinates the partition map. Absent if this node does not know of one."""
     voters: list[str]
-    """The nodes of which a majority must agree to each change of the partition map. Empty until this node has a map."""
+    """The nodes that vote on changes to the partition map. Empty until this node has a map."""
     majority: bool
-    """Whether this node has a majority of the voters. Without one it stores nothing."""
+    """Whether this node can reach a quorum of the voters. Without one, it cannot store anything."""
     absent: list[str]
-    """The members of the partition map that are not live, and removed ones that a partition still needs."""
+    """Members of the partition map that are not live, and removed members that a partition still needs."""
     missing_directories: NotRequired[list[str]]
-    """Running nodes whose previous data directory the cluster is waiting for. Absent if there is none."""
+    """Running nodes whose previous data directory the cluster is waiting for. Absent if there are none."""
     conflicts: NotRequired[list[ClusterConflict]]
-    """Peers that were rejected in the last 30 s. Absent if there is none."""
+    """Peers that were rejected in the last 30 seconds. Absent if there are none."""
     forced_out: NotRequired[bool]
     """`true` if the cluster has continued without this node's data directory. Absent otherwise."""
     accepted_losses: NotRequired[list[AcceptedLoss]]
-    """The last 64 losses that operators accepted, oldest first. Absent if there is none."""
+    """The last 64 data losses that operators accepted, oldest first. Absent if there are none."""
     partitions: Partitions
+    """The health of the cluster's partitions."""
     members: list[Member]
+    """The nodes that this node knows about, including itself."""
     failed_seeds: NotRequired[list[FailedSeed]]
-    """Seeds that do not answer this node. Absent if there is none."""
+    """Seeds that this node cannot reach. Absent if there are none."""
     warnings: NotRequired[list[str]]
-    """What an operator should correct, such as uneven zones, in sentences for people. Absent if there is nothing."""
+    """Human-readable descriptions of problems that an operator should fix, such as uneven zones. Absent if there are none."""
 
 
 class History(TypedDict):
-    """A page of stored messages. `epoch` and `offset` are the position up to which it reads: the `since` of the next page."""
+    """A page of stored messages. `epoch` and `offset` mark the end of the page. Pass them as `since` to fetch the next one."""
 
     epoch: str
     offset: int
     recovered: NotRequired[bool]
-    """Present with `since`. False if messages behind the position are gone."""
+    """Present if the request has `since`. `false` if some messages after that position are no longer available."""
     messages: list[StoredMessage]
-    """The oldest first."""
+    """The messages, oldest first."""
     more: bool
-    """There are older messages, or with `since` later ones."""
+    """Whether there are older messages or, with `since`, newer ones."""
     newer: NotRequired[bool]
-    """Later messages follow a page around a message."""
+    """For a page around a message, whether there are newer messages."""
     top: HistoryTop
-    """The messages have all their changes up to this position, and no later ones."""
+    """The messages include all changes up to this position, and none after it."""
 
 
 class MemberOptions(TypedDict):
+    """The options for one membership."""
+
     rights: NotRequired[Rights]
-    """Without it a member keeps its rights, and a new one gets rw."""
+    """The member's permissions. If omitted, an existing member is unchanged and a new member gets `rw`."""
     history: NotRequired[bool]
-    """false hides the messages from before the membership. Without it a member keeps what it has, and a new one sees them."""
+    """Set to false to hide messages from before the user became a member. If omitted, an existing member is unchanged and a new member sees all history."""
     data: NotRequired[Data]
-    """For all members, such as a name: up to 1 KiB. It replaces the old data as a whole. Without it a member keeps what it has."""
+    """Data that all members can see, such as a display name. Limited to 1 KiB. Replaces the existing data entirely, or leaves it unchanged if omitted."""
 
 
 class MemberUpdate(TypedDict):
+    """A bulk membership update. At least one of `add` and `remove` is required."""
+
     add: NotRequired[list[Name]]
-    """Users to add. `rights`, `history` and `data` apply to all of them."""
+    """The users to add. `rights`, `history` and `data` apply to all of them."""
     remove: NotRequired[list[Name]]
-    """Users to remove. None may be in `add`."""
+    """The users to remove. Must not overlap with `add`."""
     rights: NotRequired[Rights]
-    """Without it a member keeps its rights, and a new one gets rw."""
+    """The member's permissions. If omitted, an existing member is unchanged and a new member gets `rw`."""
     history: NotRequired[bool]
-    """false hides the messages from before the membership. Without it a member keeps what it has, and a new one sees them."""
+    """Set to false to hide messages from before the user became a member. If omitted, an existing member is unchanged and a new member sees all history."""
     data: NotRequired[Data]
-    """For all members, such as a name: up to 1 KiB. It replaces the old data as a whole. Without it a member keeps what it has."""
+    """Data that all members can see, such as a display name. Limited to 1 KiB. Replaces the existing data entirely, or leaves it unchanged if omitted."""
 
 
 class Room(TypedDict):
+    """A room and a page of the users who have joined it."""
+
     room: str
     count: int
-    """The number of users in the room."""
+    """The total number of users in the room."""
     users: list[str]
-    """Some of them, sorted by their bytes."""
+    """The users on this page, in byte order."""
     next: NotRequired[str]
-    """Present if there are more users: the `after` of the next page."""
+    """Pass this as `after` to fetch the next page. Omitted on the last page."""
     owner: NotRequired[str]
     members: NotRequired[int]
     stored: NotRequired[int]
-    """Messages in memory."""
+    """The number of messages in memory."""
     per_minute: NotRequired[int]
-    """Number of stored messages from the last minute."""
+    """The number of stored messages from the last minute."""
     last_at: NotRequired[int]
-    """Time of the last one, in milliseconds since the Unix epoch."""
+    """The time of the last stored message, in milliseconds since the Unix epoch."""
     recent: NotRequired[list[Activity]]
-    """With `details`: the last 25 closes, 25 refusals with `offline` and 25 other refusals, the oldest first."""
+    """Recent problems, oldest first: up to 25 session closes, 25 `offline` rejections and 25 other rejections. Only present with `details`."""
     missing: NotRequired[Missing]
+    """The nodes that could not be queried. Only present with `details`."""
 
 
 Target: TypeAlias = ToUser | ToRoom | Literal["everyone"]
+"""The recipient of a message: one user, several users, a room, or everyone."""
 
 
 class User(TypedDict):
+    """A user's sessions, placement and inbox."""
+
     user: str
+    """The user ID."""
     online: bool
+    """Whether the user has at least one session."""
     sessions: list[Session]
+    """The user's sessions on all nodes."""
     owner: NotRequired[str]
-    """The node that owns the user, as this node computes it. Absent if the ring is empty."""
+    """The node that owns the user, according to this node. Absent if the ring is empty."""
     successors: list[str]
-    """The nodes that take over if the owner fails, the next one first."""
+    """The nodes that would take over if the owner failed, in order of preference."""
     inbox: NotRequired[Inbox]
+    """Absent if no messages have been stored for the user, or if the inbox is currently unavailable. Listing the inbox's messages distinguishes the two cases."""
     conversations: NotRequired[UserRooms]
+    """The first page of the user's rooms. Only present with `details`, and omitted if it cannot be read within 2 seconds."""
     recent: NotRequired[list[Activity]]
-    """With `details`: the last 25 closes, 25 refusals with `offline` and 25 other refusals, the oldest first."""
+    """Recent problems, oldest first: up to 25 session closes, 25 `offline` rejections and 25 other rejections. Only present with `details`."""
     missing: NotRequired[Missing]
+    """The nodes that could not be queried. Only present with `details`."""
 
 
 Message = TypedDict(

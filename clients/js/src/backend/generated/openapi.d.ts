@@ -14,8 +14,12 @@ export interface paths {
         get?: never;
         put?: never;
         /**
-         * Sends a message, or a list of messages in their order
-         * @description Any node takes messages for any user and brings them to the user's owner. A repeat, with the same `from`, `id` and recipient, is recognised within the dedupe window, and that of a message also while it is in memory. It gets the old receipt with `duplicate`, so a request without an answer may be sent again as it is, to any node. What all backends send through one node in one user's name to one recipient arrives in the order in which it came.
+         * Send messages
+         * @description Sends a message, or an array of up to 1,000 messages in order. You can also use this endpoint to edit, delete, append to, cancel or react to an existing message. Any node accepts messages for any recipient. The request body is limited to 4 MiB, and each message to `--max-message-bytes`.
+         *
+         *     If you get no response, resend the same request to any node. A stored message with the same `from`, `id` and recipient is deduplicated within `--dedupe-window` or while the original is in memory, and a change is deduplicated within that window. A duplicate returns the original receipt with `duplicate` set.
+         *
+         *     Messages with the same `from` and recipient that are sent through the same node arrive in the order in which that node received them.
          */
         post: operations["send"];
         delete?: never;
@@ -31,13 +35,18 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** Returns whether a user is online, and the user's sessions on all nodes */
+        /**
+         * Retrieve a user
+         * @description Returns whether a user is online, along with the user's sessions on all nodes and the state of the inbox.
+         *
+         *     By default, this queries every node. Pass `details=false` if you call it frequently.
+         */
         get: operations["getUser"];
         put?: never;
         post?: never;
         /**
-         * Erases the inbox, the memberships and the sent messages of a user
-         * @description The user's sessions stay open.
+         * Erase a user
+         * @description Permanently removes a user's memberships and their preferences, inbox, sent messages and reactions, and returns the number of messages removed. The user's sessions stay open.
          */
         delete: operations["eraseUser"];
         options?: never;
@@ -53,8 +62,10 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * Returns the rooms of which a user is a member, the most recent first
-         * @description Rooms are ordered by `last.ts`, or by `added_ts` if they have no `last`. A page also ends when its last messages and its data have about 512 KB.
+         * List a user's rooms
+         * @description Returns a page of the rooms that a user is a member of, with their unread counts and last messages.
+         *
+         *     The most recently active room comes first. Rooms are ordered by `last.ts`, or by `added_ts` if they have no `last`. A page ends early once its last messages and data reach about 512 KB.
          */
         get: operations["getUserRooms"];
         put?: never;
@@ -76,8 +87,8 @@ export interface paths {
         put?: never;
         post?: never;
         /**
-         * Closes all sessions of a user, on all nodes, with code 4510
-         * @description The user may connect again.
+         * Disconnect a user
+         * @description Closes all of a user's sessions on all nodes with close code 4510. The user can reconnect. A node that is cut off from the cluster at the time closes its sessions when it rejoins.
          */
         delete: operations["disconnect"];
         options?: never;
@@ -92,13 +103,16 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** Returns stored messages, a page of the latest */
+        /**
+         * List inbox messages
+         * @description Returns a page of the messages stored in a user's inbox, oldest first and in the form that clients receive. By default, the page contains the latest messages.
+         */
         get: operations["getMessages"];
         put?: never;
         post?: never;
         /**
-         * Removes all messages that are kept for a user
-         * @description Clients that have not had them hear `recovered: false` when they come back. A node that misses the removal loses the messages when it meets one that has it.
+         * Clear an inbox
+         * @description Permanently removes all messages stored in a user's inbox. Clients that had not yet received them get `recovered: false` when they reconnect.
          */
         delete: operations["clearInbox"];
         options?: never;
@@ -117,8 +131,8 @@ export interface paths {
         put?: never;
         post?: never;
         /**
-         * Removes all stored messages that a user has sent, from every inbox and room
-         * @description Clients that have not had them hear `recovered: false` when they come back. A node that misses the removal loses the messages when it meets one that has it.
+         * Remove a user's sent messages
+         * @description Permanently removes all of a user's stored messages and reactions from every inbox and room, including those that backends sent on the user's behalf. Clients that had not yet received the messages get `recovered: false` when they reconnect.
          */
         delete: operations["removeSent"];
         options?: never;
@@ -133,7 +147,10 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** Lists the rooms of the cluster, the busiest first */
+        /**
+         * List rooms
+         * @description Returns the rooms in the cluster, busiest first. This scans every stream in the cluster, so request it at most once per minute.
+         */
         get: operations["listRooms"];
         put?: never;
         post?: never;
@@ -150,13 +167,16 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** Returns the users in a room, on all nodes */
+        /**
+         * Retrieve a room
+         * @description Returns the number of users who have joined a room on any node, and a page of their IDs.
+         */
         get: operations["getRoom"];
         put?: never;
         post?: never;
         /**
-         * Erases the messages and the members of a room
-         * @description The memberships end at once, also for open sessions.
+         * Erase a room
+         * @description Permanently removes a room's messages, data and members, and returns the number of messages removed. Memberships end immediately, even for open sessions.
          */
         delete: operations["eraseRoom"];
         options?: never;
@@ -172,8 +192,8 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * Returns the members of a room, with their read positions
-         * @description They are sorted by the bytes of their ids. A page also ends when their data has about 512 KB.
+         * List members
+         * @description Returns a page of a room's members and their read positions, sorted bytewise by user ID. A page ends early once its member data reaches about 512 KB.
          */
         get: operations["getMembers"];
         put?: never;
@@ -182,8 +202,8 @@ export interface paths {
         options?: never;
         head?: never;
         /**
-         * Adds and removes up to 1,000 members
-         * @description The call is refused as a whole or not at all. Each user is treated as by `addMember` or `removeMember`.
+         * Update members
+         * @description Adds and removes up to 1,000 users in total, as `addMember` and `removeMember` do for one user. If any part of the update is rejected, the whole request is rejected.
          */
         patch: operations["updateMembers"];
         trace?: never;
@@ -197,14 +217,16 @@ export interface paths {
         };
         get?: never;
         /**
-         * Adds a member to a room
-         * @description A user who is a member already gets these options, and keeps the read position.
+         * Add a member
+         * @description Adds a user to a room. By default, a new member has `rw` permissions and can read the room's whole history. A new member has no unread messages. Anonymous clients cannot be members.
+         *
+         *     If the user is already a member, this updates the options that you specify, and leaves the other options and the read position unchanged.
          */
         put: operations["addMember"];
         post?: never;
         /**
-         * Removes a member from a room
-         * @description No message that is accepted after the answer reaches the user. The user need not be a member.
+         * Remove a member
+         * @description Removes a user from a room. The user receives no messages that the room accepts after this request returns. The request succeeds even if the user is not a member.
          */
         delete: operations["removeMember"];
         options?: never;
@@ -226,8 +248,10 @@ export interface paths {
         options?: never;
         head?: never;
         /**
-         * Changes the own settings of a member
-         * @description The sessions of the user get the event `prefs`. An empty object changes nothing, and returns the settings.
+         * Update member preferences
+         * @description Updates a member's private settings for a room. The user's sessions receive a `prefs` event. To read the preferences without changing them, send an empty object.
+         *
+         *     Use the same `Idempotency-Key` when you retry, or the retry may undo a later update.
          */
         patch: operations["patchPrefs"];
         trace?: never;
@@ -239,7 +263,10 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** Returns the data of a room */
+        /**
+         * Retrieve room data
+         * @description Returns the JSON object that is attached to a room. The room must have at least one member.
+         */
         get: operations["getRoomData"];
         put?: never;
         post?: never;
@@ -247,8 +274,10 @@ export interface paths {
         options?: never;
         head?: never;
         /**
-         * Changes the data of a room, such as its title
-         * @description Each key of the body replaces the old one, and `null` removes it. The members get the event `room`.
+         * Update room data
+         * @description Updates the JSON object that is attached to a room, for example to set its title. Each key in the body replaces the existing value, and `null` removes the key. Nested objects are not merged. The result is limited to 8 KiB, and the room must have at least one member. Members receive a `room` event.
+         *
+         *     Use the same `Idempotency-Key` when you retry, or the retry may undo a later update.
          */
         patch: operations["patchRoomData"];
         trace?: never;
@@ -260,13 +289,16 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** Returns stored messages of a room, a page of the latest */
+        /**
+         * List room messages
+         * @description Returns a page of the messages stored in a room, oldest first and in the form that clients receive. By default, the page contains the latest messages.
+         */
         get: operations["getRoomMessages"];
         put?: never;
         post?: never;
         /**
-         * Removes all messages that are kept in a room
-         * @description Clients that have not had them hear `recovered: false` when they come back. A node that misses the removal loses the messages when it meets one that has it.
+         * Clear a room
+         * @description Permanently removes all messages stored in a room. Clients that had not yet received them get `recovered: false` when they reconnect.
          */
         delete: operations["clearRoom"];
         options?: never;
@@ -284,8 +316,8 @@ export interface paths {
         get?: never;
         put?: never;
         /**
-         * Erases what was removed or has expired from the data directories of all live nodes
-         * @description The answer comes when all of them are done, which may take longer than `--request-timeout`.
+         * Compact data directories
+         * @description Erases removed and expired data from the data directories of all live nodes. The request returns once every node has finished, however long that takes. `--request-timeout` does not limit it.
          */
         post: operations["compact"];
         delete?: never;
@@ -302,8 +334,10 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * A page of all that the cluster stores, as `ringpost backup` asks for it
-         * @description The messages are declared in proto/ringpost/backup/v1/backup.proto.
+         * Read a backup page
+         * @description Returns one page of a backup of everything the cluster stores. `ringpost backup` calls this endpoint until it has read every page.
+         *
+         *     The protobuf messages are defined in `proto/ringpost/backup/v1/backup.proto`.
          */
         get: operations["backup"];
         put?: never;
@@ -324,8 +358,10 @@ export interface paths {
         get?: never;
         put?: never;
         /**
-         * One step of `ringpost restore`
-         * @description The messages are declared in proto/ringpost/backup/v1/backup.proto. Each step may be repeated.
+         * Run a restore step
+         * @description Runs one step of restoring a backup into an empty cluster. `ringpost restore` calls this endpoint. Every step is safe to retry.
+         *
+         *     The protobuf messages are defined in `proto/ringpost/backup/v1/backup.proto`.
          */
         post: operations["restore"];
         delete?: never;
@@ -341,7 +377,10 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** Returns the members of the cluster, as this node sees them */
+        /**
+         * Retrieve the cluster status
+         * @description Returns this node's view of the cluster, including its members, voters and partition health.
+         */
         get: operations["cluster"];
         put?: never;
         post?: never;
@@ -361,8 +400,10 @@ export interface paths {
         get?: never;
         put?: never;
         /**
-         * Bootstraps a new cluster without waiting for missing seeds
-         * @description Use it only if none of the missing nodes has the data of an existing cluster. It does nothing if the node already belongs to a cluster. The call waits for up to 2 s; retry until it returns 200.
+         * Bootstrap a cluster
+         * @description Bootstraps a new cluster without waiting for missing seeds. Use this only if none of the missing nodes has data from an existing cluster. It has no effect if the node already belongs to a cluster.
+         *
+         *     The request waits for up to 2 seconds. Retry it until it returns 200.
          */
         post: operations["bootstrap"];
         delete?: never;
@@ -382,8 +423,10 @@ export interface paths {
         put?: never;
         post?: never;
         /**
-         * Takes a node out of the cluster
-         * @description A live member drains and stops. An absent one is removed from the partition map. The call waits for up to 2 s; retry until it returns 200. With `accept_loss` or `force`, a running node stays a member, and only its missing data directories are given up.
+         * Remove a node
+         * @description Removes a node from the cluster. A live member drains and then stops. An absent member is removed from the partition map. With `accept_loss` or `force`, a running node remains a member, and only its missing data directories are abandoned.
+         *
+         *     The request waits for up to 2 seconds. Retry it until it returns 200.
          */
         delete: operations["removeNode"];
         options?: never;
@@ -399,8 +442,8 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * Follows a user or a room on all nodes
-         * @description The answer goes on until the caller hangs up, or its key is no longer valid.
+         * Tail a user or room
+         * @description Streams live events for a user or room from all nodes. The stream stays open until you disconnect or your API key is revoked.
          */
         get: operations["tail"];
         put?: never;
@@ -418,7 +461,10 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** Returns the last 15 minutes and the alerts of every node, for the dashboard */
+        /**
+         * Retrieve recent statistics
+         * @description Returns every node's active alerts and its last 15 minutes of metric samples. The dashboard uses this endpoint.
+         */
         get: operations["getStats"];
         put?: never;
         post?: never;
@@ -435,7 +481,10 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** Returns the running settings, without secrets */
+        /**
+         * Retrieve the configuration
+         * @description Returns the settings that this node is running with, and the settings that differ on each other node. Secrets are omitted.
+         */
         get: operations["getConfig"];
         put?: never;
         post?: never;
@@ -453,7 +502,10 @@ export interface paths {
             cookie?: never;
         };
         get?: never;
-        /** Replaces the filter of the log until the next restart */
+        /**
+         * Set the log filter
+         * @description Replaces the log filter on all live nodes, or on one of them, until the next restart.
+         */
         put: operations["setLogFilter"];
         post?: never;
         delete?: never;
@@ -469,7 +521,10 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** Returns whether the process lives */
+        /**
+         * Check liveness
+         * @description Reports whether the process and its network threads are running. No API key is required.
+         */
         get: operations["healthz"];
         put?: never;
         post?: never;
@@ -486,7 +541,10 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** Returns whether the node is ready for clients */
+        /**
+         * Check readiness
+         * @description Reports whether the node is ready to serve clients. No API key is required.
+         */
         get: operations["readyz"];
         put?: never;
         post?: never;
@@ -503,7 +561,10 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** Returns the metrics as Prometheus text */
+        /**
+         * Retrieve metrics
+         * @description Returns the node's metrics in the Prometheus text format.
+         */
         get: operations["metrics"];
         put?: never;
         post?: never;
@@ -517,58 +578,60 @@ export interface paths {
 export type webhooks = Record<string, never>;
 export interface components {
     schemas: {
+        /** @description A record of an operator abandoning a node's data. */
         AcceptedLoss: {
+            /** @description The node whose data was abandoned. */
             node: string;
             /**
              * Format: int64
-             * @description When it was accepted, in milliseconds since the Unix epoch.
+             * @description When the loss was accepted, in milliseconds since the Unix epoch.
              */
             ts: number;
-            /** @description The partitions that may have had a replica there. */
+            /** @description The number of partitions that may have had a replica on the node. */
             partitions: number;
         };
-        /** @description Something that has happened to a message or a session, as operators get it. */
+        /** @description An event that involves a message or a session. */
         Activity: {
             /**
              * Format: int64
-             * @description Milliseconds since the Unix epoch, by the clock of `node`.
+             * @description When the event occurred according to `node`, in milliseconds since the Unix epoch.
              */
             at: number;
             node: string;
             /**
-             * @description What has happened.
+             * @description The type of event.
              * @enum {string}
              */
             event: "accepted" | "sent" | "refused" | "delivered" | "dropped" | "acknowledged" | "connected" | "closed" | "gap";
-            /** @description The user of the client. Absent for a backend. */
+            /** @description The client's user. Omitted for a backend. */
             user?: string;
             session?: string;
             from?: string;
             to?: components["schemas"]["Recipient"];
-            /** @description The id of the message or the request. */
+            /** @description The message or request ID. */
             id?: string;
-            /** @description `EPOCH:OFFSET` */
+            /** @description The stream position, as `EPOCH:OFFSET`. */
             position?: string;
             /** @description The error code. */
             code?: string;
             /** Format: int32 */
             close_code?: number;
-            /** @description An explanation for people. */
+            /** @description A human-readable explanation. */
             detail?: string;
             /**
              * Format: int64
-             * @description How often it has happened, if more than once. For a gap: how much is missing, if that is known.
+             * @description The number of occurrences, if more than one. For a gap, the number of missed events, if known.
              */
             count?: number;
-            /** @description The JSON text of the body, cut after 1 KiB. Only in a tail with `bodies`. */
+            /** @description The body as JSON text, truncated to 1 KiB. Included only in a tail that requests `bodies`. */
             body?: string;
         };
-        /** @description A rule of `contrib/prometheus/alerts.yml` whose condition holds on this node. */
+        /** @description A pending or firing alert on this node, as defined in `contrib/prometheus/alerts.yml`. */
         Alert: {
             name: string;
             /** @enum {string} */
             severity: "critical" | "warning" | "info";
-            /** @description Whether the condition has held for as long as the rule demands. Until then Prometheus calls it pending. */
+            /** @description Whether the condition has held for the rule's required duration. Until then, the alert is pending. */
             firing: boolean;
             /** Format: int64 */
             active_seconds: number;
@@ -576,463 +639,526 @@ export interface components {
             description: string;
         };
         /**
-         * @description Which unread messages of a room count in the total, and cause the event `unread`.
+         * @description Which of a room's unread messages count toward the total and trigger the `unread` event.
          * @enum {string}
          */
         Alerts: "all" | "mentions" | "none";
+        /** @description The status of a bootstrap. */
         Bootstrap: {
-            /** @description Absent until the cluster exists. */
+            /** @description The cluster ID. Absent until the cluster exists. */
             cluster_id?: string;
         };
+        /** @description The result of disconnecting a user. */
         Closed: {
+            /** @description The user ID. */
             user: string;
             /**
              * Format: int64
-             * @description How many sessions were closed.
+             * @description The number of sessions that were closed.
              */
             closed: number;
         };
+        /** @description One node's view of the cluster. */
         Cluster: {
-            /** @description The node that answers. */
+            /** @description The ID of the node that served the request. */
             node: string;
             /** @description The cluster ID, as 16 hex digits. Absent until this node belongs to a cluster. */
             cluster_id?: string;
-            /** @description What the first bootstrap is waiting for. Absent if it is not waiting. */
+            /** @description What the cluster's first bootstrap is waiting for. Absent if it is not waiting. */
             bootstrap?: {
                 /** @description The seed addresses that have not responded. */
                 missing_seeds: string[];
                 /** @description How many more nodes `--min-members` requires. */
                 missing_members: number;
             };
-            /** @description A fingerprint of the ring. Nodes with equal digests agree about every user. */
+            /** @description A fingerprint of the ring. Nodes with the same digest agree on the placement of every user. */
             digest: string;
-            /** Format: int64 */
+            /**
+             * Format: int64
+             * @description The number of sessions on this node.
+             */
             sessions: number;
-            /** @description Sessions on other nodes of users that this node owns. */
+            /** @description The number of guest sessions: sessions on other nodes whose users this node owns. */
             guests: number;
-            /** @description The node that coordinates the partition map. Absent while this node knows of none. */
+            /** @description The node that coordinates the partition map. Absent if this node does not know of one. */
             coordinator?: string;
-            /** @description The nodes of which a majority must agree to each change of the partition map. Empty until this node has a map. */
+            /** @description The nodes that vote on changes to the partition map. Empty until this node has a map. */
             voters: string[];
-            /** @description Whether this node has a majority of the voters. Without one it stores nothing. */
+            /** @description Whether this node can reach a quorum of the voters. Without one, it cannot store anything. */
             majority: boolean;
-            /** @description The members of the partition map that are not live, and removed ones that a partition still needs. */
+            /** @description Members of the partition map that are not live, and removed members that a partition still needs. */
             absent: string[];
-            /** @description Running nodes whose previous data directory the cluster is waiting for. Absent if there is none. */
+            /** @description Running nodes whose previous data directory the cluster is waiting for. Absent if there are none. */
             missing_directories?: string[];
-            /** @description Peers that were rejected in the last 30 s. Absent if there is none. */
+            /** @description Peers that were rejected in the last 30 seconds. Absent if there are none. */
             conflicts?: components["schemas"]["ClusterConflict"][];
             /** @description `true` if the cluster has continued without this node's data directory. Absent otherwise. */
             forced_out?: boolean;
-            /** @description The last 64 losses that operators accepted, oldest first. Absent if there is none. */
+            /** @description The last 64 data losses that operators accepted, oldest first. Absent if there are none. */
             accepted_losses?: components["schemas"]["AcceptedLoss"][];
+            /** @description The health of the cluster's partitions. */
             partitions: components["schemas"]["Partitions"];
+            /** @description The nodes that this node knows about, including itself. */
             members: components["schemas"]["Member"][];
-            /** @description Seeds that do not answer this node. Absent if there is none. */
+            /** @description Seeds that this node cannot reach. Absent if there are none. */
             failed_seeds?: components["schemas"]["FailedSeed"][];
-            /** @description What an operator should correct, such as uneven zones, in sentences for people. Absent if there is nothing. */
+            /** @description Human-readable descriptions of problems that an operator should fix, such as uneven zones. Absent if there are none. */
             warnings?: string[];
         };
+        /** @description A peer that was rejected because its cluster identity conflicts with this node's. */
         ClusterConflict: {
+            /** @description The peer's node ID. */
             node: string;
-            /** @description Its peer address, or only its IP address if it was the caller. */
+            /** @description The peer's address, or only its IP address if the peer opened the connection. */
             address: string;
+            /** @description The peer's cluster ID. */
             cluster_id: string;
             /**
-             * @description `diverged`: both sides have continued the same cluster separately. `forced_out`: the cluster has continued without the data directory of that node, or of this one.
+             * @description Why the peer was rejected. `other_cluster`: it belongs to a different cluster. `diverged`: the two sides continued the same cluster independently. `forced_out`: the cluster has continued without the peer's data directory, or without this node's.
              * @enum {string}
              */
             reason: "other_cluster" | "diverged" | "forced_out";
         };
+        /** @description The result of a compaction. */
         Compacted: {
-            /** @description The ids of the nodes that are done, sorted. A node that is down is not among them. */
+            /** @description The sorted IDs of the nodes that finished compacting. Nodes that are down are not included. */
             nodes: string[];
         };
-        /** @description A JSON object that the node stores and does not interpret. */
+        /** @description A JSON object that the node stores without interpreting it. */
         Data: {
             [key: string]: unknown;
         };
-        /** @description The fields of an error. */
+        /** @description The details of an error. */
         Error: {
             /** @enum {string} */
             code: "bad_request" | "unsupported" | "offline" | "unreachable" | "unknown" | "inbox_full" | "id_reused" | "too_large" | "rate_limited" | "not_allowed" | "not_found" | "closed";
             message: string;
-            /** @description The same request may succeed later. */
+            /** @description Whether the same request may succeed later. */
             retry: boolean;
             /**
              * Format: int64
-             * @description Only if the node is overloaded: it has done nothing, and wants the request again after this time. A response with the status 429 or 503 has the same time as `Retry-After`, in whole seconds.
+             * @description How long to wait before retrying, in milliseconds. Present only if the node is overloaded, in which case the request had no effect. A 429 or 503 response also has this delay in its `Retry-After` header, in whole seconds.
              */
             retry_after_ms?: number;
             /**
-             * @description With `closed`: the state of the message. Absent if it is complete.
+             * @description For the code `closed`, the state of the message. Omitted if the message is complete.
              * @enum {string}
              */
             state?: "open" | "cancelled" | "edited" | "deleted" | "timed_out";
         };
+        /** @description The receipt for a message that failed. */
         FailedReceipt: {
             /** @constant */
             type: "receipt";
-            /** @description Absent if the message had no valid one. */
+            /** @description The message ID. Absent if the message had no valid ID. */
             id?: string;
             /** @constant */
             status: "failed";
+            /** @description The reason the message failed. */
             error: components["schemas"]["Error"];
         };
+        /** @description A seed that this node cannot reach. */
         FailedSeed: {
+            /** @description A description of the failure. */
             reason: string;
-            /** @description As it is configured. */
+            /** @description The seed address, as configured. */
             seed: string;
         };
-        /** @description The whole request was refused. */
+        /** @description The response body when an entire request fails. */
         Fault: {
+            /** @description The reason the request failed. */
             error: components["schemas"]["Error"];
         };
-        /** @description A page of stored messages. `epoch` and `offset` are the position up to which it reads: the `since` of the next page. */
+        /** @description A page of stored messages. `epoch` and `offset` mark the end of the page. Pass them as `since` to fetch the next one. */
         History: {
             epoch: string;
             /** Format: int64 */
             offset: number;
-            /** @description Present with `since`. False if messages behind the position are gone. */
+            /** @description Present if the request has `since`. `false` if some messages after that position are no longer available. */
             recovered?: boolean;
-            /** @description The oldest first. */
+            /** @description The messages, oldest first. */
             messages: components["schemas"]["StoredMessage"][];
-            /** @description There are older messages, or with `since` later ones. */
+            /** @description Whether there are older messages or, with `since`, newer ones. */
             more: boolean;
-            /** @description Later messages follow a page around a message. */
+            /** @description For a page around a message, whether there are newer messages. */
             newer?: boolean;
-            /** @description The messages have all their changes up to this position, and no later ones. */
+            /** @description The messages include all changes up to this position, and none after it. */
             top: {
                 epoch: string;
                 /** Format: int64 */
                 offset: number;
             };
         };
-        /** @description The state of the user's inbox. Absent if nothing is stored for the user. */
+        /** @description The state of a user's inbox. */
         Inbox: {
+            /** @description The epoch of the inbox's current position. */
             epoch: string;
             /**
              * Format: int64
-             * @description The last message that was accepted.
+             * @description The offset of the last accepted message.
              */
             offset: number;
             /**
              * Format: int64
-             * @description The user has acknowledged everything up to this offset.
+             * @description The offset up to which the user has acknowledged all messages.
              */
             acked: number;
             /**
              * Format: int64
-             * @description Stored messages that the user has not acknowledged.
+             * @description The number of stored messages that the user has not acknowledged.
              */
             waiting: number;
         };
+        /** @description A node in the cluster. */
         Member: {
+            /** @description The node ID. */
             id: string;
-            /** Format: int64 */
+            /**
+             * Format: int64
+             * @description Identifies the node's current process. Increases on every restart.
+             */
             generation: number;
-            /** @enum {string} */
+            /**
+             * @description The node's state, according to the failure detector.
+             * @enum {string}
+             */
             state: "alive" | "suspect" | "down";
+            /** @description Whether the node is shutting down gracefully. */
             draining: boolean;
+            /** @description The URL at which clients reach the node. */
             url: string;
+            /** @description The address at which other nodes reach the node. */
             peer: string;
-            /** Format: int32 */
+            /**
+             * Format: int32
+             * @description The node's weight on the ring, relative to other nodes.
+             */
             weight: number;
             /** @description The node's `--zone`. Absent if it has none. */
             zone?: string;
-            /** Format: double */
+            /**
+             * Format: double
+             * @description The fraction of all users that the node should own, from 0 to 1.
+             */
             share: number;
-            /** Format: int64 */
+            /**
+             * Format: int64
+             * @description The number of under-replicated streams that the node last reported.
+             */
             under_replicated: number;
             /**
-             * @description `failed` if the disk is full, hung or reports errors. Absent without a data directory.
+             * @description `failed` if the disk is full, hung or returning errors. Absent if the node has no data directory.
              * @enum {string}
              */
             disk?: "ok" | "failed";
         };
+        /** @description The result of a bulk membership update. */
         MemberCount: {
+            /** @description The room name. */
             room: string;
             /**
              * Format: int64
-             * @description Number of members after the change.
+             * @description The number of members after the update.
              */
             count: number;
         };
+        /** @description The options for one membership. */
         MemberOptions: {
-            /** @description Without it a member keeps its rights, and a new one gets rw. */
+            /** @description The member's permissions. If omitted, an existing member is unchanged and a new member gets `rw`. */
             rights?: components["schemas"]["Rights"];
-            /** @description false hides the messages from before the membership. Without it a member keeps what it has, and a new one sees them. */
+            /** @description Set to false to hide messages from before the user became a member. If omitted, an existing member is unchanged and a new member sees all history. */
             history?: boolean;
-            /** @description For all members, such as a name: up to 1 KiB. It replaces the old data as a whole. Without it a member keeps what it has. */
+            /** @description Data that all members can see, such as a display name. Limited to 1 KiB. Replaces the existing data entirely, or leaves it unchanged if omitted. */
             data?: components["schemas"]["Data"];
         };
+        /** @description A member's private settings for a room. */
         MemberPrefs: {
             alerts: components["schemas"]["Alerts"];
             data: components["schemas"]["Data"];
+            /** @description The room name. */
             room: string;
+            /** @description The user ID. */
             user: string;
         };
+        /** @description A bulk membership update. At least one of `add` and `remove` is required. */
         MemberUpdate: {
-            /** @description Users to add. `rights`, `history` and `data` apply to all of them. */
+            /** @description The users to add. `rights`, `history` and `data` apply to all of them. */
             add?: components["schemas"]["Name"][];
-            /** @description Users to remove. None may be in `add`. */
+            /** @description The users to remove. Must not overlap with `add`. */
             remove?: components["schemas"]["Name"][];
-            /** @description Without it a member keeps its rights, and a new one gets rw. */
+            /** @description The member's permissions. If omitted, an existing member is unchanged and a new member gets `rw`. */
             rights?: components["schemas"]["Rights"];
-            /** @description false hides the messages from before the membership. Without it a member keeps what it has, and a new one sees them. */
+            /** @description Set to false to hide messages from before the user became a member. If omitted, an existing member is unchanged and a new member sees all history. */
             history?: boolean;
-            /** @description For all members, such as a name: up to 1 KiB. It replaces the old data as a whole. Without it a member keeps what it has. */
+            /** @description Data that all members can see, such as a display name. Limited to 1 KiB. Replaces the existing data entirely, or leaves it unchanged if omitted. */
             data?: components["schemas"]["Data"];
         };
+        /** @description The result of adding or removing a member. */
         Membership: {
+            /** @description The room name. */
             room: string;
+            /** @description The user ID. */
             user: string;
+            /** @description Whether the user is now a member. */
             member: boolean;
         };
-        /** @description A message or a change. A field that does not belong to its `type` is refused. That is why no field has a `default` here: generated clients would send it with every type. */
+        /** @description A new message, or a change to an existing one. Fields that do not apply to the `type` are rejected. */
         Message: {
-            /** @description The sender that the recipient sees. It can be any name. */
+            /** @description The sender, as shown to the recipient. Can be any name. */
             from: components["schemas"]["Name"];
+            /** @description The recipient. */
             to: components["schemas"]["Target"];
-            /** @description 1 to 64 bytes, unique for ever for this `from` and recipient: a UUID, or the name of an event. */
+            /** @description The message ID, such as a UUID or an event name. Must be 1-64 bytes, and must never be reused for the same `from` and recipient. Required even if `qos` is 0. */
             id: string;
-            /** @description Any JSON value, passed on byte for byte. Required for `send` and `edit`, and refused otherwise. */
+            /** @description The message content: any JSON value, delivered verbatim. Required for `send` and `edit`, and not allowed otherwise. */
             body?: unknown;
             /**
-             * @description 1: the message is stored until the recipient has acknowledged it. 0: it is only given to sessions that are there now. Without it: 1, and 0 to everyone.
+             * @description The delivery guarantee. With 1, the message is stored until the recipient acknowledges it. With 0, it is delivered only to sessions that are currently connected. Defaults to 1, or to 0 for `everyone`.
              * @enum {integer}
              */
             qos?: 0 | 1;
-            /** @description With `send`: the sessions of `from` get a `delivered` when the recipient has acknowledged the message. Needs qos 1. */
+            /** @description For `send`: deliver a `delivered` event to the sessions of `from` when the recipient acknowledges the message. Requires `qos` 1. */
             notify?: boolean;
             /**
-             * @description `send` makes a message, and so does a request without a `type`. The others change the message `target` of `from`, and need qos 1.
+             * @description The operation. The default, `send`, creates a message. The others change the message that `target` identifies, and require `qos` 1.
              * @enum {string}
              */
             type?: "send" | "edit" | "delete" | "append" | "cancel" | "react";
-            /** @description Changes nothing: a backend has no session that the message could come back to. */
+            /** @description Accepted but ignored, because a backend has no session to echo the message to. */
             echo?: boolean;
-            /** @description With `send`: the body is a string or a list of parts, which appends will make longer. */
+            /** @description For `send`: create an open message, which later `append` requests can extend. The body must be a string or an array of parts. */
             open?: boolean;
             /**
              * Format: int32
-             * @description With `open`: the seconds for which the message may be without an append. Then it is `timed_out`. Without it: 60.
+             * @description For an open message: how many seconds it can go without an append before it becomes `timed_out`. Defaults to 60.
              */
             timeout_s?: number;
-            /** @description Required for a change: the `id` of the message. */
+            /** @description The `id` of the message to change, which `from` must have sent unless `author` is set. Required for every type except `send`. */
             target?: string;
-            /** @description With `append`: JSON objects that are added to a body that is a list. */
+            /** @description For `append`: JSON objects to add to a body that is an array. */
             parts?: {
                 [key: string]: unknown;
             }[];
-            /** @description With `append`: extends a string, or the field `text` of the last part. Required without `parts`, unless `done` is true. */
+            /** @description For `append`: text to add to a string body, or to the `text` field of the last part. Required unless `parts` is present or `done` is true. */
             text?: string;
-            /** @description With `append`: the message is complete. */
+            /** @description For `append`: mark the message as complete. */
             done?: boolean;
-            /** @description With `cancel` and `react`: the sender of the message, if that is not `from`. */
+            /** @description For `cancel` and `react`: the sender of the target message. Defaults to `from`. */
             author?: components["schemas"]["Name"];
-            /** @description With `send` and `edit`: the users that the message mentions. An edit without it keeps them. */
+            /** @description For `send` and `edit`: the users that the message mentions. An edit that omits this field keeps the existing mentions. */
             mentions?: components["schemas"]["Name"][];
-            /** @description With `send`: the message is never unread, never `last`, and causes no event `unread`. */
+            /** @description For `send`: the message never counts as unread, never becomes a room's `last` message, and triggers no `unread` event. */
             silent?: boolean;
-            /** @description Required for `react`: the name of the reaction, 1 to 64 bytes without control characters. */
+            /** @description For `react`, where it is required: the reaction's name, as 1-64 bytes without control characters. */
             name?: string;
-            /** @description With `react`: false takes the reaction off. Without it: true. */
+            /** @description For `react`: set to false to remove the reaction. Defaults to true. */
             on?: boolean;
         };
-        /** @description Live members that have not answered within two seconds. For a user or room also those that are down. */
+        /** @description The IDs of live nodes that did not respond within two seconds. For a user or room, this also includes nodes that are down. */
         Missing: string[];
         /** @description A user ID or a room name: 1 to 256 bytes of UTF-8 without control characters. */
         Name: string;
-        /** @description A member, and the numbers of partitions that depend on it. */
+        /** @description The progress of a node removal, and how many partitions depend on the node. */
         NodeRemoval: {
+            /** @description The node ID. */
             member: string;
             /**
-             * @description `gone`: the node is not a member. With `accept_loss` or `force`, a running node is `absent` while its previous data directory is missing.
+             * @description The node's state. `gone` means that it is not a member. With `accept_loss` or `force`, a running node is reported as `absent` while its previous data directory is missing.
              * @enum {string}
              */
             state: "live" | "leaving" | "absent" | "gone";
             /**
              * Format: int64
-             * @description That of the member's last process. Absent if it is gone.
+             * @description The generation of the member's most recent process. Absent if the state is `gone`.
              */
             generation?: number;
-            /** @description The partitions of which it has a copy. */
+            /** @description The number of partitions that have a replica on this member. */
             copies: number;
-            /** @description Those of which no other member has an in-sync copy. */
+            /** @description The number of those partitions that have no in-sync replica on any other member. */
             only_copies: number;
-            /** @description Those whose other in-sync copies are all on absent members. */
+            /** @description The number of those partitions whose other in-sync replicas are all on absent members. */
             shared_with_absent: number;
         };
+        /** @description Partition counts that summarize the cluster's health. */
         Partitions: {
+            /** @description The total number of partitions. */
             total: number;
-            /** @description Partitions without a live owner that is in sync. */
+            /** @description The number of partitions without a live, in-sync owner. */
             unavailable: number;
-            /** @description Partitions without an in-sync replica on a running node. They can lose data if the absent nodes and the missing directories are given up. */
+            /** @description The number of partitions with no in-sync replica on a running node. These can lose data if the absent nodes and missing directories are abandoned. */
             at_risk: number;
-            /** @description For each member, the unavailable partitions that wait for it. A partition may wait for one of several. */
+            /** @description The number of unavailable partitions that are waiting for each member. A partition may be waiting for any one of several members. */
             waiting_for: {
                 [key: string]: number;
             };
-            /** @description For each live member, the partitions that it should hold and in which it is not in sync yet. */
+            /** @description For each live member, the number of partitions that it should hold but has not finished syncing. */
             copying: {
                 [key: string]: number;
             };
         };
-        /** @description The fields of a position. */
+        /** @description A position in a stream. */
         Position: {
             epoch: string;
             /** Format: int64 */
             offset: number;
         };
-        /** @description A member's own settings for a room. */
+        /** @description A member's private preferences for a room. */
         Prefs: {
             alerts: components["schemas"]["Alerts"];
             data: components["schemas"]["Data"];
         };
+        /** @description An update to a member's preferences. */
         PrefsPatch: {
-            /** @description Without it the member keeps what it has. */
+            /** @description Which unread messages count toward the user's total and trigger `unread` events. Unchanged if omitted. */
             alerts?: components["schemas"]["Alerts"];
-            /** @description Each key replaces the old one, and `null` removes it. */
+            /** @description Private data for the member, limited to 1 KiB in total. Each key replaces the existing value, and `null` removes the key. */
             data?: components["schemas"]["Data"];
         };
-        /** @description The users who have one reaction. */
+        /** @description The users who reacted to a message with the same reaction. */
         Reaction: {
             /**
              * Format: int64
-             * @description Their number.
+             * @description The total number of users.
              */
             count: number;
-            /** @description The first 20 of them. A client's page also has the client's own user, if that is a later one. */
+            /** @description The first 20 users. In a page fetched by a client, this also includes the client's own user if they reacted later. */
             users: string[];
         };
+        /** @description The receipt for a message that was sent successfully. */
         Receipt: {
             /** @constant */
             type: "receipt";
+            /** @description The message ID. */
             id: string;
             /**
-             * @description `accepted`: stored (qos 1). `sent`: given to at least one session (qos 0).
+             * @description `accepted` if the message was stored (`qos` 1), or `sent` if it was handed to at least one session (`qos` 0).
              * @enum {string}
              */
             status: "accepted" | "sent";
             /**
              * Format: int32
-             * @description With `accepted`: how many nodes have stored the message.
+             * @description For `accepted`: the number of nodes that stored the message.
              */
             copies?: number;
             /**
-             * @description With `accepted`: the message was accepted before, and is not delivered again.
+             * @description For `accepted`: present if the message was a duplicate, which is not delivered again.
              * @constant
              */
             duplicate?: true;
         };
-        /** @description Has either `user` or `room`. */
+        /** @description The recipient of a message. Contains either `user` or `room`. */
         Recipient: {
             user?: string;
             room?: string;
         };
+        /** @description The result of a removal or erasure. */
         Removed: {
-            /** @description The user that the call named. */
+            /** @description The user ID, if the request was for a user. */
             user?: string;
-            /** @description The room that the call named. */
+            /** @description The room name, if the request was for a room. */
             room?: string;
             /**
              * Format: int64
-             * @description How many messages were removed.
+             * @description The number of messages that were removed.
              */
             removed: number;
         };
         /**
-         * @description A member with `r` may not send.
+         * @description A member's permissions: `rw` to read and send, or `r` for read-only access.
          * @enum {string}
          */
         Rights: "rw" | "r";
+        /** @description A room and a page of the users who have joined it. */
         Room: {
             room: string;
             /**
              * Format: int64
-             * @description The number of users in the room.
+             * @description The total number of users in the room.
              */
             count: number;
-            /** @description Some of them, sorted by their bytes. */
+            /** @description The users on this page, in byte order. */
             users: string[];
-            /** @description Present if there are more users: the `after` of the next page. */
+            /** @description Pass this as `after` to fetch the next page. Omitted on the last page. */
             next?: string;
             owner?: string;
             members?: number;
-            /** @description Messages in memory. */
+            /** @description The number of messages in memory. */
             stored?: number;
-            /** @description Number of stored messages from the last minute. */
+            /** @description The number of stored messages from the last minute. */
             per_minute?: number;
             /**
              * Format: int64
-             * @description Time of the last one, in milliseconds since the Unix epoch.
+             * @description The time of the last stored message, in milliseconds since the Unix epoch.
              */
             last_at?: number;
-            /** @description With `details`: the last 25 closes, 25 refusals with `offline` and 25 other refusals, the oldest first. */
+            /** @description Recent problems, oldest first: up to 25 session closes, 25 `offline` rejections and 25 other rejections. Only present with `details`. */
             recent?: components["schemas"]["Activity"][];
+            /** @description The nodes that could not be queried. Only present with `details`. */
             missing?: components["schemas"]["Missing"];
         };
+        /** @description A room's data. */
         RoomData: {
+            /** @description The room name. */
             room: string;
+            /** @description The JSON object attached to the room. */
             data: components["schemas"]["Data"];
         };
-        /** @description The fields of a page of the members of a room. */
+        /** @description A page of a room's members. */
         RoomMembers: {
             room: string;
             /**
              * Format: int64
-             * @description Number of members on all pages.
+             * @description The total number of members across all pages.
              */
             count: number;
-            /** @description The members of this page. */
+            /** @description The members on this page. */
             members: {
                 user: string;
                 rights: components["schemas"]["Rights"];
                 read: components["schemas"]["Position"];
                 data: components["schemas"]["Data"];
             }[];
-            /** @description The `after` of the next page. Absent on the last page. */
+            /** @description Pass this as `after` to fetch the next page. Omitted on the last page. */
             next?: string;
         };
-        /** @description Counts cover the `span_ms` before `at`. The other values are those at `at`. */
+        /** @description One data point. Counts cover the `span_ms` leading up to `at`, and gauges are as of `at`. */
         Sample: {
             /**
              * Format: int64
-             * @description Messages from clients and backends.
+             * @description The number of messages received from clients and backends.
              */
             received: number;
             /**
              * Format: int64
-             * @description Messages queued for sessions.
+             * @description The number of messages queued for sessions.
              */
             delivered: number;
             /**
              * Format: int64
-             * @description Messages queued for other nodes.
+             * @description The number of messages queued for other nodes.
              */
             forwarded: number;
             /**
              * Format: int64
-             * @description 0 outside of Linux.
+             * @description Always 0 on platforms other than Linux.
              */
             cpu_ms: number;
-            /** @description Receipts by the index of their bucket. Unlike percentiles, buckets of several nodes can be added. */
+            /** @description The number of receipts per latency bucket, keyed by bucket index. Unlike percentiles, buckets can be summed across nodes. */
             latency: {
                 [key: string]: number;
             };
-            /** @description By error code. */
+            /** @description The number of failed requests, keyed by error code. */
             refusals: {
                 [key: string]: number;
             };
             /**
              * Format: int64
-             * @description Milliseconds since the Unix epoch, a multiple of 5000.
+             * @description The sample time in milliseconds since the Unix epoch. Always a multiple of 5000.
              */
             at: number;
             /**
              * Format: int64
-             * @description The time that the counts cover: more than one step if the node stood still.
+             * @description The period that the counts cover. It is longer than 5 s if the node was paused.
              */
             span_ms: number;
             /** Format: int64 */
@@ -1043,12 +1169,12 @@ export interface components {
             stored_bytes: number;
             /**
              * Format: int64
-             * @description The budget for `stored_bytes`.
+             * @description The memory budget for `stored_bytes`.
              */
             limit_bytes: number;
             /**
              * Format: int64
-             * @description 0 outside of Linux.
+             * @description Always 0 on platforms other than Linux.
              */
             resident_bytes: number;
             /** Format: int64 */
@@ -1056,47 +1182,52 @@ export interface components {
             /** Format: int64 */
             archive_lag_ms: number;
         };
+        /** @description One client connection. `address`, `user_agent`, `protocol`, `rooms`, `room_count` and `queued_bytes` are only present with `details`, and only if the session's node responded. */
         Session: {
-            /** @description The IP address and port of the client. This and the following need `details`, and an answer of its node. */
+            /** @description The client's IP address and port. */
             address?: string;
+            /** @description The client's `User-Agent` header. */
             user_agent?: string;
+            /** @description The protocol that the client uses. */
             protocol?: string;
-            /** @description Up to 100 of its rooms. */
+            /** @description Up to 100 of the rooms that the session has joined. */
             rooms?: string[];
+            /** @description The total number of rooms that the session has joined. */
             room_count?: number;
-            /** @description Replies and stored messages that wait to be written to it. */
+            /** @description The size of the replies and stored messages waiting to be written to the client. */
             queued_bytes?: number;
-            /** @description The node that it is connected to. */
+            /** @description The node that the session is connected to. */
             node: string;
-            /** @description Its id, as in its `welcome`. */
+            /** @description The session ID, as sent to the client in `welcome`. */
             session: string;
             /**
              * Format: int64
-             * @description When it connected, in milliseconds since the Unix epoch; 0 if that is not known.
+             * @description When the session connected, in milliseconds since the Unix epoch, or 0 if unknown.
              */
             since: number;
         };
+        /** @description Recent metric samples and alerts from all nodes. */
         Stats: {
             /**
              * Format: int64
-             * @description The time of the node that answers, in milliseconds since the Unix epoch.
+             * @description The current time on the node that served the request, in milliseconds since the Unix epoch.
              */
             now: number;
-            /** @description By node id. */
+            /** @description Each node's report, keyed by node ID. */
             nodes: {
                 [key: string]: {
                     version: string;
-                    /** @description Upper bounds of the buckets, in seconds. One more bucket has no bound. */
+                    /** @description The upper bounds of the latency buckets, in seconds. An additional final bucket is unbounded. */
                     latency_bounds: number[];
-                    /** @description One for every 5 s, the oldest first. */
+                    /** @description One sample per 5 s, oldest first. */
                     samples: components["schemas"]["Sample"][];
                     alerts: components["schemas"]["Alert"][];
                 };
             };
-            /** @description Live members that did not answer. */
+            /** @description The IDs of live nodes that did not respond. */
             missing: string[];
         };
-        /** @description A `message`, in the form in which clients get it. A stored one is shown as it is now. */
+        /** @description A message, in the format that clients receive. A stored message reflects any changes made to it. */
         StoredMessage: {
             epoch: string;
             /** Format: int64 */
@@ -1108,52 +1239,63 @@ export interface components {
             id: string;
             from: string;
             to: components["schemas"]["Recipient"];
-            /** @description Any JSON value. `null` if the message is deleted. */
+            /** @description Any JSON value, or `null` if the message has been deleted. */
             body: unknown;
-            /** @description Present if a backend has given some. */
+            /** @description The tags set by the backend, if any. */
             tags?: {
                 [key: string]: string;
             };
             /**
-             * @description Absent if the message is complete, and as it was sent.
+             * @description Omitted if the message is complete and unchanged.
              * @enum {string}
              */
             state?: "open" | "cancelled" | "edited" | "deleted" | "timed_out";
-            /** @description Only in `last`: the body exceeds 512 bytes, and `body` is a preview of it. */
+            /** @description Whether `body` is a preview of a body longer than 512 bytes. Appears only in `last`. */
             truncated?: boolean;
-            /** @description The users that it mentions, if there are any. */
+            /** @description The users that the message mentions, if any. */
             mentions?: string[];
-            /** @description It is never unread, and causes no push. */
+            /** @description A silent message never counts as unread and triggers no push notification. */
             silent?: boolean;
-            /** @description Its reactions by their names, if there are any. */
+            /** @description The message's reactions, keyed by name. Omitted if there are none. */
             reactions?: {
                 [key: string]: components["schemas"]["Reaction"];
             };
             /**
              * Format: int64
-             * @description When it was accepted, in milliseconds since the Unix epoch.
+             * @description When the message was accepted, in milliseconds since the Unix epoch.
              */
             ts: number;
         };
+        /** @description The recipient of a message: one user, several users, a room, or everyone. */
         Target: {
+            /** @description The recipient's user ID. */
             user: components["schemas"]["Name"];
         } | {
+            /** @description The recipients' user IDs. */
             users: string[];
         } | {
+            /** @description The room name. */
             room: components["schemas"]["Name"];
         } | "everyone";
+        /** @description A user's sessions, placement and inbox. */
         User: {
+            /** @description The user ID. */
             user: string;
+            /** @description Whether the user has at least one session. */
             online: boolean;
+            /** @description The user's sessions on all nodes. */
             sessions: components["schemas"]["Session"][];
-            /** @description The node that owns the user, as this node computes it. Absent if the ring is empty. */
+            /** @description The node that owns the user, according to this node. Absent if the ring is empty. */
             owner?: string;
-            /** @description The nodes that take over if the owner fails, the next one first. */
+            /** @description The nodes that would take over if the owner failed, in order of preference. */
             successors: string[];
+            /** @description Absent if no messages have been stored for the user, or if the inbox is currently unavailable. Listing the inbox's messages distinguishes the two cases. */
             inbox?: components["schemas"]["Inbox"];
+            /** @description The first page of the user's rooms. Only present with `details`, and omitted if it cannot be read within 2 seconds. */
             conversations?: components["schemas"]["UserRooms"];
-            /** @description With `details`: the last 25 closes, 25 refusals with `offline` and 25 other refusals, the oldest first. */
+            /** @description Recent problems, oldest first: up to 25 session closes, 25 `offline` rejections and 25 other rejections. Only present with `details`. */
             recent?: components["schemas"]["Activity"][];
+            /** @description The nodes that could not be queried. Only present with `details`. */
             missing?: components["schemas"]["Missing"];
         };
         UserRoom: {
@@ -1161,16 +1303,16 @@ export interface components {
             rights: components["schemas"]["Rights"];
             /**
              * Format: int64
-             * @description Number of others' messages after `read`, also those that are no longer stored. One that grows counts from its end.
+             * @description The number of messages from other users after `read`, including any that are no longer stored. A streamed message counts at the position where it ended.
              */
             unread: number;
             /**
              * Format: int64
-             * @description Number of those that mention the user.
+             * @description The number of unread messages that mention the user.
              */
             mentions: number;
             read: components["schemas"]["Position"];
-            /** @description The position for which the other fields are true. */
+            /** @description The other fields describe the room as of this position. */
             top: components["schemas"]["Position"];
             data: components["schemas"]["Data"];
             prefs: components["schemas"]["Prefs"];
@@ -1179,21 +1321,21 @@ export interface components {
              * @description When the user became a member, in milliseconds since the Unix epoch.
              */
             added_ts: number;
-            /** @description The last message that is not silent, with a body of at most 512 bytes. Absent if the member may see none. */
+            /** @description The last non-silent message, with a body of at most 512 bytes. Omitted if the member cannot see any. */
             last?: components["schemas"]["StoredMessage"];
         };
-        /** @description The fields of a page of the rooms of a user. */
+        /** @description A page of a user's room list. */
         UserRooms: {
             /**
              * Format: int64
-             * @description Number of unread messages in the rooms of all pages, as far as the `alerts` of each room count them.
+             * @description The total number of unread messages across all pages, subject to each room's `alerts`.
              */
             unread: number;
-            /** @description Rooms without `last` come last. */
+            /** @description The rooms, most recent first. Sorted by `last.ts`, or by `added_ts` if there is no `last`. */
             rooms: components["schemas"]["UserRoom"][];
-            /** @description The `after` of the next page. Absent on the last page. */
+            /** @description Pass this as `after` to fetch the next page. Omitted on the last page. */
             next?: string;
-            /** @description Rooms that wait for absent nodes, or whose owners did not answer within 5 s. They are on no page, and do not count in `unread`. Absent if there are none. */
+            /** @description Rooms whose nodes are down or did not respond within 5 seconds. They are excluded from all pages and from `unread`. Omitted if empty. */
             unavailable?: string[];
         };
     };
@@ -1209,7 +1351,7 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description The trace that the messages belong to (W3C Trace Context), for the log of the nodes. One that cannot be read is left out. */
+                /** @description A W3C Trace Context header, which nodes log along with the messages. An invalid value is ignored. */
                 traceparent?: string;
             };
             path?: never;
@@ -1221,7 +1363,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description One message: it was accepted (qos 1) or sent (qos 0). A list, or a message to `users`: it was understood; each message to each recipient has its own receipt. */
+            /** @description For a single message, its receipt. For an array or a message to `users`, one receipt per message and recipient, any of which may report a failure. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -1230,7 +1372,7 @@ export interface operations {
                     "application/json": components["schemas"]["Receipt"] | (components["schemas"]["Receipt"] | components["schemas"]["FailedReceipt"])[];
                 };
             };
-            /** @description `bad_request`: the body is not JSON, or the message is invalid. Also if a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: the body is not JSON, or the message is invalid. Also returned if a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -1239,7 +1381,7 @@ export interface operations {
                     "application/json": components["schemas"]["FailedReceipt"] | components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -1248,7 +1390,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -1257,7 +1399,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `offline` (qos 0): the user has no session; `not_found`: the target of a change is not stored, or is deleted */
+            /** @description `offline`: the recipient of a `qos` 0 message has no session. `not_found`: the target of a change is not stored or has been deleted. */
             404: {
                 headers: {
                     [name: string]: unknown;
@@ -1266,7 +1408,7 @@ export interface operations {
                     "application/json": components["schemas"]["FailedReceipt"];
                 };
             };
-            /** @description `bad_request`: the body did not come in time */
+            /** @description `bad_request`: the body did not arrive in time. */
             408: {
                 headers: {
                     [name: string]: unknown;
@@ -1275,7 +1417,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `closed`: the target of an append or a cancel is not open */
+            /** @description `closed`: the target of an append or cancel is not open. The error includes the target's `state`, unless it is complete. */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -1284,7 +1426,7 @@ export interface operations {
                     "application/json": components["schemas"]["FailedReceipt"];
                 };
             };
-            /** @description `too_large`: the message, the list or the body */
+            /** @description `too_large`: the message, the array or the body exceeds its limit. */
             413: {
                 headers: {
                     [name: string]: unknown;
@@ -1293,7 +1435,7 @@ export interface operations {
                     "application/json": components["schemas"]["FailedReceipt"] | components["schemas"]["Fault"];
                 };
             };
-            /** @description `bad_request`: wrong Content-Type. application/json, none, and that of a form are accepted, the last one not from pages */
+            /** @description `bad_request`: the `Content-Type` is not JSON. */
             415: {
                 headers: {
                     [name: string]: unknown;
@@ -1302,7 +1444,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `rate_limited`: too many messages of backends have no receipt yet */
+            /** @description `rate_limited`: the node is overloaded, or too many backend messages are awaiting receipts. */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -1311,7 +1453,7 @@ export interface operations {
                     "application/json": components["schemas"]["FailedReceipt"];
                 };
             };
-            /** @description `unreachable`: the message was neither delivered nor stored. Also if this node has not found its cluster yet. Also if this node has stood still, and has not begun the call */
+            /** @description `unreachable`: the message was neither delivered nor stored. Also returned if this node has not joined a cluster, or was paused before the request ran. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -1320,7 +1462,7 @@ export interface operations {
                     "application/json": components["schemas"]["FailedReceipt"] | components["schemas"]["Fault"];
                 };
             };
-            /** @description `unknown`: no answer in time; repeat the same id. Also if this node has stood still during the call; repeat it */
+            /** @description `unknown`: the outcome was not confirmed in time. Retry with the same `id`. Also returned if this node was paused during the request. */
             504: {
                 headers: {
                     [name: string]: unknown;
@@ -1329,7 +1471,7 @@ export interface operations {
                     "application/json": components["schemas"]["FailedReceipt"] | components["schemas"]["Fault"];
                 };
             };
-            /** @description `inbox_full`: the recipient's inbox is full */
+            /** @description `inbox_full`: the recipient's inbox is full. */
             507: {
                 headers: {
                     [name: string]: unknown;
@@ -1343,19 +1485,19 @@ export interface operations {
     getUser: {
         parameters: {
             query?: {
-                /** @description Ask all nodes. With `false` only the owner is asked, which is enough to see whether the user is online. */
+                /** @description Query all nodes for details. If false, only the user's owner is queried, which is enough to tell whether the user is online. */
                 details?: boolean;
             };
             header?: never;
             path: {
-                /** @description The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The user ID, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 user: components["schemas"]["Name"];
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description The user's sessions, as the user's owner knows them */
+            /** @description The user, according to the user's owner. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -1364,7 +1506,7 @@ export interface operations {
                     "application/json": components["schemas"]["User"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -1373,7 +1515,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -1382,7 +1524,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -1391,7 +1533,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: the user's owner did not answer in time. Also if this node has not found its cluster yet */
+            /** @description `unreachable`: the owner did not respond in time. Also returned if this node has not joined a cluster. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -1406,18 +1548,18 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Names this call. A repeat with the same key, at any node and within the dedupe window, succeeds, and removes or replaces nothing newer. */
+                /** @description A unique key for this request, such as a UUID. A retry with the same key, sent to any node within `--dedupe-window`, succeeds without removing or replacing anything newer. */
                 "Idempotency-Key"?: string;
             };
             path: {
-                /** @description The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The user ID, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 user: components["schemas"]["Name"];
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description The removals are stored on --min-copies nodes */
+            /** @description The removals are stored on `--min-copies` nodes. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -1426,7 +1568,7 @@ export interface operations {
                     "application/json": components["schemas"]["Removed"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one. Also if the `Idempotency-Key` is invalid */
+            /** @description `bad_request`: a parameter, the body or the `Idempotency-Key` is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -1435,7 +1577,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -1444,7 +1586,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -1453,7 +1595,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `rate_limited`: the node has too many calls about members; nothing has changed */
+            /** @description `rate_limited`: the node is handling too many membership requests. Nothing was changed. */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -1462,7 +1604,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: an owner or enough copies did not answer in time. A removal may have happened all the same; repeat the call. Also if this node has not found its cluster yet. Also if this node has stood still, and has not begun the call */
+            /** @description `unreachable`: the owner was unreachable, or too few replicas responded in time. The removal may still have taken effect, so retry the request. Also returned if this node has not joined a cluster, or was paused before the request ran. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -1471,7 +1613,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unknown`: a node did not finish its search for the user's messages; repeat the call. Also if this node has stood still during the call; repeat it */
+            /** @description `unknown`: a node did not finish searching for the user's messages. Retry the request. Also returned if this node was paused during the request. */
             504: {
                 headers: {
                     [name: string]: unknown;
@@ -1480,7 +1622,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `inbox_full`: a node has no memory left */
+            /** @description `inbox_full`: a node has reached its memory limit. */
             507: {
                 headers: {
                     [name: string]: unknown;
@@ -1494,21 +1636,21 @@ export interface operations {
     getUserRooms: {
         parameters: {
             query?: {
-                /** @description The `next` of the previous page. */
+                /** @description A pagination cursor. Pass the `next` value from the previous page. */
                 after?: string;
-                /** @description Return at most this many rooms. */
+                /** @description The maximum number of rooms to return. */
                 limit?: number;
             };
             header?: never;
             path: {
-                /** @description The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The user ID, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 user: components["schemas"]["Name"];
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description A page of the rooms */
+            /** @description A page of rooms. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -1517,7 +1659,7 @@ export interface operations {
                     "application/json": components["schemas"]["UserRooms"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -1526,7 +1668,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -1535,7 +1677,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -1544,7 +1686,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `rate_limited`: the node has too many calls about members; nothing has changed */
+            /** @description `rate_limited`: the node is handling too many membership requests. */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -1553,7 +1695,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: the owner did not answer in time. Also if this node has not found its cluster yet */
+            /** @description `unreachable`: the owner did not respond in time. Also returned if this node has not joined a cluster. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -1569,14 +1711,14 @@ export interface operations {
             query?: never;
             header?: never;
             path: {
-                /** @description The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The user ID, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 user: components["schemas"]["Name"];
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description Every node has closed the sessions that it had */
+            /** @description Every node has closed the user's sessions. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -1585,7 +1727,7 @@ export interface operations {
                     "application/json": components["schemas"]["Closed"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -1594,7 +1736,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -1603,7 +1745,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -1612,7 +1754,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: this node has not found its cluster yet. Also if this node has stood still, and has not begun the call */
+            /** @description `unreachable`: this node has not joined a cluster, or was paused before the request ran. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -1621,7 +1763,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unknown`: a node did not answer in time; the sessions on all others are closed. Also if this node has stood still during the call; repeat it */
+            /** @description `unknown`: a node did not respond in time. The sessions on all other nodes were closed. Retry the request. Also returned if this node was paused during the request. */
             504: {
                 headers: {
                     [name: string]: unknown;
@@ -1635,27 +1777,27 @@ export interface operations {
     getMessages: {
         parameters: {
             query?: {
-                /** @description Return the messages before this position, as `EPOCH:OFFSET`. Excludes `since`. */
+                /** @description Return messages before this position, given as `EPOCH:OFFSET`. Cannot be combined with `since`. */
                 before?: string;
-                /** @description Return the messages after this position, as `EPOCH:OFFSET`. */
+                /** @description Return messages after this position, given as `EPOCH:OFFSET`. */
                 since?: string;
-                /** @description With `around_id`: return the page around the message of this sender. Excludes `before` and `since`. */
+                /** @description The sender of the message to center the page on. Requires `around_id`, and cannot be combined with `before` or `since`. */
                 around_from?: components["schemas"]["Name"];
-                /** @description With `around_from`: return the page around the message with this id. */
+                /** @description The ID of the message to center the page on. Requires `around_from`. */
                 around_id?: string;
-                /** @description Return at most this many messages. A page has about 64 KB. */
+                /** @description The maximum number of messages to return. A page is also limited to about 64 KB. */
                 limit?: number;
             };
             header?: never;
             path: {
-                /** @description The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The user ID, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 user: components["schemas"]["Name"];
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description The messages, the oldest first */
+            /** @description A page of messages. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -1664,7 +1806,7 @@ export interface operations {
                     "application/json": components["schemas"]["History"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -1673,7 +1815,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -1682,7 +1824,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -1691,7 +1833,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_found`: the message that the page should be around is not stored */
+            /** @description `not_found`: the message to center the page on is not stored. */
             404: {
                 headers: {
                     [name: string]: unknown;
@@ -1700,7 +1842,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: the owner of the messages did not answer in time. Also if this node has not found its cluster yet */
+            /** @description `unreachable`: the owner did not respond in time. Also returned if this node has not joined a cluster. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -1715,18 +1857,18 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Names this call. A repeat with the same key, at any node and within the dedupe window, succeeds, and removes or replaces nothing newer. */
+                /** @description A unique key for this request, such as a UUID. A retry with the same key, sent to any node within `--dedupe-window`, succeeds without removing or replacing anything newer. */
                 "Idempotency-Key"?: string;
             };
             path: {
-                /** @description The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The user ID, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 user: components["schemas"]["Name"];
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description The removal is stored on --min-copies nodes */
+            /** @description The removal is stored on `--min-copies` nodes. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -1735,7 +1877,7 @@ export interface operations {
                     "application/json": components["schemas"]["Removed"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one. Also if the `Idempotency-Key` is invalid */
+            /** @description `bad_request`: a parameter, the body or the `Idempotency-Key` is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -1744,7 +1886,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -1753,7 +1895,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -1762,7 +1904,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: this node has not found its cluster yet. Also if this node has stood still, and has not begun the call */
+            /** @description `unreachable`: this node has not joined a cluster, or was paused before the request ran. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -1771,7 +1913,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unknown`: a node did not answer in time; the messages on all others are removed. Also if this node has stood still during the call; repeat it */
+            /** @description `unknown`: a node did not confirm the removal in time. Retry the request. Also returned if this node was paused during the request. */
             504: {
                 headers: {
                     [name: string]: unknown;
@@ -1786,18 +1928,18 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Names this call. A repeat with the same key, at any node and within the dedupe window, succeeds, and removes or replaces nothing newer. */
+                /** @description A unique key for this request, such as a UUID. A retry with the same key, sent to any node within `--dedupe-window`, succeeds without removing or replacing anything newer. */
                 "Idempotency-Key"?: string;
             };
             path: {
-                /** @description The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The user ID, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 user: components["schemas"]["Name"];
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description The removal is stored on --min-copies nodes */
+            /** @description The removal is stored on `--min-copies` nodes. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -1806,7 +1948,7 @@ export interface operations {
                     "application/json": components["schemas"]["Removed"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one. Also if the `Idempotency-Key` is invalid */
+            /** @description `bad_request`: a parameter, the body or the `Idempotency-Key` is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -1815,7 +1957,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -1824,7 +1966,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -1833,7 +1975,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: this node has not found its cluster yet. Also if this node has stood still, and has not begun the call */
+            /** @description `unreachable`: this node has not joined a cluster, or was paused before the request ran. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -1842,7 +1984,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unknown`: a node did not answer in time; the messages on all others are removed. Also if this node has stood still during the call; repeat it */
+            /** @description `unknown`: a node did not respond in time. The messages on all other nodes were removed. Retry the request. Also returned if this node was paused during the request. */
             504: {
                 headers: {
                     [name: string]: unknown;
@@ -1856,9 +1998,9 @@ export interface operations {
     listRooms: {
         parameters: {
             query?: {
-                /** @description The beginning of their names. */
+                /** @description Return only rooms whose names start with this prefix. */
                 prefix?: string;
-                /** @description Return at most this many rooms. */
+                /** @description The maximum number of rooms to return. */
                 limit?: number;
             };
             header?: never;
@@ -1867,39 +2009,41 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The rooms */
+            /** @description The busiest rooms. */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
                     "application/json": {
+                        /** @description The rooms, busiest first. */
                         rooms: {
                             owner: string;
                             members: number;
-                            /** @description Messages in memory. */
+                            /** @description The number of messages in memory. */
                             stored: number;
-                            /** @description Number of stored messages from the last minute. */
+                            /** @description The number of stored messages from the last minute. */
                             per_minute: number;
                             /**
                              * Format: int64
-                             * @description Time of the last one, in milliseconds since the Unix epoch.
+                             * @description The time of the last stored message, in milliseconds since the Unix epoch.
                              */
                             last_at?: number;
                             room: string;
                             /**
                              * Format: int64
-                             * @description Users who have joined.
+                             * @description The number of users who have joined.
                              */
                             users: number;
                         }[];
-                        /** @description The number of all rooms with this prefix. */
+                        /** @description The total number of rooms that match the prefix. */
                         total: number;
+                        /** @description The nodes whose rooms are missing from the list. */
                         missing: components["schemas"]["Missing"];
                     };
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -1908,7 +2052,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -1917,7 +2061,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -1926,7 +2070,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: this node has not found its cluster yet */
+            /** @description `unreachable`: this node has not joined a cluster. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -1940,23 +2084,23 @@ export interface operations {
     getRoom: {
         parameters: {
             query?: {
-                /** @description Return users after this one. Use `next` of the previous page. */
+                /** @description A pagination cursor. Returns users whose IDs sort after this one. Pass the `next` value from the previous page. */
                 after?: components["schemas"]["Name"];
-                /** @description Return at most this many users. */
+                /** @description The maximum number of users to return. */
                 limit?: number;
-                /** @description Ask all nodes, and add `owner`, `members`, `stored`, `per_minute`, `last_at`, `recent` and `missing`. */
+                /** @description Query all nodes, and include `owner`, `members`, `stored`, `per_minute`, `last_at`, `recent` and `missing` in the response. */
                 details?: boolean;
             };
             header?: never;
             path: {
-                /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The room name, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 room: components["schemas"]["Name"];
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description The users who have joined the room, as its owner knows them */
+            /** @description The room, according to its owner. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -1965,7 +2109,7 @@ export interface operations {
                     "application/json": components["schemas"]["Room"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -1974,7 +2118,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -1983,7 +2127,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -1992,7 +2136,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: the room's owner did not answer in time. Also if this node has not found its cluster yet */
+            /** @description `unreachable`: the owner did not respond in time. Also returned if this node has not joined a cluster. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -2007,18 +2151,18 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Names this call. A repeat with the same key, at any node and within the dedupe window, succeeds, and removes or replaces nothing newer. */
+                /** @description A unique key for this request, such as a UUID. A retry with the same key, sent to any node within `--dedupe-window`, succeeds without removing or replacing anything newer. */
                 "Idempotency-Key"?: string;
             };
             path: {
-                /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The room name, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 room: components["schemas"]["Name"];
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description The removal is stored on --min-copies nodes */
+            /** @description The removal is stored on `--min-copies` nodes. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -2027,7 +2171,7 @@ export interface operations {
                     "application/json": components["schemas"]["Removed"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one. Also if the `Idempotency-Key` is invalid */
+            /** @description `bad_request`: a parameter, the body or the `Idempotency-Key` is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -2036,7 +2180,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -2045,7 +2189,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -2054,7 +2198,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `rate_limited`: the node has too many calls about members; nothing has changed */
+            /** @description `rate_limited`: the node is handling too many membership requests. Nothing was changed. */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -2063,7 +2207,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: an owner or enough copies did not answer in time. A removal may have happened all the same; repeat the call. Also if this node has not found its cluster yet. Also if this node has stood still, and has not begun the call */
+            /** @description `unreachable`: the owner was unreachable, or too few replicas responded in time. The removal may still have taken effect, so retry the request. Also returned if this node has not joined a cluster, or was paused before the request ran. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -2072,7 +2216,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unknown`: this node has stood still during the call; repeat it */
+            /** @description `unknown`: this node was paused during the request. */
             504: {
                 headers: {
                     [name: string]: unknown;
@@ -2081,7 +2225,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `inbox_full`: a node has no memory left */
+            /** @description `inbox_full`: a node has reached its memory limit. */
             507: {
                 headers: {
                     [name: string]: unknown;
@@ -2095,21 +2239,21 @@ export interface operations {
     getMembers: {
         parameters: {
             query?: {
-                /** @description Return users after this one. Use `next` of the previous page. */
+                /** @description A pagination cursor. Returns users whose IDs sort after this one. Pass the `next` value from the previous page. */
                 after?: components["schemas"]["Name"];
-                /** @description Return at most this many users. */
+                /** @description The maximum number of users to return. */
                 limit?: number;
             };
             header?: never;
             path: {
-                /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The room name, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 room: components["schemas"]["Name"];
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description A page of the members */
+            /** @description A page of members. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -2118,7 +2262,7 @@ export interface operations {
                     "application/json": components["schemas"]["RoomMembers"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -2127,7 +2271,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -2136,7 +2280,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -2145,7 +2289,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `rate_limited`: the node has too many calls about members; nothing has changed */
+            /** @description `rate_limited`: the node is handling too many membership requests. */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -2154,7 +2298,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: the owner did not answer in time. Also if this node has not found its cluster yet */
+            /** @description `unreachable`: the owner did not respond in time. Also returned if this node has not joined a cluster. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -2170,7 +2314,7 @@ export interface operations {
             query?: never;
             header?: never;
             path: {
-                /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The room name, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 room: components["schemas"]["Name"];
             };
             cookie?: never;
@@ -2181,7 +2325,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description The change is stored, and open sessions have it */
+            /** @description The update is stored, and has been applied to open sessions. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -2190,7 +2334,7 @@ export interface operations {
                     "application/json": components["schemas"]["MemberCount"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -2199,7 +2343,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -2208,7 +2352,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -2217,7 +2361,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `too_large`: more than 1,000 users, over 1 KiB of data, or over --max-room-members or --max-rooms-per-user; nothing has changed */
+            /** @description `too_large`: the request exceeds 1,000 users, 1 KiB of data, `--max-room-members` or `--max-rooms-per-user`. Nothing was changed. */
             413: {
                 headers: {
                     [name: string]: unknown;
@@ -2226,7 +2370,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `bad_request`: the body is not JSON by its Content-Type */
+            /** @description `bad_request`: the `Content-Type` is not JSON. */
             415: {
                 headers: {
                     [name: string]: unknown;
@@ -2235,7 +2379,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `rate_limited`: the node has too many calls about members; nothing has changed */
+            /** @description `rate_limited`: the node is handling too many membership requests. Nothing was changed. */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -2244,7 +2388,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: an owner or enough copies did not answer in time. A removal may have happened all the same; repeat the call. Also if this node has not found its cluster yet. Also if this node has stood still, and has not begun the call */
+            /** @description `unreachable`: the owner was unreachable, or too few replicas responded in time. Removals may still have taken effect, so retry the request. Also returned if this node has not joined a cluster, or was paused before the request ran. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -2253,7 +2397,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unknown`: the change may have happened; repeat the call. Also if this node has stood still during the call; repeat it */
+            /** @description `unknown`: the change may have been applied. Retry the request. Also returned if this node was paused during the request. */
             504: {
                 headers: {
                     [name: string]: unknown;
@@ -2262,7 +2406,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `inbox_full`: a node has no memory left */
+            /** @description `inbox_full`: a node has reached its memory limit. */
             507: {
                 headers: {
                     [name: string]: unknown;
@@ -2278,9 +2422,9 @@ export interface operations {
             query?: never;
             header?: never;
             path: {
-                /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The room name, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 room: components["schemas"]["Name"];
-                /** @description The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The user ID, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 user: components["schemas"]["Name"];
             };
             cookie?: never;
@@ -2291,7 +2435,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description The membership is stored, and open sessions have it */
+            /** @description The membership is stored, and has been applied to open sessions. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -2300,7 +2444,7 @@ export interface operations {
                     "application/json": components["schemas"]["Membership"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -2309,7 +2453,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -2318,7 +2462,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -2327,7 +2471,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `too_large`: over 1 KiB of data, --max-room-members or --max-rooms-per-user; nothing has changed */
+            /** @description `too_large`: the request exceeds 1 KiB of data, `--max-room-members` or `--max-rooms-per-user`. Nothing was changed. */
             413: {
                 headers: {
                     [name: string]: unknown;
@@ -2336,7 +2480,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `bad_request`: the body is not JSON by its Content-Type */
+            /** @description `bad_request`: the `Content-Type` is not JSON. */
             415: {
                 headers: {
                     [name: string]: unknown;
@@ -2345,7 +2489,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `rate_limited`: the node has too many calls about members; nothing has changed */
+            /** @description `rate_limited`: the node is handling too many membership requests. Nothing was changed. */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -2354,7 +2498,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: an owner or enough copies did not answer in time; repeat the call. Also if this node has not found its cluster yet. Also if this node has stood still, and has not begun the call */
+            /** @description `unreachable`: the owner was unreachable, or too few replicas responded in time. Retry the request. Also returned if this node has not joined a cluster, or was paused before the request ran. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -2363,7 +2507,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unknown`: the change may have happened; repeat the call. Also if this node has stood still during the call; repeat it */
+            /** @description `unknown`: the change may have been applied. Retry the request. Also returned if this node was paused during the request. */
             504: {
                 headers: {
                     [name: string]: unknown;
@@ -2372,7 +2516,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `inbox_full`: a node has no memory left */
+            /** @description `inbox_full`: a node has reached its memory limit. */
             507: {
                 headers: {
                     [name: string]: unknown;
@@ -2388,16 +2532,16 @@ export interface operations {
             query?: never;
             header?: never;
             path: {
-                /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The room name, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 room: components["schemas"]["Name"];
-                /** @description The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The user ID, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 user: components["schemas"]["Name"];
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description The removal is stored on --min-copies nodes */
+            /** @description The removal is stored on `--min-copies` nodes. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -2406,7 +2550,7 @@ export interface operations {
                     "application/json": components["schemas"]["Membership"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -2415,7 +2559,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -2424,7 +2568,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -2433,7 +2577,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `rate_limited`: the node has too many calls about members; nothing has changed */
+            /** @description `rate_limited`: the node is handling too many membership requests. Nothing was changed. */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -2442,7 +2586,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: an owner or enough copies did not answer in time. A removal may have happened all the same; repeat the call. Also if this node has not found its cluster yet. Also if this node has stood still, and has not begun the call */
+            /** @description `unreachable`: the owner was unreachable, or too few replicas responded in time. The removal may still have taken effect, so retry the request. Also returned if this node has not joined a cluster, or was paused before the request ran. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -2451,7 +2595,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unknown`: this node has stood still during the call; repeat it */
+            /** @description `unknown`: this node was paused during the request. */
             504: {
                 headers: {
                     [name: string]: unknown;
@@ -2460,7 +2604,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `inbox_full`: a node has no memory left */
+            /** @description `inbox_full`: a node has reached its memory limit. */
             507: {
                 headers: {
                     [name: string]: unknown;
@@ -2475,13 +2619,13 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Names this call. A repeat with the same key, at any node and within the dedupe window, succeeds, and removes or replaces nothing newer. */
+                /** @description A unique key for this request, such as a UUID. A retry with the same key, sent to any node within `--dedupe-window`, succeeds without removing or replacing anything newer. */
                 "Idempotency-Key"?: string;
             };
             path: {
-                /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The room name, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 room: components["schemas"]["Name"];
-                /** @description The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The user ID, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 user: components["schemas"]["Name"];
             };
             cookie?: never;
@@ -2492,7 +2636,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description The change is stored. The answer has all the settings */
+            /** @description The member's complete preferences after the update. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -2501,7 +2645,7 @@ export interface operations {
                     "application/json": components["schemas"]["MemberPrefs"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one. Also if the `Idempotency-Key` is invalid */
+            /** @description `bad_request`: a parameter, the body or the `Idempotency-Key` is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -2510,7 +2654,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -2519,7 +2663,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -2528,7 +2672,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_found`: the user is no member of the room */
+            /** @description `not_found`: the user is not a member of the room. */
             404: {
                 headers: {
                     [name: string]: unknown;
@@ -2537,7 +2681,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `too_large`: the data would have more than 1 KiB; nothing has changed */
+            /** @description `too_large`: the data would exceed 1 KiB. Nothing was changed. */
             413: {
                 headers: {
                     [name: string]: unknown;
@@ -2546,7 +2690,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `bad_request`: the body is not JSON by its Content-Type */
+            /** @description `bad_request`: the `Content-Type` is not JSON. */
             415: {
                 headers: {
                     [name: string]: unknown;
@@ -2555,7 +2699,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `rate_limited`: the node has too much work; repeat the call */
+            /** @description `rate_limited`: the node is overloaded. Retry the request. */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -2564,7 +2708,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: the owner or enough copies did not answer in time; repeat the call. Also if this node has not found its cluster yet. Also if this node has stood still, and has not begun the call */
+            /** @description `unreachable`: the owner was unreachable, or too few replicas responded in time. Retry the request. Also returned if this node has not joined a cluster, or was paused before the request ran. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -2573,7 +2717,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unknown`: the change may have happened; repeat the call. Also if this node has stood still during the call; repeat it */
+            /** @description `unknown`: the change may have been applied. Retry the request. Also returned if this node was paused during the request. */
             504: {
                 headers: {
                     [name: string]: unknown;
@@ -2582,7 +2726,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `inbox_full`: a node has no memory left */
+            /** @description `inbox_full`: a node has reached its memory limit. */
             507: {
                 headers: {
                     [name: string]: unknown;
@@ -2598,14 +2742,14 @@ export interface operations {
             query?: never;
             header?: never;
             path: {
-                /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The room name, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 room: components["schemas"]["Name"];
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description The data */
+            /** @description The room's data. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -2614,7 +2758,7 @@ export interface operations {
                     "application/json": components["schemas"]["RoomData"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -2623,7 +2767,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -2632,7 +2776,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -2641,7 +2785,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_found`: the room has no members */
+            /** @description `not_found`: the room has no members. */
             404: {
                 headers: {
                     [name: string]: unknown;
@@ -2650,7 +2794,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `rate_limited`: the node has too many calls about members */
+            /** @description `rate_limited`: the node is handling too many membership requests. */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -2659,7 +2803,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: the owner did not answer in time. Also if this node has not found its cluster yet */
+            /** @description `unreachable`: the owner did not respond in time. Also returned if this node has not joined a cluster. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -2674,11 +2818,11 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Names this call. A repeat with the same key, at any node and within the dedupe window, succeeds, and removes or replaces nothing newer. */
+                /** @description A unique key for this request, such as a UUID. A retry with the same key, sent to any node within `--dedupe-window`, succeeds without removing or replacing anything newer. */
                 "Idempotency-Key"?: string;
             };
             path: {
-                /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The room name, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 room: components["schemas"]["Name"];
             };
             cookie?: never;
@@ -2689,7 +2833,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description The change is stored. The answer has all the data */
+            /** @description The room's complete data after the update. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -2698,7 +2842,7 @@ export interface operations {
                     "application/json": components["schemas"]["RoomData"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one. Also if the `Idempotency-Key` is invalid */
+            /** @description `bad_request`: a parameter, the body or the `Idempotency-Key` is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -2707,7 +2851,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -2716,7 +2860,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -2725,7 +2869,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_found`: the room has no members */
+            /** @description `not_found`: the room has no members. */
             404: {
                 headers: {
                     [name: string]: unknown;
@@ -2734,7 +2878,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `too_large`: the data would have more than 8 KiB; nothing has changed */
+            /** @description `too_large`: the data would exceed 8 KiB. Nothing was changed. */
             413: {
                 headers: {
                     [name: string]: unknown;
@@ -2743,7 +2887,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `bad_request`: the body is not JSON by its Content-Type */
+            /** @description `bad_request`: the `Content-Type` is not JSON. */
             415: {
                 headers: {
                     [name: string]: unknown;
@@ -2752,7 +2896,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `rate_limited`: the node has too much work; repeat the call */
+            /** @description `rate_limited`: the node is overloaded. Retry the request. */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -2761,7 +2905,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: the owner or enough copies did not answer in time; repeat the call. Also if this node has not found its cluster yet. Also if this node has stood still, and has not begun the call */
+            /** @description `unreachable`: the owner was unreachable, or too few replicas responded in time. Retry the request. Also returned if this node has not joined a cluster, or was paused before the request ran. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -2770,7 +2914,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unknown`: the change may have happened; repeat the call. Also if this node has stood still during the call; repeat it */
+            /** @description `unknown`: the change may have been applied. Retry the request. Also returned if this node was paused during the request. */
             504: {
                 headers: {
                     [name: string]: unknown;
@@ -2779,7 +2923,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `inbox_full`: a node has no memory left */
+            /** @description `inbox_full`: a node has reached its memory limit. */
             507: {
                 headers: {
                     [name: string]: unknown;
@@ -2793,27 +2937,27 @@ export interface operations {
     getRoomMessages: {
         parameters: {
             query?: {
-                /** @description Return the messages before this position, as `EPOCH:OFFSET`. Excludes `since`. */
+                /** @description Return messages before this position, given as `EPOCH:OFFSET`. Cannot be combined with `since`. */
                 before?: string;
-                /** @description Return the messages after this position, as `EPOCH:OFFSET`. */
+                /** @description Return messages after this position, given as `EPOCH:OFFSET`. */
                 since?: string;
-                /** @description With `around_id`: return the page around the message of this sender. Excludes `before` and `since`. */
+                /** @description The sender of the message to center the page on. Requires `around_id`, and cannot be combined with `before` or `since`. */
                 around_from?: components["schemas"]["Name"];
-                /** @description With `around_from`: return the page around the message with this id. */
+                /** @description The ID of the message to center the page on. Requires `around_from`. */
                 around_id?: string;
-                /** @description Return at most this many messages. A page has about 64 KB. */
+                /** @description The maximum number of messages to return. A page is also limited to about 64 KB. */
                 limit?: number;
             };
             header?: never;
             path: {
-                /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The room name, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 room: components["schemas"]["Name"];
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description The messages, the oldest first */
+            /** @description A page of messages. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -2822,7 +2966,7 @@ export interface operations {
                     "application/json": components["schemas"]["History"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -2831,7 +2975,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -2840,7 +2984,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -2849,7 +2993,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_found`: the message that the page should be around is not stored */
+            /** @description `not_found`: the message to center the page on is not stored. */
             404: {
                 headers: {
                     [name: string]: unknown;
@@ -2858,7 +3002,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: the owner of the messages did not answer in time. Also if this node has not found its cluster yet */
+            /** @description `unreachable`: the owner did not respond in time. Also returned if this node has not joined a cluster. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -2873,18 +3017,18 @@ export interface operations {
         parameters: {
             query?: never;
             header?: {
-                /** @description Names this call. A repeat with the same key, at any node and within the dedupe window, succeeds, and removes or replaces nothing newer. */
+                /** @description A unique key for this request, such as a UUID. A retry with the same key, sent to any node within `--dedupe-window`, succeeds without removing or replacing anything newer. */
                 "Idempotency-Key"?: string;
             };
             path: {
-                /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
+                /** @description The room name, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters. */
                 room: components["schemas"]["Name"];
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description The removal is stored on --min-copies nodes */
+            /** @description The removal is stored on `--min-copies` nodes. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -2893,7 +3037,7 @@ export interface operations {
                     "application/json": components["schemas"]["Removed"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one. Also if the `Idempotency-Key` is invalid */
+            /** @description `bad_request`: a parameter, the body or the `Idempotency-Key` is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -2902,7 +3046,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -2911,7 +3055,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -2920,7 +3064,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: this node has not found its cluster yet. Also if this node has stood still, and has not begun the call */
+            /** @description `unreachable`: this node has not joined a cluster, or was paused before the request ran. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -2929,7 +3073,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unknown`: a node did not answer in time; the messages on all others are removed. Also if this node has stood still during the call; repeat it */
+            /** @description `unknown`: a node did not confirm the removal in time. Retry the request. Also returned if this node was paused during the request. */
             504: {
                 headers: {
                     [name: string]: unknown;
@@ -2949,7 +3093,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Every live node has compacted its files */
+            /** @description Every live node has compacted its files. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -2958,7 +3102,7 @@ export interface operations {
                     "application/json": components["schemas"]["Compacted"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -2967,7 +3111,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -2976,7 +3120,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -2985,7 +3129,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: this node has not found its cluster yet. Also if this node has stood still, and has not begun the call */
+            /** @description `unreachable`: this node has not joined a cluster, or was paused before the request ran. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -2994,7 +3138,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unknown`: a node did not answer in time, or its disk has failed; all others have compacted their files. Also if this node has stood still during the call; repeat it */
+            /** @description `unknown`: a node did not respond in time, or its disk has failed. All other nodes compacted their files. Also returned if this node was paused during the request. */
             504: {
                 headers: {
                     [name: string]: unknown;
@@ -3008,7 +3152,7 @@ export interface operations {
     backup: {
         parameters: {
             query?: {
-                /** @description The `next` of the page before. */
+                /** @description A pagination cursor. Pass the `next` value from the previous page. */
                 after?: string;
             };
             header?: never;
@@ -3017,7 +3161,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description A `BackupPage` of about 1 MiB */
+            /** @description A `BackupPage` message of about 1 MiB. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3026,7 +3170,7 @@ export interface operations {
                     "application/x-protobuf": string;
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -3035,7 +3179,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -3044,7 +3188,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -3053,7 +3197,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: this node starts, drains or is not healthy, or an owner has not answered. The call may be repeated. Also if this node has not found its cluster yet */
+            /** @description `unreachable`: this node is starting, draining or unhealthy, or an owner did not respond. Retry the request. Also returned if this node has not joined a cluster. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -3071,14 +3215,14 @@ export interface operations {
             path?: never;
             cookie?: never;
         };
-        /** @description A `RestoreRequest` */
+        /** @description A `RestoreRequest` message. */
         requestBody: {
             content: {
                 "application/x-protobuf": string;
             };
         };
         responses: {
-            /** @description A `RestoreReply`. The step is on the disks of `--min-copies` nodes. */
+            /** @description A `RestoreReply` message. The step is on disk on `--min-copies` nodes. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3087,7 +3231,7 @@ export interface operations {
                     "application/x-protobuf": string;
                 };
             };
-            /** @description `bad_request`: another Content-Type, or an invalid body. Also if a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: the `Content-Type` is wrong, or the body cannot be decoded. Also returned if a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -3096,7 +3240,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -3105,7 +3249,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -3114,7 +3258,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the cluster is not empty, or the step is out of order */
+            /** @description `not_allowed`: the cluster is not empty, or the step is out of order. */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -3123,7 +3267,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `too_large`: the body has more than 64 MiB */
+            /** @description `too_large`: the body exceeds 64 MiB. */
             413: {
                 headers: {
                     [name: string]: unknown;
@@ -3132,7 +3276,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: this node is not ready, or an owner has not answered. The call may be repeated. Also if this node has not found its cluster yet. Also if this node has stood still, and has not begun the call */
+            /** @description `unreachable`: this node is not ready, or an owner did not respond. Retry the request. Also returned if this node has not joined a cluster, or was paused before the request ran. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -3141,7 +3285,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unknown`: this node has stood still during the call; repeat it */
+            /** @description `unknown`: this node was paused during the request. */
             504: {
                 headers: {
                     [name: string]: unknown;
@@ -3150,7 +3294,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `inbox_full`: a node has no memory for a part of the block */
+            /** @description `inbox_full`: a node does not have enough memory for part of the block. */
             507: {
                 headers: {
                     [name: string]: unknown;
@@ -3170,7 +3314,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The state of the cluster */
+            /** @description The cluster status. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3179,7 +3323,7 @@ export interface operations {
                     "application/json": components["schemas"]["Cluster"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -3188,7 +3332,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -3197,7 +3341,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights */
+            /** @description `not_allowed`: the API key lacks permission. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -3217,7 +3361,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The node belongs to a cluster */
+            /** @description The node belongs to a cluster. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3226,7 +3370,7 @@ export interface operations {
                     "application/json": components["schemas"]["Bootstrap"];
                 };
             };
-            /** @description The bootstrap has not finished yet */
+            /** @description The bootstrap has not finished yet. */
             202: {
                 headers: {
                     [name: string]: unknown;
@@ -3235,7 +3379,7 @@ export interface operations {
                     "application/json": components["schemas"]["Bootstrap"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -3244,7 +3388,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -3253,7 +3397,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -3262,7 +3406,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: this node has not found its cluster yet. Also if this node has stood still, and has not begun the call */
+            /** @description `unreachable`: this node has not joined a cluster, or was paused before the request ran. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -3271,7 +3415,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unknown`: this node has stood still during the call; repeat it */
+            /** @description `unknown`: this node was paused during the request. */
             504: {
                 headers: {
                     [name: string]: unknown;
@@ -3285,23 +3429,23 @@ export interface operations {
     removeNode: {
         parameters: {
             query?: {
-                /** @description Only report, and change nothing. */
+                /** @description Report what depends on the member without changing anything. */
                 dry_run?: boolean;
-                /** @description Give up an absent member, or the missing data directory of a running one, even if it has the only in-sync replicas of some partitions. That directory cannot rejoin afterwards. */
+                /** @description Abandon an absent member, or a running member's missing data directory, even if it holds the only in-sync replicas of some partitions. The directory cannot rejoin afterward. */
                 accept_loss?: boolean;
                 /** @description Like `accept_loss`, but also works without a quorum. */
                 force?: boolean;
             };
             header?: never;
             path: {
-                /** @description The `--id` of the node. */
+                /** @description The node's ID, as set by `--id`. */
                 member: string;
             };
             cookie?: never;
         };
         requestBody?: never;
         responses: {
-            /** @description The removal is complete, or this was a dry run */
+            /** @description The removal is complete, or this was a dry run. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3310,7 +3454,7 @@ export interface operations {
                     "application/json": components["schemas"]["NodeRemoval"];
                 };
             };
-            /** @description The removal has begun, and is not finished */
+            /** @description The removal is in progress. */
             202: {
                 headers: {
                     [name: string]: unknown;
@@ -3319,7 +3463,7 @@ export interface operations {
                     "application/json": components["schemas"]["NodeRemoval"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -3328,7 +3472,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -3337,7 +3481,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -3346,7 +3490,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the removal needs `accept_loss` or `force`, or no other member stays; nothing has changed */
+            /** @description `not_allowed`: the cluster's state does not allow the removal, for example because it requires `accept_loss` or `force`, or no other member would remain. The message gives the reason. Nothing was changed. */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -3355,7 +3499,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unsupported`: the program that runs the member takes no order to stop */
+            /** @description `unsupported`: the member is embedded in an application, and cannot be stopped remotely. */
             501: {
                 headers: {
                     [name: string]: unknown;
@@ -3364,7 +3508,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: this node has no partition map yet. Also if this node has not found its cluster yet. Also if this node has stood still, and has not begun the call */
+            /** @description `unreachable`: this node has no partition map yet. Also returned if this node has not joined a cluster, or was paused before the request ran. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -3373,7 +3517,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unknown`: the member has not answered, and is not known to be down; retry. Also if this node has stood still during the call; repeat it */
+            /** @description `unknown`: the member did not respond, and is not known to be down. Retry the request. Also returned if this node was paused during the request. */
             504: {
                 headers: {
                     [name: string]: unknown;
@@ -3391,7 +3535,7 @@ export interface operations {
                 user?: components["schemas"]["Name"];
                 /** @description The room to follow. */
                 room?: components["schemas"]["Name"];
-                /** @description Include the bodies of messages. */
+                /** @description Include message bodies in the events. */
                 bodies?: boolean;
             };
             header?: never;
@@ -3400,7 +3544,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description Server-sent events. The data of each is an `Activity`. */
+            /** @description A stream of server-sent events. Each event's data is an `Activity`. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3409,7 +3553,7 @@ export interface operations {
                     "text/event-stream": string;
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -3418,7 +3562,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -3427,7 +3571,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -3436,7 +3580,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `rate_limited`: the cluster has 32 tails */
+            /** @description `rate_limited`: the cluster already has 32 open tails. */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -3445,7 +3589,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: this node has not found its cluster yet */
+            /** @description `unreachable`: this node has not joined a cluster. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -3468,7 +3612,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The reports of the nodes that have answered */
+            /** @description The reports of the nodes that responded. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3477,7 +3621,7 @@ export interface operations {
                     "application/json": components["schemas"]["Stats"];
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -3486,7 +3630,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -3495,7 +3639,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -3515,29 +3659,31 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The settings */
+            /** @description The running configuration. */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
                     "application/json": {
+                        /** @description The nodes that did not respond. */
                         missing: components["schemas"]["Missing"];
+                        /** @description The ID of the node that served the request. */
                         node: string;
-                        /** @description For each other node the settings that differ. */
+                        /** @description For each other node, the settings that differ from `settings`. */
                         others: {
                             [key: string]: {
                                 [key: string]: unknown;
                             };
                         };
-                        /** @description By their keys in a file, and `log_filter`. */
+                        /** @description This node's settings, keyed as in a configuration file, plus `log_filter`. */
                         settings: {
                             [key: string]: unknown;
                         };
                     };
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -3546,7 +3692,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -3555,7 +3701,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -3564,7 +3710,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unsupported`: the node was not started by `ringpost serve` */
+            /** @description `unsupported`: the node was not started by `ringpost serve`. */
             501: {
                 headers: {
                     [name: string]: unknown;
@@ -3578,38 +3724,40 @@ export interface operations {
     setLogFilter: {
         parameters: {
             query?: {
-                /** @description Only on this node, which must be a live member. */
+                /** @description Change the filter only on this node, which must be a live member. */
                 node?: string;
             };
             header?: never;
             path?: never;
             cookie?: never;
         };
-        /** @description The filter */
+        /** @description The new filter. */
         requestBody: {
             content: {
                 "application/json": {
-                    /** @description As in `RUST_LOG`, but each module needs a level. An empty one brings back that of the start. */
+                    /** @description A filter in `RUST_LOG` syntax, except that every module needs an explicit level. An empty string restores the filter from startup. */
                     filter: string;
                 };
             };
         };
         responses: {
-            /** @description The new filter of each node */
+            /** @description Each node's new filter. */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
                     "application/json": {
+                        /** @description The nodes that did not respond. */
                         missing: components["schemas"]["Missing"];
+                        /** @description Each node's new filter, keyed by node ID. */
                         nodes: {
                             [key: string]: string;
                         };
                     };
                 };
             };
-            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -3618,7 +3766,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;
@@ -3627,7 +3775,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
@@ -3636,7 +3784,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `too_large`: the body has more than 4 KiB */
+            /** @description `too_large`: the body exceeds 4 KiB. */
             413: {
                 headers: {
                     [name: string]: unknown;
@@ -3645,7 +3793,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `bad_request`: the body is not JSON by its Content-Type */
+            /** @description `bad_request`: the `Content-Type` is not JSON. */
             415: {
                 headers: {
                     [name: string]: unknown;
@@ -3654,7 +3802,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unsupported`: the node was not started by `ringpost serve` */
+            /** @description `unsupported`: the node was not started by `ringpost serve`. */
             501: {
                 headers: {
                     [name: string]: unknown;
@@ -3663,7 +3811,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: this node has stood still, and has not begun the call */
+            /** @description `unreachable`: this node was paused before the request ran. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -3672,7 +3820,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unknown`: this node has stood still during the call; repeat it */
+            /** @description `unknown`: this node was paused during the request. */
             504: {
                 headers: {
                     [name: string]: unknown;
@@ -3692,7 +3840,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The process lives */
+            /** @description The node is healthy. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3701,7 +3849,7 @@ export interface operations {
                     "text/plain": string;
                 };
             };
-            /** @description The node is not healthy; the body gives the reason */
+            /** @description The node is unhealthy. The body gives the reason. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -3721,7 +3869,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The node is ready */
+            /** @description The node is ready. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3730,7 +3878,7 @@ export interface operations {
                     "text/plain": string;
                 };
             };
-            /** @description The node is not ready; the body gives the reason */
+            /** @description The node is not ready. The body gives the reason. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -3750,7 +3898,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description All metrics */
+            /** @description All metrics. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3759,7 +3907,7 @@ export interface operations {
                     "text/plain": string;
                 };
             };
-            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            /** @description `not_allowed`: the API key is missing or invalid. */
             401: {
                 headers: {
                     [name: string]: unknown;

@@ -14,7 +14,7 @@ export interface webhooks {
         };
         get?: never;
         put?: never;
-        /** Events, posted to `--webhook-url`. Each comes at least once. */
+        /** A batch of events, posted to `--webhook-url`. Each event is delivered at least once. */
         post: operations["events"];
         delete?: never;
         options?: never;
@@ -31,7 +31,7 @@ export interface webhooks {
         };
         get?: never;
         put?: never;
-        /** A question, posted to `--access-url`. */
+        /** A callback, posted to `--access-url`. */
         post: operations["question"];
         delete?: never;
         options?: never;
@@ -42,26 +42,26 @@ export interface webhooks {
 }
 export interface components {
     schemas: {
-        /** @description The body of a webhook. */
+        /** @description The body of a webhook request. */
         Events: {
             events: components["schemas"]["Event"][];
         };
         Event: components["schemas"]["UnreadEvent"] | components["schemas"]["MessageEvent"] | components["schemas"]["ChangedEvent"] | components["schemas"]["ReactedEvent"] | components["schemas"]["MemberEvent"] | components["schemas"]["ReadEvent"] | components["schemas"]["RemovedEvent"] | components["schemas"]["GapEvent"] | components["schemas"]["ConnectedEvent"] | components["schemas"]["DisconnectedEvent"] | components["schemas"]["InboxFullEvent"] | components["schemas"]["NodeDownEvent"];
-        /** @description A user has not read a message in time. */
+        /** @description A message is still unread after `--unread-after`. */
         UnreadEvent: {
             /**
              * @description discriminator enum property added by openapi-typescript
              * @enum {string}
              */
             type: "unread";
-            /** @description The same in each repeat of the event. */
+            /** @description The event ID. Use it to deduplicate redelivered events. */
             id: string;
             /**
              * Format: int64
              * @description Milliseconds since the Unix epoch.
              */
             ts: number;
-            /** @description The node that sends the event. */
+            /** @description The node that sent the event. */
             node: string;
             /** @description `room:NAME` or `inbox:USER`. */
             stream: string;
@@ -70,15 +70,15 @@ export interface components {
             offset: number;
             from: string;
             message_id: string;
-            /** @description Any JSON value. `null` if the message is deleted. */
+            /** @description The message body: any JSON value, or `null` if the message was deleted. */
             body: unknown;
             /**
-             * @description Absent if the message is complete and as it was sent.
+             * @description Omitted if the message is complete and unedited.
              * @enum {string}
              */
             state?: "open" | "cancelled" | "edited" | "deleted" | "timed_out";
             /**
-             * @description `body` has only the first 4 KiB.
+             * @description Present if `body` was truncated to its first 4 KiB.
              * @constant
              */
             truncated?: true;
@@ -88,27 +88,27 @@ export interface components {
             user: string;
             /**
              * Format: int64
-             * @description The user's unread messages in this stream.
+             * @description The number of messages in this stream that the user has not read.
              */
             count: number;
-            /** @description An unread message since the user's last event mentions the user. */
+            /** @description Whether any unread message since the user's last `unread` event mentions the user. */
             mentioned: boolean;
         };
-        /** @description A message was accepted. */
+        /** @description A stored message was accepted. */
         MessageEvent: {
             /**
              * @description discriminator enum property added by openapi-typescript
              * @enum {string}
              */
             type: "message";
-            /** @description The same in each repeat of the event. */
+            /** @description The event ID. Use it to deduplicate redelivered events. */
             id: string;
             /**
              * Format: int64
              * @description Milliseconds since the Unix epoch.
              */
             ts: number;
-            /** @description The node that sends the event. */
+            /** @description The node that sent the event. */
             node: string;
             /** @description `room:NAME` or `inbox:USER`. */
             stream: string;
@@ -117,15 +117,15 @@ export interface components {
             offset: number;
             from: string;
             message_id: string;
-            /** @description Any JSON value. `null` if the message is deleted. */
+            /** @description The message body: any JSON value, or `null` if the message was deleted. */
             body: unknown;
             /**
-             * @description Absent if the message is complete and as it was sent.
+             * @description Omitted if the message is complete and unedited.
              * @enum {string}
              */
             state?: "open" | "cancelled" | "edited" | "deleted" | "timed_out";
             /**
-             * @description `body` has only the first 4 KiB.
+             * @description Present if `body` was truncated to its first 4 KiB.
              * @constant
              */
             truncated?: true;
@@ -134,25 +134,25 @@ export interface components {
             silent?: true;
             /**
              * Format: int64
-             * @description Of two events about one thing, the one with the higher version counts.
+             * @description If two events describe the same message or membership, the higher version wins.
              */
             version: number;
         };
-        /** @description A message was edited, deleted, completed or cancelled, or has timed out. */
+        /** @description A message was edited, deleted, completed or canceled, or timed out. */
         ChangedEvent: {
             /**
              * @description discriminator enum property added by openapi-typescript
              * @enum {string}
              */
             type: "changed";
-            /** @description The same in each repeat of the event. */
+            /** @description The event ID. Use it to deduplicate redelivered events. */
             id: string;
             /**
              * Format: int64
              * @description Milliseconds since the Unix epoch.
              */
             ts: number;
-            /** @description The node that sends the event. */
+            /** @description The node that sent the event. */
             node: string;
             /** @description `room:NAME` or `inbox:USER`. */
             stream: string;
@@ -161,15 +161,15 @@ export interface components {
             offset: number;
             from: string;
             message_id: string;
-            /** @description Any JSON value. `null` if the message is deleted. */
+            /** @description The message body: any JSON value, or `null` if the message was deleted. */
             body: unknown;
             /**
-             * @description Absent if the message is complete and as it was sent.
+             * @description Omitted if the message is complete and unedited.
              * @enum {string}
              */
             state?: "open" | "cancelled" | "edited" | "deleted" | "timed_out";
             /**
-             * @description `body` has only the first 4 KiB.
+             * @description Present if `body` was truncated to its first 4 KiB.
              * @constant
              */
             truncated?: true;
@@ -178,66 +178,66 @@ export interface components {
             silent?: true;
             /**
              * Format: int64
-             * @description Of two events about one thing, the one with the higher version counts.
+             * @description If two events describe the same message or membership, the higher version wins.
              */
             version: number;
         };
-        /** @description A user has turned a reaction on or off. */
+        /** @description A user added or removed a reaction. */
         ReactedEvent: {
             /**
              * @description discriminator enum property added by openapi-typescript
              * @enum {string}
              */
             type: "reacted";
-            /** @description The same in each repeat of the event. */
+            /** @description The event ID. Use it to deduplicate redelivered events. */
             id: string;
             /**
              * Format: int64
              * @description Milliseconds since the Unix epoch.
              */
             ts: number;
-            /** @description The node that sends the event. */
+            /** @description The node that sent the event. */
             node: string;
             /** @description `room:NAME` or `inbox:USER`. */
             stream: string;
             epoch: string;
             /** Format: int64 */
             offset: number;
-            /** @description The user who reacts. */
+            /** @description The user who reacted. */
             from: string;
             /** @description The sender of the message. */
             author: string;
-            /** @description The id of the message. */
+            /** @description The ID of the message. */
             target: string;
-            /** @description `null` if what its user has sent was removed meanwhile. */
+            /** @description The reaction, or `null` if the user's content has since been removed. */
             name: string | null;
             on: boolean;
             /**
              * Format: int64
-             * @description The users who have this reaction now.
+             * @description The number of users who now have this reaction.
              */
             count: number;
             /**
              * Format: int64
-             * @description Of two events about one thing, the one with the higher version counts.
+             * @description If two events describe the same message or membership, the higher version wins.
              */
             version: number;
         };
-        /** @description A membership has begun, has other rights or data, or has ended. */
+        /** @description A membership started or ended, or its permissions or data changed. */
         MemberEvent: {
             /**
              * @description discriminator enum property added by openapi-typescript
              * @enum {string}
              */
             type: "member";
-            /** @description The same in each repeat of the event. */
+            /** @description The event ID. Use it to deduplicate redelivered events. */
             id: string;
             /**
              * Format: int64
              * @description Milliseconds since the Unix epoch.
              */
             ts: number;
-            /** @description The node that sends the event. */
+            /** @description The node that sent the event. */
             node: string;
             /** @description `room:NAME` or `inbox:USER`. */
             stream: string;
@@ -245,31 +245,31 @@ export interface components {
             user: string;
             member: boolean;
             /**
-             * @description Absent if the membership has ended.
+             * @description The member's permissions. Omitted if the membership has ended.
              * @enum {string}
              */
             rights?: "rw" | "r";
             /**
              * Format: int64
-             * @description Of two events about one thing, the one with the higher version counts.
+             * @description If two events describe the same message or membership, the higher version wins.
              */
             version: number;
         };
-        /** @description A member has read up to a position. */
+        /** @description A member marked a room as read up to a position. */
         ReadEvent: {
             /**
              * @description discriminator enum property added by openapi-typescript
              * @enum {string}
              */
             type: "read";
-            /** @description The same in each repeat of the event. */
+            /** @description The event ID. Use it to deduplicate redelivered events. */
             id: string;
             /**
              * Format: int64
              * @description Milliseconds since the Unix epoch.
              */
             ts: number;
-            /** @description The node that sends the event. */
+            /** @description The node that sent the event. */
             node: string;
             /** @description `room:NAME` or `inbox:USER`. */
             stream: string;
@@ -279,49 +279,49 @@ export interface components {
             /** Format: int64 */
             offset: number;
         };
-        /** @description A backend has removed messages, or erased a room or a user. */
+        /** @description A backend removed messages, or erased a room or a user. */
         RemovedEvent: {
             /**
              * @description discriminator enum property added by openapi-typescript
              * @enum {string}
              */
             type: "removed";
-            /** @description The same in each repeat of the event. */
+            /** @description The event ID. Use it to deduplicate redelivered events. */
             id: string;
             /**
              * Format: int64
              * @description Milliseconds since the Unix epoch.
              */
             ts: number;
-            /** @description The node that sends the event. */
+            /** @description The node that sent the event. */
             node: string;
-            /** @description `null` for all streams. */
+            /** @description The affected stream, or `null` for all streams. */
             stream: string | null;
-            /** @description `null` for all senders. */
+            /** @description The affected sender, or `null` for all senders. */
             from: string | null;
             /**
              * Format: int64
-             * @description The removal covers the messages up to this version.
+             * @description The removal covers the messages accepted up to this version.
              */
             version: number;
         };
-        /** @description Events from `ts` to `until` were given up. */
+        /** @description Events between `ts` and `until` were dropped. */
         GapEvent: {
             /**
              * @description discriminator enum property added by openapi-typescript
              * @enum {string}
              */
             type: "gap";
-            /** @description The same in each repeat of the event. */
+            /** @description The event ID. Use it to deduplicate redelivered events. */
             id: string;
             /**
              * Format: int64
              * @description Milliseconds since the Unix epoch.
              */
             ts: number;
-            /** @description The node that sends the event. */
+            /** @description The node that sent the event. */
             node: string;
-            /** @description `null` for several streams. */
+            /** @description The affected stream, or `null` if there are several. */
             stream: string | null;
             /** Format: int64 */
             count: number;
@@ -330,93 +330,93 @@ export interface components {
              * @description Milliseconds since the Unix epoch.
              */
             until: number;
-            /** @description Only for a single message. */
+            /** @description Present only if the gap covers a single message. */
             from?: string;
-            /** @description Only for a single message. */
+            /** @description Present only if the gap covers a single message. */
             message_id?: string;
         };
-        /** @description A session was welcomed. */
+        /** @description A session started. */
         ConnectedEvent: {
             /**
              * @description discriminator enum property added by openapi-typescript
              * @enum {string}
              */
             type: "connected";
-            /** @description The same in each repeat of the event. */
+            /** @description The event ID. Use it to deduplicate redelivered events. */
             id: string;
             /**
              * Format: int64
              * @description Milliseconds since the Unix epoch.
              */
             ts: number;
-            /** @description The node that sends the event. */
+            /** @description The node that sent the event. */
             node: string;
             user: string;
             session: string;
         };
-        /** @description A session has ended. */
+        /** @description A session ended. */
         DisconnectedEvent: {
             /**
              * @description discriminator enum property added by openapi-typescript
              * @enum {string}
              */
             type: "disconnected";
-            /** @description The same in each repeat of the event. */
+            /** @description The event ID. Use it to deduplicate redelivered events. */
             id: string;
             /**
              * Format: int64
              * @description Milliseconds since the Unix epoch.
              */
             ts: number;
-            /** @description The node that sends the event. */
+            /** @description The node that sent the event. */
             node: string;
             user: string;
             session: string;
         };
-        /** @description A full inbox has refused a message. */
+        /** @description A full inbox rejected a message. */
         InboxFullEvent: {
             /**
              * @description discriminator enum property added by openapi-typescript
              * @enum {string}
              */
             type: "inbox_full";
-            /** @description The same in each repeat of the event. */
+            /** @description The event ID. Use it to deduplicate redelivered events. */
             id: string;
             /**
              * Format: int64
              * @description Milliseconds since the Unix epoch.
              */
             ts: number;
-            /** @description The node that sends the event. */
+            /** @description The node that sent the event. */
             node: string;
             user: string;
             from: string;
             message_id: string;
         };
-        /** @description A node has died, so its sessions have ended. */
+        /** @description A node failed, ending all of its sessions. */
         NodeDownEvent: {
             /**
              * @description discriminator enum property added by openapi-typescript
              * @enum {string}
              */
             type: "node_down";
-            /** @description The same in each repeat of the event. */
+            /** @description The event ID. Use it to deduplicate redelivered events. */
             id: string;
             /**
              * Format: int64
              * @description Milliseconds since the Unix epoch.
              */
             ts: number;
-            /** @description The dead node. */
+            /** @description The failed node. */
             node: string;
             /**
              * Format: int64
-             * @description Names the process that has died.
+             * @description Identifies the failed process.
              */
             generation: number;
         };
         Question: components["schemas"]["JoinQuestion"] | components["schemas"]["HistoryQuestion"] | components["schemas"]["SendQuestion"] | components["schemas"]["PresenceQuestion"] | components["schemas"]["CheckQuestion"] | components["schemas"]["ConnectQuestion"] | components["schemas"]["CallQuestion"];
-        /** @description May the user join the room and read its history? Takes an `AccessAnswer`. */
+        /** @description Asks whether the user may join the room and read its history. Respond with an `AccessAnswer`. */
         JoinQuestion: {
             /**
              * @description discriminator enum property added by openapi-typescript
@@ -426,10 +426,10 @@ export interface components {
             user: string;
             claims: components["schemas"]["Claims"];
             room: string;
-            /** @description What a client of Centrifugo's protocol has sent along. Do not trust it. */
+            /** @description Data supplied by a Centrifugo client. Do not trust it. */
             data?: unknown;
         };
-        /** @description May the user read the history of the room? Takes an `AccessAnswer`. */
+        /** @description Asks whether the user may read the room's history. Respond with an `AccessAnswer`. */
         HistoryQuestion: {
             /**
              * @description discriminator enum property added by openapi-typescript
@@ -440,7 +440,7 @@ export interface components {
             claims: components["schemas"]["Claims"];
             room: string;
         };
-        /** @description May the user send to the room, or to the user `to`? Takes an `AccessAnswer`. */
+        /** @description Asks whether the user may send to `room` or to the user `to`. Respond with an `AccessAnswer`. */
         SendQuestion: {
             /**
              * @description discriminator enum property added by openapi-typescript
@@ -450,10 +450,10 @@ export interface components {
             user: string;
             claims: components["schemas"]["Claims"];
             room?: string;
-            /** @description A user. Absent if there is `room`. */
+            /** @description The target user. Omitted if `room` is present. */
             to?: string;
         };
-        /** @description May the user see who is in the room, or whether `to` is online? Takes an `AccessAnswer`. */
+        /** @description Asks whether the user may see the presence of `room` or of the user `to`. Respond with an `AccessAnswer`. */
         PresenceQuestion: {
             /**
              * @description discriminator enum property added by openapi-typescript
@@ -463,10 +463,10 @@ export interface components {
             user: string;
             claims: components["schemas"]["Claims"];
             room?: string;
-            /** @description A user. Absent if there is `room`. */
+            /** @description The target user. Omitted if `room` is present. */
             to?: string;
         };
-        /** @description May this message, edit or reaction be sent? Takes a `CheckAnswer`. */
+        /** @description Asks whether to accept a message, edit or reaction. Respond with a `CheckAnswer`. */
         CheckQuestion: {
             /**
              * @description discriminator enum property added by openapi-typescript
@@ -476,15 +476,15 @@ export interface components {
             user: string;
             claims: components["schemas"]["Claims"];
             to: components["schemas"]["ToUser"] | components["schemas"]["ToRoom"] | "everyone";
-            /** @description Empty if a message with qos 0 has none. */
+            /** @description The ID of the message or change. Empty for a transient message without an ID. */
             id: string;
-            /** @description Any JSON value. For a reaction, its name. */
+            /** @description The body: any JSON value. For a reaction, the reaction's name. */
             body: unknown;
-            /** @description For an edit or a reaction: the id of its message. */
+            /** @description For an edit or a reaction, the ID of the affected message. */
             target?: string;
-            /** @description For a reaction: the sender of its message. */
+            /** @description For a reaction, the sender of the affected message. */
             author?: string;
-            /** @description The name of a reaction. */
+            /** @description For a reaction, its name. */
             reaction?: string;
             mentions?: string[];
             /** @constant */
@@ -492,24 +492,24 @@ export interface components {
             /** @constant */
             qos?: 0;
         };
-        /** @description Who is this client without a token? Takes a `ConnectAnswer`. */
+        /** @description Asks the backend to identify a client that has no token. Respond with a `ConnectAnswer`. */
         ConnectQuestion: {
             /**
              * @description discriminator enum property added by openapi-typescript
              * @enum {string}
              */
             action: "connect";
-            /** @description Names are in lower case. */
+            /** @description The forwarded headers, with lowercase names. */
             headers: {
                 [key: string]: string;
             };
-            /** @description What a client of Centrifugo's protocol has sent along. Do not trust it. */
+            /** @description Data supplied by a Centrifugo client. Do not trust it. */
             data?: unknown;
             /** @description The name of the client's library or application. */
             name?: string;
             version?: string;
         };
-        /** @description A client calls a method. Takes a `CallAnswer`. */
+        /** @description A method call from a client. Respond with a `CallAnswer`. */
         CallQuestion: {
             /**
              * @description discriminator enum property added by openapi-typescript
@@ -528,53 +528,53 @@ export interface components {
         ToRoom: {
             room: string;
         };
-        /** @description The claims of a user's token or login. */
+        /** @description The claims from the user's token or login. */
         Claims: {
             [key: string]: unknown;
         };
         Answer: components["schemas"]["AccessAnswer"] | components["schemas"]["CheckAnswer"] | components["schemas"]["ConnectAnswer"] | components["schemas"]["CallAnswer"];
-        /** @description The answer to `join`, `history`, `send` and `presence`. */
+        /** @description The response to a `join`, `history`, `send` or `presence` callback. */
         AccessAnswer: {
             allow: boolean;
             /**
              * Format: int64
-             * @description How long the answer holds. Without it the node asks each time, and a session stays in its room.
+             * @description How long the decision is valid, in milliseconds. If omitted, it is not cached, and a session that it admits stays in the room.
              */
             for_ms?: number;
         };
-        /** @description The answer to `check`. */
+        /** @description The response to a `check` callback. */
         CheckAnswer: {
             allow: boolean;
-            /** @description Replaces the body, also if it is `null`. */
+            /** @description Replaces the message body, even if the value is `null`. */
             body?: unknown;
-            /** @description For a refusal. The client gets the first 500 characters. */
+            /** @description Why the message was rejected. The client receives the first 500 characters. */
             reason?: string;
         };
-        /** @description The answer to `connect`. */
+        /** @description The response to a `connect` callback. */
         ConnectAnswer: {
             allow: boolean;
             claims?: components["schemas"]["Claims"];
-            /** @description For the connect reply of Centrifugo's protocol. */
+            /** @description Returned to a Centrifugo client in its connect reply. */
             data?: unknown;
         };
-        /** @description The answer to `call`. */
+        /** @description The response to a `call` callback. */
         CallAnswer: components["schemas"]["CallResult"] | components["schemas"]["CallRefusal"];
         CallResult: {
             /** @description Any JSON value of up to 64 KB. */
             result: unknown;
         };
         CallRefusal: {
-            /** @description The client gets it as the message of `not_allowed`. */
+            /** @description Returned to the client as the message of a `not_allowed` error. */
             error: string;
         };
     };
     responses: never;
     parameters: {
-        /** @description Names the request. */
+        /** @description The request ID. A retry of the same request has the same ID. */
         "webhook-id": string;
         /** @description The time of this attempt, in seconds since the Unix epoch. */
         "webhook-timestamp": string;
-        /** @description `v1,` and the HMAC-SHA256 of `ID.TIMESTAMP.BODY`, in base64. */
+        /** @description `v1,` followed by the base64-encoded HMAC-SHA256 of `ID.TIMESTAMP.BODY`. */
         "webhook-signature": string;
     };
     requestBodies: never;
@@ -587,11 +587,11 @@ export interface operations {
         parameters: {
             query?: never;
             header: {
-                /** @description Names the request. */
+                /** @description The request ID. A retry of the same request has the same ID. */
                 "webhook-id": components["parameters"]["webhook-id"];
                 /** @description The time of this attempt, in seconds since the Unix epoch. */
                 "webhook-timestamp": components["parameters"]["webhook-timestamp"];
-                /** @description `v1,` and the HMAC-SHA256 of `ID.TIMESTAMP.BODY`, in base64. */
+                /** @description `v1,` followed by the base64-encoded HMAC-SHA256 of `ID.TIMESTAMP.BODY`. */
                 "webhook-signature": components["parameters"]["webhook-signature"];
             };
             path?: never;
@@ -603,14 +603,14 @@ export interface operations {
             };
         };
         responses: {
-            /** @description The backend has the events. */
+            /** @description The backend accepted the events. */
             "2XX": {
                 headers: {
                     [name: string]: unknown;
                 };
                 content?: never;
             };
-            /** @description The node sends the events again. */
+            /** @description The node retries the events. */
             default: {
                 headers: {
                     [name: string]: unknown;
@@ -623,11 +623,11 @@ export interface operations {
         parameters: {
             query?: never;
             header: {
-                /** @description Names the request. */
+                /** @description The request ID. A retry of the same request has the same ID. */
                 "webhook-id": components["parameters"]["webhook-id"];
                 /** @description The time of this attempt, in seconds since the Unix epoch. */
                 "webhook-timestamp": components["parameters"]["webhook-timestamp"];
-                /** @description `v1,` and the HMAC-SHA256 of `ID.TIMESTAMP.BODY`, in base64. */
+                /** @description `v1,` followed by the base64-encoded HMAC-SHA256 of `ID.TIMESTAMP.BODY`. */
                 "webhook-signature": components["parameters"]["webhook-signature"];
             };
             path?: never;
@@ -639,7 +639,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description The answer that fits the `action`. */
+            /** @description The response for the request's `action`. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -648,7 +648,7 @@ export interface operations {
                     "application/json": components["schemas"]["Answer"];
                 };
             };
-            /** @description Counts as no answer. */
+            /** @description The callback is treated as failed. */
             default: {
                 headers: {
                     [name: string]: unknown;
