@@ -1,4 +1,15 @@
 //! Conversation calls, each implemented as a state machine that advances one round at a time.
+//!
+//! A *round* is a set of steps that are sent to their owners together. `Call::begin` returns the
+//! first round, along with a `Stage` that holds the call's state. When the results arrive,
+//! `Stage::advance` either returns the next round or responds to the caller.
+//!
+//! Most calls need a single round. The exceptions are:
+//!
+//! - Updating members: `Reserving`, then `Updating`. If either is rejected, `Releasing` frees the
+//!   reserved slots.
+//! - Listing rooms: `ReadingIndex` (unless the caller named the rooms), `Summarizing`, then
+//!   `Filling`. See `lists`.
 
 use std::sync::Arc;
 use std::time::Duration;

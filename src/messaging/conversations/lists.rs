@@ -74,6 +74,8 @@ pub fn choose(
         RoomSelection::Page(query) => (query.after.as_ref(), query.limit as usize),
         RoomSelection::Named(rooms) => (None, rooms.len()),
     };
+    // Collect the rooms that sort after the cursor. Rooms on earlier pages contribute only to the
+    // unread total.
     let mut page = Conversations::default();
     let mut chosen = Vec::new();
     for (room, result) in summaries {
@@ -94,6 +96,7 @@ pub fn choose(
             shows_last,
         });
     }
+    // Keep the first `limit` rooms, stopping after the one that reaches the byte limit.
     chosen.sort_unstable_by(|a, b| a.cursor.cmp(&b.cursor));
     let mut bytes = 0;
     let fitting = chosen.iter().take(limit).take_while(|entry| {
@@ -108,6 +111,7 @@ pub fn choose(
         page.unavailable.extend(rooms);
         return (page, chosen);
     }
+    // Rooms on later pages also count toward the total. If there are any, set the next cursor.
     page.unread = later
         .iter()
         .fold(page.unread, |sum, entry| sum.saturating_add(entry.unread));

@@ -6,6 +6,10 @@
 //! next. An owner that changes a room's members also starts a round, to propagate the change to the
 //! users' indexes.
 //!
+//! For example, adding two users to a room takes two rounds. The first has one step per user, which
+//! reserves a slot on that user's owner. The second has a single step, which updates the room on
+//! its owner.
+//!
 //! - [`Conversations`], one per node, runs the rounds, and `rounds` retries their steps.
 //! - `calls` defines the rounds for each call, [`requests`] builds calls for clients, and `lists`
 //!   assembles room lists.
@@ -15,8 +19,12 @@
 //!
 //! # The room index
 //!
-//! A user's inbox has a keyed entry for each of the user's rooms. This index is only a hint: it
-//! identifies which owners to query, and grants no permissions. A membership change proceeds as
+//! A user's inbox has a keyed entry for each of the user's rooms. This index is only a *hint*: it
+//! may be out of date, so we use it to find which owners to query, but never to grant permissions.
+//! The room's own member list is authoritative.
+//!
+//! The room and the index are usually in different partitions, so they cannot be written
+//! atomically. Instead, each membership change has a *version* that orders it, and proceeds as
 //! follows:
 //!
 //! 1. For an addition, the user's owner checks the room limit and reserves a slot in memory. It
@@ -29,15 +37,17 @@
 //! 4. The user's owner responds once the entry is committed and the user's sessions have applied
 //!    the change. The room's owner then clears *pending*, if the membership still has that version.
 //!
-//! Owners keep retrying pending changes, so a crash between the two writes is harmless. A restore
-//! also marks the memberships that it changes as pending, and a pending removal never expires.
+//! Owners keep retrying pending changes (a *sweep*), so a crash between the two writes is harmless.
+//! A restore also marks the memberships that it changes as pending, and a pending removal never
+//! expires. If an index may have lost data, owners resend all its memberships (a *walk*).
 //!
-//! A room that has no record of a member may have lost it. An index entry is therefore removed only
-//! by a higher version, and room lists simply omit such rooms.
+//! If an index lists a room that has no record of the member, the room may be the one that lost
+//! data. We therefore remove an index entry only for a change with a higher version. Room lists
+//! simply omit such rooms.
 //!
 //! Erasing a user writes an "all rooms" tombstone to the index. For each entry that it covers,
 //! including entries written late, the user's owner asks the room's owner to remove the membership
-//! unless it has a higher version.
+//! unless it has a higher version. This is called *expelling* the user.
 
 mod calls;
 mod lists;
@@ -256,6 +266,7 @@ impl<C> Conversations<C> {
 
     pub fn resume(&mut self, ctx: &Context<'_>, pending: Pending, response: Response) {
         match (pending, response.body) {
+            // We have the owner's clock reading, so we can send the steps (see `send_attempt`).
             (Pending::Clock(part), ReplyBody::Count(owner_ms)) => {
                 self.send_steps(ctx, *part, Some(owner_ms));
             }
@@ -285,10 +296,12 @@ impl<C> Conversations<C> {
                 },
                 _,
             ) => {
-                // The steps may still be in transit, and must not arrive after their own retry.
+                // We got no usable response, so the steps may still be in transit. Delay the retry
+                // until the owner would reject them as late, so that they cannot run after it.
                 self.rounds.pause(round, valid_until.unwrap_or_default());
                 self.fail_steps(ctx, round, indexes, Outcome::Unknown);
             }
+            // A step that we executed as an owner has finished. Respond after the batch's last.
             (Pending::Step(id, index), body) => {
                 if let Some(batch) = self.batches.state(id) {
                     batch.results[index] = match body {
@@ -317,6 +330,8 @@ impl<C> Conversations<C> {
         for batch in self.batches.expire(ctx.now) {
             self.finish_batch(batch);
         }
+        // If we have opened partitions that lost data, their indexes may be incomplete. Ask every
+        // node, including this one, to resend the memberships of those partitions' users.
         let lost = std::mem::take(&mut self.walk.lost);
         if !lost.is_empty() {
             for peer in ctx.peers() {
@@ -381,6 +396,8 @@ impl<C> Conversations<C> {
     ) {
         let sweep = *self.sweep_mut(task);
         let capacity = SWEEP_IN_FLIGHT_MAX.saturating_sub(sweep.in_flight);
+        // Changes that failed are still outstanding. Skip that many, so that they cannot keep us
+        // from reaching the rest.
         let take = |all: &mut dyn Iterator<Item = IndexChange>| -> Vec<IndexChange> {
             let idle = all.filter(|change| !self.in_flight.contains(change));
             idle.skip(sweep.failed).take(capacity).collect()
@@ -427,6 +444,7 @@ impl<C> Conversations<C> {
             .take(WALK_STEP)
             .collect();
         let seen = found.len();
+        // If we read a full step's worth, the partition may have more, so note where to resume.
         let last = found.last().filter(|_| seen == WALK_STEP);
         let last = last.map(|change| (change.room.clone(), change.user.clone()));
         found.retain(|change| self.walk.wants(ctx.view.partition(change.user.as_str())));
@@ -570,6 +588,7 @@ impl<C> Conversations<C> {
                     indexes,
                     steps,
                 };
+                // Read the owner's clock first if necessary. `resume` then sends the steps.
                 if part.steps.iter().any(Step::takes_new_version) {
                     let pending = Some(Pending::Clock(Box::new(part)));
                     let request = PeerRequest::new(ctx, owner, Request::Clock, pending);

@@ -1,4 +1,16 @@
 //! Executes conversation steps on the node that owns the room or user.
+//!
+//! A *step* is one read or write that a call needs from an owner. It normally runs in three phases:
+//!
+//! 1. `Owner::execute_step` applies the step to the local partition.
+//! 2. The step waits for the partition's replicas. A write waits for its commit. A read waits for
+//!    them to confirm that this node is still the owner, since otherwise its result could be stale.
+//! 3. `Owner::resume` responds. If the step changed memberships, it first has them *propagated*,
+//!    which means sent to the owners of the affected users' indexes (or, for an erased user,
+//!    rooms).
+//!
+//! Writes to a room index arrive through `Owner::write_indexes` instead, so that all those for one
+//! partition share a single operation.
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, UserId};
@@ -152,6 +164,7 @@ impl<C> Owner<C> {
     ) {
         let stream = step.stream();
         let is_local_only = matches!(step, Step::Release { .. });
+        // `reply_to` is used once: by `wait` if the step waits for the replicas, or else below.
         let mut reply_to = Some(reply_to);
         let mut wait = |written| {
             waiter(Pending::Step(
@@ -159,7 +172,8 @@ impl<C> Owner<C> {
                 reply_to.take().expect("a step waits at most once"),
             ))
         };
-        // The new version would come from this same clock reading.
+        // Reject a step that arrives late, because its sender may already have retried it. The new
+        // version would come from this same clock reading.
         let result = if step.takes_new_version() && ctx.unix_ms() > not_after_ms {
             ctx.counters.member_steps_late.inc();
             Err(Outcome::Busy)
@@ -167,10 +181,14 @@ impl<C> Owner<C> {
             self.begin(ctx, streams, step, &mut wait)
         };
         match result.transpose() {
+            // The step wrote something and is waiting for the commit.
             None => {}
+            // The result is based only on our local state, which is stale if we have been replaced
+            // as the owner. Ask the replicas before responding.
             Some(result @ (Ok(_) | Err(Outcome::TooMany))) if !is_local_only => {
                 streams.confirm(ctx, &stream, wait(Written::Nothing(result)));
             }
+            // Other errors and `Release` need no confirmation.
             Some(result) => {
                 if let Some(to) = reply_to {
                     self.respond(to, result);
@@ -372,6 +390,7 @@ impl<C> Owner<C> {
             Pending::Indexes(writes) => return self.fail(writes, Outcome::Unknown),
             Pending::Step(written, reply_to) => (written, reply_to),
         };
+        // Either respond now, or collect the changes that must be propagated first.
         let (changes, result, needs_all) = match (written, &committed.body) {
             (Written::Nothing(result), _) => {
                 let result = if is_done {

@@ -1,4 +1,7 @@
-//! Progress tracking for the background repair of room indexes. There are two mechanisms:
+//! Progress tracking for the background repair of room indexes.
+//!
+//! A membership is written first to its room, where it is marked as *pending*, and then to the
+//! user's room index. Two mechanisms repair an index that has fallen out of step with the rooms:
 //!
 //! - A [`Sweep`] retries changes that are still marked as pending, for example after a restore, or
 //!   after a crash between writing the room and writing the index.
@@ -104,6 +107,7 @@ impl Walk {
         targets: impl IntoIterator<Item = PartitionId>,
         all: impl Iterator<Item = PartitionId>,
     ) {
+        // Forget the previous targets only if that walk has finished and can no longer be extended.
         if now >= self.until && self.remaining.is_empty() {
             self.targets.clear();
         }
@@ -184,6 +188,7 @@ impl Walk {
         failed: impl IntoIterator<Item = PartitionId>,
     ) {
         self.is_in_flight = false;
+        // Ignore the result if the walk, or this partition's scan, restarted during the step.
         if step.number != self.number || self.remaining.get(&step.partition) != Some(&step.after) {
             return;
         }

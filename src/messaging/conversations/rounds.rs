@@ -129,8 +129,8 @@ impl<T> Rounds<T> {
         let round = self.all.get_mut(&id)?;
         for (index, result) in results {
             let slot = &mut round.results[index];
-            // The partition is unavailable until absent nodes return, and lists do not wait for
-            // that.
+            // `Unreachable` is normally retried. From an owner, though, it means that the partition
+            // is unavailable until absent nodes return, and list queries do not wait for that.
             let is_final = matches!(
                 (&round.steps[index], &result),
                 (
@@ -139,9 +139,12 @@ impl<T> Rounds<T> {
                 )
             );
             if !is_final && let Err(outcome @ (NotOwner | Busy | Unreachable | Unknown)) = result {
+                // We will retry the step. If this attempt may have been executed, remember that, so
+                // that a timeout reports `Unknown` rather than `Unreachable`.
                 if outcome == Unknown {
                     *slot = result;
                 }
+                // The first step to fail sets the retry time, and later ones share it.
                 if round.waiting.is_empty() {
                     let spent = now.saturating_sub(round.started_at);
                     let pause = (spent / 8).clamp(PAUSE_MIN, PAUSE_MAX);

@@ -1,7 +1,12 @@
 //! Ordered event queues with batching, retries and poison message isolation.
 //!
-//! An [`EventQueue`] performs no I/O. The caller takes a batch, sends it to the receiver, and
-//! reports the result.
+//! An [`EventQueue`] performs no I/O. Its caller drives it:
+//!
+//! 1. `push` adds an event.
+//! 2. `next` returns a batch, which the caller sends to the receiver (such as a webhook) in one
+//!    request.
+//! 3. `settle` applies the receiver's response. Accepted events leave the queue. After a failure
+//!    they stay, and `next` returns them again after a backoff.
 //!
 //! # Ordering
 //!
@@ -15,11 +20,30 @@
 //!
 //! # Poison messages
 //!
-//! A failed request does not reveal whether the receiver is down or cannot handle one particular
-//! event. The queue therefore marks the request's events and their senders as *suspect*, and sends
-//! them separately from all others. A suspect event blocks only its own lane. It is dropped before
-//! [`QueueConfig::retry_for`] only if it keeps failing *alone*, in a request of its own, while the
-//! receiver accepts other events. A node's queues share one [`Health`] to detect this.
+//! A *poison* event is one that the receiver can never handle. Retrying it forever would block its
+//! lane, but a failed request does not reveal whether the receiver is down or one event is at
+//! fault. We find out as follows:
+//!
+//! 1. When a request fails, its events and their senders become *suspect*. We send them separately
+//!    from all others, so a suspect event blocks only its own lane.
+//! 2. We retry suspect events in small batches. An event that has failed twice is sent *alone*, in
+//!    a request of its own.
+//! 3. If it is rejected alone while the receiver is accepting other events, it gets a *strike*. A
+//!    node's queues share one [`Health`], so a success in any of them counts.
+//! 4. After `STRIKES_MAX` strikes, we drop the event and put its sender on *probation*, during
+//!    which one strike is enough.
+//!
+//! During an outage nothing is accepted, so there are no strikes, and events are retried for
+//! [`QueueConfig::retry_for`]. On a quiet node, however, a poison event looks just like an outage,
+//! because no other event is being sent. We then send a later event from the same lane ahead of it,
+//! as a *probe*.
+//!
+//! # Terms
+//!
+//! - *Sender:* the user who caused an event and controls its content.
+//! - *Suspicion:* a per-sender count of failed requests. Events from a sender with none are
+//!   *clean*.
+//! - *Head:* the oldest queued event in a lane.
 
 use std::collections::{HashSet, VecDeque};
 use std::fmt::Debug;
@@ -124,6 +148,8 @@ impl Health {
     /// Returns whether the receiver accepted other events while the event with these `failures` was
     /// failing, and still appears to be up.
     fn accepts_others_than(&self, failures: &Failures) -> bool {
+        // A success since the event's latest failure is enough. An earlier one, since its first
+        // failure, counts only if nothing has suggested an outage in the meantime.
         self.accepted_at.is_some_and(|at| {
             at >= failures.last_at || at >= failures.first_at && !self.is_in_doubt
         })
@@ -532,6 +558,8 @@ impl<E: Queueable> EventQueue<E> {
     fn first_of_batch(&mut self, now: Instant) -> Result<usize, Instant> {
         let clean_at = self.clean_pause.end();
         let suspect_at = self.suspect_pause.end();
+        // Skip the scan if both backoffs are still running, or if `not_before` or `search_at` is in
+        // the future. `None` means no wait, and sorts before any time.
         let earliest = clean_at
             .min(suspect_at)
             .max(self.not_before)
@@ -539,6 +567,8 @@ impl<E: Queueable> EventQueue<E> {
         if let Some(at) = earliest.filter(|at| now < *at) {
             return Err(at);
         }
+        // Normally we pick the oldest head that is ready. Shortly after a failure we are cautious,
+        // and pick the ready head with the lowest `rank` (the least suspect) instead.
         let is_cautious = self.cautious_until.is_some_and(|until| now < until);
         let mut lanes = HashSet::new();
         let mut best = None;
@@ -561,6 +591,7 @@ impl<E: Queueable> EventQueue<E> {
                 best = Some((rank, index));
             }
         }
+        // Nothing is ready. If the queue is long, avoid scanning it again right away.
         if best.is_none() && self.events.len() > self.config.batch_events_max {
             self.search_at = Some(now + RETRY_MIN);
         }
@@ -578,8 +609,9 @@ impl<E: Queueable> EventQueue<E> {
             1 => self.retry_batch_max,
             _ => return vec![start],
         };
-        // A single failed batch gives each of its senders a suspicion of 1. A sender whose
-        // suspicion exceeds these events' failure count is not batched with other senders.
+        // Keep senders apart if one is more suspect than these events' own failures explain, since
+        // it probably has other events that fail. For example, one failed batch gives each event
+        // one failure and each sender a suspicion of 1, so those senders can still share a batch.
         let may_mix = self.suspicion(first) <= failures;
         let is_alike = |queued: &Queued<E>| {
             queued.failure_count() == failures
@@ -617,6 +649,7 @@ impl<E: Queueable> EventQueue<E> {
         let Some(request) = self.in_flight.take() else {
             return Settled::default();
         };
+        // Find the batch's events, and clear their in-flight flags.
         let mut indexes = Vec::with_capacity(request.events);
         let events = self.events.iter_mut().enumerate();
         for (index, queued) in events
@@ -630,6 +663,7 @@ impl<E: Queueable> EventQueue<E> {
         if response == Response::Accepted {
             return self.accept(request, &indexes, health);
         }
+        // The request failed. Unless we could not even connect, its events may be the cause.
         health.has_failed = true;
         health.is_in_doubt |= !request.is_retry || response == Response::Unreachable;
         let is_poison = if response == Response::Unreachable {
@@ -717,6 +751,7 @@ impl<E: Queueable> EventQueue<E> {
         let (Some(failures), Some(sender)) = (&mut queued.failures, sender) else {
             return false;
         };
+        // Blame the event only if this was a retry, and the receiver is accepting other events.
         let accepts_others = request.is_retry && health.accepts_others_than(failures);
         failures.last_at = now;
         // A request to retry is not a strike. If the receiver is accepting other events, only this
@@ -730,6 +765,8 @@ impl<E: Queueable> EventQueue<E> {
         }
         failures.rejections_alone += 1;
         if !accepts_others {
+            // This could be an outage, so it is not a strike. If it has gone on for long enough,
+            // schedule a probe to find out.
             let (time, rejections) = PROBE_AFTER;
             let is_stuck =
                 now >= failures.first_at + time && failures.rejections_alone >= rejections;
@@ -745,6 +782,8 @@ impl<E: Queueable> EventQueue<E> {
         self.suspect_pause.shorten(RETRY_FIRST);
         failures.strikes += 1;
         failures.retry_at = now + STRIKE_PAUSE;
+        // Drop the event if it is out of strikes or its sender is on probation. Either case starts
+        // a new probation period.
         if failures.strikes >= STRIKES_MAX || sender.probation > 0 {
             sender.probation = PROBATION_EVENTS;
         }
@@ -756,6 +795,8 @@ impl<E: Queueable> EventQueue<E> {
         if let Response::Retry(wait) = response {
             self.not_before = Some(now + wait);
         }
+        // Suspect events are expected to fail, so their failures do not delay clean events. A
+        // connection failure delays both kinds.
         if request.is_clean && !request.is_probe || response == Response::Unreachable {
             self.clean_pause.start(now, random);
         }

@@ -1,13 +1,31 @@
-//! Reads the event feed for one consumer, from the partitions that this node owns. An event is
-//! removed from the feed once the consumer has accepted it. Consumers (the webhook and the archive)
-//! only perform I/O, while batching, retries and fairness are handled here.
+//! Reads the event feed for one consumer, from the partitions that this node owns.
 //!
-//! The reader's queue holds only references to events, and every attempt reads the events afresh.
-//! It therefore never sends text that has since been deleted, or events from a partition that has
-//! changed owners.
+//! A consumer (the webhook or the archive) only performs I/O. Batching, retries and fairness are
+//! handled here. In the normal case, a batch goes through these steps:
 //!
-//! An event for many users is sent in [parts](FeedEvent::part), and leaves the feed with its last
-//! part. Progress through the parts is not replicated, so a new owner resends them all.
+//! 1. The consumer calls `Reader::next_batch`. We scan the shards for streams that have events,
+//!    pick streams in round-robin order, and queue a *reference* to each of their oldest events.
+//! 2. The queue chooses a batch of references. We read the events that they refer to from the
+//!    partitions, and return them.
+//! 3. The consumer sends the batch, and passes the response to `Reader::settle`.
+//! 4. If the batch was accepted, we remove its events from the replicated feed.
+//!
+//! If the batch fails, its references stay queued, and step 2 is repeated after a backoff. Because
+//! every attempt reads the events afresh, we never send text that has since been deleted, or events
+//! from a partition that has changed owners. If one event keeps failing while the consumer accepts
+//! others, the queue drops it, and we record a gap in the feed in its place. The `queue` module
+//! explains how it finds such an event.
+//!
+//! # Terms
+//!
+//! - *Lane:* the events of one stream, which must be sent in order.
+//! - *Suspect:* an event that was in a failed batch, or its sender. While a suspect event waits for
+//!   its retry, the rest of its lane is *blocked*.
+//! - *Account:* whoever caused an event. The round-robin (see `turns`) serves accounts in turn, so
+//!   that a busy one cannot starve the others.
+//! - *Part:* an event for many users is sent as one [part](FeedEvent::part) per user, and leaves
+//!   the feed with its last part. Most events have a single part. Progress through the parts is not
+//!   replicated, so a new owner resends them all.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -72,6 +90,16 @@ impl Queueable for EventRef {
     }
 }
 
+/// Why a queued event could not be read from its partition.
+#[derive(Debug)]
+enum Unreadable {
+    /// This node cannot send the stream's events right now, for example because it has lost its
+    /// quorum or no longer owns the stream. The event may still be in the feed.
+    StreamUnavailable,
+    /// The event at this position has left the feed for good, because it was replaced or dropped.
+    EventGone(Position),
+}
+
 /// Tracks events that are partly sent, using one byte per part.
 #[derive(Debug, Default)]
 struct PartsDone(Map<(StreamKey, Position), Vec<bool>>);
@@ -84,6 +112,7 @@ impl PartsDone {
         } else {
             None
         };
+        // With no entry in the map, no part has been sent yet.
         (0..event.parts()).filter(move |part| done.is_none_or(|done| !done[*part]))
     }
 
@@ -99,6 +128,7 @@ impl PartsDone {
             .entry(key.clone())
             .or_insert_with(|| vec![false; part.parts]);
         done[part.part] = true;
+        // Once every part is done, stop tracking the event.
         !done.contains(&false) && self.0.swap_remove(&key).is_some()
     }
 }
@@ -156,8 +186,10 @@ impl Reader {
     ) -> Option<Vec<Arc<FeedEvent>>> {
         self.refill(now, shards);
         while let Next::Send(batch) = self.queue.next(now) {
+            // Resolve the references. A `run` is a series of adjacent references to one stream,
+            // which we read in a single visit to its shard.
             let mut events = Vec::with_capacity(batch.len());
-            let mut outdated = HashMap::new();
+            let mut unreadable = HashMap::new();
             for run in batch.chunk_by(|a, b| a.stream == b.stream) {
                 let stream = &run[0].stream;
                 let before = events.len();
@@ -166,27 +198,37 @@ impl Reader {
                         let event = partitions.event(ctx, self.consumer, stream, queued.at)?;
                         Some(event.part(queued.part))
                     };
+                    // Read up to the first event that is unreadable.
                     events.extend(run.iter().map_while(read));
+                    // If we stopped early, `at` is that event's position. Work out why.
                     if let Some(&EventRef { at, .. }) =
                         run.get(events.len() - before).map(Arc::as_ref)
                     {
-                        let is_settled = partitions.owns_since(ctx, stream, at.epoch)
+                        let is_gone = partitions.owns_since(ctx, stream, at.epoch)
                             && !partitions.has_event(ctx, self.consumer, stream, at);
-                        outdated.insert(stream.clone(), is_settled.then_some(at));
+                        let reason = if is_gone {
+                            Unreadable::EventGone(at)
+                        } else {
+                            Unreadable::StreamUnavailable
+                        };
+                        unreadable.insert(stream.clone(), reason);
                     }
                 });
             }
-            if outdated.is_empty() {
+            if unreadable.is_empty() {
                 self.in_flight = batch;
                 return Some(events);
             }
-            // If an event is only temporarily unreadable, withdraw its whole stream, or later
-            // events would overtake it. If it was replaced or dropped, withdraw it alone, so that
-            // the queue keeps the failure history of the others.
+            // The batch is out of date. Cancel it, remove the stale references, and try the next
+            // batch. Events that are still in the feed are queued again by a later `refill`.
             self.queue.withdraw(|event| {
-                outdated
-                    .get(&event.stream)
-                    .is_some_and(|settled| settled.is_none_or(|at| at == event.at))
+                match unreadable.get(&event.stream) {
+                    // Remove the whole stream, or later events would overtake the unreadable one.
+                    Some(Unreadable::StreamUnavailable) => true,
+                    // Remove only this event, so that the others keep their failure history.
+                    Some(Unreadable::EventGone(at)) => *at == event.at,
+                    None => false,
+                }
             });
         }
         None
@@ -194,6 +236,8 @@ impl Reader {
 
     /// Adds roughly one batch of events to the queue.
     fn refill(&mut self, now: Instant, shards: &impl Shards) {
+        // If the queue is filling up, evict references that are stuck behind a failing event. Their
+        // events stay in the feed, so we can queue them again later.
         if self.queue.len() >= QUEUED_MAX / 2 {
             self.queue.shed_blocked();
         }
@@ -201,7 +245,9 @@ impl Reader {
         let queued_bytes = self.queue.bytes();
         let batch = self.config.batch_events_max;
         let batch_bytes = self.config.batch_bytes_max;
-        // The queue is FIFO, so keep it short and let the round-robin decide whose events go next.
+        // The queue is FIFO, so we normally stop at one batch and let the round-robin decide whose
+        // events go next. But if some events are suspect, the queued ones may all be blocked, so we
+        // keep adding more.
         let has_batch = queued >= batch || queued_bytes > batch_bytes;
         if queued >= QUEUED_MAX || has_batch && !self.queue.has_suspects() {
             return;
@@ -209,6 +255,7 @@ impl Reader {
         if self.turns.wants_streams(now) {
             self.find_streams(now, shards);
         }
+        // Note which parts are already queued for each stream, so that we do not queue them twice.
         let mut lanes = HashMap::<_, HashSet<_>>::new();
         for event in self.queue.events() {
             lanes
@@ -216,14 +263,17 @@ impl Reader {
                 .or_default()
                 .insert((event.at, event.part));
         }
+        // Take streams in turn until we have added a batch's worth of events or bytes.
         let has_capacity = |queue: &EventQueue<_>| queue.bytes() <= queued_bytes + batch_bytes;
         let mut served = HashSet::new();
         while self.queue.len() < queued + batch
             && has_capacity(&self.queue)
             && let Some(stream) = self.turns.pop()
         {
-            // A blocked stream needs its later events queued as well, because only they can show
-            // that the consumer accepts others.
+            // We drop a failing event only if the consumer accepts other events. So even if a
+            // stream is blocked, queue its later events too, to tell a bad event from an outage.
+            // Stop once the stream has a full batch queued, or any event if the queue is a quarter
+            // full.
             let known = lanes.remove(&stream).unwrap_or_default();
             let has_enough = known.len() >= batch || !known.is_empty() && queued >= QUEUED_MAX / 4;
             // A stream can be scheduled twice if its first event's account has changed since the
@@ -232,6 +282,8 @@ impl Reader {
                 continue;
             }
             shards.with_stream(&stream, |partitions, ctx| {
+                // List the stream's unsent parts in order. `waiting` is `None` if it has no events,
+                // or if this node may not send them right now.
                 let waiting = partitions.waiting_events(ctx, self.consumer, &stream);
                 let parts = waiting.into_iter().flatten().flat_map(|(at, event)| {
                     self.done
@@ -254,6 +306,7 @@ impl Reader {
     fn find_streams(&mut self, now: Instant, shards: &impl Shards) {
         let mut streams = Vec::new();
         shards.for_each_shard(|partitions| {
+            // A stream is scheduled under the account of its oldest event.
             let lanes = partitions.lanes(self.consumer);
             streams.extend(lanes.filter_map(|(stream, lane)| {
                 Some((lane.values().next()?.account(), stream.clone()))
@@ -267,8 +320,10 @@ impl Reader {
         });
     }
 
-    /// Handles the consumer's response to the last batch. All readers of a consumer share `health`.
-    /// `random` must be uniformly distributed over `u32`.
+    /// Handles the consumer's response to the last batch, and removes the events that need no
+    /// further attempt from the feed.
+    ///
+    /// All readers of a consumer share `health`. `random` must be uniformly distributed over `u32`.
     pub fn settle(
         &mut self,
         now: Instant,
@@ -282,6 +337,7 @@ impl Reader {
         if settled.will_retry {
             return settled;
         }
+        // The queue is finished with the batch: it was either accepted or dropped. Update the feed.
         for run in batch.chunk_by(|a, b| a.stream == b.stream) {
             let stream = &run[0].stream;
             let done = &mut self.done;
@@ -290,10 +346,12 @@ impl Reader {
                     // This node no longer owns the stream, and the next owner will resend the
                     // events.
                 } else if response == Response::Accepted {
+                    // Remove each event whose last outstanding part was in this batch.
                     let finished = run.iter().filter(|part| done.finish(part));
                     let offsets = finished.map(|part| part.at.offset).collect();
                     partitions.settle(ctx, self.consumer, stream, offsets);
                 } else {
+                    // The queue has given up on these parts. Record a gap for each.
                     for rejected in run {
                         let offset = rejected.at.offset;
                         let part = rejected.part;

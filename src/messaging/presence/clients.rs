@@ -1,9 +1,18 @@
 //! Tracks the local sessions in each room, and reports them to the room's holders.
 //!
-//! Normally the node reports each join and leave individually. A node receives a *full report* when
-//! it becomes or stops being a holder, after every reconnect, and after a failed report. If the
-//! sessions' info payloads are large, most of them are sent afterward in separate parts. A full
-//! report and its parts form a *chain*, and at most one chain is in flight per room and holder.
+//! A room's *holders* are the nodes that keep its roster, starting with its owner. Normally we send
+//! each holder one small report per join or leave. A session starts in state `Joined`, and becomes
+//! `Present` once the owner has *confirmed* it by accepting a report. That lets a later owner tell
+//! newcomers from sessions that have already been announced.
+//!
+//! A holder may be out of date after a reconnect or a failed report, or when the room's holders
+//! change. We then bring it up to date:
+//!
+//! 1. We send a *full report*, which lists every local session in the room, with as many *info*
+//!    payloads (the application data in a session's profile) as fit.
+//! 2. Each time the holder responds, we send another *part* with more of the remaining info.
+//!
+//! A full report and its parts form a *chain*. At most one chain is in flight per room and holder.
 //!
 //! `H` is a session handle.
 
@@ -130,6 +139,7 @@ impl<H: Clone> LocalClients<H> {
         let local = self.by_room.entry(room.clone());
         let local = local.or_insert_with(RoomClients::new);
         let is_changed = local.put(client, handle);
+        // This is the room's first local session, so start with a full report to each holder.
         if local.holders.is_empty() {
             self.set_holders(room, holders());
             return self.take_full_reports();
@@ -214,8 +224,10 @@ impl<H: Clone> LocalClients<H> {
                 let has_infos = |client: &Client| client.profile.info_bytes() > 0;
                 let with_infos = local.clients.iter().filter(|(_, client)| has_infos(client));
                 unsent.extend(with_infos.map(|(id, _)| *id));
-                // A join is not announced until its info arrives, so new sessions go first.
+                // A join is not announced until its info arrives, so send new sessions first. They
+                // sort last, and `take_part` pops from the end.
                 unsent.sort_by_cached_key(|id| local.clients[id].state == PresenceState::Joined);
+                // List every session, but omit the info of those that do not fit in this part.
                 let part = local.take_part(&mut unsent);
                 let all = local.clients.iter().filter_map(|(id, client)| {
                     local.report_of(*id, has_infos(client) && !part.contains(id))
@@ -246,6 +258,9 @@ impl<H: Clone> LocalClients<H> {
         id: ReportId,
         outcome: Outcome,
     ) -> (Option<Confirmed>, Option<Report>) {
+        // Work out which sessions the report covered. `abandon` takes the chain out of flight, and
+        // `next_part` puts it back if there is more to send. If it was not in flight, the response
+        // is stale.
         let covered = match id.scope {
             Scope::Session(session) => Some(Confirmed::One(session)),
             Scope::Chain { .. } if !self.abandon(&id) => return (None, None),
@@ -254,8 +269,8 @@ impl<H: Clone> LocalClients<H> {
         let local = self.by_room.get_mut(&id.room);
         let at_owner = local.filter(|local| local.holders.first() == Some(&id.holder));
         let mut confirmed = None;
-        // The owner must confirm that it still owns the room. Other holders only need to receive
-        // the report.
+        // The owner must respond with `Done`, which shows that it still owns the room. Other
+        // holders only need to receive the report. In any other case, schedule a full report.
         match (outcome, at_owner) {
             (Outcome::Done, Some(local)) => confirmed = covered.inspect(|who| local.confirm(*who)),
             (Outcome::Done | Outcome::NotOwner, None) => {}

@@ -2,7 +2,9 @@
 //!
 //! A room's *mirror* is its user list as last announced to this node's sessions. Joins and leaves
 //! are sent at most once, so a broken link or an ownership change can lose some. The node then
-//! compares the mirror with the owner's roster, and announces the difference.
+//! compares the mirror with the owner's *roster* (the authoritative list), and announces the
+//! difference. For example, if the mirror is `[ann, bob]` and the roster is `[bob, eve]`, sessions
+//! are notified that `ann` left and `eve` joined.
 
 use std::time::Duration;
 
@@ -51,6 +53,7 @@ impl Mirrors {
     pub fn schedule_reconcile(&mut self, now: Duration, room: &RoomName) {
         match self.users.get(room) {
             Some(Some(_)) => _ = self.due.insert(room.clone(), now + LEAVE_AFTER),
+            // There is no list to compare yet, so there is no reason to wait.
             Some(None) => _ = self.due.insert(room.clone(), now),
             None => {}
         }
@@ -107,13 +110,16 @@ impl Mirrors {
             return Vec::new();
         };
         let before = mirror.take();
+        // The room is too large for announcements, so leave it without a list.
         if roster.more {
             return Vec::new();
         }
+        // Adopt the roster, then replay the announcements that may have overtaken it.
         let users = mirror.insert(roster.users.clone());
         for (user, joined) in &newer {
             apply(users, user, *joined);
         }
+        // Any difference from the old list is a change that we missed.
         let Some(before) = before else {
             return Vec::new();
         };

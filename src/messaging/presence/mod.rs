@@ -1,9 +1,30 @@
 //! Presence: tracks who is online and who is in each room, and notifies sessions of changes.
 //!
-//! Ringpost's native protocol exposes the *users* in a room. Centrifugo's exposes individual
-//! sessions, which it calls *clients* (see [`ringpost_protocol::client::presence`]). A *follower*
-//! is a session that is notified of every client that joins or leaves. A room's *holders* are the
-//! nodes that keep its roster: the owner and the next nodes on the ring.
+//! When a session joins a room:
+//!
+//! 1. The session's node *reports* it to the room's holders.
+//! 2. Each holder adds it to the room's roster. The owner's response *confirms* the session, which
+//!    lets its `join` complete.
+//! 3. The owner *announces* the change to the nodes that have interested sessions.
+//! 4. Those nodes notify their sessions.
+//!
+//! A leave takes the same path.
+//!
+//! # Terms
+//!
+//! - *Client:* one session in a room. Ringpost's native protocol exposes only the *users* in a
+//!   room, while Centrifugo's exposes clients (see [`ringpost_protocol::client::presence`]).
+//! - *Roster:* a room's users and clients across the whole cluster.
+//! - *Holders:* the nodes that keep a room's roster, which are the owner and the next nodes on the
+//!   ring.
+//! - *Follower:* a session that is notified of every client that joins or leaves. This is unrelated
+//!   to follower replicas.
+//! - *Watcher:* a session that has subscribed to the presence of a user or room. From the owner's
+//!   point of view, it is that session's node.
+//! - *Mirror:* a node's copy of a room's user list, as last announced to its sessions.
+//! - *Gap:* a notice to followers that they may have missed changes.
+//!
+//! # Modules
 //!
 //! On the session's node:
 //!
@@ -65,7 +86,7 @@ pub trait Readership {
     /// Returns whether a user has a session on any node.
     fn is_online(&self, inbox: &StreamKey) -> bool;
 
-    /// Returns the peers that have listeners in a room.
+    /// Returns the peers that have sessions listening to a room's messages.
     fn other_nodes(&self, room: &StreamKey) -> Vec<NodeId>;
 }
 
@@ -201,6 +222,7 @@ impl<S: SessionHandle> Presence<S> {
         let reports = self.clients.take_full_reports();
         self.send_reports(ctx, reports);
         self.dedupe.expire(ctx.now);
+        // Send gap notices to the nodes whose followers have missed changes.
         for (room, node) in self.quotas.tick(ctx.now) {
             let gap = ClientChanges::gap(StreamKey::Room(room));
             self.send_client_changes(ctx, &node, Shared::new(gap));
@@ -208,12 +230,15 @@ impl<S: SessionHandle> Presence<S> {
         let left = self.rosters.expire(ctx.now);
         self.announce(ctx, readers, left);
 
+        // As an owner, send watchers the counts that may have changed.
         let rooms = std::mem::take(&mut self.rosters.recounted).into_iter();
         if !(self.watches.is_empty() && self.watchers.is_empty()) {
             for key in users.into_iter().chain(rooms.map(StreamKey::Room)) {
                 self.report_presence(ctx, readers, &key, None);
             }
         }
+        // Request the rosters of mirrors that are due for a check. If the owner is unreachable,
+        // record a failure, which schedules a retry.
         for room in self.mirrors.take_due(ctx.now) {
             let owner = ctx.owner_of(&StreamKey::Room(room.clone()));
             if !ctx.links.is_connected(owner) {
@@ -231,6 +256,8 @@ impl<S: SessionHandle> Presence<S> {
 
     /// Handles a change in cluster membership or partition ownership.
     pub fn follow_cluster(&mut self, ctx: &Context<'_>) {
+        // Remove the clients of nodes that have left the cluster or restarted. A node's generation
+        // increases when it restarts.
         let lost = self.rosters.retain_nodes(ctx.now, |node, generation| {
             node == ctx.me()
                 || ctx
@@ -243,6 +270,7 @@ impl<S: SessionHandle> Presence<S> {
             let mut holders = ctx.roster_nodes(room.as_str()).map(|member| &member.id);
             holders.find(|node| !lost.nodes.contains(*node)) == Some(ctx.me())
         });
+        // Holders and owners may have changed, so redirect our reports and subscriptions.
         self.clients.update_holders(|room| holders(ctx, room));
         let reports = self.clients.take_full_reports();
         self.send_reports(ctx, reports);
@@ -285,8 +313,12 @@ impl<S: SessionHandle> Presence<S> {
             let options = access.rules.options_of(room.as_str());
             options.is_some_and(|options| options.push_join_leave)
         };
+        // Only a session whose protocol exposes clients can be a follower. It becomes one if it
+        // asks to, or if joins and leaves are pushed to it (by default, per the room's rule).
         let follows = session.needs().sees_clients
             && (requested.wants_join_leave || requested.push.unwrap_or_else(is_pushed));
+        // Keep a mirror if the session will be notified of joins and leaves, either as a follower
+        // or through the native protocol.
         if (follows || !session.needs().sees_clients) && rule_announces(ctx, room.as_str()) {
             self.mirrors.open(room);
         }
@@ -392,6 +424,7 @@ impl<S: SessionHandle> Presence<S> {
         if changes.is_gap() {
             return self.notify_followers_of_gap(room);
         }
+        // During a handoff, two owners may announce the same change. Forward it only once.
         let is_new = |client: &&ClientEntry| {
             !self
                 .dedupe
@@ -499,6 +532,7 @@ impl<S: SessionHandle> Presence<S> {
         who: Option<&(UserId, bool)>,
     ) {
         let sessions = self.watches.handle_count(ctx.now, key, count);
+        // If only the count changed, there is no join or leave to pass on.
         let (StreamKey::Room(room), Some((user, joined))) = (key, who) else {
             return notify_count(key, count, &sessions);
         };
@@ -691,6 +725,8 @@ impl<S: SessionHandle> Presence<S> {
             });
             let clients: Vec<_> = clients.collect();
             let skip = |clients: usize| ctx.counters.announcements_skipped.inc_by(clients as u64);
+            // If the room has too many users *and* too many followers, announce nothing. Otherwise
+            // announce within the quota, and record a gap for whatever exceeds it.
             let follower_count: usize = followers.iter().map(|(_, count)| count).sum();
             if self.rosters.count(room).min(follower_count as u64) > RoomConfig::ANNOUNCED_USERS_MAX
             {

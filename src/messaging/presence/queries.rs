@@ -181,6 +181,7 @@ impl Queries {
 
     pub fn resume(&mut self, ctx: &Context<'_>, pending: PendingQuery, body: ReplyBody) {
         match (pending, body) {
+            // One owner has responded or failed. Respond once all of them have.
             (PendingQuery::Online(id, users), body) => {
                 if let (Some(query), ReplyBody::Online(online)) = (self.online.state(id), body) {
                     query.results.extend(users.into_iter().zip(online));
@@ -204,6 +205,7 @@ impl Queries {
                 },
                 ReplyBody::Sessions(report),
             ) => {
+                // We now know which nodes the user's sessions are on. Query each of them.
                 let nodes = report.sessions.into_iter().map(|session| session.node);
                 let nodes: Set<NodeId> = nodes.collect();
                 let lists = ClientLists {

@@ -1,5 +1,9 @@
 //! Limits how many joins and leaves a room's owner announces per tick, and tracks which nodes have
 //! missed some.
+//!
+//! Announcing a change costs one *offer* (an attempt to queue an event) per follower, that is, per
+//! session that is notified of joins and leaves. Once a room has spent its offers for the tick,
+//! further changes are skipped. The affected nodes later receive a *gap* notice instead.
 
 use std::time::Duration;
 

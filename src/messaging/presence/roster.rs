@@ -10,6 +10,9 @@
 //!
 //! # Failures
 //!
+//! A node normally reports only changes. After a failure it sends a *full report*, which replaces
+//! everything that it has reported for the room.
+//!
 //! After a link reconnects, the peer reports all its clients again. Until then they are *in doubt*:
 //! they do not count toward their user's presence, but they leave only if the report omits them or
 //! does not arrive within [`LEAVE_AFTER`].
@@ -121,6 +124,7 @@ impl Rosters {
         self.recounted.insert(room.clone());
         let node = &peer.node;
         let mut changes = Vec::new();
+        // A report that is not incremental lists all of the node's clients, so remove the rest.
         if extent != ReportScope::Changes {
             let reported: Set<_> = members
                 .iter()
@@ -137,6 +141,8 @@ impl Rosters {
             // This node is no longer a holder, but the clients are still in the room.
             changes.clear();
         }
+        // Apply each entry. A user whose last client left explicitly is removed now. After a
+        // disconnect, the user stays for the grace period.
         for member in members {
             let state = member.client.state;
             if matches!(state, PresenceState::Joined | PresenceState::Present) {
@@ -153,8 +159,11 @@ impl Rosters {
         changes
     }
 
-    /// Adds or confirms a client. Until the room is served, only newcomers produce a change,
-    /// because a previous owner has already announced the rest.
+    /// Adds a client, or confirms one that is in doubt.
+    ///
+    /// Until this node serves the room, it is still collecting existing clients (state `Present`),
+    /// which a previous owner has already announced. Only newcomers (state `Joined`) then produce a
+    /// change.
     fn add(
         &mut self,
         now: Duration,
@@ -192,6 +201,8 @@ impl Rosters {
             let client = &mut clients[index];
             client.generation = *generation;
             client.leaves_at = None;
+            // If the client's info comes in a later report (`infos_follow`), update only the flags,
+            // keep any info that we have, and postpone the join.
             match &report.profile {
                 Some(flags) if report.infos_follow => {
                     client.profile = flags.with_info_from(&client.profile);
@@ -216,6 +227,7 @@ impl Rosters {
         let mut left = Vec::new();
         self.change_clients(now, room, user, |clients| {
             let removed = clients.extract_if(.., |client| predicate(client));
+            // If we never announced a client's join, do not announce its leave either.
             let removed = removed.filter(|client| !client.is_join_due);
             left.extend(
                 removed.map(|client| Change::new(room, Who::Client(client.entry(user)), false)),
@@ -246,6 +258,7 @@ impl Rosters {
         };
         let was_present = entry.is_present();
         let was_listed = entry.is_listed();
+        // Subtract the user from the totals, make the change, and add the user back.
         counts.apply(entry, |sum, part| *sum -= part);
         change(&mut entry.clients);
         counts.apply(entry, |sum, part| *sum += part);
@@ -352,6 +365,8 @@ impl Rosters {
         {
             let is_due = |client: &Client| client.leaves_at.is_some_and(|due| due <= at);
             left.extend(self.remove(now, &room, &user, is_due));
+            // Entries in `leaving` are never canceled. If `gone_at` differs, this entry is not the
+            // user's latest grace period, so it must not remove the user.
             let entry = self.by_room.get(&room).and_then(|r| r.users.get(&user));
             if entry.is_some_and(|entry| entry.gone_at == at) {
                 left.extend(self.remove_user_if_empty(&room, &user));

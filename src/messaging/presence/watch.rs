@@ -1,9 +1,12 @@
 //! Presence subscriptions, which notify a session when a user comes online or goes offline, or when
 //! the users in a room change.
 //!
+//! A *key* identifies the user or room. Its presence is a *count*: the number of users in the room,
+//! or 1 if the user is online and 0 if not.
+//!
 //! A node subscribes with a key's owner once on behalf of all its sessions, and the owner then
-//! pushes changes to it. After an ownership change, the new owner's first count is compared with
-//! the last known one.
+//! pushes changes to it. After an ownership change, the node subscribes with the new owner, and
+//! notifies its sessions if that owner's first count differs from the last known one.
 //!
 //! A user is reported offline only after the owner has said so twice, [`GONE_AFTER`] apart. Most
 //! clients reconnect immediately, and a new owner may not know about every session yet.
@@ -125,6 +128,8 @@ impl<H: Clone> Watches<H> {
         let Some(watch) = self.by_key.get_mut(key) else {
             return Vec::new();
         };
+        // A user appears to have gone offline. On the first such report, schedule another query,
+        // and ignore "offline" until that query is due.
         if !key.is_room() && count == 0 && watch.count != Some(0) {
             let until = *watch.confirm_offline_at.get_or_insert_with(|| {
                 self.scheduled.push((now + GONE_AFTER, key.clone()));
