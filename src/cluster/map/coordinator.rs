@@ -117,6 +117,7 @@ impl Coordinator {
         has_lease: impl Fn(&NodeId) -> bool,
     ) -> Vec<EntryChange> {
         let since = *self.since.get_or_insert(now);
+        // Track when we first saw each member's current version, as an estimate of when it joined.
         self.joined.retain(|node, (version, _)| {
             map.members
                 .get(node)
@@ -136,6 +137,7 @@ impl Coordinator {
                     .get(node)
                     .is_some_and(|(_, seen)| now < *seen + LEASE)
         };
+        // Keep waiting for more nodes while they are still joining, up to `JOIN_WAIT_MAX`.
         let last_join = self.joined.values().map(|(_, seen)| *seen).max();
         let awaits_joins =
             now < (last_join.unwrap_or(since) + JOIN_WAIT).min(since + JOIN_WAIT_MAX);

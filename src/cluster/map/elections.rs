@@ -1,5 +1,11 @@
 //! Owner elections, as a pure function of the map, the gossip view and the ring.
 //!
+//! A *candidate* is a node that is up, has joined the map and is in contact with the coordinator.
+//! For each partition, we rank the candidates: those with an in-sync replica come first, then those
+//! with a working disk. The current owner stays if it is a candidate and no other ranks higher.
+//! Otherwise we elect the best candidate, breaking ties in favor of nodes that the partition's
+//! entry already mentions, and then by ring order.
+//!
 //! The coordinator only replaces an owner that cannot serve. Rebalancing is left to the owners: a
 //! live owner hands off its partition once the ring's preferred node has the data.
 
@@ -130,6 +136,7 @@ fn successor<'a>(
             !candidate.has_failed_disk,
         )
     };
+    // Keep the current owner if no candidate is fitter.
     let current = candidates
         .clone()
         .find(|candidate| Some(candidate.owner) == entry.owner);
@@ -147,8 +154,9 @@ fn successor<'a>(
             .any(|member| member.incarnation == incarnation)
     };
     let is_temp_replica = |candidate: &Candidate<'_>| entry.lists(candidate.owner.incarnation);
-    // Without a live in-sync replica, the partition stays unavailable unless it can be rebuilt
-    // (rule 9).
+    // Without a live in-sync replica, we can only elect an owner to rebuild the partition. We do so
+    // if no in-sync replica can ever return, or if a temporary replica is up. Otherwise the
+    // partition stays unavailable (rule 9 in `docs/concepts/replication.md`).
     let may_rebuild = || {
         entry.in_sync().all(|replica| is_gone(replica.incarnation))
             || candidates.clone().any(is_temp_replica)

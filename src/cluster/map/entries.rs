@@ -4,6 +4,18 @@
 //! either *in sync*, meaning that it holds every committed operation, or *temporary*, meaning that
 //! it holds only recent ones.
 //!
+//! An entry normally changes like this:
+//!
+//! 1. The coordinator elects an owner (`Elect`), which starts a new epoch.
+//! 2. If the partition is new, the owner lists itself as the first in-sync replica (`Rebuilt`).
+//! 3. The owner adds and drops followers (`SetReplicas`).
+//! 4. Ownership moves when the owner hands it off (`HandOver`), or fails and is replaced (`Elect`).
+//!
+//! If no in-sync replica is available, a *rebuilding* owner reassembles the partition from the
+//! replicas that remain, and then submits `Rebuilt`. If data may have been lost, this is an
+//! *unclean recovery*. An incarnation is *gone* once it is no longer a member, and a map is *in
+//! doubt* if the bootstrap that created it may have missed committed records.
+//!
 //! Every [`EntryChange`] is a compare-and-swap on the entry's epoch and version, which makes late
 //! and duplicate changes harmless.
 
@@ -335,8 +347,9 @@ fn apply_change(
             if !old.is_in_sync(owner) || !new.is_in_sync(owner) {
                 return None;
             }
-            // As long as there is a temporary replica, remember the replicas that used to be in
-            // sync (rule 8).
+            // A temporary replica holds only recent operations, so a rebuild would need the older
+            // ones from elsewhere. While there is one, we therefore remember the replicas that used
+            // to be in sync (rule 8 in `docs/concepts/replication.md`).
             let has_temp_replica = new.temp_replicas().next().is_some();
             let mut former = old.former.clone();
             former.extend(old.in_sync().map(ListedReplica::to_former));
@@ -352,10 +365,11 @@ fn apply_change(
         }
         EntryChangeKind::Rebuilt { is_loss } => {
             let incarnation = old.owner?.incarnation;
-            // Unclean recovery requires that all in-sync replicas are gone, their leases have
-            // expired, and no missing directory could hold more data (rules 10 and 11). A lossless
-            // rebuild requires either a new partition or a surviving temporary replica, which holds
-            // the latest operations (rule 9).
+            // Unclean recovery discards data, so we allow it only as a last resort: all in-sync
+            // replicas are gone, their leases have expired, and no missing directory could hold
+            // more data. A lossless rebuild requires either a new partition or a surviving
+            // temporary replica, which holds the latest operations. See rules 9 to 11 in
+            // `docs/concepts/replication.md`.
             let is_allowed = if *is_loss {
                 old.in_sync().all(|replica| map.is_gone(replica))
                     && !map.awaits_leases
@@ -411,6 +425,7 @@ pub struct EntriesSummary {
 
 impl EntriesSummary {
     fn add(&mut self, old: &Entry, new: &Entry, kind: &EntryChangeKind, map: MapContext<'_>) {
+        // Find the owner's node. Try the entry first, because the owner may no longer be a member.
         let node_of = |entry: &Entry| {
             let incarnation = entry.owner?.incarnation;
             let listed = entry
@@ -422,6 +437,7 @@ impl EntriesSummary {
                 .or_else(|| Some(map.member(incarnation)?.0))
                 .cloned()
         };
+        // Count the change of owner, then the added replicas, then the dropped ones.
         if new.epoch != old.epoch
             && let Some(node) = node_of(new)
         {

@@ -1,8 +1,20 @@
 //! Cluster identity: which peers belong to this node's cluster.
 //!
+//! A new node has no cluster ID. It provisionally adopts the ID of the cluster at its *seeds* (the
+//! peer addresses that it was configured with), and the ID becomes permanent once the node has that
+//! cluster's map.
+//!
 //! Every peer request and gossip response carries the sender's [`ClusterIdentity`], which
 //! [`PeerFilter`] checks before gossip sees the peer. As in etcd, a mismatch is an error for the
 //! operator to resolve. Only diskless clusters merge automatically (see `bootstrap/lineage.rs`).
+//!
+//! # Terms
+//!
+//! - *Durable*: at least one node in the cluster has a data directory.
+//! - *Established*: the cluster has accepted a write.
+//! - *Dissolve*: to discard an unused or diskless cluster and join a seed's durable cluster.
+//! - *Forced out*: an operator has abandoned the node's data directory, so it may not rejoin.
+//! - *Diverged*: two groups of nodes have continued the same cluster independently.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -250,6 +262,7 @@ impl PeerFilter {
     /// Returns an error if the peer is rejected. The caller must then discard everything that the
     /// peer sent.
     pub fn check(&mut self, now: Duration, contact: Contact<'_>) -> Result<(), Rejection> {
+        // First handle the cases in which one of the two nodes has no cluster ID yet.
         let is_member = contact.relation == Relation::Member;
         let (own, peer) = match (self.identity(now), contact.identity) {
             (Some(own), Some(peer)) => (own, peer),
@@ -257,6 +270,9 @@ impl PeerFilter {
             (_, None) => return Ok(()),
             (None, Some(peer)) => return self.check_first_contact(now, contact, peer),
         };
+        // Both have an ID, so look for a conflict. `a.excludes(b)` means that `a` lists the
+        // directory of `b` as forced out. A node that excludes itself therefore knows that it was
+        // forced out.
         let excludes = own.excludes(peer);
         let is_excluded = peer.excludes(own);
         let kind = if !own.is_durable && !peer.is_durable {
@@ -300,6 +316,8 @@ impl PeerFilter {
                 Err(self.record_conflict(now, contact, peer.cluster, ConflictKind::ForcedOut))
             }
             Relation::Unknown if self.has_disk || peer.is_durable => Err(Rejection::NotJoined),
+            // Do not join yet, because another seed may belong to a different cluster. `join_seeds`
+            // decides once the others have had time to respond.
             Relation::Seed if peer.is_durable => {
                 let earlier = self.offers.get(&peer.cluster);
                 let offer = Offer {

@@ -1,5 +1,31 @@
 //! Applies the records that add, update and remove members.
 //!
+//! A member's life in the map normally looks like this:
+//!
+//! 1. A process starts and submits a `Join`, which makes it the member for its node ID.
+//! 2. After a restart, the new process submits its own `Join`. If its data directory still holds
+//!    everything that the previous process acknowledged, it keeps the incarnation, so its replicas
+//!    remain valid. Otherwise it becomes a new incarnation.
+//! 3. To leave permanently, the member marks itself as leaving, hands off its replicas, and removes
+//!    itself. A member that disappears instead is removed by the coordinator after `--max-absence`,
+//!    or by an operator.
+//!
+//! # Terms
+//!
+//! - *Incarnation*: a node's identity for as long as it loses no data. Partition entries refer to
+//!   replicas by incarnation.
+//! - *Token*: a random number that identifies one process. The process writes it to its data
+//!   directory, which lets the map recognize that directory later (see `directory.rs`).
+//! - *Generation*: the lifetime of one Raft group. Every bootstrap starts a new generation of the
+//!   map. The `Generation` type is unrelated, and orders the processes of one node.
+//! - *Stamp*: the version of the whole map, made up of its generation and its record index.
+//! - *Version*: the index of the last record that changed a member. Each record states the version
+//!   or stamp that its author saw, so that we can ignore it if the member has changed since.
+//! - *Missing directory*: a data directory whose node was removed or came back without it. The map
+//!   remembers it while partitions may need its data.
+//! - *Accepted loss*: an operator's decision to stop waiting for a directory.
+//! - *Lease*: a node's time-limited permission to serve stored data.
+//!
 //! Each function that applies a record returns `None` if the record had no effect.
 
 use std::fmt;
@@ -111,8 +137,11 @@ fn recognize<'a>(
     node: &'a NodeId,
     provenance: Provenance<'_>,
 ) -> Option<&'a MapMember> {
+    // Normally, the directory proves by its contents that it is one we know for this node.
     let mut known = map.directories_of(node);
     let same = known.find(|known| provenance.is_directory_of(known));
+    // A restored backup may be too old to prove that. The operator has declared that it replaces
+    // the original, which we take to be the oldest missing directory, or else the current one.
     let original = map
         .missing_directories(node)
         .next()
@@ -125,7 +154,9 @@ fn recognize<'a>(
 pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChange> {
     let before = map.members.get(&join.node);
     let index = map.stamp.index;
-    // A late record could resurrect a process that has since been replaced or removed.
+    // Ignore a record that was created in another generation, or before this member last changed.
+    // It could resurrect a process that has since been replaced or removed. A non-member has no
+    // version of its own, so we use the index of the last removal of any member.
     let version = before.map_or(map.last_removal, |member| member.version);
     if join.seen.map != map.stamp.map || join.seen.index < version {
         return None;
@@ -134,6 +165,8 @@ pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChang
         tokens: &tokens_with(&join.inherited, join.token),
         voter_tag: join.resources.directory,
     };
+    // Also ignore the record if this process has already joined, if the map is full, or if an
+    // operator has abandoned the directory.
     let same_process = before.filter(|member| member.token == join.token);
     let is_duplicate =
         same_process.is_some_and(|member| member.has_joined && member.process >= join.process);
@@ -141,6 +174,8 @@ pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChang
     if is_duplicate || is_full || map.loss_of(&join.node, provenance).is_some() {
         return None;
     }
+    // Choose the identity. A directory that we recognize keeps its directory ID, but it keeps its
+    // incarnation only if it has lost nothing.
     let known = recognize(map, &join.node, provenance);
     let intact = known.filter(|known| provenance.coverage(known) == Some(Coverage::Complete));
     // Mix in the record index, so that a process that was removed from the map never gets its old
@@ -159,12 +194,15 @@ pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChang
         absent: Duration::ZERO,
         version: index,
     };
+    // Classify the join by comparing the new member with the previous one.
     let change = match before {
         None => MapMemberChange::Added,
         Some(_) if same_process.is_some() => MapMemberChange::Rejoined,
         Some(before) if before.incarnation == member.incarnation => MapMemberChange::Restarted,
         Some(before) => {
-            // The old process may still be running elsewhere with a valid lease (rule 11).
+            // If the new process holds the old one's address or directory, the old one must have
+            // stopped. Otherwise it may still be serving elsewhere, so unclean recovery has to wait
+            // for its lease to expire (rule 11 in `docs/concepts/replication.md`).
             if !join.resources.excludes(&before.resources) {
                 map.awaits_leases = Some(index);
             }
@@ -173,7 +211,8 @@ pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChang
             }
         }
     };
-    // The node's previous directory is now missing, unless it is the one that just joined.
+    // Install the new member. The node's previous directory is now missing, unless it is the one
+    // that just joined.
     let directory = member.directory;
     let before = map.members.insert(join.node.clone(), member);
     map.missing
@@ -206,7 +245,7 @@ pub(super) fn leave(
     Some(MapMemberChange::Leaving)
 }
 
-/// Removes a member. Unless it removed itself, it may still hold a lease (rule 11).
+/// Removes a member, and records its directory as missing.
 pub(super) fn remove(
     map: &mut PartitionMap,
     node: &NodeId,
@@ -214,11 +253,15 @@ pub(super) fn remove(
     reason: Removal,
 ) -> Option<MapMemberChange> {
     let gone = member_at_version(map, node, version)?.incarnation;
+    // A member that did not remove itself may only be paused or cut off, and may still be serving.
+    // Unclean recovery has to wait for its lease to expire (rule 11 in
+    // `docs/concepts/replication.md`).
     if reason != Removal::Drained {
         map.awaits_leases = Some(map.stamp.index);
     } else if !map.continues_without(node) || map.entries.lists(gone) {
-        // A node may not remove itself while an entry still lists it, or when all nodes are
-        // draining, because they then expect each other to return.
+        // A drained node must stay a member if all other nodes are leaving too, because they then
+        // expect each other to return. It must also stay while any partition still lists it as a
+        // replica.
         return None;
     }
     map.missing.extend(map.members.remove_entry(node));
@@ -235,6 +278,8 @@ pub(super) fn accept_loss(
 ) -> Option<MapMemberChange> {
     // If the version belongs to the current member, this moves its directory to `missing`.
     remove(map, node, version, Removal::Operator);
+    // Either way, the directory is now in `missing`, unless the record is outdated. Move it from
+    // there to `losses`, so that partitions stop waiting for it and it cannot rejoin.
     let position = map
         .missing
         .iter()

@@ -210,6 +210,8 @@ impl PartitionMap {
     /// this map may be missing records that its generation committed.
     #[must_use]
     pub fn next_generation(&self, id: MapId, is_exact: bool) -> Self {
+        // Every process must join the new generation again. Bumping the versions invalidates any
+        // member records that are still in flight.
         let mut map = self.clone();
         let index = self.stamp.index + 1;
         map.stamp = Stamp { map: id, index };
@@ -217,6 +219,8 @@ impl PartitionMap {
             member.has_joined = false;
             member.version = index;
         }
+        // Collect every known data directory. If records were lost, any of them could hold a
+        // replica of any partition.
         let missing = self.missing.iter().map(|(node, member)| (node, member));
         let disks = self
             .members
@@ -313,6 +317,7 @@ impl PartitionMap {
             };
             unix_us = changes.unix_us.max(unix_us);
             for change in changes.all {
+                // Keep one change per partition: the first that is based on the newest version.
                 let is_late = change.version < self.entries.of(change.partition).version;
                 let earlier = by_partition.get(&change.partition);
                 if !is_late && earlier.is_none_or(|earlier| earlier.version < change.version) {

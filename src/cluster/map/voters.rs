@@ -118,6 +118,8 @@ pub fn choose_voters(
     current: &BTreeSet<Voter>,
     candidates: &[Candidate],
 ) -> Option<BTreeSet<Voter>> {
+    // We rank the candidates in `order` and take the first `VOTERS_MAX`. Start with the current
+    // voters that are not retiring.
     let (voters, learners): (Vec<_>, Vec<_>) = candidates
         .iter()
         .partition(|candidate| current.contains(&candidate.voter));

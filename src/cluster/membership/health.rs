@@ -167,6 +167,7 @@ impl Health {
                 continue;
             };
             let is_down = member.state == MemberState::Down;
+            // A new generation means that the process restarted, even if we never saw it down.
             let has_ended = is_down || member.generation != previous.generation;
             if has_ended
                 && previous.state != MemberState::Down
@@ -231,6 +232,8 @@ impl Health {
     /// Updates and returns the verdict on whether this node is unstable.
     pub fn evaluate(&mut self, now: Duration, view: &View) -> Option<Unstable> {
         if let Some((reason, earlier)) = self.diagnose(now, view) {
+            // An ongoing episode keeps its count, and a new one soon after the last is a relapse.
+            // Each relapse doubles the cooldown.
             let relapses = match self.episode {
                 Some(last) if now < last.until => last.relapses,
                 Some(last) if now < last.until + RESET_AFTER => last.relapses + 1,
@@ -273,6 +276,8 @@ impl Health {
             let outages = flapping().map(|feedback| feedback.outages).min()?;
             return Some((Unstable::Flapping, outages - FLAPPING_OUTAGES));
         }
+        // Being slow counts against us only if most witnesses are keeping up. Otherwise the whole
+        // cluster may be overloaded.
         let punctual = self
             .valid_feedback(now)
             .filter(|feedback| !feedback.is_late);

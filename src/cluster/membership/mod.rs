@@ -1,6 +1,18 @@
 //! Gossip membership and failure detection, based on SWIM with suspicion (A. Das et al., "SWIM",
 //! DSN 2002).
 //!
+//! SWIM detects a failure as follows:
+//!
+//! 1. Each node periodically probes one member. If there is no response, it asks a few other
+//!    members to probe that member on its behalf.
+//! 2. If those probes fail too, the node marks the member as *suspect* and gossips the suspicion.
+//! 3. A member that is still up *refutes* the suspicion by gossiping a higher *incarnation number*.
+//!    This counter is unrelated to the incarnations in the partition map.
+//! 4. If no refutation arrives in time, the member is declared *down*.
+//!
+//! A *record* is what gossip carries about one member: its identity, incarnation number and state.
+//! A *seed* is a configured peer address, through which a node finds the cluster.
+//!
 //! The `foca` crate implements SWIM itself. This module adds:
 //!
 //! - **Exchanges.** A node periodically requests a peer's full member list. This anti-entropy
@@ -258,6 +270,9 @@ impl RecordFilter {
         if identity.id != self.identity.id {
             return true;
         }
+        // The record has our node ID but is not our current identity. Remember it if it is the
+        // newest such process so far, or if that process is now confirming what we only knew
+        // second-hand.
         let known = self
             .duplicate
             .as_ref()
@@ -383,6 +398,8 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for FilteringCodec<C> {
 
     fn decode_header(&mut self, buf: impl Buf) -> Result<Header<Identity>, C::Error> {
         let mut header = self.codec.decode_header(buf)?;
+        // Messages for indirect probes name a third node, which we must validate as well as the
+        // sender.
         let subject = match &header.message {
             Message::PingReq { target, .. } | Message::IndirectAck { target, .. } => Some(target),
             Message::IndirectPing { origin, .. } | Message::ForwardedAck { origin, .. } => {
@@ -396,8 +413,8 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for FilteringCodec<C> {
         if !subject.is_none_or(|subject| record_filter.validate(subject))
             || !record_filter.admits(&sender, true)
         {
-            // A codec can only drop a packet by returning an error. However, foca drops packets
-            // that appear to come from the node itself.
+            // We want to drop this packet, but a codec can only do that by returning an error.
+            // Instead, we make it look as if we sent it ourselves, because foca drops such packets.
             header.src = record_filter.identity.clone();
         }
         Ok(header)
@@ -745,6 +762,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             let none = std::iter::empty();
             let _ = self.foca.apply_many(none, false, &mut self.runtime);
         }
+        // Rebuild the member list from foca's records, and publish it if it differs from the view.
         let member_of = |record: Record| Member {
             state: record.state(),
             ..Member::clone(record.id())
@@ -823,6 +841,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     /// A node never stops contacting its seeds, because after a network partition they may be its
     /// only route to the other side.
     fn exchange(&mut self) {
+        // Schedule the next round, sooner if the cluster may still be forming.
         let alone = self.foca.num_members() == 0;
         let mut interval = EXCHANGE_INTERVAL;
         let digest = self.digest();
@@ -842,6 +861,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         // Add jitter, because the nodes may have started at the same time.
         interval = interval.mul_f64(self.rng.random_range(0.8..=1.2));
         self.exchange_at = self.runtime.now + interval;
+        // Choose this round's targets.
         let count = self.seeds.len();
         let seeds = (0..count).sample(&mut self.rng, if alone { count } else { EXCHANGE_FANOUT });
         let live = if self.runtime.health.may_be_unstable(self.runtime.now) {
@@ -859,6 +879,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             .filter(|record| record.state() != State::Alive)
             .sample(&mut self.rng, EXCHANGE_FANOUT);
         let members: Vec<Record> = live.into_iter().chain(unreachable).cloned().collect();
+        // Send the requests. They include our full member list only if we are alone.
         let known = if alone { self.records() } else { Vec::new() };
         for seed in seeds {
             self.send_exchange(Target::Seed(seed), known.clone());

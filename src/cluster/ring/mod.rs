@@ -167,6 +167,7 @@ impl Ring {
     /// Panics if there are more than 65,536 nodes, or 2^31 points or more. Member admission
     /// enforces lower limits on both.
     pub fn build(seed: Seed, partitions: Partitions, mut nodes: Vec<RingNode>) -> Self {
+        // Sort by ID and then by descending weight, so that deduplication keeps the largest weight.
         nodes.sort_unstable_by(|a, b| (&a.id, b.weight, &a.zone).cmp(&(&b.id, a.weight, &b.zone)));
         nodes.dedup_by(|next, kept| next.id == kept.id);
         assert!(nodes.len() <= 1 << 16, "a ring has at most 65,536 nodes");
@@ -328,6 +329,7 @@ fn place_replicas(
     let mut loads = vec![0_u32; nodes.len()];
     let mut owned = loads.clone();
     for slot in 0..len {
+        // Loads accumulate across slots, so a node's capacity is based on all slots so far.
         let total_slots = u64::from(partitions.count()) * (slot as u64 + 1);
         let capacity = |node: &RingNode| {
             (total_slots * u64::from(node.weight) * LOAD_MAX_PERCENT).div_ceil(total_weight * 100)
@@ -422,8 +424,10 @@ fn candidates(
     let hashes = points.iter().map(|point| point.hash);
     ring.batch_add(hashes.zip(0_usize..).collect());
     let midpoint = 1 << (partitions.shift() - 1);
-    // A list is filled in rounds, each of which takes one node from every zone. It needs all nodes
-    // from the complete rounds, and the first few from the final round.
+    // To spread replicas across zones, a list is filled in rounds, each of which takes one node
+    // from every zone that has one left. We need all nodes from the complete rounds, and the first
+    // few from the final round. For example, with three large zones and `len` = 8, two complete
+    // rounds supply six nodes and the final round supplies two.
     let is_complete = |rounds: &usize| zones.supply(*rounds) < len;
     let rounds = (1..len).take_while(is_complete).count();
     let full_rounds_len = zones.supply(rounds);
@@ -442,6 +446,7 @@ fn candidates(
             if list.contains(&node) {
                 continue;
             }
+            // A zone's first node belongs to round 0, its second to round 1, and so on.
             let is_same_zone = |other: &&NodeIndex| zones.zone(**other) == zones.zone(node);
             let round = list.iter().filter(is_same_zone).count();
             if round <= rounds || list.len() < len {

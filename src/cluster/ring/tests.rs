@@ -34,11 +34,13 @@ fn numbered_nodes(count: usize) -> Vec<RingNode> {
     (1..=count).map(|i| node(&format!("n{i}"), 1)).collect()
 }
 
+/// Builds a ring with 2^15 = 32,768 partitions, the maximum. `Partitions` holds the exponent, not
+/// the count.
 fn ring_of(nodes: &[RingNode]) -> Ring {
     Ring::build(Seed::for_cluster(CLUSTER), Partitions(15), nodes.to_vec())
 }
 
-/// Builds a ring with few partitions, for tests that need many rings.
+/// Builds a ring with only 2^11 = 2,048 partitions, for tests that need many rings.
 fn small_ring_of(nodes: &[RingNode]) -> Ring {
     let partitions = Partitions(11);
     Ring::build(Seed::for_cluster(CLUSTER), partitions, nodes.to_vec())
@@ -331,6 +333,7 @@ fn partitions_are_equal_ranges_of_hashes() {
     for bits in [1, 3, 15] {
         let partitions = Partitions(bits);
         let count = 1_u16 << bits;
+        // This is 2^64 / `count`, computed in two steps because 2^64 does not fit in a `u64`.
         let width = (1 << 63) / u64::from(count) * 2;
         for partition in [0, 1, count / 2, count - 1] {
             let first = u64::from(partition) * width;
@@ -361,6 +364,7 @@ fn no_node_greatly_exceeds_its_fair_share() {
 
 #[test]
 fn a_join_moves_about_one_nth_of_the_partitions() {
+    // `share` is one node's fair share of the 32,768 partitions.
     for (count, share) in [(10, 3276.8), (100, 327.68)] {
         let before = ring_of(&numbered_nodes(count - 1));
         let after = ring_of(&numbered_nodes(count));
@@ -393,6 +397,8 @@ fn shares_match_the_distribution_of_users() {
 fn weights_give_proportional_shares() {
     let ring = ring_of(&[node("a", 1), node("b", 2), node("c", 4), node("d", 8)]);
     for (slot, weight) in [1.0, 2.0, 4.0, 8.0].into_iter().enumerate() {
+        // The weights add up to 15, so `got` is 1 for an exactly fair share. The upper bound is
+        // `LOAD_MAX_PERCENT` (1.12), plus a margin because capacities round up to whole partitions.
         let got = ring.share(slot) * 15.0 / weight;
         assert!((0.85..1.121).contains(&got), "{slot}: {got}");
     }
@@ -491,12 +497,16 @@ proptest! {
         theirs.batch_add(points.into_iter().map(TestPoint).collect());
         let owned = loads(&ring, 1);
         let weights: u32 = nodes.iter().map(|node| u32::from(node.weight)).sum();
+        // A node is full at `LOAD_MAX_PERCENT` (112%) of its fair share of the 2,048 partitions.
         let is_full = |id: &str| {
             let index = ring.nodes.iter().position(|node| node.id.as_str() == id).unwrap();
             let share = 2048.0 * f64::from(ring.nodes[index].weight) / f64::from(weights);
             f64::from(owned[index]) >= 1.12 * share
         };
         for partition in ring.partitions.all() {
+            // Start at the partition's midpoint. The top 11 bits of a hash select the partition, so
+            // each one spans 2^53 hashes. Then walk clockwise, collecting up to `PREFERENCE_MAX`
+            // (8) distinct nodes.
             let mut key = (u64::from(partition.0) << 53) + (1 << 52);
             let mut expected: Vec<&str> = Vec::new();
             while expected.len() < nodes.len().min(8) {

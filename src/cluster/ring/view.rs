@@ -174,7 +174,7 @@ impl View {
     /// Creates the view of node `me`.
     ///
     /// The ring consists of the members that are neither down nor draining. It omits
-    /// [excluded](Self::stands_aside) members, and members that reject replicas unless all of them
+    /// [excluded](Self::is_excluded) members, and members that reject replicas unless all of them
     /// do.
     ///
     /// # Panics

@@ -36,6 +36,8 @@ pub(super) fn choose<N, Z: PartialEq>(
             .filter(|other| zone_of(other) == zone)
             .count()
     };
+    // Pick the cheapest node, or the first of several, and move it into the slot without reordering
+    // the others.
     let costs = remaining
         .iter()
         .map(|node| (replicas_in_zone(node), is_full(node)));

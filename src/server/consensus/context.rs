@@ -52,8 +52,11 @@ pub(super) enum Departure {
     Staying,
     /// The process is shutting down but remains a member and a voter. It only transfers leadership.
     Restarting,
+    /// The process is leaving permanently, and marks itself as leaving in the map.
     Draining,
+    /// The drain has finished, and the node asks the coordinator to take away its vote.
     Resigning,
+    /// The node submits the record that removes it from the map.
     Removing,
 }
 

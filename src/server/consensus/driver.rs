@@ -3,6 +3,22 @@
 //! The driver feeds it the state of gossip and Raft, persists its acceptor state, and sends its
 //! requests. It also owns the Raft lifecycle: Raft runs while the node participates in a
 //! generation, and stops when the node promises a ballot or adopts another map.
+//!
+//! Each iteration of the main loop polls the state machine, calls `flush` to carry out its
+//! decisions, publishes the node's status, and waits for the next event. `flush` always saves
+//! before it sends, so that a crash cannot undo anything that a peer relies on.
+//!
+//! # Terms
+//!
+//! - *Generation*: one Raft group, created by a bootstrap.
+//! - *Ballot*: a Paxos attempt to create the next generation. A node that *promises* a ballot
+//!   reports its log to the proposer, so that log must not change afterward.
+//! - *Acceptor state*: the node's voter identity, its map's ancestry, and what it has promised and
+//!   accepted.
+//! - *New voter*: a fresh Raft identity. A node takes one if it may have forgotten a vote.
+//! - *Temporary learner*: an in-memory, non-voting identity under which the node keeps following
+//!   the map while it cannot write its log.
+//! - *Confirmation*: a response to a lease request, which shows that the coordinator has a quorum.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -234,6 +250,8 @@ impl Driver {
             .collect();
         let is_coordinator = self.raft_state.leadership().is_coordinator;
         let now = context.now();
+        // On the coordinator, find the live nodes that are not requesting leases. They may have a
+        // different map or none, so the state machine sends them a `Hello`.
         let mut without_lease = Vec::new();
         if is_coordinator && let Some(instance) = self.raft_state.instance() {
             let lease_clients = instance.lease_clients.borrow();
@@ -301,6 +319,8 @@ impl Driver {
                 let response =
                     self.with_bootstrap(|bootstrap, env| bootstrap.handle_request(env, request));
                 self.flush().await;
+                // The proposer relies on a promise or an acceptance, so we send one only if it was
+                // saved. Otherwise we do not respond at all.
                 let is_binding = matches!(
                     response,
                     BootstrapResponse::Promise(_) | BootstrapResponse::Accepted(_)
@@ -328,14 +348,16 @@ impl Driver {
     /// Brings the disk and Raft in line with the state machine, and only then sends its requests.
     /// This ensures that no peer observes state that a crash could undo.
     async fn flush(&mut self) {
-        // A disk failure is flagged before it makes Raft fail. Reading Raft's state first ensures
-        // that it is not mistaken for a failure of Raft itself.
+        // First, handle failures. A failed disk also makes Raft fail, but the disk is flagged
+        // first. We read the two in the opposite order, so that we never blame Raft for a disk
+        // failure.
         let has_raft_failed = self.raft_state.leadership().has_failed;
         if self.disk.as_ref().is_some_and(Disk::has_failed) && self.saved.take().is_some() {
             self.stop_raft().await;
         } else if has_raft_failed {
             self.replace_failed_voter().await;
         }
+        // Install any adopted map, and save it together with the acceptor state.
         let outputs = self.bootstrap.take_outputs();
         for output in &outputs {
             if let Output::Adopt { snapshot, reason } = output {
@@ -346,13 +368,17 @@ impl Driver {
         if !self.is_saved() {
             self.save().await;
         }
+        // Run Raft, unless an operator has abandoned this node's directory.
         if self.context.router.cluster.peer_filter().is_forced_out() {
-            // The nodes that were forced out may still have a quorum among themselves.
+            // The abandoned nodes may still have a quorum among themselves, so we cannot count on
+            // our lease running out.
             return self.stop_storing().await;
         }
         if self.bootstrap.votes() {
             self.start_raft().await;
         }
+        // Finally, perform the remaining actions. `Hello` and `Fetch` commit us to nothing, so they
+        // are safe to send even if saving failed.
         for output in outputs {
             match (output, self.raft_state.instance()) {
                 (Output::Send { node, request }, _) => {
@@ -415,7 +441,8 @@ impl Driver {
         if self.context.now() < self.save_at {
             return;
         }
-        // Probe the disk first, so that a failed attempt does not interrupt the temporary learner.
+        // Rewriting the log requires stopping Raft. If a temporary learner is running, the disk has
+        // failed before, so try a write first to avoid interrupting the learner for nothing.
         let is_writable = match &self.raft_state {
             RaftState::Running {
                 paused: Some(log), ..
@@ -543,6 +570,8 @@ impl Driver {
                 .iter()
                 .filter(|member| member.state != MemberState::Down)
         };
+        // Missing seeds and members only block the first bootstrap, so report none once we have a
+        // map.
         let mut seeds = self.seeds.borrow().nodes(&view);
         let has_map = !matches!(self.raft_state, RaftState::NoMap);
         seeds.retain(|(_, node)| {
@@ -612,6 +641,8 @@ impl Driver {
             .store
             .close()
             .expect("only this function closes a store");
+        // If a temporary learner was running, go back to the real voter's log and bring it up to
+        // date.
         let log = match paused {
             Some(own) => own.caught_up(log.applied),
             None => log.compacted(),
@@ -629,6 +660,7 @@ impl Driver {
         let map = log.applied.map.stamp.map;
         let mut voter = acceptor.voter.clone();
         let voter_tag = self.disk.as_ref().map(|_| voter.tag);
+        // Choose the store. We may act as our real voter only if our state is safely on disk.
         let paused = (!self.is_saved()).then(|| log.clone());
         let counters = Arc::clone(context.router.counters());
         let store = if paused.is_some() {
@@ -643,6 +675,8 @@ impl Driver {
         } else {
             Store::new(acceptor, RaftLog::clone(log), self.disk.clone(), counters)
         };
+        // If Raft fails to start because of the disk, the next `flush` handles that. Otherwise the
+        // log is unusable, so we keep only the applied map and continue as a new voter.
         let Some(raft) = start_raft(map, voter.clone(), &store, context.network.clone()).await
         else {
             store.close();
@@ -653,6 +687,8 @@ impl Driver {
                 RaftState::Stopped(RaftLog::from_snapshot(log.applied.clone()).into());
             return self.replace_failed_voter().await;
         };
+        // Share the instance with the other tasks, and spawn those that live only as long as it
+        // does.
         let instance = Arc::new(RaftInstance {
             map,
             voter,

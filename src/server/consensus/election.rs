@@ -3,6 +3,13 @@
 //! This task replaces openraft's election timer. That timer only measures silence, and on a heavily
 //! loaded machine even a healthy coordinator is often silent. This task also considers gossip, the
 //! link to the coordinator and the last lease renewal, and backs off after each failed election.
+//!
+//! On each iteration, a node that is not the leader goes through these steps:
+//!
+//! 1. If the coordinator contacted us within `LEADER_STICKINESS`, do nothing.
+//! 2. If it is silent but otherwise looks healthy, keep waiting, up to `RAFT_LEASE`.
+//! 3. Otherwise, end Raft's leader lease on this node, so that we can vote for another candidate.
+//! 4. After a random delay, start an election ourselves.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -56,6 +63,8 @@ pub(super) async fn run(instance: &RaftInstance, context: &Context) {
             sleep(LEADER_STICKINESS / 4).await;
             continue;
         }
+        // The coordinator is silent, so schedule an election. If one has already been attempted,
+        // allow it a full election timeout. Otherwise a short random delay is enough.
         let is_contested = !vote.committed || attempts > 0;
         if last_vote.replace(vote.clone()) != Some(vote.clone()) {
             // The vote changed, so an election is in progress. Restart the timer.

@@ -208,8 +208,11 @@ impl RaftInstance {
         quietly(handler).await
     }
 
-    /// Handles a lease request on the coordinator. A lease is granted only after a quorum has
-    /// confirmed that this node is still the leader (rule 11).
+    /// Handles a node's request for a lease, its time-limited permission to serve stored data.
+    ///
+    /// We may have been deposed without knowing it, and a newer coordinator may have removed the
+    /// node. We therefore ask a quorum to confirm that we are still the leader before we consult
+    /// the map (rule 11 in `docs/concepts/replication.md`).
     pub async fn grant_lease(&self, lease_request: LeaseRequest) -> Result<Reply, Status> {
         if !self.raft.is_leader() {
             return Err(Status::failed_precondition(
@@ -231,11 +234,13 @@ impl RaftInstance {
             ));
         }
         let map = Arc::clone(&self.store.applied().borrow().map);
+        // Grant the lease only to the process and incarnation that the map currently lists.
         let has_lease = map.members.get(node).is_some_and(|member| {
             let is_same = member.token == lease_request.token && member.has_joined;
             is_same && Some(member.incarnation) == lease_request.incarnation
         });
         self.lease_clients.send_if_modified(|lease_clients| {
+            // Record the grant. Returning false avoids waking the subscribers.
             if has_lease && let Some(client) = lease_clients.get_mut(node) {
                 client.leased_at = Some(Instant::now());
             }

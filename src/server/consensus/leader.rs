@@ -3,6 +3,12 @@
 //! While this node is the Raft leader, it runs two loops. One writes the records that
 //! [`Coordinator`] decides on. The other maintains the Raft membership: it adds a learner for every
 //! node that requests a lease, and chooses the voters.
+//!
+//! The Raft membership is called the *electorate*. A new node enters it as follows:
+//!
+//! 1. The node requests a lease, and we remember it as a *lease client*.
+//! 2. We add it as a *learner*, which receives the log but does not vote.
+//! 3. Once it has caught up and joined the map, `choose_voters` may promote it to a voter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,6 +52,8 @@ const UNREACHABLE_AFTER: Duration = Duration::from_secs(6);
 /// Runs the coordinator's loops during every term in which this node is the leader. Never returns.
 pub(super) async fn run(instance: &RaftInstance, context: &Context) {
     let mut states = instance.raft.server_metrics();
+    // Waits until our leadership differs from `before`. A term is identified by the vote that made
+    // us the leader, and is `None` while we are not the leader.
     let mut next_term = async |before: &Option<Vote>| loop {
         let term = {
             let state = states.borrow_and_update();
@@ -58,6 +66,7 @@ pub(super) async fn run(instance: &RaftInstance, context: &Context) {
             std::future::pending::<()>().await;
         }
     };
+    // Whenever the term changes, cancel the current work and start over with fresh state.
     let mut term = None;
     loop {
         let leader_term = term.clone().map(|vote| LeaderTerm {
@@ -147,6 +156,8 @@ impl LeaderTerm<'_> {
             let view = self.context.network.view();
             let electorate = &state.head.electorate;
             let candidates = self.candidates(electorate, &state.map, &view, &clients);
+            // Take at most one action, and then reassess. A leadership transfer takes priority over
+            // a membership change.
             let mut delay = TICK;
             if Instant::now() >= next_transfer_at
                 && let Some(successor) = self.successor(electorate, &candidates, &clients)
@@ -191,6 +202,8 @@ impl LeaderTerm<'_> {
             let lease_request = lease_clients
                 .get(&voter.node)
                 .map(|client| &client.lease_request);
+            // Start with Raft's view of the voter's health. If its node now requests leases under
+            // another identity, this one is no longer running.
             let is_replaced =
                 lease_request.is_some_and(|lease_request| lease_request.voter != *voter);
             let is_down = seen.is_none_or(|seen| seen.state == MemberState::Down);
@@ -199,12 +212,15 @@ impl LeaderTerm<'_> {
                 Health::Late if is_down => Health::Dead,
                 health => health,
             };
+            // A dead voter is merely away if it can return with its log: it has a disk, and any
+            // identity that replaced it is only a temporary learner.
             let is_temporary = lease_request.is_some_and(|request| request.is_temporary);
             let keeps_log =
                 member.is_some_and(|member| member.has_disk) && (is_temporary || !is_replaced);
             if health == Health::Dead && keeps_log && !electorate.learners.contains(voter) {
                 health = Health::Away;
             }
+            // Then decide whether it will remain in the cluster, which a promotion requires.
             let stays = lease_request
                 .zip(member)
                 .is_some_and(|(lease_request, member)| {
@@ -328,6 +344,7 @@ fn next_change(
         // The previous coordinator left a joint configuration behind. Complete that change.
         return Some(ChangeMembers::ReplaceAllVoters(voters.clone()));
     }
+    // Every node that requests leases and is still up should receive the log.
     let is_up = |client: &&LeaseClient| {
         let seen = view.member(&client.lease_request.voter.node);
         client.at.elapsed() < RESPONSIVE_WITHIN

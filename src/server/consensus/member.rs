@@ -1,5 +1,16 @@
 //! The tasks that every node runs as a member of the map: joining, renewing its lease, forwarding
 //! records to the coordinator, and publishing its [`MapState`].
+//!
+//! A newly started node goes through these steps:
+//!
+//! 1. Once Raft is running, the node requests a *lease*, its time-limited permission to serve
+//!    stored data. The first request is denied, but prompts the coordinator to send it the log.
+//! 2. The node submits a `Join` record until its map lists this process as a member. That gives it
+//!    an *incarnation*, the identity under which the map tracks its replicas.
+//! 3. The node requests a lease for that incarnation, and renews it every two seconds.
+//! 4. If the node leaves permanently, it submits the records that mark it as leaving and remove it.
+//!
+//! A *token* is the random number by which the map recognizes this process.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -57,6 +68,8 @@ impl MemberTask {
                 drop(instances.changed().await);
                 continue;
             };
+            // The token changes when this process moves to another cluster, which it has yet to
+            // join.
             self.has_joined &= self.registration.token == instance.token;
             self.registration.token = instance.token;
             self.registration.inherited.clone_from(&instance.inherited);
@@ -188,8 +201,9 @@ async fn maintain_lease(context: &Context, instance: &RaftInstance) {
             resigns: *departures.borrow_and_update() >= Departure::Resigning,
         };
         let renewal = async {
-            // Measure the lease from before the request, so that it expires here no later than the
-            // coordinator assumes (rule 11).
+            // The coordinator counts the lease from when it grants it. We count from before the
+            // request, so that we stop serving no later than the coordinator assumes (rule 11 in
+            // `docs/concepts/replication.md`).
             let requested_at = context.now();
             let has_lease =
                 request_lease(context, instance, coordinator.as_ref(), lease_request).await;
@@ -211,6 +225,7 @@ async fn maintain_lease(context: &Context, instance: &RaftInstance) {
                 retry = RETRY_MAX.min(2 * retry);
             }
         };
+        // Renew immediately if our incarnation, the coordinator or our departure stage changes.
         let has_changed =
             |now: &MapState| now.incarnation != incarnation || now.coordinator != coordinator;
         tokio::select! {
@@ -231,6 +246,8 @@ async fn request_lease(
 ) -> Option<bool> {
     let request = Request::RenewLease(instance.map, lease_request);
     let reply = context.call(coordinator?, request).await;
+    // Tell the election timer whether that node still acts as the coordinator. Only a reply or an
+    // explicit rejection shows that, so other errors leave the flag unchanged.
     let is_rejection = |status: &Status| status.code() == Code::FailedPrecondition;
     if reply.as_ref().err().is_none_or(is_rejection) {
         context
@@ -256,6 +273,7 @@ pub(super) async fn forward_records(context: Arc<Context>, mut queue: mpsc::Rece
             continue;
         };
         let is_local = coordinator == *context.router.me();
+        // Drop records for another generation, and never forward a record a second time.
         let batch = batch.filter(|submission| {
             submission.map == instance.map && (is_local || !submission.is_forwarded)
         });

@@ -8,6 +8,20 @@
 //! [`MapState`]. All tasks run on a dedicated thread, so that message traffic and ticks cannot
 //! delay a heartbeat. Disk syncs run on other threads.
 //!
+//! A change to the map takes this path:
+//!
+//! 1. A node submits a *record*, which is a command for the map's state machine.
+//! 2. The node forwards the record to the *coordinator*, which is the Raft leader.
+//! 3. The coordinator appends it to the Raft log. Every node receives that log, either as one of up
+//!    to five *voters* or as a non-voting *learner*.
+//! 4. Once the record is committed, each node applies it and publishes a new `MapState`. Records
+//!    can be lost on the way, so the submitter retries until it sees the change.
+//!
+//! Each Raft group is one *generation* of the map. The *bootstrap* protocol creates the first
+//! generation, and another whenever a majority of the voters lose their logs.
+//!
+//! # Modules
+//!
 //! - `driver` runs the bootstrap protocol, and starts and stops each Raft `instance`.
 //! - `member` joins the map, renews this node's lease and forwards submitted records.
 //! - `leader` does the coordinator's work, and `election` decides when to replace the coordinator.
@@ -103,6 +117,7 @@ impl MapHandle {
             .data_dir
             .as_ref()
             .map(|path| MapFiles::new(path, config));
+        // Recover the Raft log and the directory's identity from disk.
         let found = files.as_ref().map(MapFiles::read_log).unwrap_or_default();
         let mut found = RecoveredLog::from_file(found);
         // The log's file name normally records this as well, but not if the disk was read-only.
@@ -122,6 +137,7 @@ impl MapHandle {
             .as_ref()
             .and_then(|log| log.applied.map.members.get(router.me()));
         let local_identity = LocalIdentity::new(identity, joined.map(|member| member.token));
+        // Describe this process for the record with which it joins the map.
         let me = setup.views.borrow().me().cloned();
         let me = me.expect("a starting node is in its own view");
         let registration = Registration {
@@ -140,6 +156,7 @@ impl MapHandle {
             is_leaving: false,
             has_drained: false,
         };
+        // Create the shared state and spawn the tasks.
         let disk = files.map(|files| {
             let (disk, writer) = Disk::new(files, Arc::clone(&router));
             tasks.spawn_essential("map files", writer);
@@ -248,6 +265,8 @@ impl MapHandle {
         if is_futile(&map_states.borrow()) {
             return;
         }
+        // A node that is only restarting keeps its vote and its membership. We just wait briefly
+        // until another node is the coordinator.
         if *self.0.departure.borrow() < Departure::Draining {
             self.depart(Departure::Restarting);
             let has_successor =

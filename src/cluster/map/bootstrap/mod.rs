@@ -5,6 +5,30 @@
 //! can. Otherwise, the nodes agree on the next generation in a single-decree Paxos round.
 //! `docs/concepts/replication.md` specifies the protocol, and `tests/models` model-checks it.
 //!
+//! A bootstrap normally runs as follows:
+//!
+//! 1. Nodes without a coordinator exchange *reports* in `Hello` requests. A report describes the
+//!    sender's map and Raft state. A node that discovers a better map fetches and adopts it.
+//! 2. If Raft cannot elect a coordinator and enough nodes are present, one node starts a *ballot*,
+//!    a numbered attempt to create the next generation, by sending `Prepare`.
+//! 3. Each node stops Raft and responds with a *promise*. The promise contains the node's log, and
+//!    commits the node to rejecting lower ballots.
+//! 4. The proposer builds a *plan*, the new generation's initial map and voters, from the most
+//!    up-to-date log, and sends it in `Accept`.
+//! 5. Once every node that promised has accepted, the proposer sends `Start`. The nodes adopt the
+//!    plan and start Raft, and the proposer campaigns to become the coordinator.
+//!
+//! # Terms
+//!
+//! - *Acceptor state*: what a node must remember across a crash, namely its voter identity, its
+//!   map's lineage, and what it has promised and accepted.
+//! - *Lineage*: a generation's ID together with those of its ancestors.
+//! - *Electorate*: the Raft voters and learners.
+//! - *Head*: the last position in a Raft log, together with the electorate at that position.
+//! - *Seed*: a peer address from this node's configuration.
+//!
+//! # Driving the state machine
+//!
 //! [`Bootstrap`] is one node's state machine. After each call into it, the driver must perform
 //! these steps in order:
 //!
@@ -442,6 +466,7 @@ impl Bootstrap {
         if env.live.binary_search(&node).is_err() {
             return;
         }
+        // If the peer has a map that we should adopt, fetch it.
         let is_fetching = self.fetched_at.is_some_and(|at| now < at + FETCH_TIMEOUT);
         if !is_fetching && adopt_reason(&self.report(env), &report, env.unix_ms).is_some() {
             self.fetched_at = Some(now);
@@ -454,6 +479,8 @@ impl Bootstrap {
         if is_working && self.acceptor.promised.is_some() && report.map_id() == self.map_id() {
             self.become_new_voter(env.unix_ms);
         }
+        // Abandon our ballot if the peer has promised a higher one, unless our plan is already
+        // chosen.
         let is_preempted = |attempt: &mut OwnBallot| {
             attempt.phase != Phase::Start && report.promised > Some(attempt.ballot)
         };
@@ -591,6 +618,8 @@ impl Bootstrap {
     /// interval grows the longer the node goes without a coordinator.
     fn send_hellos(&mut self, env: &Environment) {
         let search_time = env.now.saturating_sub(self.settled_at);
+        // Choose the recipients. A coordinator contacts only the nodes that are not requesting
+        // leases.
         let mut nodes = env.without_lease.to_vec();
         if !env.has_coordinator {
             let best = self.best_head(env);
@@ -602,6 +631,8 @@ impl Bootstrap {
             if !awaits_election {
                 nodes.extend(self.neighbors(env).cloned());
             }
+            // Contact the seeds if we know of no map at all, or if we are a voter with a disk and
+            // are no longer waiting for an election.
             if voters.is_none()
                 || (!awaits_election
                     && !env.tokens.is_empty()
@@ -615,6 +646,7 @@ impl Bootstrap {
                 nodes.extend(voters);
             }
         }
+        // Send at most one `Hello` per node and interval.
         let interval = Duration::from_millis(match search_time.as_secs() {
             _ if env.has_coordinator => 500,
             0 => 100,
@@ -683,6 +715,7 @@ impl Bootstrap {
                 participants.among_seeds(env.seeds)
             };
         };
+        // A map exists. It needs a new generation only if too few of its voters can still vote.
         let still_votes = |voter: &Voter| {
             all_reports().any(|report| report.voter == *voter && report.promised.is_none())
         };
@@ -725,11 +758,13 @@ impl Bootstrap {
             self.due_since = None;
             return;
         }
+        // If only a majority is present, give the remaining nodes time to appear.
         let majority_since = *self.majority_since.get_or_insert(now);
         if participation == Participation::Majority && now < majority_since + STRAGGLER_TIMEOUT {
             self.due_since = None;
             return;
         }
+        // Wait for our turn: one `BALLOT_STAGGER` for each participant with a lower ID, up to five.
         let me = &self.acceptor.voter.node;
         let nodes: BTreeSet<NodeId> = self
             .same_generation()
@@ -746,6 +781,7 @@ impl Bootstrap {
         if now < (*self.due_since.get_or_insert(now) + delay).max(self.backoff_until) {
             return;
         }
+        // Start a ballot that outranks every promise we know of.
         let highest = self
             .same_generation()
             .map(|peer| peer.report.promised)
@@ -786,6 +822,7 @@ impl Bootstrap {
         let now = env.now;
         let ballot = attempt.ballot;
         let is_complete = attempt.pending.is_empty();
+        // The ballot has succeeded once we and a majority of the new voters have started.
         if attempt.phase == Phase::Start {
             let has_started = |voter: &Voter| !attempt.pending.contains(&voter.node);
             let electorate = env.log.head().map(|head| head.electorate);
@@ -794,6 +831,7 @@ impl Bootstrap {
                 return None;
             }
         }
+        // Otherwise, a phase ends when every node has responded or the deadline passes.
         if !is_complete && now < attempt.deadline {
             return Some(attempt);
         }
@@ -823,6 +861,7 @@ impl Bootstrap {
             }
             Phase::Accept | Phase::Start => return None,
         };
+        // Only the nodes that promised take part in the later phases.
         attempt.pending = attempt
             .promises
             .iter()

@@ -1,5 +1,9 @@
 //! Quorum rules for a bootstrap ballot, and the choice of the plan to propose.
 //!
+//! The first generation needs a quorum of the seeds (`among_seeds`). Every later one needs a quorum
+//! of the previous generation's voters (`among_voters`). Once the promises form a quorum, `plan`
+//! builds the new map and picks its voters. The parent module defines ballots, promises and plans.
+//!
 //! A voter of the previous generation is a *survivor* if it participates under the same identity. A
 //! *successor* is a new voter on the same node, whose presence proves that the old voter's log is
 //! gone.
@@ -129,6 +133,9 @@ impl<'a> Participants<'a> {
                 .get(&voter.node)
                 .filter(|member| member.has_disk)
         };
+        // For a diskless voter, a later process or identity on the same node is a successor. A
+        // voter with a disk needs one that runs on its directory, or else the original could still
+        // return with its log.
         let has_successor = |voter: &Voter| match (self.by_node.get(&voter.node), durable(voter)) {
             (None, _) => false,
             (Some(successor), None) => successor.voter.since.max(successor.process) > voter.since,
@@ -143,7 +150,8 @@ impl<'a> Participants<'a> {
             self.is_survivor(voter) || self.forced.contains(&voter.node) || has_successor(voter)
         };
         let mut uncounted = electorate.voters().filter(|voter| !counts(voter));
-        // An absent disk may hold records that no participant has.
+        // If the survivors may lack committed records, an absent voter's disk could hold them. We
+        // then proceed without that voter only if an operator has forced a removal.
         let needs_consent =
             !self.is_exact(electorate) && uncounted.any(|voter| durable(voter).is_some());
         if electorate.voters().all(counts) {
@@ -178,6 +186,7 @@ pub(super) fn plan(proposer: &Proposer, promises: &[Promise]) -> Option<Arc<Plan
         tokens: &promise.tokens,
     });
     let participants = Participants::new(all, proposer.forced);
+    // Build the new map from the most up-to-date log, or from scratch for the first generation.
     let (lineage, map) = if let Some(parent) = proposer.parent {
         let best = promises
             .iter()
@@ -195,6 +204,8 @@ pub(super) fn plan(proposer: &Proposer, promises: &[Promise]) -> Option<Arc<Plan
                 member.resources.directory = Some(tag);
             }
         }
+        // Record the losses that the operator accepted. A node that has come back with its
+        // directory stays a member.
         for node in proposer.forced {
             let member = map.members.get(node);
             let has_returned =
