@@ -1,20 +1,33 @@
 //! Fetches the conversation entries that the client missed while it was disconnected.
 //!
 //! A member receives a room's entries (messages and changes) without a `join`, but nodes replay
-//! nothing when a member connects. The client therefore requests the user's room list on every
-//! connection. The first list establishes a position in each room. On later connections, the client
-//! fetches the history from that position for each room with new entries. It cannot use `join` for
-//! this, because other users would see it join.
+//! nothing when a member connects. A `join` would replay them, but other users would see us join,
+//! so we use history requests instead:
 //!
-//! While a room is *behind*, its live entries are skipped, since the history includes them. The
-//! room becomes *live* again once a page reaches the end of the history and covers every skipped
-//! entry. The most recent skipped entries are buffered, so that they can still be delivered if the
-//! history request is rejected.
+//! 1. On every connection, we request the user's room list. The first list only establishes our
+//!    position in each room.
+//! 2. After a reconnect, each room waits for the list (`AwaitingList`). If our position covers the
+//!    room's `top`, we missed nothing and the room is `Live` again. Otherwise, it is `Behind`.
+//! 3. For each room that is behind, we request the history after our position (`Fetching`).
+//! 4. Meanwhile, we skip the room's live entries. Delivering them would put them ahead of the
+//!    missed ones, and the history includes them anyway.
+//! 5. The room becomes `Live` once a page reaches the end of the history and covers every skipped
+//!    entry.
 //!
-//! The room list can overtake live entries, and the user may read messages on another device, so
-//! neither a room's `top` nor its read position shows what this client has received. Until the
-//! first entry arrives, the client instead uses the `start` position from the room list or the
-//! `member` event. The node sends the session every entry after `start`.
+//! The most recent skipped entries are buffered, so that they can still be delivered if the history
+//! request is rejected.
+//!
+//! # Terms
+//!
+//! - A *live entry* is one that the node pushes to us, as opposed to one in a history page.
+//! - A position *covers* another if it is at or after it in the same epoch.
+//! - `top` is the end of the room's stream at the time of the room list.
+//! - `start` comes from the room list or a `member` event. The node sends this session every entry
+//!   after it.
+//!
+//! Until a room's first entry arrives, we use `start` as our position there. Neither `top` nor the
+//! user's read position shows what this client has received: the room list can overtake live
+//! entries, and the user may read messages on another device.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -154,6 +167,7 @@ impl TrackedRoom {
         let is_empty = listed.last.is_none() && listed.unread == 0;
         let read = if is_empty { top.clone() } else { listed.read };
         match (&self.state, self.position().cloned()) {
+            // The room has nothing to catch up on, and only needs a position for next time.
             (State::Live { .. }, None) => self.start = Some(start),
             (State::AwaitingList, delivered) => {
                 // With no position in this room, fetch whatever the user has not read.
@@ -161,6 +175,7 @@ impl TrackedRoom {
                     self.start_no_later_than(start);
                     self.start_no_later_than(read);
                 }
+                // If we already have everything up to the end of the room, we missed nothing.
                 self.state = if self
                     .position()
                     .is_some_and(|position| position.covers(&top))
@@ -170,6 +185,7 @@ impl TrackedRoom {
                     State::Behind
                 };
             }
+            // We were waiting only for the read position, so the fetch can start.
             (State::Discovered, _) => {
                 self.start_no_later_than(read);
                 self.state = State::Behind;
@@ -203,6 +219,7 @@ impl CatchUp {
     /// Restarts catch-up on a new connection.
     pub fn on_welcome(&mut self, now: Instant, is_reconnect: bool) {
         for room in self.rooms.values_mut() {
+            // Skipped entries prove that a room is behind. Otherwise, the list has to tell us.
             room.state = match room.state {
                 State::Discovered => State::Discovered,
                 _ if room.has_skipped => State::Behind,
@@ -258,6 +275,8 @@ impl CatchUp {
 
     /// Returns the initial state for a room discovered through the room list or a live entry.
     fn initial_state(&self) -> State {
+        // We can only have missed entries if there was an earlier connection. Once the list is
+        // complete, any room that we learn about is new.
         let may_be_behind = self.is_reconnect && self.listing.is_some();
         if may_be_behind {
             State::AwaitingList
@@ -277,6 +296,7 @@ impl CatchUp {
         let has_position = room.position().is_some();
         match &mut room.state {
             State::Live { delivered } => match delivered {
+                // We already have this entry, typically because a history page overtook it.
                 Some(delivered) if delivered.covers(at) => return false,
                 // Positions in different epochs are not comparable, so only the history can show
                 // whether this entry was already delivered.
@@ -286,7 +306,11 @@ impl CatchUp {
                     return true;
                 }
             },
+            // There may be missed entries before this one. We know where to fetch from, so there is
+            // no need to wait for the list.
             State::AwaitingList if has_position => room.state = State::Behind,
+            // We have no position. Start just before this entry, and let the list move the start
+            // further back if the user has older unread messages.
             State::AwaitingList => {
                 room.start_no_later_than(Position::new(&at.epoch, at.offset.saturating_sub(1)));
                 room.state = if is_listing {
@@ -295,6 +319,7 @@ impl CatchUp {
                     State::Behind
                 };
             }
+            // The page in flight may end before this entry, so remember how far we must fetch.
             State::Fetching { skipped, .. } => *skipped = Some(at.clone()),
             State::Discovered | State::Behind => {}
         }
@@ -407,6 +432,7 @@ impl CatchUp {
     pub fn requests(&mut self, now: Instant, random: &mut StdRng) -> Vec<Vec<u8>> {
         self.due = None;
         let mut texts = Vec::new();
+        // Request the next page of the room list, unless one is already in flight.
         if let Some(listing) = &mut self.listing
             && listing.pending_id.is_none()
         {
@@ -417,6 +443,8 @@ impl CatchUp {
             };
             texts.push(request.encode());
         }
+        // Use the free slots for history requests, starting with the rooms that have live entries
+        // waiting.
         let free_slots = REQUESTS_MAX
             - self
                 .rooms
@@ -480,6 +508,7 @@ impl CatchUp {
         is_joined: impl Fn(&str) -> bool,
         random: &mut StdRng,
     ) {
+        // Record the page's memberships, and update each room that we have not joined.
         let mut next = Listing {
             is_partial: self
                 .listing
@@ -507,6 +536,8 @@ impl CatchUp {
             self.listing = Some(next);
             return;
         }
+        // That was the last page. Rooms that were not on the list will not get a read position from
+        // it, so fetch them from the `start` that they have.
         for room in self.rooms.values_mut() {
             if room.state == State::Discovered {
                 room.state = State::Behind;
@@ -540,6 +571,7 @@ impl CatchUp {
         let is_missing_entries =
             matches!(&room.state, State::Fetching { skipped: Some(at), .. } if !end.covers(at));
         let is_behind = more || is_missing_entries;
+        // Keep only those of the room's buffered entries that a later page has yet to cover.
         let is_later = |at: &Position| is_behind && at.epoch == end.epoch && at.offset > end.offset;
         self.buffered.retain(|entry| {
             !belongs_to(entry, name) || entry.stream_and_position().1.is_some_and(is_later)

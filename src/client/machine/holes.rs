@@ -1,9 +1,12 @@
 //! Tracks failed appends, so that a later append cannot leave a *hole* in an open message.
 //!
-//! After an append fails, the node rejects all later appends to that message, but it remembers the
-//! failure only for the duration of the session. On subsequent connections, the client enforces the
-//! same rule itself: later appends fail until the failed ones are retried in order and with their
-//! original IDs.
+//! Suppose that the application appends A, B and C to a message, and B fails. If C were accepted,
+//! readers would see "AC", with a hole where B belongs. The node prevents this by rejecting all
+//! later appends to that message, but it remembers the failure only for the duration of the
+//! session.
+//!
+//! We therefore record the failure as well, and enforce the same rule on subsequent connections:
+//! later appends fail until the failed ones are retried in order and with their original IDs.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -95,6 +98,7 @@ impl AppendHoles {
             .0
             .get(append.target)
             .filter(|hole| !hole.is_known_to_node)?;
+        // Find the first earlier append that failed and is not being retried.
         let before = &hole.failed[..hole.count_before(append)];
         let FailedAppend { id, failure, .. } =
             before.iter().find(|failed| !is_pending(&failed.id))?;
@@ -159,6 +163,7 @@ impl AppendHoles {
         let Some(hole) = self.0.get_mut(append.target) else {
             return;
         };
+        // `index..end` is this append's own record, or an empty range if it never failed.
         let index = hole.count_before(append);
         let end = index + usize::from(hole.index_of(append.id).is_some());
         hole.failed.drain(if is_duplicate { index } else { 0 }..end);

@@ -5,6 +5,29 @@
 //! connection's queue, and closes the connection by dropping the queue. Events stay queued in the
 //! machine until the application consumes them.
 //!
+//! # The normal case
+//!
+//! 1. A timer fires in `tick`, and the machine produces an `Attempt` for a configured node. That
+//!    node may redirect us, which produces another attempt.
+//! 2. The `welcome` arrives. We rejoin our rooms, start fetching missed conversation entries, and
+//!    send the requests that have no reply yet.
+//! 3. The application submits a request. We keep it in `requests` until its reply arrives, so that
+//!    we can resend it on another connection.
+//! 4. The node pushes an entry. We drop it if it is a duplicate, and otherwise queue it as an
+//!    event. If automatic acks are on, an inbox entry is acknowledged after the application takes
+//!    it.
+//! 5. If the connection is lost, we back off and return to step 1, resuming from the last position
+//!    that we received.
+//!
+//! # Terms
+//!
+//! - The *driver* is the code that owns the sockets and timers, and calls the machine.
+//! - An *entry* is a message, or a *change* to one, such as an edit, append or reaction.
+//! - A *notice* is an event that does not belong to a stream, such as `Connected`.
+//! - To *settle* a request is to hand its final result to the caller.
+//! - The *dedupe window* is how long nodes recognize a retried change as a duplicate.
+//! - A *round* is one connection attempt on each configured node. We back off between rounds.
+//!
 //! # Connections
 //!
 //! Up to three connections exist at a time:
@@ -561,6 +584,7 @@ impl Machine {
             current.response_deadline = None;
             match input {
                 Input::Text(Ok(message), text) => {
+                    // Any message that reports overload pauses our requests.
                     if let Some(retry_after) = message
                         .failure()
                         .and_then(|failure| self.overload_delay(failure))
@@ -604,6 +628,7 @@ impl Machine {
             Input::Text(Ok(message), _) => message.failure().and_then(Failure::retry_after),
             Input::Activity | Input::Text(..) | Input::Ended(_) => None,
         };
+        // If the node asked us to back off, avoid it until then, whatever happens to this attempt.
         if let Some(retry_after) = retry_after {
             let until = now + jittered(retry_after, self.random.random());
             self.busy_until
@@ -635,6 +660,7 @@ impl Machine {
 
     /// Promotes the candidate to the current connection, and lets the previous one linger.
     fn handle_welcome(&mut self, now: Instant, mut candidate: Connection, welcome: Welcome) {
+        // Check whether the node has identified us as a different user than before.
         if self.welcomed && welcome.user.as_ref().is_some_and(|user| *user != self.user) {
             let error = Error::OtherUser {
                 node: candidate.node.clone(),
@@ -657,6 +683,7 @@ impl Machine {
                 request.settle(Err(SendError::Unknown(error.clone())));
             }
         }
+        // The attempt succeeded, so reset the retry state.
         let is_reconnect = std::mem::replace(&mut self.welcomed, true);
         if is_reconnect {
             self.stats.reconnects += 1;
@@ -670,6 +697,7 @@ impl Machine {
         if !self.is_flapping {
             self.backoff.reset();
         }
+        // Adopt the node's limits, and make the candidate the current connection.
         let heartbeat = welcome
             .heartbeat_ms
             .map_or(DEFAULT_HEARTBEAT, Duration::from_millis);
@@ -689,6 +717,8 @@ impl Machine {
         let node = welcome.node;
         let recovered = welcome.recovered;
         self.push_notice(Event::Connected { node, recovered });
+        // The new session has none of the old one's state. Restore it, starting with the rooms, so
+        // that the rejoins are sent ahead of the application's requests.
         if let Some(position) = welcome.position {
             self.inbox.advance_to(position);
         }
@@ -732,6 +762,7 @@ impl Machine {
                 member: is_member,
                 start,
             } => {
+                // If our own membership changed, start or stop tracking the room for catch-up.
                 if user == self.user && self.is_catch_up_enabled() {
                     if is_member {
                         let start = start.filter(|_| !self.rooms.contains_key(&room));
@@ -785,6 +816,7 @@ impl Machine {
                     let failure = Failure::new(Some(failure), &text.into());
                     self.events.push_back(Event::NotRejoined { room, failure });
                 }
+                // Any other error about a room is reported as a gap in its messages.
                 Some(room) => self.events.push_back(Event::RoomGap { room }),
                 None => {
                     let Failure { code, message, .. } = failure;
@@ -858,12 +890,16 @@ impl Machine {
         if !self.catch_up.is_member(name) && self.has_leave_after(0, name) {
             return false;
         }
+        // Transient messages have no position, and are never held back. A stored entry must wait if
+        // we are still fetching the entries before it.
         position
             .is_none_or(|at| !self.is_catch_up_enabled() || self.catch_up.should_deliver(name, at))
     }
 
     /// Adds a message or change to the event queue, unless it is a duplicate.
     fn push_entry(&mut self, mut entry: Entry) {
+        // Messages are deduplicated by sender and ID, and changes by position. If we track no
+        // position in a change's stream, we cannot tell, so we treat the change as new.
         let is_new = match (&entry, entry.stream_and_position()) {
             (Entry::Message(message), (stream, _)) => {
                 let wanted = !self.is_without_echo(message);
@@ -1019,6 +1055,8 @@ impl Machine {
         let bytes_max = current.message_bytes_max;
         // If the request was sent before, an earlier node may have accepted it.
         let definite = request.sent_on.is_none();
+        // The first three branches are reasons not to send the request. The last one sends it and
+        // returns.
         let (error, failure) = if bytes > bytes_max {
             let error = SendError::TooLarge {
                 bytes,
@@ -1056,6 +1094,7 @@ impl Machine {
             }
             return;
         };
+        // The request was not sent, so fail it. A failed append also blocks the appends after it.
         if let Some(request) = self.requests.remove(id) {
             if let Some(append) = request.append(id) {
                 self.holes
@@ -1082,6 +1121,7 @@ impl Machine {
     /// Completes an application request, or dispatches the reply to an internal rejoin or catch-up
     /// request.
     fn handle_reply(&mut self, now: Instant, mut reply: Box<Reply>) {
+        // `requests` holds only the application's requests, so any other ID may be an internal one.
         let Some(request) = self.requests.remove(&reply.id) else {
             if self.catch_up.is_list_request(&reply.id) {
                 return self.handle_room_list(now, &reply);
@@ -1095,6 +1135,7 @@ impl Machine {
         // retry.
         self.send_queue.remove(&request.number);
         self.pace.on_reply(request.sequence);
+        // On failure, requeue the request if the node was only overloaded. Otherwise, report it.
         if reply.error.is_some() || reply.status == "failed" {
             let mut failure = Failure::new(reply.error.take(), &reply.json);
             // An earlier attempt may have been accepted even though its receipt was lost.
@@ -1112,9 +1153,11 @@ impl Machine {
             }
             return request.settle(Err(SendError::Failed(Box::new(failure))));
         }
+        // The request succeeded. Update our own state before reporting the result.
         if let Some(append) = request.append(&reply.id) {
             self.holes.record_success(now, append, reply.duplicate);
         }
+        // Record a join, unless the application has since asked to leave the room.
         if let (Some(joined), RequestKind::Join { room, rewinds }) = (&reply.joined, &request.kind)
             && !self.has_leave_after(request.number, room)
         {
@@ -1139,6 +1182,7 @@ impl Machine {
     fn fail_requests(&mut self, error: &Error, connection: Option<ConnectionId>) {
         let is_lost = |request: &Pending| connection.is_none_or(|id| request.depends_on(id));
         for (_, mut request) in self.requests.extract_if(|_, request| is_lost(request)) {
+            // A request that was sent and has no reply may or may not have been executed.
             let failed = match (request.rejection.take(), request.sent_on) {
                 (Some(rejection), _) => SendError::Failed(rejection),
                 (None, Some(_)) => SendError::Unknown(error.clone()),
@@ -1306,6 +1350,9 @@ impl Machine {
         let is_configured = redirects == 0;
         let is_rejected = is_configured && error.is_final();
         self.rejections = if is_rejected { self.rejections + 1 } else { 0 };
+        // Decide whether to stop. We do if every configured node has rejected us permanently. A
+        // client that has never connected also stops after one failed round, unless `keep_trying`
+        // is set or a gateway is briefly down.
         let is_gateway_down = is_configured
             && matches!(&error, Error::Rejected { status, .. } if (502..=504).contains(status))
             && now.saturating_duration_since(self.started) < GATEWAY_RETRY_PERIOD;
@@ -1317,6 +1364,7 @@ impl Machine {
             return self.finish(error);
         }
         self.nodes.rotate_left(1);
+        // Try the next node immediately, and back off only once the round is over.
         let has_more = self.tried < nodes;
         self.retry_at = Some(if has_more { now } else { self.next_round(now) });
     }
@@ -1496,6 +1544,7 @@ impl Machine {
             let room = name.to_owned();
             self.events.push_back(Event::RoomGap { room });
         }
+        // If catch-up was tracking the room, take over its position and deduplication state.
         let room = self.rooms.entry(name.to_owned()).or_insert_with(|| {
             let mut stream = self.catch_up.untrack(name).unwrap_or_default();
             stream.set_seen_max(self.options.seen_max);
@@ -1625,6 +1674,7 @@ impl Machine {
             room: room.to_owned(),
         };
         self.events.push_back(gap);
+        // Skip the buffered entries that we have already received from a history page.
         for entry in self.catch_up.release(room) {
             let positions = self
                 .catch_up
@@ -1656,6 +1706,7 @@ impl Machine {
                 .catch_up
                 .schedule_retry(now, Some(room), &mut self.random);
         }
+        // Without a page, retrying will not help, so we give up on the missed entries.
         let (Some(entries), Some(end)) = (reply.messages, reply.joined) else {
             return self.abort_catch_up(room);
         };

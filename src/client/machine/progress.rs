@@ -45,6 +45,7 @@ impl Stream {
     /// Records that every entry up to `position` has been received.
     pub fn advance_to(&mut self, position: Position) {
         position.advance(&mut self.received);
+        // With nothing queued, the application has nothing left to consume up to this position.
         if self.queued == 0 {
             self.consumed.clone_from(&self.received);
         }

@@ -103,6 +103,7 @@ impl Admission {
         let is_full = self.connections >= self.connections_max;
         let rejecting = self.rejecting;
         let address = self.address(from, now);
+        // Find the first limit that the connection exceeds, or admit it if there is none.
         let limit = if is_limited && !connects.take(&mut address.connects, now) {
             Limit::Rate
         } else if is_limited && address.connections >= per_address_max {
@@ -114,6 +115,8 @@ impl Admission {
             self.connections += 1;
             return AdmissionVerdict::Admitted;
         };
+        // Sending an error keeps the connection open for a while, so those connections are limited
+        // too. Beyond that limit, we close without a response.
         let is_greedy = is_limited && address.rejecting >= REJECTING_PER_ADDRESS_MAX;
         if limit == Limit::Rate && tls || is_greedy || rejecting >= REJECTING_MAX {
             return AdmissionVerdict::Dropped(limit);

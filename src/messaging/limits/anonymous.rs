@@ -27,6 +27,7 @@ impl AnonymousIds {
     /// Returns a new ID. `address` is `None` for a client that is exempt from per-address limits,
     /// which gets its own account.
     pub fn issue(&self, address: Option<IpAddr>, random: u64) -> UserId {
+        // Hash the address if there is one, and otherwise the random number.
         let account = self.0.hash_one(address.ok_or(random));
         UserId::anonymous(account, random)
     }
@@ -112,6 +113,7 @@ impl AnonymousSessions {
         per_user_max: usize,
     ) -> Result<(), AnonymousLimit> {
         let account = self.accounts.get_mut(account_of(user.as_str()));
+        // Only a new peak changes the totals.
         let peak = self.peaks.get_mut(&session).filter(|peak| **peak < count);
         let (Some(account), Some(peak)) = (account, peak) else {
             return Ok(());

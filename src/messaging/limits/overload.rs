@@ -1,12 +1,20 @@
 //! Overload detection: decides which messages to reject when this node or a stream's owner cannot
 //! keep up.
 //!
-//! A [`MessageBacklog`] counts the messages waiting at one stage of the send path. As in `CoDel`
-//! (RFC 8289), the stage is overloaded only if even the fastest message in an interval waited
-//! longer than a target delay, so neither a burst nor a partition failover counts as overload. An
-//! overloaded backlog is limited to the number of messages that it can finish within the target
-//! (Little's law). Senders with the most [`RecentWork`] are rejected first, which leaves capacity
-//! for light users.
+//! A [`MessageBacklog`] counts the messages waiting at one stage of the send path. It normally has
+//! no limit. Every 100 ms, `adjust` looks at the interval that just ended:
+//!
+//! 1. The interval was *late* if even its fastest message waited for the target delay or longer, as
+//!    in `CoDel` (RFC 8289).
+//! 2. The stage is *overloaded* if two intervals in a row were late, and the backlog is large and
+//!    not shrinking. Neither a burst nor a partition failover meets that test.
+//! 3. An overloaded backlog is limited to the number of messages that it can finish within the
+//!    target (Little's law). At 10,000 messages per second and a target of 50 ms, that would be
+//!    500.
+//! 4. The limit is lifted once it has not been needed for two seconds.
+//!
+//! While there is a limit, senders with the most [`RecentWork`] are rejected first, which leaves
+//! capacity for light users.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -136,6 +144,7 @@ impl MessageBacklog {
         if elapsed < INTERVAL {
             return;
         }
+        // Collect this interval's measurements, and update the throughput estimate.
         let finished = self.finished.swap(0, Relaxed);
         let len = self.len.load(Relaxed);
         let shortest = Duration::from_micros(self.shortest_us.swap(u64::MAX, Relaxed));
@@ -148,6 +157,7 @@ impl MessageBacklog {
         if is_in_use || !self.is_limited() || rate > previous.rate {
             previous.rate += (rate - previous.rate) / RATE_INTERVALS;
         }
+        // Decide whether the stage is overloaded.
         let is_late = finished > 0 && shortest >= tolerance.target;
         // All messages are also late after a burst or a failover, but in those cases the backlog
         // shrinks on its own.
@@ -159,6 +169,7 @@ impl MessageBacklog {
         if is_overloaded || is_in_use && finished > 0 && shortest >= tolerance.target / 4 {
             previous.needed_at = now;
         }
+        // Set the limit for the next interval, or lift it if the cooldown has passed.
         let limit = if is_overloaded || self.is_limited() && now < previous.needed_at + COOLDOWN {
             // If messages finish faster than the target, this exceeds the current backlog, so the
             // limit grows again as the load allows.
@@ -233,6 +244,8 @@ impl TypicalSender {
     /// The factor is 1 for a typical sender, 2 for a sender with a quarter of the typical work, 3
     /// for a sixteenth, and at most 4. A sender with twice the typical work or more gets 0.5.
     pub fn limit_factor(&mut self, recent_work: f64) -> f64 {
+        // A moving average of logarithms gives the geometric mean. Each halving of the sender's
+        // work relative to that mean adds 0.5 to the factor.
         let own = recent_work.max(1.0).log2();
         let typical = self.log2_of_work.get_or_insert(own);
         *typical += (own - *typical) / TYPICAL_REQUESTS;

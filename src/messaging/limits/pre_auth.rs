@@ -1,5 +1,8 @@
 //! A memory budget for connections that have not yet authenticated.
 //!
+//! Each such connection registers as a *holder*, reports its size as it grows, and is removed when
+//! it no longer needs the memory.
+//!
 //! When the budget is exceeded, the oldest holders are evicted, because a legitimate client needs
 //! its memory only briefly. Rejecting the newest instead would let a few stalled requests lock
 //! everyone else out.

@@ -1,4 +1,12 @@
 //! Token buckets, which enforce an average rate while allowing bursts.
+//!
+//! Instead of counting tokens, a bucket stores the time at which it will be full again. Each event
+//! pushes that time back by one interval, and is allowed if the time stays within `burst` intervals
+//! of now. Refilling therefore needs no timer.
+//!
+//! For example, at 10 events per second with a burst of 5, five simultaneous events push the time
+//! 500 ms ahead. A sixth has to wait 100 ms. If we charge it anyway, those 100 ms are the source's
+//! *debt*.
 
 use std::time::Duration;
 
@@ -53,6 +61,7 @@ impl Rate {
         let now = nanoseconds(now);
         let cost = self.interval_ns.saturating_mul(u64::from(events));
         let full_at = bucket.0.max(now).saturating_add(cost);
+        // Anything beyond `burst_end` is debt.
         let burst_end = now.saturating_add(self.burst_ns);
         bucket.0 = full_at.min(burst_end.saturating_add(nanoseconds(PAUSE_MAX)));
         Duration::from_nanos(bucket.0.saturating_sub(burst_end))

@@ -1,11 +1,21 @@
 //! Per-user CPU budgets, in microseconds. All of a user's sessions on a node share one budget.
 //!
-//! The budget is charged with [measured](CpuCounter) time and a few [estimates](super::work). While
-//! a user is in debt, the node stops reading from the user's sessions, but rejects nothing. The
-//! debt outlives the sessions, so reconnecting does not clear it.
+//! The budget is a token bucket that refills at a fixed rate:
+//!
+//! 1. A session does some work, and then charges the [measured](CpuCounter) time and a few
+//!    [estimates](super::work) to the budget.
+//! 2. If that overdraws the bucket, the user is in *debt*. We express the debt as the time that the
+//!    bucket needs to recover.
+//! 3. While the user is in debt, the node stops reading from the user's sessions, but rejects
+//!    nothing. The sessions then resume one after another, each in its own *turn*.
+//!
+//! The debt outlives the sessions, so reconnecting does not clear it.
 //!
 //! Measurement comes too late for work that touches all of a user's rooms, because a hundred
 //! sessions could start it simultaneously. Such work is [booked](UserBudget::book) in advance.
+//!
+//! Anonymous clients have no lasting user ID, so those from one address share an *account*, which
+//! has one user's budget. All accounts also draw on a common `AnonymousBudget`.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -152,6 +162,8 @@ impl UserBudget {
     /// together, the session that caused the debt could always go first and starve the others.
     pub fn queue_for_turn(&self, debt: Duration, now: Duration) -> Duration {
         let turns_end = &mut locked(&self.usage).turns_end;
+        // Wait for both the debt and the turns already scheduled, and then claim the next turn. If
+        // it is too far off, wake at the cap without claiming one.
         let wait = turns_end.saturating_sub(now).max(debt);
         if wait <= PAUSE_MAX {
             *turns_end = now + wait + debt;
@@ -177,6 +189,7 @@ impl UserBudget {
         now: Duration,
     ) -> Option<Duration> {
         let usage = &mut *locked(&self.usage);
+        // Bookings queue behind the work that has already been charged.
         usage.booked = usage.booked.max(usage.bucket);
         rate.book(&mut usage.booked, cost, wait_max, now)
     }

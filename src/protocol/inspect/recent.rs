@@ -1,5 +1,8 @@
 //! A bounded log of a node's recent rejections and session closes, which lets operators investigate
 //! them after the fact.
+//!
+//! Each entry counts against the quota of an *account*, which the caller identifies with a stream
+//! key. Queries select entries by *subject*, meaning the user or room that they involve.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -46,6 +49,8 @@ impl RecentActivity {
     pub fn push(&mut self, account: StreamKey, mut activity: Activity, now: Duration) {
         let account_seqs = self.accounts.get(&account).map_or(&[][..], Vec::as_slice);
         let earlier = |seq: &u64| &self.entries[seq].activity;
+        // Choose the entry to remove, if any: a duplicate of the new one, the account's oldest if
+        // it is at its quota, or the oldest overall if the log is full.
         let replaced = if let Some(duplicate) = account_seqs
             .iter()
             .rfind(|seq| activity.is_duplicate_of(earlier(seq)))

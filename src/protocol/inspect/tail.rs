@@ -1,8 +1,9 @@
 //! Tails, which stream the live activity of a user or room from every node.
 //!
-//! The node that serves the operator polls all nodes. Each poll drains what the polled node has
-//! collected and renews the tail's lease there. As a result, a new node is picked up by its first
-//! poll, and nothing needs cleaning up when the operator or the serving node disappears.
+//! The node that serves the operator polls all nodes. The first poll makes a node start collecting
+//! activity under a five-second *lease*. Each later poll drains what the node has collected, and
+//! renews the lease. As a result, a new node is picked up by its first poll, and nothing needs
+//! cleaning up when the operator or the serving node disappears.
 //!
 //! Each batch also carries a running total of activities, which a [`TailCursor`] uses to work out
 //! how many were lost to a full buffer or a dropped response.
@@ -170,6 +171,7 @@ impl TailCursor {
         } else {
             0
         });
+        // Whatever the node counted since our last batch, but did not include in this one, is lost.
         if let missing @ 1.. = expected.saturating_sub(batch.activity.len() as u64) {
             let detail = "the tail could not deliver all events";
             batch.activity.push(gap(detail, Some(missing)));

@@ -133,6 +133,7 @@ impl FileGroup {
             };
             let counters = Arc::clone(counters);
             let gauges = Arc::clone(gauges);
+            // Reading files blocks, so move the group to a blocking thread and take it back after.
             let checked = tokio::task::spawn_blocking(move || {
                 let is_reloaded = self.check(&counters, &gauges, is_requested);
                 (self, is_reloaded)

@@ -320,6 +320,7 @@ pub(crate) type PeerTls = Reloadable<Credentials>;
 /// have been verified with it. The nodes reconnect immediately.
 pub(super) fn load(config: &Config, files: &mut Files) -> Loaded<Credentials> {
     let PeerAuthConfig { ca, cert, key, .. } = &config.peers;
+    // Use the certificate files if a CA is configured, and otherwise the cluster secret.
     let paths = [("peer-ca", ca), ("peer-cert", cert), ("peer-key", key)].into_iter();
     let paths = paths.filter_map(|(key, path)| Some((key, path.as_ref()?)));
     let secret = config.peers.secret.iter().filter(|_| ca.is_none());
@@ -329,10 +330,13 @@ pub(super) fn load(config: &Config, files: &mut Files) -> Loaded<Credentials> {
     let mut accepted: Vec<TrustAnchor<'static>> = Vec::new();
     let mut revoked = CancellationToken::new();
     files.load(paths, move |files| {
+        // Three files are the CA, certificate and key. A single file holds the secrets.
         let mut new = match <&[LoadedFile; 3]>::try_from(files) {
             Ok(files) => Credentials::from_files(files, &node)?,
             Err(_) => files[0].parse(|file| Credentials::from_secret(file, &cluster, &node))?,
         };
+        // Every connection holds a clone of `revoked`. Canceling it closes the existing
+        // connections, and `take` leaves a fresh token for later ones.
         if accepted.iter().any(|ca| !new.roots.roots.contains(ca)) {
             tracing::info!(%node, "a peer CA or secret was removed; closing all peer connections");
             std::mem::take(&mut revoked).cancel();

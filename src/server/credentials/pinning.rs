@@ -99,6 +99,8 @@ impl ServerCertVerifier for PinningVerifier {
                 now,
             );
         }
+        // The certificate is pinned, so it needs no chain. We still check its dates and, if
+        // required, its name.
         let (_, certificate) = x509_parser::parse_x509_certificate(presented)
             .map_err(|_| CertificateError::BadEncoding)?;
         check_time(&certificate, now)?;

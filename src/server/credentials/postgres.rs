@@ -57,6 +57,7 @@ impl PostgresLogin {
                 config,
                 checks_name,
             } = files[0].parse(parse_url)?;
+            // The second file, if there is one, is `--postgres-ca`.
             let roots = files
                 .get(1)
                 .map(|file| file.parse(RootCertificates::from_pem));

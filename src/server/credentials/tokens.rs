@@ -2,6 +2,14 @@
 //!
 //! The fetching itself is in `backend/keys.rs`. This module lets a token with an unknown key
 //! trigger a fetch and wait for it.
+//!
+//! 1. We check the token's signature against the keys that we have. Usually, that is all.
+//! 2. If no key verifies it, we request a fetch from each *provider* (a URL in `--jwt-keys`) that
+//!    could have the key, and check again as each fetch ends.
+//! 3. A fetch is *conclusive* if it started after the token arrived. If every provider completes
+//!    such a fetch and the signature still fails, the token is invalid.
+//! 4. If a fetch fails, times out or is rate-limited, we cannot tell whether the token is valid, so
+//!    the client gets a retryable error.
 
 use std::sync::{Arc, Mutex};
 
@@ -107,6 +115,7 @@ impl TokenKeys {
         now: u64,
     ) -> Result<(), TokenError> {
         let token = attempt.token;
+        // Continue only if the check failed in a way that a new key could fix.
         let error = attempt.claims.as_ref().err();
         let error = error.filter(|_| !self.providers.is_empty());
         let Some(key) = error.and_then(|error| Keyring::missing_key(token, error)) else {
@@ -121,11 +130,13 @@ impl TokenKeys {
         if attempt.retry_with(self.keys()) || candidates.is_empty() {
             return Ok(());
         }
+        // Do not fetch keys for a token that we would reject anyway, such as an expired one.
         Keyring::check_unverified(token, config, now)?;
         let _permit = self
             .waiting
             .try_acquire()
             .map_err(|_| TokenError::KeysUnavailable)?;
+        // Fetch from all candidates concurrently, and check the signature after each result.
         let mut fetches: FuturesUnordered<_> = candidates
             .into_iter()
             .map(|provider| fetch_from(provider))
@@ -145,6 +156,8 @@ impl TokenKeys {
                 None => all_succeeded = false,
             }
         }
+        // `Ok` lets the signature error in `attempt` stand. That is only right if no fetch failed
+        // or was still running at the deadline.
         if all_succeeded && fetches.is_empty() {
             Ok(())
         } else {

@@ -4,6 +4,17 @@
 //! holds a *lease*, which records why it is allowed and ends it when that permission expires.
 //! Leases granted by the backend are renewed by a callback shortly before they expire, and lapse if
 //! the backend does not respond.
+//!
+//! For example, if the backend allows a join with a `for_ms` of 60 s:
+//!
+//! 1. The lease expires after 60 s, and its renewal is due after 50 s.
+//! 2. If the backend approves the renewal, a new lease replaces this one.
+//! 3. If the callback fails, we retry it a second later, until the lease expires.
+//!
+//! When the token or the rules change, we authorize each subscription again. The outcome selects
+//! `allowed`, `allowed_by_membership` or `pending_confirmation` to compute the new lease.
+//!
+//! These leases are unrelated to the lease that a node holds from the coordinator.
 
 use std::time::{Duration, Instant};
 
@@ -142,6 +153,8 @@ impl Lease {
     /// The approval may already be old when the lease starts, because it came from the cache or had
     /// to wait for other rooms in the same request.
     fn with_renewal_window(self, now: Instant) -> Self {
+        // The renewal is sent at `renew_at`, or now if that has passed. A lease that is never
+        // renewed gets `None` here, which leaves `ends_at` unchanged.
         let earliest_end = self
             .renew_at
             .and_then(|at| at.max(now).checked_add(RESPONSE_TIME_MIN));
@@ -161,6 +174,8 @@ impl Lease {
     /// callback.
     #[must_use]
     pub fn allowed(self) -> Self {
+        // Keep an expiry that came from a subscription token or the API. Drop one that came from a
+        // callback, because the backend no longer decides.
         let has_own_end = matches!(self.basis, Basis::SubscriptionToken | Basis::Backend);
         Self {
             is_renewing: self.is_renewing,

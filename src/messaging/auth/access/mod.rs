@@ -1,16 +1,29 @@
 //! Client authorization: which rooms and users a client may join, send to and look up.
 //!
-//! The first rule that matches the room or user selects the [`Source`] of the decision. If no rule
-//! matches, the token decides, so a user whose token grants no permissions can do nothing. Backends
-//! and application handlers are not restricted.
+//! `Access::decide` authorizes a request in these steps:
 //!
-//! Room membership grants additional permissions, which only a `nobody` rule can override.
+//! 1. The first rule that matches the room or user selects the [`Source`] of the decision. If no
+//!    rule matches, the token decides, so a user whose token grants no permissions can do nothing.
+//! 2. The source yields a verdict: allow, reject, or ask the backend. This module builds the
+//!    callbacks to the backend and caches their responses, while the server sends them.
+//! 3. If the user is a member of the room, the membership allows reading and, with write
+//!    permission, sending. Only a `nobody` rule can override that.
+//!
+//! For example, take a rule for `news:*` with `join = "anyone"` and no `send` key. Every user may
+//! join `news:sport`, but sending there takes a token claim such as `"rooms":{"news:*":"w"}`, or a
+//! membership with write permission.
 //!
 //! An anonymous client may only do what a rule allows for `public`, or join a room for which it has
-//! a subscription token.
+//! a subscription token. Backends and application handlers are not restricted.
 //!
-//! A rule can also delegate the decision to the backend. This module builds those callbacks and
-//! caches their responses, while the server sends them.
+//! # Terms
+//!
+//! - The *subject* is the client that wants to act: its user, claims and membership.
+//! - A *grant* is the token permission that an action would need, such as read access to one room.
+//! - The *basis* of a subscription is how it came about, such as a client request or a claim.
+//! - A *subscriber* is a session that has joined the room. A *member* is a user who belongs to it,
+//!   whether or not they are connected.
+//! - A *subscription token* is a token, signed by the backend, that admits a client to one room.
 
 mod lease;
 mod moderation;
@@ -186,6 +199,7 @@ impl Access {
         // Rules do not apply to broadcasts, or to users under `--insecure-users`.
         let ruled_grant = grant.as_ref().filter(|_| !is_open);
         let rule = ruled_grant.and_then(|grant| self.rules.matched(subject, &action, grant));
+        // Select the source of the decision. Only a broadcast has no grant.
         let source = match &grant {
             None if self.clients_may_broadcast => Source::Anyone,
             None => Source::Nobody,
@@ -210,6 +224,8 @@ impl Access {
         } else {
             source
         };
+        // If the token decides, look for an entry in its `rooms` or `users` claim that matches the
+        // name and has the required permission.
         let permissions = grant
             .as_ref()
             .and_then(|grant| subject.permissions(grant.is_room));
@@ -226,6 +242,8 @@ impl Access {
             };
         let has_permission =
             source == Source::Token && permissions.zip(grant).is_some_and(is_granted);
+        // Turn the source into a verdict. The order matters: only `public` admits anonymous
+        // clients.
         let verdict = match source {
             Source::Public => AccessVerdict::Allowed,
             _ if is_anonymous => AccessVerdict::Rejected,
@@ -267,6 +285,7 @@ impl Access {
         action: Action<'a>,
     ) -> Decision<'a> {
         let mut decision = self.decide_by_rules(subject, action);
+        // Check whether the basis allows the action even if the rules alone do not.
         let is_allowed = match basis {
             Basis::Request | Basis::Membership => false,
             Basis::ChannelClaim => {
@@ -290,6 +309,7 @@ impl Access {
             && decision.source != Source::Nobody
             && !decision.is_no_longer_claimed
         {
+            // The `else` branch handles a read-only member who is trying to send.
             if !grant.is_write || permissions == ringpost_chat::Permissions::ReadWrite {
                 if decision.verdict != AccessVerdict::Allowed {
                     decision.verdict = AccessVerdict::Allowed;
@@ -305,6 +325,10 @@ impl Access {
     }
 
     /// Returns the condition that the room's owner must verify for a send that `decision` allowed.
+    ///
+    /// Our view of the membership may be stale. If the verdict relies on it, the owner therefore
+    /// checks the membership again.
+    ///
     /// `is_member` indicates whether the decision took a membership into account.
     pub fn send_condition(&self, decision: &Decision<'_>, is_member: bool) -> SendCondition {
         if decision.depends_on_membership() {
@@ -493,6 +517,8 @@ impl fmt::Display for Decision<'_> {
             AccessVerdict::AskBackend => "the backend decides whether",
         };
         write!(f, "{verdict} to {action}: ")?;
+        // Give the most specific reason that applies: membership, a withdrawn claim, the room's
+        // name, anonymity, and finally the rule or token.
         match self.membership_effect {
             MembershipEffect::Nothing => {}
             MembershipEffect::Allowed => return f.write_str("the user is a member"),
@@ -655,6 +681,7 @@ impl Rules {
             let reason = reason.to_owned();
             Err(RulesError::Rule { name, reason })
         };
+        // The syntax is valid. Now check the constraints that deserialization cannot express.
         if let Some(invalid) = rules
             .namespaces
             .iter()
@@ -702,6 +729,7 @@ impl Rules {
     /// Returns a warning for each rule whose options are shadowed by an earlier rule. If the node
     /// accepts anonymous clients (`has_anonymous`), also warns when no rule allows them anything.
     pub fn warnings(&self, has_anonymous: bool) -> Vec<String> {
+        // Pair each rule's name with whether the rule sets any option.
         let rooms = self.room.iter().map(|rule| {
             let has_limits = rule.messages.or(rule.bytes).is_some() || rule.age.is_some();
             (
@@ -815,6 +843,7 @@ impl Rules {
             .room
             .iter()
             .find(|rule| covers_room(&rule.name, grant.name, Some(subject)))?;
+        // Use the rule's key for this action, and fall back to `join` if it has none.
         let own = match action {
             Action::History { .. } => rule.history,
             Action::RoomPresence { .. } => rule.presence,
@@ -1137,6 +1166,8 @@ impl ResponseCache {
     pub fn get(&self, now: Instant, callback: &Callback) -> Option<TimedResponse> {
         let cached = self.by_digest.get(&callback.digest())?;
         let invalidated_at = self.invalidated_at.get(&callback.user).copied();
+        // The callback must have been sent after both cutoffs. `None` compares less than any time,
+        // so a missing cutoff always passes.
         let is_valid = Some(cached.requested_at) > invalidated_at.max(self.all_invalidated_at)
             && now.saturating_duration_since(cached.received_at) < cached.term();
         is_valid.then_some(*cached)

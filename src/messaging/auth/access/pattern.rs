@@ -45,6 +45,9 @@ fn match_glob(pattern: &str, name: &str, subject: Option<&Subject<'_>>) -> Optio
     let Some((start, rest)) = pattern.split_once('*') else {
         return (substitute(pattern, subject)? == name).then_some(());
     };
+    // The text before the first `*` must be a prefix, and the text after the last one a suffix. The
+    // pieces in between must appear in order. We split before substituting, so a `*` in a user ID
+    // or claim is not a wildcard.
     let (middle, end) = rest.rsplit_once('*').unwrap_or(("", rest));
     let name = name.strip_prefix(&*substitute(start, subject)?)?;
     let mut name = name.strip_suffix(&*substitute(end, subject)?)?;

@@ -221,8 +221,10 @@ impl Key {
     /// has 2,048 (RFC 7518, section 3.3) to 8,192 bits, and the exponent is odd and has 2 to 33
     /// bits. *ring* cannot verify signatures with any other key.
     fn from_rsa(modulus: &[u8], exponent: &[u8]) -> Option<Self> {
+        // Strip leading zeros, so that the lengths reflect the actual sizes.
         let [modulus, exponent] = [modulus, exponent]
             .map(|number| &number[number.iter().take_while(|byte| **byte == 0).count()..]);
+        // Read the exponent as an integer, and fail if it overflows.
         let append = |value: u64, byte: &u8| Some(value.checked_mul(256)? + u64::from(*byte));
         let value = exponent.iter().try_fold(0, append)?;
         let are_odd = modulus.last()? % 2 == 1 && value % 2 == 1;
@@ -285,6 +287,7 @@ impl Key {
     fn from_jwk(entry: &Value) -> Option<Self> {
         let jwk = jwk(entry)?;
         let material = DecodingKey::from_jwk(&jwk).ok()?;
+        // Rebuild the key with our own constructors, which check its size.
         let mut key = match (&jwk.algorithm, material.kind()) {
             (_, DecodingKeyKind::RsaModulusExponent { n, e }) => Self::from_rsa(n, e)?,
             (AlgorithmParameters::OctetKey(_), DecodingKeyKind::SecretOrDer(secret)) => {
@@ -300,6 +303,7 @@ impl Key {
             ) => Self::from_point(&parameters.curve, point)?,
             _ => return None,
         };
+        // Apply the restrictions that the JWK declares in `alg`, `use` and `key_ops`.
         let common = jwk.common;
         key.id = common.key_id;
         if common.key_algorithm.is_some() {

@@ -1,5 +1,9 @@
 //! Keys published by an identity provider: parses its documents, and schedules when to fetch them.
 //!
+//! We fetch the keys periodically, as often as the provider's `Cache-Control` header asks, within
+//! bounds. A token may be signed with a key that was published after our last fetch, so a token
+//! with an unknown key also triggers an *on-demand* fetch, and waits for it.
+//!
 //! *Invariant:* no matter which tokens clients present, they trigger at most [`ON_DEMAND_BURST`]
 //! fetches in a burst, and then one per [`ON_DEMAND_INTERVAL`].
 
@@ -227,6 +231,7 @@ impl Schedule {
         let retry = Duration::from_secs(2_u64.saturating_pow(self.failures)).min(RETRY_MAX);
         self.failures = lifetime.map_or(self.failures.saturating_add(1), |_| 0);
         let due_at = now + lifetime.unwrap_or(retry);
+        // An on-demand fetch may bring the next periodic fetch forward, but never postpones it.
         self.due_at = match self.phase {
             Phase::Running {
                 is_for_token: true, ..

@@ -167,6 +167,7 @@ pub struct SpentTickets(BTreeSet<(u64, u128)>);
 
 impl SpentTickets {
     fn spend(&mut self, nonce: u128, ends_at: u64, now: u64) -> Result<(), BadTicket> {
+        // Forget the tickets that expired a while ago. `redeem` rejects them by their expiry time.
         while self
             .0
             .first()

@@ -1,5 +1,15 @@
 //! Verification of user tokens, which are JSON Web Tokens (RFC 7519).
 //!
+//! A token is verified in three steps:
+//!
+//! 1. `Unverified::parse` splits it, and reads the algorithm and key ID (`kid`) from its header.
+//! 2. `Keyring::check_signature` finds a key that verifies the signature and is valid for the
+//!    token's issuer. If there is none, the caller may fetch new keys and try again.
+//! 3. `SignedClaims` validates the audience, issuer, timestamps and user.
+//!
+//! A *connection token* authenticates a session. A *subscription token* has a `channel` claim, and
+//! admits a client to that one room.
+//!
 //! `jsonwebtoken` is used only to parse JWKS keys. Its `decode` function requires a process-wide
 //! crypto provider, reads the clock, and parses untrusted JSON in the unsafe way that
 //! [`parse_object`] avoids.
@@ -230,6 +240,8 @@ impl Keyring {
     /// most once, which takes up to 1 ms (for P-521).
     pub fn check_signature(&self, token: &str) -> Result<SignedClaims, TokenError> {
         let token = Unverified::parse(token)?;
+        // Verify the signature before parsing the claims. Then check that one of the sets that
+        // verify it may be used for the claimed issuer.
         let mut signers = self.signers(&token).peekable();
         if signers.peek().is_none() {
             return Err(self.signature_error(&token));
@@ -306,6 +318,7 @@ impl SignedClaims {
         {
             return Err(TokenError::Channel);
         }
+        // The `client` claim is optional, but must be a string if it is set.
         let client = present(claims, "client").filter(|client| *client != "");
         let client = client.map(|client| client.as_str().ok_or(TokenError::Channel));
         Ok(SubscriptionToken {

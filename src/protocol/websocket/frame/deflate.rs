@@ -1,7 +1,8 @@
 //! Message compression using permessage-deflate (RFC 7692).
 //!
-//! Context takeover is disabled in both directions. Connections therefore hold no compression
-//! state, and a single compressed frame can be sent to every recipient of a message.
+//! *Context takeover*, which lets a message refer to data in earlier messages, is disabled in both
+//! directions. Connections therefore hold no compression state, and a single compressed frame can
+//! be sent to every recipient of a message.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -165,6 +166,7 @@ impl Deflated {
         // The output so far is `message[..filled]`. The rest is free space, reused across blocks.
         let mut message = Vec::new();
         let mut filled = 0;
+        // Inflates all of `input`, one block at a time, and returns the total output size so far.
         let mut read = |state: &mut zlib_rs::Inflate, mut input: &[u8]| {
             let mut blocks = 0;
             loop {
@@ -176,12 +178,15 @@ impl Deflated {
                     // Allow one byte over the limit, to detect a message that is too large.
                     message.resize(size.min(bytes_max.saturating_add(1)), 0);
                 }
+                // The inflater reports only running totals, so subtract to get this call's
+                // progress.
                 let before = (state.total_in(), state.total_out());
                 let status = state.decompress(input, &mut message[filled..], InflateFlush::Block);
                 let count = |now: u64, before| usize::try_from(now - before).unwrap_or(usize::MAX);
                 input = &input[count(state.total_in(), before.0)..];
                 filled += count(state.total_out(), before.1);
                 match status {
+                    // The buffer is full, so there may be more output. Grow it and continue.
                     _ if filled == message.len() => {}
                     Ok(_) if input.is_empty() => return Ok(filled),
                     // The sender marked a block as final, but more blocks follow.

@@ -3,6 +3,16 @@
 //! [`Decoder`] is a state machine that turns a client's bytes into complete messages. Encoding is
 //! stateless, and frames sent to clients are unmasked, so many sessions can queue clones of the
 //! same [`Bytes`].
+//!
+//! A message consists of one or more frames, called *fragments*. For each frame, the decoder:
+//!
+//! 1. Collects the header, which may be split across reads, and validates it.
+//! 2. Unmasks the payload as it arrives, and appends it to the message.
+//! 3. Emits an event if the frame has the FIN bit, and otherwise keeps the message for the next
+//!    fragment.
+//!
+//! Control frames (ping, pong and close) are never fragmented, but may arrive between the fragments
+//! of a message.
 
 mod deflate;
 mod encoder;
@@ -125,6 +135,7 @@ impl Decoder {
             let Some(mut frame) = self.frame.take() else {
                 break;
             };
+            // Consume as much of the frame's payload as has arrived.
             let (chunk, rest) = input.split_at_mut(frame.remaining.min(input.len()));
             unmask(chunk, frame.mask);
             frame.remaining -= chunk.len();
@@ -134,6 +145,8 @@ impl Decoder {
             frame
                 .message
                 .append(chunk, is_last, limits.message_bytes_max)?;
+            // Either the message is complete, or more fragments follow, or the input ended in the
+            // middle of this frame.
             if is_last {
                 let event = frame.message.event()?;
                 if event.is_message() {
@@ -160,6 +173,7 @@ impl Decoder {
             self.begin_frame(limits, mask_at)?;
             return Ok(mask_at + mask_size(&head));
         }
+        // Slow path: collect the header byte by byte. Its size is known after the second byte.
         for (index, &byte) in input.iter().enumerate() {
             self.head[usize::from(self.filled)] = byte;
             self.filled += 1;
@@ -184,6 +198,8 @@ impl Decoder {
         let is_control = matches!(opcode, OpCode::Close | OpCode::Ping | OpCode::Pong);
         let is_masked = second & MASKED != 0;
         let fin = first & FIN != 0;
+        // A length of 126 or 127 means that the real length follows, in big-endian order.
+        // `shortest` is the smallest length that may use that encoding.
         let extended_length = self.head[2..mask_at]
             .iter()
             .fold(0, |value, &byte| value << 8 | u64::from(byte));
@@ -194,6 +210,7 @@ impl Decoder {
         };
         let is_continuation = opcode == OpCode::Continuation;
         let is_deflated = self.accepts_deflate && first & RSV == COMPRESSED;
+        // Check the header against the protocol's rules.
         let violation = if first & RSV != 0 && (!is_deflated || is_continuation || is_control) {
             Some("reserved bit set without an extension")
         } else if !is_masked {
@@ -217,6 +234,8 @@ impl Decoder {
             return Err(Violation::protocol(reason));
         }
         let remaining = usize::try_from(length).map_err(|_| TOO_LARGE)?;
+        // A continuation extends the unfinished message. Any other frame starts its own, so a
+        // control frame leaves the unfinished message in place.
         let partial = self.data.take_if(|_| is_continuation);
         let mut message = partial.unwrap_or(PartialMessage {
             opcode,
@@ -226,6 +245,7 @@ impl Decoder {
             checked: 0,
         });
         message.fragments += 1;
+        // Enforce the limits now, before any of the payload is buffered.
         if !is_control {
             let bytes_max = if message.is_deflated {
                 deflated_bytes_max(limits.message_bytes_max)

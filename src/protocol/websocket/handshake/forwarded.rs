@@ -13,6 +13,7 @@ use ringpost_base::util::networks::is_in;
 /// is 0 if the entry does not include one.
 pub fn client(proxies: &[IpNet], from: SocketAddr, headers: &HeaderMap) -> SocketAddr {
     let mut client = from;
+    // Walk the entries from right to left, for as long as a trusted proxy vouches for the next one.
     let entries = headers
         .get_all("x-forwarded-for")
         .iter()

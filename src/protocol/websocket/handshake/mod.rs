@@ -159,6 +159,8 @@ fn accept_deflate(offer: &str) -> Option<(Deflate, String)> {
             Some((name, value)) => (name.trim_end(), Some(value.trim_start().trim_matches('"'))),
             None => (part, None),
         };
+        // A repeated, unknown or invalid parameter disqualifies the offer. The value is `None` if
+        // it is absent, and `Some(None)` if it is not a valid window size.
         match (name, value.map(window_bits)) {
             _ if seen.contains(&name) => return None,
             // Our inflater handles any window size, so the client's does not have to be negotiated.
