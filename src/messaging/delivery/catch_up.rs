@@ -82,7 +82,10 @@ impl CatchUpBudget {
         }
         let pages = session.pending_bytes() / PAGE_BYTES;
         let is_full = session.queued_bytes() >= PACED_BYTES;
+        // Charging 0 just reads the CPU debt, which is the time until the user is back within
+        // budget.
         let debt = session.charge(0);
+        // A `join` has a deadline, so its first page skips the round-robin and has looser limits.
         if purpose == Purpose::Join {
             let allowed = (is_token_join || !is_full)
                 && pages < JOINING_PAGES_MAX
@@ -93,6 +96,8 @@ impl CatchUpBudget {
                 FetchDecision::Later
             };
         }
+        // Any other page needs three things: it is this room's turn, the session has capacity, and
+        // whoever pays for the page has budget left.
         let has_capacity = pages < PAGES_MAX && !is_full;
         let allowed = session.change_subscriptions(|all| {
             let allowed = all.queue_for_turn(room)

@@ -1,7 +1,12 @@
 //! Inbox delivery on the session's node.
 //!
-//! Each session is a reader of its user's inbox. A session is *admitted* once the user's owner has
-//! accepted its registration.
+//! Each session is a reader of its user's inbox. In the normal case:
+//!
+//! 1. `open` registers the session with its user's owner, which may be this node.
+//! 2. The owner accepts the registration, which *admits* the session, unless the user has too many
+//!    sessions. `resume` handles the response and prepares the `welcome`.
+//! 3. The owner pushes stored messages, and `handle_delivery` queues them in the session's outbox.
+//! 4. If the user's owner changes, the session registers again from its current position.
 
 use std::sync::Arc;
 
@@ -218,6 +223,7 @@ impl<S: SessionHandle> Inboxes<S> {
             // later `Resume::Now` would skip.
             reader.resume = Some(Resume::Unread);
         }
+        // The first registration produces the `welcome`. Later ones report a gap or a new position.
         let mut welcome = None;
         match accepted.start {
             start if accepted.is_first && !session.is_welcomed() => {

@@ -80,6 +80,7 @@ impl MemberListeners {
             max = max.saturating_add(max / RESERVE);
         }
         let user_count = session.budget().member_listeners();
+        // The second condition holds only if the user's other sessions also have listeners.
         let limit = if user_count + more > percent_of(max, ctx.config.shares.node_percent)
             && user_count > session.subscriptions(Subscriptions::member_room_count)
         {

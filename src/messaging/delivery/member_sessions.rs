@@ -1,5 +1,15 @@
 //! Discovers the rooms that a session's user is a member of.
 //!
+//! When a session connects:
+//!
+//! 1. Its registration response says whether the user has any rooms. If not, we welcome it
+//!    immediately.
+//! 2. We read the user's *room index*, the list of the user's rooms, page by page from the user's
+//!    owner.
+//! 3. Once the user's CPU budget allows, the session *enters* those rooms, which starts a
+//!    membership check for each.
+//! 4. We send `welcome` when the checks have completed.
+//!
 //! A session reads its user's room index whenever it registers, and learns of later changes from
 //! announcements by the user's owner. Both sources are only *hints*. They prompt the node to
 //! *check* the membership with the room's owner, which has the final say. See
@@ -172,6 +182,8 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
             welcome,
             has_rooms,
         } = registered;
+        // The user has no rooms, or the owner cannot tell yet. Either way, there is no index to
+        // read.
         if has_rooms != Some(true) {
             if has_rooms.is_some() {
                 session.mark_index_read();
@@ -189,6 +201,7 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
             rooms: Vec::new(),
             welcome: None,
         };
+        // A new session's welcome waits for the index read and the checks that follow it.
         if let Some(welcome) = welcome {
             // A full node rejects most sessions here, before they have been announced.
             if !self.listeners.admit(ctx, &*session, 1) || book(ctx, &*session, 0).is_none() {
@@ -212,6 +225,8 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         announcement: &Announcement,
         reply_to: C,
     ) {
+        // The wait starts with one part of our own, which we complete at the end. It therefore
+        // finishes even if the user has no sessions here.
         let wait = self
             .waits
             .begin(1, ctx.now + CHECK_TIME, Wait::Announcement(reply_to));
@@ -354,6 +369,7 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         wait: Option<GatherId>,
     ) {
         if let Some(wait) = wait {
+            // One part per room, and one for `Hints::finish`.
             self.waits.add_parts(wait, rooms.len() + 1);
         }
         self.effects.push(Effect::Hints(Hints {

@@ -163,6 +163,8 @@ fn visible_from<W>(
         && let Some(conversation) = streams.live_conversation(ctx, room)
     {
         let known = conversation.member(&reader.user).map(MemberGrant::from);
+        // If we have neither a membership nor a tombstone, we may have lost the record. We then
+        // trust the reader's grant instead of treating it as stale.
         let has_record = known.is_some() || conversation.is_removed(&reader.user);
         if has_record && reader.grant.is_some() && reader.grant != known {
             return check_member(ctx, streams, room, &reader.user, version).map(ControlFlow::Break);

@@ -1,5 +1,18 @@
 //! This node's readers and their registrations with stream owners.
 //!
+//! A *reader* is a session reading its inbox, or this node reading a room for all its sessions. In
+//! the normal case:
+//!
+//! 1. `open` adds the reader, and `register` builds the request to the stream's owner.
+//! 2. `handle_response` records the position at which the owner starts the reader.
+//! 3. `handle_delivery` verifies that each delivery continues from the reader's position, and
+//!    advances that position.
+//! 4. After a gap, a reconnect or an ownership change, the reader registers again from its
+//!    position.
+//!
+//! Each registration has a new *nonce*. Deliveries and responses carry it, so we can ignore those
+//! that belong to an earlier registration.
+//!
 //! *Invariant:* every reader is either subscribed at its owner, has a registration in flight, or is
 //! scheduled to register again. If its stream is unavailable, the reader is subscribed without a
 //! position, and is said to be *waiting*.
@@ -302,6 +315,7 @@ impl<T> Readers<T> {
             accepted.checks_members = checks_members;
             reader.resume = Some(Resume::After(position));
         }
+        // If we asked for a position and received none, the stream is unavailable and we must wait.
         reader.is_waiting = accepted.requested.is_some() && accepted.start.is_none();
         reader.is_registered = !reader.is_waiting;
         if reader.is_registered {
@@ -413,6 +427,8 @@ impl<T> Readers<T> {
     ) -> Vec<ReaderId> {
         let period =
             (Duration::from_millis(ctx.position_ms()) / QUIET_PERIODS).max(QUIET_PERIOD_MIN);
+        // Spread the visits evenly: when half of the period has elapsed, we should have visited
+        // half of the streams. This call covers `first..end`.
         let first = self.visited;
         let total = self.by_key.len();
         let elapsed = ctx.now.saturating_sub(self.round_started_at).min(period);
@@ -429,6 +445,7 @@ impl<T> Readers<T> {
                 break;
             };
             for reader in readers {
+                // Every visit sets the flag, and every delivery clears it.
                 if std::mem::replace(&mut reader.is_quiet, true)
                     && reader.is_registered
                     && reader.resume.is_some()

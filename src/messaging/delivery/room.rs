@@ -21,8 +21,8 @@
 //!
 //! # Type parameters
 //!
-//! `H` is a session handle, `J` is the ticket used to reply to a `join`, and `R` is a message's
-//! receipt.
+//! `H` is a session handle, and `J` is the *ticket* through which a `join` is replied to. `R` is a
+//! *receipt*, an opaque value that is handed back once every listener has the message.
 
 pub mod members;
 
@@ -247,6 +247,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
             self.subscribers += 1;
         }
         self.waiting.insert(id);
+        // Merge with a `join` that is still pending, unless the two ask for different positions.
         if let Stage::Joining { since: wanted } = &mut listener.stage
             && (wanted.is_none() || since.is_none() || since == *wanted)
         {
@@ -350,6 +351,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
         let listeners = &mut self.listeners;
         let next = self.fan_out.next;
         let mut any_waiting = false;
+        // Returning `true` keeps a listener in the waiting set.
         self.waiting.retain(|id| {
             let Some(listener) = listeners
                 .get_mut(id)
@@ -484,6 +486,8 @@ impl<H: Clone, J, R> Room<H, J, R> {
         try_complete: impl Fn(&J, Option<Start>) -> bool,
     ) -> Option<Fetch> {
         let listener = self.listeners.get_mut(&id)?;
+        // Wait if a fetch is in flight, or if the owner does not know about this subscriber yet. A
+        // membership check may run before the owner knows.
         let is_unreported = listener.is_subscriber && !listener.is_reported;
         if listener.fetch > 0 || is_unreported && !listener.needs_check() {
             return None;
@@ -492,12 +496,14 @@ impl<H: Clone, J, R> Room<H, J, R> {
             self.waiting.swap_remove(&id);
             return None;
         }
+        // A confirmed member that asked for no position continues from its saved start position.
         if let Stage::Joining { since: None } = listener.stage
             && let Some(at) = listener.take_start()
         {
             listener.try_complete_join(Some((at, None)), &try_complete);
             listener.stage = Stage::CatchingUp { at };
         }
+        // Decide what to fetch. The arms that need no fetch return early.
         let (from, purpose) = match listener.stage {
             _ if listener.needs_check() => (Resume::Now, Purpose::Check),
             Stage::Joining { since: Some(since) } => {
@@ -513,6 +519,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
                     };
                     self.waiting.swap_remove(&id);
                 } else {
+                    // Other rooms in the `join` are still pending. We will catch up from here.
                     listener.stage = Stage::CatchingUp { at: live };
                 }
                 return None;
@@ -530,6 +537,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
                     self.waiting.swap_remove(&id);
                     return None;
                 }
+                // The purpose determines who pays for the page: the user or the node.
                 if listener.replay_until.is_some_and(is_ahead) {
                     (Resume::After(at), Purpose::Replay)
                 } else {
@@ -574,6 +582,9 @@ impl<H: Clone, J, R> Room<H, J, R> {
         }
         listener.fetch = 0;
         let page = page?;
+        // The first page decides this room's outcome in the `join`. If other rooms are still
+        // pending, the client may not receive messages yet, so we drop the page and fetch it again
+        // later.
         let is_joining = matches!(listener.stage, Stage::Joining { .. });
         let joined = (page.position, Some(page.recovered));
         if is_joining && !listener.try_complete_join(Some(joined), try_complete) {
@@ -681,6 +692,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
         let mut done = 0;
         while done < work || self.listeners.is_empty() {
             done += 1;
+            // Take the next listener of this round, or start a new round if none is left.
             let Some(index) = self.fan_out.remaining.checked_sub(1) else {
                 self.next_round(&mut sent);
                 if self.queue.is_empty() {
@@ -697,6 +709,8 @@ impl<H: Clone, J, R> Room<H, J, R> {
             let Stage::Live { after, next } = &mut listener.stage else {
                 continue;
             };
+            // A lagging listener goes back to catching up, from the first stored message that it
+            // lacks.
             if is_served && self.fan_out.stored > 0 && is_lagging(&listener.handle) {
                 let wanted = self
                     .queue
@@ -715,6 +729,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
                     continue;
                 }
             }
+            // Deliver the entries of this round's batch that the listener still needs.
             for posted in self.queue.iter_mut().take(self.fan_out.batch) {
                 if posted.is_for(*after, *next) {
                     if is_served && !posted.is_before(hidden_before) {
@@ -745,6 +760,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
                 sent(receipt);
             }
         }
+        // Size the next batch. The entry that crosses the byte limit is still included.
         let mut bytes = 0;
         let fits = |posted: &&Posted<R>| {
             let fits = bytes < BATCH_BYTES_MAX;

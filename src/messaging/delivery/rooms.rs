@@ -5,6 +5,26 @@
 //! drives it: it registers with owners, fetches pages, checks memberships, and fans messages out in
 //! short turns so that a large room cannot delay the others.
 //!
+//! In the normal case:
+//!
+//! 1. A session joins a room. If it is the first local listener, we register with the room's owner.
+//! 2. The owner responds with a position, and we reply to the `join`. If the client asked for older
+//!    messages, we fetch them page by page until the listener has caught up.
+//! 3. The owner pushes new messages in deliveries, which we *post* to the room's local queue.
+//! 4. Fan-out copies each queued message to the outbox of every live listener.
+//! 5. When the last listener leaves, we unregister.
+//!
+//! # Terms
+//!
+//! - *Listener*: a local session that receives a room's messages, because it has joined or because
+//!   its user is a member. It is *live* once it has caught up and reads from the queue.
+//! - *Ticket*: the handle through which we reply to a `join`. It is unrelated to redirect tickets.
+//! - *Hint*: a sign that a membership may have changed, from the user's room index or from an
+//!   *announcement* by the user's owner.
+//! - *Check*: a query that asks the room's owner whether a user is a member. Until the response
+//!   arrives, the listener is paused and the membership is *in doubt*.
+//! - *Grant*: a membership as confirmed by a check, including its permissions.
+//!
 //! # Membership changes
 //!
 //! Membership changes travel in the same deliveries as messages, and the node pauses the member's
@@ -337,6 +357,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             return;
         };
         let before = accepted.requested.and_then(Resume::position);
+        // Handle a change of epoch first, since it can send listeners back to catching up.
         let moved_from = before.filter(|before| before.epoch != position.epoch);
         if let Some(from) = moved_from {
             room.handle_epoch_change(from);
@@ -350,6 +371,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             room.live().next().is_some()
         };
         let live = room.live().map(Arc::as_ref);
+        // Tell the live listeners where they stand: either there is a gap, or they are up to date.
         if recovered == Some(false) || has_late_start {
             self.effects.push(notify_gap(ctx, name, live));
         } else if room.is_drained() {
@@ -362,6 +384,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 self.effects.push(Effect::NewOwner(name.clone()));
             }
         }
+        // The owner cannot send us the membership changes that we missed, so check every member.
         if accepted.checks_members {
             room.mark_all_in_doubt(Some(position));
         }
@@ -592,7 +615,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         });
     }
 
-    /// Handles the response to a fetch. `answer` is [`ReplyBody::None`] on failure, in which case the
+    /// Handles the response to a fetch. `body` is [`ReplyBody::None`] on failure, in which case the
     /// next tick retries.
     fn handle_fetch(&mut self, ctx: &Context<'_>, sent: SentFetch<S>, mut body: ReplyBody) {
         let name = &sent.room;
@@ -617,7 +640,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 self.handle_check(ctx, session, name, fetch, Some(*check))
             }
             (Purpose::Check, _) => self.handle_check(ctx, session, name, fetch, None),
-            // The membership has changed, but the delivery carrying the change has not arrived yet.
+            // We asked for a page, but the owner found our grant stale. The delivery that carries
+            // the membership change has not arrived yet, so start a check now.
             (_, ReplyBody::Membership(check)) => {
                 if self
                     .by_name
@@ -634,6 +658,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 self.handle_page(ctx, session, name, fetch, *page);
                 true
             }
+            // The fetch failed or its page was discarded. Clear it so that it can be retried.
             _ => {
                 if let Some(room) = self.by_name.get_mut(name) {
                     room.apply_page(fetch, None, None, J::try_complete);
@@ -661,6 +686,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         let cost = work::replay_cost(&page);
         let is_recovery =
             fetch.purpose == Purpose::Join && session.needs().recovery == Recovery::AllOrNothing;
+        // This client wants all missed messages or none, so after a gap we skip to the present.
         if is_recovery && !page.recovered {
             page = page.skipped(fetch.live);
         }
@@ -672,6 +698,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             }
             ticket.try_complete(outcome)
         };
+        // Move the listener past the page. `applied` is `None` if the page must not be delivered.
         let live = self.live_position(name);
         let applied = self
             .by_name
@@ -679,6 +706,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             .and_then(|room| room.apply_page(fetch, Some(&page), live, try_complete));
         self.budget
             .charge_page(session, fetch.purpose, cost, applied.is_some());
+        // Deliver the page, preceded by a warning if there is a gap.
         let Some((_, has_gap)) = applied else { return };
         if has_gap {
             self.effects.push(notify_gap(ctx, name, [session]));
@@ -855,6 +883,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
     ) {
         let id = session.id();
         let room = self.by_name.get(name);
+        // `is_listed` means that the session is a member listener. `confirmed` is its grant, unless
+        // that is in doubt.
         let is_listed = room.is_some_and(|room| room.not_before(id).is_some());
         let confirmed = room.and_then(|room| room.grant(id).filter(|_| !room.needs_check(id)));
         let status = session.member_status(name);
@@ -870,7 +900,9 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             {
                 false
             }
+            // The removal predates the current membership.
             (HintSource::Change(None, version), Some(grant)) if version < grant.since => false,
+            // There is no member listener to remove.
             (HintSource::Change(None, _), None) if !is_listed => false,
             // Checking now would end the membership immediately, and the member would miss the
             // messages sent before its removal.
@@ -879,6 +911,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                     .push_back((ctx.now + REMOVAL_TIME, name.clone(), id));
                 true
             }
+            // Anything else needs a check. Choose the status that applies until the owner responds.
             (HintSource::Change(permissions, _), _) => {
                 let interim_status = match (status, permissions) {
                     (MemberStatus::Member(_), Some(_)) | (MemberStatus::Unknown, _) => None,
@@ -1036,6 +1069,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         let mut messages = messages
             .filter(|((offset, _), _)| *offset > previous)
             .peekable();
+        // Moves the node's position to `end`, and posts the remaining messages up to there.
         let mut post_until = |rooms: &mut Self, end: Offset| {
             if let Some(reader) = rooms.readers.get_mut(&delivery.key, LISTENERS) {
                 reader.resume = Some(Resume::After(Position { epoch, offset: end }));
@@ -1078,6 +1112,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         let Some(room) = self.by_name.get(name) else {
             return;
         };
+        // Sessions that watched the removed user's presence as a member of this room must stop.
         if change.kind == UpdateKind::Removed && is_for_all {
             for session in room
                 .listeners()
@@ -1091,6 +1126,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 }
             }
         }
+        // Find the listeners that need individual handling. These are the user's own sessions,
+        // except that room data concerns every listener with a pending check.
         let (affected, is_for_all): (Vec<_>, _) = match change.kind {
             UpdateKind::RoomData(_) => (
                 room.waiting().filter(|id| room.needs_check(*id)).collect(),
@@ -1125,6 +1162,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 // A check has already reported this addition. The session would have seen any
                 // removal in between.
                 (UpdateKind::Added, ..) if room.is_confirmed(id) => {}
+                // For anything else, pause the listener and let a new check decide.
                 (kind, ..) => {
                     let ends = matches!(kind, UpdateKind::Removed | UpdateKind::RemovedLater);
                     self.mark_in_doubt(ctx, name, id, ends.then_some(MemberStatus::Changing));
@@ -1159,6 +1197,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         let Some(room) = self.by_name.get_mut(name) else {
             return false;
         };
+        // Update the listener, and then the session's own record of the membership.
         let before = room.grant(fetch.session);
         let Some(result) = room.apply_check(
             fetch,
@@ -1169,6 +1208,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             return false;
         };
         self.record_check(&**session, name, &result);
+        // Tell the client what changed, starting with the end of its previous membership.
         if result.has_ended {
             if is_welcomed {
                 notify_membership(&**session, name, false);
@@ -1207,6 +1247,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         {
             self.effects.push(notify_gap(ctx, name, [&**session]));
         }
+        // Finally, end or start the subscription that depends on the membership.
         if result.grant.is_none() {
             // The membership that authorized a `join` may have ended before this listener was
             // added.

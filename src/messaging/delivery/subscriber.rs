@@ -1,4 +1,18 @@
 //! The owner's state for one subscriber: how far it has read, and what to deliver next.
+//!
+//! Delivery is stop-and-wait. `Subscriber::next_delivery` collects the messages and membership
+//! changes after the reader's cursor, and `Progress::handle_response` advances the cursor once the
+//! reader has accepted them. After a failure, the next delivery starts from the same cursor.
+//!
+//! # Terms
+//!
+//! - *Cursor*: the offset up to which the reader needs nothing more. It can be ahead of the
+//!   *confirmed* position, which the reader has acknowledged, because we skip offsets that have
+//!   nothing to deliver.
+//! - *Outdated*: we cannot continue from the cursor, for example because the stream has dropped
+//!   messages that the reader needs. We then force the reader to register again.
+//! - *Check*: the reader's node asks us whether a user is still a member. It checks all its members
+//!   if we cannot send it the changes that it missed.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -105,6 +119,8 @@ impl Progress {
         let Some(at) = from.position() else {
             return (Self::new(resumed, served, key), false);
         };
+        // We can replay the membership changes since `at` only if that position is part of our
+        // history and no messages were lost. `missed` is `None` if we cannot.
         let is_continuous =
             served.replica.history().contains(at) && resumed.recovered == Some(true);
         let missed = if is_continuous {
@@ -219,6 +235,7 @@ fn later_removals(
     let through = messages.iter().map(|range| *range.end()).max().unwrap_or(0);
     let events = member_events(members, after, through)?.into_iter();
     let removals = events.filter(|event| event.kind == UpdateKind::Removed);
+    // Place the warning at the earliest message whose range contains the removal.
     let warning = |MemberEvent { offset, user, .. }| {
         let offset = *messages
             .iter()
@@ -244,9 +261,13 @@ impl Subscriber {
             .as_mut()
             .filter(|progress| !progress.in_flight)?;
         let cursor = progress.resumed.cursor;
+        // The reader is outdated if, since it registered, the stream has dropped messages that are
+        // past its cursor.
         let low_watermark = served.replica.last_dropped(key);
         progress.is_outdated |=
             cursor < low_watermark.min(served.committed) && progress.low_watermark < low_watermark;
+        // Collect the messages after the cursor, up to offset `upto`. `ahead` lists those that were
+        // changed later, and so contain text from a later offset.
         let mut versions = Vec::new();
         let mut ahead = Vec::new();
         let (messages, upto) = if progress.is_outdated {
@@ -274,6 +295,7 @@ impl Subscriber {
         if upto < served.committed {
             progress.exact_after = served.committed;
         }
+        // Collect the membership changes in the same range, and warnings about later removals.
         let known = cursor.max(progress.members_checked);
         let updates =
             member_events(members, known, upto).zip(later_removals(members, known, &ahead));
@@ -281,17 +303,21 @@ impl Subscriber {
         let (mut changes, warnings) = updates.unwrap_or_default();
         changes.extend(warnings);
         changes.sort_by_key(|change| change.offset);
+        // Find the offset at which the delivery ends. `None` means that there is nothing to send.
         let last_message = messages.last().map(|(offset, _)| *offset);
         let last = last_message.max(changes.last().map(|change| change.offset));
         // Some membership writes produce no event. The reader's position must still move past them,
         // or its next registration would conclude that it has missed events.
         let last_write = members.map(|_| served.replica.members_changed(key));
         let last = last.max(last_write.filter(|at| progress.confirmed.offset < *at && *at <= upto));
+        // Send even an empty delivery if we need proof that the reader received our request to
+        // check its members.
         let last = last.or(progress.is_check_unacknowledged.then_some(cursor));
         if last.is_none() && !progress.is_outdated {
             progress.resumed.cursor = upto;
             return None;
         }
+        // Build the delivery. It stays empty if the reader is outdated.
         progress.in_flight = true;
         let mut delivery = Delivery {
             key: key.clone(),

@@ -1,5 +1,24 @@
 //! The owner's side of delivery. Tracks each stream's readers across the cluster, enforces the
 //! per-user session limit, and pushes stored messages.
+//!
+//! In the normal case:
+//!
+//! 1. A reader registers with the position that it wants to resume from. We record it as a
+//!    subscriber, and respond with its starting position.
+//! 2. Whenever the stream has new messages, we send the subscriber a delivery. Only one is in
+//!    flight at a time.
+//! 3. The reader responds with `Done`, so we advance its cursor and send the next. Failed
+//!    deliveries are retried on a later tick.
+//!
+//! # Terms
+//!
+//! - *Reader*: a session reading its inbox, or a node reading a room for all its sessions. A
+//!   *subscriber* is our record of a reader.
+//! - *Nonce*: identifies one registration, so that responses to an older one can be ignored.
+//! - *Outdated*: a subscriber that we cannot continue from its cursor. It must register again.
+//! - *Grace period*: a short time after a room loses a subscriber, during which we keep undelivered
+//!   messages in case the node registers again.
+//! - *Announcement*: a request that tells a user's sessions about a membership change.
 
 use std::time::Duration;
 
@@ -185,6 +204,7 @@ impl<C> Subscribers<C> {
             streams.note_rejected_reader(ctx);
             return Outcome::NotOwner.into();
         }
+        // Enforce the session limit on sessions that we have not counted yet.
         let is_known = self.index_of(key, node, reader.session).is_some();
         if reader.new && !key.is_room() && !is_known {
             // The limit can only be enforced exactly once all sessions have registered. A session
@@ -196,6 +216,7 @@ impl<C> Subscribers<C> {
                 return Outcome::TooMany.into();
             }
         }
+        // If the reader wants stored messages, find out where it resumes.
         let mut progress = None;
         let mut response = Response::from(Outcome::Done);
         if let Some(resume) = reader.resume {
@@ -203,6 +224,7 @@ impl<C> Subscribers<C> {
             if resumed == Err(Outcome::Busy) {
                 streams.refresh(ctx, key);
             }
+            // A reader that was accepted before stays subscribed even if we cannot resume it yet.
             let is_online = !reader.new || (is_known || reader.is_admitted) && !key.is_room();
             match (resumed, streams.served(ctx, key)) {
                 (Ok(resumed), Some(served)) => {
@@ -231,6 +253,7 @@ impl<C> Subscribers<C> {
                 self.start_grace_period(ctx, key.clone());
             }
         }
+        // Record the subscriber. Without `progress`, it receives only transient messages.
         let subscriber = Subscriber {
             node: node.clone(),
             session: reader.session,
@@ -438,6 +461,7 @@ impl<C> Subscribers<C> {
                 let request = PeerRequest::new(ctx, &subscriber.node, request, Some(pending));
                 self.effects.push(Effect::Request(request));
             }
+            // Track the cursor of the subscriber that is furthest behind.
             let cursor = subscriber.progress.as_ref().map(Progress::cursor);
             lowest_cursor = lowest_cursor.into_iter().chain(cursor).min();
         }

@@ -1,18 +1,32 @@
 //! Transient messages (`qos` 0) and notices, which are delivered immediately or not at all.
 //!
-//! An envelope is routed to its stream's owner, which delivers it to local sessions and forwards a
-//! copy to every other node that has readers.
+//! They travel in an *envelope*, which holds a batch of messages or one notice for a single stream.
+//! In the normal case:
+//!
+//! 1. The router brings the envelope to the stream's owner, and calls `Transients::deliver`.
+//! 2. The owner passes it to its own sessions that read the stream.
+//! 3. The owner *forwards* it to every other node that has readers, with `to_guests` set. Those
+//!    nodes also call `deliver`, but only pass it to their own sessions.
+//! 4. The sender receives an outcome. A room message succeeds once the owner's own listeners have
+//!    it, even if there are none. An inbox message succeeds if any session accepts it, so if no
+//!    local session does, we wait for the other nodes to respond.
 //!
 //! # Memberships
 //!
-//! An owner may have been replaced without knowing it, and its successor may have removed members.
-//! A membership therefore counts, for senders and recipients alike, only if the replicas confirm
-//! the owner after the envelope has arrived. Inboxes and rooms without members need no
-//! confirmation, so they work without a quorum.
+//! In a room with members, the member list decides who may send and who receives. Our list may be
+//! stale: another node may have replaced us as the owner, and removed members since. Before step 2,
+//! we therefore queue the envelope and ask the replicas to *confirm* that we still own the room. A
+//! confirmation covers only the envelopes that arrived before we requested it.
 //!
-//! A transient message must also not overtake a removal. Until a node has acknowledged the removal,
-//! the owner flags the envelopes that it sends there, and they reach only subscribers whose
-//! permission does not come from a membership.
+//! If the confirmation fails, we trust no membership. A message whose permission depends on the
+//! member list is rejected, and any other reaches only the subscribers that do not need a
+//! membership. Inboxes and rooms without members need no confirmation, so they work without a
+//! quorum.
+//!
+//! Even if our list is current, a node with readers may be behind. Removals travel with the room's
+//! stored messages, so an envelope could overtake one and reach the removed member. Until a node
+//! has acknowledged the removal, we set `skips_members` on the envelopes that we send there. They
+//! then reach only subscribers whose permission does not come from a membership.
 
 use std::time::Duration;
 
@@ -81,7 +95,7 @@ pub enum Effect<C> {
     Failed(Shared<TransientMessages>, Outcome),
 }
 
-/// A copy in flight to a node that has sessions of the recipient.
+/// A forwarded envelope in flight to a node that has sessions of the recipient.
 #[derive(Debug)]
 pub struct Pending {
     forwarded: GatherId,
@@ -112,7 +126,8 @@ impl<C> Transients<C> {
         self.effects.pop()
     }
 
-    /// Delivers an envelope for a stream that this node owns, or a copy forwarded by the owner.
+    /// Delivers an envelope for a stream that this node owns, or one that the owner has forwarded.
+    /// `sender` is the caller waiting for the outcome, if any.
     pub fn deliver<S: SessionHandle, J: JoinTicket>(
         &mut self,
         ctx: &Context<'_>,
@@ -121,10 +136,12 @@ impl<C> Transients<C> {
         sender: Option<C>,
     ) {
         let to = &envelope.to;
+        // We need a confirmation if the member list can affect the sender's permission, or if the
+        // room has had members. We also queue behind any waiting envelopes, to preserve the order.
         let involves_members = || {
             let served = recipients.streams.of(ctx.partition(to)).served();
             envelope.condition != SendCondition::Always
-                || served.is_some_and(|(copy, _)| copy.members_changed(to) > 0)
+                || served.is_some_and(|(replica, _)| replica.members_changed(to) > 0)
                 || self.unconfirmed.contains_key(to)
         };
         if to.is_room() && !envelope.to_guests && involves_members() {
@@ -134,6 +151,7 @@ impl<C> Transients<C> {
         }
     }
 
+    /// Queues an envelope until the replicas confirm the owner, or fails it if the queue is full.
     fn await_confirmation(&mut self, ctx: &Context<'_>, envelope: Envelope, sender: Option<C>) {
         let room = &envelope.to;
         let room_bytes = self.unconfirmed.get(room).map_or(0, |queue| queue.bytes);
@@ -143,6 +161,8 @@ impl<C> Transients<C> {
                 .inc_by(envelope.messages());
             return self.finish(&envelope, sender, Outcome::Busy);
         }
+        // Only the first envelope requests a confirmation. Later ones wait for the next, which
+        // `release` requests.
         let queue = self.unconfirmed.entry(room.clone()).or_insert_with(|| {
             self.effects.push(Effect::Confirm(room.clone()));
             Unconfirmed {
@@ -181,6 +201,7 @@ impl<C> Transients<C> {
                 self.effects.push(Effect::Reroute(envelope, sender));
             }
         }
+        // The rest arrived after we asked the replicas, so they need a new confirmation.
         if !queue.envelopes.is_empty() {
             queue.covered = queue.envelopes.len();
             self.effects.push(Effect::Confirm(room.clone()));
@@ -188,8 +209,8 @@ impl<C> Transients<C> {
         }
     }
 
-    /// Passes an envelope to its readers. The owner ignores memberships unless `is_confirmed` is
-    /// set.
+    /// Passes an envelope to its readers (steps 2 to 4 in the module docs). The owner ignores
+    /// memberships unless `is_confirmed` is set.
     fn distribute<S: SessionHandle, J: JoinTicket>(
         &mut self,
         ctx: &Context<'_>,
@@ -205,36 +226,29 @@ impl<C> Transients<C> {
             rooms,
         } = recipients;
         let to = &envelope.to;
-        let is_copy = envelope.to_guests;
+        let is_forwarded = envelope.to_guests;
         if let Some(traced) = &envelope.trace {
             ctx.log_trace(to, &traced.context, &traced.id);
         }
-        let partition = ctx.partition(to);
-        let served = streams.of(partition).served().filter(|_| is_confirmed);
-        if !is_copy && let Contents::Messages(messages) = &envelope.payload {
-            let rejection = match served {
-                Some((copy, _)) => {
-                    (!copy.meets_condition(to, || messages.from.clone(), envelope.condition))
-                        .then_some(Outcome::NotAllowed)
-                }
-                None => {
-                    (envelope.condition != SendCondition::Always).then_some(Outcome::Unreachable)
-                }
-            };
-            if let Some(outcome) = rejection {
-                return self.finish(envelope, sender, outcome);
-            }
+
+        // Check the sender's permission, unless the owner already did before forwarding.
+        if !is_forwarded
+            && let Some(outcome) = sender_rejection(ctx, streams, envelope, is_confirmed)
+        {
+            return self.finish(envelope, sender, outcome);
         }
-        // If the partition has only just opened, its subscribers still reflect the previous
-        // replica.
+
+        // Work out which nodes may be unaware of a removal. If we are unconfirmed, we must assume
+        // that all of them are. The same goes for a partition that we have only just started to
+        // serve, because its subscribers' progress still refers to the previous replica.
         let knows_members = is_confirmed && streams.served(ctx, to).is_some();
-        // Removals travel with stored messages, which this envelope could overtake.
         let misses_removal = |node: &NodeId| {
             to.is_room() && (!knows_members || subscribers.misses_removal(to, node))
         };
 
+        // Deliver to this node's sessions.
         let local_outcome = if to.is_room() {
-            let skips_members = if is_copy {
+            let skips_members = if is_forwarded {
                 envelope.skips_members
             } else {
                 misses_removal(ctx.me())
@@ -243,6 +257,7 @@ impl<C> Transients<C> {
                 skips_members,
                 ..envelope.clone()
             };
+            // If the room has local listeners, it takes `sender` and responds after the fan-out.
             if !rooms.post_transient(ctx, local, &mut sender) {
                 // Do not forward a rejected message, because the sender may retry it.
                 if let Some(sender) = sender {
@@ -256,47 +271,75 @@ impl<C> Transients<C> {
             inboxes.offer(ctx, envelope)
         };
 
-        let nodes = if is_copy {
+        // Report the outcome if we already know it, and forward to the other nodes with readers.
+        let nodes = if is_forwarded {
             Vec::new()
         } else {
             subscribers.other_nodes(to)
         };
-        let mut forwarded = None;
+        let gather = self.finish_or_wait(ctx, envelope, sender, local_outcome, &nodes);
+        for node in &nodes {
+            self.forward(ctx, envelope, node, misses_removal(node), gather);
+        }
+    }
+
+    /// Reports the outcome if local delivery has decided it. Otherwise, if a sender is waiting,
+    /// returns a gather that collects the responses from `nodes`.
+    fn finish_or_wait(
+        &mut self,
+        ctx: &Context<'_>,
+        envelope: &Envelope,
+        sender: Option<C>,
+        local_outcome: Outcome,
+        nodes: &[NodeId],
+    ) -> Option<GatherId> {
         if local_outcome == Outcome::Done {
             self.finish(envelope, sender, local_outcome);
-        } else if nodes.is_empty() {
-            // After an ownership change, other nodes may have sessions that are not registered yet.
-            let is_certain = is_copy || ctx.owners.is_ready(partition);
+            return None;
+        }
+        if nodes.is_empty() {
+            // After an ownership change, other nodes may have sessions that are not registered yet,
+            // so the owner cannot claim that the recipient is offline.
+            let is_forwarded = envelope.to_guests;
+            let is_certain = is_forwarded || ctx.owners.is_ready(ctx.partition(&envelope.to));
             let outcome = if is_certain {
                 local_outcome
             } else {
                 Outcome::Unreachable
             };
             self.finish(envelope, sender, outcome);
-        } else if let Some(sender) = sender {
-            let outcome = local_outcome;
-            forwarded = Some(self.forwarded.begin(
-                nodes.len(),
-                Duration::MAX,
-                Forwarded { sender, outcome },
-            ));
+            return None;
         }
-        for node in &nodes {
-            let copy = Envelope {
-                to_guests: true,
-                skips_members: misses_removal(node),
-                ..envelope.clone()
-            };
-            let sent_at = ctx.now;
-            let pending = forwarded.map(|forwarded| Pending { forwarded, sent_at });
-            let request = PeerRequest::new(ctx, node, Request::Envelope(copy), pending);
-            self.effects
-                .push(Effect::Request(request.even_if_disconnected()));
-        }
+        let state = Forwarded {
+            sender: sender?,
+            outcome: local_outcome,
+        };
+        Some(self.forwarded.begin(nodes.len(), Duration::MAX, state))
     }
 
-    /// Handles the outcome of a forwarded copy. The sender receives `Done` as soon as any node has
-    /// delivered the message.
+    /// Forwards an envelope to another node with readers. Its response counts toward `gather`.
+    fn forward(
+        &mut self,
+        ctx: &Context<'_>,
+        envelope: &Envelope,
+        node: &NodeId,
+        skips_members: bool,
+        gather: Option<GatherId>,
+    ) {
+        let outgoing = Envelope {
+            to_guests: true,
+            skips_members,
+            ..envelope.clone()
+        };
+        let sent_at = ctx.now;
+        let pending = gather.map(|forwarded| Pending { forwarded, sent_at });
+        let request = PeerRequest::new(ctx, node, Request::Envelope(outgoing), pending);
+        self.effects
+            .push(Effect::Request(request.even_if_disconnected()));
+    }
+
+    /// Handles the outcome of a forwarded envelope. The sender receives `Done` as soon as any node
+    /// has delivered the message.
     pub fn resume(&mut self, ctx: &Context<'_>, pending: &Pending, outcome: Outcome) {
         if outcome == Outcome::Done {
             ctx.timings
@@ -306,6 +349,8 @@ impl<C> Transients<C> {
         let Some(forwarded) = self.forwarded.state(pending.forwarded) else {
             return;
         };
+        // Merge the outcomes. One delivery is a success. Otherwise `Unknown` takes precedence,
+        // because that node may have delivered the message.
         forwarded.outcome = match (outcome, forwarded.outcome) {
             (Outcome::Done, _) => Outcome::Done,
             (Outcome::Unknown, _) | (_, Outcome::Unknown) => Outcome::Unknown,
@@ -335,4 +380,25 @@ impl<C> Transients<C> {
             (None, _) => {}
         }
     }
+}
+
+/// Checks an envelope's send condition against the member list. Returns the outcome to reject it
+/// with, or `None` if it may be delivered. Notices are never rejected.
+fn sender_rejection<C>(
+    ctx: &Context<'_>,
+    streams: &PartitionSet<C>,
+    envelope: &Envelope,
+    is_confirmed: bool,
+) -> Option<Outcome> {
+    let Contents::Messages(messages) = &envelope.payload else {
+        return None;
+    };
+    let to = &envelope.to;
+    let served = streams.of(ctx.partition(to)).served();
+    let Some((replica, _)) = served.filter(|_| is_confirmed) else {
+        // We have no member list that we can trust, so only unconditional messages may pass.
+        return (envelope.condition != SendCondition::Always).then_some(Outcome::Unreachable);
+    };
+    let is_allowed = replica.meets_condition(to, || messages.from.clone(), envelope.condition);
+    (!is_allowed).then_some(Outcome::NotAllowed)
 }

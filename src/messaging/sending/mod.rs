@@ -1,5 +1,16 @@
 //! The send path: carries a message from its sender to the stream's owner, and returns a receipt.
 //!
+//! For a stored message:
+//!
+//! 1. `Sending::send` queues it behind the sender's earlier messages to the same stream.
+//! 2. `Sending::next_request` takes a batch from the queue, called an *attempt*, and addresses it
+//!    to the owner.
+//! 3. On the owner, `append` adds the batch to the stream.
+//! 4. `Sending::resume` handles the response. Messages with a final outcome produce receipts, and
+//!    the rest are retried until their deadline.
+//!
+//! The submodules are:
+//!
 //! - `batch` groups the messages from one socket read by recipient.
 //! - `send_queue` orders and retries stored messages.
 //! - `held` buffers transient messages until a new owner's readers have registered.
@@ -135,7 +146,8 @@ impl<S: Sender> Sending<S> {
         loop {
             let (append, attempt_id) = self.queues.next_attempt()?;
             // While this process was paused, the backend may have retried its request on another
-            // node.
+            // node. Do not send such a stale attempt. Handle it as if the owner had responded with
+            // `Busy`.
             let is_stale = |sender: &S| sender.read_at().is_some_and(ctx.is_stale);
             if matches!(attempt_id.send_queue.1, Source::Backends(_))
                 && self.queues.expire_stale(ctx.now, &attempt_id, is_stale)
@@ -169,6 +181,7 @@ impl<S: Sender> Sending<S> {
     pub fn resume(&mut self, ctx: &Context<'_>, pending: &Pending, response: &Response) {
         let attempt_id = &pending.attempt_id;
         let body = &response.body;
+        // Collect the messages that are now *settled*, meaning that their outcome is final.
         let mut settled = Vec::new();
         self.queues.handle_response(
             ctx.now,
@@ -280,6 +293,8 @@ pub fn append<W>(ctx: &Context<'_>, streams: &mut PartitionSet<W>, append: Appen
         ctx.log_trace(to, trace, append.messages[0].id());
     }
     streams.skip_archived_offsets(ctx, to);
+    // The batch must follow the sender's previous message. If we lack a failed part of an open
+    // message, require that part instead, so that the append is rejected as out of order.
     let previous = streams
         .first_missing(ctx, to, &append.failed)
         .or(append.previous);

@@ -1,5 +1,17 @@
 //! Ordering and retries for stored messages, from the moment they are sent until they have a final
 //! outcome.
+//!
+//! There is one queue per recipient and *source* (a session, or backends). In the normal case:
+//!
+//! 1. `push` assigns each message a sequence number and adds it to its queue.
+//! 2. `next_attempt` returns a batch of unsent messages, called an *attempt*. They stay queued, and
+//!    several attempts can be in flight at once.
+//! 3. `handle_response` *settles* each message whose outcome is final: it removes the message and
+//!    reports the outcome. After a retryable rejection, the queue backs off instead.
+//! 4. `tick` ends the backoff so that the queue is resent, and fails messages that are past their
+//!    deadline.
+//!
+//! See `SendQueues` for the ordering rules.
 
 mod gaps;
 mod source;
@@ -172,6 +184,7 @@ impl<S: SenderHandle> SendQueues<S> {
         message: &Message,
         outcome: Outcome,
     ) {
+        // The message still takes a sequence number, which places its failure in send order.
         let number = if let Some(send_queue) = self.by_key.get_mut(key) {
             send_queue.next_number += 1;
             send_queue.next_number - 1
@@ -192,6 +205,8 @@ impl<S: SenderHandle> SendQueues<S> {
             let Some(index) = send_queue.next_to_send() else {
                 continue;
             };
+            // Find what the owner must already have: any failed parts of the same open message, and
+            // the message queued before this one.
             let gap_before =
                 |item: &Item<S>| self.gaps.predecessors(&key, item.number, &item.message);
             let gap = gap_before(&send_queue.items[index]);
@@ -201,6 +216,8 @@ impl<S: SenderHandle> SendQueues<S> {
             let first = &send_queue.items[index];
             let trace = first.trace.clone();
             let condition = first.condition;
+            // Fill the attempt. It always takes the first message, and then as many consecutive
+            // ones as may travel with it.
             let mut messages = Vec::new();
             let mut bytes = 0;
             for item in send_queue.items.range_mut(index..) {
@@ -245,7 +262,7 @@ impl<S: SenderHandle> SendQueues<S> {
     }
 
     /// Applies the response to an attempt, and calls `settle` for each message whose outcome is now
-    /// final. Uses the per-message outcomes in `answer` if it has any, and `overall` otherwise.
+    /// final. Uses the per-message outcomes in `body` if it has any, and `overall` otherwise.
     pub fn handle_response(
         &mut self,
         now: Duration,
@@ -258,6 +275,8 @@ impl<S: SenderHandle> SendQueues<S> {
         else {
             return;
         };
+        // If the queue has retried since this attempt, a success still counts but a rejection does
+        // not.
         let is_current = attempt_id.attempt == send_queue.attempt;
         for (position, number) in attempt_id.numbers.clone().enumerate() {
             let outcome = match body {
@@ -265,6 +284,7 @@ impl<S: SenderHandle> SendQueues<S> {
                 _ => Some(overall),
             };
             let outcome = outcome.unwrap_or(Outcome::Unknown);
+            // Skip a message that has already been settled or has expired.
             let Ok(index) = send_queue
                 .items
                 .binary_search_by_key(&number, |item| item.number)
@@ -274,6 +294,9 @@ impl<S: SenderHandle> SendQueues<S> {
             let item = &mut send_queue.items[index];
             item.in_flight = item.in_flight.saturating_sub(1);
             item.may_be_stored |= outcome == Outcome::Unknown;
+            // If an append that follows a gap is out of order, the owner lacks one of the failed
+            // parts. Retrying cannot help, so the append fails for the same reason as the first of
+            // those parts.
             let rejection = attempt_id
                 .rejection
                 .filter(|_| position == 0 && outcome == Outcome::OutOfOrder);
@@ -289,8 +312,9 @@ impl<S: SenderHandle> SendQueues<S> {
                 | Outcome::Unreachable => is_current && !item.may_be_stored && item.in_flight == 0,
                 _ => is_permanent && is_current && item.in_flight == 0,
             };
-            // A disconnected owner may have accepted the message, but waiting to find out would
-            // block the whole queue.
+            // An earlier attempt had no response, so that owner may have stored the message despite
+            // this rejection. Waiting to find out would block the whole queue, so we report
+            // `Unknown`.
             let is_ambiguous = item.may_be_stored && is_permanent;
             if is_final {
                 send_queue.rejected_since = None;
@@ -315,6 +339,7 @@ impl<S: SenderHandle> SendQueues<S> {
                 // The preceding message now has an outcome, so resend this one immediately.
                 send_queue.last_sent = send_queue.last_sent.min(number - 1);
             } else if is_current {
+                // Back off. The longer the rejections have lasted, the longer we wait.
                 let since = *send_queue.rejected_since.get_or_insert(now);
                 let backoff = (now.saturating_sub(since) / 4).clamp(RETRY_MIN, RETRY_MAX);
                 send_queue.retry_at.get_or_insert(now + backoff);
@@ -376,6 +401,8 @@ impl<S: SenderHandle> SendQueues<S> {
             {
                 return false;
             }
+            // Fail expired messages. `Unreachable` promises that a message was not stored, so we
+            // report `Unknown` if it may have been.
             while send_queue
                 .items
                 .front()
@@ -397,6 +424,7 @@ impl<S: SenderHandle> SendQueues<S> {
                 );
                 expired.push((key.0.clone(), item, outcome));
             }
+            // End the backoff, and rewind so that the queue is resent from its first message.
             if send_queue
                 .retry_at
                 .is_some_and(|at| at <= now || owners_changed)

@@ -3,7 +3,14 @@
 //! This state is the source of truth, and a room's shard is updated shortly after it changes. Code
 //! that has waited for a shard lock must therefore read it again.
 //!
-//! A session *listens* to a room if it has joined the room, or if its user is a member.
+//! # Terms
+//!
+//! - A session *listens* to a room if it has joined the room, or if its user is a member.
+//! - A *lease* records why the session may be in a room or watch someone's presence (its *basis*),
+//!   and when that permission is due for review. It is unrelated to a node's lease.
+//! - A *conversation* subscription is one that the node creates for a member whose protocol has no
+//!   concept of membership. Each membership is *offered* such a subscription only once.
+//! - A *turn* is a room's place in the session's queue for catch-up pages.
 
 use std::collections::VecDeque;
 use std::hash::Hash;
@@ -190,7 +197,10 @@ impl Subscriptions {
         };
         let leased = rooms.iter().cloned().map(Leased::Room);
         let promoted: Set<_> = leased.filter(is_conversation).collect();
+        // `self.rooms` includes conversation subscriptions, which are exempt from the limit. Raise
+        // the limit by the number that stay exempt.
         let max = max.saturating_add(self.conversation_count() - promoted.len());
+        // Promoted rooms are already in the set, so `extend` would not count them as new.
         let has_space = promoted.is_empty() || self.rooms.len() <= max;
         if !(has_space && extend(&mut self.rooms, rooms, max)) {
             return false;

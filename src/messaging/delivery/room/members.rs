@@ -1,6 +1,15 @@
 //! Member listeners: sessions that receive a room's messages without a `join`, because their user
 //! is a member.
 //!
+//! For example, when a user is added to a room:
+//!
+//! 1. `add_member` creates a listener for each of the user's sessions, and `mark_in_doubt` flags
+//!    it.
+//! 2. `Room::advance` asks the caller to query the room's owner.
+//! 3. `apply_check` records the *grant* (the confirmed membership and its permissions) and the
+//!    position to start from.
+//! 4. The listener catches up from that position and goes live.
+//!
 //! Only the room's owner decides who is a member. Any other sign that a membership has started or
 //! changed merely puts it *in doubt*: the listener is paused at its position while the node sends
 //! the owner a *check*. The response either resumes the listener from that position or removes it.
@@ -175,7 +184,9 @@ impl<H: Clone, J, R> Room<H, J, R> {
         let is_ahead = |own: &Position| {
             node.is_none_or(|node| own.epoch != node.epoch || own.offset > node.offset)
         };
-        // One of these is always set, because no listener goes live before the node has a position.
+        // Pause before the first queued message that the listener lacks. If there is none, use its
+        // own position if that is ahead of the node's, and the node's otherwise. One of these is
+        // always set, because no listener goes live before the node has a position.
         if let Some(at) = queued.or(after.filter(is_ahead)).or(node) {
             listener.stage = Stage::CatchingUp { at };
             self.waiting.insert(id);
@@ -213,14 +224,15 @@ impl<H: Clone, J, R> Room<H, J, R> {
             .is_some_and(|listener| listener.fetch == fetch.number)
     }
 
-    /// Applies the response to a check. `answer` is `None` if the check failed and must be retried.
+    /// Applies the response to a check. `member_check` is `None` if the check failed and must be
+    /// retried.
     ///
     /// Returns `None` if the check failed or is stale. Otherwise the caller must advance the
     /// listener.
     ///
     /// `is_welcomed` is `false` if the client has not received anything yet, and so only needs
-    /// messages from now on. `has_independent_access` is `true` if the session has a subscription that does
-    /// not depend on the membership.
+    /// messages from now on. `has_independent_access` is `true` if the session has a subscription
+    /// that does not depend on the membership.
     pub fn apply_check(
         &mut self,
         fetch: &Fetch,
@@ -262,7 +274,10 @@ impl<H: Clone, J, R> Room<H, J, R> {
             } => {
                 member.grant = Some(grant);
                 result.grant = member.grant;
+                // A later `since` means that the user was removed and added again.
                 result.has_ended = before.is_some_and(|before| before.since < grant.since);
+                // The membership is new to this listener. Decide whether to notify the client, and
+                // where its messages start.
                 if before.is_none() || result.has_ended {
                     let notice = if grant.since > member.not_before {
                         Some(Notice::Added)

@@ -4,6 +4,9 @@
 //! of parts that have failed for one message and source. A later append must not be applied until
 //! the gap is filled.
 //!
+//! For example, a sender appends A, B and C, and B is rate limited. Applying C would leave a hole
+//! in the text, so C fails too. The sender retries B and then C, which closes the gap.
+//!
 //! Neither side can enforce this alone. Only the sender's node sees every failure in send order,
 //! including those that never reach the owner. Only the owner knows whether a failed part was
 //! stored anyway: it may have been a duplicate, been retried through another node, or had its
@@ -216,11 +219,13 @@ impl<S: SenderHandle> Gaps<S> {
         });
         gap.expires_at = expires_at;
         let before = gap.failed.len();
+        // In a full gap, all further parts share a single placeholder entry.
         let is_full =
             before >= GAP_PARTS_MAX || (is_backend && self.backends.parts >= BACKEND_PARTS_MAX);
         if is_full && before > 0 && gap.failed.iter().all(|existing| existing.key != failed.key) {
             failed.key = UNTRACKED;
         }
+        // A part that fails again replaces its entry, but keeps its place in the order.
         if let Some(existing) = gap.failed.iter().position(|other| other.key == failed.key) {
             failed.number = failed.number.min(gap.failed.remove(existing).number);
         }
@@ -249,6 +254,7 @@ impl<S: SenderHandle> Gaps<S> {
             Outcome::Done | Outcome::WrongForm => gap.count_before(number, key),
             // The owner detects a duplicate without checking its predecessors.
             Outcome::Repeated => 0,
+            // The message is closed, so the whole gap is obsolete.
             _ => before,
         };
         gap.failed.drain(..closed);
