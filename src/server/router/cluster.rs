@@ -1,5 +1,21 @@
 //! This node's view of the cluster: its members, the links to them, quorum status, and progress in
 //! joining or leaving.
+//!
+//! Most of this state is an immutable `Topology`, which any thread can read without locking. To
+//! change it, the router builds a replacement with one of the `with_*` methods and passes it to
+//! `publish`, which swaps it in and then has the shards apply it.
+//!
+//! # Terms
+//!
+//! - A *view* is the list of members according to gossip. A member that stops responding is first
+//!   *suspect*, and keeps its link. It loses the link once it is *down*.
+//! - A *generation* distinguishes one run of a node's process from the next.
+//! - A member is *lost* when its link is removed or replaced, for example after a restart.
+//! - A *reader* is a session or node that has registered with a stream's owner to receive messages.
+//!   A *routing* identifies the owner table and ring that a node uses to find those owners. Nodes
+//!   announce each routing for which they have registered their readers, so that a new owner can
+//!   tell when it knows them all.
+//! - A *shortfall* is a node's count of under-replicated streams.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -146,7 +162,7 @@ impl Cluster {
         })
     }
 
-    /// Records the lease in `standing` and builds the resulting topology. Returns `None` if only
+    /// Records the lease in `map_state` and builds the resulting topology. Returns `None` if only
     /// the lease changed.
     pub(super) fn with_map_state(&self, map_state: MapState) -> Option<Arc<Topology>> {
         self.majority.set_lease(map_state.lease_until);
@@ -207,6 +223,7 @@ impl Cluster {
         if new.view.accepted {
             self.takeover.join();
         }
+        // Count the members that have become suspect since the previous view.
         let is_suspect = |member: &Member| member.state == MemberState::Suspect;
         let was_suspect = |member: &Member| old.view.member(&member.id).is_some_and(is_suspect);
         let suspicions = new
@@ -216,6 +233,7 @@ impl Cluster {
             .filter(|member| is_suspect(member) && !was_suspect(member));
         self.counters.suspicions.inc_by(suspicions.count() as u64);
         let now = self.clock.since_start();
+        // Find the links that the new topology has dropped or replaced.
         let mut lost = Vec::new();
         for link in old.links() {
             let current = new.link(link.node());
@@ -242,8 +260,9 @@ impl Cluster {
     /// neither returned nor drained.
     pub(super) fn take_dead_nodes(&self, now: Duration) -> Vec<PeerId> {
         let topology = self.topology();
-        // A busy node skips views and may declare a slow peer down, so it may only learn of a drain
-        // together with the loss, or after it.
+        // Check each loss against the current view before reporting it. A busy node skips views and
+        // may declare a slow peer down, so we may only learn afterward that the peer is still up,
+        // or that it was draining.
         let is_refuted = |peer: &PeerId| {
             let member = topology.view.member(&peer.node);
             let member = member.filter(|member| member.generation == peer.generation);
@@ -568,6 +587,8 @@ impl Cluster {
             SessionAction::Unsubscribe { nonce, .. } => missed.note_nonce(nonce),
             _ => true,
         };
+        // Only a replay has `started_by_ms` set, and we do not retain replays. For an original, we
+        // set it to the current time, so that the replay spares sessions that start later.
         if order.sessions.started_by_ms.is_some() {
             return is_new;
         }

@@ -1,5 +1,31 @@
 //! The [`Router`], which handles every input in the same four steps: find the shard, lock it, call
 //! a subsystem, and execute the resulting effects.
+//!
+//! For example, a client sends a stored message to a room that another node owns:
+//!
+//! 1. `enqueue` adds the message to a batch, and `flush` passes the batch to the `sending`
+//!    subsystem in the room's shard.
+//! 2. The subsystem produces a request for the room's owner. `with_locked` queues it on the link to
+//!    that node, along with a continuation that identifies who is waiting for the response.
+//! 3. The owner receives the request in `peer_requests`, and replies once the message is committed.
+//! 4. `link_reply` finds the continuation, and `resume` passes the response to the subsystem, which
+//!    produces the client's receipt.
+//!
+//! `with_locked` is the best place to start reading, because the effects of every shard pass
+//! through it.
+//!
+//! # Terms
+//!
+//! - A *view* is the list of cluster members according to gossip. A *topology* is a view together
+//!   with the partition map and the links.
+//! - A node's *generation* distinguishes one run of its process from the next.
+//! - An *envelope* carries transient messages, or a notice, to a stream's sessions.
+//! - A *reader* is a session reading its inbox, or a node reading a room for all its sessions.
+//!   Readers *register* with the stream's owner, which then pushes messages to them.
+//! - A *listener* is a local session that receives a room's messages, either because it joined or
+//!   because its user is a member. *Fan-out* copies the messages to the listeners.
+//! - A *hint* is a reason to check a session's membership with the room's owner.
+//! - An `account` parameter is the counter to which we charge an operation's CPU time.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -513,6 +539,8 @@ impl Router {
     ) {
         let mut meta = send.meta.view();
         let (session_info, room_info);
+        // Attach the sending session's details. They count toward the size limit, so check it
+        // again.
         if send.meta.byline == Byline::Session {
             session_info = session.info();
             room_info = match send.to.key() {
@@ -544,6 +572,7 @@ impl Router {
                 return session.fail_send(send, rejection);
             }
         }
+        // Add the message to a batch, first flushing the earlier ones if it conflicts with them.
         if batches.conflicts_with(to, send) {
             self.flush(session, batches);
         }
@@ -729,6 +758,8 @@ impl Router {
     ) {
         let topology = self.topology();
         let partition = topology.view.partition(envelope.to.as_str());
+        // The owner sends a copy to each node where the user has a guest session. We deliver such a
+        // copy here, because forwarding would only send it back to the owner.
         let is_copy = envelope.to_guests;
         if let Some(owner) = topology.link_to_owner(partition).filter(|_| !is_copy) {
             return self.forward(&topology, owner.node(), envelope, sender);
@@ -738,6 +769,8 @@ impl Router {
             sender,
             until: Duration::ZERO,
         };
+        // The envelope is for this node. If we have only just become the owner, some readers may
+        // not have registered yet and would miss it, so we hold it and try again on the next tick.
         // A user with a known session can be served right away, but a room may have listeners on
         // any node.
         let has_reader = |to: &StreamKey| {
@@ -754,6 +787,8 @@ impl Router {
             };
             waiting = rejected;
         }
+        // Deliver to the readers we know of. We also get here if the envelope could not be held,
+        // because its deadline has passed or the buffer is full.
         let request = Request::Envelope(waiting.envelope);
         let then = waiting.sender.unwrap_or(Continuation::DISCARD);
         self.with_partition(partition, |shard, ctx| {
@@ -1035,7 +1070,8 @@ impl Router {
     ) {
         let (position, is_new) = session
             .change_subscriptions(|all| (all.take_position(&room), all.enter_conversation(&room)));
-        // Check the rules after entering, so that a concurrent rule change sees the lease.
+        // Enter the room first and check the rules second. If the rules change concurrently, either
+        // we see the new rules here, or the review that follows the change sees the subscription.
         if is_new && !session.may_have_conversation(&room) {
             self.leave(&session, &room);
         } else if is_new {
@@ -1154,6 +1190,7 @@ impl Router {
     fn repair_indexes(&self) {
         let count = self.shards.count();
         let mut effects = Vec::new();
+        // First, sweep the shards for unfinished work, visiting at most `count` shards per task.
         if self.shards.each().any(|shard| shard.streams.needs_repair()) {
             for task in [Task::Index, Task::Expel] {
                 let next = || locked(&self.conversations).shard_to_sweep(task);
@@ -1165,6 +1202,7 @@ impl Router {
                 }
             }
         }
+        // Then walk the queued partitions until this tick's allowance is used up.
         let next = || locked(&self.conversations).partition_to_walk();
         let mut visited = 0;
         while visited < WALK_STEP
@@ -1193,6 +1231,7 @@ impl Router {
         if node == self.me() {
             return self.serve(&self.me, request, reply_to);
         }
+        // If the request cannot be queued, we get the continuation back and fail it ourselves.
         let rejected = match self.topology().link(node) {
             Some(link) => link
                 .push(request, Some(reply_to.into()), deadline)
@@ -1267,6 +1306,7 @@ impl Router {
                 by_partition.entry(partition).or_default().push(*message);
             } else {
                 replicate(&mut by_partition);
+                // A sequence number of 0 means that the peer wants no reply.
                 let reply_to = if seq == 0 {
                     ReplyTo::Nobody
                 } else {
@@ -1378,6 +1418,7 @@ impl Router {
             }
             Request::Clock => Ok(ReplyBody::Count(self.unix_ms())),
             Request::Query(PeerQuery::Online(users)) => {
+                // If we cannot answer for one of the users, the whole query fails with `NotOwner`.
                 let online = users.iter().map(|user| {
                     let inbox = StreamKey::from(user);
                     self.with_shard(&inbox, |shard, ctx| {
@@ -1525,6 +1566,7 @@ impl Router {
         for (request, then) in unsent {
             let outcome = match request {
                 Request::Envelope(envelope) if !envelope.to_guests => {
+                    // Queuing the envelope counted a hop, but it never left this node.
                     let hops = envelope.hops.saturating_sub(1);
                     self.route(Envelope { hops, ..envelope }, then, None);
                     continue;
@@ -1597,11 +1639,14 @@ impl Router {
     /// Runs periodic work: expires timeouts, retries failed operations and redirects the next few
     /// guest sessions.
     pub fn tick(&self) {
+        // Fail the peer requests that have timed out.
         for link in Arc::clone(&self.topology()).links() {
             for (then, outcome) in link.with_window(|link| link.expire(self.now())) {
                 self.resume(then, outcome.into());
             }
         }
+        // Tick the shards. They need a full update if our quorum status changed, or if a node that
+        // we consider down may have left registrations behind.
         let ticks = self.ticks.fetch_add(1, Ordering::Relaxed);
         let saw_down_node =
             ticks.is_multiple_of(DOWN_NODE_TICKS) && self.cluster.take_saw_down_node();
@@ -1613,6 +1658,7 @@ impl Router {
 
         let topology = Arc::clone(&self.topology());
         let now = self.since_start();
+        // Maintain the node-wide state that lives outside the shards.
         self.load_shedder.adjust(&topology, now);
         self.slots.expire(now, || topology.reaches_all_owners());
         self.observer.tick();
@@ -1621,6 +1667,7 @@ impl Router {
             self.cluster
                 .report_shortfall(topology.view.ring.digest, self.shortfall());
         }
+        // Resume the work that was waiting for this tick: room catch-up, then held envelopes.
         self.catch_up_budget.refill();
         self.catch_up_waiting(usize::MAX);
         let held = locked(&self.held).take();
@@ -1632,6 +1679,8 @@ impl Router {
         {
             self.route(envelope, sender, Some(until));
         }
+        // Report dead nodes to the backend. Webhook events are ordered per user ID (their "lane").
+        // These events have no user, so the node ID takes its place.
         for PeerId { node, generation } in self.cluster.take_dead_nodes(now) {
             let lane = UserId::new(node.as_str()).expect("every node id is a valid user id");
             self.hooks.emit(&lane, Payload::NodeDown(generation));
@@ -1910,14 +1959,18 @@ impl Router {
         }
     }
 
+    /// Calls `work` with a locked shard, then executes the resulting effects in two phases.
+    ///
+    /// Outputs run first, under the lock, which keeps requests and receipts in order. Jobs run
+    /// after the lock is released, because they may lock this shard or another one.
     fn with_locked<R>(
         &self,
         mut shard: LockedShard<'_>,
         work: impl FnOnce(&mut Shard, &Context<'_>) -> R,
     ) -> R {
         let mut jobs = Vec::new();
-        // Load the topology while holding the shard lock. That way, any newer topology is applied
-        // to this shard after the lock is released.
+        // Load the topology only after locking the shard. Otherwise, another thread could apply a
+        // newer topology to the shard in between, and we would then act on the older one.
         let result = self.with_context(|ctx, topology| {
             let result = work(shard.without_waking(), ctx);
             self.execute_outputs(shard.without_waking(), ctx, topology, &mut jobs);
@@ -2042,6 +2095,8 @@ impl Router {
                             "dropping feed events: they exceed --max-feed-share, or their consumer is not accepting them");
                     }
                 }
+                // We cannot wait under the lock. If the archive's queue has no space, a lookup
+                // fails with `Busy`, and a page is answered without querying the archive.
                 Output::Archive(request) => match (
                     self.archive
                         .as_ref()

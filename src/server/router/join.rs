@@ -1,4 +1,19 @@
 //! Tracks a `join` in progress, collecting the per-room outcomes into a single reply.
+//!
+//! One `join` can name many rooms, which may live in different shards and complete in any order:
+//!
+//! 1. `Joining::new` creates the shared state, with one empty outcome per room. Rooms that were
+//!    already rejected have their outcome from the start.
+//! 2. The router takes the rooms one at a time, and passes each to its shard with a `JoinTicket`.
+//! 3. The shard *settles* the ticket, which records the room's outcome. Only the first outcome for
+//!    a room counts.
+//! 4. The ticket that records the last missing outcome sends the reply.
+//!
+//! # Terms
+//!
+//! - A *ticket* here is a `JoinTicket`. It is unrelated to the tickets in redirect URLs.
+//! - A *token join* joins the rooms listed in the connection's token.
+//! - A *follower* here is a session that asked to see other clients join and leave the room.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -115,6 +130,7 @@ impl JoinRequest {
 
     fn respond(&self, answer: JoinReplyTo, outcomes: &mut Outcomes) {
         let mut done = outcomes.by_room.iter().flatten();
+        // Only a client's own `join` needs the reply built below. The other arms return early.
         let (id, single, expires_at, token_data) = match answer {
             JoinReplyTo::Client {
                 id,
@@ -149,6 +165,8 @@ impl JoinRequest {
             }
             JoinReplyTo::Member => return self.notify_member(done.next()),
         };
+        // Pair each room with its outcome. A request for a single room gets just that room's
+        // result, while a list gets one entry per room.
         let rooms = self.rooms.iter().cloned().zip(done.cloned());
         let rooms: Vec<_> = rooms
             .map(|(room, outcome)| JoinedRoom { room, outcome })
@@ -174,6 +192,8 @@ impl JoinRequest {
                 missed,
             },
         };
+        // A reply that carries missed messages is paced like any other page, so its size does not
+        // count toward the outbox's limit on replies.
         if is_page {
             self.session.push_paced(reply.into());
         } else {
@@ -322,6 +342,8 @@ impl delivery::JoinTicket for JoinTicket {
 
     fn add_missed(&self, page: &StreamHistory) -> bool {
         let mut outcomes = locked(&self.request.outcomes);
+        // The reply has one list of missed messages, so it can only carry them for a client's list
+        // of exactly one room, and only if no earlier join shares this outcome.
         let is_list = matches!(
             outcomes.answer,
             Some(JoinReplyTo::Client { single: false, .. })
@@ -362,6 +384,8 @@ impl JoinTicket {
             .push((self.index, own_join));
     }
 
+    /// Records this room's outcome unless it already has one, and does the same for the earlier
+    /// joins. Sends the reply if this was the last room.
     fn settle(&self, outcome: Joined) {
         self.earlier
             .iter()

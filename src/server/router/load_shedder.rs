@@ -1,6 +1,11 @@
 //! Rejects new messages that the node could not process in time. The algorithm is in
 //! [`ringpost_messaging::limits::overload`].
 //!
+//! A *backlog* counts the messages that are waiting for one resource. On every tick, `adjust`
+//! limits the backlogs whose messages take longer than `--overload-delay`. While a backlog is
+//! limited, we reject new messages that do not fit, starting with the senders that have recently
+//! caused the most work.
+//!
 //! A stored message counts toward its owner's backlog while it is in flight. That backlog grows
 //! whether the bottleneck is the link, the owner or a replica, and senders to other owners are
 //! unaffected.
@@ -127,11 +132,15 @@ impl LoadShedder {
         recent_work: f64,
         messages: impl IntoIterator<Item = (Option<&'a StreamKey>, Qos)>,
     ) -> bool {
+        // `share` scales the backlog limits for this sender, based on how its recent work compares
+        // with a typical sender's.
         let share = locked(&self.typical).limit_factor(recent_work);
         let has_capacity = |to: &StreamKey| {
             let owner = topology.owner(to.as_str());
             self.backlog_of(topology, &owner).has_capacity(share)
         };
+        // Every message with a stream needs capacity at its owner. A transient message also needs
+        // capacity in the network threads.
         messages.into_iter().all(|(to, qos)| {
             to.is_none_or(has_capacity)
                 && (qos == Qos::AtLeastOnce || self.threads_have_capacity(share))
@@ -185,6 +194,7 @@ impl LoadShedder {
         let link_backlogs = topology
             .links()
             .map(|link| (link.node(), &*link.backlog, owner_tolerance));
+        // Adjust every backlog, and remember the first limited one for the warning.
         let mut overloaded_node = None;
         for (node, backlog, tolerance) in link_backlogs.chain([
             (me, &*self.own, owner_tolerance),

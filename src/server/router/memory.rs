@@ -1,5 +1,8 @@
 //! Keeps this node's replicas and their event feed within the memory budget.
 //!
+//! Both jobs start with a *survey*, which reads every replica on this node, one shard at a time.
+//! The finished survey yields a plan of what to drop from each partition.
+//!
 //! The eviction policy is in [`ringpost_chat`], and this module runs it over the shards. Only a
 //! partition's owner may remove data, so the results are requests to the owners.
 
@@ -47,6 +50,8 @@ impl Memory {
                 }
             }
             let plan = locked(&self.evictor).finish(now, survey);
+            // Turn the plan into one request per partition and offset. We released the shard locks
+            // in between, so skip any replica that has since disappeared.
             for (ends, for_conversations) in [(plan.through, false), (plan.conversations, true)] {
                 for (partition, offset) in ends {
                     let shard = shards.lock_partition(partition);

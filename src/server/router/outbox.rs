@@ -1,4 +1,15 @@
 //! The per-client queue of outgoing data.
+//!
+//! Any thread can queue entries, and the connection's task (the *writer*) sends them:
+//!
+//! 1. A new outbox is *held*: it accepts entries, but releases none.
+//! 2. `open` puts the welcome at the front and releases the entries.
+//! 3. The writer takes a batch with `poll_take`, writes it, and calls `written`. The batch counts
+//!    against the limits until then.
+//! 4. `close` queues a final entry, after which nothing more is accepted.
+//!
+//! Each entry has a `Kind`, which decides what happens when the client reads too slowly. See the
+//! `backlog` module. This queue is unrelated to the PostgreSQL outbox table.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard};
@@ -145,6 +156,7 @@ impl Outbox {
         if inner.closing {
             return Queued::Closed;
         }
+        // Each kind has its own limit, and only bytes of the same kind count toward it.
         let bytes_max = match kind {
             Kind::Paced => usize::MAX,
             // Stored messages are being held back. Queuing fewer transient messages ahead of them
@@ -154,9 +166,11 @@ impl Outbox {
             Kind::Reply | Kind::Transient | Kind::EventGap => bytes_max,
         };
         let queued_bytes = inner.bytes_of(kind);
+        // One notice that events were dropped is enough.
         if kind == Kind::EventGap && queued_bytes > 0 {
             return Queued::Yes;
         }
+        // The first entry of a kind is always accepted, or an oversized one could never be sent.
         let queued = if queued_bytes == 0 || queued_bytes + entry.bytes <= bytes_max {
             inner.push(entry, kind);
             Queued::Yes
@@ -165,6 +179,8 @@ impl Outbox {
             Queued::Closed
         } else {
             inner.backlog().is_overrun = true;
+            // Drop the entry. If it was an event, tell the client, unless a notice is already
+            // queued.
             if kind != Kind::Event || inner.bytes_of(Kind::EventGap) > 0 {
                 return Queued::Dropped;
             }
@@ -364,6 +380,8 @@ impl Inner {
     }
 
     fn push(&mut self, entry: Entry, kind: Kind) {
+        // Without a backlog, all bytes count as replies. We start tracking kinds when an entry of
+        // another kind takes the queue over the threshold.
         let exceeds_threshold = self.bytes + entry.bytes > UNTRACKED_BYTES_MAX;
         if self.backlog.is_some() || exceeds_threshold && kind != Kind::Reply {
             self.backlog().push_back(kind, entry.bytes);

@@ -46,10 +46,13 @@ impl OwnerSync {
         let mut pending = locked(&self.pending);
         if cluster.has_majority() {
             *pending = None;
-            // The map will never catch up with a table from a competing generation.
+            // With a quorum, Raft delivers the map, and we drop a fetched table once the map
+            // catches up. That never happens if the table came from a different map, so drop it
+            // now.
             let is_foreign = current.map != topology.map_state.map.stamp.map;
             return is_foreign.then_some(SyncStep::RouteBy(None));
         }
+        // Wait for the fetch in flight, if any, and adopt its table if it is newer than ours.
         let response = pending.as_mut().map(Receiver::try_recv);
         if matches!(response, Some(Err(TryRecvError::Empty))) {
             return None;
@@ -60,6 +63,7 @@ impl OwnerSync {
         {
             return Some(SyncStep::RouteBy(Some(table.into())));
         }
+        // Otherwise, fetch from the connected peer that is furthest ahead.
         let mut peers = cluster.peers_ahead(&topology).into_iter();
         peers
             .find(|peer| topology.is_connected(peer))

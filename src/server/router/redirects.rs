@@ -109,6 +109,8 @@ impl Redirects {
         let spent = &mut locked(&tickets.spent);
         let now = self.clock.unix_ms();
         let me = &topology.view.me;
+        // Try our own key, then those of the members that share our URL. `Wrong` may only mean that
+        // the ticket is for another member, so we keep going. Any other result is final.
         let others = topology.view.sharing_url_with(me);
         let others = others.filter_map(|member| Some((&member.id, key_of(topology, &member.id)?)));
         let keys = iter::once((me, &tickets.key)).chain(others);

@@ -2,6 +2,18 @@
 //!
 //! This module also maintains the node's index of *sender tombstones*, each of which removes all
 //! messages from one sender.
+//!
+//! A removal writes a tombstone (a *mark* in the code) to each affected stream. There are two kinds
+//! of request:
+//!
+//! - `Remove::Mark` writes one tombstone to one stream.
+//! - `Remove::Search` scans this node's partitions for streams that contain a sender's messages,
+//!   and writes a tombstone to each. It stops after about a millisecond, and the reply tells the
+//!   caller where to continue.
+//!
+//! Each tombstone commits separately, so a removal is tracked as a set of *parts*: one for the
+//! request itself and one per stream. *Settling* a part records its outcome. The parts share a
+//! `RemovalState`, which sends the reply when the last of them is dropped.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -143,12 +155,14 @@ impl Removals {
         if from == 0 {
             self.observer.forget(&StreamKey::from(&mark.sender));
         }
+        // With `spares_newer`, messages sent after the tombstone survive, so a retry is harmless.
         let (scope, newest) = if spares_newer {
             (TombstoneScope::UpTo(mark.version), mark.version)
         } else {
             (TombstoneScope::ALL, Version(u64::MAX))
         };
-        // Use a sorted set, so that simulations with the same seed are deterministic.
+        // Lists the streams in a partition that contain messages to remove. The set is sorted, so
+        // that simulations with the same seed are deterministic.
         let streams_in = |partition: PartitionId| -> BTreeSet<StreamKey> {
             let shard = shards.lock_partition(partition);
             let sent = shard
@@ -165,6 +179,7 @@ impl Removals {
         let partitions = topology.view.partitions;
         let mut outcome = Outcome::Done;
         let mut next = None;
+        // `following` is the index of the next partition, where we continue if time runs out.
         for (following, partition) in (1u32..).zip(partitions.all()).skip(from as usize) {
             for stream in streams_in(partition) {
                 match remove_from(&stream, Key::MessagesFrom(mark.sender.clone()), scope) {

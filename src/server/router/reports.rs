@@ -1,5 +1,10 @@
 //! Status reports between nodes: under-replicated stream counts, and progress in registering
 //! readers.
+//!
+//! A new owner does not know who is reading its streams until the other nodes register their
+//! *readers* with it. Each node therefore announces the *routing* for which it has done so: the
+//! version of its owner table (a `Stamp`) and the digest of its ring. `registered_at` combines
+//! these announcements into the progress of the slowest node.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -96,6 +101,8 @@ impl ReplicationReports {
             index: own.owners.index,
             has_same_ring: true,
         };
+        // Indexes are only comparable within one map. A node that uses another map, or has not
+        // reported yet, counts as having made no progress.
         let has_same_map = |routing: &&Routing| routing.owners.map == own.owners.map;
         for routing in nodes.map(|node| routings.get(node).filter(has_same_map)) {
             all.index = all

@@ -1,4 +1,9 @@
 //! Message senders, and the delivery of their receipts.
+//!
+//! A sender is either a client's session or a backend. It stays attached to its message until the
+//! outcome is known, and `ReceiptSender` then delivers the receipt. A session receives it through
+//! its outbox. A backend waits on a `PendingReceipt`, and *settling* that sends the receipt and
+//! releases the memory reserved for the message.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -214,8 +219,11 @@ impl ReceiptSender {
                     .unwrap_or_default()
             });
         self.observer.receipt(&receipt, observations);
+        // A session gets one reply for all the messages, so collect their IDs before the loop
+        // consumes them. A backend gets one receipt per message.
         let ids = messages.iter().map(|sent| sent.message.id().into());
         let client = session.map(|session| (session, ids.collect()));
+        // `Unknown` is not a rejection, because the message may have been stored.
         let is_rejected =
             matches!(&receipt, Receipt::Failed { code, .. } if *code != ErrorCode::Unknown);
         for SentMessage {

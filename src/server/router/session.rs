@@ -1,5 +1,17 @@
 //! The router's handle to a client session: its identity, subscriptions, pending requests and
 //! outbox.
+//!
+//! A session has two halves. `ClientSession`, in the session layer, belongs to the connection's
+//! task and executes the client's requests. The `Session` defined here is shared, so that any
+//! thread can queue data in its outbox for that task to write.
+//!
+//! # Terms
+//!
+//! - A *lease* records why the session may be in a room or watch presence, and until when.
+//! - A *page* is one part of a long response, such as history or a member list.
+//! - *Paced* entries are stored messages and pages. The outbox never drops them. Instead, their
+//!   producers pause until the client has read more.
+//! - A *part* is one of the sends that make up an open message: the opening send or an append.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
@@ -230,6 +242,8 @@ impl Session {
             self.set_info(Arc::clone(info));
         }
         let before = std::mem::replace(&mut *locked(&self.principal), principal);
+        // The subscriptions were authorized under the old claims, so different claims require a
+        // recheck.
         let is_same = match (before.claims, self.claims()) {
             (Some(before), Some(now)) => now.is_equivalent_to(&before),
             (before, now) => before == now,

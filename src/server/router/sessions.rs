@@ -1,4 +1,10 @@
 //! Node-wide session management: IDs, subscription limits and redirects.
+//!
+//! Rooms and presence subscriptions are limited at two levels. Each session has its own maximum for
+//! each kind, and all of a user's sessions on this node share one quota for both kinds.
+//!
+//! A guest session is redirected in three steps: `queue_guest` queues it, `next_to_move` picks it
+//! on a later tick if another node still owns its user, and `redirect` sends the client the URL.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -141,6 +147,8 @@ impl Sessions {
             .collect();
         if let Err(rejection) = self.enter_counted(config, session, others, &counted) {
             self.services.counters.rooms_over_limit.inc();
+            // Normally the whole request fails. If it includes conversations, we must still join
+            // those, so we reject only the other rooms.
             if !joins.iter().any(|join| join.is_conversation) {
                 return Err(rejection);
             }
@@ -257,6 +265,8 @@ impl Sessions {
                 // This node owns the user again, or the session has to remain a guest.
                 continue;
             };
+            // If the owner is unreachable, try this guest again later. If the rate limit is used
+            // up, keep the guest at the front of the queue for the next tick.
             if !topology.is_reachable(&owner.id) {
                 self.queue_guest(cluster, &session);
             } else if self.guests.take_move(self.clock.since_start()) {
@@ -315,12 +325,15 @@ impl Sessions {
             *locked(&self.cut_off) = None;
             return;
         }
+        // We have just been cut off, so remember which sessions are open.
         if locked(&self.cut_off).is_none() {
             let sessions = open();
             *locked(&self.cut_off) = Some(sessions);
         }
         if cluster.should_clients_leave() {
             let reason = "this node has lost the majority of its cluster: try another";
+            // Leave an empty list rather than `None`, or the next call would collect the sessions
+            // that have opened since, and close those too.
             let sessions = locked(&self.cut_off).replace(Vec::new());
             for session in sessions
                 .iter()

@@ -3,6 +3,27 @@
 //! A shard passes each subsystem's effects to the subsystem they are meant for. This includes
 //! requests addressed to this node, which follow the same path as requests from peers. The router
 //! executes the remaining effects, listed in [`Output`].
+//!
+//! Subsystems do not call each other. Instead, work moves through a shard like this:
+//!
+//! 1. The router locks the shard and passes it an input, such as a request (`handle`), a response
+//!    (`resume`) or a tick.
+//! 2. The subsystem that handles the input queues effects.
+//! 3. The router calls `next_output` until it returns `None`. Each call dispatches effects, which
+//!    may queue further effects, until one needs the router.
+//!
+//! For example, when replication commits a message, its `Committed` effect makes `subscribers`
+//! build a delivery for each reader. A delivery to this node goes straight to `inboxes` or `rooms`,
+//! while a delivery to another node becomes an `Output::Request`.
+//!
+//! # Terms
+//!
+//! - A *reader* is a session reading its inbox, or a node reading a room for all its sessions.
+//!   `inboxes` and `rooms` are the *reader side*. They register with the stream's owner, where
+//!   `subscribers` is the *owner side*.
+//! - A *waiter* identifies the work to resume when a response arrives. `then` is the continuation
+//!   that holds the caller's waiter.
+//! - A partition is *opened* when this node starts serving it as its owner.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -271,8 +292,9 @@ impl Shard {
             }
             Request::TrimFeed(trim) => streams.trim_feed(ctx, &trim),
             Request::Save(cursor) => {
-                // If the partition is waiting for absent nodes or a quorum, this node may hold the
-                // last replica.
+                // A backup normally reads a partition that we are serving. If the partition is
+                // waiting for absent nodes or a quorum, we may hold its last replica, so we let the
+                // backup read it anyway.
                 let saved = if ctx.is_waiting(cursor.partition) {
                     streams.save_unserved(ctx, &cursor)
                 } else {
@@ -305,6 +327,8 @@ impl Shard {
         partition: PartitionId,
         messages: Vec<ReplicaMessage>,
     ) {
+        // We measure replication latency on one operation at a time. Finish the measurement if
+        // these messages acknowledge that operation.
         let is_acknowledged = |timed: &mut TimedAppend| {
             let reaches = |message: &ReplicaMessage| match message {
                 ReplicaMessage::Acked { offset, .. } => *offset >= timed.offset,
@@ -377,6 +401,7 @@ impl Shard {
         }
     }
 
+    /// Sends a subsystem's request. A request addressed to this node is handled immediately.
     fn request(&mut self, ctx: &Context<'_>, request: PeerRequest<ShardWaiter>) {
         let request = request.map(|mut awaited| {
             let account = match &mut awaited {
@@ -412,6 +437,8 @@ impl Shard {
     }
 
     fn append(&mut self, ctx: &Context<'_>, append: Append, mut then: Continuation) {
+        // If the backend wants `inbox_full` events, intercept the response on its way to `then`, so
+        // that we can see whether the inbox rejected the messages.
         let webhook = &ctx.settings.webhook;
         if webhook.url.is_some()
             && webhook.events.contains(&WebhookEvent::InboxFull)
@@ -422,8 +449,11 @@ impl Shard {
         sending::append(ctx, &mut self.streams, append, then);
     }
 
-    /// Serves a query. Queries for stored data first wait for the replicas to confirm that this
-    /// node is still the owner.
+    /// Serves a query, first confirming ownership if it reads stored data.
+    ///
+    /// Another node may have taken over the partition without our knowledge, leaving our data
+    /// stale. We therefore ask the replicas whether we are still the owner, and `resume` serves the
+    /// query once they agree.
     fn handle_query(&mut self, ctx: &Context<'_>, query: PeerQuery, then: Continuation) {
         let key = match &query {
             PeerQuery::History { key, .. } => key.clone(),
@@ -456,6 +486,8 @@ impl Shard {
                     around,
                     latest: count,
                 };
+                // Start with the messages in memory, and involve the archive only if they do not
+                // cover the whole page.
                 match pages::begin_archive_page(ctx, streams, &key, wanted, reader.as_deref()) {
                     Ok(ControlFlow::Continue((page, Coverage::Complete))) => {
                         pages::archive_answer(&page, Coverage::Complete)
@@ -643,6 +675,7 @@ impl Shard {
         {
             self.ticks += 1;
         }
+        // Update the partitions. After a view change, first end the sessions of dead nodes.
         if has_new_view {
             for (user, session) in self.subscribers.remove_dead_nodes(ctx) {
                 let profile = Profile::default();
@@ -660,6 +693,7 @@ impl Shard {
         } else {
             self.streams.tick(ctx);
         }
+        // If partitions may have moved, register our readers with their new owners.
         let owners_changed = std::mem::take(&mut self.streams.has_moved) || has_new_view;
         if owners_changed {
             self.inboxes.follow_owners(ctx);
@@ -667,6 +701,7 @@ impl Shard {
             // Local readers must be registered before this node declares that it knows all readers.
             self.drain_effects(ctx);
         }
+        // Tick the reader side, after restarting the readers of newly opened partitions.
         self.streams.note_readers(ctx, registered);
         let has_changes = self.serve_opened(ctx) || owners_changed;
         self.inboxes.tick(ctx, has_changes);
@@ -967,6 +1002,7 @@ impl Shard {
         let Some(member) = ctx.placement.member(ctx.view, replica) else {
             return;
         };
+        // Start timing this operation, unless another one is already being timed.
         if let (
             None,
             ReplicaMessage::Append {

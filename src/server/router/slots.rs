@@ -188,6 +188,7 @@ impl Slots {
             used_for,
             permit,
         };
+        // A user holds at most one slot, so revoke the previous one.
         if let Some(earlier) = locked(&self.taken).insert(user.account(), taken) {
             earlier.end();
         }
@@ -198,6 +199,8 @@ impl Slots {
     pub fn expire(&self, now: Duration, reaches_all_owners: impl Fn() -> bool) {
         locked(&self.taken).retain(|_, taken| {
             let age = now.saturating_sub(taken.at);
+            // A slot ends if its holder dropped it or it timed out. The timeout is shorter while an
+            // owner is unreachable.
             let is_expired = taken.permit.strong_count() == 0
                 || age >= taken.used_for.timeout()
                 || age >= UNREACHABLE_OWNER_TIMEOUT && !reaches_all_owners();

@@ -1,4 +1,9 @@
 //! An immutable snapshot of the members, the ring, the partition map and the links.
+//!
+//! The *view* lists the members according to gossip, and the partition map records the owners.
+//! Routing needs both: we hash a name to its partition, look up that partition's owner, and use the
+//! link to that member. An *owner table* holds just the owners from a map. A node without a quorum
+//! may route by a peer's newer table instead of its own map (see `owner_sync`).
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -75,6 +80,7 @@ impl Topology {
     /// Returns the nodes whose missing data directory a partition is waiting for.
     pub(crate) fn needed_directories(&self) -> impl Iterator<Item = &NodeId> {
         let map = &self.map_state.map;
+        // A directory is needed if some partition refers to it and has no other replica available.
         let needed = map.missing.iter().filter(|(_, member)| {
             map.entries
                 .all

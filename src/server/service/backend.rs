@@ -1,6 +1,9 @@
 //! The operations available to backends: sending messages on a user's behalf, querying users and
 //! rooms, issuing session commands, and removing stored messages.
 //!
+//! Sends go through the router, like a client's. Most other operations send a request to the owner,
+//! or to every live node, and retry with `back_off` until they succeed or time out.
+//!
 //! Messages sent through one node with the same sender and recipient share a send queue, which
 //! keeps them in order.
 
@@ -349,6 +352,8 @@ impl BackendService {
         &self,
         pattern: Option<&NamePattern>,
     ) -> Result<BTreeMap<RoomName, u64>, ErrorCode> {
+        // Nodes return their rooms in parts. Each round fetches one part from every node that still
+        // has more.
         let mut nodes = self.router.cluster.live_nodes();
         let mut totals = BTreeMap::<_, u64>::new();
         let mut part = 0;
@@ -430,9 +435,13 @@ impl BackendService {
         removal: &Removal,
         id: Option<MessageKey>,
     ) -> Result<u64, ErrorCode> {
-        // The streams that a search visits cannot tell a retry from the original request, so both
-        // remove messages only up to the tombstone's version. That version must also cover messages
-        // from an owner whose clock is ahead.
+        // A removal has two phases: we commit a tombstone at one owner, and then, when removing a
+        // sender's messages, have every node search its streams for them.
+        //
+        // With an `id`, a retry must not remove messages sent since the original request. The
+        // searched streams cannot tell the two apart, so both remove messages only up to the
+        // tombstone's version. We pick a version ahead of every node's clock, so that it also
+        // covers messages from an owner whose clock runs fast.
         let spares_newer = id.is_some() && matches!(removal, Removal::SentBy(_));
         let above = if spares_newer {
             self.latest_clock().await
@@ -446,6 +455,7 @@ impl BackendService {
         };
         let mut removed = 0;
         let mut failure = ErrorCode::Unreachable;
+        // Phase 1: commit the tombstone, looking up the owner again on each attempt.
         let version = loop {
             let owner = self.router.topology().owner(stream.as_str());
             let stream = stream.clone();
@@ -475,6 +485,7 @@ impl BackendService {
         let Removal::SentBy(sender) = removal else {
             return Ok(removed);
         };
+        // Phase 2: the sender's messages can be in any stream, so search all nodes.
         let mark = SenderTombstone {
             sender: sender.clone(),
             version,
@@ -546,8 +557,9 @@ impl BackendService {
 
     /// Sends a removal request to `node`.
     ///
-    /// Like a membership change, the request expires after a short time on the receiver's own
-    /// clock. This prevents it from running after its own retry if either node is paused.
+    /// If either node is paused, the request could run after its own retry and remove newer
+    /// messages. We prevent that by giving it a short deadline. The two clocks may differ, so we
+    /// first read the receiver's clock and express the deadline in its time.
     async fn remove_at(
         &self,
         node: &NodeId,
@@ -622,6 +634,8 @@ impl BackendService {
     /// Sleeps before the next attempt, for about an eighth of the time spent so far. Fails with
     /// `on_timeout` if that would pass the deadline.
     async fn back_off(&self, deadline: Instant, on_timeout: ErrorCode) -> Result<(), ErrorCode> {
+        // `deadline` was one request timeout away when it was set, so its distance from a fresh
+        // deadline is the time spent since then.
         let spent = self.router.deadline().saturating_duration_since(deadline);
         let delay = (spent / 8).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         if self.router.now() + delay >= deadline {

@@ -169,6 +169,8 @@ impl BackupService {
         let mut page = BackupPage::default();
         let mut bytes = 0;
         let page_deadline = self.router.now() + PAGE_TIME;
+        // Each round fetches the part at the cursor, plus the first parts of the next `read_ahead`
+        // partitions. We double `read_ahead` while the partitions turn out to be small.
         let mut read_ahead = 0;
         while let Some(first) =
             next.take_if(|_| bytes < PAGE_BYTES && self.router.now() < page_deadline)
@@ -199,6 +201,7 @@ impl BackupService {
                     read_ahead = 0;
                     break;
                 }
+                // Read ahead no further than the number of parts of this size that still fit.
                 read_ahead = read_ahead.min((PAGE_BYTES - bytes) / size.max(1));
             }
         }
@@ -247,6 +250,8 @@ impl BackupService {
         let progress = self.progress(backup).await?;
         let mut skipped = Skipped::default();
         self.check_ready()?;
+        // A restore is `Begin`, then the blocks in order, then `Finish`. Repeating a completed step
+        // just reports the progress, which makes retries safe.
         let blocks = match (step, progress) {
             (RestoreStep::Begin, Progress::NotStarted) => {
                 self.check_empty().await?;
@@ -302,6 +307,8 @@ impl BackupService {
         let mut progress = Progress::NotStarted;
         while let Some(cursor) = next {
             let part = self.fetch_part(&cursor).await?;
+            // An entry holds a block count while its restore is running, and a tombstone once it
+            // has finished.
             for entry in part.streams.iter().flat_map(progress_entries) {
                 progress = match (entry.key == own_key, &entry.state.value) {
                     (true, Value::Number(blocks)) => Progress::Blocks(*blocks),
@@ -310,6 +317,8 @@ impl BackupService {
                     (false, _) => progress,
                 };
             }
+            // Stop once the part contains anything else, because we are then past the progress
+            // entries.
             let is_past = part
                 .streams
                 .iter()
@@ -365,6 +374,8 @@ impl BackupService {
         let mut skipped = Skipped::default();
         while !rest.is_empty() {
             let mut bytes = 0;
+            // Take streams until the part reaches `SAVED_BYTES`. We test the size before adding
+            // each stream, so a part always contains at least one.
             let has_space = |saved: &&SavedStream| {
                 let before = bytes;
                 bytes += saved.size();

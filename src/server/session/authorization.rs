@@ -1,6 +1,15 @@
 //! Decides whether a client may perform an action, based on its token, the node's access rules and,
 //! where those defer to it, the backend.
 //!
+//! Authorization has up to three steps:
+//!
+//! 1. `check` evaluates the token, the rules and the membership that this node knows of, without
+//!    waiting. It either allows the action or returns a `Denial`, which is not final yet.
+//! 2. If the rules defer to the backend, `resolve` makes the authorization callback.
+//! 3. If the action is rejected but a membership would have allowed it, our knowledge may be stale,
+//!    so `resolve` asks the room's owner. Unless the owner agrees, we return a retryable error
+//!    instead.
+//!
 //! The client is not read during an authorization callback, so a slow backend only delays that
 //! session's requests. Tokens and leases still expire on time, because a separate task handles
 //! that. See [`Permissions`](super::Permissions).
@@ -117,6 +126,8 @@ impl ClientSession<'_> {
                 .verdict
                 != decision.verdict
         };
+        // While a membership query is pending, we only give a verdict if its result cannot matter.
+        // Otherwise, the client gets a retryable error.
         let is_undecided = match status {
             MemberStatus::Unknown => differs(Permissions::Read) || differs(Permissions::ReadWrite),
             MemberStatus::Changing => {
@@ -139,6 +150,8 @@ impl ClientSession<'_> {
                 Reason::Ask(self.session.question(&known, &decision.action))
             }
         };
+        // If full membership would change the verdict, record what we assumed, so that `resolve`
+        // can confirm it with the room's owner.
         let assumed = action
             .room()
             .filter(|_| self.session.has_inbox() && differs(Permissions::ReadWrite))
@@ -154,12 +167,15 @@ impl ClientSession<'_> {
         checks: Vec<Result<Option<Lease>, Denial>>,
         backend: Option<&dyn Backend>,
     ) -> Option<Vec<Permission>> {
+        // Make the necessary callbacks in parallel.
         let decided = join_all(checks.iter().map(|check| decide(check, backend)));
         let mut permissions = self.wait_unless_revoked(decided).await?;
 
         let router = self.router();
         let session = self.session;
         let started_at = Instant::now();
+        // Clients do not retry a final rejection, so confirm each one that rests on an assumed
+        // membership. If we cannot, replace it with a retryable error.
         let may_query_owner = self.usage.now >= self.usage.skip_owner_checks_until;
         let mut confirmations = Vec::new();
         for (check, permission) in checks.into_iter().zip(&mut permissions) {
@@ -176,7 +192,8 @@ impl ClientSession<'_> {
         }
         self.wait_unless_revoked(join_all(confirmations)).await?;
         if started_at.elapsed() >= OWNER_TIMEOUT {
-            // Otherwise, every queued request for that room would stall the session again.
+            // An owner did not respond in time. Skip confirmations for a while, or every queued
+            // request for that room would stall the session again.
             self.usage.skip_owner_checks_until = self.usage.now + 2 * OWNER_TIMEOUT;
         }
         Some(permissions)
@@ -292,6 +309,8 @@ impl ClientSession<'_> {
             .collect();
         let answers = self.authorize(&requested).await?;
         for ((entry, permission), answer) in followers.into_iter().zip(answers) {
+            // A final rejection only turns off the presence events. A retryable one fails the join,
+            // so that the client tries again.
             match answer {
                 Err(rejection) if rejection.code.retry() => *permission = Err(rejection),
                 answer => entry.presence.wants_join_leave = answer.is_ok(),

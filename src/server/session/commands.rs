@@ -1,5 +1,10 @@
 //! Executes backends' session commands on this node's sessions.
 //!
+//! A *session command* subscribes, unsubscribes, renews or closes sessions. Every node receives the
+//! command and applies it to its own matching sessions. A command for one user runs immediately. A
+//! command for all anonymous clients has to scan every shard, so it is queued for a background
+//! task.
+//!
 //! Commands that revoke permissions are also replayed to cluster members that were down at the
 //! time.
 
@@ -60,6 +65,8 @@ impl SessionControl for SessionCommands {
             return reply_to.respond(Outcome::Busy.into());
         }
         let answer = Arc::new(CommandReply::new(reply_to));
+        // Retain the command for members that are down. Stop if it is a replay that we have already
+        // applied.
         if command.revokes() && !self.router.cluster.retain_command(&command) {
             return;
         }

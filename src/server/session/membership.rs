@@ -28,6 +28,7 @@ pub(super) struct AssumedMembership {
 impl AssumedMembership {
     /// Returns whether the room's owner agrees within [`OWNER_TIMEOUT`].
     pub async fn is_confirmed(&self, router: &Router, user: &UserId) -> bool {
+        // Compare the owner's response with our assumption. No response counts as disagreement.
         match timeout(OWNER_TIMEOUT, self.query_owner(router, user)).await {
             Ok(Some(MemberCheck::Member { grant, .. })) => {
                 self.permissions == Some(grant.permissions)

@@ -3,6 +3,13 @@
 //! A client sends many messages before it reads the first receipt. If one were rejected and the
 //! next accepted, the retry would arrive out of order. After a rejection, all of the session's
 //! stored messages are therefore rejected until the client retries the first one.
+//!
+//! For example, a client sends stored messages 1, 2 and 3, and the load shedder rejects message 1.
+//! We record its ID as the *expected retry*, and reject 2 and 3 even if the overload has passed.
+//! When message 1 arrives again, the session is back to normal.
+//!
+//! The client might never retry, so we also stop waiting once the *retry window* has passed and we
+//! have either read all its input or rejected `REJECTED_LATE_MAX` more messages.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -74,6 +81,7 @@ impl ClientSession<'_> {
         {
             return false;
         }
+        // This is the first stored message to be rejected, so later ones must wait for its retry.
         if is_stored && !would_overtake {
             let time = Duration::from_millis(random::within(RETRY_WINDOW_MS));
             *retry = Some(Box::new(ExpectedRetry {
@@ -83,7 +91,8 @@ impl ClientSession<'_> {
             }));
         }
         match retry {
-            // Do not pause here, or the node would never work through a busy client's backlog.
+            // The retry window has passed, and we are only clearing out messages that the client
+            // had already sent. Do not pause reading, or we would never reach the end of them.
             Some(first) if would_overtake && first.until.is_none() => first.rejected_late += 1,
             _ => self.usage.has_shed = true,
         }

@@ -1,5 +1,16 @@
 //! Expires sessions' tokens, and the leases on their rooms and presence subscriptions.
 //!
+//! A *lease* records why a session may be in a room or watch presence (its *basis*), and until
+//! when. Each session has one timer, set to the earliest time at which its token or a lease needs
+//! attention. A background task then proceeds as follows:
+//!
+//! 1. `next_due` returns a session whose timer has fired.
+//! 2. `check_permissions` revokes whatever has expired, and returns the leases to renew.
+//! 3. `begin_renewal` builds the authorization callback for each lease, and `end_renewal` applies
+//!    the backend's response.
+//!
+//! Separately, `review` rechecks a lease whenever the token, the rules or a membership changes.
+//!
 //! This runs independently of each session's task, which may be blocked indefinitely on its client,
 //! the backend or a handler.
 
@@ -230,6 +241,9 @@ impl Permissions {
         answer: Result<Lease, Rejection>,
     ) {
         let now = self.router.now();
+        // If the lease changed during the callback, the response is stale and we ignore it. If the
+        // backend was unreachable, we keep the lease for now. Any other response replaces or
+        // revokes it.
         self.update_lease(session, leased, |mut lease| match answer {
             _ if lease.renew_at != renewal.renew_at => {
                 lease.is_renewing = false;
@@ -248,6 +262,8 @@ impl Permissions {
 
     /// Rechecks a lease against the current token and rules.
     pub fn review(&self, session: &Arc<Session>, leased: &Leased, change: Change) {
+        // For a user's presence, first drop the shared rooms through which the rules no longer
+        // allow watching that user.
         let watched = match leased {
             Leased::Presence(StreamKey::Inbox(user)) => Some(user),
             _ => None,
@@ -276,6 +292,8 @@ impl Permissions {
                 }
                 status => status.grant().map(|grant| grant.permissions),
             };
+            // Decide again from scratch. The verdict determines whether the lease still depends on
+            // the membership.
             let lease = lease.without_membership();
             let access = self.router.config.access.load();
             let claims = session.claims();
@@ -362,6 +380,7 @@ impl Permissions {
         leased: &Leased,
         change: impl FnOnce(Lease) -> Result<Lease, Rejection>,
     ) {
+        // Intercept the loss of a room that the session must keep as a conversation.
         let mut kept = None;
         let change = |lease, status| match (change(lease), leased) {
             (Err(_), Leased::Room(room)) if session.needs_conversation(room, status) => {

@@ -4,6 +4,12 @@
 //! A client receives its session's *name* when it authenticates. The name is signed with a key that
 //! the node generates at startup and shares with its peers, so they can reject a forged name
 //! without contacting that node.
+//!
+//! A command then travels as follows:
+//!
+//! 1. The client sends it to any node, along with the session's name and node.
+//! 2. `CommandRelay::pass` verifies the name, and forwards the command if the session is remote.
+//! 3. The session's node queues the command, and the session's task receives it from `Commands`.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;

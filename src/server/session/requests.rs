@@ -1,5 +1,20 @@
 //! Executes a client's requests. Each kind of request has one function here, which starts by
 //! checking permissions.
+//!
+//! Most requests complete synchronously. A request that has to wait, for example for a callback,
+//! returns a future instead. The connection drives that future to completion before it handles the
+//! next input, which keeps the client's requests in order.
+//!
+//! Messages, joins and acknowledgements are buffered, so that those from one read can be processed
+//! together. We flush the messages and joins before any request that must not overtake them.
+//!
+//! # Terms
+//!
+//! - A *read* is the input from one read of the connection, which may contain many requests.
+//! - The *handler* is the embedding application's code, called through `hooks`.
+//! - A *lease* records why a session may be in a room or watch presence, and until when. Its
+//!   *basis* is the reason, such as a token or a membership.
+//! - A *grant* describes a membership: its permissions, and when it began.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -200,6 +215,7 @@ impl ClientSession<'_> {
                 .enqueue(self.session, &send, &mut self.batches);
             return None;
         }
+        // Work out which permission the message needs.
         let action = match &send.to {
             Recipient::Stream(StreamKey::Inbox(user)) => Action::SendToUser(user),
             Recipient::Stream(StreamKey::Room(room)) => Action::SendToRoom {
@@ -225,6 +241,8 @@ impl ClientSession<'_> {
                 return None;
             }
         }
+        // Check it locally. A denial is not final yet: the backend may allow the message, or the
+        // user may turn out to be a member.
         let mut denial = None;
         if needs_permission {
             match self.check_send(action) {
@@ -236,6 +254,7 @@ impl ClientSession<'_> {
             self.flush();
             return Some(self.send_when_known(send));
         }
+        // In the common case, nobody else has to see the message and we batch it right away.
         let moderation = self.moderation_callback(&send);
         if denial.is_none() && moderation.is_none() && self.hooks.is_none() {
             self.router()
@@ -439,6 +458,8 @@ impl ClientSession<'_> {
     /// Authorizes and executes `joins`. Returns the indexes of those that must be authorized again.
     async fn try_joins(&mut self, mut joins: Vec<PendingJoin>) -> Vec<usize> {
         let rules = self.rules();
+        // Authorize the rooms of all the joins together, so that their callbacks run in parallel. A
+        // join's data is stored on the session first, because the callback includes it.
         let mut requested = Vec::new();
         for pending in &joins {
             for entry @ JoinRoom { room, data, .. } in &pending.join.rooms {
@@ -464,6 +485,8 @@ impl ClientSession<'_> {
         {
             return Vec::new();
         }
+        // `permissions` has one entry per room, in order, so each join takes its share from the
+        // front.
         let mut outdated = Vec::new();
         for (index, pending) in joins.into_iter().enumerate() {
             let permissions = permissions.drain(..pending.join.rooms.len()).collect();
@@ -500,6 +523,8 @@ impl ClientSession<'_> {
                 }
             }
         }
+        // Let the handler veto each allowed room, unless a token granted it. Then record the room's
+        // lease or rejection.
         let hooks = self.hooks.clone().filter(|_| granted.is_none());
         let mut leases = Vec::new();
         for (entry, mut permission) in join.rooms.iter_mut().zip(permissions) {
@@ -517,6 +542,7 @@ impl ClientSession<'_> {
                     lease.on(basis)
                 }
             };
+            // Prefer the lease from authorization, and fall back to the token's.
             match permission.map(|given| given.map(on_basis).or(granted)) {
                 // The router sets the lease for conversations.
                 Ok(_) if entry.is_conversation => {}
@@ -525,6 +551,7 @@ impl ClientSession<'_> {
                 Err(rejection) => entry.rejected = Some(rejection),
             }
         }
+        // Add the rooms to the session, unless an `unsubscribe` arrived while we were waiting.
         let rooms: Vec<_> = join.rooms.iter().map(|entry| entry.room.clone()).collect();
         let begin = || router.begin_join(session, join, basis == Basis::ChannelClaim);
         let joining = session
@@ -536,6 +563,7 @@ impl ClientSession<'_> {
         let Some(mut joining) = joining else {
             return Ok(());
         };
+        // Attach the data and leases to the new subscriptions, then join the rooms one at a time.
         for (room, data) in kept.into_iter().filter(|(room, _)| session.is_in(room)) {
             session.set_room_data(&room, Some(data));
         }
@@ -573,6 +601,7 @@ impl ClientSession<'_> {
             // This cannot fail for an empty list.
             _ = self.watch_members(&room, &[]);
         }
+        // Fetch the members from the room's owner, and leave out those that the rules hide.
         let (done, members) = oneshot::channel();
         let done = move |members| _ = done.send(members);
         self.call_conversations(conversations::members_for_presence(
@@ -593,8 +622,9 @@ impl ClientSession<'_> {
             users.retain(|user| !rules.hides_user(&subject, user));
         }
         if subscribe == Some(true) {
-            // The owner may learn of a new membership before this node does. Wait for it here, or
-            // this node would miss its end.
+            // The subscription must end with the membership, but the owner may learn of a new
+            // membership before this node does. Wait until we know of it too, or we would not
+            // notice when it ends.
             let deadline = router.now() + MEMBERSHIP_WAIT;
             while session.member_status(&room).grant().is_none() {
                 if router.now() >= deadline {
@@ -720,6 +750,9 @@ impl ClientSession<'_> {
             router.watch(session, &others, requested)
         });
         for (key, lease) in keys.into_iter().zip(leases) {
+            // A key that is not watched through a room simply takes its new lease. For one that is,
+            // subscribing makes the subscription explicit, and unsubscribing makes it depend on the
+            // membership again.
             let lease = match subscribe.filter(|_| watched.is_ok()) {
                 _ if !members.contains(&key) => lease,
                 Some(true) => Some(lease.unwrap_or_default()),

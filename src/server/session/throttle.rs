@@ -3,6 +3,10 @@
 //! Requests that exceed the message rate are rejected. The other limits only pause reading: while
 //! the user is over the [CPU budget](ringpost_messaging::limits::user_work), while too many
 //! requests are pending, and while the client is not reading its replies.
+//!
+//! Each request costs CPU time, which we charge to the user. A user who has spent more than the
+//! budget allows is in *debt*, measured as the time until the budget recovers. Independently of
+//! that, a session's task yields to other tasks after each *turn* of about 200 microseconds.
 
 use std::time::Duration;
 
@@ -126,6 +130,8 @@ impl ClientSession<'_> {
         if self.usage.paused_until.is_some() {
             return;
         }
+        // `turn_due_at` carries over from one pause to the next, so consecutive pauses add up to at
+        // most `PAUSE_MAX`. Once it has passed, we leave it cleared and let this turn run.
         let due = self.usage.turn_due_at.take();
         if debt < PAUSE_MIN {
             return;
@@ -150,12 +156,15 @@ impl ClientSession<'_> {
     /// rejected.
     pub(super) fn admit(&mut self, request: &Request<'_>) -> bool {
         self.usage.malformed = 0;
+        // The node has to remember every failed part of an open message, so we disconnect a client
+        // that piles them up. See `FAILED_PARTS_MAX`.
         if matches!(request, Request::Send(send) if send.meta.kind.is_streaming())
             && self.session.failed_parts() >= FAILED_PARTS_MAX
         {
             self.close_over_rate();
             return false;
         }
+        // Apply the session's own rate limit first, then the node's load shedder.
         if !request.is_rate_exempt() {
             self.add_estimate(work::message_cost(request.body().map_or(0, str::len)));
             if !self.take_from_rate() {
