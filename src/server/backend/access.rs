@@ -4,6 +4,14 @@
 //! [`ringpost_messaging::auth::access`] builds the callbacks and implements the response cache.
 //! This module adds the HTTP requests and limits their concurrency. Each request needs two permits:
 //! one from a node-wide pool for its kind, and one from its user's (or address's) group.
+//!
+//! For example, an authorization callback takes these steps:
+//!
+//! 1. Return the cached response, if there is one.
+//! 2. Wait for the group permit, and then for the node-wide permit.
+//! 3. Post the signed request, and cache the response.
+//! 4. Convert the response into a rejection, or into a *lease*: a permission that may expire unless
+//!    the `leases` module renews it.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -381,6 +389,8 @@ impl Backend for AccessBackend {
         })?;
         let response = self.post(&permit, &callback.body, RequestKind::Call).await;
         let outcome = response.and_then(|response| {
+            // The response must have either a string `error`, which we pass on as a rejection, or a
+            // valid `result`. A missing `error` is the same as `null`.
             let fields: HashMap<String, &RawValue> =
                 serde_json::from_slice(&response).unwrap_or_default();
             let error = fields.get("error").map_or("null", |error| error.get());

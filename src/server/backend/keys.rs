@@ -1,6 +1,14 @@
 //! Fetches an identity provider's public keys, either directly from a key set URL or through
 //! `OpenID` discovery.
 //!
+//! Each URL has one task, which repeats these steps:
+//!
+//! 1. Wait until a fetch is due, a token needs one, or an operator requests a reload.
+//! 2. Fetch the key set. For an issuer URL, the *discovery document* specifies where to find it.
+//! 3. If the keys have changed, put them into use and save them in the data directory.
+//!
+//! The saved keys are read only if the process's first fetch fails.
+//!
 //! *Invariant:* the current keys are replaced only by a response that contains a usable key. After
 //! any other outcome, they stay in use.
 
@@ -193,6 +201,7 @@ impl KeyFetcher {
                 Ok(()) = reloads.changed() => {}
             }
             let is_for_token = provider.begin_fetch();
+            // This is `Some` only on the first pass, so we never fall back to saved keys later.
             let store = unread_store.take();
             counters.key_fetches.inc();
             let (keys, lifetime) = match self.fetch(is_for_token && !was_failing).await {
@@ -211,6 +220,7 @@ impl KeyFetcher {
                 }
             };
             let is_failing = lifetime.is_none();
+            // Put the keys into use if they have changed, which also triggers a save.
             if let Some((keys, published)) = keys {
                 let is_new = in_use.borrow().as_ref() != Some(&published);
                 if is_new || was_failing {
@@ -241,7 +251,9 @@ impl KeyFetcher {
             UrlKind::KeySet => return self.fetch_key_set(url, None, deadline).await,
             UrlKind::Issuer(issuer) if skip_discovery => issuer.clone(),
             UrlKind::Issuer(_) => self.discover(deadline).await?,
+            // The URL points directly at a discovery document.
             UrlKind::Unknown if discovery_url(url) == *url => self.discover(deadline).await?,
+            // Try the URL as a key set first, and then as an issuer.
             UrlKind::Unknown => match self.fetch_key_set(url, None, deadline).await {
                 Ok(fetched) => {
                     self.kind = UrlKind::KeySet;

@@ -1,5 +1,17 @@
 //! The task that expires sessions' permissions on time, and renews the leases that the backend has
 //! granted.
+//!
+//! A *lease* here is a session's time-limited permission for a subscription, granted by an
+//! authorization callback. It is unrelated to the lease that a node holds from the coordinator.
+//!
+//! 1. `enforce` waits until a session is due, and rechecks its permissions. That returns the leases
+//!    that need renewing.
+//! 2. A separate task renews each of them from the cache, or waits for a *permit* (which limits
+//!    concurrent backend requests) and sends the callback.
+//! 3. The result goes back to `Permissions`, which applies it to the session.
+//!
+//! A lease is *confirmed* if the backend allowed it and the session's claims have not changed
+//! since.
 
 use std::sync::Arc;
 

@@ -3,6 +3,16 @@
 //! Events come from two sources: this node's in-memory queues, and the replicated event feed.
 //! [`ringpost_messaging::feed`] implements batching, retries and response handling for both, and
 //! this module performs the I/O.
+//!
+//! Each task repeats these steps:
+//!
+//! 1. Wait for its queue to produce a batch of events.
+//! 2. Post the batch to the *receiver*, which is the server at `--webhook-url`.
+//! 3. *Settle* the batch: report the outcome to the queue, which removes the events, schedules a
+//!    retry or drops them.
+//!
+//! The queues share a `Health` record, which helps them tell a bad event from an outage: if the
+//! receiver accepts other requests, then the event that it keeps rejecting is at fault.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -211,6 +221,7 @@ impl Webhooks {
                 rand::random(),
             )
         });
+        // The receiver is back, so the other queues need not wait out their backoff.
         if settled.has_recovered {
             for shared in &self.queues {
                 self.with_queue(shared, EventQueue::resume);

@@ -1,8 +1,28 @@
 //! The per-connection task, which reads requests, passes them to the session, writes the session's
 //! output and runs the heartbeat.
 //!
+//! A connection normally goes through these steps:
+//!
+//! 1. `spawn` registers a session. The task reads nothing until the node accepts or rejects it.
+//! 2. The task loops in `serve`. On each wakeup it writes what is in the outbox, then reads from
+//!    the client, then checks its timer.
+//! 3. Frames that were read wait in `unread`. The protocol decodes them one request at a time, and
+//!    the session handles each request and queues its reply in the outbox.
+//! 4. When either side ends the session, a close message is queued. The task writes it, shuts the
+//!    transport down and closes the session.
+//!
 //! While the session is waiting for a handler or the backend, the task continues to write and ping,
 //! but stops reading.
+//!
+//! # Terms
+//!
+//! - The *outbox* is the session's queue of output for the client. It is unrelated to the
+//!   PostgreSQL outbox. It is *held* until the node accepts or rejects the session.
+//! - The *welcome* is the first event that an accepted session sends.
+//! - A *slot* is a permit to log in, which limits how many logins a node processes at a time.
+//! - An *own request* is one that the protocol generates itself, such as joining the rooms listed
+//!   in a Centrifugo token.
+//! - An *account* is the user's CPU budget, to which the task *charges* the time it spends.
 //!
 //! # Memory
 //!
@@ -209,6 +229,7 @@ impl<T: Transport> ConnectionDriver<'_, T> {
         let limits = &self.client.server.config.limits;
         let outbox = io.session.outbox().poll_state(cx);
         self.session.release_slot_if_done();
+        // Advance the stage if the session has been accepted, rejected or closed.
         match io.stage {
             Stage::Waiting { .. } if !outbox.is_held => {
                 io.stage = Stage::Open(Heartbeat::start(Instant::now(), limits));
@@ -220,16 +241,19 @@ impl<T: Transport> ConnectionDriver<'_, T> {
             }
             _ => {}
         }
+        // Write. `poll_write` is ready only once the close message is out.
         let has_handler = io.server.handler.is_some();
         if !io.writer.should_postpone(cx, &outbox, has_handler) && io.poll_write(cx)?.is_ready() {
             return Poll::Ready(Ok(Wakeup::Closed));
         }
+        // Read, unless the session is throttled or the client is behind on its output.
         if self.may_read(outbox.bytes) {
             if self.poll_read(cx)?.is_ready() {
                 return Poll::Ready(Ok(Wakeup::Read));
             }
             self.session.on_no_input();
         }
+        // There is no input, so sleep until the earliest deadline.
         let deadline = self.deadline();
         self.io
             .poll_timer(cx, deadline)
@@ -307,6 +331,7 @@ impl<T: Transport> ConnectionDriver<'_, T> {
             // Free the buffer, since idle sessions must not hold one.
             self.unread = VecDeque::new();
         }
+        // Complete the joins that these requests started before reading any more.
         if let Some(waiting) = self.session.finish_joins() {
             self.io.wait_for(waiting).await;
         }

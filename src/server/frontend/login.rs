@@ -1,5 +1,10 @@
 //! Authentication for protocols that carry credentials in the first WebSocket message instead of
 //! the HTTP handshake.
+//!
+//! 1. Read until the first message is complete, keeping a copy of every byte received.
+//! 2. Pass that message to the protocol's `Login`, which authenticates the client.
+//! 3. On success, decode the saved bytes again and start the session with them, so that it sees the
+//!    connection's input from the beginning. On failure, send the protocol's rejection and close.
 
 use std::sync::Arc;
 
@@ -55,6 +60,8 @@ pub(super) async fn serve<S: Stream>(
     let handshake_timeout = client.server.config.limits.handshake_timeout;
     let limits = login.first_limits(&client.server.frames);
     let first = first_message(&client, &limits, &mut stream, &mut decoder, &mut received);
+    // Wait for the first message, then authenticate it. `None` means that the client has gone, so
+    // there is nobody to send a rejection to.
     let accepted = match timeout(handshake_timeout, first)
         .await
         .unwrap_or(Some(Err(FirstMessageError::TimedOut)))
@@ -85,6 +92,7 @@ pub(super) async fn serve<S: Stream>(
         }
         Err(final_bytes) => final_bytes,
     };
+    // The login failed: send the rejection and close the connection.
     client.server.router.counters().handshakes_refused.inc();
     // Closing can take seconds, and this buffer no longer counts against the budget.
     drop(received);
@@ -109,6 +117,7 @@ async fn first_message<S: Stream>(
     let mut unfinished = UnfinishedRequest::new(client);
     // The bound also covers any pings that precede the message.
     while received.len() <= limits.message_bytes_max + client.server.frames.message_bytes_max {
+        // Look for a complete message among the events decoded so far.
         for event in events {
             let event = match event {
                 // Unauthenticated clients get no extra time to inflate a message with a huge number
@@ -128,7 +137,8 @@ async fn first_message<S: Stream>(
                 }
             }
         }
-        // The decoder holds a second copy of these bytes.
+        // There is no message yet, so read more. While we wait, the bytes count twice against the
+        // budget for unauthenticated clients, because the decoder holds a second copy.
         let held = 2 * received.capacity();
         let mut reader = InspectReader::new(&mut *stream, |read| received.extend_from_slice(read));
         match unfinished

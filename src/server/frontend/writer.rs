@@ -1,5 +1,15 @@
 //! Writes a session's outbox to its client. Each batch is taken from the outbox, encoded by the
 //! client protocol, optionally compressed, and sent with vectored writes.
+//!
+//! The *outbox* is the session's queue of output. The writer repeats three steps until it is empty:
+//!
+//! 1. Take a batch from the outbox and encode it into `buffers`.
+//! 2. Write from `buffers` until they are empty or the socket is full.
+//! 3. After each write, *release* the written bytes, so that they no longer count against the
+//!    outbox's limits.
+//!
+//! Bytes are released when they are written, not when they are taken. A client that stops reading
+//! therefore fills its outbox, which is how the rest of the node sees backpressure.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -137,6 +147,7 @@ impl<'a> Writer<'a> {
     ) -> Poll<io::Result<()>> {
         let mut has_compressed = false;
         loop {
+            // Finish the current batch before taking another.
             let written = if !self.buffers.is_empty() {
                 ready!(self.charge(|writer| writer.poll_write_buffers(cx, output)))?
             } else if has_compressed {
@@ -146,6 +157,8 @@ impl<'a> Writer<'a> {
             } else if self.is_ending {
                 return Pin::new(output).poll_flush(cx);
             } else if may_take && let Poll::Ready(taken) = self.session.outbox().poll_take(cx) {
+                // Encode the next batch. It may produce no bytes, in which case there is nothing to
+                // write but we still have to call `release`.
                 self.is_charged = taken.is_mostly_caused_by(self.session.user());
                 has_compressed = self.charge(|writer| writer.encode(taken, protocol));
                 if !self.buffers.is_empty() {
@@ -197,6 +210,8 @@ impl<'a> Writer<'a> {
         if !buffers.any(|frames| frame::split(frames).any(|frame| deflate.allows(frame))) {
             return false;
         }
+        // One buffer can hold several frames. Split it, and requeue each frame either compressed or
+        // unchanged.
         for frames in self.buffers.split_off(first) {
             let is_shared = !frames.is_unique();
             for frame in frame::split(&frames).map(|frame| frames.slice_ref(frame)) {
@@ -220,6 +235,7 @@ impl<'a> Writer<'a> {
             *slice = IoSlice::new(buffer);
         }
         let count = self.buffers.len().min(WRITE_BUFFERS);
+        // If the socket is full, start the stall timer, unless it is already running.
         let Poll::Ready(written) = poll_write_parts(output, cx, &slices[..count])? else {
             let timeout = self.router.config.node.limits.heartbeat_timeout;
             self.stalled_at
@@ -229,7 +245,9 @@ impl<'a> Writer<'a> {
         if written == 0 {
             return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
         }
+        // A blocked write that now succeeds shows that the client is reading.
         self.has_sign_of_life |= self.stalled_at.take().is_some();
+        // Drop the fully written buffers, and advance the partially written one.
         let mut remaining = written;
         while let Some(front) = self.buffers.front_mut() {
             if remaining < front.len() {
@@ -243,6 +261,8 @@ impl<'a> Writer<'a> {
     }
 
     /// Credits written bytes back to the outbox, and resumes paused delivery once there is room.
+    /// `is_held_back` means that the protocol is still holding output in memory, so nothing is
+    /// credited yet.
     fn release(&mut self, written: usize, is_held_back: bool) {
         // The outbox counts an estimate rather than the encoded size. Keep at least one byte
         // counted until the whole batch has been written, then release the remainder.

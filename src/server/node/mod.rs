@@ -215,9 +215,11 @@ impl Node {
         reason = "a node with a handler needs the caller's runtime"
     )]
     async fn launch(config: Arc<Config>, handler: Option<NodeHandler>) -> Result<Self, StartError> {
+        // The generation distinguishes this process from earlier ones with the same node ID.
         let generation = Generation(SystemClock.unix_ms());
         let prepared = Prepared::new(&config)?;
         let trust = prepared.trust;
+        // Start the runtimes, and choose the one that serves clients.
         let halt = CancellationToken::new();
         let [network, control, gossip, map_thread] =
             Threads::start(config.network_threads(), &halt).map_err(StartError::Threads)?;
@@ -225,6 +227,7 @@ impl Node {
             None => network.handle.clone(),
             Some(_) => runtime::Handle::current(),
         };
+        // Bind the ports, which determines the addresses that the node advertises.
         let clients = BoundSocket::new("listen", config.listen)?;
         let peers = BoundSocket::new("peer-listen", config.peer_listen)?;
         let admin_socket = BoundSocket::new("admin-listen", config.admin_listen)?;
@@ -235,6 +238,7 @@ impl Node {
             admin_socket.address,
         );
 
+        // Build the router and load the data directory, and only then start listening.
         let me = local_member(&config, &ready, generation);
         let (parts, journal_writer) = Parts::new(&config, &trust, initial_view(&config, &me))?;
         let clients = clients.listen(&sessions)?;
@@ -259,6 +263,8 @@ impl Node {
         );
 
         let counters = Arc::clone(router.counters());
+        // Start the partition map, and assemble the node. From here on, dropping it stops its
+        // tasks.
         let supervisor = Arc::new(Supervisor::new(config.id.clone(), counters, halt));
         let tasks = Tasks::supervised(&supervisor);
         let map = start_map(
@@ -287,6 +293,7 @@ impl Node {
             reloads: watch::Sender::default(),
             tasks,
         };
+        // Spawn the remaining tasks. The client listener comes last.
         let _guard = node.control.handle.enter();
         node.spawn_background(trust.files);
         node.spawn_key_fetchers(key_fetchers);
@@ -697,6 +704,7 @@ impl Node {
         if !drain.stays_member {
             self.map.begin_leaving();
         }
+        // Leave the ring: announce the drain, and wait until our own view reflects it.
         let send_input = async |input| drop(self.commands.send(Command::Input(input)).await);
         let leave_ring = async {
             send_input(Input::Drain {
@@ -714,6 +722,7 @@ impl Node {
         let step_timeout = FINAL_STEP_TIMEOUT.min(timeout / 4);
         let reserved = step_timeout * 2 + events_timeout;
         let handoff_deadline = deadline.checked_sub(reserved).unwrap_or(deadline);
+        // Move the sessions, then announce that we are leaving.
         drain.move_sessions(handoff_deadline).await;
         send_input(Input::Drain {
             is_leaving: true,
@@ -721,6 +730,8 @@ impl Node {
         })
         .await;
         loop {
+            // Hand off the partitions, then step down as a voter. If the map assigns us a partition
+            // again in the meantime, start over.
             drain.wait_for_handoff(handoff_deadline).await;
             if !drain.cluster_continues() {
                 break;
@@ -733,12 +744,14 @@ impl Node {
                 () = drain.needed_again(handoff_deadline) => {}
             }
         }
+        // Send the remaining events, and leave the cluster.
         drain.report_left_behind();
         self.flush_events(Instant::now() + events_timeout).await;
         router.abandon();
         send_input(Input::Leave).await;
         // Give the final packets time to go out on the open connections.
         tokio::time::sleep(peer::FINAL_PACKETS_DELAY.min(step_timeout)).await;
+        // Stop the tasks. This also makes the journal writer perform its final write.
         self.tasks.stop.cancel();
         // Abort any remaining sessions.
         self.network.end.cancel();

@@ -1,6 +1,11 @@
 //! Detects when the network threads stall, whether in a deadlock, an infinite loop or a system call
 //! that never returns.
 //!
+//! A heartbeat task on the network runtime increments a counter. Twice per second, the watchdog
+//! samples that counter and Tokio's per-worker metrics, and counts the consecutive samples without
+//! progress. It reports a stall after 5 s if the threads are *blocked* (not even waiting for a
+//! CPU), and otherwise after 30 s, because they may only be overloaded.
+//!
 //! Gossip and the admin listener run on other threads, so without this check a stalled node would
 //! remain a healthy member while serving no one. Instead, it fails its health probes and stops
 //! gossiping, and the other nodes take over as if it had crashed. Once the threads make progress
@@ -122,6 +127,7 @@ impl Detector {
     /// Records a sample, and returns whether the runtime is stalled. `count_active` stands for
     /// [`ThreadActivity::count_active`], and is called only if some progress is missing.
     fn observe(&mut self, now: Sample, count_active: impl FnOnce() -> Option<usize>) -> bool {
+        // Extends a run of consecutive samples, or resets it.
         let streak = |samples: u32, continues| {
             if continues {
                 samples.saturating_add(1)
@@ -129,6 +135,7 @@ impl Detector {
                 0
             }
         };
+        // A worker is stuck if it is awake (an even `parks`) and its counters have not moved.
         let mut busy = Duration::ZERO;
         let mut progressing = 0;
         let workers = self.last.workers.iter().zip(&now.workers);
@@ -147,8 +154,8 @@ impl Detector {
         );
         self.last = now;
         let longest_streak = self.stuck.iter().copied().fold(self.silent, u32::max);
-        // If the threads that made progress account for all active ones, the others are blocked
-        // rather than starved of CPU.
+        // A thread is active if it is running or waiting for a CPU. If no more threads are active
+        // than made progress, then the others are blocked rather than starved of CPU.
         let is_blocked =
             longest_streak > 0 && count_active().is_some_and(|active| active <= progressing);
         self.blocked = streak(self.blocked, is_blocked);

@@ -1,12 +1,26 @@
 //! Drives the membership state machine by feeding it packets and timeouts and executing its
 //! outputs.
 //!
+//! The state machine performs no I/O. `GossipDriver` owns it and repeats these steps:
+//!
+//! 1. Execute its outputs: send packets, start exchanges and publish each new view.
+//! 2. Wait for a command, such as a packet from a peer, or for the state machine's next deadline.
+//! 3. Pass the command or the timeout to the state machine.
+//!
 //! Gossip has two kinds of traffic. *Packets* are the failure detector's one-way messages, and may
 //! be lost. An *exchange* is a request in which two nodes compare and merge their member lists.
 //!
 //! Both use a dedicated connection to each peer, separate from the link. If an exchange times out,
 //! its connection is dropped, because a TCP connection can stay silent for seconds after a network
 //! partition has healed. The next packet opens a new connection.
+//!
+//! # Terms
+//!
+//! - A *view* is a snapshot of the member list as this node knows it.
+//! - A *seed* is a configured `host:port` through which a node finds the cluster. It may resolve to
+//!   several addresses.
+//! - A *generation* distinguishes successive processes that run with the same node ID.
+//! - The *gate* (`PeerGate`) verifies the identity of the nodes that we talk to.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -132,8 +146,8 @@ impl GossipDriver {
             let deadline = self.membership.next_deadline();
             let timer = started + deadline.unwrap_or_default();
             tokio::select! {
-                // Handle packets before timers, so that a refutation is seen before the suspicion
-                // times out.
+                // Handle packets before timers. A timer may declare a suspected peer down, and a
+                // queued packet may be that peer's proof that it is alive.
                 biased;
                 Some(command) = self.queue.recv() => self.handle(started.elapsed(), command),
                 () = tokio::time::sleep_until(timer.into()), if deadline.is_some() => {
@@ -274,6 +288,7 @@ impl GossipDriver {
                 }
                 Target::Seed(index) => {
                     let seed = &pool.seeds[index];
+                    // Resolve the seed, and collect a node ID or an error from each address.
                     let (is_one_host, results) = match resolve(seed).await {
                         Err(error) => (false, vec![Err(Status::unavailable(error.to_string()))]),
                         Ok(addresses) => {
@@ -342,6 +357,8 @@ fn log_unstable(before: &View, now: &View) {
     {
         let node = &now.me;
         let id = &member.id;
+        // `None` if the member is stable in `view`. Otherwise, the reason that it is unstable and
+        // whether it has to hand off its partitions.
         let state = |view: &View| {
             let member = view.member(id)?;
             Some((member.unstable?.name(), view.is_excluded(member)))
@@ -479,6 +496,8 @@ impl GossipPool {
             // This node is its own only seed, so there are no other nodes to wait for.
             router.cluster.bootstrap();
         }
+        // The seed works if it is this node, or if another node responded at any of its addresses.
+        // Reaching only ourselves through a name that covers several hosts does not count.
         let has_responded = is_self || nodes.any(|node| node != router.me());
         let failures = || results.iter().filter_map(|result| result.as_ref().err());
         // Prefer to report a rejection, which is more useful to the operator than a connection
@@ -530,6 +549,7 @@ impl GossipPool {
             return Err(Status::deadline_exceeded("the request timed out"));
         };
         let response = response.inspect_err(|rejection| {
+            // A rejection also names its sender. We trust that only if it matches the certificate.
             if let Some(sender) = super::metadata::caller(rejection.metadata())
                 && peer.connector.is_certified_as(&sender.node)
             {
@@ -538,6 +558,8 @@ impl GossipPool {
                 let _ = self.gate.check_identity(&address, &sender, is_seed);
             }
         });
+        // We dialed an address, not a particular node, so only now can we check that the sender
+        // matches the certificate and belongs to our cluster.
         let response = response?.into_inner();
         if response
             .sender()

@@ -3,12 +3,34 @@
 //! Every node opens a link to every other live member. [`OutgoingLink`] sends requests and receives
 //! replies, and [`IncomingLink`] is its counterpart on the peer.
 //!
+//! The life of an outgoing link is:
+//!
+//! 1. Connect, and start a `Link` call. The peer responds with its keys.
+//! 2. Tell the router that the link is up, then stream batches of requests.
+//! 3. The peer passes each batch to its router, and streams batches of replies back.
+//! 4. If the call fails, tell the router that the link is down, back off and start again.
+//!
 //! A batch consists of whatever requests are queued when the stream becomes ready to send, so
 //! batching needs no timer and adds no latency.
 //!
 //! A link starts on the first route that works. When a better route is found, the link *moves*: its
 //! `Link` call ends cleanly, and a new call on the new connection continues where it left off. A
 //! move is invisible to the router, and no request is lost or duplicated.
+//!
+//! A move works as follows:
+//!
+//! 1. We end the request stream of the old call.
+//! 2. The peer handles the remaining requests, *suspends* the link by saving its ID and reply
+//!    queue, and ends the reply stream.
+//! 3. Having read the last reply, we start a call with the same ID on the new connection.
+//! 4. The peer picks up the saved queue, and echoes the ID to confirm that it *continues* the link.
+//!    If it does not, we treat the link as broken.
+//!
+//! # Terms
+//!
+//! - A *route* is either direct, or goes through a third node, called a *relay*.
+//! - A *path* is one connection over a route.
+//! - A *call* is one `Link` RPC on a path. A link that moves spans several calls.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -149,10 +171,12 @@ impl OutgoingLink {
         tracing::info!("link is up");
         self.record_route(&call.path.route);
         self.link.set_reachable(true);
-        // This must happen before the first batch is sent. The router re-registers its readers
-        // here, and queued messages must not reach the peer ahead of those registrations.
+        // Notify the router before the first batch is sent. The peer discards what we registered
+        // with it on an earlier link, so the router registers its readers again here. Queued
+        // messages must not reach the peer ahead of those registrations.
         self.gate.router.link_connected(&self.link);
         let _connected = Connected(self);
+        // Each iteration drives one call. The loop repeats when the link moves.
         let ended = loop {
             let route = call.path.route.clone();
             let since = Instant::now();
@@ -196,6 +220,7 @@ impl OutgoingLink {
         let paths = self.paths();
         let route = &call.path.route;
         let driving = async {
+            // Receive replies until the call ends or a better route turns up.
             let mut receiving = std::pin::pin!(self.receive(call.replies));
             let better = tokio::select! {
                 biased;
@@ -214,6 +239,7 @@ impl OutgoingLink {
         };
         let better = call.path.subtasks.run(driving).await?;
         drop(call.path);
+        // Present the same ID on the new path, so that the peer continues the link.
         let next = self.call(better, call.id).await?;
         if !next.is_continued {
             return Err(Status::aborted("the peer did not continue it"));
@@ -281,6 +307,8 @@ impl OutgoingLink {
         let mut warnings = LogThrottle::default();
         while let Some(batch) = replies.message().await? {
             let batch: Replies = decode_batch(batch)?;
+            // Turn each invalid reply into an `Unknown` outcome, so that its request still
+            // completes.
             let invalid = batch.rejected.into_iter().map(|(seq, error)| {
                 if let Some(count) = warnings.allow() {
                     tracing::warn!(%error, count,
@@ -310,10 +338,13 @@ impl Drop for Connected<'_> {
 
 /// The newest incoming `Link` call from each peer.
 ///
-/// A new call cancels the previous one immediately instead of at its next batch. This node discards
-/// the state that the peer reported on the previous call, and an idle peer would not notice.
-/// Canceling the call forces the peer to reconnect and resend its state. This matters because the
-/// call that arrived last may be one that the peer has already abandoned.
+/// When a new call replaces a link, this node discards the state that the peer reported on the
+/// previous call. Normally the peer has abandoned that call, and resends its state on the new one.
+///
+/// However, calls can arrive out of order, so the peer may still be using the call that we
+/// replaced. If it is idle, it would never notice that its state is gone. We therefore cancel the
+/// previous call immediately instead of at its next batch, which forces the peer to reconnect and
+/// resend its state.
 ///
 /// The inner lock is held while a batch is processed, so an old call never has any effect after a
 /// new one has started.
@@ -349,6 +380,8 @@ pub(super) fn accept(
 ) -> Response<ReplyStream> {
     let id: Option<LinkId> = metadata::get_array(call.metadata(), LINK_ID);
     let newest = Arc::clone(locked(&gate.newest).entry(peer.node.clone()).or_default());
+    // Cancel the peer's previous call. If it was suspended under the same ID, this is a move, and
+    // we inherit its reply queue.
     let (ended, continued) = {
         let mut newest = locked(&newest);
         let old = std::mem::take(&mut *newest);
@@ -369,6 +402,7 @@ pub(super) fn accept(
     });
     let span = span::link(gate.router.me(), &link.peer.node);
     spawner.spawn(Arc::clone(&link).run(call.into_inner()).instrument(span));
+    // The response metadata carries our keys and, after a move, echoes the link's ID.
     let mut response = Response::new(link.into_replies());
     if let Some(key) = gate.router.sessions.redirects.ticket_key() {
         metadata::set(response.metadata_mut(), TICKET_KEY, &key.0);
@@ -416,6 +450,7 @@ impl IncomingLink {
         let mut is_first = !self.is_continued;
         let mut warnings = LogThrottle::default();
         loop {
+            // Apply backpressure: stop reading requests while too many replies are queued.
             while self.replies.len() >= REPLIES_MAX {
                 self.replies_taken.notified().await;
             }
@@ -427,14 +462,16 @@ impl IncomingLink {
             if self.ended.is_cancelled() {
                 return Err(Status::aborted("the peer has opened a newer one"));
             }
+            // A clean end of the stream may be the start of a move, so save the reply queue.
             let Some(batch) = batch else {
                 let replies = Arc::clone(&self.replies);
                 newest.suspended = self.id.map(|id| Suspended { id, replies });
                 return Ok(());
             };
             if std::mem::take(&mut is_first) {
-                // Deferred until the first batch, because the peer drops its responses until it
-                // knows that the stream is open.
+                // Notifying the router makes it resend its own requests to the peer. The peer drops
+                // its responses until it knows that this stream is open, so we wait for its first
+                // batch, which shows that it does.
                 router.peer_opened(&peer.node);
             }
             for (seq, error) in batch.rejected {

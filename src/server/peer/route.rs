@@ -2,6 +2,11 @@
 //!
 //! A link connects in *rounds*, each of which tries the direct route and a few relays. This module
 //! is pure policy, with no sockets or clocks.
+//!
+//! The direct route normally comes first. A direct link that fails soon after connecting is a
+//! *flap*, and after several in a row the relays come first instead. A relayed link keeps probing
+//! the direct route, and moves back once that has worked for the *hold* time, which grows with each
+//! flap.
 
 use std::time::Duration;
 

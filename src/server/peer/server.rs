@@ -86,6 +86,8 @@ impl Server {
             spawner,
             purpose,
         };
+        // Serve on this runtime until the purpose is known or the connection closes. The future is
+        // boxed, so that it can move to another task after it has been polled.
         let mut serving = Box::pin(subtasks.run_until(connection.serve(stream)));
         let purpose = tokio::select! {
             biased;
@@ -147,6 +149,7 @@ impl Connection {
         let links = LinksServer::from_arc(Arc::clone(&connection))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        // A gRPC path has the form `/SERVICE/METHOD`. Dispatch on the service.
         let route = service_fn(move |call: hyper::Request<Incoming>| {
             let service = call.uri().path().split('/').nth(1);
             if service == Some(LinksServer::<Self>::NAME) {

@@ -1,12 +1,16 @@
 //! Detects connections that have gone silent, since a broken network path produces no error.
 //!
-//! hyper pings a quiet peer, but treats only the ping's acknowledgment as a sign of life, and on a
-//! slow path that acknowledgment is queued behind a lot of data. This module treats any received
-//! byte as a sign of life.
+//! `WatchedSocket` increments a counter once per second while it waits, and resets the counter
+//! whenever bytes arrive. When the counter reaches `QUIET_CHECKS_MAX`, the pending read or write
+//! fails. A healthy but idle peer never gets that far, because it acknowledges HTTP/2 pings.
 //!
-//! h2 stops reading while its ping waits for space in the send buffer, and on a broken path a busy
-//! link quickly fills that buffer. A blocked write therefore also reads ahead, and fails if nothing
-//! arrives.
+//! hyper's own keepalive timeout is not enough. It treats only the ping's acknowledgment as a sign
+//! of life, and on a slow path that acknowledgment is queued behind a lot of data. This module
+//! treats any received byte as a sign of life.
+//!
+//! Watching reads is not enough either. On a broken path, a busy link quickly fills the send
+//! buffer, and h2 stops reading while its ping waits for space there. A blocked write therefore
+//! *reads ahead* into a buffer of our own, and fails if nothing arrives.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;

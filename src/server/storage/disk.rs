@@ -1,10 +1,15 @@
 //! Blocking I/O for a running node: appends to the journal, and compacts it into checkpoints.
 //!
-//! A *commit* appends a batch of changes to the journal and syncs it.
+//! In normal operation, the writer task alternates between `Disk::commit` and `Disk::compact`. A
+//! *commit* appends a batch of changes to the journal and syncs it. Journals only grow, so from
+//! time to time a *compaction* replaces them:
 //!
-//! A *compaction* starts a new journal, writes a new checkpoint for each group of partitions that
-//! has changed, and then deletes the older journals. It runs in short steps between commits, and
-//! each checkpoint replaces its group's old file as soon as it is complete.
+//! 1. Start a new journal, which receives all further commits.
+//! 2. For each group of partitions that has changed, write a new checkpoint. It replaces the
+//!    group's old file as soon as it is complete.
+//! 3. Delete the older journals, whose changes are now all in checkpoints.
+//!
+//! A compaction runs in short steps between commits, so that commits never wait long.
 //!
 //! A *repair* is a compaction that follows a loss of records through corruption or a disk failure.
 //! Until it finishes, a replay would stop at the missing records, so new changes are not reported
@@ -12,6 +17,20 @@
 //!
 //! *Invariant:* a file is deleted only after a manifest that omits it is on disk, so a crash at any
 //! point loses nothing.
+//!
+//! # Terms
+//!
+//! - A *journal* file lists changes in order. The `Journal` type is the in-memory queue of changes
+//!   that are waiting to be written. While it is *suspended*, it drops changes, so only a repair
+//!   can bring the disk up to date.
+//! - The journal is *strict* with `--sync always`: a message is accepted only once it is on disk.
+//! - A *checkpoint* is a snapshot of the replicas in one *group* of partitions.
+//! - The *manifest* lists the *live* files, which are the ones that recovery reads.
+//! - A journal is *sealed* once the manifest records its final length.
+//! - The `complete` *marker* is a file whose presence tells the next process that the directory
+//!   holds everything this node acknowledged.
+//! - A corrupt file is *set aside*: kept for inspection for a limited time instead of being
+//!   deleted.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -228,6 +247,8 @@ impl Disk {
     /// one is due.
     pub fn commit(&mut self, source: &impl Source) -> io::Result<Commit> {
         let journal = Arc::clone(&self.settings.journal);
+        // After a failure, changes are missing from the disk. Start a repair, which also opens a
+        // new journal.
         if self.current.is_none() || journal.is_suspended() {
             self.fail();
             self.begin_compaction(source, None)?;
@@ -236,6 +257,8 @@ impl Disk {
             self.check_at = source.now() + CHECK_INTERVAL;
             self.check_files()?;
         }
+        // Pick up a new compaction request from an operator. It must cover every change made so
+        // far, so remember how many there are.
         let number = self.settings.requests.requested.load(Ordering::Acquire);
         if self.request.is_none() && number > self.last_started_request() {
             let after_count = journal.count();
@@ -244,6 +267,7 @@ impl Disk {
                 after_count,
             });
         }
+        // Write and sync the next batch.
         let taken = journal.take(COMMIT_BYTES, source.clock());
         if !taken.records.is_empty() {
             self.append(source, taken.records)?;
@@ -252,6 +276,7 @@ impl Disk {
         if journal.is_strict && written.is_some() {
             self.mark_complete()?;
         }
+        // Start a compaction if one is due, or if the changes that a request waits for are written.
         let request = self
             .request
             .filter(|request| request.after_count <= taken.count);
@@ -260,9 +285,10 @@ impl Disk {
             self.begin_compaction(source, request.map(|request| request.number))?;
             self.request.take_if(|_| request.is_some());
         }
-        // Removed data must leave the disk within `--compact-interval`. A corrupt file may hold
-        // data that was removed half an interval before the file was set aside, and this check may
-        // run a tenth of an interval late. That leaves four tenths.
+        // Delete old set-aside files, because removed data must leave the disk within
+        // `--compact-interval`. Such a file may hold data that was removed half an interval before
+        // it was set aside, and this check may run a tenth of an interval late. We can therefore
+        // keep the file for the remaining four tenths.
         let now_s = unix_s(source);
         let age_max = self.settings.compact_interval / 10 * 4;
         self.set_aside
@@ -352,6 +378,7 @@ impl Disk {
     /// Closes the current journal, if any, then creates a new one and adds it to the manifest.
     fn begin_journal(&mut self, source: &impl Source) -> io::Result<()> {
         let directory = self.settings.directory.clone();
+        // Make sure that the directory exists and that we hold its lock.
         if let Some(lock) = &mut self.lock {
             lock.renew(&directory)?;
         } else {
@@ -360,6 +387,7 @@ impl Disk {
         }
         self.clear_invalid_marker()?;
         self.close_journal();
+        // Cut any unsynced tail off the previous journal, so that it matches its recorded length.
         if let Some(name) = self.unsealed.take()
             && let Some(Some(bytes)) = self.files.get(&name)
             && data_dir::truncate(&self.path(&name.to_string()), *bytes).is_err()
@@ -419,6 +447,7 @@ impl Disk {
         self.is_compacting = true;
         self.begin_journal(source)?;
         self.needs_repair |= self.settings.journal.resume();
+        // A group needs a new checkpoint if it has changed or its file has been deleted.
         let changed = self.settings.journal.take_changed();
         self.stale.extend(changed.into_iter().map(group_of));
         let is_missing = |name: &&FileName| !self.path(&name.to_string()).exists();
@@ -439,6 +468,8 @@ impl Disk {
     fn advance(&mut self, source: &impl Source, compaction: &mut Compaction) -> io::Result<bool> {
         let mut budget = std::mem::take(&mut compaction.debt).max(STEP_BYTES);
         while budget > 0 {
+            // If no checkpoint is open, start one for the next stale group, or finish if none is
+            // left.
             let Some(checkpoint) = &mut compaction.checkpoint else {
                 let Some(&group) = self.stale.first() else {
                     return self.finish(source, compaction.request).map(|()| true);
@@ -453,6 +484,8 @@ impl Disk {
                 continue;
             };
             let writer = &mut checkpoint.file.writer;
+            // Do one unit of work: write a record, serialize the next partition, or complete the
+            // file.
             if let Some(record) = checkpoint.records.pop_front() {
                 let before = writer.bytes();
                 writer.append(&record.into_proto())?;
@@ -467,10 +500,12 @@ impl Disk {
                 let name = checkpoint.file.name;
                 let bytes = writer.bytes();
                 compaction.checkpoint = None;
+                // The checkpoint is durable, so swap it for the group's old file in the manifest.
                 self.retire(|old| old.group() == name.group());
                 self.files.insert(name, Some(bytes));
                 self.stale.retain(|group| Some(*group) != name.group());
                 self.write_manifest(source)?;
+                // Charge a small file as `STEP_BYTES`, to account for its sync.
                 budget = budget.saturating_sub(STEP_BYTES.saturating_sub(bytes));
             }
         }
@@ -580,6 +615,8 @@ impl Disk {
             for name in [COMPLETE, RESTORED] {
                 let path = self.path(name);
                 if path.try_exists()? {
+                    // If we fail to delete the marker, the next process will trust this directory.
+                    // Until it is gone, the node must not accept messages from memory alone.
                     self.settings.journal.require_disk(name == COMPLETE);
                     data_dir::remove(&path)?;
                     data_dir::sync(&self.settings.directory)?;

@@ -2,6 +2,16 @@
 //!
 //! `proto/ringpost/map/v1/consensus.proto` describes their formats. Every write is synced,
 //! regardless of `--sync`.
+//!
+//! # Terms
+//!
+//! - A *token* is a random number that identifies one process. It is unrelated to client tokens. A
+//!   directory stores the tokens of the most recent processes that ran on it.
+//! - A token's *coverage* is how much of that process's acknowledged data the directory still
+//!   holds. When recovery finds a loss, we lower the coverage by renaming the `tokens` file, for
+//!   example to `tokens.partial`, because a rename works even on a full disk.
+//! - A *suspect* log is readable, but may be older than what its voter acknowledged.
+//! - A directory is *forced out* if the cluster has abandoned it and continued without it.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -71,6 +81,7 @@ pub(super) fn record_loss(
     if loss.is_some_and(LossReason::may_be_stale) && directory.join(MAP).exists() {
         rename(&directory.join(MAP), SUSPECT_MAP)?;
     }
+    // If the coverage has dropped, rename the file to the name that stands for the new coverage.
     if let Some((path, before)) = find_tokens(directory) {
         for (name, coverage) in TOKEN_FILES {
             if coverage == lower_coverage(before, found) && coverage != before {
@@ -146,6 +157,7 @@ impl MapFiles {
             let file = proto::Tokens::decode(data_dir::verify_checksum(&bytes)?).ok()?;
             let mut tokens: Vec<DirectoryToken> = at_most(TOKENS_MAX, file.tokens).ok()?;
             for token in &mut tokens {
+                // Cap each token by the file's name and by what this startup found.
                 token.coverage = lower_coverage(token.coverage, lower_coverage(recorded, found));
             }
             Some(DirectoryIdentity {
@@ -173,6 +185,7 @@ impl MapFiles {
             data_dir::open_file(&self.directory.join(FORCED_OUT))?;
         }
         data_dir::replace(&self.directory, TOKENS, &file.encode_to_vec())?;
+        // The new file records each token's coverage itself, so delete any renamed predecessor.
         TOKEN_FILES[1..]
             .iter()
             .try_for_each(|(name, _)| data_dir::remove(&self.directory.join(name)))

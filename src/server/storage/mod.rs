@@ -94,6 +94,7 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
     let header = header(config, router.partitions().count());
     let journal = Arc::new(Journal::new(config.sync == DiskSync::Always));
     let mut replay = router.replay(&journal);
+    // Replay the files, and report any damage or loss.
     let lock = lock(path)?;
     let recovered = match lock {
         Some(_) => recovery::read(path, &header, &mut replay)?,
@@ -110,6 +111,7 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
             "the data directory may be missing messages; clients will receive recovered:false \
              unless another node has a complete replica");
     }
+    // Hand the recovered replicas to the router, and connect it to the disk through the journal.
     let handle = JournalHandle::new(Arc::clone(&journal));
     let settings = Settings {
         directory: path.to_owned(),
@@ -124,6 +126,7 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
     let had_replicas = !replicas.is_empty();
     let router = router.with_journal(handle, replicas);
     let is_new = recovered.files.is_empty();
+    // Persist any loss before the disk starts, because a repair removes the evidence.
     let recorded = map_files::record_loss(path, recovered.loss, recovered.coverage());
     let writer = JournalWriter {
         had_replicas,

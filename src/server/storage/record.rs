@@ -1,4 +1,15 @@
 //! Files of checksummed records. The format is specified in `proto/ringpost/disk/v1/files.proto`.
+//!
+//! A file is a sequence of records, of which the first is a `FileHeader`. Each record starts with a
+//! 20-byte *frame*:
+//!
+//! ```text
+//! | magic (4) | length (4) | check (4) | checksum (8) | content (length) |
+//! ```
+//!
+//! `check` is derived from the file number, the record's position and `length`, so a reader can
+//! validate the length before it reads the content. `checksum` covers the content. After an invalid
+//! record, a reader scans for the next `magic` and continues from there.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read as _, Seek as _, SeekFrom, Write as _};
@@ -232,11 +243,13 @@ impl RecordReader {
         let remaining = usize::try_from(self.length.saturating_sub(at)).unwrap_or(usize::MAX);
         let count = count.min(remaining);
         let buffered_end = self.buffered_at + self.buffer.len() as u64;
+        // Refill the buffer unless it already covers the range.
         if at < self.buffered_at || at + count as u64 > buffered_end {
             self.buffer
                 .resize(count.max(BUFFER_BYTES).min(remaining), 0);
             self.buffered_at = at;
             if read_at(&self.file, at, &mut self.buffer).is_err() {
+                // Retry block by block, so that one bad block does not cost us the rest.
                 let offsets = (at..).step_by(BLOCK_BYTES);
                 for (at, block) in offsets.zip(self.buffer.chunks_mut(BLOCK_BYTES)) {
                     read_at(&self.file, at, block).unwrap_or_else(|_| block.fill(0));

@@ -1,5 +1,18 @@
 //! Startup recovery: replays a data directory and determines whether any data may have been lost.
 //! Recovery never modifies the files.
+//!
+//! 1. Read the manifest, which lists the live files and their lengths.
+//! 2. Replay the checkpoints and then the journals, skipping any invalid records.
+//! 3. Decide whether acknowledged data may be missing. It may be if a file is damaged, the
+//!    directory is a copy, or the `complete` marker file is absent.
+//!
+//! # Terms
+//!
+//! - A file is *sealed* if the manifest records its length. Only the journal that was still being
+//!   appended to is not.
+//! - A *torn write* is an incomplete record that a crash left at the end of that journal, beyond
+//!   its synced length. It is expected, and does not count as damage.
+//! - *Coverage* is how much of a process's acknowledged data the directory holds.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -95,6 +108,7 @@ pub(super) fn read(
     if is_restored {
         recovered.copy = Some(Coverage::Restored);
     }
+    // Decide which files to read.
     let listed = match manifest {
         Ok(listing) => {
             // Only a clean shutdown seals the journal, and a copy taken after one is complete.
@@ -105,12 +119,15 @@ pub(super) fn read(
             recovered.has_erased = listing.is_compacting;
             listing.files
         }
+        // The directory is new.
         Err(Damage::Missing) if present.is_empty() && !is_complete => return Ok(recovered),
         Err(damage) => {
+            // Without a manifest, read every file that is present.
             recovered.damaged.push((MANIFEST.to_owned(), damage));
             present.iter().map(|name| (*name, None)).collect()
         }
     };
+    // New files must not reuse the number of any file, listed or not.
     let numbers = present
         .iter()
         .chain(listed.keys())
@@ -120,6 +137,7 @@ pub(super) fn read(
         .into_iter()
         .filter(|name| !listed.contains_key(name))
         .collect();
+    // Replay the files. Checkpoints sort before journals.
     for (name, bytes) in listed {
         let damage = match open(directory, &name.to_string(), name.number())? {
             Ok(reader) => recovered.read_file(reader, name, bytes, own, replay)?,
@@ -134,6 +152,7 @@ pub(super) fn read(
             .extend(damage.map(|damage| (name.to_string(), damage)));
     }
     recovered.has_erased |= replay.is_ahead_of_journal();
+    // Report the first reason that applies for why data may be missing.
     if !recovered.damaged.is_empty() {
         replay.mark_damaged();
         recovered.loss = Some(LossReason::Damage);
@@ -168,6 +187,7 @@ impl RecoveredDirectory {
     ) -> Result<Option<Damage>, Unusable> {
         let header = read_header(&mut reader, own)?;
         let mut damage = header.is_none().then_some(Damage::Record(0));
+        // Only journals keep the lengths in their header up to date. A journal has no group.
         let header = header.filter(|_| name.group().is_none());
         // If neither the manifest nor the header records the synced length, assume that the whole
         // file was synced.
@@ -182,6 +202,8 @@ impl RecoveredDirectory {
                 .map(|content| content.map(JournalRecord::decode))
             {
                 None => break,
+                // The outer `Result` covers the record's framing and checksum, and the inner one
+                // covers decoding its content.
                 Some(Ok(Ok(changes))) => {
                     if name.group().is_none() {
                         self.changed.insert(group_of(changes.partition));
@@ -195,10 +217,11 @@ impl RecoveredDirectory {
                 }
                 Some(Err(error)) if bytes.is_none() && at >= synced => {
                     // An invalid record beyond the synced length is normally a write torn by a
-                    // crash. However, the write could also have been synced and acknowledged just
-                    // before a power failure, and corrupted later. The two cases are
-                    // indistinguishable, except that a synced record cannot be truncated. A corrupt
-                    // record therefore counts as a possible loss.
+                    // crash, which we never acknowledged. However, the header's synced length is
+                    // updated only after the sync, so a power failure can leave it behind. The
+                    // record may then have been synced and acknowledged, and corrupted later. A
+                    // synced record cannot be truncated, so truncation is harmless, but a corrupt
+                    // record within the length that we had written counts as a possible loss.
                     if error == RecordError::Corrupt && at < written {
                         self.loss = Some(LossReason::LastWrite);
                     }
@@ -211,6 +234,8 @@ impl RecoveredDirectory {
             }
         }
         let found = reader.length();
+        // A sealed file must have exactly its listed length. An open journal must reach at least
+        // its synced length.
         let expected = bytes.unwrap_or(end.max(synced));
         if end != expected {
             damage = Some(Damage::Length { found, expected });

@@ -1,5 +1,20 @@
 //! The task that drives the [`Disk`]. It schedules writes, reports which changes are durable, and
 //! detects a failed or stalled disk.
+//!
+//! Every change to a replica is queued in the `Journal`, which counts them. The task repeats a
+//! *step*:
+//!
+//! 1. Commit a batch of queued changes, on a blocking thread.
+//! 2. *Confirm* the count up to which changes are durable, which resumes the operations that were
+//!    waiting for them.
+//! 3. Advance the running compaction, if there is one.
+//!
+//! Between steps, it sleeps until a change is urgent or a tick finds work.
+//!
+//! If a step fails, the task marks the disk as failed and retries periodically. In the meantime,
+//! unless the node has to reject messages, it *releases* the waiting operations: it reports their
+//! changes as written although they are only in memory. A repair writes them once the disk works
+//! again.
 
 use std::io;
 use std::pin::pin;
@@ -194,8 +209,8 @@ impl JournalWriter {
         }
     }
 
-    /// Runs `work` on a blocking thread. If it takes longer than [`SLOW_WRITE_TIMEOUT`], the disk is reported as
-    /// failed, but the call is still awaited.
+    /// Runs `work` on a blocking thread. If it takes longer than [`SLOW_WRITE_TIMEOUT`], the disk
+    /// is reported as failed, but the call is still awaited.
     async fn with_disk<T: Send + 'static>(
         &self,
         work: fn(&mut Disk, &Router) -> io::Result<T>,

@@ -3,6 +3,24 @@
 //! [`Client`] translates in both directions. On input, it decodes each command into a request, and
 //! tracks the command until the session replies. On output, it dispatches each of the session's
 //! replies, messages and events to the component that owns the relevant state.
+//!
+//! For example, a `subscribe` command takes this path:
+//!
+//! 1. `decode` parses it, and `on_command` translates it into a join request.
+//! 2. `submit` records the command in `pending`, under the request's ID.
+//! 3. The session joins the room and queues a reply, which reaches `encode`.
+//! 4. `on_reply` finds the command in `pending`, and sends the Centrifugo reply.
+//!
+//! `connect` has already been authenticated when a `Client` is created. Its reply is sent once the
+//! session's welcome has arrived and the initial rooms have been joined.
+//!
+//! # Terms
+//!
+//! - The *welcome* is the session's first event, which reports that the node has accepted it.
+//! - The *greeting* is the `connect` reply while it is being assembled.
+//! - The *pause* briefly holds back output after the `connect` reply. See the `pause` module.
+//! - An *own request* is one that this module generates, as opposed to a translated command.
+//! - A *deferred* subscription and a *takeover* are explained in the `subscriptions` module.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -236,6 +254,7 @@ impl Client {
         } else if let Some(refresh) = command.sub_refresh {
             self.sub_refresh(key, refresh)
         } else if command.connect.is_some() {
+            // The first `connect` was already handled during the login, so skip it.
             if !std::mem::replace(&mut self.has_read_connect, true) {
                 return Input::Alive { ack: None };
             }
@@ -429,6 +448,8 @@ impl Client {
             (Method::Connect, _) => return self.finish_connect(reply, out),
             (Method::Subscribe(room), _) => return self.finish_subscribe(room, key, reply, out),
             (Method::History(mut read), Reply::History { stream, page, .. }) => {
+                // Reply if the read is complete. Otherwise, request the next page and keep the
+                // command pending.
                 if let Some(reply) = read.add_page(id, stream, page, self.pending.history_bytes()) {
                     out.send(reply);
                 } else {
@@ -513,6 +534,7 @@ impl Client {
             // The client has already been told to reconnect.
             return Ok(());
         };
+        // The join either has an outcome for each room, or was rejected as a whole.
         let (rooms, missed, request_rejection) = match reply {
             Reply::JoinedAll { rooms, missed, .. } => (&rooms[..], &missed[..], None),
             Reply::Failed { rejection, .. } | Reply::OverLimit { rejection, .. } => {
@@ -520,6 +542,7 @@ impl Client {
             }
             _ => unreachable!("unexpected reply to a list join"),
         };
+        // Fail the command if the request, or any one room, hit a temporary error.
         let rejections = rooms
             .iter()
             .filter_map(|joined| joined.outcome.as_ref().err());
@@ -537,8 +560,9 @@ impl Client {
                 reason: "a channel of the connection cannot be joined now",
             });
         }
-        // The reply carries missed messages only if a single room was joined. If that room is a
-        // conversation, they are held until the pause ends, like any other message.
+        // Send the `connect` reply. The session returns missed messages only if a single room was
+        // joined. They normally go into the reply, but if that room is a conversation and we are
+        // about to pause, they are held until the pause ends, like any other message.
         let pauses = self.sdk.resubscribes && greeting.waits_for_conversations();
         let (in_reply, after_pause) = missed.split_at(if pauses { 0 } else { missed.len() });
         let initial = self

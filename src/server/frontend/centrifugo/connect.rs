@@ -1,4 +1,10 @@
 //! Handles `connect`, the first command on every connection, which authenticates the client.
+//!
+//! 1. Check that the first command is a `connect` of acceptable size.
+//! 2. Authenticate the client, and wait for a login *slot*, which limits concurrent logins.
+//! 3. Collect the rooms listed in the token, and the positions in the command's `subs` field, which
+//!    maps each channel to where the client left off.
+//! 4. Return the session's configuration and a `Client`, which sends the reply later.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -107,10 +113,12 @@ impl Login for Handshake {
                 .map_err(AuthError::Unavailable)?;
             Ok((authenticated, slot))
         };
+        // Run the login. If it is evicted from the budget, tell the client to try again.
         let authenticated = UnfinishedRequest::new(admitted).wait(held, login).await;
         let authenticated = authenticated.unwrap_or(Err(AuthError::Unavailable(EVICTED)));
         let (Authenticated { principal, data }, slot) =
             authenticated.map_err(|error| self.rejection(id, &error))?;
+        // Decide where delivery from the inbox starts.
         let resume = match inbox_position(&connect, &principal.user) {
             None => Resume::Unread,
             // Ringpost did not issue this position, so the client is migrating from Centrifugo.
@@ -119,6 +127,7 @@ impl Login for Handshake {
             Some(Resume::Unknown) => Resume::Now,
             Some(resume) => resume,
         };
+        // Build the protocol state and the session's configuration.
         let (client, room_positions) = self
             .new_client(id, &connect, &principal, data.as_deref(), &server.config)
             .map_err(|error| self.close(error.code(), &error.to_string()))?;

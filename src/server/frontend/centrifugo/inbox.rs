@@ -3,6 +3,13 @@
 //! Inbox messages stay unread until a client acknowledges them, but the protocol has no
 //! acknowledgments. The node emulates them with pings: it pings the client after delivering a
 //! message, and treats the pong as acknowledging every message sent before that ping.
+//!
+//! For example:
+//!
+//! 1. We send messages up to offset 7, followed by the connection's third ping. We remember that
+//!    ping 3 acknowledges offset 7.
+//! 2. We send offset 8. An acknowledgment ping is already in flight, so we do not send another.
+//! 3. The third pong arrives, and acknowledges offset 7. A later ping will cover offset 8.
 
 use std::time::{Duration, Instant};
 
@@ -111,7 +118,8 @@ impl Inbox {
 
     /// Advances the client's position to the end of a quiet inbox, if necessary.
     pub fn on_channel_end(&mut self, inbox: &StreamKey, end: ChannelEnd, out: &mut Output<'_>) {
-        // See `on_lost_joins` for why this depends on the SDK.
+        // Renew for the sake of lost joins and leaves only if the client can do so without
+        // reconnecting. See `on_lost_joins`.
         let follows_joins = self.follows_joins && out.sdk().handles_subscribe_push;
         if let Some(next) = self
             .sent
@@ -163,6 +171,7 @@ impl Inbox {
 
     /// Records a pong, and returns the position that it acknowledges, if any.
     pub fn on_pong(&mut self) -> Option<Position> {
+        // Never count more pongs than pings, or an unsolicited pong would acknowledge a later ping.
         self.pongs_received = self.pings_sent.min(self.pongs_received + 1);
         let completed = self
             .ack_ping

@@ -10,6 +10,10 @@
 //!   token lists the room, a backend subscribed the client, or the user is a member of the room (a
 //!   *conversation*).
 //!
+//! A client *recovers* a channel by presenting the position of the last message it received, and
+//! the reply carries the messages that it missed. *Joins and leaves* are the presence notifications
+//! that a client receives when other clients enter or exit a channel.
+//!
 //! # Structure
 //!
 //! `endpoint` serves the HTTP paths, and `connect` authenticates the client. From then on, `client`

@@ -3,6 +3,13 @@
 //! An SDK remembers the position of the last message in each channel, or the position at which it
 //! subscribed. In a quiet channel, that position eventually becomes too old to recover from, and
 //! the protocol can replace it only by renewing the subscription.
+//!
+//! The node therefore reports the current end of a quiet channel (`ChannelEnd`), and we renew the
+//! subscription at that position well before the old one expires.
+//!
+//! This module also holds two helpers for the positions that a client lists in its `connect`
+//! command: `PositionBudget` limits their size, and `StaleRooms` tracks those that no longer have a
+//! subscription.
 
 use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};

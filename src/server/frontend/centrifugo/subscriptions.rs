@@ -1,4 +1,17 @@
-//! Tracks one client's room subscriptions. Each room that the client knows about has a [`State`]:
+//! Tracks one client's room subscriptions.
+//!
+//! In the normal case:
+//!
+//! 1. The client sends `subscribe`. We mark the room as `Joining`, and the session joins it.
+//! 2. The session replies. We send the client its position and any messages that it missed, and
+//!    mark the room as `Active`.
+//! 3. We forward each of the room's messages, and remember the position of the last one.
+//!
+//! The protocol can give a client a new position only by renewing its subscription. When that is
+//! needed, for example because the room's epoch has changed, we *interrupt* the subscription: we
+//! send an `unsubscribe` push that makes the SDK subscribe again.
+//!
+//! Each room that the client knows about has a [`State`]:
 //!
 //! ```text
 //!                  `connect`, `subscribe`                the join succeeds
@@ -15,9 +28,24 @@
 //! The main complication is that a room can have two overlapping subscriptions: the client's own
 //! and a server-side one. The session joins the room only once, and must deliver each message only
 //! once, so the server-side subscription is [`Deferred`] until the client's own join succeeds or
-//! fails. When the client subscribes to one of its conversations, this is called a *takeover*.
+//! fails. When the client subscribes to one of its conversations, this is called a *takeover*:
+//!
+//! 1. The client sends `subscribe` for a room that is already `Active` as a conversation.
+//! 2. We set the conversation aside as the *fallback*, and *hold* the room's messages.
+//! 3. If the join succeeds, the client's subscription replaces the conversation, and we merge the
+//!    held messages with those that the join returned.
+//! 4. If the join is rejected, the conversation resumes and we send the held messages. If it cannot
+//!    resume without a gap, the client must reconnect.
 //!
 //! This module makes no authorization decisions. It only mirrors the session's replies and events.
+//!
+//! # Terms
+//!
+//! - A *start* (`Start`) is the position at which a join began, and whether it recovered everything
+//!   after the client's position. The second part is `None` if the client had no position.
+//! - A *follower* here is a subscription that receives joins and leaves, not a replica.
+//! - The *position budget* limits how many positions the client's next `connect` command will
+//!   carry. See the `positions` module.
 
 use std::collections::HashMap;
 
@@ -291,6 +319,7 @@ impl Deferred {
                 (position, None)
             }
         };
+        // The missed messages do not go into the reply, so queue them after the held output.
         if !missed.is_empty() {
             self.held.push(Outgoing::Stored(Shared::new(StoredMessages {
                 stream: StreamKey::Room(self.room.clone()),
@@ -432,6 +461,8 @@ impl Subscriptions {
         key: CommandKey,
         command: &SubscribeRequest,
     ) -> Result<Option<Resume>, ProtocolError> {
+        // A `subscribe` can start afresh, follow an interruption or take over a conversation. In
+        // any other state, the client is already subscribed.
         let (interruption, conversation) = match self.take(room) {
             None => (None, None),
             Some(State::Interrupted(interruption)) => (Some(interruption), None),
@@ -448,6 +479,8 @@ impl Subscriptions {
             }
         };
         let interruption = interruption.unwrap_or_default();
+        // If we interrupted the client only to refresh its position, it comes back with the old
+        // one. No messages lie between the two, so join from the new one.
         let since = match (recovers_from(command), interruption.skip) {
             (Some(Resume::After(requested)), Some(skip)) if requested == skip.from => {
                 Some(Resume::After(skip.to))
@@ -505,6 +538,7 @@ impl Subscriptions {
         now_ms: u64,
     ) -> InitialRooms {
         let mut initial = InitialRooms::default();
+        // Activate each room that was joined.
         for JoinedRoom { room, outcome } in rooms {
             let Ok(start) = *outcome else { continue };
             let Some(State::Joining {
@@ -532,6 +566,8 @@ impl Subscriptions {
             initial.results.push((room.clone(), result));
             initial.deferred.extend(deferred.map(|deferred| *deferred));
         }
+        // Any room that is still waiting for `connect` was not joined. Remove it, but return its
+        // deferred subscription, which may now start.
         let rejected = self.rooms_where(|state| {
             matches!(state, State::Joining { cause, .. } if matches!(cause, JoinCause::Connect { .. }))
         });
@@ -571,6 +607,8 @@ impl Subscriptions {
             out.send(replies::translate(id, &Method::Other, reply));
             return AfterSubscribe::default();
         };
+        // Reply to the command. The room becomes active only if the join succeeded and, where the
+        // client insisted on it, recovered every missed message.
         if let Reply::JoinedAll {
             rooms,
             expires_at,
@@ -626,6 +664,7 @@ impl Subscriptions {
         let joined_at = self.active(room).map(|joined| joined.sent.position);
         // A join that timed out has also removed the session from the room.
         let is_in_room = !has_temporary_error(reply, room);
+        // `joined_at` is `Some` if the join succeeded, in which case it replaces the fallback.
         match (deferred.fallback, joined_at) {
             (Fallback::New(_), Some(_)) => {}
             (Fallback::Conversation(_) | Fallback::Reconnect, Some(position)) => {
@@ -636,12 +675,15 @@ impl Subscriptions {
                     out.send(not_recoverable(room, position));
                 }
             }
+            // The join was rejected, so start or resume the server-side subscription.
             (Fallback::New(subscribed), None) if is_in_room => {
                 self.begin_server_side(&subscribed, now_ms, out);
             }
             (Fallback::Conversation(conversation), None) if is_in_room => {
                 self.put(room, State::Active(conversation));
             }
+            // The fallback is unusable: either the session has left the room, or we discarded
+            // messages that it needs.
             (_, None) => {
                 out.reconnect(INSUFFICIENT_STATE_REASON);
                 return Err(MUST_RECONNECT);
@@ -704,7 +746,8 @@ impl Subscriptions {
         let Some(subscription) = self.active_mut(room) else {
             return;
         };
-        // See `on_lost_joins` for why this depends on the SDK.
+        // Renew for the sake of lost joins and leaves only if the client can do so without
+        // reconnecting. See `on_lost_joins`.
         let is_cheap = !subscription.is_server_side() || out.sdk().handles_subscribe_push;
         let Some(next) = end.replacing(subscription.sent, subscription.follows_joins && is_cheap)
         else {
@@ -891,6 +934,8 @@ impl Subscriptions {
         reason: &str,
         out: &mut Output<'_>,
     ) {
+        // Remove the subscription. We keep an `Interrupted` entry only if the next `subscribe`
+        // needs something from it.
         let follows_joins = matches!(self.take(room), Some(State::Active(ended)) if ended.follows_joins)
             && self.interrupted_followers < INTERRUPTED_FOLLOWERS_MAX;
         if skip.is_some() || follows_joins {
@@ -915,6 +960,9 @@ impl Subscriptions {
         else {
             return;
         };
+        // Hold the item. If that exceeds the limit, first discard the takeovers' stored messages,
+        // which their joins fetch again. If that is not enough, discard everything and make the
+        // client reconnect.
         let bytes = outgoing.size();
         deferred.held_bytes += bytes;
         self.held_bytes += bytes;

@@ -3,6 +3,13 @@
 //! [`Drain`] implements the individual steps, and [`Node::drain`](super::Node::drain) runs them in
 //! order. A *successor* is another member that can take over from this node. Without one there is
 //! nothing to wait for, so the drain ends early.
+//!
+//! The steps are:
+//!
+//! 1. Stop accepting sessions, and leave the ring (`begin`).
+//! 2. Redirect the sessions at a steady rate, and close those that do not move (`move_sessions`).
+//! 3. Wait until no partition depends on this node (`wait_for_handoff`).
+//! 4. Step down as a voter, send the remaining events, and stop.
 
 mod schedule;
 
@@ -95,6 +102,7 @@ impl Drain {
                     .finish(CloseCode::Restart, "the node is stopping");
             }
         }
+        // Give the clients time to move, then close the sessions that remain.
         self.wait_for_moves(start, schedule).await;
         for session in self.sessions() {
             let code = if session.can_be_redirected() {
@@ -104,6 +112,7 @@ impl Drain {
             };
             session.outbox().finish(code, "the node is stopping");
         }
+        // Wait for those sessions to end, and then for other nodes to hold our data.
         let reason = || "sessions have not ended yet";
         self.wait(deadline, reason, has_no_sessions).await;
         let is_replicated = || self.may_stop() || self.router.under_replicated() == 0;
@@ -114,6 +123,7 @@ impl Drain {
     /// Waits until all sessions have ended, or until `schedule` says to close the remaining ones.
     async fn wait_for_moves(&self, start: Instant, schedule: Schedule) {
         // If all other nodes are stopping as well, the clients have nowhere to move to.
+        // Each session that ends restarts the loop, which pushes `close_at` back.
         while let before @ 1.. = self.router.stats().session_count()
             && self.has_successor()
         {

@@ -1,5 +1,9 @@
 //! Timing decisions for a drain: when to redirect or close each session, and whether to wait for
 //! other nodes.
+//!
+//! For example, with 1,000 sessions, a rate of 100 per second and 30 s left, the redirects are
+//! spread over the first 10 s. The remaining sessions are closed at 15 s, or later if clients are
+//! still moving, but no later than 28 s.
 
 use std::time::Duration;
 
@@ -37,6 +41,7 @@ pub fn has_successor(peers: &[Peer], waited: Duration) -> bool {
     let is_cluster_stopping = peers
         .iter()
         .any(|peer| peer.is_draining && (peer.is_live || peer.was_live));
+    // Decide whether a member that is down is worth waiting for.
     let may_return = |peer: &Peer| match (peer.was_live, is_cluster_stopping) {
         (true, false) => true,
         (false, true) => false,
@@ -63,6 +68,8 @@ impl Schedule {
     pub fn new(sessions: usize, rate: u32, left: Duration) -> Self {
         let sessions = u32::try_from(sessions).unwrap_or(u32::MAX);
         let at_rate = Duration::from_secs(1) * sessions / rate.max(1);
+        // Leave `GRACE` after the last redirect and `CLOSE_TIME` after the last close, but do not
+        // spend more than half of the time on either.
         let spread = at_rate.min(left.saturating_sub(GRACE).max(left / 2));
         let latest = left.saturating_sub(CLOSE_TIME.min(left / 2));
         Self { spread, latest }

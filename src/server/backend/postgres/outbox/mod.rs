@@ -1,14 +1,21 @@
 //! The transactional outbox, which sends the messages that backends commit to `ringpost_outbox`.
 //! All of its state is in the database, and it sends through the same service as `/v1/send`.
 //!
-//! The node that holds the [`lease`] is the *relay*. It works in *rounds*: it reads a batch of
-//! rows, sends their messages, and then *settles* the rows by deleting or moving them in a single
-//! statement. After a crash, the next relay redoes the round, and the owners deduplicate the
-//! messages.
+//! The node that holds the [`lease`] is the *relay*, and the time for which it holds the lease is
+//! its *term*. The relay works in *rounds*:
+//!
+//! 1. Read a batch of rows, and group their messages by stream.
+//! 2. Send to all streams concurrently, one message at a time within each stream.
+//! 3. *Settle* the rows in a single statement. Sent messages are deleted, those that can never be
+//!    sent move to `ringpost_outbox_failed`, and the rest are left waiting.
+//!
+//! After a crash, the next relay redoes the round, and the owners deduplicate the messages.
 //!
 //! A message that cannot be sent immediately moves to `ringpost_outbox_waiting`, which is processed
-//! in separate rounds (see [`Queue`]). A full inbox or a dead owner therefore does not block other
-//! streams, and the backlog uses no memory on the node.
+//! in separate rounds (see [`Queue`]). *Backlog* rounds send the streams whose first message has
+//! not been tried there yet, and *retry* rounds resend the first message of the others. A full
+//! inbox or a dead owner therefore does not block other streams, and waiting messages use no memory
+//! on the node.
 //!
 //! *Invariant:* a message is sent only after every earlier message in its stream has a final
 //! receipt. If a stream has waiting messages, its new messages queue behind them. This holds even
@@ -189,12 +196,15 @@ impl OutboxRelay {
             }
             pause = IDLE_PAUSE_MIN;
             let mut streams = round.by_stream();
+            // Skip the streams that already have waiting messages. Their new messages stay untried,
+            // so settling queues them behind the earlier ones.
             for stream in tables::waiting_streams(&self.database, streams.keys().collect()).await? {
                 streams.remove(&stream);
             }
             self.send_streams(streams.into_values(), Queue::New, read_at)
                 .await;
             self.settle(Queue::New, &round).await?;
+            // Wake the backlog loop if this round left it any work.
             let is_waiting =
                 |message: &RowMessage| matches!(message.status, Status::Untried | Status::Retry(_));
             if round.messages.iter().any(is_waiting) {
@@ -293,6 +303,7 @@ impl OutboxRelay {
                         break;
                     }
                     message.status = self.send(message, deadline).await;
+                    // Later messages must not overtake this one.
                     if matches!(message.status, Status::Retry(_)) {
                         break;
                     }

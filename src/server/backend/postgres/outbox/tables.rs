@@ -1,4 +1,12 @@
 //! SQL for the outbox tables. Each statement runs in its own transaction.
+//!
+//! Each round runs two main statements: a `NEXT_*` query selects its rows, and a `SETTLE_*`
+//! statement records their outcomes. The queries share these names:
+//!
+//! - `heads` holds the first waiting message of each stream.
+//! - `turn` is the order in which rows are admitted to a round.
+//! - `unsent` holds the round's messages that were not sent, and `place` is their order.
+//! - `taken` holds the rows that the statement deletes.
 
 use tokio_postgres::types::Type;
 
@@ -20,8 +28,8 @@ pub(super) enum Queue {
     Retries,
 }
 
-/// This cannot use a cursor, because a transaction that commits late has lower IDs than rows that
-/// were already sent.
+/// Reads new rows, always from the lowest ID. We cannot resume after the last ID that we saw,
+/// because a transaction that commits late has lower IDs than rows that were already sent.
 const NEXT_NEW: &str = "SELECT id, message, id AS turn FROM ringpost_outbox ORDER BY id";
 
 /// Finds the first waiting message of each stream, using a loose index scan.
@@ -54,6 +62,9 @@ const FINGERPRINT: &str = "hashtext(substr(message, 1, 65536))";
 const UNSENT: &str = "
     SELECT * FROM unnest($2, $3, $4, $5, $6, $7) WITH ORDINALITY unsent (id, stream, body, code, reason, has_failed, place)";
 
+/// Deletes a round's rows from `ringpost_outbox`, and inserts each unsent message into either the
+/// failed or the waiting table.
+///
 /// `{is_same}` is replaced by a condition that matches the rows the round has read. An oversized
 /// row is truncated, because copying it might never finish in time.
 const SETTLE_NEW: &str = "
@@ -66,7 +77,9 @@ const SETTLE_NEW: &str = "
     SELECT id, stream, body, created_at, code, reason FROM unsent JOIN taken USING (id)
     WHERE NOT has_failed ORDER BY place";
 
-/// The retry backoff doubles from 0.1 s to 12.8 s.
+/// Deletes the waiting messages that were sent, moves those that failed permanently to the failed
+/// table, and schedules a retry for those that failed temporarily. The retry backoff doubles from
+/// 0.1 s to 12.8 s.
 const SETTLE_WAITING: &str = "
     taken AS (
         DELETE FROM ringpost_outbox_waiting
