@@ -1,5 +1,5 @@
 // Truncates a live message to a preview, following the same rules that nodes use for a
-// conversation's `last` message. See docs/reference/client-protocol.md.
+// conversation's `last` message. See docs/reference/conversation-protocol.md.
 
 import { byteLength } from "../wire.js";
 
