@@ -5,12 +5,13 @@ use std::path::{Component, Path, PathBuf};
 use super::markdown::{Document, documents, read, root};
 
 /// Markdown files whose links are checked in addition to [`documents`].
-const OTHERS: [&str; 8] = [
+const OTHERS: [&str; 9] = [
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
     "RELEASING.md",
     "SECURITY.md",
     "CHANGELOG.md",
+    "src/README.md",
     "clients/js/README.md",
     "examples/assistant/README.md",
     "examples/support-desk/README.md",
