@@ -140,7 +140,7 @@ pub enum Effect<S, C> {
     MembershipApplied(C),
     /// A session's subscription has ended.
     Left(RoomName, SessionId, PresenceState),
-    /// The room has a new owner, so its presence followers may have missed joins and leaves.
+    /// The room has a new owner, so its client watchers may have missed joins and leaves.
     NewOwner(RoomName),
     /// Call [`Rooms::fan_out`] again after other work has had a turn.
     NextTurn(RoomName),
@@ -378,7 +378,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             send_position(ctx, &StreamKey::Room(name.clone()), position, live);
         } else {
             drop(live);
-            // Presence followers normally detect a new owner from the position update, which cannot
+            // Client watchers normally detect a new owner from the position update, which cannot
             // be sent while earlier messages are queued.
             if moved_from.is_some() {
                 self.effects.push(Effect::NewOwner(name.clone()));

@@ -44,7 +44,8 @@ pub struct LocalClients<H> {
 struct RoomClients<H> {
     clients: Map<SessionId, Client>,
     users: Map<UserId, User>,
-    followers: Map<SessionId, H>,
+    /// The sessions that are notified when a client joins or leaves.
+    watchers: Map<SessionId, H>,
     /// The owner comes first.
     holders: Vec<NodeId>,
 }
@@ -68,7 +69,7 @@ struct User {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Report {
     pub id: ReportId,
-    pub extent: ReportScope,
+    pub scope: ReportScope,
     pub members: Vec<MemberReport>,
 }
 
@@ -77,11 +78,12 @@ pub struct Report {
 pub struct ReportId {
     pub room: RoomName,
     pub holder: NodeId,
-    scope: Scope,
+    kind: ReportKind,
 }
 
+/// Whether a report describes a single session or is part of a chain.
 #[derive(Debug, PartialEq, Eq)]
-enum Scope {
+enum ReportKind {
     Session(SessionId),
     Chain {
         number: u64,
@@ -121,10 +123,10 @@ impl<H: Clone> LocalClients<H> {
         self.by_room.contains_key(room)
     }
 
-    /// Returns a room's local followers.
-    pub fn followers(&self, room: &RoomName) -> impl Iterator<Item = &H> {
+    /// Returns a room's local client watchers.
+    pub fn client_watchers(&self, room: &RoomName) -> impl Iterator<Item = &H> {
         let local = self.by_room.get(room).into_iter();
-        local.flat_map(|local| local.followers.values())
+        local.flat_map(|local| local.watchers.values())
     }
 
     /// Adds a session to a room, or replaces its profile. Returns the reports to send.
@@ -217,7 +219,7 @@ impl<H: Clone> LocalClients<H> {
     /// sessions leave.
     fn full_report(&self, (room, holder): (RoomName, NodeId), number: u64) -> Report {
         let mut unsent = Vec::new();
-        let (extent, members) = match self.by_room.get(&room) {
+        let (scope, members) = match self.by_room.get(&room) {
             None => (ReportScope::Full, Vec::new()),
             Some(local) if !local.holders.contains(&holder) => (ReportScope::Released, Vec::new()),
             Some(local) => {
@@ -235,18 +237,14 @@ impl<H: Clone> LocalClients<H> {
                 (ReportScope::Full, all.collect())
             }
         };
-        let scope = Scope::Chain {
+        let kind = ReportKind::Chain {
             number,
             is_first: true,
             unsent,
         };
         Report {
-            id: ReportId {
-                room,
-                holder,
-                scope,
-            },
-            extent,
+            id: ReportId { room, holder, kind },
+            scope,
             members,
         }
     }
@@ -258,13 +256,17 @@ impl<H: Clone> LocalClients<H> {
         id: ReportId,
         outcome: Outcome,
     ) -> (Option<Confirmed>, Option<Report>) {
-        // Work out which sessions the report covered. `abandon` takes the chain out of flight, and
-        // `next_part` puts it back if there is more to send. If it was not in flight, the response
-        // is stale.
-        let covered = match id.scope {
-            Scope::Session(session) => Some(Confirmed::One(session)),
-            Scope::Chain { .. } if !self.abandon(&id) => return (None, None),
-            Scope::Chain { is_first, .. } => is_first.then_some(Confirmed::All),
+        // Work out which sessions the report covered. `end_chain` takes the chain out of flight,
+        // and `next_part` puts it back if there is more to send. If it was not in flight, the
+        // response is stale.
+        let covered = match id.kind {
+            ReportKind::Session(session) => Some(Confirmed::One(session)),
+            ReportKind::Chain { is_first, .. } => {
+                if !self.end_chain(&id) {
+                    return (None, None);
+                }
+                is_first.then_some(Confirmed::All)
+            }
         };
         let local = self.by_room.get_mut(&id.room);
         let at_owner = local.filter(|local| local.holders.first() == Some(&id.holder));
@@ -272,7 +274,12 @@ impl<H: Clone> LocalClients<H> {
         // The owner must respond with `Done`, which shows that it still owns the room. Other
         // holders only need to receive the report. In any other case, schedule a full report.
         match (outcome, at_owner) {
-            (Outcome::Done, Some(local)) => confirmed = covered.inspect(|who| local.confirm(*who)),
+            (Outcome::Done, Some(local)) => {
+                if let Some(who) = covered {
+                    local.confirm(who);
+                }
+                confirmed = covered;
+            }
             (Outcome::Done | Outcome::NotOwner, None) => {}
             _ => _ = self.outdated.insert((id.room.clone(), id.holder.clone())),
         }
@@ -281,11 +288,11 @@ impl<H: Clone> LocalClients<H> {
 
     /// Returns the next part of a chain, once the previous part has had its response.
     fn next_part(&mut self, mut id: ReportId) -> Option<Report> {
-        let Scope::Chain {
+        let ReportKind::Chain {
             number,
             is_first,
             unsent,
-        } = &mut id.scope
+        } = &mut id.kind
         else {
             return None;
         };
@@ -300,16 +307,18 @@ impl<H: Clone> LocalClients<H> {
         self.chains.insert(key, *number);
         Some(Report {
             id,
-            extent: ReportScope::Changes,
+            scope: ReportScope::Changes,
             members: part.filter_map(|id| local.report_of(id, false)).collect(),
         })
     }
 
     /// Ends the chain that a report belongs to. Returns whether the chain was in flight.
-    pub fn abandon(&mut self, id: &ReportId) -> bool {
+    pub fn end_chain(&mut self, id: &ReportId) -> bool {
+        let ReportKind::Chain { number, .. } = id.kind else {
+            return false;
+        };
         let key = (id.room.clone(), id.holder.clone());
-        matches!(id.scope, Scope::Chain { number, .. } if self.chains.get(&key) == Some(&number))
-            && self.chains.swap_remove(&key).is_some()
+        self.chains.get(&key) == Some(&number) && self.chains.swap_remove(&key).is_some()
     }
 }
 
@@ -319,7 +328,7 @@ impl<H: Clone> RoomClients<H> {
         Self {
             clients: Map::with_capacity_and_hasher(1, RandomState::new()),
             users: Map::with_capacity_and_hasher(1, RandomState::new()),
-            followers: Map::default(),
+            watchers: Map::default(),
             holders: Vec::new(),
         }
     }
@@ -330,9 +339,9 @@ impl<H: Clone> RoomClients<H> {
         let user = entry.user;
         let profile = entry.profile;
         if profile.follows {
-            self.followers.insert(id, handle.clone());
+            self.watchers.insert(id, handle.clone());
         } else {
-            self.followers.swap_remove(&id);
+            self.watchers.swap_remove(&id);
         }
         if let Some(client) = self.clients.get_mut(&id) {
             let before = std::mem::replace(&mut client.profile, profile);
@@ -352,7 +361,7 @@ impl<H: Clone> RoomClients<H> {
     /// Removes a session, and returns the entry that reports its departure.
     fn remove(&mut self, id: SessionId, state: PresenceState) -> Option<MemberReport> {
         let Client { user, .. } = self.clients.swap_remove(&id)?;
-        self.followers.swap_remove(&id);
+        self.watchers.swap_remove(&id);
         let user_state = self.users.get_mut(&user)?;
         user_state.sessions -= 1;
         let remaining_state = (user_state.sessions > 0).then_some(user_state.state);
@@ -409,9 +418,9 @@ impl<H: Clone> RoomClients<H> {
             id: ReportId {
                 room: room.clone(),
                 holder: holder.clone(),
-                scope: Scope::Session(member.client.session),
+                kind: ReportKind::Session(member.client.session),
             },
-            extent: ReportScope::Changes,
+            scope: ReportScope::Changes,
             members: vec![member.clone()],
         };
         self.holders.iter().map(report).collect()

@@ -14,7 +14,7 @@ const PERIOD: Duration = Duration::from_secs(2);
 /// A period ends early after this many changes, in which case a duplicate may go undetected.
 const CHANGES_MAX: usize = 4096;
 
-/// The latest change per client that one shard has recently forwarded to followers.
+/// The latest change per client that one shard has recently forwarded to client watchers.
 #[derive(Debug, Default)]
 pub struct Deduplicator {
     newer: Map<(RoomName, SessionId), LastChange>,

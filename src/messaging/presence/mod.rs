@@ -17,12 +17,11 @@
 //! - *Roster:* a room's users and clients across the whole cluster.
 //! - *Holders:* the nodes that keep a room's roster, which are the owner and the next nodes on the
 //!   ring.
-//! - *Follower:* a session that is notified of every client that joins or leaves. This is unrelated
-//!   to follower replicas.
-//! - *Watcher:* a session that has subscribed to the presence of a user or room. From the owner's
-//!   point of view, it is that session's node.
+//! - *Client watcher:* a session that is notified of every client that joins or leaves its room.
+//! - *Presence watcher:* a session that has subscribed to the presence of a user or room. From the
+//!   owner's point of view, it is that session's node.
 //! - *Mirror:* a node's copy of a room's user list, as last announced to its sessions.
-//! - *Gap:* a notice to followers that they may have missed changes.
+//! - *Gap:* a notice to client watchers that they may have missed changes.
 //!
 //! # Modules
 //!
@@ -36,8 +35,8 @@
 //! On the holders, `roster` tracks each room's sessions across the cluster, and `quotas` limits how
 //! many changes the owner announces. `queries` serves client and backend queries on any node.
 //!
-//! Joins and leaves are sent at most once. Followers that miss some, because of the quota or a busy
-//! link, are notified of the gap.
+//! Joins and leaves are sent at most once. Client watchers that miss some, because of the quota or
+//! a busy link, are notified of the gap.
 
 mod clients;
 mod dedupe;
@@ -78,7 +77,7 @@ use self::watch::Watches;
 use crate::subsystem::{Context, Effects, PeerRequest, Response, SessionHandle};
 
 /// Maximum number of clients per leave event. A dead node's clients all leave at once, and batching
-/// avoids waking every follower for each of them.
+/// avoids waking every client watcher for each of them.
 const LEAVES_MAX: usize = 32;
 
 /// The owner's view of a stream's readers.
@@ -201,7 +200,7 @@ impl<S: SessionHandle> Presence<S> {
         for change in &missed {
             self.handle_presence(ctx, &key, count, Some(change));
         }
-        self.notify_followers_of_gap(room);
+        self.notify_client_watchers_of_gap(room);
     }
 
     fn close_unused_mirror(&mut self, room: &RoomName) {
@@ -222,7 +221,7 @@ impl<S: SessionHandle> Presence<S> {
         let reports = self.clients.take_full_reports();
         self.send_reports(ctx, reports);
         self.dedupe.expire(ctx.now);
-        // Send gap notices to the nodes whose followers have missed changes.
+        // Send gap notices to the nodes whose client watchers have missed changes.
         for (room, node) in self.quotas.tick(ctx.now) {
             let gap = ClientChanges::gap(StreamKey::Room(room));
             self.send_client_changes(ctx, &node, Shared::new(gap));
@@ -230,7 +229,7 @@ impl<S: SessionHandle> Presence<S> {
         let left = self.rosters.expire(ctx.now);
         self.announce(ctx, readers, left);
 
-        // As an owner, send watchers the counts that may have changed.
+        // As an owner, send presence watchers the counts that may have changed.
         let rooms = std::mem::take(&mut self.rosters.recounted).into_iter();
         if !(self.watches.is_empty() && self.watchers.is_empty()) {
             for key in users.into_iter().chain(rooms.map(StreamKey::Room)) {
@@ -300,7 +299,8 @@ impl<S: SessionHandle> Presence<S> {
     /// Adds a session to a room, or updates its profile if it is rejoining. For a new session,
     /// [`Effect::Confirmed`] follows.
     ///
-    /// Returns a new follower's own join event, which must be sent after the reply to its `join`.
+    /// Returns a new client watcher's own join event, which must be sent after the reply to its
+    /// `join`.
     pub fn join(
         &mut self,
         ctx: &Context<'_>,
@@ -313,12 +313,12 @@ impl<S: SessionHandle> Presence<S> {
             let options = access.rules.options_of(room.as_str());
             options.is_some_and(|options| options.push_join_leave)
         };
-        // Only a session whose protocol exposes clients can be a follower. It becomes one if it
-        // asks to, or if joins and leaves are pushed to it (by default, per the room's rule).
+        // Only a session whose protocol exposes clients can be a client watcher. It becomes one if
+        // it asks to, or if joins and leaves are pushed to it (by default, per the room's rule).
         let follows = session.needs().sees_clients
             && (requested.wants_join_leave || requested.push.unwrap_or_else(is_pushed));
-        // Keep a mirror if the session will be notified of joins and leaves, either as a follower
-        // or through the native protocol.
+        // Keep a mirror if the session will be notified of joins and leaves, either as a client
+        // watcher or through the native protocol.
         if (follows || !session.needs().sees_clients) && rule_announces(ctx, room.as_str()) {
             self.mirrors.open(room);
         }
@@ -383,23 +383,18 @@ impl<S: SessionHandle> Presence<S> {
     }
 
     fn send_reports(&mut self, ctx: &Context<'_>, reports: impl IntoIterator<Item = Report>) {
-        for Report {
-            id,
-            extent,
-            members,
-        } in reports
-        {
+        for Report { id, scope, members } in reports {
             // A failure would cause a new full report on every tick, and the next connection starts
             // with one anyway.
             if !ctx.links.is_connected(&id.holder) {
-                self.clients.abandon(&id);
+                self.clients.end_chain(&id);
                 continue;
             }
             let holder = id.holder.clone();
             let room = id.room.clone();
             let request = Request::Members {
                 room,
-                extent,
+                extent: scope,
                 members,
             };
             let pending = Some(Pending::Report(Box::new(id)));
@@ -409,7 +404,7 @@ impl<S: SessionHandle> Presence<S> {
         }
     }
 
-    /// Forwards client changes announced by `owner` to the room's local followers.
+    /// Forwards client changes announced by `owner` to the room's local client watchers.
     pub fn handle_client_changes(
         &mut self,
         ctx: &Context<'_>,
@@ -422,7 +417,7 @@ impl<S: SessionHandle> Presence<S> {
             return;
         };
         if changes.is_gap() {
-            return self.notify_followers_of_gap(room);
+            return self.notify_client_watchers_of_gap(room);
         }
         // During a handoff, two owners may announce the same change. Forward it only once.
         let is_new = |client: &&ClientEntry| {
@@ -445,17 +440,17 @@ impl<S: SessionHandle> Presence<S> {
                 clients,
             });
         }
-        let followers = self.clients.followers(room);
-        let others = followers.filter(|follower| except != Some(follower.id()));
+        let watchers = self.clients.client_watchers(room);
+        let others = watchers.filter(|watcher| except != Some(watcher.id()));
         offer_to_all(others, Event::Clients(changes));
         ctx.counters.announcements.inc();
     }
 
-    /// Notifies a room's local followers that they may have missed changes.
-    pub fn notify_followers_of_gap(&self, room: &RoomName) {
+    /// Notifies a room's local client watchers that they may have missed changes.
+    pub fn notify_client_watchers_of_gap(&self, room: &RoomName) {
         let gap = ClientChanges::gap(StreamKey::Room(room.clone()));
         offer_to_all(
-            self.clients.followers(room),
+            self.clients.client_watchers(room),
             Event::Clients(Shared::new(gap)),
         );
     }
@@ -562,13 +557,13 @@ impl<S: SessionHandle> Presence<S> {
         readers: &impl Readership,
         peer: &PeerId,
         room: &RoomName,
-        extent: ReportScope,
+        scope: ReportScope,
         members: &[MemberReport],
     ) -> Outcome {
         let key = StreamKey::Room(room.clone());
-        let changes =
-            self.rosters
-                .update(ctx.now, room, ctx.may_serve(&key), peer, extent, members);
+        let changes = self
+            .rosters
+            .update(ctx.now, room, ctx.may_serve(&key), peer, scope, members);
         self.announce(ctx, readers, changes);
         if ctx.is_mine(&key) {
             Outcome::Done
@@ -699,8 +694,8 @@ impl<S: SessionHandle> Presence<S> {
         }
     }
 
-    /// Sends client changes to their rooms' followers. `is_mine` selects the rooms that this node
-    /// is responsible for announcing.
+    /// Sends client changes to their rooms' client watchers. `is_mine` selects the rooms that this
+    /// node is responsible for announcing.
     fn announce_clients(
         &mut self,
         ctx: &Context<'_>,
@@ -712,9 +707,9 @@ impl<S: SessionHandle> Presence<S> {
         let runs = changes.chunk_by(|a, b| !a.joined && !b.joined && a.room == b.room);
         for run in runs.flat_map(|run| run.chunks(LEAVES_MAX)) {
             let Change { room, joined, .. } = &run[0];
-            let followers = self.rosters.followers(room).to_vec();
+            let watchers = self.rosters.client_watchers(room).to_vec();
             let stream = StreamKey::Room(room.clone());
-            if followers.is_empty() || !is_mine(&stream) {
+            if watchers.is_empty() || !is_mine(&stream) {
                 continue;
             }
             let clients = run.iter().filter_map(|change| match &change.who {
@@ -725,20 +720,20 @@ impl<S: SessionHandle> Presence<S> {
             });
             let clients: Vec<_> = clients.collect();
             let skip = |clients: usize| ctx.counters.announcements_skipped.inc_by(clients as u64);
-            // If the room has too many users *and* too many followers, announce nothing. Otherwise
-            // announce within the quota, and record a gap for whatever exceeds it.
-            let follower_count: usize = followers.iter().map(|(_, count)| count).sum();
-            if self.rosters.count(room).min(follower_count as u64) > RoomConfig::ANNOUNCED_USERS_MAX
+            // If the room has too many users *and* too many client watchers, announce nothing.
+            // Otherwise announce within the quota, and record a gap for whatever exceeds it.
+            let watcher_count: usize = watchers.iter().map(|(_, count)| count).sum();
+            if self.rosters.count(room).min(watcher_count as u64) > RoomConfig::ANNOUNCED_USERS_MAX
             {
                 skip(clients.len());
             } else if !clients.is_empty() {
-                let is_allowed = self.quotas.spend(room, clients.len(), follower_count);
+                let is_allowed = self.quotas.spend(room, clients.len(), watcher_count);
                 let changes = Shared::new(ClientChanges {
                     stream,
                     joined: *joined,
                     clients,
                 });
-                for (node, _) in &followers {
+                for (node, _) in &watchers {
                     if is_allowed {
                         self.send_client_changes(ctx, node, changes.clone());
                     } else {
@@ -783,7 +778,7 @@ fn is_watching(session: &impl SessionHandle, key: &StreamKey) -> bool {
     session.subscriptions(|all| all.is_watching(key)) && !session.is_gone()
 }
 
-/// Returns whether followers are notified when a client with this profile joins or leaves.
+/// Returns whether client watchers are notified when a client with this profile joins or leaves.
 fn is_announced(ctx: &Context<'_>, room: &RoomName, profile: &Profile) -> bool {
     profile
         .announce

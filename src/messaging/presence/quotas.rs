@@ -1,47 +1,47 @@
 //! Limits how many joins and leaves a room's owner announces per tick, and tracks which nodes have
 //! missed some.
 //!
-//! Announcing a change costs one *offer* (an attempt to queue an event) per follower, that is, per
-//! session that is notified of joins and leaves. Once a room has spent its offers for the tick,
-//! further changes are skipped. The affected nodes later receive a *gap* notice instead.
+//! Announcing a change costs one *offer* (an attempt to queue an event) per client watcher, that
+//! is, per session that is notified of joins and leaves. Once a room has spent its offers for the
+//! tick, further changes are skipped. The affected nodes later receive a *gap* notice instead.
 
 use std::time::Duration;
 
 use ringpost_base::id::{NodeId, RoomName};
 use ringpost_base::util::map::{Map, Set};
 
-/// Maximum of changes times followers per room and tick. Queueing this many events takes a few
-/// milliseconds.
+/// Maximum of changes times client watchers per room and tick. Queueing this many events takes a
+/// few milliseconds.
 const OFFERS_MAX: usize = 64 * 1024;
-/// Minimum cost of a change, in followers. It accounts for encoding the change and sending it to
-/// their nodes.
+/// Minimum cost of a change, in client watchers. It accounts for encoding the change and sending it
+/// to their nodes.
 const OFFERS_MIN: usize = 16;
-/// Minimum interval between gap notices. Each one makes the followers resubscribe and fetch the
-/// client list.
+/// Minimum interval between gap notices. Each one makes the client watchers resubscribe and fetch
+/// the client list.
 const GAP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Announcement quotas for one shard's rooms.
 #[derive(Debug, Default)]
 pub struct Quotas {
     spent: Map<RoomName, usize>,
-    /// Nodes whose followers have missed changes in a room, and have not been notified yet.
+    /// Nodes whose client watchers have missed changes in a room, and have not been notified yet.
     gaps: Set<(RoomName, NodeId)>,
     gaps_due_at: Duration,
 }
 
 impl Quotas {
-    /// Returns whether a room may announce `changes` changes to `followers` followers, and if so
-    /// deducts them from its quota. The first announcement in a tick is always allowed.
-    pub fn spend(&mut self, room: &RoomName, changes: usize, followers: usize) -> bool {
+    /// Returns whether a room may announce `changes` changes to `watchers` client watchers, and if
+    /// so deducts them from its quota. The first announcement in a tick is always allowed.
+    pub fn spend(&mut self, room: &RoomName, changes: usize, watchers: usize) -> bool {
         let spent = self.spent.entry(room.clone()).or_default();
         let is_allowed = *spent < OFFERS_MAX;
         if is_allowed {
-            *spent += changes * followers.max(OFFERS_MIN);
+            *spent += changes * watchers.max(OFFERS_MIN);
         }
         is_allowed
     }
 
-    /// Records that a room's followers on `node` have missed changes.
+    /// Records that a room's client watchers on `node` have missed changes.
     pub fn add_gap(&mut self, room: &RoomName, node: &NodeId) {
         self.gaps.insert((room.clone(), node.clone()));
     }
@@ -64,10 +64,10 @@ mod tests {
     #[test]
     fn limits_changes_per_room_and_tick() {
         let mut quotas = Quotas::default();
-        let passed = |quotas: &mut Quotas, room, followers| {
+        let passed = |quotas: &mut Quotas, room, watchers| {
             let room = RoomName::new(room).unwrap();
             (0..33_000)
-                .filter(|_| quotas.spend(&room, 1, followers))
+                .filter(|_| quotas.spend(&room, 1, watchers))
                 .count()
         };
         assert_eq!(passed(&mut quotas, "a", 1024), 64);

@@ -61,8 +61,8 @@ struct Counts {
     present: usize,
     /// Clients that are not hidden.
     listed_clients: usize,
-    /// The number of followers on each node that has any.
-    followers: Vec<(NodeId, usize)>,
+    /// The number of client watchers on each node that has any.
+    watchers: Vec<(NodeId, usize)>,
 }
 
 #[derive(Debug, Default)]
@@ -118,14 +118,14 @@ impl Rosters {
         room: &RoomName,
         is_served: bool,
         peer: &PeerId,
-        extent: ReportScope,
+        scope: ReportScope,
         members: &[MemberReport],
     ) -> Vec<Change> {
         self.recounted.insert(room.clone());
         let node = &peer.node;
         let mut changes = Vec::new();
         // A report that is not incremental lists all of the node's clients, so remove the rest.
-        if extent != ReportScope::Changes {
+        if scope != ReportScope::Changes {
             let reported: Set<_> = members
                 .iter()
                 .map(|member| (&member.user, member.client.session))
@@ -137,7 +137,7 @@ impl Rosters {
                 changes.extend(self.remove(now, room, &user, |client| is_missing(&user, client)));
             }
         }
-        if extent == ReportScope::Released {
+        if scope == ReportScope::Released {
             // This node is no longer a holder, but the clients are still in the room.
             changes.clear();
         }
@@ -439,11 +439,11 @@ impl Rosters {
             .map_or(0, |roster| roster.counts.present as u64)
     }
 
-    /// Returns the nodes that have followers in a room, and how many each has.
-    pub fn followers(&self, room: &RoomName) -> &[(NodeId, usize)] {
+    /// Returns the nodes that have client watchers in a room, and how many each has.
+    pub fn client_watchers(&self, room: &RoomName) -> &[(NodeId, usize)] {
         self.by_room
             .get(room)
-            .map_or(&[], |roster| &roster.counts.followers)
+            .map_or(&[], |roster| &roster.counts.watchers)
     }
 
     /// Returns each room with its users, and the nodes that each user's clients are on. A user with
@@ -474,14 +474,14 @@ impl Counts {
         }
         apply(&mut self.listed_clients, entry.listed().count());
         for Client { node, .. } in entry.clients.iter().filter(|client| client.profile.follows) {
-            let index = self.followers.iter().position(|(known, _)| known == node);
+            let index = self.watchers.iter().position(|(known, _)| known == node);
             let index = index.unwrap_or_else(|| {
-                self.followers.push((node.clone(), 0));
-                self.followers.len() - 1
+                self.watchers.push((node.clone(), 0));
+                self.watchers.len() - 1
             });
-            apply(&mut self.followers[index].1, 1);
+            apply(&mut self.watchers[index].1, 1);
         }
-        self.followers.retain(|(_, count)| *count > 0);
+        self.watchers.retain(|(_, count)| *count > 0);
     }
 }
 

@@ -46,7 +46,10 @@ fn run_effects(node: &TestNode, presence: &mut Presence<TestSession>) -> Vec<Str
             Effect::Request(request) => effects.push(format!("report to {}", request.to)),
             Effect::Announce(to, _) => effects.push(format!("announce to {to}")),
             Effect::Confirmed(..) => effects.push("confirmed".to_owned()),
-            Effect::UserChanged { user, joined, .. } => effects.push(format!("{user} {joined}")),
+            Effect::UserChanged { user, joined, .. } => {
+                let verb = if joined { "joined" } else { "left" };
+                effects.push(format!("{user} {verb}"));
+            }
             Effect::Notice(_) => effects.push("notice".to_owned()),
         }
     }
@@ -59,7 +62,7 @@ fn user_joins_with_first_session_and_leaves_with_last() {
     let mut presence = Presence::default();
     let room = node.room_at("n1");
     let alice = UserId::new("alice").unwrap();
-    // Every session is reported to n2, but only the first announces the user (`alice true`).
+    // Every session is reported to n2, but only the first announces the user.
     let mut join = |id| {
         presence.join(
             &node.ctx(),
@@ -71,18 +74,23 @@ fn user_joins_with_first_session_and_leaves_with_last() {
     };
     assert_eq!(
         join(1),
-        ["report to n2", "alice true", "announce to n2", "confirmed"]
+        [
+            "report to n2",
+            "alice joined",
+            "announce to n2",
+            "confirmed"
+        ]
     );
     assert_eq!(join(2), ["report to n2", "confirmed"]);
     assert_eq!(presence.user_count(&room), 1);
 
-    // The user leaves (`alice false`) only with the last session.
+    // The user leaves only with the last session.
     presence.leave(&node.ctx(), &room, SessionId(1), PresenceState::Left);
-    assert!(!run_effects(&node, &mut presence).contains(&"alice false".to_owned()));
+    assert!(!run_effects(&node, &mut presence).contains(&"alice left".to_owned()));
     presence.leave(&node.ctx(), &room, SessionId(2), PresenceState::Left);
     assert_eq!(
         run_effects(&node, &mut presence),
-        ["report to n2", "alice false", "announce to n2"]
+        ["report to n2", "alice left", "announce to n2"]
     );
 }
 
@@ -99,7 +107,7 @@ fn disconnected_holder_receives_report_on_reconnect() {
         JoinPresence::default(),
     );
     presence.tick(&node.ctx(), &ListenersAtN2, Set::default());
-    assert_eq!(run_effects(&node, &mut presence), [""; 0]);
+    assert!(run_effects(&node, &mut presence).is_empty());
 
     node.is_connected = true;
     presence.resync_with(&node.ctx(), &NodeId::new("n2").unwrap());

@@ -281,21 +281,26 @@ fn invalid_append_requests_are_rejected() {
             other => panic!("{other:?}"),
         }
     }
-    // Each forgery breaks one rule. In order: a gap in the entries, a previous entry from a later
-    // term, a vote older than the entries, an uncommitted vote, no voter sets, an empty voter set,
-    // and a learner that is also a voter.
-    let forgeries: [fn(&mut proto::request::Append); 7] = [
+    // Each mutation makes a valid request break one rule.
+    let invalid_mutations: [fn(&mut proto::request::Append); 7] = [
+        // The entries have a gap.
         |append| drop(append.entries.remove(1)),
+        // The previous entry is from a later term.
         |append| append.previous = Some(id(3, 4).into_raft_proto()),
+        // The vote is older than the entries.
         |append| append.vote = Some(Vote::new_committed(1, voter("a")).into_raft_proto()),
+        // The vote is not committed.
         |append| append.vote = Some(Vote::new(3, voter("a")).into_raft_proto()),
+        // There are no voter sets.
         |append| electorate(append).sets.clear(),
+        // A voter set is empty.
         |append| electorate(append).sets[0].voters.clear(),
+        // A learner is also a voter.
         |append| electorate(append).learners.push(voter("a").into_proto()),
     ];
-    for forgery in forgeries {
+    for mutate in invalid_mutations {
         let mut proto = append().into_raft_proto();
-        forgery(&mut proto);
+        mutate(&mut proto);
         assert!(AppendEntriesRequest::<Types>::from_raft_proto(proto).is_err());
     }
 }

@@ -867,7 +867,7 @@ impl Shard {
             Effect::Left(room, session, state) => {
                 self.presence.leave(ctx, &room, session, state);
             }
-            Effect::NewOwner(room) => self.presence.notify_followers_of_gap(&room),
+            Effect::NewOwner(room) => self.presence.notify_client_watchers_of_gap(&room),
             Effect::NextTurn(room) => self.outputs.push(Output::NextTurn(room)),
             Effect::AwaitsBudget(session) => self.outputs.push(Output::AwaitsBudget(session)),
             Effect::Gap(room) => self.outputs.push(Output::Gap(room)),

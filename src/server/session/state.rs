@@ -1,4 +1,15 @@
 //! The state and lifecycle of a client session.
+//!
+//! # Terms
+//!
+//! - *Turn:* the time for which a session's task runs before it yields to other tasks.
+//! - *Debt:* how far a user has exceeded their CPU budget, measured as the time until the budget
+//!   recovers. A user in debt is throttled: the node pauses reading from their sessions.
+//! - *Slot:* a permit to have a login, list or page request in progress. See [`Slot`].
+//! - *Basis:* how a session came to hold a subscription, for example by requesting it or through a
+//!   token claim. It determines which access rules apply. See [`Basis`].
+//! - *Lease:* a session's authorization for one subscription, including its basis and expiry. It is
+//!   unrelated to the node's lease in the cluster. See [`Lease`].
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -27,8 +38,8 @@ use crate::router::{Batches, Router, Session, Slot};
 #[derive(Debug, Clone)]
 pub(super) struct PendingJoin {
     pub join: Join<'static>,
-    /// Set if a token grants the rooms. They receive this lease unless the backend provides one,
-    /// and the handler is skipped.
+    /// The authorization from a token that grants the rooms, if any. It applies unless the backend
+    /// provides its own, and the handler is skipped.
     pub granted: Option<Lease>,
 }
 
@@ -40,7 +51,7 @@ impl PendingJoin {
         Self { join, granted }
     }
 
-    /// Returns the basis on which the session requests `room`.
+    /// Returns the basis for authorizing the subscription to `room`.
     pub fn basis_of(&self, room: &JoinRoom) -> Basis {
         if room.is_conversation {
             Basis::Conversation
@@ -49,7 +60,7 @@ impl PendingJoin {
         }
     }
 
-    /// Returns the basis on which the session requests rooms other than conversations.
+    /// Returns the basis for authorizing subscriptions to rooms other than conversations.
     pub fn basis(&self) -> Basis {
         self.granted.map_or(Basis::Request, |lease| lease.basis)
     }
@@ -74,7 +85,7 @@ pub(crate) struct ClientSession<'a> {
     pub(super) ack: Option<Position>,
     /// When to next check whether the client needs a token expiry warning, if ever.
     pub(super) warn_at: Option<Instant>,
-    /// Held while a login, list or page is in progress.
+    /// The permit held while a login, list or page request is in progress.
     pub(super) slot: Option<Slot>,
     pub(super) usage: Usage,
 }
@@ -114,7 +125,8 @@ pub(super) struct Usage {
     /// Reading is paused until this time, because the user is over the CPU budget or the node is
     /// overloaded.
     pub paused_until: Option<Instant>,
-    /// While the user is in debt, the time by which the session is guaranteed a turn.
+    /// A user who exceeds their CPU budget is throttled. This is the latest time at which the
+    /// session may run again.
     pub turn_due_at: Option<Instant>,
     /// Until this time, rejections that need confirmation from a room's owner are reported as
     /// retryable instead.
@@ -126,7 +138,7 @@ pub(super) struct Usage {
 }
 
 impl<'a> ClientSession<'a> {
-    /// Starts serving a session that the router has opened. `slot` is the slot acquired for its
+    /// Starts serving a session that the router has opened. `slot` is the permit acquired for its
     /// login.
     pub fn new(context: &'a SessionContext, session: &'a Arc<Session>, slot: Option<Slot>) -> Self {
         Self {
@@ -178,8 +190,8 @@ impl<'a> ClientSession<'a> {
                 self.yield_turn().await;
             }
         }
-        // Charge now, because the budget is dropped with the user's last session unless it is in
-        // debt.
+        // Charge now, because closing a user's last session drops their CPU budget unless they have
+        // exceeded it.
         self.charge_user();
         self.context.permissions.close_session(self.session);
         if let Some(hooks) = self.hooks.take() {

@@ -1,6 +1,18 @@
 //! Runs the client's state machine against a randomized, seeded model of a server.
 //!
-//! Regardless of the injected faults, these invariants must hold:
+//! The model, `World`, plays both the server and the application. It holds an inbox, a room, a
+//! conversation (see [`super::random_conversation`]) and the server's side of each connection, and
+//! records what the server has accepted and what the application has consumed.
+//!
+//! Each step performs one random action:
+//!
+//! - The server stores or delivers a message, reads a request, or responds to a connection attempt.
+//! - The application sends a request, consumes an event, or joins or leaves the conversation.
+//! - A fault occurs: a request is rejected, the session is redirected, or a connection drops.
+//! - The clock advances.
+//!
+//! After the last step, the run continues until every request has completed and every message has
+//! been consumed. Regardless of the injected faults, these invariants must hold:
 //!
 //! - The application receives each stored inbox and room message once and in order.
 //! - Every request completes exactly once.

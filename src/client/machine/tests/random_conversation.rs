@@ -1,5 +1,14 @@
-//! A model of a conversation with open messages, used by [`super::random`]. It covers both the
-//! cluster's log and the texts that the application builds from its events.
+//! A model of a conversation with open messages, used by [`super::random`].
+//!
+//! `Conversation` holds both the cluster's log and the texts that the application builds from its
+//! events. A message's text lists the offsets of its appends, so a lost, duplicated or reordered
+//! append is visible in the text. `Listener` tracks what the server has sent to one session.
+//!
+//! The random test writes messages and appends, delivers them live, joins and leaves the room, and
+//! responds to `rooms` and `history` requests. The model checks that events reach the application
+//! in offset order, and that each text is always a prefix of the text in the log. By the end, the
+//! application must have the full text of every message written since it first connected. If it was
+//! notified of a gap, it only needs to have the messages that were delivered live.
 
 use std::collections::{BTreeMap, BTreeSet};
 

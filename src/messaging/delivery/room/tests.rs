@@ -1,3 +1,12 @@
+//! Tests how a room's local listeners join, catch up and receive messages.
+//!
+//! Most tests script one scenario, playing the owner by supplying history pages by hand.
+//!
+//! The property test at the end is model-based. The model is the number of messages posted and the
+//! last offset that each listener has received. The actions are joins, leaves, new messages and
+//! minimal fan-out turns, in random order. Each listener must receive every message posted since it
+//! joined, exactly once and in order.
+
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -1,4 +1,16 @@
 //! Runs all of a node's queues against failing receivers, in simulated time.
+//!
+//! The model, `Node`, drives the real queues in 10 ms steps, with at most one request in flight per
+//! queue. The receiver is reduced to two behaviors, each a response and a latency: one for requests
+//! that contain a *poison event* (an event that it cannot handle), and one for all other requests.
+//!
+//! Each test alternates between pushing events and running the clock while the receiver accepts,
+//! rejects, is busy, times out or is unreachable. Every scenario runs with three seeds. The tests
+//! check that:
+//!
+//! - Each user's events are accepted in order, and at most once.
+//! - An outage loses no events, and causes only a bounded number of requests.
+//! - Only poison events are dropped, and they do not block other events indefinitely.
 
 use xxhash_rust::xxh3::xxh3_64;
 

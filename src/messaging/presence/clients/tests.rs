@@ -122,8 +122,8 @@ fn new_holders_get_full_reports_and_former_holders_empty_ones() {
     assert_eq!(ack_full_reports(&mut clients), ["n2:"]);
 }
 
-/// Returns a room with 200 followers whose info spans four reports. `n1` needs a full report, and
-/// only session 1 is unconfirmed.
+/// Returns a room with 200 client watchers whose info spans four reports. `n1` needs a full report,
+/// and only session 1 is unconfirmed.
 fn clients_with_large_infos() -> TestClients {
     let mut clients = TestClients::default();
     let profile = Profile::from(ProfileFields {
@@ -156,10 +156,7 @@ fn sessions_with_info(report: &Report) -> Vec<u64> {
 fn full_report_lists_all_sessions_and_large_info_follows_in_parts() {
     let mut clients = clients_with_large_infos();
     let first = clients.take_full_reports().remove(0);
-    assert_eq!(
-        (first.extent, first.members.len()),
-        (ReportScope::Full, 200)
-    );
+    assert_eq!((first.scope, first.members.len()), (ReportScope::Full, 200));
     let mut all = sessions_with_info(&first);
     assert!(all.contains(&1) && all.len() * 2048 <= REPORT_INFO_BYTES);
 
@@ -172,7 +169,7 @@ fn full_report_lists_all_sessions_and_large_info_follows_in_parts() {
         "a join does not wait for the info"
     );
     while let Some(part) = next {
-        assert_eq!(part.extent, ReportScope::Changes);
+        assert_eq!(part.scope, ReportScope::Changes);
         assert!(part.members.len() * 2048 <= REPORT_INFO_BYTES);
         all.extend(sessions_with_info(&part));
         next = clients.handle_response(part.id, Outcome::Done).1;
@@ -183,7 +180,7 @@ fn full_report_lists_all_sessions_and_large_info_follows_in_parts() {
     assert!(clients.chains.is_empty() && clients.outdated.is_empty());
 
     clients.update_holders(|_| nodes(&["n2"]));
-    assert_eq!(clients.take_full_reports()[0].extent, ReportScope::Released);
+    assert_eq!(clients.take_full_reports()[0].scope, ReportScope::Released);
 }
 
 #[test]

@@ -1,3 +1,12 @@
+//! Scenario tests for the rosters that a room's holders keep.
+//!
+//! Each test plays the nodes that report their sessions in a single room, `lobby`. It applies a
+//! fixed sequence of reports, node failures and grace period expiries, passing the time explicitly.
+//! It then checks which joins and leaves are announced, and which users and clients are listed.
+//!
+//! Expected changes are often written as strings: `+a +1` means that user `a` and session 1 joined,
+//! and `-1` means that session 1 left.
+
 use ringpost_protocol::client::presence::{LIST_BYTES_MAX, ProfileFields};
 use ringpost_protocol::link::ClientReport;
 
@@ -367,17 +376,17 @@ fn former_holder_drops_clients_silently() {
 }
 
 #[test]
-fn bounds_lists_omits_hidden_clients_and_counts_followers() {
+fn bounds_lists_omits_hidden_clients_and_counts_watchers() {
     let mut rosters = Rosters::default();
-    let follower = |is_hidden| ProfileFields {
+    let watcher = |is_hidden| ProfileFields {
         session_info: Some("1".into()),
         follows: true,
         is_hidden,
         ..ProfileFields::default()
     };
-    // Session 1 is a visible follower, session 2 is a hidden follower, and session 3 has no
-    // profile.
-    let members = [Some(follower(false)), Some(follower(true)), None];
+    // Session 1 is a visible client watcher, session 2 is a hidden client watcher, and session 3
+    // has no profile.
+    let members = [Some(watcher(false)), Some(watcher(true)), None];
     let members = (1..)
         .zip(members)
         .map(|(id, profile)| client(id, PresenceState::Joined, profile));
@@ -397,11 +406,11 @@ fn bounds_lists_omits_hidden_clients_and_counts_followers() {
         ReportScope::Full,
         &[1, 2, 3].map(|id| (id, PresenceState::Present)),
     );
-    // The hidden session counts as a follower, but only sessions 1 and 3 are listed.
-    assert_eq!(rosters.followers(&lobby()), [(node("n1"), 2)]);
+    // The hidden session counts as a client watcher, but only sessions 1 and 3 are listed.
+    assert_eq!(rosters.client_watchers(&lobby()), [(node("n1"), 2)]);
     let all = rosters.clients(&lobby(), LIST_BYTES_MAX);
     assert_eq!((all.clients, all.users, all.entries.len()), (2, 1, 2));
-    assert_eq!(*all.entries[0].profile, follower(false));
+    assert_eq!(*all.entries[0].profile, watcher(false));
     // A limit one byte too small omits the last entry, but does not change the count.
     let truncated = rosters.clients(&lobby(), u32::try_from(all.size() - 1).unwrap());
     assert_eq!(
@@ -414,7 +423,7 @@ fn bounds_lists_omits_hidden_clients_and_counts_followers() {
         ReportScope::Full,
         &[(3, PresenceState::Present)],
     );
-    assert_eq!(rosters.followers(&lobby()), []);
+    assert_eq!(rosters.client_watchers(&lobby()), []);
 }
 
 #[test]
@@ -496,7 +505,7 @@ fn client_with_deferred_info_counts_immediately_but_is_announced_later() {
     // Session 1 is counted, but only its user is announced while its info is pending.
     assert_eq!(report(&mut rosters, 1, None), "+a");
     assert_eq!(rosters.clients(&lobby(), 0).clients, 1);
-    assert_eq!(rosters.followers(&lobby()), [(node("n1"), 1)]);
+    assert_eq!(rosters.client_watchers(&lobby()), [(node("n1"), 1)]);
     assert_eq!(report(&mut rosters, 2, None), "", "no leave without a join");
     assert_eq!(report(&mut rosters, 2, Some("7")), "+2");
     assert_eq!(report(&mut rosters, 2, None), "");

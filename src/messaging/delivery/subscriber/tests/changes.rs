@@ -1,7 +1,33 @@
 //! Model-based test of message changes across resumes, truncated pages, compactions and failovers.
 //!
-//! The readers are deliberately naive: a message sets the text, a replacement overwrites it, and an
-//! append extends it.
+//! # Model
+//!
+//! One room is stored on two real partition logs, an owner and a follower. An operation is
+//! committed once the follower has applied it. The model (`Replicas::states`) separately records
+//! each message's text and state after every change, keyed by offset.
+//!
+//! Three readers consume the room. They are deliberately naive: a message sets the text, a
+//! replacement overwrites it, and an append extends it. A lost or duplicated append therefore
+//! corrupts their text.
+//!
+//! # Actions
+//!
+//! Each step performs one random action:
+//!
+//! - Send a message, or try to append to, finish, cancel, edit or delete one.
+//! - Commit a few operations, or compact committed changes into their messages.
+//! - Deliver to a reader, which may be busy, lose its response, or disconnect partway through.
+//! - Have a reader catch up by one small page.
+//! - Set aside a replica that then goes stale, or fail over and lose the uncommitted writes.
+//!
+//! # Properties
+//!
+//! - The owner rejects exactly the changes that the model rejects.
+//! - After each entry, a reader's message matches the model at that entry's offset. A new message
+//!   may instead arrive in its latest committed state.
+//! - At the end, the follower and all readers match the model, and dropping the logs releases their
+//!   entire memory budget.
+//! - Appends still reach readers as appends, rather than always as full replacements.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -39,18 +65,51 @@ impl Shown {
         Self { state, body }
     }
 
+    /// Concatenates two JSON strings, dropping the quotes between them.
     fn append(&mut self, text: &str) {
         self.body.pop();
         self.body.push_str(&text[1..]);
     }
+
+    /// Returns the error with which the owner must reject a change to this message, if any.
+    fn rejection(&self, kind: ChangeKind) -> Option<Outcome> {
+        if matches!(kind, ChangeKind::Edit | ChangeKind::Delete) {
+            (self.state == Some(MessageState::Deleted)).then_some(Outcome::NotFound)
+        } else {
+            (self.state != Some(MessageState::Open)).then_some(Outcome::Closed(self.state))
+        }
+    }
+
+    /// Returns this message as it must appear after an accepted change.
+    fn changed(&self, kind: ChangeKind, text: &str) -> Self {
+        let mut shown = self.clone();
+        match kind {
+            ChangeKind::Edit => {
+                shown.state = Some(MessageState::Edited);
+                text.clone_into(&mut shown.body);
+            }
+            ChangeKind::Delete => {
+                shown.state = Some(MessageState::Deleted);
+                shown.body = "null".into();
+            }
+            ChangeKind::Cancel => shown.state = Some(MessageState::Cancelled),
+            ChangeKind::Finish => {
+                shown.append(text);
+                shown.state = None;
+            }
+            // `Append` is the only other kind that the test generates.
+            _ => shown.append(text),
+        }
+        shown
+    }
 }
 
-/// Transfers the state of `from` to `copy`, the way a replica receives it.
-fn fetch(copy: &mut PartitionLog, from: &PartitionLog) {
-    if copy.end() < from.end() {
-        copy.skip_to(from.history(), from.end());
+/// Transfers the state of `from` to `replica`, as a backfill would.
+fn fetch(replica: &mut PartitionLog, from: &PartitionLog) {
+    if replica.end() < from.end() {
+        replica.skip_to(from.history(), from.end());
     }
-    copy.continue_with(1, from.history(), &[]);
+    replica.continue_with(1, from.history(), &[]);
     let chunk = Chunk {
         feed: Vec::new(),
         streams: from.state_of(1, &room()).into_iter().collect(),
@@ -58,20 +117,22 @@ fn fetch(copy: &mut PartitionLog, from: &PartitionLog) {
         ids: from.first_ids(usize::MAX, |_| true),
         meta: Some(from.snapshot_meta()),
     };
-    copy.add(1, Chunk::from_proto(chunk.into_proto()).unwrap());
-    copy.fill();
+    replica.add(1, Chunk::from_proto(chunk.into_proto()).unwrap());
+    replica.fill();
 }
 
-fn clone(from: &PartitionLog) -> PartitionLog {
-    let mut copy = PartitionLog::new(&from.budget);
-    fetch(&mut copy, from);
-    copy
+/// Returns a new replica with the same state as `from`.
+fn replicate(from: &PartitionLog) -> PartitionLog {
+    let mut replica = PartitionLog::new(&from.budget);
+    fetch(&mut replica, from);
+    replica
 }
 
 /// An owner and its follower, which holds exactly the committed state.
 struct Replicas {
-    copy: PartitionLog,
-    replica: PartitionLog,
+    owner: PartitionLog,
+    follower: PartitionLog,
+    /// Operations that the owner has applied but the follower has not.
     unacked: VecDeque<Operation>,
     /// The model: each message's states, keyed by the offset at which they take effect.
     states: BTreeMap<String, BTreeMap<Offset, Shown>>,
@@ -81,13 +142,13 @@ struct Replicas {
 
 impl Replicas {
     fn new(
-        copy: PartitionLog,
+        owner: PartitionLog,
         states: BTreeMap<String, BTreeMap<Offset, Shown>>,
         round: u32,
     ) -> Self {
         Self {
-            replica: clone(&copy),
-            copy,
+            follower: replicate(&owner),
+            owner,
             unacked: VecDeque::new(),
             states,
             round,
@@ -97,144 +158,140 @@ impl Replicas {
     fn served(&self) -> Served<'_> {
         Served {
             amendments: None,
-            replica: &self.copy,
-            stream: self.copy.stream(&room()),
-            committed: self.replica.end(),
+            replica: &self.owner,
+            stream: self.owner.stream(&room()),
+            committed: self.follower.end(),
             viewer: ringpost_chat::Viewer::default(),
         }
     }
 
     fn resume(&self, position: Position) -> Resumed {
         let from = Resume::After(position);
-        self.copy.resume(&room(), from, self.replica.end(), false)
+        self.owner.resume(&room(), from, self.follower.end(), false)
     }
 
+    /// Returns the state of message `id` at offset `at`, according to the model.
     fn expected(&self, id: &str, at: Offset) -> Option<&Shown> {
         Some(self.states.get(id)?.range(..=at).next_back()?.1)
     }
 
+    /// Returns the latest state of every message, according to the model.
     fn latest(&self) -> BTreeMap<String, Shown> {
         let latest = |id: &String| Some((id.clone(), self.expected(id, Offset::MAX)?.clone()));
         self.states.keys().filter_map(latest).collect()
     }
 
-    fn stored(copy: &PartitionLog) -> BTreeMap<String, Shown> {
-        let messages = copy.messages(&room()).map(|entry| entry.as_of(Offset::MAX));
+    /// Returns the latest state of every message in `replica`.
+    fn stored(replica: &PartitionLog) -> BTreeMap<String, Shown> {
+        let messages = replica
+            .messages(&room())
+            .map(|entry| entry.as_of(Offset::MAX));
         messages
             .map(|message| (message.id().to_owned(), Shown::of(&message)))
             .collect()
     }
 
+    /// Applies an operation to the owner, and queues it for the follower.
     fn apply(&mut self, operation: Operation) -> Offset {
-        let offset = self.copy.apply(1, &operation);
+        let offset = self.owner.apply(1, &operation);
         self.unacked
             .push_back(Operation::from_proto(operation.into_proto()).unwrap());
         offset
     }
 
+    /// Commits up to `count` operations by applying them to the follower.
     fn commit(&mut self, count: usize) {
         for operation in self.unacked.drain(..count.min(self.unacked.len())) {
-            self.replica.apply(1, &operation);
+            self.follower.apply(1, &operation);
         }
     }
 
     /// Sends a message or attempts a change. `time` serves as both its ID and its version.
     fn write(&mut self, rng: &mut StdRng, time: u64) {
-        use ChangeKind::{Append, Cancel, Delete, Edit, Finish};
         // Long texts force deliveries to be truncated.
         let padding = "x".repeat(if rng.random_ratio(1, 12) { 17_000 } else { 0 });
-        let id = time.to_string();
         let text = format!("\"{time}\\n{padding}\"");
+        // Target the first message or one at a quartile, so that a few messages accumulate many
+        // changes. The fifth choice is past the end, and results in a new message.
         let latest = self.latest();
-        let version = Version(time);
-        let nth = rng.random_range(0..5);
-        let Some((target, before)) = latest
-            .iter()
-            .nth(nth * latest.len() / 4)
-            .filter(|_| rng.random_ratio(9, 10))
-        else {
+        let index = rng.random_range(0..5_usize) * latest.len() / 4;
+        if let Some((target, before)) = latest.iter().nth(index)
+            && rng.random_ratio(9, 10)
+        {
+            // 90% of changes are appends. Every other kind closes the message.
+            let kind = match rng.random_range(0..40_usize) {
+                0 => ChangeKind::Edit,
+                1 => ChangeKind::Delete,
+                2 => ChangeKind::Finish,
+                3 => ChangeKind::Cancel,
+                _ => ChangeKind::Append,
+            };
+            self.try_change(time, kind, target, before, &text);
+        } else {
             let state = rng.random_ratio(3, 4).then_some(MessageState::Open);
-            let message = Message::joined(
-                "ann",
-                &id,
-                Meta {
-                    state,
-                    ..Meta::default()
-                },
-                &text,
-                0,
-                false,
-            );
-            let shown = Shown::of(&message);
-            let offset = self.apply(Operation::Append {
-                reactions: ringpost_chat::Reactions::default(),
-                stream: room(),
-                key: message.key(&room()),
-                message,
-                version,
-                age_ms: 0,
-                count: Count::default(),
-                is_restored: false,
-            });
-            self.states.insert(id, [(offset, shown)].into());
-            return;
-        };
-        let kind = *[Edit, Delete, Finish, Cancel]
-            .get(rng.random_range(0..40))
-            .unwrap_or(&Append);
-        let change = Some(MessageChange::new(kind, target));
-        let change = Message::joined(
-            "ann",
-            &id,
-            Meta {
-                change,
-                ..Meta::default()
-            },
-            &text,
-            0,
-            false,
-        );
-        let found = self.copy.stream(&room()).unwrap().target_of(
-            &change,
-            Version::default(),
-            usize::MAX,
-            usize::MAX,
-        );
-        let rejection = match kind {
-            Edit | Delete => {
-                (before.state == Some(MessageState::Deleted)).then_some(Outcome::NotFound)
-            }
-            _ => {
-                (before.state != Some(MessageState::Open)).then_some(Outcome::Closed(before.state))
-            }
-        };
-        assert_eq!(found.err(), rejection);
-        let Ok(entry) = found else { return };
-        let mut shown = before.clone();
-        match kind {
-            Edit => (shown.state, shown.body) = (Some(MessageState::Edited), text),
-            Delete => (shown.state, shown.body) = (Some(MessageState::Deleted), "null".into()),
-            Cancel => shown.state = Some(MessageState::Cancelled),
-            _ => {
-                shown.append(&text);
-                shown.state = shown.state.filter(|_| kind == Append);
-            }
+            self.send(time, state, &text);
         }
+    }
+
+    /// Stores a new message, and records it in the model.
+    fn send(&mut self, time: u64, state: Option<MessageState>, text: &str) {
+        let id = time.to_string();
+        let meta = Meta {
+            state,
+            ..Meta::default()
+        };
+        let message = Message::joined("ann", &id, meta, text, 0, false);
+        let shown = Shown::of(&message);
+        let offset = self.apply(Operation::Append {
+            reactions: ringpost_chat::Reactions::default(),
+            stream: room(),
+            key: message.key(&room()),
+            message,
+            version: Version(time),
+            age_ms: 0,
+            count: Count::default(),
+            is_restored: false,
+        });
+        self.states.insert(id, [(offset, shown)].into());
+    }
+
+    /// Attempts to change the message `target`, whose current state is `before`. Checks that the
+    /// owner rejects the change exactly when the model does.
+    fn try_change(
+        &mut self,
+        time: u64,
+        kind: ChangeKind,
+        target: &str,
+        before: &Shown,
+        text: &str,
+    ) {
+        let id = time.to_string();
+        let meta = Meta {
+            change: Some(MessageChange::new(kind, target)),
+            ..Meta::default()
+        };
+        let change = Message::joined("ann", &id, meta, text, 0, false);
+        let stream = self.owner.stream(&room()).unwrap();
+        let found = stream.target_of(&change, Version::default(), usize::MAX, usize::MAX);
+        assert_eq!(found.err(), before.rejection(kind));
+        let Ok(entry) = found else { return };
         let offset = self.apply(Operation::Change {
             stream: room(),
             key: Some(change.key(&room())),
             target: entry.offset,
             after: entry.last_change(),
             change,
-            version,
+            version: Version(time),
         });
+        let shown = before.changed(kind, text);
         self.states.get_mut(target).unwrap().insert(offset, shown);
     }
 
-    fn fold(&mut self, rng: &mut StdRng) {
-        let through = self.replica.end().saturating_sub(rng.random_range(0..8));
+    /// Compacts the changes of randomly chosen messages, up to a recently committed offset.
+    fn compact(&mut self, rng: &mut StdRng) {
+        let through = self.follower.end().saturating_sub(rng.random_range(0..8));
         let changing = self
-            .copy
+            .owner
             .changing_streams()
             .flat_map(|(_, stream)| stream.changing());
         let targets: Vec<_> = changing
@@ -251,16 +308,16 @@ impl Replicas {
         }
     }
 
-    /// Simulates a failover to `copy`, an earlier state of the follower that first fetches the rest
-    /// of the committed state.
-    fn successor(&self, mut copy: PartitionLog, round: u32) -> Self {
-        fetch(&mut copy, &self.replica);
+    /// Simulates a failover. The new `owner` starts as a possibly stale replica, and first fetches
+    /// the rest of the committed state. Uncommitted writes are lost.
+    fn successor(&self, mut owner: PartitionLog, round: u32) -> Self {
+        fetch(&mut owner, &self.follower);
         let mut states = self.states.clone();
         for states in states.values_mut() {
-            states.retain(|offset, _| *offset <= copy.end());
+            states.retain(|offset, _| *offset <= owner.end());
         }
-        copy.open(EpochId::numbered(round + 1), false);
-        Self::new(copy, states, round)
+        owner.open(EpochId::numbered(round + 1), false);
+        Self::new(owner, states, round)
     }
 }
 
@@ -286,7 +343,7 @@ impl Reader {
                 self.shown.insert(id.to_owned(), Shown::of(message));
             }
             let is_as_of = |at| replicas.expected(id, at) == Some(&self.shown[id]);
-            let is_current = change.is_none() && is_as_of(replicas.replica.end());
+            let is_current = change.is_none() && is_as_of(replicas.follower.end());
             assert!(is_as_of(*offset) || is_current, "{id} at {offset}");
             self.position = replicas.served().position(*offset);
         }
@@ -345,43 +402,45 @@ impl Reader {
 fn play(seed: u64) -> usize {
     let mut rng = StdRng::seed_from_u64(seed);
     let budget = Arc::new(Budget::default());
-    let mut copy = PartitionLog::new(&budget);
-    copy.open(EpochId::numbered(1), false);
+    let mut owner = PartitionLog::new(&budget);
+    owner.open(EpochId::numbered(1), false);
     let mut readers = [(); 3].map(|()| Reader {
         shown: BTreeMap::new(),
         position: Position::START,
         live: None,
         appends: 0,
     });
-    let mut replicas = Replicas::new(copy, BTreeMap::new(), 0);
+    let mut replicas = Replicas::new(owner, BTreeMap::new(), 0);
     // A stale replica that has stopped following the owner.
-    let mut old = None;
+    let mut stale = None;
     for round in (1..).take(STEPS) {
         let reader = &mut readers[rng.random_range(0..3)];
         match rng.random_range(0..97) {
             0..35 => replicas.write(&mut rng, round.into()),
             35..53 => replicas.commit(rng.random_range(1..6)),
-            53..57 => replicas.fold(&mut rng),
+            53..57 => replicas.compact(&mut rng),
             57..78 => _ = reader.read_live(&replicas, Outcome::Done),
             78..88 => {
                 let outcomes = [Outcome::Busy, Outcome::Unknown, Outcome::NotOwner];
                 reader.read_live(&replicas, outcomes[rng.random_range(0..3)]);
             }
             88..93 => reader.read_page(&replicas, rng.random_range(1..200)),
-            93..95 => old = Some(clone(&replicas.replica)),
+            93..95 => stale = Some(replicate(&replicas.follower)),
             _ => {
-                let copy = old.take().unwrap_or_else(|| clone(&replicas.replica));
-                replicas = replicas.successor(copy, round);
+                let candidate = stale
+                    .take()
+                    .unwrap_or_else(|| replicate(&replicas.follower));
+                replicas = replicas.successor(candidate, round);
             }
         }
     }
     replicas.commit(usize::MAX);
-    assert!(Replicas::stored(&replicas.replica) == replicas.latest());
+    assert!(Replicas::stored(&replicas.follower) == replicas.latest());
     for reader in &mut readers {
         while reader.read_live(&replicas, Outcome::Done) {}
         assert!(reader.shown == replicas.latest());
     }
-    drop((replicas, old));
+    drop((replicas, stale));
     assert_eq!(budget.usage().total(), 0);
     readers.iter().map(|reader| reader.appends).sum()
 }

@@ -1,4 +1,14 @@
 //! Runs send queues against a model of the owner to check that streamed text never has holes.
+//!
+//! An open message is sent in *parts*: the opening send, the appends and the finish. A part's ID is
+//! usually one character and doubles as its content, so the stored text shows which parts were
+//! accepted and in what order. The model, `Owner`, records the accepted parts. Like the real owner,
+//! it detects duplicates, missing targets and parts whose predecessors are missing.
+//!
+//! Most tests script one failure. The last one takes random actions: it sends, retries and rejects
+//! parts, advances the clock, and delays or reorders attempts and responses, losing some responses.
+//! After every step, the stored text must be a prefix of the intended text. At the end, retrying
+//! all parts in order must complete the text and leave no failed parts.
 
 use std::cell::Cell;
 use std::rc::Rc;
