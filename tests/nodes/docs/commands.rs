@@ -91,7 +91,7 @@ fn run(names: &[&str], cluster: Cluster) {
 
 fn run_step(sandbox: &mut Sandbox, block: &Block, step: &Step) {
     let context = format!("{}, line {}: {}", block.document, block.line, step.command);
-    let expected = sandbox.localised(&step.expected);
+    let expected = sandbox.localized(&step.expected);
     let mut running = sandbox.start(&step.command);
     if block.has("until-output") {
         expect(&mut running, &context, |running| {

@@ -95,7 +95,7 @@ fn invalid_tokens_are_rejected_with_a_status_or_a_close_code() {
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(1, &keys, &["--jwt-audience", "chat"]);
     let node = &cluster.nodes[0];
-    let exp = issuer::now() + 60;
+    let exp = ringpost_testkit::issuer::now() + 60;
     let good = issuer.sign(&json!({"sub": "alice", "aud": "chat", "exp": exp}));
     assert!(with_header(&url(node, ""), &good).connect().is_ok());
     let impostor = Issuer::new("k");
