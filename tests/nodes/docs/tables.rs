@@ -175,8 +175,9 @@ fn protocol_reference_lists_all_close_codes() {
 fn every_documented_metric_and_table_exists() {
     let cluster = Cluster::of(1, &[]);
     let metrics = cluster.nodes[0].get_admin("/metrics").text();
-    // PostgreSQL table names share the `ringpost_` prefix with metrics.
+    // PostgreSQL tables and the crates in log targets share the `ringpost_` prefix with metrics.
     let known = metrics
+        + &include_str!("../../../Cargo.toml").replace('-', "_")
         + include_str!("../../../src/server/backend/postgres/schema.rs")
         + include_str!("../../../src/server/backend/postgres/migrations/1_outbox.sql")
         + include_str!("../../../src/server/backend/postgres/migrations/2_archive.sql")
