@@ -257,7 +257,9 @@ fn short_text_frame(text: &str) -> Vec<u8> {
 pub fn read_text_frame(stream: &mut TcpStream) -> Option<serde_json::Value> {
     let mut head = [0; 2];
     stream.read_exact(&mut head).ok()?;
-    if head[0] != 0x81 {
+    // A busy client sends unsolicited pongs to show that it is alive.
+    let is_pong = head[0] == 0x8a;
+    if head[0] != 0x81 && !is_pong {
         return None;
     }
     let mut length = usize::from(head[1] & 0x7f);
@@ -270,6 +272,9 @@ pub fn read_text_frame(stream: &mut TcpStream) -> Option<serde_json::Value> {
     stream.read_exact(&mut mask).unwrap();
     let mut payload = vec![0; length];
     stream.read_exact(&mut payload).unwrap();
+    if is_pong {
+        return read_text_frame(stream);
+    }
     payload
         .iter_mut()
         .zip(mask.iter().cycle())
@@ -394,7 +399,7 @@ fn send_warns_of_a_possible_delivery_if_a_retry_fails() {
     let (node, request) = websocket(vec![WELCOME.into()], move |_| moved.clone());
     let error = stderr_of(&node);
     assert!(request.join().unwrap().is_some());
-    assert!(error.contains("may have been delivered"), "{error}");
+    assert!(error.contains("may still have been delivered"), "{error}");
 }
 
 #[test]
