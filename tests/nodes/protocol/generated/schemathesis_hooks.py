@@ -2,6 +2,7 @@
 
 import json
 import re
+import uuid
 
 import schemathesis
 from schemathesis.core.failures import AcceptedNegativeData
@@ -60,6 +61,11 @@ def is_rejection(receipt):
 def before_call(context, case, kwargs):
     if case.operation.label == "GET /v1/tail":
         kwargs["hooks"] = {"response": end_stream}
+    # Generated keys collide. A reused key marks a retry, which by design removes nothing that was
+    # written after the first attempt.
+    is_valid = case.meta is not None and case.meta.generation.mode.is_positive
+    if is_valid and "Idempotency-Key" in (case.headers or {}):
+        case.headers["Idempotency-Key"] = uuid.uuid4().hex
     # Removing the node under test would stop it.
     if case.operation.label == "DELETE /v1/cluster/members/{member}":
         if case.path_parameters.get("member") == "n1":
