@@ -48,7 +48,12 @@
 
 // Time and random seeds are arguments in this crate; see clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
-#![allow(missing_docs, clippy::missing_errors_doc, reason = "not a public API")]
+#![allow(
+    missing_docs,
+    clippy::missing_errors_doc,
+    rustdoc::private_intra_doc_links,
+    reason = "not a public API"
+)]
 
 mod amendments;
 mod archive_page;

@@ -45,7 +45,12 @@
 
 // Time and random seeds must be passed in as arguments. `clippy.toml` lists the forbidden calls.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
-#![allow(missing_docs, clippy::missing_errors_doc, reason = "not a public API")]
+#![allow(
+    missing_docs,
+    clippy::missing_errors_doc,
+    rustdoc::private_intra_doc_links,
+    reason = "not a public API"
+)]
 
 pub mod epoch;
 pub mod map;

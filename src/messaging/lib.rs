@@ -42,7 +42,12 @@
 
 // Callers pass in the time and random seeds. See clippy.toml for the forbidden methods.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
-#![allow(missing_docs, clippy::missing_errors_doc, reason = "not a public API")]
+#![allow(
+    missing_docs,
+    clippy::missing_errors_doc,
+    rustdoc::private_intra_doc_links,
+    reason = "not a public API"
+)]
 
 pub mod auth;
 pub mod conversations;

@@ -26,6 +26,6 @@ pub enum ArchiveRequest {
         reply_to: Continuation,
     },
     /// Looks up the message that a change targets. The result goes to
-    /// [`Router::take_target`](super::Router::take_target).
+    /// [`Router::complete_lookup`](super::Router::complete_lookup).
     Lookup(Box<Lookup>),
 }
