@@ -27,6 +27,8 @@ class Dashboard extends Browser {
    * @param {string} url
    */
   async visit(url) {
+    // An earlier test may have tabbed out of the document, and then `:focus` would match nothing.
+    await this.call("Emulation.setFocusEmulationEnabled", { enabled: true });
     await this.call("Page.navigate", { url: "about:blank" });
     await this.call("Page.navigate", { url });
     await this.shows("#status", /live|key/);

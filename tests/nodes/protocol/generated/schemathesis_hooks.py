@@ -2,7 +2,6 @@
 
 import json
 import re
-import uuid
 
 import schemathesis
 from schemathesis.core.failures import AcceptedNegativeData
@@ -22,6 +21,9 @@ INEXPRESSIBLE = [
     # Values with their own grammar: log filters and protobuf.
     r"must have a filter with a level|^the body has ",
 ]
+
+# Rooms that were erased and have had no member added since.
+erased_rooms = set()
 
 schemathesis.serializer.alias("application/x-protobuf", "application/octet-stream")
 
@@ -45,7 +47,9 @@ def filter_failure(context, failure, case, response):
         )
     if isinstance(failure, UseAfterFree):
         # Users and rooms are never created, so an erased one reads as empty, like any unused name.
-        return case.operation.label == "GET /v1/rooms/{room}/data"
+        # The exception is a room's data, which is gone until the room gets a new member.
+        is_data = case.operation.label == "GET /v1/rooms/{room}/data"
+        return is_data and case.path_parameters["room"] in erased_rooms
     return True
 
 
@@ -61,15 +65,21 @@ def is_rejection(receipt):
 def before_call(context, case, kwargs):
     if case.operation.label == "GET /v1/tail":
         kwargs["hooks"] = {"response": end_stream}
-    # Generated keys collide. A reused key marks a retry, which by design removes nothing that was
-    # written after the first attempt.
-    is_valid = case.meta is not None and case.meta.generation.mode.is_positive
-    if is_valid and "Idempotency-Key" in (case.headers or {}):
-        case.headers["Idempotency-Key"] = uuid.uuid4().hex
     # Removing the node under test would stop it.
     if case.operation.label == "DELETE /v1/cluster/members/{member}":
         if case.path_parameters.get("member") == "n1":
             case.path_parameters["member"] = "n2"
+
+
+@schemathesis.hook
+def after_call(context, case, response):
+    if response.status_code != 200:
+        return
+    label = case.operation.label
+    if label == "DELETE /v1/rooms/{room}":
+        erased_rooms.add(case.path_parameters["room"])
+    elif label.startswith(("PUT /v1/rooms/{room}/members", "PATCH /v1/rooms/{room}/members")):
+        erased_rooms.discard(case.path_parameters["room"])
 
 
 def end_stream(response, **_):
