@@ -20,7 +20,7 @@ struct Escape {
     character: Option<char>,
 }
 
-/// Parses the `\uXXXX` escape at byte offset `at` into a UTF-16 code unit.
+/// Parses the four-digit `\u` escape at byte offset `at` into a UTF-16 code unit.
 fn unit_at(json: &str, at: usize) -> Option<u16> {
     let digits = json.get(at..at + 6)?.strip_prefix("\\u")?;
     u16::from_str_radix(digits, 16).ok()
