@@ -99,7 +99,7 @@ impl fmt::Display for ErrorCode {
 }
 
 /// The state of a message that is being streamed or has been modified.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum MessageState {
     /// The message accepts appends. Its body is a string or a list of parts.
     Open,
@@ -183,7 +183,7 @@ impl From<ErrorCode> for Rejection {
 /// Every variant other than `Done`, `Repeated` and `Unknown` guarantees that the request had no
 /// effect. The exception is a removal, which may have been partially applied.
 #[doc(hidden)]
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Outcome {
     /// The request succeeded. For an envelope, this means that it reached at least one session.
     Done,

@@ -8,6 +8,7 @@ use std::borrow::Borrow;
 use std::fmt;
 use std::sync::Arc;
 
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smol_str::SmolStr;
 
 /// The maximum length of a node ID, in bytes.
@@ -167,7 +168,7 @@ impl RoomName {
 }
 
 /// Identifies a stream of stored messages.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum StreamKey {
     /// A user's inbox.
     Inbox(UserId),
@@ -254,14 +255,16 @@ fn check(text: &str, bytes_max: usize, allowed: impl Fn(char) -> bool) -> Result
 
 /// Identifies a client connection within a node process. Combined with the node's generation, it is
 /// unique across the cluster and is never reused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SessionId(pub u64);
 
 /// Distinguishes successive processes that use the same node ID.
 ///
 /// A generation is the process's start time in milliseconds since the Unix epoch, and increases
 /// with every restart.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub struct Generation(pub u64);
 
 impl Generation {
@@ -276,7 +279,7 @@ impl Generation {
     }
 }
 
-/// Implements `as_str`, `Borrow<str>`, `Display` and `Debug` for string newtypes.
+/// Implements `as_str`, `Borrow<str>`, `Display`, `Debug` and serde for string newtypes.
 macro_rules! impl_string_id {
     ($($name:ident),*) => {$(
         impl $name {
@@ -298,6 +301,16 @@ macro_rules! impl_string_id {
         impl fmt::Debug for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 fmt::Debug::fmt(&*self.0, f)
+            }
+        }
+        impl Serialize for $name {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.serialize_str(&self.0)
+            }
+        }
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                Self::new(&String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
             }
         }
     )*};

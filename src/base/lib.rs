@@ -9,13 +9,14 @@
 //! - `config` declares and validates every node setting. The command-line flags and the
 //!   configuration reference are derived from it.
 //! - `metrics` declares every Prometheus metric and alert.
+//! - `rpc` defines typed requests between nodes, and their encoding.
 //! - `tls` and `upgrade` contain the TLS and WebSocket handshake helpers that the server shares
 //!   with the Rust client.
 //! - `util` contains general-purpose data structures and helpers.
 //!
 //! # Features
 //!
-//! - `server` enables `config` and `metrics`, which the Rust client does not need.
+//! - `server` enables `config`, `metrics` and `rpc`, which the Rust client does not need.
 //! - `postgres` lets the PostgreSQL settings pass validation. It implies `server`.
 
 // This crate must not read the clock or generate random numbers; callers pass both in. See
@@ -29,6 +30,9 @@ pub mod id;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod metrics;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod rpc;
 #[doc(hidden)]
 pub mod tls;
 #[doc(hidden)]

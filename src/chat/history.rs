@@ -3,7 +3,9 @@
 use std::fmt;
 use std::ops::Range;
 
+use ringpost_base::rpc::safe_integer;
 pub use ringpost_cluster::epoch::{EpochId, Offset, Process};
+use serde::{Deserialize, Serialize};
 
 /// Maximum number of epochs in a history. Clients that were away for more changes of owner get
 /// `recovered:false`.
@@ -14,11 +16,12 @@ const EPOCHS_MAX: usize = 256;
 const EMPTY_EPOCHS_MAX: usize = 16;
 
 /// A point in the operations of a partition: after the operation `offset`.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Position {
     /// Epoch of the operation, or a later epoch of the same history.
     pub epoch: EpochId,
     /// Offset of the operation in its partition. The offsets of one stream have gaps.
+    #[serde(deserialize_with = "safe_integer")]
     pub offset: Offset,
 }
 

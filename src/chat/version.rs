@@ -1,5 +1,8 @@
 //! Versions, which order changes made by different owners.
 
+use ringpost_base::rpc::safe_integer;
+use serde::{Deserialize, Serialize};
+
 /// A reading of a hybrid logical clock (Kulkarni et al., *Logical Physical Clocks*, 2014), packed
 /// into one number: microseconds since the Unix epoch, and one more than the version before where
 /// the clock has not moved on.
@@ -7,8 +10,10 @@
 /// A change that an owner makes has a higher version than everything in its replica, whatever its
 /// clock says. Changes that their owners could not both see, such as those in a backup or in
 /// different partitions, are ordered by the clocks.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Version(pub u64);
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct Version(#[serde(deserialize_with = "safe_integer")] pub u64);
 
 impl Version {
     /// Returns the first version of a millisecond since the Unix epoch.

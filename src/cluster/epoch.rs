@@ -14,7 +14,9 @@ pub type Offset = u64;
 
 /// One run of a node, from startup to exit. Restarting a node creates a new process. Processes sort
 /// by start time.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, serde::Serialize, serde::Deserialize,
+)]
 pub struct Process {
     /// The node's gossip generation: its start time in milliseconds since the Unix epoch.
     pub started_ms: u64,
@@ -50,7 +52,9 @@ impl fmt::Debug for Process {
 ///
 /// The partition map assigns each new owner a higher epoch. The string form consists of 1-34
 /// characters from `0-9`, `a-f` and `-`.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, serde::Serialize, serde::Deserialize,
+)]
 pub struct EpochId {
     /// The map generation in which the owner was elected, starting at 1.
     pub generation: u32,
