@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use ringpost::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost::{Config, Node};
-use ringpost_chat::{Budget, EpochId, Grant, Operation, PartitionLog, Process, Version};
+use ringpost_chat::{Budget, EpochId, Grant, Operation, Process, Replica, Version};
 use ringpost_cluster::map::{Entry, Incarnation, ListedReplica, Owner};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_replication::{IncarnationStatus, Members, Partition, Step};
@@ -240,7 +240,7 @@ fn membership_takes_at_most_250_bytes_and_is_accounted_accurately() {
         partition
     };
     let mut partitions: Vec<_> = (0..PARTITIONS).map(open).collect();
-    let mut apply = |name: usize, plan: &mut dyn FnMut(&PartitionLog) -> Vec<Operation>| {
+    let mut apply = |name: usize, plan: &mut dyn FnMut(&Replica) -> Vec<Operation>| {
         let partition = &mut partitions[name % PARTITIONS];
         let operations = plan(partition.replica().expect("the partition is open"));
         partition.append_all(&mut Step::new(members), &operations);

@@ -39,7 +39,14 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("cluster", &["map", "epoch membership", "ring"]),
     (
         "base",
-        &["config", "metrics", "error", "id", "tls upgrade", "util"],
+        &[
+            "config",
+            "metrics",
+            "error rpc",
+            "id",
+            "tls upgrade",
+            "util",
+        ],
     ),
 ];
 

@@ -100,6 +100,11 @@ impl fmt::Display for ErrorCode {
 
 /// The state of a message that is being streamed or has been modified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[cfg_attr(
+    feature = "server",
+    derive(utoipa::ToSchema),
+    schema(rename_all = "snake_case")
+)]
 pub enum MessageState {
     /// The message accepts appends. Its body is a string or a list of parts.
     Open,
@@ -246,6 +251,7 @@ impl Outcome {
                 | Self::NotAllowed
                 | Self::NoMember
                 | Self::DataTooLarge
+                | Self::TooMany
                 | Self::TooManyReactions
         )
     }

@@ -21,13 +21,15 @@ use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
-use serde::de::{DeserializeOwned, Error as _};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::id::StreamKey;
 
 /// Maximum nesting depth of an encoded value, which bounds the decoder's stack.
 const DEPTH_MAX: usize = 32;
+/// Maximum length of a list that has no tighter bound of its own.
+pub const LIST_MAX: usize = 1 << 24;
 
 /// A value that can be sent to another node or written to disk. Implemented for every type that
 /// meets the bounds.
@@ -78,11 +80,36 @@ impl Call {
     /// # Errors
     ///
     /// Fails if the call is not a valid `R`, or was routed by a stream other than its own.
-    pub fn decode<R: Rpc>(self) -> Result<R, DecodeError> {
+    pub fn decode<R: Rpc>(&self) -> Result<R, DecodeError> {
         let request = self.request.decode::<R>()?;
         let is_consistent = self.name == R::NAME && self.stream == request.stream();
         is_consistent.then_some(request).ok_or(DecodeError)
     }
+}
+
+/// Validates a payload as one particular type, and returns the decoded value.
+pub type Decoder = fn(&Payload) -> Result<Payload, DecodeError>;
+
+/// An [`Rpc`] implementation as a value.
+#[derive(Debug, Clone, Copy)]
+pub struct RpcType {
+    pub name: &'static str,
+    pub decode_request: Decoder,
+    pub decode_reply: Decoder,
+}
+
+impl RpcType {
+    pub const fn of<R: Rpc>() -> Self {
+        Self {
+            name: R::NAME,
+            decode_request: validate::<R>,
+            decode_reply: validate::<R::Reply>,
+        }
+    }
+}
+
+fn validate<T: Portable>(payload: &Payload) -> Result<Payload, DecodeError> {
+    payload.decode::<T>().map(Payload::new)
 }
 
 /// A payload does not contain a valid value of the expected type. Retrying will not help.
@@ -156,10 +183,33 @@ impl Payload {
         let Repr::Encoded(bytes) = &self.0 else {
             return self.downcast_ref().cloned().ok_or(DecodeError);
         };
-        let mut decoder = rmp_serde::Deserializer::from_read_ref(bytes);
-        decoder.set_max_depth(DEPTH_MAX);
-        T::deserialize(&mut decoder).map_err(|_| DecodeError)
+        decode(bytes)
     }
+
+    /// Like [`Self::decode`], but moves a local value out instead of cloning it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the payload does not contain a valid `T`.
+    pub fn into_value<T: Portable>(self) -> Result<T, DecodeError> {
+        let Repr::Value(value) = self.0 else {
+            return self.decode();
+        };
+        let value: Arc<dyn Any + Send + Sync> = value;
+        let value = value.downcast().map_err(|_| DecodeError)?;
+        Ok(Arc::unwrap_or_clone(value))
+    }
+}
+
+/// Decodes the output of [`Payload::to_bytes`].
+///
+/// # Errors
+///
+/// Fails if the bytes are not a valid `T`.
+pub fn decode<T: Portable>(bytes: &[u8]) -> Result<T, DecodeError> {
+    let mut decoder = rmp_serde::Deserializer::from_read_ref(bytes);
+    decoder.set_max_depth(DEPTH_MAX);
+    T::deserialize(&mut decoder).map_err(|_| DecodeError)
 }
 
 /// Payloads are compared by their encoding.
@@ -211,10 +261,56 @@ impl<'de> Deserialize<'de> for Payload {
 ///
 /// Fails for any other value.
 pub fn safe_integer<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
-    let value = u64::deserialize(deserializer)?;
-    (value < 1 << 53)
+    checked(deserializer, "number", |value| *value < 1 << 53)
+}
+
+/// Like [`safe_integer`], for an optional field.
+///
+/// # Errors
+///
+/// Fails if the value is present and out of bounds.
+pub fn optional_safe_integer<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<u64>, D::Error> {
+    Ok(Option::deserialize(deserializer)?.map(|SafeInteger(value)| value))
+}
+
+/// A [`safe_integer`] as a type, for a reply that is a single number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SafeInteger(#[serde(deserialize_with = "safe_integer")] pub u64);
+
+/// Deserializes a list of at most [`LIST_MAX`] items. For use with `#[serde(deserialize_with)]`.
+///
+/// # Errors
+///
+/// Fails if the list is longer, or an item is invalid.
+pub fn bounded_list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error> {
+    checked(deserializer, "list length", |list: &Vec<T>| {
+        list.len() <= LIST_MAX
+    })
+}
+
+/// Deserializes a value and validates it. `what` names the value in the error.
+///
+/// # Errors
+///
+/// Fails if the value is malformed, or `is_valid` returns `false`.
+pub fn checked<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+    what: &str,
+    is_valid: impl FnOnce(&T) -> bool,
+) -> Result<T, D::Error> {
+    let value = T::deserialize(deserializer)?;
+    is_valid(&value)
         .then_some(value)
-        .ok_or_else(|| D::Error::custom("the number is out of bounds"))
+        .ok_or_else(|| invalid(what))
+}
+
+/// Returns the error for a value that is well formed but violates an invariant.
+pub fn invalid<E: serde::de::Error>(what: &str) -> E {
+    E::custom(format_args!("invalid {what}"))
 }
 
 #[cfg(test)]

@@ -1,50 +1,57 @@
-//! The replicated state of a partition: inboxes, rooms, conversations and their event feed.
+//! The replicated state of a partition, and the chat features that are built on it.
 //!
-//! A [`PartitionLog`] is one node's replica of a partition. It holds a [`Stream`] of [`Message`]s
-//! for each inbox and room, along with [keyed entries](KeyedEntry) such as memberships and
-//! tombstones. Despite its name, it is a state machine: it applies [`Operation`]s in offset order
-//! and retains only the most recent ones. A replica that falls further behind catches up from
-//! snapshot [`Chunk`]s.
+//! [`ringpost_replication`] orders, commits and transfers opaque operations. This crate defines
+//! what they mean: inboxes, rooms, conversations and their event feed. It performs no I/O and reads
+//! no clock.
 //!
-//! The crate performs no I/O and reads no clock. The replication crate decides which node owns a
-//! partition, and delivers the owner's operations to the followers.
+//! # Layers
 //!
-//! # Planning and applying operations
+//! Each layer depends only on the ones before it:
 //!
-//! Only the owner makes decisions. It checks limits, detects duplicates and assigns versions by
-//! calling methods whose names end in `_operation` or `_operations`. These methods change nothing.
-//! They return operations, which every replica then passes to [`PartitionLog::apply`].
+//! 1. `model` defines the values, such as [`Message`], [`Stream`], [`Row`] and [`Operation`].
+//! 2. `state` defines [`State`], the state machine that every replica runs. It applies operations
+//!    unconditionally, and takes and installs snapshots.
+//! 3. `transaction` is how the owner accesses a partition. A [`Transaction`] appends operations,
+//!    and a [`View`] hides the uncommitted ones from readers.
+//! 4. [`features`] has one module per feature, and makes the decisions about permissions, limits,
+//!    duplicates and expiry. A feature declares [`Table`]s for its data and [`Command`]s for its
+//!    requests. [`features::room_data`] is a small example of both.
+//! 5. `store` defines [`Store`], which runs the features on the partitions of one shard. It is the
+//!    entry point for the crates above.
+//!
+//! The upper layers also take a [`Context`], which holds the time, the settings and the node's
+//! index of [`SenderTombstones`].
+//!
+//! # The path of a write
+//!
+//! 1. A command reaches its stream's owner, which calls [`Store::execute`]. Messages arrive in
+//!    batches through [`Store::send`] instead.
+//! 2. The feature validates the request against the owner's replica, including uncommitted changes,
+//!    and appends operations to the transaction.
+//! 3. *Triggers* let other features add operations of their own, such as a tally update after a
+//!    delete. An operation that the backend subscribes to also gets a feed event.
+//! 4. Each operation is applied and sent to the followers immediately. The owner keeps the rows
+//!    that it overwrote, so that readers continue to see committed state.
+//! 5. The reply is released once the operations have committed. A removal also waits for the disks.
 //!
 //! # Terms
 //!
-//! The project-wide terms are defined in `docs/glossary.md`, and the behavior that applications see
-//! is described in `docs/concepts/data-model.md`. This crate also uses the following:
+//! `docs/glossary.md` defines the project-wide terms, and `docs/concepts/data-model.md` describes
+//! the behavior that applications see. This crate also uses the following:
 //!
-//! - A *tombstone* is a keyed entry that records a removal, so that a late write cannot bring the
-//!   data back. It *covers* data whose [`Version`] is at or below its own.
+//! - A node *serves* a partition once it is the owner and has committed everything it inherited.
+//! - A *row* is a versioned key-value pair in a stream, such as a membership.
+//! - A *tombstone* is a row that records a removal, so that a late write cannot resurrect the data.
+//!   It *covers* data whose [`Version`] is at or below its own.
 //! - A stream's *low watermark* is the offset of the last message or change that it dropped. A
 //!   client that resumes from an earlier position has missed data.
 //! - *Pinned* data, such as unread messages, cannot be evicted. The memory [`Budget`] calls all
 //!   other data *history*, which is unrelated to a partition's epoch [`History`].
 //! - A *change* is an edit, delete, append, cancel or reaction. It is stored as a *step* on its
 //!   *target* message until it is *compacted* into that message.
+//! - A conversation's [`Tally`] numbers its messages, so that unread counts survive dropped ones.
 //! - A replica has a *gap* if it has the latest operations but lacks earlier ones. It is *complete*
 //!   once the gap has been backfilled.
-//!
-//! # Code map
-//!
-//! Start with `operation` and `log`, which define the state machine.
-//!
-//! - Messages: `message`, `meta`, `stream`, `lookup`, `version`.
-//! - Reads: `history`, `resume`, `read`, `archive_page`.
-//! - Keyed entries and removals: `keyed`, `keyed_entries`, `sender_tombstones`.
-//! - Conversations: `member`, `members`, `tally`, `number_set`, `counting`, `data`, `patches`.
-//! - Changes: `revision`, `changes`, `open_body`, `part`, `preview`, `reactions`, `reacting`,
-//!   `amendments`.
-//! - Event feed: `feed_event`, `feed`, `reporting`, `unread`, `feed_trim`.
-//! - Limits and expiry: `limits`, `budget`, `retention`, `timeline`, `eviction`.
-//! - Catch-up: `retained`, `snapshot`.
-//! - Persistence: `journal`, `checkpoint`, `replay`, `backup`.
 
 // Time and random seeds are arguments in this crate; see clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
@@ -55,100 +62,82 @@
     reason = "not a public API"
 )]
 
-mod amendments;
-mod archive_page;
-mod backup;
-mod budget;
-mod changes;
-mod checkpoint;
-mod counting;
-mod data;
-mod eviction;
-mod feed;
-mod feed_event;
-mod feed_trim;
-mod history;
-mod journal;
-mod keyed;
-mod keyed_entries;
-mod limits;
-mod log;
-mod lookup;
-mod member;
-mod members;
-mod message;
-mod meta;
-mod number_set;
-mod open_body;
-mod operation;
-mod part;
-mod patches;
-mod preview;
-mod reacting;
-mod reactions;
-mod read;
-mod replay;
-mod reporting;
-mod resume;
-mod retained;
-mod retention;
-mod revision;
+mod context;
+pub mod features;
+mod model;
 mod sender_tombstones;
-mod snapshot;
-mod stream;
-mod tally;
-mod timeline;
-mod unread;
-mod version;
+mod state;
+mod store;
+mod transaction;
 
-pub use self::archive_page::{ArchivePage, Coverage, PageQuery};
-pub use self::backup::{Bookmark, Cursor, Part, SavedEntry, SavedMessage, SavedStream, Skipped};
-pub use self::backup::{ClockReading, Listing, SAVED_BYTES};
-pub use self::budget::{Account, Shortage};
-pub use self::budget::{Budget, FeedUsage, Usage};
-pub use self::checkpoint::PART_BYTES;
-pub use self::counting::Arrival;
-pub use self::data::{Alerts, Data, MEMBER_DATA_BYTES_MAX, Prefs, PrefsPatch, ROOM_DATA_BYTES_MAX};
-pub use self::eviction::Eviction;
-pub use self::eviction::Evictor;
-pub use self::feed::{Feed, FeedEntry, FeedOffsets, Lane};
-pub use self::feed_event::{
+pub use ringpost_base::error::MessageState;
+pub use ringpost_replication::{Epoch, EpochId, History, Millis, Offset, Position, Process};
+
+pub use self::context::{Context, FeedConfig, PartitionConfig};
+pub use self::features::COMMANDS;
+pub use self::features::archive_page::{ArchivePage, Coverage};
+pub use self::features::backup::{
+    Bookmark, ClockReading, Cursor, Listing, Part, SAVED_BYTES, SavedEntry, SavedMessage,
+    SavedStream, Skipped,
+};
+pub use self::features::conversation::Conversation;
+pub use self::features::eviction::{Eviction, Evictor};
+pub use self::features::feed_trim::{FeedSurvey, FeedTrim};
+pub use self::features::history::{Served, StreamHistory, Viewer};
+pub use self::model::budget::{Account, Budget, FeedUsage, Shortage, Usage};
+pub use self::model::data::{
+    Alerts, Data, MEMBER_DATA_BYTES_MAX, Prefs, PrefsPatch, ROOM_DATA_BYTES_MAX,
+};
+pub use self::model::entry::{Arrival, Entry};
+pub use self::model::feed_event::{
     Consumer, EventKind, FeedAccount, FeedEvent, FeedFilter, Gap, MessageRecord, SortKey,
     UnreadCount,
 };
-pub use self::feed_trim::FeedTrim;
-pub use self::feed_trim::{DroppedEvents, FeedSurvey};
-pub use self::history::{Epoch, EpochId, History, Offset, Position, Process, ReplicaExtent};
-pub use self::journal::{
-    Journal, JournalBatch, JournalRecord, RecordLocation, ReplicaChange, ReplicaId,
-};
-pub use self::keyed::{ExpiryState, Key, KeyedEntry, MessageName, Value, Versioned};
-pub use self::keyed::{size_of_entry, size_of_member};
-pub use self::limits::{LimitRules, Millis, StreamLimits, WhenFull, percent_of};
-pub use self::log::PartitionLog;
-pub use self::member::{
+pub use self::model::limits::{LimitRules, StreamLimits, WhenFull, percent_of};
+pub use self::model::member::{
     Details, Grant, IndexChange, MemberDetails, Membership, MembershipRecord, Permissions,
-    SendCondition, Summary,
+    SendCondition,
 };
-pub use self::members::{membership, record};
-pub use self::message::{Message, MessageKey, StreamHash};
-pub use self::meta::MetaFlags;
-pub use self::meta::{ChangeKind, Mentions, MessageChange, MessageState, Meta, OpenTimeout};
-pub use self::number_set::NumberSet;
-pub use self::open_body::{Addition, can_grow};
-pub use self::operation::{Operation, Reported};
-pub use self::reactions::{REACTION_NAME_BYTES_MAX, Reaction, Reactions, Stamp, is_reaction_name};
-pub use self::read::next_messages;
-pub use self::read::{Served, StreamHistory, Viewer, later_half};
-pub use self::replay::Replay;
-pub use self::resume::{OFFSET_END, Resume, Resumed, is_epoch};
-pub use self::retained::RetainedOperation;
-pub use self::retention::{Retention, RetentionPolicy, Sweep};
-pub use self::revision::{ChangeStep, Compacted, Ending, ReactionLog, Revision};
+pub use self::model::message::{
+    MESSAGE_ID_BYTES_MAX, Message, MessageFields, MessageKey, StreamHash, validate_meta,
+};
+pub use self::model::meta::{ChangeKind, Mentions, MessageChange, Meta, MetaFlags, OpenTimeout};
+pub use self::model::number_set::NumberSet;
+pub use self::model::open_body::{Addition, can_grow};
+pub use self::model::operation::{Operation, Reported};
+pub use self::model::reactions::{
+    REACTION_NAME_BYTES_MAX, Reaction, Reactions, Stamp, is_reaction_name,
+};
+pub use self::model::resume::{OFFSET_END, PageQuery, Resume, Resumed, is_epoch};
+pub use self::model::revision::{ChangeStep, Compacted, Ending, ReactionLog, Revision};
+pub use self::model::row::{
+    Key, MessageName, Row, TableKey, Value, Versioned, membership, record, size_of_entry,
+    size_of_member,
+};
+pub use self::model::stream::Stream;
+pub use self::model::table;
+pub use self::model::table::{RowKey, Scope, Table};
+pub use self::model::tally::{Count, Milestone, Number, Recount, Run, Sender, TRAIL_MAX, Tally};
+pub use self::model::timeline::{AgePoint, Timeline};
+pub use self::model::version::Version;
 pub use self::sender_tombstones::{SearchStep, SenderTombstone, SenderTombstones};
-pub use self::snapshot::{Chunk, ResumePoint, SnapshotMeta, StreamState};
-pub use self::stream::{Entry, Stream};
-pub use self::tally::{Count, Milestone, Number, Recount, Run, Sender, TRAIL_MAX, Tally};
-pub use self::timeline::{AgePoint, Timeline};
-pub use self::unread::{NoticeContext, Overdue};
-pub use self::version::Version;
+pub use self::state::chunk::{Chunk, ExpiryState, SnapshotMeta, StreamState};
+pub use self::state::feed::{Feed, FeedEntry, FeedOffsets, Lane};
+pub use self::state::ids::Ids;
+pub use self::state::rows::Rows;
+pub use self::state::streams::Streams;
+#[cfg(any(test, feature = "testing"))]
+pub use self::state::testing;
+pub use self::state::{Replica, State};
+pub use self::store::{PartitionSet, Store, StreamCounts};
+pub use self::transaction::Transaction;
+pub use self::transaction::command::{Command, Handler, Mode, Reply};
+pub use self::transaction::event::{Event, FollowUp, Lookup};
+pub use self::transaction::member_log::{MemberChange, MemberChangeKind};
+pub use self::transaction::view::View;
+
+/// The replication journal, instantiated for chat like the aliases that follow.
+pub type Journal = ringpost_replication::Journal<State>;
+pub type JournalRecord = ringpost_replication::RecordOf<State>;
+pub type ReplicaChange = ringpost_replication::ChangeOf<State>;
+pub type ReplicaMessage = ringpost_replication::MessageOf<State>;

@@ -20,26 +20,30 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ringpost_base::id::{StreamKey, UserId};
+use ringpost_base::rpc::safe_integer;
 use ringpost_base::util::lock::locked;
+use ringpost_replication::Millis;
+use serde::{Deserialize, Serialize};
 
-use super::keyed::Key;
-use super::limits::{Millis, shrink};
-use super::log::PartitionLog;
-use super::message::Message;
-use super::version::Version;
+use crate::model::limits::shrink;
+use crate::model::message::Message;
+use crate::model::row::Key;
+use crate::model::version::Version;
+use crate::state::Replica;
 
-/// Interval at which the index is searched for old tombstones.
+/// Interval between scans for expired tombstones.
 const EXPIRE_MS: Millis = 5000;
-/// Time without a step after which a search counts as abandoned. The response to a step may wait 5
-/// s for disks.
+/// A search is considered abandoned after this long without a step. It exceeds the 5 s that a
+/// step's response may wait for the disks.
 const ABANDONED_MS: Millis = 6000;
 
-/// Removes the messages of a sender in all streams, up to a version.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// Removes a sender's messages from all streams, up to a version.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SenderTombstone {
     pub sender: UserId,
     pub version: Version,
-    /// Time for which nodes still have to remember the tombstone.
+    /// How much longer nodes must keep the tombstone.
+    #[serde(deserialize_with = "safe_integer")]
     pub remaining_ms: Millis,
 }
 
@@ -49,18 +53,18 @@ struct IndexedTombstone {
     until_ms: Millis,
 }
 
-/// One step of a search for a sender's messages in the partitions of a node.
+/// One step in the search of a node's partitions for a sender's messages.
 #[derive(Debug, Clone, Copy)]
 pub struct SearchStep {
     /// Index of the first partition that was searched.
     pub from: u32,
-    /// Index of the partition at which the search has to continue, or `None` after the last one.
+    /// Index of the partition at which the search continues, or `None` after the last one.
     pub next: Option<u32>,
-    /// True if some of the messages that the step found could not be removed.
+    /// Some of the messages that the step found could not be removed.
     pub has_failed: bool,
 }
 
-/// A search that has not reached its end without a failure.
+/// A search that has not completed successfully yet.
 #[derive(Debug)]
 struct OpenSearch {
     tombstone: SenderTombstone,
@@ -69,21 +73,21 @@ struct OpenSearch {
     stepped_ms: Millis,
 }
 
-/// A node's index of [`SenderTombstone`]s. Its size is bounded, because each of them is also a
-/// keyed entry that counts in the budget of some node.
+/// A node's index of [`SenderTombstone`]s. It is bounded because each tombstone is also a row that
+/// counts toward some node's memory budget.
 #[derive(Debug, Default)]
 pub struct SenderTombstones {
     by_sender: Mutex<HashMap<UserId, IndexedTombstone>>,
-    /// The open searches, by sender. Each stays for at most [`ABANDONED_MS`] after its last step.
+    /// Keyed by sender. A search stays for at most [`ABANDONED_MS`] after its last step.
     searches: Mutex<BTreeMap<UserId, OpenSearch>>,
-    /// The highest version of all tombstones so far.
+    /// The highest version of any tombstone so far.
     newest: AtomicU64,
-    /// Time before which [`Self::expire`] does not look at the tombstones again.
+    /// The time of the next scan by [`Self::expire`].
     expires_ms: AtomicU64,
 }
 
 impl SenderTombstones {
-    /// Adds a tombstone. Returns false if the index has it already, or a later one.
+    /// Adds a tombstone. Returns `false` if the index already has it or a newer one.
     pub fn add(&self, now: Millis, tombstone: &SenderTombstone) -> bool {
         let mut all = locked(&self.by_sender);
         let is_new = all
@@ -114,8 +118,8 @@ impl SenderTombstones {
             (search.tombstone, search.reached) = (tombstone.clone(), 0);
         }
         search.stepped_ms = now;
-        // A step makes progress only if it succeeded, left no partition out, and was for the newest
-        // tombstone.
+        // A step counts as progress only if it succeeded, skipped no partition, and was for the
+        // newest tombstone.
         if step.has_failed
             || step.from > search.reached
             || tombstone.version < search.tombstone.version
@@ -128,8 +132,8 @@ impl SenderTombstones {
         }
     }
 
-    /// Ends the searches that nobody continues. Returns their tombstones, which the caller has to
-    /// apply to all partitions.
+    /// Removes the abandoned searches and returns their tombstones, which the caller must apply to
+    /// all partitions.
     pub fn take_abandoned(&self, now: Millis) -> Vec<SenderTombstone> {
         let mut abandoned = Vec::new();
         locked(&self.searches).retain(|_, search| {
@@ -142,40 +146,41 @@ impl SenderTombstones {
         abandoned
     }
 
-    /// Returns true if the search for this sender's messages is open.
+    /// Returns whether a search for this sender's messages is in progress.
     pub fn is_searching(&self, sender: &UserId) -> bool {
         locked(&self.searches).contains_key(sender)
     }
 
-    /// Adds the tombstones in the inboxes of a replica, each for `remaining_ms`. Returns those that
-    /// are new.
-    pub fn add_from(
+    /// Indexes the sender tombstones in a replica's `streams` for `remaining_ms`, and returns the
+    /// new ones.
+    pub fn add_from<'a>(
         &self,
         now: Millis,
-        replica: &PartitionLog,
+        replica: &Replica,
+        streams: impl IntoIterator<Item = &'a StreamKey>,
         remaining_ms: Millis,
     ) -> Vec<SenderTombstone> {
         let tombstone = |stream: &StreamKey| match stream {
             StreamKey::Inbox(sender) => Some(SenderTombstone {
-                version: replica.keyed(stream, &Key::Sent)?.version,
+                version: replica.rows().get(stream, &Key::Sent)?.version,
                 sender: sender.clone(),
                 remaining_ms,
             }),
             StreamKey::Room(_) => None,
         };
-        let tombstones = replica.keyed.streams().filter_map(tombstone);
+        let tombstones = streams.into_iter().filter_map(tombstone);
         tombstones
             .filter(|tombstone| self.add(now, tombstone))
             .collect()
     }
 
-    /// Returns the highest version of all tombstones. New messages need a higher one, also at a
-    /// node whose clock is behind.
+    /// Returns the highest version of any tombstone. New messages must exceed it, even if this
+    /// node's clock is behind.
     pub fn newest(&self) -> Version {
         Version(self.newest.load(Ordering::Relaxed))
     }
 
-    /// Returns true if a tombstone removes a message with this version.
+    /// Returns whether a tombstone covers a message with this version.
     pub fn covers(&self, message: &Message, version: Version) -> bool {
         self.covers_from(message.from(), version)
     }
@@ -198,7 +203,7 @@ impl SenderTombstones {
         all
     }
 
-    /// Expires the tombstones whose time is over. Most calls cost nothing.
+    /// Removes expired tombstones. Most calls return immediately.
     pub fn expire(&self, now: Millis) {
         if now < self.expires_ms.load(Ordering::Relaxed) {
             return;
@@ -209,9 +214,9 @@ impl SenderTombstones {
         shrink(&mut all);
     }
 
-    /// Returns the tombstones that the streams of a replica need, because they have messages which
-    /// the index covers.
-    pub fn needed_by(&self, replica: &PartitionLog) -> BTreeMap<(StreamKey, Key), Version> {
+    /// Returns the per-stream tombstones that a replica needs in order to remove the messages that
+    /// this index covers.
+    pub fn needed_by(&self, replica: &Replica) -> BTreeMap<(StreamKey, Key), Version> {
         let all = locked(&self.by_sender);
         let newest = self.newest();
         let mut needed = BTreeMap::new();
@@ -234,7 +239,7 @@ impl SenderTombstones {
 mod tests {
     use super::*;
 
-    /// A step as (version, from, next, has failed).
+    /// `(version, from, next, has_failed)`.
     type Step = (u64, u32, Option<u32>, bool);
 
     fn is_left_open_by(steps: &[Step]) -> bool {

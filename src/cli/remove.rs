@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use hyper::Request;
 use ringpost::id::NodeId;
-use serde::Deserialize;
+use ringpost_protocol::api::removal::{NodeRemoval, RemovalState as State};
 use serde_json::Value;
 use tokio::time::sleep;
 
@@ -23,28 +23,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long to wait without progress. A drain counts as progress, as it has its own timeout.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum State {
-    Live,
-    Leaving,
-    Absent,
-    Gone,
-}
-
-/// The response from `DELETE /v1/cluster/members/{member}`.
-#[derive(Debug, PartialEq, Eq, Deserialize)]
-struct Report {
-    state: State,
-    generation: Option<u64>,
-    copies: usize,
-    only_copies: usize,
-    shared_with_absent: usize,
-    /// The raw response body, for `--json`.
-    #[serde(skip)]
-    json: String,
-}
-
 /// A removal in progress.
 struct PendingRemoval<'a> {
     member: &'a NodeId,
@@ -52,7 +30,7 @@ struct PendingRemoval<'a> {
     keeps_running: bool,
     /// A description of what is being removed, for progress messages.
     subject: String,
-    last: Report,
+    last: NodeRemoval,
 }
 
 /// Removes the members and waits until they are gone.
@@ -113,8 +91,8 @@ fn numbered_from(first: &NodeId, cluster: &Value) -> Result<Vec<NodeId>, Failure
 async fn remove(args: &RemoveArgs, members: &[NodeId], cluster: &Value) -> Result<(), Failure> {
     let mut pending = Vec::new();
     for member in members {
-        let report = match request_removal(args, member, true).await? {
-            Attempt::Done(report) => report,
+        let (report, json) = match request_removal(args, member, true).await? {
+            Attempt::Done(response) => response,
             Attempt::Retry(reason) | Attempt::Unreachable(reason) => return Err(reason.into()),
         };
         if report.state == State::Gone {
@@ -141,7 +119,7 @@ async fn remove(args: &RemoveArgs, members: &[NodeId], cluster: &Value) -> Resul
         } else {
             member.to_string()
         };
-        print_report(args, &subject, &report);
+        print_report(args, &subject, &report, &json);
         pending.push(PendingRemoval {
             member,
             keeps_running,
@@ -176,7 +154,7 @@ async fn remove(args: &RemoveArgs, members: &[NodeId], cluster: &Value) -> Resul
             }
             match request_removal(args, member, awaits_stop || last.state == State::Leaving).await?
             {
-                Attempt::Done(mut report) => {
+                Attempt::Done((mut report, json)) => {
                     let is_back = last.state == State::Absent && report.state == State::Live;
                     if *keeps_running && is_back {
                         report.state = State::Gone;
@@ -191,7 +169,7 @@ async fn remove(args: &RemoveArgs, members: &[NodeId], cluster: &Value) -> Resul
                         progress_at = Instant::now();
                     }
                     if report != *last {
-                        print_report(args, subject, &report);
+                        print_report(args, subject, &report, &json);
                     }
                     *last = report;
                 }
@@ -221,12 +199,13 @@ async fn remove(args: &RemoveArgs, members: &[NodeId], cluster: &Value) -> Resul
     Ok(())
 }
 
-/// Sends one removal request. A dry run only reports the member's state.
+/// Sends one removal request, and returns the report along with its raw JSON for `--json`. A dry
+/// run only reports the member's state.
 async fn request_removal(
     args: &RemoveArgs,
     member: &NodeId,
     is_dry_run: bool,
-) -> Result<Attempt<Report>, Failure> {
+) -> Result<Attempt<(NodeRemoval, String)>, Failure> {
     let request = Request::delete(format!(
         "/v1/cluster/members/{member}?dry_run={is_dry_run}&accept_loss={}&force={}",
         args.accept_loss, args.force
@@ -234,18 +213,18 @@ async fn request_removal(
     Ok(match attempt(&args.query, request).await? {
         Attempt::Done(json) => {
             let node = args.query.server.node();
-            let report: Report = serde_json::from_str(&json)
+            let report: NodeRemoval = serde_json::from_str(&json)
                 .map_err(|error| format!("invalid response from {node}: {error}"))?;
-            Attempt::Done(Report { json, ..report })
+            Attempt::Done((report, json))
         }
         Attempt::Retry(reason) => Attempt::Retry(reason),
         Attempt::Unreachable(reason) => Attempt::Unreachable(reason),
     })
 }
 
-fn print_report(args: &RemoveArgs, member: &str, report: &Report) {
+fn print_report(args: &RemoveArgs, member: &str, report: &NodeRemoval, json: &str) {
     if args.query.json {
-        return print(&report.json);
+        return print(json);
     }
     let copies = report.copies;
     let only = report.only_copies;

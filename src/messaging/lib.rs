@@ -60,7 +60,24 @@ pub mod subsystem;
 
 use ringpost_base::id::{NodeId, StreamKey};
 
+use ringpost_chat::{COMMANDS, Handler};
+
+use self::delivery::pages::ReadHistory;
 use self::delivery::subscribers::Subscribers;
+
+/// Returns every command that an owner can execute.
+pub fn commands() -> impl Iterator<Item = Handler> {
+    // `ReadHistory` replies with client protocol types, so it cannot be declared in the chat crate.
+    COMMANDS
+        .iter()
+        .copied()
+        .chain([Handler::of::<ReadHistory>()])
+}
+
+/// Looks up a command by name.
+pub fn command(name: &str) -> Option<Handler> {
+    commands().find(|command| command.rpc.name == name)
+}
 
 // This impl bridges two subsystems. It is defined here because they must not import each other.
 impl<C> presence::Readership for Subscribers<C> {

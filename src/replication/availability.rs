@@ -9,25 +9,25 @@ use ringpost_base::id::NodeId;
 use ringpost_cluster::map::{Entry, PartitionMap};
 use ringpost_cluster::ring::view::View;
 
-use super::placement::Placement;
-use super::step::IncarnationStatus;
+use crate::placement::Placement;
+use crate::step::IncarnationStatus;
 
-/// Numbers of partitions.
+/// Partition counts by availability.
 #[derive(Debug, Default)]
 pub struct Availability {
     pub total: usize,
-    /// Those without a live owner that is in sync.
+    /// Partitions without a live, in-sync owner.
     pub unavailable: usize,
-    /// For each node, the number of unavailable partitions that wait for it or for its missing data
-    /// directory. A partition may wait for several nodes.
+    /// For each node, the number of unavailable partitions that are waiting for it or for its
+    /// missing data directory. A partition can wait for several nodes.
     pub waiting_for: BTreeMap<NodeId, usize>,
-    /// For each live member, the number of available partitions of which the ring gives it a
-    /// replica that is not in sync yet.
+    /// For each live member, the number of available partitions for which it is a desired replica
+    /// but is not in sync yet.
     pub copying: BTreeMap<NodeId, usize>,
 }
 
 impl Availability {
-    /// Counts the partitions. `placement` must be that of this view and this map.
+    /// Counts the partitions. `placement` must be derived from `view` and `map`.
     pub fn new(view: &View, placement: &Placement, map: &PartitionMap) -> Self {
         let mut counts = Self::default();
         let members = &placement.incarnations;
@@ -54,7 +54,7 @@ impl Availability {
     }
 }
 
-/// Returns true if a partition has a live owner that is in sync.
+/// Returns whether a partition has a live, in-sync owner.
 fn is_served(entry: &Entry, members: &[IncarnationStatus]) -> bool {
     entry.owner.is_some_and(|owner| {
         let is_owner =
@@ -63,8 +63,8 @@ fn is_served(entry: &Entry, members: &[IncarnationStatus]) -> bool {
     })
 }
 
-/// Returns the nodes for which an unavailable partition waits. There are none if it only waits for
-/// an election.
+/// Returns the nodes that an unavailable partition is waiting for, or none if it only needs an
+/// election.
 fn blocking_nodes<'a>(
     entry: &Entry,
     members: &'a [IncarnationStatus],

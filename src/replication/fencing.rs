@@ -1,29 +1,29 @@
 //! Fencing (rules 5 and 6 of `docs/concepts/replication.md`).
 //!
-//! An owner numbers the commands that it issues. Every node tracks the latest epoch and command
+//! An owner numbers the fencing tokens that it issues. Every node tracks the latest epoch and token
 //! that it has accepted, and rejects older ones.
 
-use ringpost_chat::EpochId;
+use ringpost_cluster::epoch::EpochId;
 
-use super::message::{Attempt, Command};
-use super::step::Members;
+use crate::message::{Attempt, FencingToken};
+use crate::step::Members;
 
-/// Fences owners and their commands, for one partition.
+/// Issues and validates the fencing tokens of one partition.
 #[derive(Debug, Default)]
 pub(super) struct Fencing {
-    /// The name of the generation of the map to which `epoch` belongs.
+    /// The map generation that `epoch` belongs to.
     map: u64,
-    /// The highest epoch that this node has heard of, from the map or from its owner.
+    /// The highest epoch that this node has seen, in the map or in a token.
     epoch: EpochId,
-    /// The last command of that epoch that this node has accepted.
+    /// The last token that this node accepted in that epoch.
     last_accepted: Attempt,
-    /// The last command that this process has issued, in any epoch.
+    /// The last token that this process issued, in any epoch.
     last_issued: Attempt,
 }
 
 impl Fencing {
-    /// Records an epoch. Returns true if it is newer than all known ones, or from another map. All
-    /// work under earlier commands then has to stop.
+    /// Records an epoch, and returns whether it is the highest so far or belongs to another map. If
+    /// so, all work under earlier tokens must stop.
     pub(super) fn observe_epoch(&mut self, members: &Members<'_>, epoch: EpochId) -> bool {
         let is_new = self.map != members.map || epoch > self.epoch;
         if is_new {
@@ -32,37 +32,37 @@ impl Fencing {
         is_new
     }
 
-    /// Returns true if this node knows no higher epoch.
+    /// Returns whether this node knows of no higher epoch.
     pub(super) fn is_latest(&self, epoch: EpochId) -> bool {
         epoch >= self.epoch
     }
 
-    /// Returns true if this node has to accept a command, and takes note of it.
+    /// Accepts a token if it is newer than all earlier ones, and returns whether it did.
     ///
-    /// A command proves that the map has begun its epoch, so the node accepts it even before it has
-    /// seen that record. A process accepts no commands until it has joined, because only then does
-    /// its map have all epochs that an earlier process of this node knew.
-    pub(super) fn accept(&mut self, members: &Members<'_>, command: Command) -> bool {
-        if members.me.is_none() || command.map != members.map {
+    /// A token proves that the map has started its epoch, so it is valid even if this node has not
+    /// seen that record yet. A process accepts no tokens until it has joined, because only then
+    /// does its map contain every epoch that the node's previous process knew.
+    pub(super) fn accept(&mut self, members: &Members<'_>, token: FencingToken) -> bool {
+        if members.me.is_none() || token.map != members.map {
             return false;
         }
-        self.observe_epoch(members, command.epoch);
-        let is_latest = command.epoch == self.epoch && command.attempt > self.last_accepted;
+        self.observe_epoch(members, token.epoch);
+        let is_latest = token.epoch == self.epoch && token.attempt > self.last_accepted;
         if is_latest {
-            self.last_accepted = command.attempt;
+            self.last_accepted = token.attempt;
         }
         is_latest
     }
 
-    /// Returns the number that the next command of this node will have.
+    /// Returns the attempt that the next issued token will carry.
     pub(super) fn next_attempt(&self) -> Attempt {
         self.last_issued.saturating_add(1)
     }
 
-    /// Returns the next command of this node, which owns the partition in this epoch.
-    pub(super) fn issue(&mut self, members: &Members<'_>, epoch: EpochId) -> Command {
+    /// Issues a new token. This node must own the partition in `epoch`.
+    pub(super) fn issue(&mut self, members: &Members<'_>, epoch: EpochId) -> FencingToken {
         self.last_issued = self.next_attempt();
-        Command {
+        FencingToken {
             map: members.map,
             epoch,
             attempt: self.last_issued,

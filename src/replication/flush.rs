@@ -1,15 +1,16 @@
 //! Holds back a response until its operation has been synced to enough disks, regardless of
 //! `--sync`.
 //!
-//! Removals need this, because a crash must not resurrect removed data.
+//! Deletions need this, because a crash must not resurrect deleted data.
 
 use ringpost_base::error::Outcome;
-use ringpost_chat::{Millis, Offset, Process};
+use ringpost_cluster::epoch::{Offset, Process};
 
-use super::message::{Attempt, ReplicaMessage};
-use super::step::{Output, Step};
+use crate::message::{Attempt, ReplicaMessage};
+use crate::state_machine::{Millis, StateMachine};
+use crate::step::{Output, Step};
 
-/// Time after which the outcome is unknown, because too few disks have answered.
+/// How long to wait for enough disks before reporting an unknown outcome.
 const FLUSH_MS: Millis = 5000;
 
 #[derive(Debug)]
@@ -17,15 +18,14 @@ struct FlushWaiter<T> {
     offset: Offset,
     to: T,
     since: Millis,
-    /// The nodes that were asked, each with the attempt under which it follows. `None` is the
-    /// owner.
+    /// The nodes that were asked to flush, each with its attempt at the time. `None` is the owner.
     requested: Vec<(Option<Process>, Attempt)>,
     /// The nodes that have the operation on disk.
     flushed: Vec<Option<Process>>,
 }
 
 impl<T> FlushWaiter<T> {
-    fn settle(self, outcome: Outcome) -> Output<T> {
+    fn settle<S: StateMachine>(self, outcome: Outcome) -> Output<S, T> {
         Output::Settled {
             to: self.to,
             copies: self.flushed.len().max(1),
@@ -35,7 +35,7 @@ impl<T> FlushWaiter<T> {
     }
 }
 
-/// The requests that wait for disks. Each waits for at most [`FLUSH_MS`], and delays no message.
+/// The requests that are waiting for disks. Each waits at most [`FLUSH_MS`], and blocks no others.
 #[derive(Debug)]
 pub(super) struct Flushes<T>(Vec<FlushWaiter<T>>);
 
@@ -50,7 +50,7 @@ impl<T> Flushes<T> {
         self.0.is_empty()
     }
 
-    /// Lets `to` wait for the operation at `offset`. [`Self::advance`] has to follow.
+    /// Makes `to` wait for the operation at `offset`. Call [`Self::advance`] afterward.
     pub fn add(&mut self, now: Millis, to: T, offset: Offset) {
         self.0.push(FlushWaiter {
             offset,
@@ -70,7 +70,7 @@ impl<T> Flushes<T> {
         }
     }
 
-    /// Stops counting the disk of a node whose replica the owner removes.
+    /// Stops counting the disk of a node whose replica is being dropped.
     pub fn remove_node(&mut self, node: Process) {
         for waiter in &mut self.0 {
             waiter
@@ -80,12 +80,11 @@ impl<T> Flushes<T> {
         }
     }
 
-    /// Sends `Flush` to the nodes that have not got it yet, and answers the requests that are done
-    /// or have timed out. `replicas` returns the followers that get the operation at an offset,
-    /// with their attempts.
-    pub fn advance(
+    /// Sends any outstanding `Flush` messages, and settles the requests that have completed or
+    /// timed out. `replicas` returns the followers that store a given offset, with their attempts.
+    pub fn advance<S: StateMachine>(
         &mut self,
-        step: &mut Step<'_, T>,
+        step: &mut Step<'_, S, T>,
         committed: Option<Offset>,
         replicas: impl Fn(Offset) -> Vec<(Process, Attempt)>,
     ) {
@@ -103,8 +102,8 @@ impl<T> Flushes<T> {
                 .into_iter()
                 .map(|(node, attempt)| (Some(node), attempt));
             for (to, attempt) in replicas.chain([(None, 0)]) {
-                // A follower with a new attempt is asked again, because it ignores requests of the
-                // old one.
+                // A follower ignores requests from earlier attempts, so ask again after each new
+                // one.
                 if waiter.requested.contains(&(to, attempt)) {
                     continue;
                 }
@@ -122,8 +121,8 @@ impl<T> Flushes<T> {
         }
     }
 
-    /// Ends all waits with an unknown outcome, because the owner stops.
-    pub fn abandon(self) -> impl Iterator<Item = Output<T>> {
+    /// Settles all requests with an unknown outcome, because the owner has stopped or stalled.
+    pub fn abandon<S: StateMachine>(self) -> impl Iterator<Item = Output<S, T>> {
         self.0
             .into_iter()
             .map(|waiter| waiter.settle(Outcome::Unknown))

@@ -1,60 +1,60 @@
 //! The owner's record of one follower: its replication progress and whether it is still responding.
 
-use ringpost_chat::{Millis, Offset, Process, RetainedOperation};
+use ringpost_cluster::epoch::{Offset, Process};
 use ringpost_cluster::map::Incarnation;
 
-use super::message::{Attempt, ReplicaMessage};
-use super::snapshot::OutgoingSnapshot;
-use super::step::{Members, Output, Step};
+use crate::message::{Attempt, ReplicaMessage};
+use crate::retained::RetainedOperation;
+use crate::state_machine::{Millis, Operation as _, StateMachine};
+use crate::step::{Members, Output, Step};
 
-/// A follower is replaced if it owes an answer for longer than this.
+/// How long a response may be outstanding before the follower is replaced.
 const RESPONSE_TIMEOUT_MS: Millis = 1500;
-/// Maximum number of operations in one message to a follower.
+/// Maximum number of operations in one `Append`.
 const APPEND_OPERATIONS_MAX: usize = 64;
-/// An operation of this size, in bytes, begins a new message.
+/// An operation of at least this size starts a new `Append`.
 const OWN_APPEND_BYTES: usize = 4096;
 
-/// How a follower has responded to its owner's last `Follow`.
+/// A follower's state since the owner's last `Follow`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Progress {
-    /// It has not answered yet.
+    /// It has not responded yet.
     Pending,
-    /// It has refused for now, or messages were lost. It gets nothing before the next `Follow`.
+    /// It rejected a request, or messages were lost. It receives nothing until the next `Follow`.
     NeedsFollow,
-    /// Its replica cannot continue the owner's history, but it is still required. It has to be
-    /// taken out of the entry before it may be reset (rule 6).
+    /// Its replica cannot continue the owner's history, but is still required. It must be removed
+    /// from the entry before it can be reset (rule 6).
     Incompatible,
-    /// It has applied the operations up to `offset`. `tail` is 0 if its replica is complete.
-    /// Otherwise the replica has all operations only from `tail` on.
+    /// It has applied the operations through `offset`, and has all of those from `tail` onward.
+    /// `tail` is 0 if the replica is complete.
     Acked { offset: Offset, tail: Offset },
 }
 
-/// A node that the owner has told to follow.
+/// A node that the owner replicates to.
 #[derive(Debug)]
-pub(super) struct Follower {
+pub(super) struct Follower<S: StateMachine> {
     pub(super) incarnation: Incarnation,
     pub(super) process: Process,
     pub(super) attempt: Attempt,
     pub(super) progress: Progress,
-    /// Time of the last `Follow`.
     pub(super) follow_sent_ms: Millis,
-    /// Last time when the follower answered or owed no answer.
+    /// The last time that the follower responded or had no response outstanding.
     pub(super) last_response_ms: Millis,
-    /// The number of the owner's last `Confirm` when it sent `Follow`. An acknowledgment of that
-    /// `Follow` proves that the follower still accepts this owner, and so counts as the answer.
+    /// The confirmation round when `Follow` was sent. Acknowledging the `Follow` proves that the
+    /// follower still accepts this owner, so it also confirms that round.
     pub(super) round_at_follow: u64,
-    /// The number of the last `Confirm` that the follower has answered.
+    /// The last round that the follower has confirmed.
     pub(super) confirmed: u64,
-    /// The last commit of which the follower was told.
+    /// The last commit offset sent to the follower.
     pub(super) sent_committed: Offset,
-    /// The owner has reported that the follower is unresponsive.
+    /// [`Output::Unresponsive`] has been emitted since the follower's last acknowledgment.
     pub(super) is_reported: bool,
-    /// The transfer of old data to it.
-    pub(super) transfer: Option<Box<OutgoingSnapshot>>,
+    /// The backfill in progress.
+    pub(super) transfer: Option<Box<S::Snapshot>>,
 }
 
-impl Follower {
-    /// Returns a follower that still has to get its `Follow`.
+impl<S: StateMachine> Follower<S> {
+    /// Creates a follower that has not been sent a `Follow` yet.
     pub(super) fn new(now: Millis, incarnation: Incarnation, process: Process) -> Self {
         Self {
             incarnation,
@@ -71,7 +71,7 @@ impl Follower {
         }
     }
 
-    /// Returns the last operation that the follower has acknowledged under the present attempt.
+    /// Returns the last offset that the follower has acknowledged under the current attempt.
     pub(super) fn acked(&self) -> Option<Offset> {
         match self.progress {
             Progress::Acked { offset, .. } => Some(offset),
@@ -79,7 +79,7 @@ impl Follower {
         }
     }
 
-    /// Returns the offset from which the follower has all operations: 0 if its replica is complete.
+    /// Returns the offset from which the follower has every operation, or 0 if it is complete.
     pub(super) fn tail(&self) -> Option<Offset> {
         match self.progress {
             Progress::Acked { tail, .. } => Some(tail),
@@ -87,39 +87,37 @@ impl Follower {
         }
     }
 
-    /// Returns true if the follower has the operation at this offset, or gets it before any later
-    /// message.
+    /// Returns whether the follower has the operation at `offset`, or will receive it before any
+    /// later message.
     pub(super) fn covers(&self, offset: Offset) -> bool {
         self.tail().is_some_and(|tail| offset >= tail)
     }
 
-    /// Returns true if the follower takes operations and `Confirm` requests.
+    /// Returns whether the follower is sent operations and `Confirm` requests.
     pub(super) fn is_replicating(&self) -> bool {
         matches!(self.progress, Progress::Pending | Progress::Acked { .. })
     }
 
-    /// Restarts the follower's timeout if it owes no answer: it has all operations up to `end`, and
-    /// has confirmed `round`. Otherwise an idle follower would count as silent as soon as the next
-    /// operation is sent.
+    /// Restarts the timeout if the follower has acknowledged `end` and confirmed `round`.
+    /// Otherwise, an idle follower would time out as soon as the next operation is sent.
     pub(super) fn reset_timeout_if_idle(&mut self, now: Millis, end: Offset, round: u64) {
         if self.acked() == Some(end) && self.confirmed == round {
             self.last_response_ms = now;
         }
     }
 
-    /// Returns true if another node should take the place of this one. Call
-    /// [`Self::reset_timeout_if_idle`] first.
+    /// Returns whether the follower should be replaced. Call [`Self::reset_timeout_if_idle`] first.
     pub(super) fn is_failing(&self, members: &Members<'_>) -> bool {
         self.progress == Progress::Incompatible
             || members.is_unresponsive(self.process, self.last_response_ms, RESPONSE_TIMEOUT_MS)
     }
 
-    /// Sends an operation. It is added to the last `Append` that this step has for the follower, if
-    /// there is space, so that a batch of operations travels in one message.
+    /// Sends an operation. If this step's last message to the follower is an `Append` with spare
+    /// capacity, the operation is batched into it.
     pub(super) fn send<T>(
         &mut self,
-        step: &mut Step<'_, T>,
-        retained: &RetainedOperation,
+        step: &mut Step<'_, S, T>,
+        retained: &RetainedOperation<S::Operation>,
         committed: Offset,
     ) {
         let RetainedOperation { before, operation } = retained;

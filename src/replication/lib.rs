@@ -1,9 +1,11 @@
 //! Primary-backup replication for partitions.
 //!
-//! Every inbox and room belongs to a *partition*. One node, the partition's *owner*, assigns a
+//! The data in a cluster is divided into *partitions*. One node, the partition's *owner*, assigns a
 //! total order to its operations and replicates them to its *followers*. The partition map, which
-//! is maintained through Raft in [`ringpost_cluster`], records the owner and the replicas. The data
-//! in a replica is a [`ringpost_chat::PartitionLog`].
+//! is maintained through Raft in [`ringpost_cluster`], records the owner and the replicas.
+//!
+//! The crate knows nothing about the data itself. The application supplies it by implementing
+//! [`StateMachine`].
 //!
 //! `docs/concepts/replication.md` specifies the protocol and gives its safety argument. Comments in
 //! this crate refer to its rules by number.
@@ -16,9 +18,11 @@
 //! - [`Partition`] is one node's state machine for one partition. Its methods take a [`Step`],
 //!   which supplies the time and the cluster membership, and collects [`Output`]s for the caller to
 //!   execute. State machines communicate by exchanging [`ReplicaMessage`]s.
-//! - [`PartitionSet`] holds the state machines of one shard and is the interface that the router
-//!   uses. It validates client requests, turns them into operations, and queues the resulting
-//!   [`Effect`]s.
+//! - [`PartitionSet`] holds the state machines of one shard, makes them wait for the disk, and
+//!   queues their outputs as [`Effect`]s.
+//!
+//! A [`Replica`] is one copy of a partition. It records its changes in the [`Journal`], from which
+//! [`Replay`] rebuilds it after a restart.
 //!
 //! [`Placement`] and [`Owners`] determine where requests are routed, and [`Transfers`] applies flow
 //! control to all of a node's backfills.
@@ -36,8 +40,7 @@
 //!   data.
 //! - A *former replica* is the one that a node held before it was reset. The node keeps it until
 //!   its current replica is complete.
-//! - A [`Command`] is the numbered fencing token with which an owner starts every exchange with
-//!   another node.
+//! - An owner starts every exchange with another node by sending it a new [`FencingToken`].
 
 // Time and random seeds are arguments in this crate; see clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
@@ -49,43 +52,53 @@
 )]
 
 mod availability;
-mod backups;
 mod context;
-mod conversation;
+mod delays;
+mod disk;
 mod fencing;
 mod flush;
 mod follower;
+mod history;
+mod journal;
+mod local;
 mod machine;
-mod member_log;
 mod message;
 mod owner;
 mod owner_table;
 mod placement;
 mod rebuild;
 mod repair;
+mod replay;
 mod replica;
 mod replica_set;
+mod retained;
 mod set;
 mod snapshot;
+mod state_machine;
 mod step;
 mod transfers;
 mod waiters;
 
+pub use ringpost_cluster::epoch::{EpochId, Offset, Process};
+
 pub use self::availability::Availability;
-pub use self::context::Context;
-pub use self::context::{FeedConfig, PartitionConfig};
-pub use self::conversation::Conversation;
-pub use self::machine::Partition;
-pub use self::member_log::{MemberChange, MemberChangeKind};
+pub use self::context::{Config, Context};
+pub use self::history::{Epoch, History, Position, ReplicaExtent};
+pub use self::journal::{
+    ChangeOf, Journal, JournalBatch, JournalRecord, RecordLocation, RecordOf, ReplicaChange,
+    ReplicaId,
+};
+pub use self::machine::{Log, Partition, Writer};
 pub use self::message::{
-    Attempt, Command, Follow, IfBehind, ReplicaMessage, Report, SnapshotChunk, TransferStart,
+    Attempt, FencingToken, Follow, IfBehind, MessageOf, ReplicaMessage, Report, SnapshotChunk,
 };
 pub use self::owner_table::OwnerTable;
 pub use self::placement::{Owners, Placement};
-pub use self::set::StreamCounts;
-pub use self::set::members::{MemberUpdate, ReadError, UserIndex};
-pub use self::set::removal::TombstoneScope;
-pub use self::set::targets::Lookup;
-pub use self::set::{Effect, PartitionSet, Registered, Shortfall};
+pub use self::replay::Replay;
+pub use self::replica::{PART_BYTES, Replica, checkpoint};
+pub use self::retained::RetainedOperation;
+pub use self::set::{Effect, PartitionSet, Registered, Shortfall, Touched};
+pub use self::snapshot::{ChunkSpace, ResumePoint, TransferStart};
+pub use self::state_machine::{Applied, Chunk, CursorOf, Millis, Operation, StateMachine, TopicOf};
 pub use self::step::{IncarnationStatus, LocalDisk, Members, Output, Step};
 pub use self::transfers::{ChunkPriority, ChunkRequest, Transfers};

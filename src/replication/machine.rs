@@ -7,70 +7,69 @@
 use std::sync::Arc;
 
 use ringpost_base::error::Outcome;
-use ringpost_base::id::StreamKey;
-use ringpost_chat::{
-    Budget, Journal, JournalRecord, Key, Millis, Offset, Operation, PartitionLog, Position,
-    Process, Resume, Resumed, Value, Version, Versioned,
-};
+use ringpost_cluster::epoch::{Offset, Process};
 use ringpost_cluster::map::{Entry, EntryChangeKind};
 use ringpost_cluster::ring::PartitionId;
 
-use super::fencing::Fencing;
-use super::member_log::MemberLog;
-use super::message::{Command, ReplicaMessage};
-use super::owner::Owner;
-use super::rebuild::Rebuild;
-use super::replica::LocalReplicas;
-use super::step::{Members, Output, Step};
-use super::waiters::Waiter;
+use crate::fencing::Fencing;
+use crate::history::Position;
+use crate::journal::{Journal, RecordOf};
+use crate::local::LocalReplicas;
+use crate::message::{FencingToken, MessageOf, ReplicaMessage};
+use crate::owner::Owner;
+use crate::rebuild::Rebuild;
+use crate::replica;
+use crate::replica::Replica;
+use crate::state_machine::{Millis, StateMachine};
+use crate::step::{Members, Output, Step};
+use crate::waiters::Waiter;
 
-/// Interval at which a proposal is repeated until the entry has changed.
+/// Interval at which a proposal is resent until the entry changes.
 const PROPOSE_MS: Millis = 500;
-/// Interval at which a node reminds the owner that it has a replica which is no longer needed.
+/// Interval at which a node reminds the owner of a replica that is no longer needed.
 const LEFTOVER_MS: Millis = 2000;
 
-/// What a node is for a partition.
+/// A node's role in a partition.
 #[derive(Debug)]
-enum Role<T> {
+enum Role<S: StateMachine, T> {
     /// Follows the owner or waits for one, with or without a replica.
     Follower,
-    /// Owns the partition without being in sync, and looks for what is left of it.
-    Rebuilding(Box<Rebuild>),
-    /// Orders the operations, and serves readers.
-    Owner(Box<Owner<T>>),
+    /// Owns the partition but is not in sync, and is searching for surviving replicas.
+    Rebuilding(Box<Rebuild<S>>),
+    /// Orders operations and serves readers.
+    Owner(Box<Owner<S, T>>),
 }
 
-/// A change of the entry that this node has asked for. The map may apply it at any time until the
-/// entry has another version, so the owner must treat the proposed replicas as required until then.
+/// An entry change that this node has requested. The map may apply it at any time until the entry
+/// version changes, so the owner must treat the proposed replicas as required until then.
 #[derive(Debug)]
 struct Proposal {
     kind: EntryChangeKind,
     sent_ms: Millis,
 }
 
-/// The state machine of one node for one partition.
+/// One node's state machine for one partition.
 ///
-/// It reads no clock and sends nothing. Each call that can change it gets a [`Step`], which has the
-/// time and the members, and collects the [`Output`]s. `T` identifies a sender that waits for the
-/// outcome of its messages.
+/// It reads no clock and performs no I/O. Methods that change it take a [`Step`], which supplies
+/// the time and the members, and collects the [`Output`]s. `T` identifies a caller that is waiting
+/// for an outcome.
 #[derive(Debug)]
-pub struct Partition<T> {
+pub struct Partition<S: StateMachine, T> {
     id: PartitionId,
     me: Process,
-    /// What this node's map says about the partition.
+    /// The partition's entry in this node's map.
     entry: Arc<Entry>,
     fencing: Fencing,
-    role: Role<T>,
+    role: Role<S, T>,
     proposal: Option<Proposal>,
-    local: LocalReplicas,
-    /// When this node has last told the owner of its leftover replica.
+    local: LocalReplicas<S>,
+    /// When this node last sent [`ReplicaMessage::Leftover`].
     leftover_reported_ms: Option<Millis>,
 }
 
-impl<T> Partition<T> {
-    /// Creates a partition about which this node knows nothing. Its replicas count against
-    /// `budget`.
-    pub fn new(id: PartitionId, me: Process, budget: Arc<Budget>) -> Self {
+impl<S: StateMachine, T> Partition<S, T> {
+    /// Creates a follower with no replica and an empty entry.
+    pub fn new(id: PartitionId, me: Process, environment: S::Environment) -> Self {
         Self {
             id,
             me,
@@ -78,25 +77,24 @@ impl<T> Partition<T> {
             fencing: Fencing::default(),
             role: Role::Follower,
             proposal: None,
-            local: LocalReplicas::new(budget),
+            local: LocalReplicas::new(environment),
             leftover_reported_ms: None,
         }
     }
 
-    /// Keeps all replicas on disk from now on. `replicas` are those of an earlier process, the
-    /// oldest first.
-    pub fn attach_journal(&mut self, journal: &Arc<Journal>, mut replicas: Vec<PartitionLog>) {
+    /// Starts persisting all replicas. `replicas` are those recovered from disk, oldest first.
+    pub fn attach_journal(&mut self, journal: &Arc<Journal<S>>, mut replicas: Vec<Replica<S>>) {
         self.local.journal = Some((Arc::clone(journal), self.id));
         self.local.current = replicas.pop().map(Box::new);
         let former = replicas
             .into_iter()
-            .max_by_key(|replica| replica.extent.rank());
+            .max_by_key(|replica| replica.extent().rank());
         self.local.former = former.map(Box::new);
     }
 
-    /// Reports that the disk now has all changes that were in the journal when this partition gave
-    /// the [`Output::AwaitDisk`] with this position.
-    pub fn written(&mut self, step: &mut Step<'_, T>, through: Position) {
+    /// Completes the [`Output::AwaitDisk`] with this position: all changes that were in the journal
+    /// at that time are now on disk.
+    pub fn written(&mut self, step: &mut Step<'_, S, T>, through: Position) {
         match &mut self.role {
             Role::Owner(owner) => owner.written(step, through),
             Role::Rebuilding(rebuild) => {
@@ -107,43 +105,43 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Returns the partition's replicas as records of about `part_bytes` each, which replace all
-    /// its earlier records; see [`Journal::checkpoint`].
-    pub fn checkpoint(&self, now: Millis, clock: u64, part_bytes: usize) -> Vec<JournalRecord> {
+    /// Returns the partition's replicas as records of about `part_bytes` each, which supersede all
+    /// of its earlier records.
+    pub fn checkpoint(&self, now: Millis, clock: u64, part_bytes: usize) -> Vec<RecordOf<S>> {
         let Some((journal, id)) = &self.local.journal else {
             return Vec::new();
         };
-        journal.checkpoint(*id, self.all_replicas(), now, clock, part_bytes)
+        replica::checkpoint(journal, *id, self.all_replicas(), now, clock, part_bytes)
     }
 
-    // ---- state ---------------------------------------------------------------------------------
+    // ---- State ----------------------------------------------------------------------------------
 
-    /// Returns what this node's map says about the partition.
+    /// Returns the partition's entry in this node's map.
     pub fn entry(&self) -> &Arc<Entry> {
         &self.entry
     }
 
-    /// Returns this node's replica, in whichever role the node is.
-    pub fn replica(&self) -> Option<&PartitionLog> {
+    /// Returns the current replica, regardless of this node's role.
+    pub fn replica(&self) -> Option<&Replica<S>> {
         let owned = self.as_owner().map(|owner| &*owner.replica);
         owned.or(self.local.current.as_deref())
     }
 
-    /// Returns this node's replica, and the former one that stays until that is complete.
-    pub fn all_replicas(&self) -> impl Iterator<Item = &PartitionLog> {
+    /// Returns the current replica and the former one.
+    pub fn all_replicas(&self) -> impl Iterator<Item = &Replica<S>> {
         self.replica()
             .into_iter()
             .chain(self.local.former.as_deref())
     }
 
-    fn as_owner(&self) -> Option<&Owner<T>> {
+    fn as_owner(&self) -> Option<&Owner<S, T>> {
         match &self.role {
             Role::Owner(owner) => Some(owner),
             _ => None,
         }
     }
 
-    fn as_owner_mut(&mut self) -> Option<&mut Owner<T>> {
+    fn as_owner_mut(&mut self) -> Option<&mut Owner<S, T>> {
         match &mut self.role {
             Role::Owner(owner) => Some(owner),
             _ => None,
@@ -151,26 +149,25 @@ impl<T> Partition<T> {
     }
 
     /// Returns the owner's state, if this node is the owner and has opened the partition.
-    fn opened_mut(&mut self) -> Option<&mut Owner<T>> {
+    fn opened_mut(&mut self) -> Option<&mut Owner<S, T>> {
         self.as_owner_mut()
             .filter(|owner| owner.committed.is_some())
     }
 
-    /// Returns the replica and the last offset that readers may see, if this node has opened the
-    /// partition. Another node may have become the owner without this one knowing, so an answer
-    /// that has to be up to date needs [`Self::confirm`].
-    pub fn served(&self) -> Option<(&PartitionLog, Offset)> {
+    /// Returns the replica and its commit offset, if this node has opened the partition. The node
+    /// may have been deposed without knowing it, so a read that must not be stale also needs
+    /// [`Self::confirm`].
+    pub fn served(&self) -> Option<(&Replica<S>, Offset)> {
         let owner = self.as_owner()?;
         Some((&owner.replica, owner.committed?))
     }
 
-    /// Returns true if this node is in sync and owns the partition, as far as it knows.
+    /// Returns whether this node is the in-sync owner, as far as it knows.
     pub fn is_owner(&self) -> bool {
         self.as_owner().is_some()
     }
 
-    /// Returns true if this node has asked the map for another owner, and has not seen the result
-    /// yet.
+    /// Returns whether this node has proposed a handoff and has not seen the result yet.
     pub fn has_proposed_handoff(&self) -> bool {
         let kind = self.proposal.as_ref().map(|proposal| &proposal.kind);
         matches!(kind, Some(EntryChangeKind::HandOver(_)))
@@ -181,8 +178,8 @@ impl<T> Partition<T> {
         self.entry.owner.map(|owner| owner.process)
     }
 
-    /// Returns true if the partition has no live owner that is in sync, or this node owns it and
-    /// lacks in-sync replicas.
+    /// Returns whether the partition has no live, in-sync owner, or this node owns it and has too
+    /// few in-sync replicas.
     pub fn is_under_replicated(&self, members: &Members<'_>) -> bool {
         let live = self
             .entry
@@ -191,15 +188,15 @@ impl<T> Partition<T> {
         !self.has_owner(members) || (self.is_owner() && live.count() < members.desired().len())
     }
 
-    /// Returns true if the map gives an owner that lives and is in sync.
+    /// Returns whether the map names a live, in-sync owner.
     pub fn has_owner(&self, members: &Members<'_>) -> bool {
         self.entry.owner.is_some_and(|owner| {
             members.is_live(owner.process) && self.entry.is_in_sync(owner.incarnation)
         })
     }
 
-    /// Returns true if nothing is due until a message, a connection, or a change of the members or
-    /// the map arrives.
+    /// Returns whether there is nothing to do until a message arrives, a peer reconnects, or the
+    /// members or the map change.
     pub fn is_settled(&self, members: &Members<'_>) -> bool {
         match &self.role {
             Role::Owner(owner) => self.proposal.is_none() && owner.is_settled(members, &self.entry),
@@ -212,9 +209,9 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Returns true if this node has the role that the ring gives it: owner, in-sync follower, or
-    /// no replica. A node that drains for a restart keeps its replicas as they are, and need not
-    /// complete any.
+    /// Returns whether this node has the role that the ring assigns to it: owner, in-sync follower,
+    /// or no replica. A node that is draining for a restart keeps its replicas as they are, and
+    /// need not complete them.
     pub fn has_desired_role(&self, members: &Members<'_>) -> bool {
         let is_in_sync = members.me.is_some_and(|me| self.entry.is_in_sync(me));
         match members.desired().iter().position(|node| *node == self.me) {
@@ -225,8 +222,8 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Returns true if the partition is served with a temporary replica, and this node has nothing
-    /// to catch up on now.
+    /// Returns whether the partition is served with a temporary replica, and this node currently
+    /// has no catching up to do.
     pub fn awaits_repair(&self, members: &Members<'_>) -> bool {
         let is_caught_up = if members.me.is_some_and(|me| self.entry.is_in_sync(me)) {
             !self.is_owner() || self.served().is_some()
@@ -236,11 +233,11 @@ impl<T> Partition<T> {
         is_caught_up && self.has_owner(members) && self.entry.temp_replicas().next().is_some()
     }
 
-    /// Returns true if this node cannot stop yet: it owns the partition, or has a replica that
-    /// others still have to take over.
+    /// Returns whether this node cannot stop yet, because it owns the partition or holds a replica
+    /// that other nodes must take over first.
     pub fn is_needed(&self, members: &Members<'_>) -> bool {
         let is_listed = members.me.is_some_and(|me| self.entry.lists(me));
-        // Too few nodes stay for `--min-copies`, so the map keeps listing this replica.
+        // Too few nodes would remain for `--min-copies`, so the map keeps listing this replica.
         let stays_listed = members.are_desired_in_sync(&self.entry)
             && members.desired().len() < members.min_copies.min(2);
         let has_data =
@@ -248,45 +245,17 @@ impl<T> Partition<T> {
         self.is_owner() || if is_listed { !stays_listed } else { has_data }
     }
 
-    // ---- clients -------------------------------------------------------------------------------
+    // ---- Requests -------------------------------------------------------------------------------
 
-    /// Returns the offset from which a client reads on, or `None` if this node cannot tell now; see
-    /// [`PartitionLog::resume`].
-    pub fn subscribe(
-        &self,
-        now: Millis,
-        stream: &StreamKey,
-        from: Resume,
-        is_reader: bool,
-    ) -> Option<Resumed> {
-        let (replica, committed) = self.served()?;
-        // An uncommitted removal may be undone by a failover. A reader that began now would then
-        // have skipped these messages.
-        if replica
-            .uncommitted_removals(committed)
-            .any(|(of, _)| of == stream)
-        {
-            return None;
-        }
-        let from = from
-            .position()
-            .map_or(from, |at| Resume::After(replica.with_epoch(at)));
-        let is_ahead = |at: Position| {
-            if replica.history().contains(at) {
-                return at.offset > committed;
-            }
-            // An unknown position with a later epoch is either from another cluster, or from an
-            // owner that has replaced this one without its knowledge. Only a recent confirmation by
-            // the followers rules out the second case.
-            at.epoch > self.entry.epoch && !self.as_owner().is_some_and(|owner| owner.is_fresh(now))
-        };
-        (!from.position().is_some_and(is_ahead))
-            .then(|| replica.resume(stream, from, committed, is_reader))
+    /// Returns whether this node is the owner and its followers confirmed that very recently. No
+    /// other node can have started serving the partition in that case.
+    pub fn is_fresh(&self, now: Millis) -> bool {
+        self.as_owner().is_some_and(|owner| owner.is_fresh(now))
     }
 
-    /// Asks the followers whether this node is still the owner, so that [`Self::subscribe`] can
-    /// soon judge a position of a later epoch.
-    pub fn refresh(&mut self, step: &mut Step<'_, T>) {
+    /// Starts a confirmation round unless the owner [is fresh](Self::is_fresh). Once it is, the
+    /// application can tell that a position from a later epoch is invalid.
+    pub fn refresh(&mut self, step: &mut Step<'_, S, T>) {
         if let Some(owner) = self
             .as_owner_mut()
             .filter(|owner| owner.is_available() && !owner.is_fresh(step.now))
@@ -295,57 +264,37 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Returns the replica and the number of replicas that a new message will have, if this node
-    /// accepts messages now.
-    pub fn accepting(&self) -> Option<(&PartitionLog, usize)> {
+    /// Returns the replica and the number of listed replicas, if this node currently accepts
+    /// writes.
+    pub fn accepting(&self) -> Option<(&Replica<S>, usize)> {
         let owner = self.as_owner()?;
         Some((&owner.replica, owner.accepting()?))
     }
 
-    /// Applies an operation and sends it to the followers. Returns its offset, or `None` if this
-    /// node does not serve the partition.
-    pub fn append(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Option<Offset> {
+    /// Returns a handle for appending operations, or `None` if this node does not serve the
+    /// partition. Check [`Self::accepting`] before appending on behalf of a caller.
+    pub fn writer<'a, 's>(
+        &'a mut self,
+        step: &'a mut Step<'s, S, T>,
+    ) -> Option<Writer<'a, 's, S, T>> {
         let owner = self.opened_mut()?;
-        let offset = owner.append(step, operation);
-        owner.commit(step);
-        Some(offset)
+        Some(Writer { owner, step })
     }
 
-    /// Like [`Self::append`], for several operations. It tries to commit only after the last one.
-    pub fn append_all(&mut self, step: &mut Step<'_, T>, operations: &[Operation]) {
-        if let Some(owner) = self.opened_mut() {
-            for operation in operations {
-                owner.append(step, operation);
-            }
-            owner.commit(step);
-        }
+    /// Returns the owner's state for a [local change](Replica::local_state_mut).
+    pub fn local_state_mut(&mut self) -> Option<&mut S> {
+        Some(self.as_owner_mut()?.replica.local_state_mut())
     }
 
-    /// Returns the recent changes of members, if this node is the owner.
-    pub(super) fn member_log(&self) -> Option<&MemberLog> {
-        self.as_owner().map(|owner| &owner.member_log)
-    }
-
-    /// Forgets old changes of members. Returns true if some are left.
-    pub fn expire_member_log(&mut self, now: Millis) -> bool {
-        self.as_owner_mut().is_some_and(|owner| {
-            owner.member_log.expire(now);
-            !owner.member_log.is_empty()
-        })
-    }
-
-    /// Tells a sender the outcomes of its messages, once the accepted ones are committed. Each
-    /// outcome comes with the offset of its message, or with 0 if that was refused. A final refusal
-    /// may depend on any operation so far, so it waits until all are committed and the followers
-    /// have confirmed this owner (rule 7).
-    pub fn wait(&mut self, step: &mut Step<'_, T>, to: T, outcomes: Vec<(Offset, Outcome)>) {
-        self.wait_with(step, to, outcomes, false);
-    }
-
-    /// Like [`Self::wait`]. With `wants_positions`, `to` is also told where its messages are.
-    pub(super) fn wait_with(
+    /// Reports `outcomes` to `to` once the accepted requests have committed. Each outcome comes
+    /// with its operation's offset, or 0 if the request was rejected. With `wants_positions`, `to`
+    /// also receives the position of each operation.
+    ///
+    /// A permanent rejection may depend on any earlier operation, so it waits until all of them
+    /// have committed and the followers have confirmed this owner (rule 7).
+    pub fn wait(
         &mut self,
-        step: &mut Step<'_, T>,
+        step: &mut Step<'_, S, T>,
         to: T,
         outcomes: Vec<(Offset, Outcome)>,
         wants_positions: bool,
@@ -372,10 +321,13 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Tells `to` one outcome: [`Outcome::Done`] once all required replicas have said that they
-    /// know no later owner, or else [`Outcome::Busy`]. After `Done`, the state that this node has
-    /// served at any time since this call was up to date (rule 7).
-    pub fn confirm(&mut self, step: &mut Step<'_, T>, to: T) {
+    /// Reports [`Outcome::Done`] to `to` once the operations through `offset` have committed and
+    /// all required replicas have confirmed that they know of no later owner. The state that this
+    /// node has served at any time since the call was then up to date (rule 7). Reports
+    /// [`Outcome::Busy`] if that cannot be established.
+    ///
+    /// Pass an `offset` of 0 to read only committed state.
+    pub fn confirm(&mut self, step: &mut Step<'_, S, T>, to: T, offset: Offset) {
         let mut waiter = Waiter {
             last: 0,
             round: 1,
@@ -385,10 +337,10 @@ impl<T> Partition<T> {
         };
         match self.as_owner_mut().filter(|owner| owner.is_available()) {
             Some(owner) => {
-                let removals = owner
+                let blocking = owner
                     .replica
-                    .uncommitted_removals(owner.committed.unwrap_or_default());
-                waiter.last = removals.last().map_or(0, |(_, offset)| offset);
+                    .blocking_reads(owner.committed.unwrap_or_default());
+                waiter.last = blocking.last().map_or(offset, |(_, last)| last.max(offset));
                 waiter.round = owner.request_confirmation(step);
                 owner.wait(step, waiter);
             }
@@ -396,69 +348,41 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Changes a keyed entry under a new version. A tombstone also removes the committed messages
-    /// that it is about. Returns the offset of the operation and the version, or `None` if this
-    /// node does not serve the partition.
-    pub fn put(
-        &mut self,
-        step: &mut Step<'_, T>,
-        stream: &StreamKey,
-        key: Key,
-        value: Value,
-    ) -> Option<(Offset, Version)> {
-        let (replica, committed) = self.served()?;
-        let version = replica.next_version(step.clock);
-        let operation = Operation::Put {
-            stream: stream.clone(),
-            key,
-            state: Versioned { version, value },
-            through: committed,
-        };
-        Some((self.append(step, &operation)?, version))
-    }
-
-    /// Tells `to` one outcome: [`Outcome::Done`] once the operation at `offset` is committed and on
-    /// the disks of [`Members::min_copies`] nodes, or [`Outcome::Unknown`] after 5 s. A node
-    /// without a disk counts as having it there.
-    pub fn wait_for_disks(&mut self, step: &mut Step<'_, T>, to: T, offset: Offset) {
+    /// Reports [`Outcome::Done`] to `to` once the operation at `offset` has committed and is on the
+    /// disks of [`Members::min_copies`] nodes, or [`Outcome::Unknown`] after 5 s. A diskless node
+    /// counts as having it on disk.
+    pub fn wait_for_disks(&mut self, step: &mut Step<'_, S, T>, to: T, offset: Offset) {
         if let Some(owner) = self.opened_mut() {
             owner.flushes.add(step.now, to, offset);
             owner.expedite_backfill(step, offset);
             owner.commit(step);
         } else {
-            self.wait(step, to, vec![(offset, Outcome::Unknown)]);
+            self.wait(step, to, vec![(offset, Outcome::Unknown)], false);
         }
     }
 
-    /// Returns true if this node is the owner, and no follower still has to fetch tombstones.
-    pub fn may_purge_tombstones(&self) -> bool {
+    /// Returns whether this node is the owner and no follower still needs to learn of deletions
+    /// from a snapshot. Only then may the [horizon](StateMachine::horizon) advance.
+    pub fn may_advance_horizon(&self) -> bool {
         self.as_owner().is_some_and(Owner::are_replicas_complete)
     }
 
-    /// Records that every node with members of this room has its messages up to `through`. Returns
-    /// true if this is new.
-    pub fn mark_delivered(&mut self, room: &StreamKey, through: Offset) -> bool {
-        let owner = self.as_owner_mut();
-        owner.is_some_and(|owner| owner.replica.mark_delivered(room, through))
-    }
+    // ---- Map, membership and time ---------------------------------------------------------------
 
-    // ---- the map, time and members -------------------------------------------------------------
-
-    /// Takes the partition's entry from this node's newest map, and does the work that is due. Call
-    /// it when the entry, the members or the ring have changed.
-    pub fn update(&mut self, step: &mut Step<'_, T>, entry: &Arc<Entry>) {
-        // A proposal names the version of the entry, so the map ignores it once the entry has
-        // changed.
+    /// Adopts the partition's latest entry, and performs any work that is due. Call this whenever
+    /// the entry, the members or the ring change.
+    pub fn update(&mut self, step: &mut Step<'_, S, T>, entry: &Arc<Entry>) {
+        // A proposal carries the entry version, so the map ignores it once the entry has changed.
         if self.entry != *entry {
             self.proposal = None;
         }
         self.entry = Arc::clone(entry);
-        // A newer epoch ends both the following of the old owner and this node's own epoch.
+        // A newer epoch deposes the previous owner, whether that is this node or another.
         if self.fencing.observe_epoch(step, entry.epoch) {
             self.local.stop_following();
             self.stop_owning(step);
         }
-        // The map may still name this node as the owner after a command has shown it a newer epoch.
+        // The map may still name this node as the owner after a token has revealed a newer epoch.
         let is_me = |owner: &ringpost_cluster::map::Owner| {
             owner.process == self.me && self.fencing.is_latest(entry.epoch)
         };
@@ -467,8 +391,7 @@ impl<T> Partition<T> {
             return self.tick(step);
         };
         match self.role {
-            // The node was removed and has joined again as a new incarnation. The entry names its
-            // old incarnation.
+            // The node was removed and has rejoined, but the entry names its old incarnation.
             _ if step.me.is_some_and(|incarnation| incarnation != me) => self.stop_owning(step),
             // A process takes no role before it has joined the map (rule 5).
             Role::Follower | Role::Rebuilding(_) if step.me.is_none() => {}
@@ -491,24 +414,24 @@ impl<T> Partition<T> {
         self.tick(step);
     }
 
-    /// Continues under a new generation of this process. To the map that looks like a restart, so
-    /// the partition gets a new election.
-    pub(super) fn set_process(&mut self, step: &mut Step<'_, T>, me: Process) {
+    /// Switches to a new process generation. The map treats this as a restart, and holds a new
+    /// election.
+    pub(super) fn set_process(&mut self, step: &mut Step<'_, S, T>, me: Process) {
         self.stop_owning(step);
         self.me = me;
     }
 
-    /// Drops the replicas, because this node joins another cluster, whose epochs must never be
-    /// compared with theirs. A node with a disk does that only if they are empty.
-    pub(super) fn leave_cluster(&mut self, step: &mut Step<'_, T>) {
+    /// Drops the replicas when this node joins another cluster, whose epochs must never be compared
+    /// with theirs. A node with a disk does this only if they are empty.
+    pub(super) fn leave_cluster(&mut self, step: &mut Step<'_, S, T>) {
         self.stop_owning(step);
         self.local.stop_following();
         (self.local.current, self.local.former) = (None, None);
     }
 
-    /// Does the work that is due. Call it every 250 ms, unless the partition [is
-    /// settled](Self::is_settled).
-    pub fn tick(&mut self, step: &mut Step<'_, T>) {
+    /// Performs any work that is due. Call this every 250 ms unless the partition
+    /// [is settled](Self::is_settled).
+    pub fn tick(&mut self, step: &mut Step<'_, S, T>) {
         if matches!(self.role, Role::Follower) {
             self.local.schedule_backfill(step, &self.entry);
             self.report_leftover(step);
@@ -516,8 +439,8 @@ impl<T> Partition<T> {
         self.advance(step);
     }
 
-    /// Handles a new connection to a node. Messages on the old connection may be lost.
-    pub fn connected(&mut self, step: &mut Step<'_, T>, node: Process) {
+    /// Handles a new connection to a node. Messages on the old one may have been lost.
+    pub fn connected(&mut self, step: &mut Step<'_, S, T>, node: Process) {
         match &mut self.role {
             Role::Follower => _ = self.local.end_transfer(node),
             Role::Rebuilding(rebuild) => rebuild.connected(node),
@@ -526,29 +449,27 @@ impl<T> Partition<T> {
         self.advance(step);
     }
 
-    /// Requests the next chunk of what the replica lacks. Returns false if none is wanted from this
-    /// node any more.
-    pub fn next_chunk(&mut self, step: &mut Step<'_, T>, from: Process) -> bool {
+    /// Requests the next chunk of a backfill. Returns `false` if none is needed from this node
+    /// anymore.
+    pub fn next_chunk(&mut self, step: &mut Step<'_, S, T>, from: Process) -> bool {
         self.local.next_chunk(step, from)
     }
 
-    /// Ends the transfer from a node that sends no chunks. A later tick begins another one if it is
-    /// still needed.
+    /// Aborts the transfer from an unresponsive node. A later tick starts another if necessary.
     pub fn abort_transfer(&mut self, from: Process) {
         self.local.abort_transfer(from);
     }
 
-    /// Becomes a follower without an owner.
-    fn stop_owning(&mut self, step: &mut Step<'_, T>) {
+    /// Steps down to follower, and abandons any pending proposal.
+    fn stop_owning(&mut self, step: &mut Step<'_, S, T>) {
         if let Role::Owner(owner) = std::mem::replace(&mut self.role, Role::Follower) {
             self.local.current = Some(owner.stop(step));
         }
         self.proposal = None;
     }
 
-    /// Asks the owner whether this node may drop its replica, if neither the entry nor the ring
-    /// wants it.
-    fn report_leftover(&mut self, step: &mut Step<'_, T>) {
+    /// Asks the owner for permission to drop a replica that is neither listed nor desired.
+    fn report_leftover(&mut self, step: &mut Step<'_, S, T>) {
         let is_unlisted = step.me.is_some_and(|me| !self.entry.lists(me));
         let is_leftover =
             is_unlisted && !step.desired().contains(&self.me) && !self.has_desired_role(step);
@@ -564,13 +485,11 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Continues the work of an owner or a rebuilding owner, and proposes the change of the entry
-    /// that results.
-    fn advance(&mut self, step: &mut Step<'_, T>) {
+    /// Drives an owner or a rebuilding owner, and proposes the resulting entry change.
+    fn advance(&mut self, step: &mut Step<'_, S, T>) {
         let new_kind = match &mut self.role {
             Role::Follower => return,
-            // While its proposal is open, a rebuilding owner must not change the replica that it
-            // has proposed.
+            // A rebuilding owner must not modify its replica while its proposal is pending.
             Role::Rebuilding(_) if self.proposal.is_some() => None,
             Role::Rebuilding(rebuild) => {
                 rebuild.advance(step, &self.entry, &mut self.fencing, &mut self.local)
@@ -580,8 +499,8 @@ impl<T> Partition<T> {
         self.propose(step, new_kind);
     }
 
-    /// Repeats the open proposal if that is due, or else makes a new one.
-    fn propose(&mut self, step: &mut Step<'_, T>, new_kind: Option<EntryChangeKind>) {
+    /// Resends the pending proposal if that is due, or submits `new_kind` if none is pending.
+    fn propose(&mut self, step: &mut Step<'_, S, T>, new_kind: Option<EntryChangeKind>) {
         if !step.has_majority {
             return;
         }
@@ -599,28 +518,27 @@ impl<T> Partition<T> {
         self.proposal = Some(Proposal { kind, sent_ms });
     }
 
-    // ---- other nodes ---------------------------------------------------------------------------
+    // ---- Peer messages --------------------------------------------------------------------------
 
-    /// Handles a message from another node. Messages from one node must come in the order in which
-    /// it sent them.
-    pub fn receive(&mut self, step: &mut Step<'_, T>, from: Process, message: ReplicaMessage) {
+    /// Handles a peer's message. Each peer's messages must be passed in the order they were sent.
+    pub fn receive(&mut self, step: &mut Step<'_, S, T>, from: Process, message: MessageOf<S>) {
         match message {
             ReplicaMessage::Follow(follow) => {
-                if self.accept_command(step, from, follow.command) {
+                if self.accept_token(step, from, follow.token) {
                     self.local.follow(step, from, &follow);
                     self.local.schedule_backfill(step, &self.entry);
                 }
             }
-            ReplicaMessage::Query { command, after } => {
-                if self.accept_command(step, from, command) {
-                    let report = self.local.report(command.attempt, after);
+            ReplicaMessage::Query { token, after } => {
+                if self.accept_token(step, from, token) {
+                    let report = self.local.report(token.attempt, after);
                     step.send(from, ReplicaMessage::Report(Box::new(report)));
                 }
             }
-            ReplicaMessage::Drop(command) => {
-                // A node that drains for a restart keeps its replicas, because the ring wants them
-                // again when it is back.
-                if self.accept_command(step, from, command) && !step.is_restarting() {
+            ReplicaMessage::Drop(token) => {
+                // A node that is draining for a restart keeps its replicas, because the ring will
+                // assign them to it again when it returns.
+                if self.accept_token(step, from, token) && !step.is_restarting() {
                     (self.local.current, self.local.former) = (None, None);
                 }
             }
@@ -689,8 +607,13 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Handles a message to the owner. A node that no longer owns the partition ignores it.
-    fn handle_response(&mut self, step: &mut Step<'_, T>, from: Process, response: ReplicaMessage) {
+    /// Handles a message addressed to the owner. A former owner ignores it.
+    fn handle_response(
+        &mut self,
+        step: &mut Step<'_, S, T>,
+        from: Process,
+        response: MessageOf<S>,
+    ) {
         match (&mut self.role, response) {
             (
                 Role::Owner(owner),
@@ -732,19 +655,68 @@ impl<T> Partition<T> {
         self.advance(step);
     }
 
-    /// Returns true if this node accepts a command, and refuses the command otherwise. After
-    /// accepting a command, the node is no longer an owner, and accepts no message that belongs to
-    /// an earlier command.
-    fn accept_command(&mut self, step: &mut Step<'_, T>, from: Process, command: Command) -> bool {
-        let is_own_epoch = command.epoch == self.entry.epoch && self.owner() == Some(self.me);
-        let is_accepted = !is_own_epoch && self.fencing.accept(step, command);
+    /// Validates a fencing token, and responds with `Rejected` if it is invalid. A node that
+    /// accepts a token steps down as the owner, and no longer accepts messages from earlier
+    /// attempts.
+    fn accept_token(
+        &mut self,
+        step: &mut Step<'_, S, T>,
+        from: Process,
+        token: FencingToken,
+    ) -> bool {
+        let is_own_epoch = token.epoch == self.entry.epoch && self.owner() == Some(self.me);
+        let is_accepted = !is_own_epoch && self.fencing.accept(step, token);
         if is_accepted {
             self.stop_owning(step);
             self.local.stop_following();
         } else {
-            let attempt = command.attempt;
+            let attempt = token.attempt;
             step.send(from, ReplicaMessage::Rejected { attempt });
         }
         is_accepted
+    }
+}
+
+/// The log of a partition that this node serves. The trait hides the waiter type of [`Writer`] from
+/// application code.
+pub trait Log<S: StateMachine> {
+    /// Returns the owner's replica, which includes uncommitted operations.
+    fn replica(&self) -> &Replica<S>;
+
+    /// Returns the offset of the last committed operation.
+    fn committed(&self) -> Offset;
+
+    /// Applies an operation, sends it to the followers, and returns its offset. Call
+    /// [`Self::commit`] after the last one.
+    fn append(&mut self, operation: &S::Operation) -> Offset;
+
+    /// Commits the operations that are not waiting for a follower or a disk.
+    fn commit(&mut self);
+}
+
+/// Appends operations during one [`Step`].
+#[derive(Debug)]
+pub struct Writer<'a, 's, S: StateMachine, T> {
+    owner: &'a mut Owner<S, T>,
+    step: &'a mut Step<'s, S, T>,
+}
+
+impl<S: StateMachine, T> Log<S> for Writer<'_, '_, S, T> {
+    fn replica(&self) -> &Replica<S> {
+        &self.owner.replica
+    }
+
+    fn committed(&self) -> Offset {
+        self.owner
+            .committed
+            .expect("a writer's owner has opened its partition")
+    }
+
+    fn append(&mut self, operation: &S::Operation) -> Offset {
+        self.owner.append(self.step, operation)
+    }
+
+    fn commit(&mut self) {
+        self.owner.commit(self.step);
     }
 }

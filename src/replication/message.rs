@@ -1,141 +1,157 @@
 //! The messages of the replication protocol. Each message concerns a single partition.
 
-use ringpost_base::id::StreamKey;
-use ringpost_chat::{
-    Chunk, EpochId, History, Offset, Operation, ReplicaExtent, ResumePoint, RetainedOperation,
-};
+use ringpost_cluster::epoch::{EpochId, Offset};
 
-/// The number of an owner's [`Command`]. All later requests and answers carry it, so that messages
-/// of an earlier command are recognized and ignored.
+use crate::history::{History, ReplicaExtent};
+use crate::retained::RetainedOperation;
+use crate::snapshot::TransferStart;
+use crate::state_machine::{Chunk, Operation, StateMachine};
+
+/// The sequence number of a [`FencingToken`]. All subsequent requests and responses carry it, so
+/// that messages from an earlier attempt can be recognized and ignored.
 pub type Attempt = u32;
 
-/// The fencing token with which an owner begins to work with another node. That node accepts only
-/// the latest command that it knows.
+pub type MessageOf<S> = ReplicaMessage<<S as StateMachine>::Operation, <S as StateMachine>::Chunk>;
+pub(crate) type ReportOf<S> = Report<<S as StateMachine>::Operation>;
+
+/// The token with which an owner starts an exchange with another node. A node accepts only a token
+/// that is newer than all those it has seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Command {
-    /// The name of the generation of the map that has chosen the owner. The epochs of two clusters
-    /// cannot be compared.
+pub struct FencingToken {
+    /// The map generation that elected the owner. Epochs from different clusters are not
+    /// comparable.
     pub map: u64,
     pub epoch: EpochId,
-    /// Rises with each command of a process for this partition.
+    /// Increases with each token that a process issues for this partition.
     pub attempt: Attempt,
 }
 
-/// What a node may do with a replica that is too far behind to take the owner's next operation.
+/// What a node may do with a replica that is too far behind to apply the owner's next operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IfBehind {
-    /// It must not change the replica, because it is required (rule 6). It answers with a report.
+    /// Leave the replica unchanged because it is required (rule 6), and respond with a report.
     Reject,
-    /// It may leave a gap in the replica, and fetch what has changed.
+    /// Leave a gap in the replica, and fetch what has changed.
     Backfill,
-    /// It begins a new replica, and keeps the old one complete (rule 8). The old replica may have
-    /// all that the partition's temporary replica lacks, and can then catch up from the temporary
-    /// replica's operations.
+    /// Start a new replica, and keep the old one complete (rule 8). If the old replica has
+    /// everything that the temporary replica lacks, it can catch up from that replica's operations.
     KeepFormer,
 }
 
-/// Makes the receiver a follower: it gets all operations after `start`.
+/// Tells the receiver to follow the owner, which sends it all operations after `start`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Follow {
-    pub command: Command,
+pub struct Follow<O> {
+    pub token: FencingToken,
     /// The owner's history, which ends with its own epoch.
     pub history: History,
     pub start: Offset,
-    /// The operations after `start` that are of earlier epochs. The others come by
+    /// The operations after `start` that belong to earlier epochs. The rest are sent in
     /// [`ReplicaMessage::Append`].
-    pub earlier: Vec<RetainedOperation>,
-    /// A replica without the operations up to here has missed tombstones that the owner has
-    /// forgotten.
-    pub expired: Offset,
+    pub earlier: Vec<RetainedOperation<O>>,
+    /// The owner's [horizon](StateMachine::horizon). A replica that is not complete through it has
+    /// missed deletions that snapshots no longer mention.
+    pub horizon: Offset,
     pub if_behind: IfBehind,
 }
 
 /// A node's description of its replicas.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Report {
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Report<O> {
     pub attempt: Attempt,
     /// `None` if the node has no replica.
     pub current: Option<ReplicaExtent>,
-    /// The replica keeps all its operations after this offset.
+    /// The replica retains all of its operations after this offset.
     pub retained_from: Offset,
-    /// The first of those that the owner lacks: about 256 KiB at most.
-    pub operations: Vec<RetainedOperation>,
-    /// An earlier replica, which the node keeps until `current` is complete.
+    /// The oldest of those that the requester lacks, up to about 256 KiB.
+    pub operations: Vec<RetainedOperation<O>>,
+    /// The former replica, which the node keeps until `current` is complete.
     pub former: Option<ReplicaExtent>,
 }
 
-/// Messages between nodes about one partition.
+impl<O> Report<O> {
+    /// Returns the report of a node that has no replica.
+    pub fn empty(attempt: Attempt) -> Self {
+        Self {
+            attempt,
+            current: None,
+            retained_from: 0,
+            operations: Vec::new(),
+            former: None,
+        }
+    }
+}
+
+/// A message between two nodes about one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ReplicaMessage {
-    /// Begins replication, also after each new connection. The answer is `Acked`, or a `Report` if
-    /// the replica does not fit.
-    Follow(Box<Follow>),
+pub enum ReplicaMessage<O, C: Chunk> {
+    /// Starts replication, and restarts it after each reconnect. The response is `Acked`, or
+    /// `Report` if the replica is incompatible.
+    Follow(Box<Follow<O>>),
     /// Replicates the next operations.
     Append {
         attempt: Attempt,
-        /// Offset of the operation before the first one.
+        /// The offset that precedes the first operation.
         before: Offset,
-        /// The follower need not keep the operations up to here.
+        /// The commit offset, through which the follower need not retain operations.
         committed: Offset,
-        operations: Vec<Operation>,
+        operations: Vec<O>,
     },
-    /// Acknowledges everything up to `offset`.
+    /// Acknowledges everything through `offset`.
     Acked {
         attempt: Attempt,
-        /// Last operation of the follower's replica.
+        /// The end of the follower's replica.
         offset: Offset,
-        /// 0 if the replica is complete. Otherwise it has the operations from this offset on.
+        /// The replica has every operation from this offset onward. It is 0 if there is no gap.
         tail: Offset,
     },
-    /// Asks whether the follower still follows this owner. The owner needs the answer before it
-    /// answers a read (rule 7).
+    /// Asks whether the receiver still follows this owner, which must know before it responds to a
+    /// read (rule 7).
     Confirm { attempt: Attempt, round: u64 },
-    /// Answers `Confirm`, with its fields.
+    /// The response to `Confirm`, echoing its fields.
     Confirmed { attempt: Attempt, round: u64 },
-    /// Asks a follower to write its replica to disk now, because the operation at `offset` must
-    /// survive a power failure.
+    /// Asks a follower to sync its replica to disk immediately, because the operation at `offset`
+    /// must survive a power failure.
     Flush { attempt: Attempt, offset: Offset },
-    /// Answers `Flush`, with its fields.
+    /// The response to `Flush`, echoing its fields.
     Flushed { attempt: Attempt, offset: Offset },
-    /// Says that the sender does not accept this command, or cannot apply a request under it. The
-    /// owner gives a new command after a pause.
+    /// The sender rejected this attempt's token, or cannot apply a request made under it. The owner
+    /// issues a new token after a delay.
     Rejected { attempt: Attempt },
-    /// Requests the next chunk of what a follower's replica lacks.
+    /// Requests the next chunk of a backfill.
     Fetch {
         attempt: Attempt,
-        /// Distinguishes the requests of the sender.
+        /// Matches the response to this request.
         id: u32,
         /// Present in the first request of a transfer.
-        start: Option<Box<TransferStart>>,
+        start: Option<Box<TransferStart<C::Cursor>>>,
     },
-    /// Answers `Fetch`. `None` if the sender has no such transfer.
-    Snapshot(Option<Box<SnapshotChunk>>),
-    /// Tells a temporary replica not to put off its `Fetch`, because a sender waits for the old
-    /// data.
+    /// The response to `Fetch`, or `None` if the sender has no such transfer.
+    Snapshot(Option<Box<SnapshotChunk<C>>>),
+    /// Tells a temporary replica to start its delayed backfill, because a caller is waiting for it.
     BackfillNow { attempt: Attempt },
-    /// Asks a temporary replica for the operations that it keeps after an offset. The sender has
-    /// been away, and has all operations up to that offset.
+    /// Asks a temporary replica for its retained operations after an offset. The sender is a
+    /// returning node that has everything through that offset.
     Recall {
-        /// Distinguishes the requests of the sender, like that of `Fetch`.
+        /// Matches the response to this request.
         id: u32,
         after: Offset,
-        /// Asks for a small answer, of the size of a transfer's first chunk.
+        /// Limits the response to the smaller size of a transfer's first chunk.
         is_first: bool,
     },
-    /// Answers `Recall`, with its id in place of the attempt.
-    Recalled(Box<Report>),
-    /// Asks for a `Report` with the operations after an offset. A rebuilding owner sends it.
-    Query { command: Command, after: Offset },
-    /// Answers `Query`, and a `Follow` that a replica cannot accept.
-    Report(Box<Report>),
-    /// Tells the owner that the sender has a replica which neither the entry nor the ring wants.
+    /// The response to `Recall`, with the request's ID in place of the attempt.
+    Recalled(Box<Report<O>>),
+    /// A rebuilding owner's request for a `Report` with the operations after an offset.
+    Query { token: FencingToken, after: Offset },
+    /// The response to `Query`, or to a `Follow` that the replica cannot satisfy.
+    Report(Box<Report<O>>),
+    /// Tells the owner that the sender holds a replica that is neither listed nor desired.
     Leftover,
     /// Tells the receiver to delete its replicas.
-    Drop(Command),
+    Drop(FencingToken),
 }
 
-impl ReplicaMessage {
-    /// Returns true if the receiver no longer waits for the answer to its `Fetch` or `Recall`.
+impl<O: Operation, C: Chunk> ReplicaMessage<O, C> {
+    /// Returns whether this is the response to a `Fetch` or `Recall`.
     pub fn is_fetch_response(&self) -> bool {
         matches!(self, Self::Snapshot(_) | Self::Recalled(_))
     }
@@ -143,8 +159,9 @@ impl ReplicaMessage {
     /// Returns the approximate size in memory and on the wire, in bytes.
     pub fn size(&self) -> usize {
         const FIXED: usize = 64;
-        let total_size =
-            |all: &[RetainedOperation]| all.iter().map(|retained| retained.operation.size()).sum();
+        let total_size = |all: &[RetainedOperation<O>]| {
+            all.iter().map(|retained| retained.operation.size()).sum()
+        };
         let content = match self {
             Self::Append { operations, .. } => operations.iter().map(Operation::size).sum(),
             Self::Snapshot(Some(chunk)) => chunk.content.size(),
@@ -156,33 +173,13 @@ impl ReplicaMessage {
     }
 }
 
-/// What a follower has when a transfer begins.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TransferStart {
-    /// It needs only what has changed after this offset.
-    pub complete_through: Offset,
-    /// What its replica has kept from an earlier transfer.
-    pub resume: Option<ResumePoint>,
-}
-
-impl TransferStart {
-    /// Returns the offset at which the follower's replica was last up to date for the message at
-    /// `offset` in this stream. The follower needs the message only if it has changed since.
-    pub(super) fn up_to_date_at(&self, stream: &StreamKey, offset: Offset) -> Offset {
-        let has_passed = |point: &&ResumePoint| (stream, offset) <= (&point.stream, point.through);
-        let resume = self.resume.as_ref().filter(has_passed);
-        resume.map_or(self.complete_through, |point| point.end)
-    }
-}
-
 /// A chunk of the owner's replica.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct SnapshotChunk {
-    /// The request that this chunk answers.
+pub struct SnapshotChunk<C> {
+    /// The ID of the `Fetch` request.
     pub id: u32,
-    /// Last operation of the replica at this moment.
+    /// The end of the owner's replica when the chunk was built.
     pub end: Offset,
-    /// The next part of what the receiver lacks.
-    pub content: Chunk,
+    pub content: C,
     pub is_last: bool,
 }

@@ -5,110 +5,105 @@
 
 use std::collections::VecDeque;
 
-use ringpost_base::id::StreamKey;
-use ringpost_chat::{
-    EpochId, Millis, Offset, Operation, PartitionLog, Position, Process, RetainedOperation,
-};
+use ringpost_cluster::epoch::{EpochId, Offset, Process};
 use ringpost_cluster::map::{Entry, EntryChangeKind, Incarnation};
 use ringpost_cluster::ring::view::Intent;
 
-use super::fencing::Fencing;
-use super::flush::Flushes;
-use super::follower::{Follower, Progress};
-use super::member_log::MemberLog;
-use super::message::{Attempt, Follow, IfBehind, ReplicaMessage, Report, TransferStart};
-use super::replica_set::{ReplicaSetInputs, next_replica_set};
-use super::snapshot::OutgoingSnapshot;
-use super::step::{Members, Output, Step};
-use super::waiters::Waiter;
+use crate::fencing::Fencing;
+use crate::flush::Flushes;
+use crate::follower::{Follower, Progress};
+use crate::history::Position;
+use crate::message::{Attempt, Follow, IfBehind, ReplicaMessage, ReportOf, SnapshotChunk};
+use crate::replica::Replica;
+use crate::replica_set::{ReplicaSetInputs, next_replica_set};
+use crate::retained::RetainedOperation;
+use crate::snapshot::{ChunkSpace, TransferStart};
+use crate::state_machine::{CursorOf, Millis, Operation as _, StateMachine};
+use crate::step::{Members, Output, Step};
+use crate::waiters::Waiter;
 
-/// Time before a follower that was silent is tried again.
+/// How long to wait before retrying an unresponsive follower.
 const RETRY_MS: Millis = 5000;
-/// Minimum time between two commands to a follower that refuses them. A node does that until it has
-/// seen its own join in the map.
+/// Minimum interval between `Follow`s to a node that rejects them, as a node does until it has seen
+/// its own join in the map.
 const FOLLOW_RETRY_MS: Millis = 100;
-/// Time for which commits wait for another replica, while fewer replicas are listed than are
-/// desired.
+/// How long commits wait for another replica when fewer are listed than desired.
 const TEMP_REPLICA_WAIT_MS: Millis = 500;
-/// Time for which the ring's first node must have been ready before the owner hands over.
+/// How long a successor must have been ready before the owner hands off to it.
 const SETTLED_MS: Millis = 1000;
-/// Time after which an owner takes operations again although its handoff has not ended.
+/// How long a handoff may pause writes before the owner accepts them again.
 const HANDOFF_TIMEOUT_MS: Millis = 1000;
-/// Time without a commit after which senders and readers no longer wait, although a replica still
-/// has to be replaced.
+/// How long commits may be stalled, such as by a replica that has yet to be replaced, before
+/// waiting requests are abandoned.
 const STALLED_MS: Millis = 5000;
-/// For this long after a confirmation, no other owner can have opened the partition, because
-/// replacing this one takes a longer silence.
+/// No other owner can open the partition within this time of a confirmation, because a failover
+/// takes longer.
 const FRESH_MS: Millis = 1000;
-/// A follower learns of commits with the next operation. If none comes, the owner tells it
-/// separately once it keeps more committed operations than this.
+/// The commit offset normally piggybacks on the next operation. The owner sends it separately if an
+/// idle follower's commit offset lags by more than this.
 const COMMIT_LAG_MAX: Offset = 8;
 
-/// The disk of the owner's node under `--sync always`. Operations are committed only when they are
-/// on it.
+/// The progress of the owner's own disk under `--sync always`, which commits must wait for.
 #[derive(Debug, Default)]
 struct StrictDisk {
-    /// Last operation that is on it.
+    /// The last offset that is on disk.
     written: Offset,
-    /// Last operation that the owner waits for.
+    /// The offset of the last [`Output::AwaitDisk`].
     requested: Offset,
 }
 
-/// The state of an owner, for one epoch.
+/// An owner's state for one epoch.
 #[derive(Debug)]
-pub(super) struct Owner<T> {
+pub(super) struct Owner<S: StateMachine, T> {
     me: Incarnation,
     epoch: EpochId,
-    pub(super) replica: Box<PartitionLog>,
-    /// Last operation that readers may see. `None` until the owner has *opened* the partition,
-    /// which it does when all operations that it began with are committed.
+    pub(super) replica: Box<Replica<S>>,
+    /// The last offset that readers may see. It is `None` until the owner has *opened* the
+    /// partition by committing all the operations that it started with.
     pub(super) committed: Option<Offset>,
-    followers: Vec<Follower>,
-    /// The other replicas that the entry lists.
+    followers: Vec<Follower<S>>,
+    /// The listed replicas other than this one.
     listed: Vec<Incarnation>,
-    /// The listed replicas, and those in the open proposal. No operation is committed without all
-    /// of them.
+    /// `listed`, plus the replicas in the pending proposal. Every commit needs all of them.
     required: Vec<Incarnation>,
-    /// Nodes that have failed as followers, each with the time from which it is tried again.
+    /// Nodes that have failed as followers, each with the time of its next retry.
     backoff: Vec<(Process, Millis)>,
-    /// Time since which a required replica fails, or this node has no majority. Meanwhile the owner
-    /// takes no request.
+    /// When a required replica started failing or this node lost its quorum. The owner rejects
+    /// requests while this is set.
     stalled_since: Option<Millis>,
-    /// The number of the last [`ReplicaMessage::Confirm`].
+    /// The round of the last [`ReplicaMessage::Confirm`].
     round: u64,
-    /// A `Confirm` whose answers are still missing, and the time at which it was sent.
+    /// An outstanding confirmation round and its start time.
     timed_round: Option<(u64, Millis)>,
-    /// The time at which the last timed `Confirm` was sent that all required replicas have
-    /// answered; see [`FRESH_MS`].
+    /// The start time of the last timed round that all required replicas confirmed. See
+    /// [`FRESH_MS`].
     confirmed_ms: Option<Millis>,
-    /// In the order of their arrival.
+    /// In arrival order.
     waiters: VecDeque<Waiter<T>>,
-    /// Those who wait until their operations are also on enough disks.
     pub(super) flushes: Flushes<T>,
-    pub(super) member_log: MemberLog,
-    /// Number of other replicas that should be listed.
+    /// The number of other replicas that should be listed.
     desired_followers: usize,
-    /// Time since which fewer replicas are listed than `desired_followers`.
+    /// When the number of listed followers fell below `desired_followers`.
     under_replicated_since: Option<Millis>,
-    /// Time since which another node could take over: the ring's first node once all desired
-    /// replicas are in sync or, in a drain, any in-sync node that stays.
+    /// When a successor became ready. The successor is the ring's first node once all desired
+    /// replicas are in sync or, during a drain, any in-sync node that is staying.
     ready_since: Option<Millis>,
-    /// The owner accepts nothing new, so that no operation is uncommitted at the handoff and no
-    /// sender has to repeat its message.
+    /// Writes are paused so that everything is committed at the handoff, and no caller has to
+    /// retry.
     is_handing_off: bool,
     disk: Option<StrictDisk>,
 }
 
-impl<T> Owner<T> {
-    /// Begins the epoch of an entry. [`Self::set_required`] and [`Self::advance`] have to follow.
+impl<S: StateMachine, T> Owner<S, T> {
+    /// Starts the entry's epoch. Call [`Self::set_required`] and [`Self::advance`] afterward.
     pub(super) fn new(
         me: Incarnation,
         entry: &Entry,
-        mut replica: Box<PartitionLog>,
+        mut replica: Box<Replica<S>>,
         is_strict: bool,
     ) -> Self {
-        // The owner that decided on the last loss may have stopped before it marked the loss in its
-        // replica. Then this epoch gets the mark.
+        // The owner that declared the last loss may have stopped before recording it in its
+        // history. If so, this epoch records it instead.
         let is_loss_unrecorded = entry.loss > Some(replica.history().position(0).epoch);
         let is_loss =
             entry.loss == Some(entry.epoch) || is_loss_unrecorded || !replica.is_complete();
@@ -116,7 +111,6 @@ impl<T> Owner<T> {
         Self {
             me,
             epoch: entry.epoch,
-            member_log: MemberLog::new(replica.end()),
             replica,
             committed: None,
             followers: Vec::new(),
@@ -137,20 +131,18 @@ impl<T> Owner<T> {
         }
     }
 
-    /// Ends the epoch, and returns the replica. The outcome of all that is not committed is
-    /// unknown.
-    pub(super) fn stop(mut self, step: &mut Step<'_, T>) -> Box<PartitionLog> {
+    /// Ends the epoch and returns the replica. Uncommitted requests get an unknown outcome.
+    pub(super) fn stop(mut self, step: &mut Step<'_, S, T>) -> Box<Replica<S>> {
         self.abandon_waiters(step);
         self.replica
     }
 
-    fn abandon_waiters(&mut self, step: &mut Step<'_, T>) {
+    fn abandon_waiters(&mut self, step: &mut Step<'_, S, T>) {
         step.out.extend(self.waiters.drain(..).map(Waiter::abandon));
         step.out.extend(std::mem::take(&mut self.flushes).abandon());
     }
 
-    /// Sets the replicas without which nothing is committed: those of the entry, and those of the
-    /// open proposal.
+    /// Recomputes the listed and required replicas from the entry and the pending proposal.
     pub(super) fn set_required(&mut self, entry: &Entry, proposal: Option<&EntryChangeKind>) {
         let listed = entry.listed.iter().map(|replica| replica.incarnation);
         self.listed = listed
@@ -164,26 +156,26 @@ impl<T> Owner<T> {
         }
     }
 
-    // ---- state -----------------------------------------------------------------------------------
+    // ---- State ----------------------------------------------------------------------------------
 
-    fn follower(&self, incarnation: Incarnation) -> Option<&Follower> {
+    fn follower(&self, incarnation: Incarnation) -> Option<&Follower<S>> {
         self.followers
             .iter()
             .find(|follower| follower.incarnation == incarnation)
     }
 
-    fn named_followers(&self) -> impl Iterator<Item = &Follower> {
+    fn named_followers(&self) -> impl Iterator<Item = &Follower<S>> {
         self.followers
             .iter()
             .filter(|follower| self.listed.contains(&follower.incarnation))
     }
 
-    /// Returns true if the owner has opened, and can expect its replicas to answer.
+    /// Returns whether the partition is open and commits are not stalled.
     pub(super) fn is_available(&self) -> bool {
         self.committed.is_some() && self.stalled_since.is_none()
     }
 
-    /// Returns true if the followers have confirmed this owner a moment ago.
+    /// Returns whether the followers have confirmed this owner within [`FRESH_MS`].
     pub(super) fn is_fresh(&self, now: Millis) -> bool {
         self.required.is_empty()
             || self
@@ -191,26 +183,26 @@ impl<T> Owner<T> {
                 .is_some_and(|confirmed| now < confirmed + FRESH_MS)
     }
 
-    /// Returns the number of replicas that a new message will have, if the owner takes one now.
+    /// Returns the number of listed replicas, including this one, if the owner accepts writes.
     pub(super) fn accepting(&self) -> Option<usize> {
         (self.is_available() && !self.is_handing_off).then_some(1 + self.listed.len())
     }
 
-    /// Returns true if no follower still has to fetch old data.
+    /// Returns whether no follower still needs a backfill.
     pub(super) fn are_replicas_complete(&self) -> bool {
-        // A required replica that is absent has no follower. It is not reset when it returns, so it
-        // may still need the tombstones.
+        // An absent required replica has no follower. It is not reset when it returns, so it may
+        // still need to learn of deletions.
         let is_present = |incarnation: &Incarnation| self.follower(*incarnation).is_some();
-        let is_complete = |follower: &Follower| follower.tail() == Some(0);
+        let is_complete = |follower: &Follower<S>| follower.tail() == Some(0);
         self.required.iter().all(is_present) && self.followers.iter().all(is_complete)
     }
 
-    /// Returns true if everything is committed, and exactly the desired nodes have their replicas
-    /// in sync.
+    /// Returns whether everything is committed and the in-sync replicas are exactly the desired
+    /// ones.
     pub(super) fn is_settled(&self, members: &Members<'_>, entry: &Entry) -> bool {
         let end = self.replica.end();
         let desired = members.desired();
-        let is_settled = |follower: &Follower| {
+        let is_settled = |follower: &Follower<S>| {
             follower.acked() == Some(end)
                 && follower.sent_committed + COMMIT_LAG_MAX >= end
                 && follower.confirmed == self.round
@@ -229,42 +221,16 @@ impl<T> Owner<T> {
             && members.has_majority
     }
 
-    // ---- operations and reads ----------------------------------------------------------------------
+    // ---- Writes and reads -----------------------------------------------------------------------
 
-    /// Applies an operation and sends it to the followers. The operation may need others with it.
-    /// Before it come the events and the mentions of messages that it drops, and the changes that
-    /// take off the reactions of a user whose messages it removes. After it comes the change of a
-    /// conversation's tally. Returns the last offset. The caller has to call [`Self::commit`]
-    /// afterwards.
-    pub(super) fn append(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Offset {
-        assert!(
-            self.committed.is_some(),
-            "an owner must reconcile the listed replicas before it appends"
-        );
-        let mut preceding = self.replica.unreact_operations(operation, step.clock);
-        preceding.extend(
-            self.replica
-                .report_unfinished_operations(operation, step.feed, step.clock),
-        );
-        preceding.extend(self.replica.preserve_mentions_operations(operation));
-        for preceding in &preceding {
-            self.append_one(step, preceding);
-        }
-        let recount = self.replica.recount_operation(operation);
-        let offset = self.append_one(step, operation);
-        recount.map_or(offset, |recount| self.append_one(step, &recount))
-    }
-
-    fn append_one(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Offset {
-        self.member_log
-            .note(step.now, &self.replica, operation.plain());
-        let reported = self
-            .replica
-            .reported_operation(operation, step.feed, step.clock);
+    /// Applies an operation, sends it to the followers, and returns its offset. Call
+    /// [`Self::commit`] afterward.
+    pub(super) fn append(&mut self, step: &mut Step<'_, S, T>, operation: &S::Operation) -> Offset {
+        let committed = self
+            .committed
+            .expect("an owner must reconcile the listed replicas before it appends");
         let before = self.replica.end();
-        let offset = self
-            .replica
-            .apply(step.now, reported.as_ref().unwrap_or(operation));
+        let offset = self.replica.apply(step.now, operation);
         let retained = self
             .replica
             .retained_after(before)
@@ -276,14 +242,14 @@ impl<T> Owner<T> {
             .filter(|follower| follower.is_replicating())
         {
             follower.reset_timeout_if_idle(step.now, before, self.round);
-            follower.send(step, retained, self.committed.unwrap_or_default());
+            follower.send(step, retained, committed);
         }
         offset
     }
 
     /// Asks the followers whether they still follow this owner. Returns the confirmation round for
     /// [`Waiter::round`].
-    pub(super) fn request_confirmation(&mut self, step: &mut Step<'_, T>) -> u64 {
+    pub(super) fn request_confirmation(&mut self, step: &mut Step<'_, S, T>) -> u64 {
         let round = self.round + 1;
         for follower in self
             .followers
@@ -299,28 +265,28 @@ impl<T> Owner<T> {
         round
     }
 
-    /// Queues a waiter. Waiters are answered in the order of their arrival.
-    pub(super) fn wait(&mut self, step: &mut Step<'_, T>, waiter: Waiter<T>) {
+    /// Queues a waiter. Waiters complete in arrival order.
+    pub(super) fn wait(&mut self, step: &mut Step<'_, S, T>, waiter: Waiter<T>) {
         self.waiters.push_back(waiter);
         self.commit(step);
     }
 
-    /// See [`super::Partition::written`].
-    pub(super) fn written(&mut self, step: &mut Step<'_, T>, through: Position) {
+    /// See [`Partition::written`](crate::Partition::written).
+    pub(super) fn written(&mut self, step: &mut Step<'_, S, T>, through: Position) {
         if let Some(disk) = self.disk.as_mut().filter(|_| through.epoch == self.epoch) {
             disk.written = disk.written.max(through.offset);
             self.commit(step);
         }
     }
 
-    /// Commits the operations that all required replicas have acknowledged, and answers those who
-    /// have waited for them.
-    pub(super) fn commit(&mut self, step: &mut Step<'_, T>) {
+    /// Commits the operations that all required replicas have acknowledged, and completes their
+    /// waiters.
+    pub(super) fn commit(&mut self, step: &mut Step<'_, S, T>) {
         let epoch = self.epoch;
         let offset = self.replica.end();
         if let Some(disk) = self.disk.as_mut().filter(|disk| disk.requested < offset) {
             disk.requested = offset;
-            // Waiting for this position includes the wait for an earlier one in the same step.
+            // This position supersedes the previous one in the step.
             step.out.pop_if(|last| matches!(last, Output::AwaitDisk(_)));
             step.out.push(Output::AwaitDisk(Position { epoch, offset }));
         }
@@ -342,10 +308,10 @@ impl<T> Owner<T> {
         }
     }
 
-    /// Returns the last operation that may be committed, or `None` if no commit is possible now.
+    /// Returns the highest offset that can commit, or `None` if commits are currently blocked.
     fn acknowledged(&mut self, members: &Members<'_>) -> Option<Offset> {
-        // While too few replicas are listed, wait a moment for a temporary replica, so that
-        // messages get the desired number of replicas.
+        // If too few replicas are listed, wait briefly for a temporary replica, so that writes are
+        // still fully replicated.
         if self.listed.len() >= self.desired_followers {
             self.under_replicated_since = None;
         } else if members.now
@@ -361,44 +327,52 @@ impl<T> Owner<T> {
         if !members.has_majority || !self.required.iter().all(follows) {
             return None;
         }
-        // Commits also wait for a follower that is replicating but is not listed yet. Otherwise a
-        // slow one would never have all committed operations, which it needs to be listed, and
-        // nothing would bound the queue to it.
+        // Commits also wait for followers that are not listed yet. Otherwise, a slow one would
+        // never catch up with the commit offset, as it must to be listed, and its queue would be
+        // unbounded.
         let end = self.replica.end();
         let acked = self.followers.iter().filter_map(Follower::acked);
         let acked = acked.chain(self.disk.as_ref().map(|disk| disk.written));
         let acked = acked.min().unwrap_or(end);
         match self.committed {
-            // The first commit opens the partition, and must include all that the owner began with
-            // (rule 4). Later, a new follower may be behind, but a commit is never taken back.
+            // The first commit opens the partition, and must cover everything that the owner
+            // started with (rule 4). A follower added later may be behind, but a commit is never
+            // revoked.
             None => (acked == end).then_some(end),
             Some(committed) => Some(acked.max(committed)),
         }
     }
 
-    fn commit_through(&mut self, step: &mut Step<'_, T>, committed: Offset) {
-        debug_assert!(committed <= self.replica.end());
+    fn commit_through(&mut self, step: &mut Step<'_, S, T>, committed: Offset) {
+        assert!(
+            committed <= self.replica.end(),
+            "only applied operations can commit"
+        );
+        assert!(
+            self.committed <= Some(committed),
+            "a commit is never revoked"
+        );
         if self.committed.replace(committed).is_none() {
             step.out.push(Output::Serving);
         }
-        self.member_log.commit(committed);
         let done = self
             .replica
             .retained_after(0)
             .take_while(|retained| retained.before < committed);
-        let streams = done.filter_map(|retained| retained.operation.stream().cloned());
-        let mut streams: Vec<StreamKey> = streams.collect();
-        streams.dedup();
+        let mut topics: Vec<_> = done
+            .filter_map(|retained| retained.operation.topic().cloned())
+            .collect();
+        topics.dedup();
         self.replica.commit(committed);
-        step.out.extend(streams.into_iter().map(Output::Committed));
+        step.out.extend(topics.into_iter().map(Output::Committed));
     }
 
-    fn complete_waiters(&mut self, step: &mut Step<'_, T>, committed: Offset) {
+    fn complete_waiters(&mut self, step: &mut Step<'_, S, T>, committed: Offset) {
         let required = self
             .required
             .iter()
             .filter_map(|incarnation| self.follower(*incarnation));
-        // A round counts as confirmed only when all required replicas have answered it (rule 7).
+        // A round is confirmed only once all required replicas have responded (rule 7).
         let confirmed = required.map(|follower| follower.confirmed).min();
         let confirmed = confirmed.unwrap_or(self.round);
         if let Some((_, sent_ms)) = self.timed_round.take_if(|(round, _)| *round <= confirmed) {
@@ -412,18 +386,18 @@ impl<T> Owner<T> {
                 self.expedite_backfill(step, oldest);
             }
             let count_replicas = |offset| self.count_replicas_with(offset);
-            let positions = waiter.positions(&self.replica);
+            let positions = waiter.positions(self.replica.history());
             step.out
                 .push(waiter.settle(step.min_copies, step.replicas, count_replicas, positions));
         }
         if self.waiters.is_empty() {
-            // Free the capacity: a node has thousands of idle partitions.
+            // Release the capacity, because a node has thousands of idle partitions.
             self.waiters = VecDeque::new();
         }
     }
 
-    /// Returns the number of listed replicas that have the operation at this offset, or get it
-    /// before any later one.
+    /// Returns the number of listed replicas that have the operation at `offset`, or will receive
+    /// it before any later one.
     fn count_replicas_with(&self, offset: Offset) -> usize {
         1 + self
             .named_followers()
@@ -431,9 +405,9 @@ impl<T> Owner<T> {
             .count()
     }
 
-    /// Tells the temporary replicas to fetch the old data now, if too few replicas have an
-    /// operation for which a sender waits.
-    pub(super) fn expedite_backfill(&self, step: &mut Step<'_, T>, offset: Offset) {
+    /// Tells temporary replicas to backfill immediately if too few replicas have the operation at
+    /// `offset`, which a caller is waiting for.
+    pub(super) fn expedite_backfill(&self, step: &mut Step<'_, S, T>, offset: Offset) {
         if self.count_replicas_with(offset) >= step.min_copies {
             return;
         }
@@ -446,18 +420,17 @@ impl<T> Owner<T> {
         }
     }
 
-    // ---- the answers of replicas -------------------------------------------------------------------
+    // ---- Follower messages ----------------------------------------------------------------------
 
-    /// Returns the follower that an answer is from, or `None` if the answer belongs to an earlier
-    /// command.
-    fn current_follower(&mut self, from: Process, attempt: Attempt) -> Option<&mut Follower> {
+    /// Returns the follower that sent a response, or `None` if the response is stale.
+    fn current_follower(&mut self, from: Process, attempt: Attempt) -> Option<&mut Follower<S>> {
         self.followers.iter_mut().find(|follower| {
             follower.process == from && follower.attempt == attempt && follower.is_replicating()
         })
     }
 
-    /// Handles an acknowledgment. Returns true if it cannot change which replicas should be listed.
-    /// The caller then only calls [`Self::commit`], and saves the more expensive [`Self::advance`].
+    /// Handles an acknowledgment. Returns `true` if it cannot affect the replica set, in which case
+    /// [`Self::commit`] suffices instead of the more expensive [`Self::advance`].
     pub(super) fn handle_ack(
         &mut self,
         now: Millis,
@@ -499,8 +472,8 @@ impl<T> Owner<T> {
             .filter(|_| round <= last_round)
         {
             follower.confirmed = follower.confirmed.max(round);
-            // A follower whose disk hangs still answers `Confirm`, but acknowledges no operations.
-            // It must count as silent, so this answer counts only if the follower has them all.
+            // A follower with a hung disk still responds to `Confirm`, but acknowledges nothing. It
+            // must time out, so this response counts only if the follower has caught up.
             if follower.acked() == Some(end) {
                 follower.last_response_ms = now;
             }
@@ -514,8 +487,7 @@ impl<T> Owner<T> {
         }
     }
 
-    /// Makes the owner send a new `Follow` to a follower at once, because messages on the old
-    /// connection may be lost.
+    /// Schedules an immediate `Follow`, because messages on the old connection may have been lost.
     pub(super) fn connected(&mut self, now: Millis, node: Process) {
         for follower in self
             .followers
@@ -527,15 +499,16 @@ impl<T> Owner<T> {
         }
     }
 
-    /// Handles the report of a required replica that cannot follow. If the owner has not opened yet
-    /// and that replica continues its own, it takes the additional operations (rule 4). Returns an
-    /// incarnation that should own the partition instead, if that has committed operations which
-    /// this node lacks.
+    /// Handles the report of a required replica that cannot follow. If the partition is not open
+    /// yet and that replica extends this one, adopts its additional operations (rule 4).
+    ///
+    /// Returns the replica's incarnation if it should take over, because it has committed
+    /// operations that this node lacks.
     pub(super) fn handle_report(
         &mut self,
         now: Millis,
         from: Process,
-        report: &Report,
+        report: &ReportOf<S>,
     ) -> Option<Incarnation> {
         let follower = self.current_follower(from, report.attempt)?;
         follower.progress = Progress::Incompatible;
@@ -550,16 +523,15 @@ impl<T> Owner<T> {
         }
         self.replica
             .continue_with(now, &other.history, &report.operations);
-        // Begin this epoch again, after the new operations. That is safe although the followers
-        // were told an earlier start, because the epoch has had no operation and no reader yet.
+        // Restart this epoch after the adopted operations. The followers were told an earlier
+        // start, but this is safe because the epoch has had no operations or readers yet.
         self.replica.open(self.epoch, false);
         if self.replica.end() == end {
-            // The other replica no longer keeps the operations that this one lacks, so they were
-            // committed. This node's directory must be an old one that was restored without being
-            // declared.
+            // The other replica no longer retains the missing operations, so they were committed.
+            // This node must be running on a stale directory from an undeclared restore.
             return (!other.has_gap()).then_some(incarnation);
         }
-        self.member_log = MemberLog::new(self.replica.end());
+
         // The owner's history has changed, so all followers need a new `Follow`.
         for follower in &mut self.followers {
             (
@@ -571,14 +543,14 @@ impl<T> Owner<T> {
         None
     }
 
-    /// Sends the next chunk of what a follower lacks.
+    /// Handles [`ReplicaMessage::Fetch`].
     pub(super) fn send_chunk(
         &mut self,
-        step: &mut Step<'_, T>,
+        step: &mut Step<'_, S, T>,
         to: Process,
         attempt: Attempt,
         id: u32,
-        start: Option<Box<TransferStart>>,
+        start: Option<Box<TransferStart<CursorOf<S>>>>,
     ) {
         let mut followers = self
             .followers
@@ -587,24 +559,30 @@ impl<T> Owner<T> {
         let follower =
             followers.find(|follower| follower.process == to && follower.attempt == attempt);
         let chunk = follower.and_then(|follower| {
+            let end = self.replica.end();
+            let mut space = ChunkSpace::new(step.chunk_bytes, start.is_some());
             if let Some(start) = start {
-                follower.transfer = Some(Box::new(OutgoingSnapshot::new(&self.replica, *start)));
+                follower.transfer = Some(Box::new(self.replica.begin_snapshot(end, *start)));
             }
-            let chunk = follower
-                .transfer
-                .as_mut()?
-                .next_chunk(step, id, &self.replica);
-            follower.transfer.take_if(|_| chunk.is_last);
-            Some(Box::new(chunk))
+            let snapshot = follower.transfer.as_mut()?;
+            let content = self.replica.next_chunk(snapshot, step.now, end, &mut space);
+            let is_last = !space.is_full();
+            follower.transfer.take_if(|_| is_last);
+            Some(Box::new(SnapshotChunk {
+                id,
+                end,
+                content,
+                is_last,
+            }))
         });
         step.send(to, ReplicaMessage::Snapshot(chunk));
     }
 
-    /// Tells a node to drop its replica, if the desired ones are in sync and the owner does not
-    /// count on this one (rule 6).
+    /// Tells a node to drop its replica if all desired replicas are in sync and this one is neither
+    /// required nor desired (rule 6).
     pub(super) fn release(
         &mut self,
-        step: &mut Step<'_, T>,
+        step: &mut Step<'_, S, T>,
         entry: &Entry,
         fencing: &mut Fencing,
         node: Process,
@@ -614,18 +592,17 @@ impl<T> Owner<T> {
         if !is_needed && step.are_desired_in_sync(entry) && !step.desired().contains(&node) {
             self.followers.retain(|follower| follower.process != node);
             self.flushes.remove_node(node);
-            let command = fencing.issue(step, self.epoch);
-            step.send(node, ReplicaMessage::Drop(command));
+            let token = fencing.issue(step, self.epoch);
+            step.send(node, ReplicaMessage::Drop(token));
         }
     }
 
-    // ---- time and members ------------------------------------------------------------------------
+    // ---- Membership and time --------------------------------------------------------------------
 
-    /// Does the work that is due. Returns what the owner would propose now, if it has no proposal
-    /// open.
+    /// Performs any work that is due. Returns the change to propose if no proposal is pending.
     pub(super) fn advance(
         &mut self,
-        step: &mut Step<'_, T>,
+        step: &mut Step<'_, S, T>,
         entry: &Entry,
         fencing: &mut Fencing,
     ) -> Option<EntryChangeKind> {
@@ -638,7 +615,7 @@ impl<T> Owner<T> {
         let unavailable: Vec<Process> = failing
             .chain(self.backoff.iter().map(|(node, _)| *node))
             .collect();
-        // The ring's next node replaces one that does not answer.
+        // The next node on the ring replaces an unresponsive one.
         let targets = step.desired_without(&unavailable);
         self.desired_followers = targets.len().saturating_sub(1);
         for member in step.others() {
@@ -670,27 +647,27 @@ impl<T> Owner<T> {
             targets: &targets,
             committed: self.committed.unwrap_or(self.replica.end()),
         };
-        let listed = next_replica_set(step, inputs).filter(|_| !self.has_unwritten_loss());
+        let listed = next_replica_set(step, &inputs).filter(|_| !self.has_unwritten_loss());
         let listed = listed.map(EntryChangeKind::SetReplicas);
         let successor = if step.intent_of(self.me) == Intent::Stay {
             let is_ready = unavailable.is_empty() && step.are_desired_in_sync(entry);
             step.first().filter(|first| is_ready && *first != self.me)
         } else {
-            // A node that drains or stands aside does not wait until all desired replicas are in
-            // sync. If it is restarting, its temporary replicas may never be filled.
+            // A draining or excluded node does not wait for all desired replicas to be in sync. If
+            // it is restarting, the temporary replicas may never be backfilled.
             let mut candidates = step.eligible_owners(entry);
             let candidate = candidates.find(|candidate| !unavailable.contains(&candidate.process));
             candidate.map(|candidate| candidate.incarnation)
         };
-        // Only one proposal can be open, and a change of the listed replicas goes first.
+        // Only one proposal can be pending, and a replica set change takes priority.
         let successor = successor.filter(|_| listed.is_none() && self.is_available());
         let successor = self.prepare_handoff(step.now, successor);
         listed.or(successor.map(EntryChangeKind::HandOver))
     }
 
-    /// Returns true while this epoch follows a loss and the owner's disk does not have its replica
-    /// yet. After a crash now, this node would go on from another state, which a replica that it
-    /// had listed meanwhile would contradict.
+    /// Returns whether this epoch follows a loss and the owner's replica is not on disk yet. After
+    /// a crash, this node would resume from a different state, which would conflict with any
+    /// replica that it had listed in the meantime.
     fn has_unwritten_loss(&self) -> bool {
         let is_unwritten = |disk: &StrictDisk| disk.written < self.replica.end();
         self.committed.is_none()
@@ -698,9 +675,9 @@ impl<T> Owner<T> {
             && self.disk.as_ref().is_some_and(is_unwritten)
     }
 
-    /// Forgets the followers that are dead. Also forgets those that fail, stand aside or are about
-    /// to stop, unless they are required. A failing one is then left out for [`RETRY_MS`].
-    fn drop_failing_followers(&mut self, step: &mut Step<'_, T>) {
+    /// Removes dead followers, and unless they are required, those that are failing, excluded or
+    /// about to stop. A failing follower is not retried for [`RETRY_MS`].
+    fn drop_failing_followers(&mut self, step: &mut Step<'_, S, T>) {
         let now = step.now;
         let end = self.replica.end();
         self.backoff
@@ -730,11 +707,10 @@ impl<T> Owner<T> {
         });
     }
 
-    /// Sends a follower what is due: a new `Follow`, or the commit offset if no operation has
-    /// carried it for a while.
+    /// Sends a follower a new `Follow` if one is due, or else the commit offset if it is lagging.
     fn send_due(
         &mut self,
-        step: &mut Step<'_, T>,
+        step: &mut Step<'_, S, T>,
         entry: &Entry,
         fencing: &mut Fencing,
         index: usize,
@@ -746,8 +722,8 @@ impl<T> Owner<T> {
             Progress::NeedsFollow => {
                 follower.attempt == 0 || step.now >= follower.follow_sent_ms + FOLLOW_RETRY_MS
             }
-            // Repeat the command to a silent follower now and then: if its disk failed for a while,
-            // its acknowledgment was dropped.
+            // Periodically resend `Follow` to an unresponsive follower, whose acknowledgment may
+            // have been dropped during a disk failure.
             _ => {
                 follower.is_failing(step)
                     && step.now >= follower.follow_sent_ms.max(follower.last_response_ms) + RETRY_MS
@@ -769,10 +745,11 @@ impl<T> Owner<T> {
         }
     }
 
-    /// Begins to replicate anew, with all operations that are not known to be committed.
+    /// Restarts replication under a new token, and resends every operation that is not known to be
+    /// committed.
     fn send_follow(
         &mut self,
-        step: &mut Step<'_, T>,
+        step: &mut Step<'_, S, T>,
         entry: &Entry,
         fencing: &mut Fencing,
         index: usize,
@@ -791,10 +768,10 @@ impl<T> Owner<T> {
         let history = self.replica.history().clone();
         let start = self.replica.retained_from();
         let opened = history.0.last().map_or(0, |epoch| epoch.first - 1);
-        let is_earlier = |retained: &&RetainedOperation| retained.before < opened;
-        let command = fencing.issue(step, self.epoch);
+        let is_earlier = |retained: &&RetainedOperation<S::Operation>| retained.before < opened;
+        let token = fencing.issue(step, self.epoch);
         let follow = Follow {
-            command,
+            token,
             history,
             start,
             earlier: self
@@ -803,10 +780,10 @@ impl<T> Owner<T> {
                 .take_while(is_earlier)
                 .cloned()
                 .collect(),
-            expired: self.replica.expired.offset,
+            horizon: self.replica.horizon(),
             if_behind,
         };
-        (follower.attempt, follower.progress) = (command.attempt, Progress::Pending);
+        (follower.attempt, follower.progress) = (token.attempt, Progress::Pending);
         (follower.follow_sent_ms, follower.round_at_follow) = (step.now, self.round);
         (follower.sent_committed, follower.transfer) = (0, None);
         step.send(follower.process, ReplicaMessage::Follow(Box::new(follow)));
@@ -815,9 +792,9 @@ impl<T> Owner<T> {
         }
     }
 
-    /// Tracks whether commits are possible. After [`STALLED_MS`] without that, all waiters get an
-    /// unknown outcome, so that they cannot pile up.
-    fn note_stall(&mut self, step: &mut Step<'_, T>) {
+    /// Tracks whether commits are stalled. After [`STALLED_MS`], abandons all waiters so that they
+    /// cannot pile up.
+    fn note_stall(&mut self, step: &mut Step<'_, S, T>) {
         let works = |incarnation: &Incarnation| {
             self.follower(*incarnation)
                 .is_some_and(|follower| !follower.is_failing(step))
@@ -829,17 +806,16 @@ impl<T> Owner<T> {
         }
     }
 
-    /// Prepares the handoff to `to`, if there is one. After [`SETTLED_MS`] the owner stops
-    /// accepting messages. Returns `to` once all operations are committed.
+    /// Prepares a handoff to `to`, if any. Pauses writes after [`SETTLED_MS`], and returns `to`
+    /// once all operations have committed.
     fn prepare_handoff(&mut self, now: Millis, to: Option<Incarnation>) -> Option<Incarnation> {
         if to.is_none()
             || self
                 .ready_since
                 .is_some_and(|since| now > since + SETTLED_MS + HANDOFF_TIMEOUT_MS)
         {
-            // There is no successor, or the followers or the coordinator are too slow: accept
-            // messages again. That is allowed, because a change of owner is safe at any time. The
-            // pause only spares senders a repeat.
+            // There is no successor, or the followers or the coordinator are too slow, so resume
+            // writes. Ownership can safely change at any time; the pause only avoids retries.
             self.ready_since = None;
         }
         let ready_since = to.map(|_| *self.ready_since.get_or_insert(now));

@@ -4,23 +4,23 @@
 //! A node whose own map is outdated fetches this table from a peer.
 
 use indexmap::IndexSet;
-use ringpost_chat::Process;
+use ringpost_cluster::epoch::Process;
 use ringpost_cluster::map::{PartitionMap, Stamp};
 use ringpost_cluster::ring::PartitionId;
+use serde::{Deserialize, Serialize};
 
-/// The owner of each partition according to some committed map. It only decides where requests go,
-/// and gives no node a role in replication.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The owner of each partition according to some committed map. It is used only for routing, and
+/// gives no node a role in replication.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnerTable {
     /// See [`Self::version_of`].
     pub version: Stamp,
     pub processes: Vec<Process>,
-    /// For each partition, an index into `processes`. It is out of range if there is no owner.
+    /// For each partition, an index into `processes`, which is out of range if there is no owner.
     pub indexes: Vec<u32>,
 }
 
 impl OwnerTable {
-    /// Extracts the owners from a map.
     pub fn new(map: &PartitionMap) -> Self {
         let mut processes = IndexSet::new();
         let indexes = map.entries.all.iter().map(|entry| {
@@ -38,7 +38,7 @@ impl OwnerTable {
         }
     }
 
-    /// Returns the stamp of a map's last election. Maps with the same one have the same owners.
+    /// Returns the stamp of a map's last election. Maps with the same version have the same owners.
     pub fn version_of(map: &PartitionMap) -> Stamp {
         Stamp {
             index: map.entries.last_election,

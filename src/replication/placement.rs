@@ -6,30 +6,28 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use ringpost_base::config::MinCopies;
 use ringpost_base::id::ZoneName;
-use ringpost_chat::Process;
+use ringpost_cluster::epoch::Process;
 use ringpost_cluster::map::{DirectoryId, Incarnation, MapState};
 use ringpost_cluster::ring::view::{Intent, Member, MemberState, View};
 use ringpost_cluster::ring::{PartitionId, Partitions};
 
-use super::owner_table::OwnerTable;
-use super::step::IncarnationStatus;
+use crate::owner_table::OwnerTable;
+use crate::step::IncarnationStatus;
 
-/// The owners of all partitions, as this node knows them. Every message reads the table without a
-/// lock.
+/// This node's routing table of partition owners. It is lock-free because every request reads it.
 #[derive(Debug)]
 pub struct Owners {
-    /// The partitions of the cluster. The table has an entry for each.
     pub partitions: Partitions,
     table: Box<[AtomicU64]>,
 }
 
-/// Packs a process into one number. The lowest bit stays free.
+/// Packs a process into one word, leaving the lowest bit free for the ready flag.
 fn fingerprint(process: Process) -> u64 {
     (process.started_ms.rotate_left(22) ^ u64::from(process.id)) << 1
 }
 
 impl Owners {
-    /// Creates a table in which no owner is known.
+    /// Creates a table with no known owners.
     pub fn new(partitions: Partitions) -> Self {
         Self {
             partitions,
@@ -37,63 +35,59 @@ impl Owners {
         }
     }
 
-    /// Sets the owner of a partition. `is_ready` means that requests are routed to this node, and
-    /// that it knows all readers.
+    /// Sets a partition's owner and whether it [is ready](Self::is_ready).
     pub(super) fn set(&self, partition: PartitionId, owner: Option<Process>, is_ready: bool) {
         let owner = owner.map_or(0, fingerprint);
         self.table[partition.get()].store(owner | u64::from(is_ready), Ordering::Relaxed);
     }
 
-    /// Returns true if requests for the partition are routed to this node, and it knows all
-    /// readers.
+    /// Returns whether the partition is routed to this node and all of its readers have registered.
     pub fn is_ready(&self, partition: PartitionId) -> bool {
         self.table[partition.get()].load(Ordering::Relaxed) & 1 == 1
     }
 }
 
-/// The members of one [`View`] and of one map as processes. It is computed once for both, and must
-/// be used only with that view.
+/// The processes of one [`View`] and one map. It is computed once per pair, and must be used only
+/// with that view.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Placement {
-    /// Processes in the order of the view's members.
+    /// In the order of the view's members.
     pub(super) processes: Vec<Process>,
-    /// For each of them: whether it lives and has joined the map.
+    /// Whether each of `processes` is up and has joined the map.
     has_joined: Vec<bool>,
-    /// The name of the map's generation.
+    /// Identifies the map generation.
     pub(super) map: u64,
-    /// The owners from a peer's map, while that is newer than this node's. Routing follows them.
+    /// The owners from a peer's map, which routing uses while that map is newer than this node's.
     pub newer_owners: Option<Arc<OwnerTable>>,
     /// This node's incarnation, once it has joined.
     pub(super) me: Option<Incarnation>,
     /// The members of the map.
     pub(super) incarnations: Vec<IncarnationStatus>,
     pub(super) missing: Vec<DirectoryId>,
-    /// This process. Gossip raises its generation if the clock was set back since the last start.
+    /// This process. Gossip raises its generation if the clock has gone back since the last start.
     pub(super) process: Option<Process>,
     /// See [`MapState::maps_abandoned`].
     pub(super) maps_abandoned: u32,
-    /// The live members that are off the ring but still keep their replicas, because they drain or
+    /// The live members that are off the ring but keep their replicas, because they are draining or
     /// cannot be replaced.
     draining: Vec<Process>,
-    /// Number of the map's members, without those that are leaving.
+    /// The number of map members that are not leaving.
     pub staying: usize,
-    /// Number of the map's members that are not live.
+    /// The number of map members that are down.
     pub absent: usize,
-    /// A majority of the voters is live.
+    /// A quorum of the voters is up.
     pub sees_majority: bool,
     pub(super) awaits_leases: bool,
-    /// Number of other live members that can store a message: those that do not refuse replicas.
+    /// The number of other live members that can store writes, meaning that they accept replicas.
     pub(super) storing_peers: usize,
     /// The zones of the live members that have one.
     pub(super) zones: Vec<(Process, ZoneName)>,
-    /// Number of nodes that should hold a partition, its owner included.
     pub(super) replicas: usize,
-    /// Fingerprints of live processes with their indexes among the members.
+    /// The fingerprints of the live processes, each with its index in the view's members.
     sorted: Vec<(u64, usize)>,
 }
 
 impl Placement {
-    /// Computes the processes of a view and a map.
     pub fn new(view: &View, map_state: &MapState) -> Self {
         let map = &map_state.map;
         let live = |node| {
@@ -121,8 +115,8 @@ impl Placement {
             awaits_leases: map.awaits_leases.is_some(),
             ..Self::default()
         };
-        // Gossip counts a new node before it has joined the map. Until enough steady nodes have
-        // joined, a node that stands aside keeps its replicas, as in a drain.
+        // Gossip counts a new node before it has joined the map. Until enough stable nodes have
+        // joined, an excluded node keeps its replicas, as in a drain.
         let stable = map.members.iter().filter(|(node, joined)| {
             view.member(node).is_some_and(|member| {
                 let has_joined = joined.has_joined && member.generation == joined.process;
@@ -166,8 +160,7 @@ impl Placement {
             all.zones
                 .extend(member.zone.clone().map(|zone| (process, zone)));
             all.sorted.push((fingerprint(process), index));
-            // The nodes differ in `--replicas` during a rolling change of it. The highest value
-            // counts.
+            // Nodes disagree on `--replicas` while a change is rolled out. The highest value wins.
             all.replicas = all.replicas.max(member.replicas.into());
             if member.rejects_replicas() {
                 continue;
@@ -182,19 +175,24 @@ impl Placement {
         all
     }
 
+    /// Returns the number of nodes that should hold a partition, including its owner.
+    pub fn replicas(&self) -> usize {
+        self.replicas
+    }
+
     /// Returns the number of live members.
     pub fn live(&self) -> usize {
         self.sorted.len()
     }
 
-    /// Returns the number of replicas that a message needs under this setting.
+    /// Returns the number of replicas that a write requires under `setting`.
     pub fn min_copies(&self, setting: MinCopies) -> usize {
         setting.effective(self.staying, self.replicas)
     }
 
-    /// Returns the ring's order of preference for a partition, among the nodes that have joined the
-    /// map. Draining nodes come last, so that they keep a replica while too few other nodes live.
-    /// The first `replicas` nodes should hold the partition.
+    /// Returns a partition's preference list, restricted to the nodes that have joined the map. The
+    /// first `replicas` nodes should hold the partition. Draining nodes come last, so that they
+    /// keep a replica if too few other nodes are up.
     pub(super) fn preference(&self, view: &View, partition: PartitionId) -> Vec<Process> {
         let joined = view
             .preference_indexes(partition)
@@ -206,15 +204,14 @@ impl Placement {
         order
     }
 
-    /// Returns the member that is this process, or `None` if the view has no such member or another
+    /// Returns the member for `process`, or `None` if the view lacks that node or has a different
     /// generation of it.
     pub fn member<'a>(&self, view: &'a View, process: Process) -> Option<&'a Member> {
         let index = self.processes.iter().position(|known| *known == process)?;
         view.members.get(index)
     }
 
-    /// Returns the owner of a partition, or the ring's first node while the map gives no owner that
-    /// lives.
+    /// Returns a partition's owner, or the ring's first node if the map names no live owner.
     pub fn owner<'a>(
         &self,
         view: &'a View,
@@ -224,7 +221,7 @@ impl Placement {
         view.members.get(self.owner_index(view, owners, partition)?)
     }
 
-    /// Like [`Self::owner`], as an index of the view's members.
+    /// Like [`Self::owner`], but returns an index into the view's members.
     pub fn owner_index(
         &self,
         view: &View,
@@ -238,3 +235,6 @@ impl Placement {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -11,30 +11,33 @@
 
 use std::collections::BTreeMap;
 
-use ringpost_chat::{Millis, Offset, PartitionLog, Position, Process, ReplicaExtent};
+use ringpost_cluster::epoch::{Offset, Process};
 use ringpost_cluster::map::{Entry, EntryChangeKind, Incarnation};
 
-use super::fencing::Fencing;
-use super::message::{Attempt, ReplicaMessage, Report};
-use super::replica::LocalReplicas;
-use super::step::{IncarnationStatus, Members, Output, Step};
+use crate::fencing::Fencing;
+use crate::history::{Position, ReplicaExtent};
+use crate::local::LocalReplicas;
+use crate::message::{Attempt, ReplicaMessage, Report, ReportOf};
+use crate::replica::Replica;
+use crate::state_machine::{Millis, StateMachine};
+use crate::step::{IncarnationStatus, Members, Output, Step};
 
-/// Interval at which a member is asked again. A new connection triggers it at once.
+/// Interval at which a query is resent. A reconnect resends it immediately.
 const QUERY_RETRY_MS: Millis = 1000;
-/// Time to wait for the report of a member that the entry does not mention.
+/// How long to wait for the report of a member that the entry does not mention.
 const REPORT_TIMEOUT_MS: Millis = 4000;
 
 /// The state of the `Query` to one member.
 #[derive(Debug)]
-struct QueryState {
-    /// The first attempt whose answer counts. Later ones only repeat the question.
+struct QueryState<S: StateMachine> {
+    /// The earliest attempt whose response is valid. Later attempts are retries of the same query.
     attempt: Attempt,
     since: Millis,
     sent_ms: Option<Millis>,
-    report: Option<Report>,
+    report: Option<ReportOf<S>>,
 }
 
-impl QueryState {
+impl<S: StateMachine> QueryState<S> {
     fn new(now: Millis, attempt: Attempt) -> Self {
         Self {
             attempt,
@@ -45,7 +48,6 @@ impl QueryState {
     }
 }
 
-/// A replica that a member has reported.
 #[derive(Debug, Clone, Copy)]
 struct ReportedReplica<'a> {
     member: &'a IncarnationStatus,
@@ -53,21 +55,20 @@ struct ReportedReplica<'a> {
     is_former: bool,
 }
 
-/// The decision that follows from the reports so far.
+/// What to do based on the reports so far.
 #[derive(Debug)]
 enum Decision {
     Wait,
     /// This member has a better replica than this node.
     HandOver(Incarnation),
-    /// This node goes on, from its present replica or from its former one.
+    /// This node continues from its current or former replica.
     Resume {
         from_former: bool,
         is_loss: bool,
     },
 }
 
-/// Whether this node's disk has the rebuilt replica, up to which position. That matters only under
-/// `--sync always`.
+/// Whether the rebuilt replica is on disk through a position. Used only under `--sync always`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OnDisk {
     No,
@@ -75,18 +76,18 @@ enum OnDisk {
     Yes(Position),
 }
 
-/// The state of one attempt to rebuild a partition, for one epoch.
+/// A rebuilding owner's state for one epoch.
 #[derive(Debug)]
-pub(super) struct Rebuild {
-    queries: BTreeMap<Process, QueryState>,
+pub(super) struct Rebuild<S: StateMachine> {
+    queries: BTreeMap<Process, QueryState<S>>,
     on_disk: OnDisk,
-    /// The operations of others go to this node's former replica, which replaces the present one
-    /// once the loss is decided.
+    /// Other nodes' operations are applied to the former replica, which replaces the current one
+    /// once the map has recorded the loss.
     extends_former: bool,
 }
 
-impl Rebuild {
-    /// Begins without a report. [`Self::advance`] has to follow.
+impl<S: StateMachine> Rebuild<S> {
+    /// Starts a rebuild. Call [`Self::advance`] afterward.
     pub(super) fn new() -> Self {
         Self {
             queries: BTreeMap::new(),
@@ -95,35 +96,34 @@ impl Rebuild {
         }
     }
 
-    /// Asks a member again soon, unless it has answered.
+    /// Schedules an immediate retry of the query to `node`, unless it has already responded.
     pub(super) fn connected(&mut self, node: Process) {
         if let Some(query) = self.queries.get_mut(&node) {
             query.sent_ms = None;
         }
     }
 
-    /// Takes a member's answer.
-    pub(super) fn handle_report(&mut self, from: Process, report: Report) {
+    pub(super) fn handle_report(&mut self, from: Process, report: ReportOf<S>) {
         let query = self.queries.get_mut(&from);
         if let Some(query) = query.filter(|query| report.attempt >= query.attempt) {
             query.report = Some(report);
         }
     }
 
-    /// See [`super::Partition::written`].
+    /// See [`Partition::written`](crate::Partition::written).
     pub(super) fn written(&mut self, through: Position) {
         if self.on_disk == OnDisk::Pending(through) {
             self.on_disk = OnDisk::Yes(through);
         }
     }
 
-    /// Does what has become possible. Returns what this node proposes, once it knows.
+    /// Makes as much progress as possible, and returns the change to propose once it is decided.
     pub(super) fn advance<T>(
         &mut self,
-        step: &mut Step<'_, T>,
+        step: &mut Step<'_, S, T>,
         entry: &Entry,
         fencing: &mut Fencing,
-        local: &mut LocalReplicas,
+        local: &mut LocalReplicas<S>,
     ) -> Option<EntryChangeKind> {
         self.send_queries(step, entry, fencing, local);
         let own = local.report(0, Offset::MAX);
@@ -135,20 +135,20 @@ impl Rebuild {
                 is_loss,
             } => (from_former, is_loss),
         };
-        // Without a loss only a temporary replica's operations may be taken. Those of another
-        // replica could contradict them.
+        // Unless there is a loss, adopt operations only from temporary replicas. Those of other
+        // replicas could conflict with them.
         let is_source = |incarnation| is_loss || entry.lists(incarnation);
         if let Some(former) = local.former.as_mut().filter(|_| from_former) {
-            // The present replica will be replaced by the former one, so the former one takes its
-            // operations first.
+            // The former replica will replace the current one, so it must adopt its operations
+            // first.
             let is_taken = step.me.is_some_and(is_source) && is_continued(former, &own);
             if let Some(replica) = local.current.as_ref().filter(|_| is_taken) {
                 let retained: Vec<_> = replica.retained_after(former.end()).cloned().collect();
                 former.continue_with(step.now, replica.history(), &retained);
             }
-            // After a loss the replicas are swapped only when the map has recorded it. Until then
-            // the present replica may be a listed temporary replica. A former replica in its place
-            // would pass for that temporary replica by rule 9, and the loss would not be marked.
+            // After a loss, swap the replicas only once the map has recorded it. Until then, the
+            // current replica may be a listed temporary replica. The former replica would be
+            // mistaken for it under rule 9, and the loss would go unrecorded.
             if !is_loss {
                 local.current = local.former.take();
             }
@@ -166,8 +166,8 @@ impl Rebuild {
             epoch: entry.epoch,
             offset: self.chosen(local).map_or(0, |replica| replica.end()),
         };
-        // Propose the replica only when it is on disk. After a crash this node would return as the
-        // same incarnation, and the map would have it as the only in-sync replica.
+        // Propose the replica only once it is on disk. After a crash, this node would return as the
+        // same incarnation, which the map would list as the only in-sync replica.
         let is_strict = local
             .journal
             .as_ref()
@@ -181,8 +181,8 @@ impl Rebuild {
         Some(EntryChangeKind::Rebuilt { is_loss })
     }
 
-    /// Returns the replica from which this node would go on.
-    fn chosen<'a>(&self, local: &'a mut LocalReplicas) -> Option<&'a mut PartitionLog> {
+    /// Returns the replica that this node would continue from.
+    fn chosen<'a>(&self, local: &'a mut LocalReplicas<S>) -> Option<&'a mut Replica<S>> {
         if self.extends_former {
             local.former.as_deref_mut()
         } else {
@@ -190,13 +190,13 @@ impl Rebuild {
         }
     }
 
-    /// Asks the live members that may have a replica and have not answered.
+    /// Queries the live members that may have a replica and have not responded.
     fn send_queries<T>(
         &mut self,
-        step: &mut Step<'_, T>,
+        step: &mut Step<'_, S, T>,
         entry: &Entry,
         fencing: &mut Fencing,
-        local: &mut LocalReplicas,
+        local: &mut LocalReplicas<S>,
     ) {
         let now = step.now;
         let after = self.chosen(local).map_or(0, |replica| replica.end());
@@ -215,18 +215,18 @@ impl Rebuild {
                     .is_none_or(|sent_ms| now >= sent_ms + QUERY_RETRY_MS)
             {
                 query.sent_ms = Some(now);
-                let command = fencing.issue(step, entry.epoch);
-                step.send(member.process, ReplicaMessage::Query { command, after });
+                let token = fencing.issue(step, entry.epoch);
+                step.send(member.process, ReplicaMessage::Query { token, after });
             }
         }
     }
 
-    /// Applies the operations of the source that continues `replica` furthest. Returns false if that
-    /// source has more operations than its report had space for, and has to be asked again.
+    /// Applies the operations of the source that extends `replica` the furthest. Returns `false` if
+    /// they did not all fit in its report, in which case it must be queried again.
     fn adopt_operations(
         &mut self,
         now: Millis,
-        replica: &mut PartitionLog,
+        replica: &mut Replica<S>,
         sources: &[Process],
     ) -> bool {
         let continuing = sources.iter().filter_map(|node| {
@@ -247,8 +247,8 @@ impl Rebuild {
         has_all
     }
 
-    /// Decides from the reports so far. `own` describes the replicas of this node.
-    fn decide(&self, members: &Members<'_>, entry: &Entry, own: &Report) -> Decision {
+    /// Decides based on the reports so far. `own` describes this node's replicas.
+    fn decide(&self, members: &Members<'_>, entry: &Entry, own: &ReportOf<S>) -> Decision {
         let report_of = |member: &IncarnationStatus| match self.queries.get(&member.process) {
             _ if Some(member.incarnation) == members.me => Some(own),
             query => query?.report.as_ref(),
@@ -277,13 +277,13 @@ impl Rebuild {
             },
         };
 
-        // Rule 9: a complete replica and the operations of a temporary replica are the whole
+        // Rule 9: a complete replica plus a temporary replica's operations make up the whole
         // partition.
         let temp_replicas = reports.filter(|(member, _)| entry.lists(member.incarnation));
         let is_sufficient = |found: &ReportedReplica<'_>| {
-            // A node that goes on from its former replica gives up its present one. If that is a
-            // temporary replica, the former replica must reach up to this very temporary replica,
-            // so that none of its operations is lost.
+            // A node that continues from its former replica discards its current one. If that is a
+            // temporary replica, the former replica must extend to that particular one, so that
+            // none of its operations are lost.
             let is_witness = |member: &IncarnationStatus| {
                 !entry.lists(found.member.incarnation)
                     || member.incarnation == found.member.incarnation
@@ -299,8 +299,7 @@ impl Rebuild {
             return decision(Some(best), false);
         }
 
-        // Rule 10: the partition goes on with a loss, but only when no better replica can appear
-        // any more.
+        // Rule 10: continue with a loss, but only once no better replica can appear.
         let is_awaited = |member: &IncarnationStatus| match self.queries.get(&member.process) {
             _ if report_of(member).is_some() => false,
             _ if entry.mentions(&member.node) => true,
@@ -325,14 +324,14 @@ impl Rebuild {
     }
 }
 
-/// Returns false for a member that is known to have no replica of a partition. This lets a new
-/// cluster begin without any queries.
+/// Returns `false` if a member is known to have no replica, which lets a new cluster start without
+/// any queries.
 fn may_have_replica(entry: &Entry, member: &IncarnationStatus) -> bool {
     entry.has_history || member.had_replicas
 }
 
-/// Returns true if a replica has all operations of the reported one, or can take them from it.
-fn reaches(extent: &ReplicaExtent, report: &Report) -> bool {
+/// Returns whether `extent` has all of the reported replica's operations, or can adopt them.
+fn reaches<O>(extent: &ReplicaExtent, report: &Report<O>) -> bool {
     let Some(other) = &report.current else {
         return false;
     };
@@ -341,8 +340,8 @@ fn reaches(extent: &ReplicaExtent, report: &Report) -> bool {
     can_take || other.history.is_prefix_of(&extent.history)
 }
 
-/// Returns true if the operations that the reported replica keeps continue this one.
-fn is_continued(replica: &PartitionLog, report: &Report) -> bool {
+/// Returns whether the reported replica's retained operations extend `replica`.
+fn is_continued<S: StateMachine>(replica: &Replica<S>, report: &ReportOf<S>) -> bool {
     let other = report.current.as_ref();
     report.retained_from <= replica.end()
         && other.is_some_and(|other| replica.history().is_prefix_of(&other.history))

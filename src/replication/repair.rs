@@ -4,40 +4,40 @@
 //! therefore accepts new operations immediately, but waits for `--repair-after` before fetching
 //! older data. Elasticsearch calls this *delayed allocation*.
 
-use ringpost_chat::{Millis, PartitionLog};
 use ringpost_cluster::map::{Entry, ListedReplica};
 use ringpost_cluster::ring::view::Intent;
 
-use super::step::{IncarnationStatus, Members};
+use crate::replica::Replica;
+use crate::state_machine::{Millis, StateMachine};
+use crate::step::{IncarnationStatus, Members};
 
-/// The default of `--repair-after` for a node with a data directory: the restart of a process or a
-/// pod.
+/// The default `--repair-after` for a node with a data directory. It covers a process or pod
+/// restart.
 const WITH_DISK_MS: Millis = 60_000;
-/// The same for a node without one, which has its data only if it was paused or cut off.
+/// The default for a diskless node, which keeps its data only if it was paused or cut off.
 const WITHOUT_DISK_MS: Millis = 10_000;
-/// A replica waits only while the operations that it keeps for the absent node are smaller than
-/// this, in bytes. A node stands in for thousands of partitions, and the budget does not count
-/// these operations.
+/// The delay ends early once the operations retained for the absent node exceed this size. A node
+/// can hold thousands of temporary replicas, and no memory budget covers these operations.
 const RETAINED_BYTES_MAX: usize = 256 * 1024;
 
-/// How long a replica with a gap has put off fetching its old data.
+/// The state of the delay before an incomplete replica is backfilled.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum RepairDelay {
     #[default]
     NotStarted,
-    /// The wait began at this time. It does not restart if the absent node comes back and goes
+    /// The delay started at this time. It does not restart if the absent node returns and fails
     /// again, because a crash loop would then prevent the repair.
     Since(Millis),
     Elapsed,
 }
 
 impl RepairDelay {
-    /// Begins or ends the wait if that is due. Returns true if the replica should fetch now.
-    pub(super) fn advance(
+    /// Starts or ends the delay as appropriate, and returns whether the backfill should start.
+    pub(super) fn advance<S: StateMachine>(
         &mut self,
         members: &Members<'_>,
         entry: &Entry,
-        replica: &PartitionLog,
+        replica: &Replica<S>,
     ) -> bool {
         let since = match *self {
             Self::NotStarted => members.now,
@@ -59,7 +59,7 @@ impl RepairDelay {
         {
             Self::Elapsed
         } else if expected.iter().all(|member| member.intent.is_restart()) {
-            // The nodes still drain. The time counts from when they have stopped.
+            // The nodes are still draining, and the delay starts only once they have stopped.
             *self
         } else {
             Self::Since(since)
@@ -69,22 +69,22 @@ impl RepairDelay {
 }
 
 /// Returns the absent members whose return would make this node's replica unnecessary. If there are
-/// none, the replica should fetch its old data now.
+/// none, the backfill should start immediately.
 fn expected_back<'a>(members: &Members<'a>, entry: &Entry) -> Vec<&'a IncarnationStatus> {
     let Some(me) = members.me.and_then(|me| members.of_incarnation(me)) else {
         return Vec::new();
     };
-    // Fetch at once if a drain waits for this replica: it replaces the replica of a node that
-    // leaves for good, or no node that stays has a complete replica.
+    // Do not delay if a drain is waiting for this replica, either because it replaces a node that
+    // is leaving permanently or because no remaining node has a complete replica.
     let leaves = |replica: &ListedReplica| members.intent_of(replica.incarnation) == Intent::Leave;
     let is_awaited =
         entry.listed.iter().any(leaves) || members.eligible_owners(entry).next().is_none();
-    // Also fetch at once if this node is itself one that has come back, because it lacks little.
+    // Do not delay on a returning node either, because it has little to fetch.
     if is_awaited || entry.has_former(&me.node) {
         return Vec::new();
     }
-    // If the ring does not want this node, it stands in for a live node that is too slow or still
-    // catches up. That node is expected back, too.
+    // If this node is not a desired replica, it is substituting for a live node that is slow or
+    // still catching up. That node is also expected back.
     let is_desired = members.desired().contains(&me.process);
     let is_away = |member: &&IncarnationStatus| {
         let is_off_ring = member.intent.is_restart() || member.intent == Intent::Excluded;

@@ -1,582 +1,403 @@
-//! The follower side of replication: applies the owner's operations and backfills missing data.
-//!
-//! A node holds up to two replicas of a partition. The *current* replica receives new operations.
-//! After a reset, the node also keeps its *former* replica until the current one is complete (rule
-//! 8 of `docs/concepts/replication.md`).
+//! [`Replica`], which pairs a [`StateMachine`] with its position in the partition's history.
 
+use std::ops::Deref;
 use std::sync::Arc;
 
-use ringpost_chat::{
-    Budget, Journal, Millis, Offset, Operation, PartitionLog, Process, RetainedOperation,
-};
-use ringpost_cluster::map::Entry;
+use ringpost_cluster::epoch::{EpochId, Offset};
 use ringpost_cluster::ring::PartitionId;
 
-use super::message::{
-    Attempt, Follow, IfBehind, ReplicaMessage, Report, SnapshotChunk, TransferStart,
+use crate::history::{History, ReplicaExtent};
+use crate::journal::{
+    ChangeOf, Journal, JournalRecord, RecordLocation, RecordOf, Recorder, ReplicaChange,
 };
-use super::repair::RepairDelay;
-use super::step::{Members, Output, Step};
-use super::transfers::{ChunkPriority, first_chunk_bytes};
+use crate::retained::{RetainedOperation, RetainedOperations};
+use crate::snapshot::ResumePoint;
+use crate::state_machine::{Applied, Chunk as _, CursorOf, Millis, Operation as _, StateMachine};
 
-/// Size after which a [`Report`] takes no further operation, in bytes.
-const REPORT_BYTES: usize = 256 * 1024;
+/// Target size of a checkpoint part. The item that reaches this size is still included.
+pub const PART_BYTES: usize = 256 * 1024;
+/// Maximum number of operations in one [`ReplicaChange::Retained`].
+const RETAINED_PER_CHANGE_MAX: usize = 16;
 
-/// The owner whose [`Follow`] this node has accepted last.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Following {
-    owner: Process,
-    attempt: Attempt,
-}
-
-/// The transfer of what is in the gap of a replica.
+/// One node's copy of a partition. It dereferences to its state.
+///
+/// A replica retains only its most recent operations, so one that falls further behind catches up
+/// from a snapshot. If the node has a data directory, every change is also added to the journal.
 #[derive(Debug)]
-struct Transfer {
-    /// The owner, or a temporary replica whose operations continue the former replica.
-    from: Process,
-    priority: ChunkPriority,
-    /// Id of the request that has no answer yet.
-    pending_id: Option<u32>,
+pub struct Replica<S: StateMachine> {
+    state: S,
+    extent: ReplicaExtent,
+    retained: RetainedOperations<S::Operation>,
+    /// How much of the gap has been backfilled, if there is one.
+    resume_point: Option<ResumePoint<CursorOf<S>>>,
+    recorder: Option<Recorder<S>>,
 }
 
-/// A node's replicas of one partition. While the node is the owner, `current` is in its `Owner`
-/// instead.
-#[derive(Debug)]
-pub(super) struct LocalReplicas {
-    budget: Arc<Budget>,
-    /// The journal for the disk, if there is one, and the partition's id.
-    pub(super) journal: Option<(Arc<Journal>, PartitionId)>,
-    pub(super) current: Option<Box<PartitionLog>>,
-    /// The replica that the node had before `current` was reset. It is dropped when `current` is
-    /// complete.
-    pub(super) former: Option<Box<PartitionLog>>,
-    following: Option<Following>,
-    /// The former replica may catch up from a temporary replica's operations: it fits the owner's
-    /// last command, and no such attempt has failed since.
-    may_recall: bool,
-    repair_delay: RepairDelay,
-    transfer: Option<Transfer>,
-    last_fetch: u32,
-}
-
-impl LocalReplicas {
-    /// Begins without a replica. Replicas count against `budget`.
-    pub(super) fn new(budget: Arc<Budget>) -> Self {
+impl<S: StateMachine> Replica<S> {
+    /// Creates an empty replica. It accepts operations once it has an epoch, which it gets by being
+    /// [opened](Self::open) or by following an owner.
+    pub fn new(environment: &S::Environment) -> Self {
         Self {
-            budget,
-            journal: None,
-            current: None,
-            former: None,
-            following: None,
-            may_recall: false,
-            repair_delay: RepairDelay::NotStarted,
-            transfer: None,
-            last_fetch: 0,
+            state: S::new(environment),
+            extent: ReplicaExtent::default(),
+            retained: RetainedOperations::new(),
+            resume_point: None,
+            recorder: None,
         }
     }
 
-    /// Returns an empty replica without an epoch, which is kept on disk if the node has one.
-    pub(super) fn new_replica(&self, now: Millis) -> Box<PartitionLog> {
-        let mut replica = Box::new(PartitionLog::new(&self.budget));
-        if let Some((journal, id)) = &self.journal {
-            replica.record(now, journal, *id);
-        }
-        replica
+    /// Gives mutable access to the state. Changes made this way are neither replicated nor
+    /// persisted, so they must be limited to hints that are safe to lose.
+    pub fn local_state_mut(&mut self) -> &mut S {
+        &mut self.state
     }
 
-    /// Returns the replica with which this node becomes the owner, and drops the other one. That is
-    /// normally the present replica. After a loss it is the better one of the two. The same holds
-    /// if the present replica has a gap, which means that an earlier process decided on a loss and
-    /// stopped before it went on.
-    pub(super) fn take_for_owner(&mut self, now: Millis, is_loss: bool) -> Box<PartitionLog> {
-        let replica = self.current.take();
-        let former = self.former.take();
-        let has_choice = is_loss
-            || replica
-                .as_ref()
-                .is_some_and(|replica| !replica.is_complete());
-        let choices = former.filter(|_| has_choice).into_iter().chain(replica);
-        let best = choices.max_by_key(|replica| replica.extent.rank());
-        best.unwrap_or_else(|| self.new_replica(now))
+    pub fn extent(&self) -> &ReplicaExtent {
+        &self.extent
     }
 
-    /// Accepts no further operations from the present owner.
-    pub(super) fn stop_following(&mut self) {
-        (self.following, self.transfer) = (None, None);
+    /// Returns the point from which an interrupted backfill resumes.
+    pub fn resume_point(&self) -> Option<&ResumePoint<CursorOf<S>>> {
+        self.resume_point.as_ref()
     }
 
-    /// Returns the replica if this owner may write to it under this attempt.
-    pub(super) fn followed(
-        &mut self,
-        owner: Process,
-        attempt: Attempt,
-    ) -> Option<&mut PartitionLog> {
-        let is_following = self.follows(owner, attempt);
-        self.current.as_deref_mut().filter(|_| is_following)
+    /// Returns the offset of the last operation.
+    pub fn end(&self) -> Offset {
+        self.extent.history.end()
     }
 
-    fn follows(&self, owner: Process, attempt: Attempt) -> bool {
-        self.following == Some(Following { owner, attempt })
+    pub fn history(&self) -> &History {
+        &self.extent.history
     }
 
-    /// Describes the replicas to an owner that has the operations up to `after`.
-    pub(super) fn report(&self, attempt: Attempt, after: Offset) -> Report {
-        self.report_within(attempt, after, REPORT_BYTES)
+    /// Returns whether the replica has no gap.
+    pub fn is_complete(&self) -> bool {
+        !self.extent.has_gap()
     }
 
-    /// Answers [`ReplicaMessage::Recall`].
-    pub(super) fn recall(
+    /// Returns the retained operations after `offset`. See [`Self::retained_from`].
+    pub fn retained_after(
         &self,
-        members: &Members<'_>,
-        id: u32,
-        after: Offset,
-        is_first: bool,
-    ) -> Report {
-        let bytes = members.chunk_bytes;
-        self.report_within(
-            id,
-            after,
-            if is_first {
-                first_chunk_bytes(bytes)
-            } else {
-                bytes
-            },
-        )
+        offset: Offset,
+    ) -> impl Iterator<Item = &RetainedOperation<S::Operation>> {
+        self.retained.after(offset)
     }
 
-    /// Like [`Self::report`]. It takes no further operation once it has `bytes_max` bytes.
-    fn report_within(&self, attempt: Attempt, after: Offset, bytes_max: usize) -> Report {
-        let former = self.former.as_ref().map(|former| former.extent.clone());
-        let Some(replica) = &self.current else {
-            return Report {
-                attempt,
-                former,
-                ..Report::default()
-            };
-        };
-        let mut bytes = 0;
-        let fits = |retained: &&RetainedOperation| {
-            let has_space = bytes <= bytes_max;
-            bytes += retained.operation.size();
-            has_space && replica.retained_from() <= after
-        };
-        Report {
-            attempt,
-            current: Some(replica.extent.clone()),
-            retained_from: replica.retained_from(),
-            operations: replica
-                .retained_after(after)
-                .take_while(fits)
-                .cloned()
-                .collect(),
-            former,
-        }
+    /// Returns the offset after which the replica retains every operation. It retains those that it
+    /// does not know to be committed and, while it has a gap, up to 4 MiB of committed ones.
+    pub fn retained_from(&self) -> Offset {
+        let oldest = self.retained.after(0).next();
+        oldest.map_or(self.end(), |retained| retained.before)
     }
 
-    // ---- the owner's operations ------------------------------------------------------------------
-
-    /// Accepts the command to follow an owner. If that would need a reset or a gap in a required
-    /// replica, it answers with a report instead (rule 6).
-    pub(super) fn follow<T>(&mut self, step: &mut Step<'_, T>, owner: Process, follow: &Follow) {
-        self.stop_following();
-        let attempt = follow.command.attempt;
-        let Some(replica) = self.prepare(step.now, follow) else {
-            let report = self.report(attempt, follow.history.end());
-            return step.send(owner, ReplicaMessage::Report(Box::new(report)));
-        };
-        replica.continue_with(step.now, &follow.history, &follow.earlier);
-        if replica.history().position(0).epoch != follow.command.epoch {
-            // The command lacks some operations of earlier epochs. A correct owner never sends such
-            // a command.
-            return step.send(owner, ReplicaMessage::Rejected { attempt });
-        }
-        self.following = Some(Following { owner, attempt });
-        self.may_recall = self.former.as_ref().is_some_and(|former| {
-            is_usable(former, follow) && follow.if_behind == IfBehind::KeepFormer
-        });
-        self.acknowledge(step, false);
+    /// Returns whether the replica has a gap and still retains every operation after it.
+    pub fn retains_all_after_gap(&self) -> bool {
+        self.retained_from() + 1 == self.extent.tail
     }
 
-    /// Returns a replica that can take the operations after the command's start. This may reset the
-    /// replica or give it a gap. Returns `None` if that is needed and the command forbids it.
-    fn prepare(&mut self, now: Millis, follow: &Follow) -> Option<&mut PartitionLog> {
-        let Follow {
-            history,
-            start,
-            if_behind,
-            ..
-        } = follow;
-        let usable = self
-            .current
-            .as_deref()
-            .filter(|replica| is_usable(replica, follow));
-        let is_behind = usable.map_or(*start > 0 || self.current.is_some(), |replica| {
-            replica.end() < *start
-        });
-        let must_stay_complete =
-            |replica: &PartitionLog| *if_behind == IfBehind::KeepFormer && replica.is_complete();
-        if is_behind && *if_behind == IfBehind::Reject {
-            return None;
-        }
-        if usable.is_none_or(|replica| is_behind && must_stay_complete(replica)) {
-            self.reset(now, follow.expired);
-        }
-        let replica = self.current.as_deref_mut()?;
-        if replica.end() < *start {
-            replica.skip_to(history, *start);
-        }
-        Some(replica)
+    /// Returns the approximate size of the retained operations.
+    pub fn retained_bytes(&self) -> usize {
+        self.retained.bytes()
     }
 
-    /// Begins an empty replica. The best old replica stays until the new one is complete, in case
-    /// all other replicas are lost before then.
-    fn reset(&mut self, now: Millis, expired: Offset) {
-        let mut new = self.new_replica(now);
-        // An empty replica cannot have data that the owner's forgotten tombstones have removed, so
-        // it has not missed them.
-        new.expired.offset = expired;
-        self.repair_delay = RepairDelay::NotStarted;
-        let old = self
-            .current
-            .replace(new)
-            .into_iter()
-            .chain(self.former.take());
-        self.former = old.max_by_key(|replica| replica.extent.rank());
-    }
-
-    /// Handles [`ReplicaMessage::Append`]. Returns false if the operations do not fit.
-    pub(super) fn append<T>(
-        &mut self,
-        step: &mut Step<'_, T>,
-        owner: Process,
-        attempt: Attempt,
-        before: Offset,
+    /// Returns the operations after `committed` that [block reads](crate::Operation::blocks_reads),
+    /// with their offsets.
+    pub fn blocking_reads(
+        &self,
         committed: Offset,
-        operations: &[Operation],
-    ) -> bool {
-        let replica = self.followed(owner, attempt);
-        let Some(replica) = replica.filter(|replica| before <= replica.end()) else {
-            return false;
-        };
-        replica.commit(committed);
-        // After a new connection the owner repeats all uncommitted operations. Skip those that the
-        // replica has.
-        let mut offset = before;
-        let end = replica.end();
-        for operation in operations {
-            if offset >= end {
-                replica.apply(step.now, operation);
-            }
-            offset = operation.offset_after(offset);
-        }
-        // A replica with a gap keeps its operations as a list, also on disk, until it is complete.
-        // Deleted text must not stay in that list for all of `--repair-after`, so the replica
-        // fetches its old data now.
-        let tail = replica.extent.tail;
-        if tail > 0
-            && operations
-                .iter()
-                .any(|operation| operation.erases_from(tail))
-        {
-            self.repair_delay = RepairDelay::Elapsed;
-        }
-        if !operations.is_empty() {
-            self.acknowledge(step, false);
-        }
-        true
+    ) -> impl Iterator<Item = (&S::Operation, Offset)> {
+        self.retained_after(committed)
+            .filter(|retained| retained.operation.blocks_reads())
+            .map(|retained| {
+                (
+                    &retained.operation,
+                    retained.operation.offset_after(retained.before),
+                )
+            })
     }
 
-    /// Acknowledges all operations so far. A complete replica replaces the former one.
-    fn acknowledge<T>(&mut self, step: &mut Step<'_, T>, completes_backfill: bool) {
-        let (Some(Following { owner, attempt }), Some(replica)) = (self.following, &self.current)
-        else {
-            return;
-        };
-        if replica.is_complete() {
-            (self.former, self.repair_delay) = (None, RepairDelay::NotStarted);
+    /// Replaces the history or the gap. The retained operations are dropped if the end changes.
+    pub fn set_extent(&mut self, extent: ReplicaExtent) {
+        debug_assert!(!extent.has_gap() || extent.complete_through < extent.tail);
+        if extent.history.end() != self.end() {
+            self.retained = RetainedOperations::new();
         }
-        // Acknowledgments are cumulative, so this one replaces an earlier one of the same step.
-        step.out.pop_if(|last| {
-            matches!(
-                last,
-                Output::Acknowledge {
-                    completes_backfill: false,
-                    ..
-                }
-            )
-        });
-        step.out.push(Output::Acknowledge {
-            to: owner,
-            message: ReplicaMessage::Acked {
-                attempt,
-                offset: replica.end(),
-                tail: replica.extent.tail,
-            },
-            completes_backfill,
+        self.resume_point.take_if(|_| !extent.has_gap());
+        self.retained.trim(extent.has_gap());
+        self.extent = extent;
+        self.record_change(|| ReplicaChange::Head(self.extent.clone()));
+    }
+
+    /// Starts an epoch as its owner, unless the replica is already in that epoch. `lossy` marks it
+    /// as following a loss. Any gap is closed, and the data in it is lost.
+    pub fn open(&mut self, epoch: EpochId, lossy: bool) {
+        let mut extent = self.extent.clone();
+        if extent.history.position(0).epoch != epoch {
+            extent.history.open(epoch, lossy);
+            if extent.has_gap() {
+                // Another node may have a complete replica with the same end, and thus more data.
+                // Skipping an offset puts that replica behind the loss, so that it is reset instead
+                // of being considered identical.
+                extent.history.skip_offset();
+            }
+        }
+        extent.fill();
+        self.set_extent(extent);
+    }
+
+    /// Marks the replica as complete after a backfill.
+    pub fn fill(&mut self) {
+        let mut extent = self.extent.clone();
+        extent.fill();
+        self.set_extent(extent);
+    }
+
+    /// Advances the end to `start` in a history that extends this replica's. The skipped operations
+    /// become its gap.
+    pub fn skip_to(&mut self, history: &History, start: Offset) {
+        debug_assert!(self.end() < start && self.history().is_prefix_of(history));
+        self.set_extent(ReplicaExtent {
+            history: history.through(start),
+            complete_through: self.extent.complete_through,
+            tail: start + 1,
         });
     }
 
-    // ---- the transfer of old data ----------------------------------------------------------------
-
-    /// Returns true if the replica follows an owner, and lacks old data.
-    pub(super) fn is_backfilling(&self) -> bool {
-        self.following.is_some()
-            && self
-                .current
-                .as_ref()
-                .is_some_and(|replica| !replica.is_complete())
-    }
-
-    /// Returns true if the replica lacks old data, and does not fetch it yet because an absent node
-    /// is expected back.
-    pub(super) fn is_backfill_delayed(&self) -> bool {
-        self.is_backfilling() && self.repair_delay != RepairDelay::Elapsed
-    }
-
-    /// Handles [`ReplicaMessage::BackfillNow`]. [`Self::schedule_backfill`] has to follow.
-    pub(super) fn backfill_now(&mut self, owner: Process, attempt: Attempt) {
-        if self.follows(owner, attempt) && self.is_backfilling() {
-            self.repair_delay = RepairDelay::Elapsed;
-        }
-    }
-
-    /// Queues the transfer of what the replica lacks, if that is due and not under way.
-    pub(super) fn schedule_backfill<T>(&mut self, step: &mut Step<'_, T>, entry: &Entry) {
-        let replica = self
-            .current
-            .as_deref()
-            .filter(|replica| !replica.is_complete());
-        let (Some(Following { owner, .. }), Some(replica)) = (self.following, replica) else {
-            return;
-        };
-        if !self.repair_delay.advance(step, entry, replica) {
-            return;
-        }
-        let in_sync_count = entry
-            .in_sync()
-            .filter(|replica| step.is_incarnation_live(replica.incarnation))
-            .count();
-        // A transfer is under way. Only its priority may have changed.
-        if let Some(transfer) = &mut self.transfer {
-            if std::mem::replace(&mut transfer.priority.in_sync_count, in_sync_count)
-                != in_sync_count
-            {
-                step.out
-                    .push(Output::WantsChunk(transfer.from, transfer.priority));
-            }
-            return;
-        }
-        let mut from = owner;
-        if let Some((former, replica)) = self.continuable() {
-            // Ask the temporary replica with the longest list of operations. Rule 9 can use the
-            // former replica only if it reaches up to that list.
-            let temp_replica = entry
-                .temp_replicas()
-                .min_by_key(|temp_replica| temp_replica.first);
-            let me = step.me.and_then(|me| step.of_incarnation(me));
-            if temp_replica.is_none() && me.is_some_and(|me| entry.mentions(&me.node)) {
-                // The owner has told this node to keep its former replica, so its map has a
-                // temporary replica. Wait until this node's map has it, too.
-                return;
-            }
-            // No temporary replica is needed if the present replica keeps all operations that the
-            // former one lacks. If there is none to ask, the former replica goes on with a gap.
-            if former.end() >= replica.retained_from()
-                || (temp_replica.is_none() && replica.retains_all_after_gap())
-            {
-                return self.resume_from_former(step);
-            }
-            let live = step.others().find(|member| {
-                temp_replica
-                    .is_some_and(|temp_replica| temp_replica.incarnation == member.incarnation)
-            });
-            from = live.map_or(owner, |member| member.process);
-        }
-        let has_started = false;
-        self.queue_request(
-            step,
-            from,
-            ChunkPriority {
-                in_sync_count,
-                has_started,
-            },
-        );
-    }
-
-    fn queue_request<T>(&mut self, step: &mut Step<'_, T>, from: Process, priority: ChunkPriority) {
-        let pending_id = None;
-        self.transfer = Some(Transfer {
-            from,
-            priority,
-            pending_id,
-        });
-        step.out.push(Output::WantsChunk(from, priority));
-    }
-
-    /// Ends the transfer from a node, and returns true if there was one. The next tick begins
-    /// another one if it is still needed.
-    pub(super) fn end_transfer(&mut self, from: Process) -> bool {
-        self.transfer
-            .take_if(|transfer| transfer.from == from)
-            .is_some()
-    }
-
-    /// Like [`Self::end_transfer`], for a node that sends nothing. If that node is a temporary
-    /// replica, the next transfer is from the owner.
-    pub(super) fn abort_transfer(&mut self, from: Process) {
-        if self.end_transfer(from) {
-            self.may_recall = false;
-        }
-    }
-
-    /// Requests the next chunk. Returns false if none is wanted from this node any more.
-    pub(super) fn next_chunk<T>(&mut self, step: &mut Step<'_, T>, from: Process) -> bool {
-        let transfer = self.transfer.as_mut();
-        let transfer =
-            transfer.filter(|transfer| transfer.from == from && transfer.pending_id.is_none());
-        let (Some(Following { owner, attempt }), Some(transfer), Some(replica)) =
-            (self.following, transfer, &self.current)
-        else {
-            return false;
-        };
-        self.last_fetch = self.last_fetch.wrapping_add(1);
-        let id = self.last_fetch;
-        let is_first = !transfer.priority.has_started;
-        (transfer.priority.has_started, transfer.pending_id) = (true, Some(id));
-        let message = if from == owner {
-            let complete_through = replica.extent.complete_through;
-            let resume = &replica.resume_point;
-            let start = is_first.then(|| {
-                Box::new(TransferStart {
-                    complete_through,
-                    resume: resume.clone(),
-                })
-            });
-            ReplicaMessage::Fetch { attempt, id, start }
-        } else {
-            let after = self.former.as_ref().map_or(0, |former| former.end());
-            ReplicaMessage::Recall {
-                id,
-                after,
-                is_first,
-            }
-        };
-        step.send(from, message);
-        true
-    }
-
-    /// Ends the transfer if it waits for this answer, and returns the priority of its next chunk.
-    fn take_pending(&mut self, from: Process, id: u32) -> Option<ChunkPriority> {
-        let is_pending =
-            |transfer: &mut Transfer| transfer.from == from && transfer.pending_id == Some(id);
-        self.transfer
-            .take_if(is_pending)
-            .map(|transfer| transfer.priority)
-    }
-
-    /// Adds a chunk to the replica, if it answers the last request.
-    pub(super) fn add_chunk<T>(
+    /// Applies those of another replica's operations that follow this replica's end, and enters the
+    /// epoch of the next operation. This replica's history must be a prefix of `history`.
+    pub fn continue_with(
         &mut self,
-        step: &mut Step<'_, T>,
-        from: Process,
-        chunk: SnapshotChunk,
+        now: Millis,
+        history: &History,
+        all: &[RetainedOperation<S::Operation>],
     ) {
-        let Some(priority) = self.take_pending(from, chunk.id) else {
-            return;
-        };
-        // A chunk shows the owner's state after the operation `chunk.end`. It can be applied only
-        // to a replica that ends at the same operation.
-        let Some(replica) = self
-            .current
+        debug_assert!(self.history().is_prefix_of(history));
+        self.enter(history);
+        for retained in all {
+            if retained.before == self.end() && retained.before < history.end() {
+                self.apply(now, &retained.operation);
+                self.enter(history);
+            }
+        }
+    }
+
+    /// Catches up with a later replica of the same history by applying its retained operations. If
+    /// they do not reach back far enough, this replica is left with a gap before them.
+    pub fn catch_up_with(&mut self, now: Millis, later: &Self) {
+        if self.end() < later.retained_from() {
+            self.skip_to(later.history(), later.retained_from());
+        }
+        let retained: Vec<_> = later.retained_after(self.end()).cloned().collect();
+        self.continue_with(now, later.history(), &retained);
+        self.commit(later.retained.committed);
+    }
+
+    /// Adopts `history` through this replica's end if the next operation is in a different epoch.
+    fn enter(&mut self, history: &History) {
+        let end = self.end();
+        let next = history.0.iter().rfind(|epoch| epoch.first <= end + 1);
+        if next.is_some_and(|next| next.id != self.history().position(end).epoch) {
+            self.set_extent(ReplicaExtent {
+                history: history.through(end),
+                ..self.extent
+            });
+        }
+    }
+
+    /// Advances the commit offset, and drops the operations that no longer need to be retained.
+    pub fn commit(&mut self, through: Offset) {
+        self.retained.committed = self.retained.committed.max(through.min(self.end()));
+        self.retained.trim(self.extent.has_gap());
+    }
+
+    /// Applies the next operation of the last epoch, and returns its offset.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the replica has no epoch.
+    pub fn apply(&mut self, now: Millis, operation: &S::Operation) -> Offset {
+        self.record_change(|| ReplicaChange::Apply {
+            now,
+            operation: operation.clone(),
+            committed: self.retained.committed,
+        });
+        let before = self.end();
+        let offset = operation.offset_after(before);
+        assert!(offset > before, "every operation takes a new offset");
+        self.retained.push(RetainedOperation {
+            before,
+            operation: operation.clone(),
+        });
+        let epoch = self.extent.history.0.last_mut();
+        epoch.expect("an open replica has an epoch").last = offset;
+
+        if self.is_complete() {
+            self.extent.complete_through = offset;
+        } else if let Some(point) = self
+            .resume_point
             .as_mut()
-            .filter(|replica| replica.end() == chunk.end)
-        else {
-            return;
-        };
-        replica.add(step.now, chunk.content);
-        if chunk.is_last {
-            replica.fill();
-            return self.acknowledge(step, true);
+            .filter(|point| point.end == before)
+        {
+            // Installed chunks stay up to date for as long as the replica misses no operation.
+            point.end = offset;
         }
-        self.queue_request(step, from, priority);
+        if let Some(through) = operation.expires_epochs() {
+            self.extent.history.expire(through);
+        }
+        let history = &self.extent.history;
+        self.state.apply(
+            Applied {
+                now,
+                offset,
+                history,
+            },
+            operation,
+        );
+        offset
     }
 
-    // ---- a former copy that catches up -----------------------------------------------------------
-
-    /// Returns the former replica and the present one, if the operations between them would make
-    /// the former one complete and up to date.
-    fn continuable(&self) -> Option<(&PartitionLog, &PartitionLog)> {
-        let former = self.former.as_deref()?;
-        let replica = self.current.as_deref()?;
-        let fits = former.is_complete() && former.history().is_prefix_of(replica.history());
-        (self.may_recall && fits).then_some((former, replica))
+    /// Installs a snapshot chunk that was built at this replica's [end](Self::end).
+    pub fn install(&mut self, now: Millis, chunk: S::Chunk) {
+        self.record_change(|| ReplicaChange::Add {
+            now,
+            chunk: chunk.clone(),
+        });
+        // A resumed transfer first resends the earlier items that have changed, which must not move
+        // the resume point back.
+        if let Some(cursor) = chunk.cursor().filter(|_| !self.is_complete())
+            && self
+                .resume_point
+                .as_ref()
+                .is_none_or(|point| point.cursor <= cursor)
+        {
+            let end = self.end();
+            self.resume_point = Some(ResumePoint { cursor, end });
+        }
+        self.state.install(now, chunk);
     }
 
-    /// Applies a temporary replica's operations to the former replica, which stays complete. The
-    /// caller has to call [`Self::schedule_backfill`] afterwards.
-    pub(super) fn add_recalled<T>(
-        &mut self,
-        step: &mut Step<'_, T>,
-        from: Process,
-        report: &Report,
-    ) {
-        let priority = self.take_pending(from, report.attempt);
-        let (Some(priority), Some((former, replica))) = (priority, self.continuable()) else {
-            return;
-        };
-        // The former replica needs only the operations before those that the present replica keeps.
-        // All of them are committed.
-        let before = former.end();
-        let needed = replica.history().through(replica.retained_from());
-        let other = report.current.as_ref().map(|other| &other.history);
-        let is_same =
-            other.is_some_and(|other| other.common(&needed) >= other.end().min(needed.end()));
-        if is_same && report.retained_from > before && replica.retains_all_after_gap() {
-            // The temporary replica's list does not reach back to the former replica, so rule 9
-            // could not use that, and it need not stay complete. Going on from it with a gap still
-            // saves most of the transfer.
-            return self.resume_from_former(step);
+    // ---- Persistence ----------------------------------------------------------------------------
+
+    /// Writes a full copy of the replica to the journal, and journals all further changes.
+    pub fn record(&mut self, now: Millis, journal: &Arc<Journal<S>>, partition: PartitionId) {
+        let recorder = Recorder::new(journal, partition);
+        self.as_changes(now, PART_BYTES)
+            .for_each(|change| recorder.add(change));
+        self.recorder = Some(recorder);
+    }
+
+    fn record_change(&self, change: impl FnOnce() -> ChangeOf<S>) {
+        if let Some(recorder) = &self.recorder {
+            recorder.add(change());
         }
-        if let Some(former) = self.former.as_mut().filter(|_| is_same) {
-            former.continue_with(step.now, &needed, &report.operations);
-            former.commit(former.end());
-            if former.end() >= needed.end() {
-                return;
-            } else if former.end() > before {
-                return self.queue_request(step, from, priority);
+    }
+
+    /// Returns the changes that rebuild this replica from scratch. The history follows the state,
+    /// so that a partially written replica does not claim to have any operations.
+    fn as_changes(
+        &self,
+        now: Millis,
+        part_bytes: usize,
+    ) -> impl Iterator<Item = ChangeOf<S>> + use<S> {
+        let parts = self
+            .state
+            .checkpoint(now, self.end(), part_bytes)
+            .into_iter();
+        let parts = parts.map(move |chunk| ReplicaChange::Part { now, chunk });
+        let begin = std::iter::once(ReplicaChange::Begin);
+        let retained: Vec<_> = self.retained_after(0).cloned().collect();
+        let retained: Vec<_> = retained
+            .chunks(RETAINED_PER_CHANGE_MAX)
+            .map(|part| ReplicaChange::Retained(part.to_vec()))
+            .collect();
+        let head = ReplicaChange::Head(self.extent.clone());
+        begin.chain(parts).chain([head]).chain(retained)
+    }
+
+    /// Replays a change from the journal. `now` converts times from the clock of the process that
+    /// wrote it.
+    pub(crate) fn replay(&mut self, change: ChangeOf<S>, now: impl Fn(Millis) -> Millis) {
+        match change {
+            ReplicaChange::Head(extent) => self.set_extent(extent),
+            // A replica without a history cannot have operations.
+            ReplicaChange::Apply {
+                now: at,
+                operation,
+                committed,
+            } if !self.history().0.is_empty() => {
+                self.commit(committed);
+                self.apply(now(at), &operation);
             }
+            ReplicaChange::Retained(all) => {
+                for retained in all {
+                    self.retained.push(retained);
+                }
+            }
+            ReplicaChange::Add { now: at, chunk } => self.install(now(at), chunk),
+            ReplicaChange::Part { now: at, chunk } => self.state.load(now(at), chunk),
+            ReplicaChange::Begin | ReplicaChange::Apply { .. } | ReplicaChange::End => {}
         }
-        self.may_recall = false;
     }
 
-    /// Gives the former replica the operations of the present one, which it then replaces.
-    fn resume_from_former<T>(&mut self, step: &mut Step<'_, T>) {
-        if let Some((replica, mut former)) = self.current.as_mut().zip(self.former.take()) {
-            former.catch_up_with(step.now, replica);
-            *replica = former;
-            self.acknowledge(step, true);
-        }
+    /// Continues recording a replica that was rebuilt from the journal.
+    pub(crate) fn resume_recording(&mut self, recorder: Recorder<S>) {
+        self.recorder = Some(recorder);
     }
 }
 
-/// Returns true if the operations and the chunks of an owner can make a replica equal to the
-/// owner's.
-fn is_usable(replica: &PartitionLog, follow: &Follow) -> bool {
-    let complete_through = replica.extent.complete_through;
-    // A snapshot tells a replica of removals by their tombstones. That fails if the owner has
-    // forgotten tombstones that the replica has missed.
-    let is_outdated = complete_through.max(replica.expired.offset) < follow.expired;
-    // After a loss the owner may have gone on from a replica with a gap. It may then lack data that
-    // this replica has, and a snapshot of later changes would not make them equal.
-    let known = replica.history().position(0).epoch;
-    let mut unknown = follow
-        .history
-        .0
-        .iter()
-        .rev()
-        .take_while(|epoch| epoch.id != known);
-    let is_before_loss = unknown.any(|epoch| epoch.lossy && complete_through + 1 < epoch.first);
-    let is_required = follow.if_behind == IfBehind::Reject;
-    replica.history().is_prefix_of(&follow.history)
-        && (is_required || !(is_outdated || is_before_loss))
+impl<S: StateMachine> Deref for Replica<S> {
+    type Target = S;
+
+    fn deref(&self) -> &S {
+        &self.state
+    }
+}
+
+impl<S: StateMachine> Drop for Replica<S> {
+    fn drop(&mut self) {
+        self.record_change(|| ReplicaChange::End);
+    }
+}
+
+/// Returns a checkpoint of a partition as records of about `part_bytes` each, which supersede all
+/// of its changes so far. `replicas` must include every replica of the partition that `journal`
+/// records. `clock` becomes [`JournalRecord::clock`].
+pub fn checkpoint<'a, S: StateMachine + 'a>(
+    journal: &Journal<S>,
+    partition: PartitionId,
+    replicas: impl Iterator<Item = &'a Replica<S>>,
+    now: Millis,
+    clock: u64,
+    part_bytes: usize,
+) -> Vec<RecordOf<S>> {
+    let mut parts = Vec::new();
+    let mut last = Vec::new();
+    let mut bytes = 0;
+    for replica in replicas {
+        let Some(recorder) = &replica.recorder else {
+            continue;
+        };
+        for change in replica.as_changes(now, part_bytes) {
+            if bytes >= part_bytes / 2 && !last.is_empty() {
+                parts.push(std::mem::take(&mut last));
+                bytes = 0;
+            }
+            bytes += change.size();
+            last.push((recorder.replica, change));
+        }
+    }
+    parts.push(last);
+    let after = journal.number(partition);
+    let count = parts.len();
+    let record = |(part, all): (u32, _)| JournalRecord {
+        clock,
+        partition,
+        location: RecordLocation::Checkpoint {
+            after,
+            part,
+            is_last: part as usize + 1 == count,
+        },
+        all,
+    };
+    (0..).zip(parts).map(record).collect()
 }

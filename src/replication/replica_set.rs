@@ -2,28 +2,29 @@
 //!
 //! This is rule 2 of `docs/concepts/replication.md`, implemented as a pure function.
 
-use ringpost_chat::{Offset, Process};
+use ringpost_cluster::epoch::{Offset, Process};
 use ringpost_cluster::map::{Entry, Incarnation, ProposedReplica};
 
-use super::follower::Follower;
-use super::step::Members;
+use crate::follower::Follower;
+use crate::state_machine::StateMachine;
+use crate::step::Members;
 
-/// What an owner knows when it chooses the listed replicas.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct ReplicaSetInputs<'a> {
+/// The owner's state on which the choice depends.
+#[derive(Debug)]
+pub(super) struct ReplicaSetInputs<'a, S: StateMachine> {
     pub me: Incarnation,
     pub entry: &'a Entry,
-    pub followers: &'a [Follower],
-    /// The nodes that should hold the partition, with replacements for those that do not answer.
+    pub followers: &'a [Follower<S>],
+    /// The desired replicas, with replacements for those that are unresponsive.
     pub targets: &'a [Process],
-    /// A replica is listed only if it has acknowledged the operations up to here.
+    /// A replica is listed only if it has acknowledged this offset.
     pub committed: Offset,
 }
 
-/// Returns the replicas that the entry should list, or `None` if it should stay as it is for now.
-pub(super) fn next_replica_set(
+/// Returns the replicas that the entry should list, or `None` if it should not change for now.
+pub(super) fn next_replica_set<S: StateMachine>(
     members: &Members<'_>,
-    inputs: ReplicaSetInputs<'_>,
+    inputs: &ReplicaSetInputs<'_, S>,
 ) -> Option<Vec<ProposedReplica>> {
     let ReplicaSetInputs {
         me,
@@ -31,10 +32,10 @@ pub(super) fn next_replica_set(
         followers,
         targets,
         committed,
-    } = inputs;
+    } = *inputs;
     let desired_count = members.desired().len();
     if desired_count == 0 {
-        // All nodes drain, and expect each other back.
+        // All nodes are draining, and are expected back.
         return None;
     }
     let working = followers.iter().filter(|follower| {
@@ -43,20 +44,19 @@ pub(super) fn next_replica_set(
                 .intent_of(follower.incarnation)
                 .yields_to_temp_replicas()
     });
-    let is_target = |follower: &&Follower| targets.contains(&follower.process);
-    let has_all = |follower: &&Follower| follower.acked() >= Some(committed);
-    let is_complete = |follower: &&Follower| has_all(follower) && follower.tail() == Some(0);
+    let is_target = |follower: &&Follower<S>| targets.contains(&follower.process);
+    let has_all = |follower: &&Follower<S>| follower.acked() >= Some(committed);
+    let is_complete = |follower: &&Follower<S>| has_all(follower) && follower.tail() == Some(0);
     let replica = |incarnation, first| ProposedReplica { incarnation, first };
 
-    // A replica that the ring no longer wants stays until all desired ones are in sync.
+    // A replica that is no longer desired stays listed until all desired ones are in sync.
     let is_replaced = members.are_desired_in_sync(entry)
         && targets == members.desired()
         && working
             .clone()
             .filter(is_target)
             .all(|follower| has_all(&follower));
-    // The owner, the in-sync replicas that stay, and the replicas that have become complete are in
-    // sync.
+    // The new in-sync set: the owner, the in-sync replicas that stay, and newly complete replicas.
     let mut listed = vec![replica(me, 0)];
     for follower in working.clone() {
         let stays =
@@ -67,7 +67,7 @@ pub(super) fn next_replica_set(
         }
     }
 
-    // Temporary replicas fill the remaining places. Those that are listed already come first.
+    // Temporary replicas fill the remaining slots, starting with those that are already listed.
     let is_working = |incarnation| {
         working
             .clone()
@@ -101,8 +101,8 @@ pub(super) fn next_replica_set(
     let has_more_soon = working
         .filter(is_target)
         .any(|follower| !is_kept(follower.incarnation));
-    // Do not remove a replica if too few would be left: with one listed replica, the death of that
-    // node would stop the partition. Also wait if a replacement is about to be ready.
+    // Do not remove a replica if too few would remain, because losing the only listed replica would
+    // make the partition unavailable. Also wait if a replacement is almost ready.
     let is_too_few =
         listed.len() < members.min_copies.min(2) || (listed.len() < desired_count && has_more_soon);
     let is_known = |new: &ProposedReplica| {

@@ -1,85 +1,85 @@
 //! The inputs and outputs of a single call into a partition's state machine.
 
+use std::ops::Deref;
+
 use ringpost_base::error::Outcome;
-use ringpost_base::id::{NodeId, StreamKey, ZoneName};
-use ringpost_chat::{FeedFilter, Millis, Offset, Position, Process, Version};
+use ringpost_base::id::{NodeId, ZoneName};
+use ringpost_cluster::epoch::{Offset, Process};
 use ringpost_cluster::map::{DirectoryId, Entry, EntryChange, Incarnation};
 use ringpost_cluster::ring::view::Intent;
 use ringpost_cluster::ring::zones::spread;
 
-use super::message::{Attempt, ReplicaMessage};
-use super::transfers::ChunkPriority;
+use crate::history::Position;
+use crate::message::{Attempt, MessageOf};
+use crate::state_machine::{Millis, StateMachine, TopicOf};
+use crate::transfers::ChunkPriority;
 
-/// Maximum additional time for members that answer slowly, because they or the network have a lot
-/// to do.
+/// Maximum timeout extension for a member that responds slowly because it or the network is busy.
 const SLOW_MAX_MS: Millis = 6000;
 
-/// What the state of this node's disk means for its partitions.
+/// How the state of this node's disk affects its partitions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum LocalDisk {
-    /// The disk works, or the node has none, or the node goes on from memory.
+    /// The disk is healthy, the node has none, or the node is running from memory after a failure.
     #[default]
     Normal,
     /// The disk has failed under `--sync always`, so this node acknowledges and commits nothing.
     Rejecting,
 }
 
-/// A member of the partition map, with what gossip says about it.
+/// A member of the partition map, with its gossip status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IncarnationStatus {
     pub node: NodeId,
     pub incarnation: Incarnation,
-    /// The last process that has joined.
+    /// The last process that joined.
     pub process: Process,
-    /// That process lives, and has joined this generation of the map.
+    /// That process is up and has joined this map generation.
     pub is_live: bool,
-    /// [`Intent::Stay`] unless that process lives.
+    /// Always [`Intent::Stay`] if that process is down.
     pub intent: Intent,
     pub has_disk: bool,
-    /// It had replicas of partitions when it joined.
+    /// The member already held replicas when it joined.
     pub had_replicas: bool,
 }
 
-/// The members and the ring's order for one partition, at one moment.
+/// The members and one partition's preference list, at one instant.
 #[derive(Debug, Clone, Copy)]
 pub struct Members<'a> {
-    /// Time of the node's own clock.
+    /// The node's monotonic clock.
     pub now: Millis,
-    /// The node's wall clock, as the lowest version for new messages and keyed entries.
-    pub clock: Version,
-    /// The name of the generation of this node's map.
+    /// Identifies the generation of this node's map.
     pub map: u64,
     /// This node's incarnation, once it has joined that generation.
     pub me: Option<Incarnation>,
-    /// All members of the map, this node included.
+    /// All members of the map, including this node.
     pub incarnations: &'a [IncarnationStatus],
-    /// The data directories that may return; see [`ringpost_cluster::map::PartitionMap::missing`].
+    /// The [missing](ringpost_cluster::map::PartitionMap::missing) data directories, which may
+    /// still return.
     pub missing: &'a [DirectoryId],
-    /// This node has a lease, and sees a majority of the voters. Otherwise it commits and confirms
-    /// nothing.
+    /// This node holds a lease and can reach a quorum. Otherwise, it commits and confirms nothing.
     pub has_majority: bool,
-    /// An incarnation that is gone may still run under its lease.
+    /// An incarnation that is gone may still be running under its lease (rule 11).
     pub awaits_leases: bool,
-    /// Live members in the ring's order for this partition. Draining members come last, and are
-    /// left out in the end. Empty if all members drain.
+    /// The live members in ring order for this partition. Draining members come last, and are
+    /// omitted in the final phase of the drain. Empty if all members are draining.
     pub preference: &'a [Process],
-    /// The zones of the members that have one. `preference` is already spread over them.
+    /// The zones of the members that have one. `preference` is already spread across them.
     pub zones: &'a [(Process, ZoneName)],
-    /// Number of replicas that a partition should have, the owner's included.
+    /// The number of replicas that a partition should have, including the owner's.
     pub replicas: usize,
-    /// Number of replicas that a message needs before its sender gets a receipt.
+    /// The number of replicas that must store a write before it is reported as successful.
     pub min_copies: usize,
-    /// `--repair-after`, if it is given.
+    /// `--repair-after`, if set.
     pub repair_after_ms: Option<Millis>,
-    /// Size of one chunk of a replica, in bytes. Only a chunk with a single message, or with
-    /// [`ringpost_chat::SnapshotMeta`], is larger.
+    /// Target size of a snapshot chunk.
     pub chunk_bytes: usize,
-    /// Time that each node has taken for its latest answer.
+    /// Each peer's most recent response time.
     pub delays: &'a [(Process, Millis)],
 }
 
 impl<'a> Members<'a> {
-    /// Returns the live members of the map, without this node.
+    /// Returns the live members of the map other than this node.
     pub(super) fn others(&self) -> impl Iterator<Item = &'a IncarnationStatus> + use<'a> {
         let me = self.me;
         self.incarnations
@@ -93,38 +93,37 @@ impl<'a> Members<'a> {
             .find(|member| member.process == process && member.is_live)
     }
 
-    /// Returns true if this process lives, and has joined the map.
+    /// Returns whether `process` is up and has joined the map.
     pub(super) fn is_live(&self, process: Process) -> bool {
         self.live(process).is_some()
     }
 
-    /// Like [`Self::is_live`], for the process of an incarnation.
+    /// Like [`Self::is_live`], but for an incarnation's process.
     pub(super) fn is_incarnation_live(&self, incarnation: Incarnation) -> bool {
         self.incarnations
             .iter()
             .any(|member| member.incarnation == incarnation && member.is_live)
     }
 
-    /// Returns the member that has this incarnation, unless the incarnation is gone.
+    /// Returns the member with this incarnation, unless the incarnation is gone.
     pub(super) fn of_incarnation(&self, incarnation: Incarnation) -> Option<&'a IncarnationStatus> {
         self.incarnations
             .iter()
             .find(|member| member.incarnation == incarnation)
     }
 
-    /// Returns what the node of an incarnation is about to do.
     pub(super) fn intent_of(&self, incarnation: Incarnation) -> Intent {
         self.of_incarnation(incarnation)
             .map_or(Intent::Stay, |member| member.intent)
     }
 
-    /// Returns true if this node drains, and is expected back.
+    /// Returns whether this node is draining and is expected back.
     pub(super) fn is_restarting(&self) -> bool {
         self.me.is_some_and(|me| self.intent_of(me).is_restart())
     }
 
-    /// Returns the members that could take over as the owner, in the ring's order: they live, are
-    /// not about to stop, and are in sync.
+    /// Returns the members that could take over as the owner, in ring order: those that are up, in
+    /// sync and not about to stop.
     pub(super) fn eligible_owners(
         &self,
         entry: &Entry,
@@ -139,7 +138,7 @@ impl<'a> Members<'a> {
         Some(self.live(*self.preference.first()?)?.incarnation)
     }
 
-    /// Returns true if there are nodes that should hold the partition, and all of them are in sync.
+    /// Returns whether there are desired replicas and all of them are in sync.
     pub(super) fn are_desired_in_sync(&self, entry: &Entry) -> bool {
         let is_in_sync = |node: &Process| {
             self.live(*node)
@@ -153,8 +152,8 @@ impl<'a> Members<'a> {
         &self.preference[..self.replicas.min(self.preference.len())]
     }
 
-    /// Returns the nodes that should hold the partition while some members are unresponsive. The
-    /// replacement for such a node is the next one in a zone that has the fewest replicas.
+    /// Like [`Self::desired`], but replaces each unresponsive node with the next one in a zone that
+    /// has the fewest replicas.
     pub(super) fn desired_without(&self, unresponsive: &[Process]) -> Vec<Process> {
         let is_responsive = |node: &Process| !unresponsive.contains(node);
         let mut order: Vec<Process> = self
@@ -172,9 +171,9 @@ impl<'a> Members<'a> {
         order
     }
 
-    /// Returns true if a member has owed an answer since `since` for too long: for more than `time`
-    /// plus twice the delay of its last answer. A busy member must not be replaced early, because
-    /// the work of replacing it and asking it again would make it busier still.
+    /// Returns whether a response outstanding since `since` has timed out. The timeout is `time`
+    /// plus twice the node's last response time. A busy node must not be replaced early, because
+    /// replacing and retrying it would add to its load.
     pub(super) fn is_unresponsive(&self, node: Process, since: Millis, time: Millis) -> bool {
         let delay = self.delays.iter().find(|(from, _)| *from == node);
         let delay = delay.map_or(0, |(_, delay)| 2 * delay);
@@ -182,31 +181,26 @@ impl<'a> Members<'a> {
     }
 }
 
-/// Input and output of one call of a partition.
+/// The inputs and outputs of one call into a [`Partition`](crate::Partition).
 #[derive(Debug)]
-pub struct Step<'a, T> {
+pub struct Step<'a, S: StateMachine, T> {
     members: Members<'a>,
-    /// The events that an owner adds to the feed.
-    pub feed: FeedFilter,
-    /// What the caller has to do, in this order.
-    pub out: Vec<Output<T>>,
+    /// The actions to execute, in order.
+    pub out: Vec<Output<S, T>>,
 }
 
-impl<'a, T> Step<'a, T> {
-    /// Begins a step without outputs, and without a feed.
+impl<'a, S: StateMachine, T> Step<'a, S, T> {
     pub fn new(members: Members<'a>) -> Self {
-        let feed = FeedFilter::default();
         let out = Vec::new();
-        Self { members, feed, out }
+        Self { members, out }
     }
 
-    /// Adds the output that sends a message.
-    pub(super) fn send(&mut self, to: Process, message: ReplicaMessage) {
+    pub(super) fn send(&mut self, to: Process, message: MessageOf<S>) {
         self.out.push(Output::Send { to, message });
     }
 }
 
-impl<'a, T> std::ops::Deref for Step<'a, T> {
+impl<'a, S: StateMachine, T> Deref for Step<'a, S, T> {
     type Target = Members<'a>;
 
     fn deref(&self) -> &Members<'a> {
@@ -214,52 +208,51 @@ impl<'a, T> std::ops::Deref for Step<'a, T> {
     }
 }
 
-/// An action for the caller. `T` identifies a sender that waits for the outcome of its message.
+/// An action for the partition's driver to execute. `T` identifies a caller that is waiting for an
+/// outcome.
 #[derive(Debug)]
-pub enum Output<T> {
-    /// Send a message to another node, after all earlier ones to that node.
-    Send {
-        to: Process,
-        message: ReplicaMessage,
-    },
-    /// Send an acknowledgment, after all earlier ones. It waits for the disk if the node's journal
-    /// demands that. It also does if the replica `completes_backfill`, because the owner may then
-    /// drop other replicas.
+pub enum Output<S: StateMachine, T> {
+    /// Send a message to another node, after all earlier messages to that node.
+    Send { to: Process, message: MessageOf<S> },
+    /// Send an acknowledgment, after all earlier ones. It must wait for the disk if the journal
+    /// requires that, or if it `completes_backfill`, because the owner may then drop other
+    /// replicas.
     Acknowledge {
         to: Process,
-        message: ReplicaMessage,
+        message: MessageOf<S>,
         completes_backfill: bool,
     },
-    /// Submit a change of the partition's entry to the map. It may get lost.
+    /// Submit an entry change to the map. It may be lost.
     Propose(EntryChange),
-    /// Call [`super::Partition::written`] with this position when all changes so far are on disk.
+    /// Call [`Partition::written`](crate::Partition::written) with this position once all changes
+    /// so far are on disk.
     AwaitDisk(Position),
-    /// Call [`super::Partition::next_chunk`] when [`super::Transfers`] has space for a chunk from
-    /// this node.
+    /// Call [`Partition::next_chunk`](crate::Partition::next_chunk) once
+    /// [`Transfers`](crate::Transfers) has capacity for a chunk from this node.
     WantsChunk(Process, ChunkPriority),
-    /// Tell the sender the outcomes of its messages. It repeats those whose outcome is unknown,
-    /// with the same ids.
+    /// Report the outcomes of a caller's requests. The caller retries those with an unknown
+    /// outcome, using the same IDs.
     Settled {
         to: T,
-        /// Number of nodes that hold all accepted ones.
+        /// The number of replicas that store all of the accepted requests.
         copies: usize,
         outcomes: Vec<Outcome>,
-        /// One for each outcome if the sender wants them, else none. Only those of accepted
-        /// messages mean something.
+        /// One per outcome, or empty unless the caller asked for positions. Only those of accepted
+        /// requests are meaningful.
         positions: Vec<Position>,
     },
-    /// Send [`ReplicaMessage::Flushed`] with these fields when all changes so far are on disk: at
-    /// once if the node has no disk, and never if it has failed. If `to` is `None`, give it to
-    /// [`super::Partition::receive`] as from this node.
+    /// Send [`Flushed`](crate::ReplicaMessage::Flushed) once all changes so far are on disk:
+    /// immediately on a diskless node, and never if the disk has failed. If `to` is `None`, pass it
+    /// to [`Partition::receive`](crate::Partition::receive) as a message from this node.
     Flush {
         to: Option<Process>,
         attempt: Attempt,
         offset: Offset,
     },
-    /// Wake the readers of this stream: more of it is committed.
-    Committed(StreamKey),
-    /// Begin to serve readers. All readers of the partition subscribe anew.
+    /// Wake the readers of this topic, because more of it has committed.
+    Committed(TopicOf<S>),
+    /// This node has opened the partition, and all of its readers must resubscribe.
     Serving,
-    /// Report a replica that is replaced because it does not acknowledge.
+    /// Report a replica that is being replaced because it stopped acknowledging.
     Unresponsive(Process),
 }

@@ -1,9 +1,9 @@
 //! Flow control for backfills: decides when this node requests the next snapshot chunk.
 //!
-//! Chunks share the connection and the network with new messages. All partitions therefore share
+//! Chunks share the connection and the network with new operations. All partitions therefore share
 //! one *window* per peer, which limits the bytes that have been requested but not yet received. The
 //! window is the amount that the peer delivered during its last round trip plus [`QUEUE_MS`]. It
-//! grows while the network has spare capacity, and a new message queues behind at most about
+//! grows while the network has spare capacity, and a new operation queues behind at most about
 //! [`QUEUE_MS`] of chunks, however many peers are sending. LEDBAT (RFC 6817) yields to other
 //! traffic in the same way.
 //!
@@ -12,49 +12,43 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use ringpost_chat::{Millis, Process};
+use ringpost_cluster::epoch::Process;
 use ringpost_cluster::ring::PartitionId;
 
-use super::message::ReplicaMessage;
+use crate::message::ReplicaMessage;
+use crate::snapshot::first_chunk_bytes;
+use crate::state_machine::{Chunk, Millis, Operation};
 
-/// Size of a chunk, in bytes: 10 ms at 50 Mbit/s.
+/// Target size of a chunk, which takes 10 ms at 50 Mbit/s.
 pub(super) const CHUNK_BYTES: usize = 64 * 1024;
-/// Time for which chunks may queue in the network.
+/// Target queueing delay of chunks in the network.
 const QUEUE_MS: Millis = 50;
-/// A longer round trip is assumed to come from a queue and not from distance, so it does not
-/// enlarge the window.
+/// A longer round trip is attributed to queueing rather than distance, and does not grow the
+/// window.
 const ROUND_TRIP_MAX_MS: Millis = 250;
-/// The smallest window, in bytes: one chunk travels while the one before it is applied. That is 21
-/// ms at 50 Mbit/s.
+/// Keeps one chunk in flight while the previous one is installed. It takes 21 ms at 50 Mbit/s.
 const WINDOW_BYTES_MIN: usize = 2 * CHUNK_BYTES;
-/// The largest window, in bytes. Flow control lets no more than this be under way on a link.
+/// The most that a link's own flow control allows in flight.
 const WINDOW_BYTES_MAX: usize = 1024 * 1024;
-/// After a pause, as much may arrive at once as `--repair-rate` allows in this time. It is two
-/// ticks, because only a tick ends a wait for the rate.
+/// After a pause, a burst may use this much of `--repair-rate`. It is two ticks, because throttled
+/// transfers resume only on a tick.
 const BURST_MS: Millis = 100;
-/// The transfers from a node are given up when it has owed a chunk, and has sent none at all, for
-/// this long.
+/// A peer's transfers are aborted once it has sent no chunk for this long despite an outstanding
+/// request.
 const STALLED_MS: Millis = 10_000;
-
-/// Returns the size of a transfer's first chunk. Most transfers are small, and many of these fit
-/// into a window at once.
-pub(super) const fn first_chunk_bytes(chunk_bytes: usize) -> usize {
-    chunk_bytes / 16
-}
 
 /// The priority of a partition's next chunk. The smallest value is served first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ChunkPriority {
-    /// Number of live replicas that are in sync. The partition that is closest to a loss goes
-    /// first.
+    /// The number of live, in-sync replicas. The partition closest to data loss goes first.
     pub in_sync_count: usize,
-    /// False for the first chunk of a transfer. That is small, so a replica that lacks little does
-    /// not wait for large ones.
+    /// `false` for a transfer's first chunk, which is small. A replica that is only slightly behind
+    /// thus does not wait for large transfers.
     pub has_started: bool,
 }
 
 impl ChunkPriority {
-    /// Returns the size of the chunk, in bytes. A single large message may exceed it.
+    /// Returns the expected size of the chunk. A single large item may exceed it.
     fn bytes(self) -> usize {
         if self.has_started {
             CHUNK_BYTES
@@ -64,30 +58,28 @@ impl ChunkPriority {
     }
 }
 
-/// A request for a chunk that counts in the window.
+/// A chunk request that occupies part of a window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkRequest {
     pub from: Process,
     pub partition: PartitionId,
-    /// The bytes that it takes in the window.
+    /// Its share of the window.
     pub bytes: usize,
     sent_ms: Millis,
 }
 
-/// The transfers from one node.
+/// The transfers from one peer.
 #[derive(Debug)]
 struct Window {
-    /// The partitions that want a chunk, with at most a few entries for each. Among equal
-    /// priorities the lowest partition goes first, so that replicas become complete one after the
-    /// other.
+    /// The partitions that need a chunk, with at most a few entries each. Ties go to the lowest
+    /// partition, so that replicas complete one at a time.
     waiting: BTreeSet<(ChunkPriority, PartitionId)>,
-    /// The requests without an answer, the oldest first.
+    /// Oldest first.
     in_flight: VecDeque<ChunkRequest>,
-    /// Time and size of the chunks that count for the size of the window, the oldest first.
+    /// The arrival time and size of the chunks that determine the window size, oldest first.
     arrived: VecDeque<(Millis, usize)>,
-    /// The shortest time that an answer has taken.
+    /// The shortest response time observed.
     round_trip_ms: Millis,
-    /// Time of the last answer.
     last_response_ms: Millis,
 }
 
@@ -102,7 +94,7 @@ impl Window {
         }
     }
 
-    /// Returns the bytes that may still be asked for.
+    /// Returns the number of bytes that may still be requested.
     fn free_bytes(&mut self, now: Millis) -> usize {
         let period_ms = self.round_trip_ms + QUEUE_MS;
         let old = self
@@ -121,20 +113,19 @@ impl Window {
     }
 }
 
-/// The transfers of replicas to this node, for all its partitions. Times are those of the node's
-/// own clock.
+/// The incoming transfers of all of a node's partitions.
 #[derive(Debug)]
 pub struct Transfers {
-    /// `--repair-rate`, in bytes a second.
+    /// `--repair-rate`, in bytes per second.
     rate: u64,
-    /// The time until which the chunks so far use up that rate, in microseconds.
+    /// The time through which the chunks received so far have used up that rate.
     used_until_us: u64,
-    /// Only for the nodes from which a chunk is wanted.
+    /// Only for the peers from which a chunk is needed.
     windows: BTreeMap<Process, Window>,
 }
 
 impl Transfers {
-    /// Begins without a transfer. All of them together fetch at most `rate` bytes a second.
+    /// `rate` limits all transfers combined, in bytes per second.
     pub fn new(rate: usize) -> Self {
         Self {
             rate: rate.max(1) as u64,
@@ -143,14 +134,15 @@ impl Transfers {
         }
     }
 
-    /// Handles [`super::Output::WantsChunk`].
+    /// Handles [`Output::WantsChunk`](crate::Output::WantsChunk).
     pub fn want(&mut self, from: Process, partition: PartitionId, priority: ChunkPriority) {
         let window = self.windows.entry(from).or_insert_with(Window::new);
         window.waiting.insert((priority, partition));
     }
 
-    /// Takes a request that may be sent now. The caller calls [`super::Partition::next_chunk`], and
-    /// [`Self::withdraw`] if the partition no longer wants the chunk.
+    /// Takes a request that may be sent now. Call
+    /// [`Partition::next_chunk`](crate::Partition::next_chunk) for it, and then [`Self::withdraw`]
+    /// if the partition no longer needs the chunk.
     pub fn next_request(&mut self, now: Millis) -> Option<ChunkRequest> {
         if self.used_until_us > (now + BURST_MS) * 1000 {
             return None;
@@ -173,7 +165,7 @@ impl Transfers {
         Some(request)
     }
 
-    /// Takes a request that was not sent out of the window.
+    /// Removes an unsent request from its window.
     pub fn withdraw(&mut self, request: ChunkRequest) {
         if let Some(window) = self.windows.get_mut(&request.from)
             && let Some(index) = window
@@ -185,14 +177,14 @@ impl Transfers {
         }
     }
 
-    /// Takes the request that a message answers out of the window; see
-    /// [`ReplicaMessage::is_fetch_response`].
-    pub fn handle_response(
+    /// Accounts for a [response](ReplicaMessage::is_fetch_response), and removes its request from
+    /// the window.
+    pub fn handle_response<O: Operation, C: Chunk>(
         &mut self,
         now: Millis,
         from: Process,
         partition: PartitionId,
-        response: &ReplicaMessage,
+        response: &ReplicaMessage<O, C>,
     ) {
         let cost_us = response.size() as u64 * 1_000_000 / self.rate;
         self.used_until_us = self.used_until_us.max(now * 1000) + cost_us;
@@ -213,14 +205,14 @@ impl Transfers {
         }
     }
 
-    /// Forgets the transfers from a node, because there is a new connection. Call it before
-    /// [`super::Partition::connected`], after which the partitions may ask for chunks again.
+    /// Forgets the transfers from a node that has reconnected. Call this before
+    /// [`Partition::connected`](crate::Partition::connected), which may request chunks again.
     pub fn connected(&mut self, node: Process) {
         self.windows.remove(&node);
     }
 
-    /// Forgets the transfers from the nodes that have stalled, and returns them. The caller calls
-    /// [`super::Partition::abort_transfer`] for each.
+    /// Removes and returns the transfers from stalled peers. Call
+    /// [`Partition::abort_transfer`](crate::Partition::abort_transfer) for each.
     pub fn take_stalled(&mut self, now: Millis) -> Vec<(Process, PartitionId)> {
         let mut stalled = Vec::new();
         self.windows.retain(|&from, window| {

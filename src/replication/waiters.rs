@@ -2,29 +2,30 @@
 //! followers have confirmed the owner's epoch.
 
 use ringpost_base::error::Outcome;
-use ringpost_chat::{Offset, PartitionLog, Position};
+use ringpost_cluster::epoch::Offset;
 
-use super::step::Output;
+use crate::history::{History, Position};
+use crate::state_machine::StateMachine;
+use crate::step::Output;
 
-/// A sender or reader that waits.
+/// A caller that is waiting for the outcomes of its requests.
 #[derive(Debug)]
 pub(super) struct Waiter<T> {
-    /// The last operation that has to be committed.
+    /// The last offset that must commit.
     pub(super) last: Offset,
-    /// The `Confirm` that all required replicas have to answer, or 0. A read or a refusal needs
-    /// one, because it has no commit to prove that this node is still the owner.
+    /// The round that all required replicas must confirm, or 0. A read or a rejection needs one,
+    /// because it has no commit to prove that this node is still the owner.
     pub(super) round: u64,
     pub(super) to: T,
-    /// The outcome of each message, with its offset, or with 0 if it has none.
+    /// Each request's offset, or 0 if it has none, and its outcome.
     pub(super) outcomes: Vec<(Offset, Outcome)>,
-    /// The sender is told the position of each message, too.
     pub(super) wants_positions: bool,
 }
 
 impl<T> Waiter<T> {
-    /// Answers without a commit. The outcome of accepted messages becomes unknown, and an answer
-    /// that needed a confirmation becomes `Busy`.
-    pub(super) fn abandon(mut self) -> Output<T> {
+    /// Responds without a commit. Accepted writes become `Unknown`, and results that needed a
+    /// confirmation become `Busy`.
+    pub(super) fn abandon<S: StateMachine>(mut self) -> Output<S, T> {
         for (offset, outcome) in &mut self.outcomes {
             let is_response = *outcome == Outcome::Done || outcome.is_permanent_rejection();
             if self.round > 0 && *offset == 0 && is_response {
@@ -34,16 +35,15 @@ impl<T> Waiter<T> {
         self.settle(1, 1, |_| 0, Vec::new())
     }
 
-    /// Answers after the commit. An accepted message that fewer than `min` nodes hold gets an
-    /// unknown outcome. The receipt counts at most `max` replicas, although there may be more while
-    /// a partition moves.
-    pub(super) fn settle(
+    /// Responds after the commit. An accepted write with fewer than `min` replicas becomes
+    /// `Unknown`. At most `max` replicas are reported, although a moving partition may have more.
+    pub(super) fn settle<S: StateMachine>(
         self,
         min: usize,
         max: usize,
         count_replicas: impl Fn(Offset) -> usize,
         positions: Vec<Position>,
-    ) -> Output<T> {
+    ) -> Output<S, T> {
         let mut copies = max;
         let outcomes = self.outcomes.into_iter().map(|(offset, outcome)| {
             if offset > 0 {
@@ -63,15 +63,13 @@ impl<T> Waiter<T> {
         }
     }
 
-    /// Returns the positions of the messages in a replica, if the sender wants them.
-    pub(super) fn positions(&self, replica: &PartitionLog) -> Vec<Position> {
+    /// Returns the position of each request, if the caller asked for them.
+    pub(super) fn positions(&self, history: &History) -> Vec<Position> {
         if !self.wants_positions {
             return Vec::new();
         }
         let offsets = self.outcomes.iter().map(|(offset, _)| *offset);
-        offsets
-            .map(|offset| replica.history().position(offset))
-            .collect()
+        offsets.map(|offset| history.position(offset)).collect()
     }
 }
 

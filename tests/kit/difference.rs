@@ -1,37 +1,38 @@
 //! Compares replicas of a partition.
 
-use ringpost_chat::{PartitionLog, StreamState};
+use ringpost_chat::{Replica, StreamState};
 
 /// Describes the first difference between two replicas, ignoring timestamps.
-pub fn difference(one: &PartitionLog, other: &PartitionLog) -> Option<String> {
-    let meta = |replica: &PartitionLog| (replica.extent.clone(), replica.snapshot_meta());
+pub fn difference(one: &Replica, other: &Replica) -> Option<String> {
+    let meta = |replica: &Replica| (replica.extent().clone(), replica.snapshot_meta());
     let left = meta(one);
     let right = meta(other);
     if left != right {
         return Some(format!("{left:?} {right:?}"));
     }
-    let ids = |replica: &PartitionLog| replica.first_ids(usize::MAX, |_| true);
+    let ids = |replica: &Replica| replica.ids().first(usize::MAX, |_| true);
     let left = ids(one);
     let right = ids(other);
     if left != right {
         return Some(format!("{left:?} {right:?}"));
     }
-    let keyed = |replica: &PartitionLog| replica.keyed_entries(None).collect::<Vec<_>>();
+    let keyed = |replica: &Replica| replica.rows().after(None).collect::<Vec<_>>();
     let left = keyed(one);
     let right = keyed(other);
     if left != right {
         return Some(format!("{left:?} {right:?}"));
     }
-    let events = |replica: &PartitionLog| replica.feed_entries(0, None).collect::<Vec<_>>();
+    let events = |replica: &Replica| replica.feed_entries(0, None).collect::<Vec<_>>();
     let mut pairs = events(one).into_iter().zip(events(other));
     if let Some((left, right)) = pairs.find(|(left, right)| left != right) {
         return Some(format!("{left:?} {right:?}"));
     }
     // The metadata lists every stream, so by now both replicas are known to have the same streams.
-    let streams = |replica: &PartitionLog| {
+    let streams = |replica: &Replica| {
         let all = replica
             .streams()
-            .filter_map(|(key, _)| replica.state_of(0, key));
+            .iter()
+            .flat_map(|(key, _)| replica.save_stream(0, replica.end(), key).streams);
         let mut streams: Vec<StreamState> = all.collect();
         streams.sort_unstable_by(|a, b| a.key.cmp(&b.key));
         for stream in &mut streams {

@@ -51,9 +51,13 @@ pub use self::entries::{
 pub use self::members::{AcceptedLoss, Join, LOSSES_MAX, MEMBERS_MAX, MapMemberChange, Removal};
 pub use self::registration::{ExclusiveResources, Registration};
 use ringpost_base::id::{Generation, NodeId};
+use ringpost_base::rpc::safe_integer;
+use serde::{Deserialize, Serialize};
 
 /// Identifies one generation of the map. Every bootstrap starts a new generation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub struct MapId {
     /// Starts at 1 and increases with each bootstrap. 0 means that the node has no map yet.
     pub generation: u32,
@@ -62,10 +66,11 @@ pub struct MapId {
 }
 
 /// The version of a map: its generation and the number of records applied.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct Stamp {
     pub map: MapId,
     /// The number of records applied, including those of earlier generations.
+    #[serde(deserialize_with = "safe_integer")]
     pub index: u64,
 }
 

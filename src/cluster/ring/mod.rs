@@ -28,6 +28,8 @@ use std::hash::{BuildHasherDefault, Hasher};
 use hashring::HashRing;
 use ringpost_base::config::Config;
 use ringpost_base::id::{NodeId, ZoneName};
+use ringpost_base::rpc::checked;
+use serde::{Deserialize, Deserializer, Serialize};
 use sha1::{Digest as _, Sha1};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -102,8 +104,15 @@ impl Partitions {
 }
 
 /// The index of a partition, counted clockwise from position 0.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct PartitionId(pub u16);
+
+impl<'de> Deserialize<'de> for PartitionId {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let exists = |index: &u16| *index < Partitions::DEFAULT.count();
+        checked(deserializer, "partition", exists).map(Self)
+    }
+}
 
 impl PartitionId {
     /// Returns the index as a `usize`, which is less than [`Partitions::count`].
@@ -116,7 +125,7 @@ impl PartitionId {
 pub type NodeIndex = u16;
 
 /// A ring's fingerprint, displayed as 16 lowercase hex digits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Digest(pub u64);
 
 impl fmt::Display for Digest {

@@ -8,65 +8,161 @@
 //!
 //! The bytes transferred for a page are therefore independent of what the other rooms contain.
 
+use std::time::Duration;
+
+use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, UserId};
-use ringpost_protocol::client::conversation::{
-    Conversations, LIST_BYTES, RoomCursor, RoomSelection,
-};
-use ringpost_protocol::link::conversations::{RoomSummary, Step, StepOutput, StepResult};
+use ringpost_chat::features::members::LIST_BYTES;
+use ringpost_chat::features::room_index::ListIndex;
+use ringpost_chat::features::summary::{Summarize, Summary};
+use ringpost_protocol::client::StoredMessage;
+use ringpost_protocol::client::conversation::Conversation;
+use ringpost_protocol::client::conversation::{Conversations, RoomCursor, RoomSelection};
+
+use super::calls::{Done, Requester, complete, deadline_within, unreachable_error};
+use super::workflow::{Round, Workflow};
+use crate::auth::access::Action;
+use crate::subsystem::Context;
+
+/// Timeout after which a room list reports a room as unavailable, even though its partition is not
+/// known to be. It is longer than a failover, because that is exactly when a dead node's users
+/// request their lists.
+const SUMMARY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Lists a user's rooms. A client sees a room's last message only if the access rules allow it. For
+/// a backend, `requester` is `None`.
+pub fn list_rooms(
+    user: UserId,
+    selection: RoomSelection,
+    requester: Option<Requester>,
+    done: Done<Conversations>,
+) -> Workflow {
+    let list = RoomList {
+        user,
+        selection,
+        requester,
+        done,
+    };
+    Workflow::new(move |ctx| {
+        if let RoomSelection::Named(rooms) = &list.selection {
+            let rooms = rooms.clone();
+            return Some(list.summarize(ctx, rooms));
+        }
+        let command = ListIndex {
+            user: list.user.clone(),
+            after: None,
+            limit: usize::MAX,
+        };
+        let round = Round::one(command, ctx.deadline(), |ctx, index| match index {
+            Ok(index) => Some(list.summarize(ctx, index.rooms)),
+            Err(_) => complete(
+                list.done,
+                Err(unreachable_error("the user's node did not respond")),
+            ),
+        });
+        Some(round.fail_fast())
+    })
+}
+
+struct RoomList {
+    user: UserId,
+    selection: RoomSelection,
+    requester: Option<Requester>,
+    done: Done<Conversations>,
+}
+
+impl RoomList {
+    /// Returns the second round, which fetches the counts and sort keys of these rooms.
+    fn summarize(self, ctx: &Context<'_>, rooms: Vec<RoomName>) -> Round {
+        let summarize = |room: &RoomName| Summarize {
+            room: room.clone(),
+            user: self.user.clone(),
+            wants_last: false,
+            wants_data: false,
+        };
+        let commands: Vec<_> = rooms.iter().map(summarize).collect();
+        let round = Round::all(
+            commands,
+            deadline_within(ctx, SUMMARY_TIMEOUT),
+            |ctx, summaries| {
+                let summaries = rooms.into_iter().zip(summaries);
+                let (page, chosen) = choose(summaries, &self.selection, |room| {
+                    self.shows_last(ctx, room)
+                });
+                Some(self.fill(ctx, page, chosen))
+            },
+        );
+        round.fail_fast()
+    }
+
+    /// Returns the third round, which fetches the rooms on the page in full.
+    fn fill(self, ctx: &Context<'_>, page: Conversations, chosen: Vec<Chosen>) -> Round {
+        let summarize = |chosen: &Chosen| Summarize {
+            room: chosen.cursor.room().clone(),
+            user: self.user.clone(),
+            wants_last: chosen.shows_last,
+            wants_data: true,
+        };
+        let commands: Vec<_> = chosen.iter().map(summarize).collect();
+        let round = Round::all(
+            commands,
+            deadline_within(ctx, SUMMARY_TIMEOUT),
+            |ctx, summaries| {
+                let page = fill(page, chosen.into_iter().zip(summaries));
+                ctx.counters
+                    .rooms_unavailable
+                    .inc_by(page.unavailable.len() as u64);
+                complete(self.done, Ok(page))
+            },
+        );
+        round.fail_fast()
+    }
+
+    fn shows_last(&self, ctx: &Context<'_>, room: &RoomName) -> bool {
+        let actions = [
+            Action::Join(room),
+            Action::History {
+                room,
+                is_subscriber: true,
+            },
+        ];
+        self.requester
+            .as_ref()
+            .is_none_or(|requester| requester.blanket_denial(ctx, &actions).is_none())
+    }
+}
 
 /// A room selected for the page, as of the second round.
 #[derive(Debug)]
-pub struct Chosen {
+struct Chosen {
     cursor: RoomCursor,
-    /// See [`RoomSummary::alerting`].
+    /// See [`Summary::alerting`].
     unread: u64,
     /// Combined size of the room's last message and data.
     bytes: usize,
     shows_last: bool,
 }
 
-impl Chosen {
-    /// Returns this room's step for the third round.
-    pub fn summary(&self, user: &UserId) -> Step {
-        Step::Summary {
-            room: self.cursor.room().clone(),
-            user: user.clone(),
-            wants_last: self.shows_last,
-            wants_data: true,
-        }
-    }
-}
-
-/// Returns a room's step for the second round.
-pub fn summary(room: &RoomName, user: &UserId) -> Step {
-    Step::Summary {
-        room: room.clone(),
-        user: user.clone(),
-        wants_last: false,
-        wants_data: false,
-    }
-}
-
-/// Extracts the summary from a step's result. If the owner did not respond, adds the room to
+/// Extracts the summary from a command's result. If the owner did not respond, adds the room to
 /// `unavailable`.
 fn summary_in(
-    result: StepResult,
+    result: Result<Summary, Outcome>,
     room: &RoomName,
     unavailable: &mut Vec<RoomName>,
-) -> Option<RoomSummary> {
+) -> Option<Summary> {
     match result {
-        Ok(StepOutput::Summary(summary)) => return Some(*summary),
+        Ok(summary) => return Some(summary),
         // The index is only a hint, so it may list rooms that the user is not in.
-        Ok(StepOutput::NotMember) => {}
-        _ => unavailable.push(room.clone()),
+        Err(Outcome::NoMember) => {}
+        Err(_) => unavailable.push(room.clone()),
     }
     None
 }
 
 /// Selects a page's rooms based on the summaries of all rooms. Returns the page, which does not yet
 /// include the selected rooms or their unread counts, and the selection.
-pub fn choose(
-    summaries: impl Iterator<Item = (RoomName, StepResult)>,
+fn choose(
+    summaries: impl Iterator<Item = (RoomName, Result<Summary, Outcome>)>,
     selection: &RoomSelection,
     shows_last: impl Fn(&RoomName) -> bool,
 ) -> (Conversations, Vec<Chosen>) {
@@ -83,7 +179,7 @@ pub fn choose(
             continue;
         };
         let shows_last = shows_last(&room);
-        let cursor = summary.cursor(room, shows_last);
+        let cursor = cursor(&summary, room, shows_last);
         if after.is_some_and(|after| cursor <= *after) {
             page.unread = page.unread.saturating_add(summary.alerting());
             continue;
@@ -124,17 +220,17 @@ pub fn choose(
 
 /// Adds the chosen rooms to a page. Only their latest summaries are used, so that each unread count
 /// and last message refer to the same position.
-pub fn fill(
+fn fill(
     mut page: Conversations,
-    summaries: impl Iterator<Item = (Chosen, StepResult)>,
+    summaries: impl Iterator<Item = (Chosen, Result<Summary, Outcome>)>,
 ) -> Conversations {
     let mut rooms = Vec::new();
     for (chosen, result) in summaries {
         let room = chosen.cursor.room();
         if let Some(summary) = summary_in(result, room, &mut page.unavailable) {
             page.unread = page.unread.saturating_add(summary.alerting());
-            let cursor = summary.cursor(room.clone(), chosen.shows_last);
-            rooms.push((cursor, summary.into_conversation(room.clone())));
+            let cursor = cursor(&summary, room.clone(), chosen.shows_last);
+            rooms.push((cursor, conversation(room.clone(), summary)));
         }
     }
     rooms.sort_unstable_by(|a, b| a.0.cmp(&b.0));
@@ -155,7 +251,7 @@ mod tests {
     const ADDED_MS: u64 = 5;
 
     fn found(ts_ms: u64, last_bytes: u32) -> StepOutput {
-        StepOutput::Summary(Box::new(RoomSummary {
+        StepOutput::Summary(Box::new(Summary {
             permissions: Permissions::ReadWrite,
             unread: 1,
             mentions: 0,
@@ -176,7 +272,7 @@ mod tests {
 
     /// Returns the room names on each page. Asserts that every page counts `unread` messages, and
     /// reports the room `down` as unavailable.
-    fn pages(rooms: &[(&str, StepResult)], limit: u32, unread: u64) -> Vec<String> {
+    fn pages(rooms: &[(&str, Result<Summary, Outcome>)], limit: u32, unread: u64) -> Vec<String> {
         let mut query = RoomsQuery { after: None, limit };
         let mut pages = Vec::new();
         let down = ("down", Err(Outcome::Unknown));
@@ -209,7 +305,7 @@ mod tests {
         let rooms = [
             ("empty", Ok(found(0, 0))),
             ("old", Ok(found(1, 9))),
-            ("left", Ok(StepOutput::NotMember)),
+            ("left", Err(Outcome::NoMember)),
             ("hidden", Ok(found(9, 9))),
             ("new", Ok(found(7, 9))),
         ];
@@ -230,5 +326,29 @@ mod tests {
         let (page, chosen) = choose(summaries.into_iter(), &selection, |_| true);
         assert_eq!((chosen.len(), page.next, page.unread), (2, None, 0));
         assert_eq!(page.unavailable, rooms[2..]);
+    }
+}
+
+/// Returns a room's place in the list. A hidden last message must not reveal its time.
+fn cursor(summary: &Summary, room: RoomName, shows_last: bool) -> RoomCursor {
+    let last = summary.recency.filter(|_| shows_last);
+    RoomCursor::new(room, last.unwrap_or(summary.since.into()))
+}
+
+fn conversation(room: RoomName, summary: Summary) -> Conversation {
+    Conversation {
+        room,
+        permissions: summary.permissions,
+        unread: summary.unread,
+        mentions: summary.mentions,
+        data: summary.data,
+        prefs: summary.prefs,
+        read: summary.read,
+        top: summary.top,
+        start: None,
+        added_ts_ms: summary.since.unix_ms(),
+        last: summary
+            .last
+            .map(|(position, message)| StoredMessage { position, message }),
     }
 }

@@ -1,20 +1,15 @@
 //! Conversations: room members, their read positions, and each user's room index. See "Members" in
 //! `docs/concepts/data-model.md` for the semantics.
 //!
-//! The node that receives a [`Call`] breaks it into *steps* for the owners of the rooms and users
-//! involved. Steps that are sent together form a *round*, and each round's results determine the
-//! next. An owner that changes a room's members also starts a round, to propagate the change to the
-//! users' indexes.
+//! The logic that runs on a stream's owner is in [`ringpost_chat::features`], as
+//! [commands](ringpost_chat::Command). This subsystem gets commands to their owners, and combines
+//! them into [workflows](workflow). For example, adding two users to a room takes two *rounds*. The
+//! first has one command per user, which reserves a slot on that user's owner. The second has a
+//! single command, which updates the room on its owner.
 //!
-//! For example, adding two users to a room takes two rounds. The first has one step per user, which
-//! reserves a slot on that user's owner. The second has a single step, which updates the room on
-//! its owner.
-//!
-//! - [`Conversations`], one per node, runs the rounds, and `rounds` retries their steps.
-//! - `calls` defines the rounds for each call, [`requests`] builds calls for clients, and `lists`
-//!   assembles room lists.
-//! - [`owner::Owner`], one per shard, executes steps.
-//! - `reservations` enforces `--max-rooms-per-user` across concurrent calls.
+//! - [`Conversations`], one per node, sends the rounds, and `rounds` retries their commands.
+//! - [`calls`] and [`lists`] define the workflows, and [`requests`] starts them for clients.
+//! - [`owner`] executes commands on their owner.
 //! - `repair` finds changes that never reached an index.
 //!
 //! # The room index
@@ -49,39 +44,40 @@
 //! including entries written late, the user's owner asks the room's owner to remove the membership
 //! unless it has a higher version. This is called *expelling* the user.
 
-mod calls;
-mod lists;
+pub mod calls;
+pub mod lists;
 pub mod owner;
 mod repair;
 pub mod requests;
-mod reservations;
+
 mod rounds;
 #[cfg(test)]
 mod tests;
+pub mod workflow;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-pub use self::calls::NextRound;
-pub use self::calls::{Call, Requester};
-use self::calls::{SHORT_TIMEOUT, Stage, deadline_within};
-use self::owner::{Changes, Propagation};
-pub use self::repair::Task;
 use ringpost_base::config::millis;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::NodeId;
+use ringpost_base::id::StreamKey;
+use ringpost_base::rpc::{Call, Payload};
 use ringpost_base::util::map::Set;
-use ringpost_chat::IndexChange;
+use ringpost_chat::features::room_index;
+use ringpost_chat::{IndexChange, Mode, Store};
 use ringpost_cluster::ring::PartitionId;
-use ringpost_protocol::link::conversations::{
-    IndexWrite, STEPS_MAX, Step, StepOutput, StepResult, Steps,
-};
-use ringpost_protocol::link::{DELAY_MAX, ReplyBody, Request};
-use ringpost_replication::PartitionSet;
+use ringpost_protocol::link::commands::{BATCH_COMMANDS_MAX, CommandResult, RunCommands};
+use ringpost_protocol::link::{DELAY_MAX, ReadClock, Reindex, ReplyBody, Request};
 
+use self::calls::{SHORT_TIMEOUT, deadline_within};
+use self::owner::{Changes, Propagation};
 use self::repair::{Bookmark, Sweep, Walk, WalkStep};
 use self::rounds::{Attempt, Ended, RoundId, Rounds};
+use self::workflow::{Commands, Continue, Round, Workflow};
 use crate::subsystem::{Context, Effects, GatherId, Gathers, PeerRequest, Response};
+
+pub use self::repair::Task;
 
 /// Maximum number of changes in flight per sweep. With a 50 ms tick, a sweep repairs up to 40,000
 /// per second.
@@ -92,11 +88,11 @@ pub const WALK_STEP: usize = 512;
 /// covers for it.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs one node's conversation calls, step batches and index repairs.
+/// Runs one node's workflows, command batches and index repairs.
 #[derive(Debug)]
 pub struct Conversations<C> {
     rounds: Rounds<Purpose<C>>,
-    /// Batches of steps that this node is executing as an owner. Bounded by the senders' rounds.
+    /// Batches of commands that this node is executing as an owner. Bounded by the senders' rounds.
     batches: Gathers<Batch<C>>,
     /// Changes that rounds are currently sending to indexes, or to rooms for an erased user. Sweeps
     /// skip them.
@@ -110,8 +106,8 @@ pub struct Conversations<C> {
 /// What to do with a round's results.
 #[derive(Debug)]
 enum Purpose<C> {
-    Call(Stage),
-    /// Each of the round's steps carries one of these changes.
+    Workflow(Continue),
+    /// Each of the round's commands carries one of these changes.
     Changes(Task, Vec<IndexChange>, Cause<C>),
 }
 
@@ -119,9 +115,9 @@ enum Purpose<C> {
 #[derive(Debug)]
 enum Cause<C> {
     /// See [`Propagation`].
-    Step {
+    Command {
         reply_to: C,
-        result: StepResult,
+        reply: Payload,
         needs_all: bool,
     },
     /// A sweep found them in this shard.
@@ -132,7 +128,7 @@ enum Cause<C> {
 
 #[derive(Debug)]
 struct Batch<C> {
-    results: Vec<StepResult>,
+    results: Vec<CommandResult>,
     reply_to: C,
 }
 
@@ -141,18 +137,17 @@ struct Batch<C> {
 pub enum Effect<C> {
     Request(PeerRequest<Pending>),
     Respond(C, Response),
-    /// Pass this to [`owner::Owner::execute_step`] in the shard that contains the step's stream.
-    Step {
-        step: Step,
+    /// Pass this to [`owner::start`] in the shard that contains the command's stream.
+    Execute {
+        stream: StreamKey,
+        call: Call,
         not_after_ms: u64,
         then: Pending,
     },
-    /// Pass these to [`owner::Owner::write_indexes`] in the partition's shard.
-    WriteIndexes(PartitionId, Vec<(IndexWrite, Pending)>),
-    /// A call's round has finished. Pass the results to [`Stage::advance`], and the next round to
-    /// [`Conversations::start_round`]. Advancing may sort thousands of rooms but needs no shared
-    /// state, so running it as an effect avoids blocking other calls.
-    Advance(Stage, Vec<StepResult>),
+    /// Run this step of a workflow, and pass the round that it returns to
+    /// [`Conversations::start_round`]. A step may sort thousands of rooms, so it runs as an effect to
+    /// avoid blocking other workflows.
+    Advance(Workflow),
     /// These changes to one room have reached the indexes. Clear their pending flag in the room,
     /// then call [`Conversations::clear_in_flight`].
     ClearPending(Vec<IndexChange>),
@@ -161,16 +156,16 @@ pub enum Effect<C> {
 /// An operation that is awaiting its response.
 #[derive(Debug)]
 pub enum Pending {
-    /// A clock reading from the owner that these steps will be sent to.
+    /// A clock reading from the owner that these commands will be sent to.
     Clock(Box<Part>),
-    Steps {
+    Commands {
         round: RoundId,
         indexes: Vec<usize>,
-        /// Until this time, the owner may still execute the steps that assign a new version.
+        /// Until this time, the owner may still execute [`Mode::Write`] commands.
         valid_until: Option<Duration>,
     },
-    /// One step in a batch that this node is executing.
-    Step(GatherId, usize),
+    /// One command in a batch that this node is executing.
+    Command(GatherId, usize),
 }
 
 /// The part of a round that is addressed to one owner.
@@ -179,9 +174,9 @@ pub struct Part {
     round: RoundId,
     deadline: Duration,
     owner: NodeId,
-    /// Each step's index within the round.
+    /// Each command's index within the round.
     indexes: Vec<usize>,
-    steps: Vec<Step>,
+    commands: Vec<Call>,
 }
 
 impl<C> Default for Conversations<C> {
@@ -203,113 +198,97 @@ impl<C> Conversations<C> {
         self.effects.pop()
     }
 
-    /// Starts a call's next round. The first one comes from [`Call::begin`].
-    pub fn start_round(&mut self, ctx: &Context<'_>, round: NextRound) {
-        self.begin_round(ctx, round.steps, round.deadline, Purpose::Call(round.stage));
+    /// Starts a workflow's next round.
+    pub fn start_round(&mut self, ctx: &Context<'_>, round: Round) {
+        self.begin_round(ctx, round.commands, Purpose::Workflow(round.then));
     }
 
-    /// Sends the changes that a step has committed on this node to the other owners, then responds
-    /// to the step.
+    /// Sends the changes that a command has committed on this node to the other owners, then
+    /// replies to the command.
     pub fn propagate(&mut self, ctx: &Context<'_>, propagation: Propagation<C>) {
         let Propagation {
             changes,
             reply_to,
-            result,
+            reply,
             needs_all,
         } = propagation;
-        let deadline = if needs_all {
-            ctx.deadline()
-        } else {
-            deadline_within(ctx, SHORT_TIMEOUT)
-        };
-        let cause = Cause::Step {
-            reply_to,
-            result,
-            needs_all,
-        };
-        self.send_changes(ctx, changes, deadline, cause);
+        self.send_changes(
+            ctx,
+            changes,
+            Cause::Command {
+                reply_to,
+                reply,
+                needs_all,
+            },
+        );
     }
 
-    /// Executes steps for streams that this node owns. `reply_to` receives all results once the
-    /// last step has finished.
-    pub fn execute_steps(&mut self, ctx: &Context<'_>, steps: Steps, reply_to: C) {
+    /// Executes commands for streams that this node owns. `reply_to` receives all results once the
+    /// last command has finished.
+    pub fn execute(&mut self, ctx: &Context<'_>, request: RunCommands, reply_to: C) {
+        let RunCommands {
+            commands,
+            not_after_ms,
+        } = request;
         let batch = Batch {
-            results: vec![Err(Outcome::Unknown); steps.all.len()],
+            results: vec![Err(Outcome::Unknown); commands.len()],
             reply_to,
         };
-        if steps.all.is_empty() {
+        if commands.is_empty() {
             return self.finish_batch(batch);
         }
-        // By this time the sender has timed out, as has any round started by one of the steps.
+        // By this time the sender has timed out, as has any round that one of the commands started.
         let deadline = ctx.deadline() + ctx.settings.limits.request_timeout;
-        let id = self.batches.begin(steps.all.len(), deadline, batch);
-        // Group index writes by partition, so that each group is a single operation.
-        let mut writes: BTreeMap<PartitionId, Vec<_>> = BTreeMap::new();
-        for (index, step) in steps.all.into_iter().enumerate() {
-            let then = Pending::Step(id, index);
-            let not_after_ms = steps.not_after_ms;
-            if let Step::Index(write) = step {
-                let partition = ctx.view.partition(write.user.as_str());
-                writes.entry(partition).or_default().push((write, then));
-            } else {
-                self.effects.push(Effect::Step {
-                    step,
-                    not_after_ms,
-                    then,
-                });
-            }
+        let id = self.batches.begin(commands.len(), deadline, batch);
+        for (index, call) in commands.into_iter().enumerate() {
+            let then = Pending::Command(id, index);
+            let stream = call.stream.clone().expect("a batch contains only commands");
+            self.effects.push(Effect::Execute {
+                stream,
+                call,
+                not_after_ms,
+                then,
+            });
         }
-        let writes = writes.into_iter();
-        self.effects
-            .extend(writes.map(|(partition, writes)| Effect::WriteIndexes(partition, writes)));
     }
 
     pub fn resume(&mut self, ctx: &Context<'_>, pending: Pending, response: Response) {
-        match (pending, response.body) {
-            // We have the owner's clock reading, so we can send the steps (see `send_attempt`).
-            (Pending::Clock(part), ReplyBody::Count(owner_ms)) => {
-                self.send_steps(ctx, *part, Some(owner_ms));
-            }
-            (Pending::Clock(part), _) => {
-                self.fail_steps(ctx, part.round, part.indexes, Outcome::Unreachable);
-            }
-            (Pending::Steps { round, indexes, .. }, ReplyBody::Steps(results))
-                if results.len() == indexes.len() =>
-            {
-                let ended =
-                    self.rounds
-                        .record_results(ctx.now, round, indexes.into_iter().zip(results));
-                self.end_rounds(ctx, ended);
-            }
-            // The steps were never sent. Report `Busy`, because `Unreachable` would mean that their
-            // partitions are unavailable, which only an owner can know.
-            (Pending::Steps { round, indexes, .. }, _)
-                if matches!(response.outcome, Outcome::Unreachable | Outcome::Busy) =>
-            {
-                self.fail_steps(ctx, round, indexes, Outcome::Busy);
-            }
-            (
-                Pending::Steps {
-                    round,
-                    indexes,
-                    valid_until,
-                },
-                _,
-            ) => {
-                // We got no usable response, so the steps may still be in transit. Delay the retry
-                // until the owner would reject them as late, so that they cannot run after it.
-                self.rounds.pause(round, valid_until.unwrap_or_default());
-                self.fail_steps(ctx, round, indexes, Outcome::Unknown);
-            }
-            // A step that we executed as an owner has finished. Respond after the batch's last.
-            (Pending::Step(id, index), body) => {
+        match pending {
+            Pending::Clock(part) => match response.into_reply::<ReadClock>() {
+                Ok(owner_ms) => self.send_commands(ctx, *part, Some(owner_ms.0)),
+                Err(_) => self.fail_commands(ctx, part.round, part.indexes, Outcome::Unreachable),
+            },
+            Pending::Commands {
+                round,
+                indexes,
+                valid_until,
+            } => match response.into_reply::<RunCommands>() {
+                Ok(results) if results.len() == indexes.len() => {
+                    let ended = self.rounds.record_results(
+                        ctx.now,
+                        round,
+                        indexes.into_iter().zip(results),
+                    );
+                    self.end_rounds(ctx, ended);
+                }
+                // The commands were never sent. Report `Busy`, because `Unreachable` would mean that
+                // their partitions are unavailable, which only an owner can know.
+                Err(Outcome::Unreachable | Outcome::Busy) => {
+                    self.fail_commands(ctx, round, indexes, Outcome::Busy)
+                }
+                // The commands may still be in transit. Delay the retry until the owner would reject
+                // them as late, so that they cannot run after it.
+                _ => {
+                    self.rounds.pause(round, valid_until.unwrap_or_default());
+                    self.fail_commands(ctx, round, indexes, Outcome::Unknown);
+                }
+            },
+            Pending::Command(id, index) => {
                 if let Some(batch) = self.batches.state(id) {
-                    batch.results[index] = match body {
-                        ReplyBody::Steps(mut results) => {
-                            results.pop().unwrap_or(Err(Outcome::Unknown))
-                        }
-                        _ if response.outcome == Outcome::Done => Ok(StepOutput::Done),
-                        _ => Err(response.outcome),
+                    batch.results[index] = match (response.outcome, response.body) {
+                        (Outcome::Done, ReplyBody::Call(reply)) => Ok(reply),
+                        (Outcome::Done, _) => Ok(Payload::new(())),
+                        (failure, _) => Err(failure),
                     };
                 }
                 if let Some(batch) = self.batches.end_part(id) {
@@ -319,7 +298,7 @@ impl<C> Conversations<C> {
         }
     }
 
-    /// Retries the steps that are due, times out overdue rounds and batches, and starts a walk if
+    /// Retries the commands that are due, times out overdue rounds and batches, and starts a walk if
     /// one is needed.
     pub fn tick(&mut self, ctx: &Context<'_>) {
         let (attempts, expired) = self.rounds.tick(ctx.now);
@@ -335,7 +314,7 @@ impl<C> Conversations<C> {
         let lost = std::mem::take(&mut self.walk.lost);
         if !lost.is_empty() {
             for peer in ctx.peers() {
-                let notice = Request::Reindex(lost.iter().copied().collect());
+                let notice = Request::call(Reindex(lost.iter().copied().collect()));
                 let notice =
                     PeerRequest::new(ctx, &peer.id, notice, None).until(ctx.now + NOTICE_TIMEOUT);
                 self.effects
@@ -387,13 +366,7 @@ impl<C> Conversations<C> {
 
     /// Sends the current shard's outstanding changes, except those that are already in flight or
     /// have failed during this visit. `shards` is the total number of shards.
-    pub fn sweep<W>(
-        &mut self,
-        ctx: &Context<'_>,
-        streams: &PartitionSet<W>,
-        task: Task,
-        shards: usize,
-    ) {
+    pub fn sweep<W>(&mut self, ctx: &Context<'_>, store: &Store<W>, task: Task, shards: usize) {
         let sweep = *self.sweep_mut(task);
         let capacity = SWEEP_IN_FLIGHT_MAX.saturating_sub(sweep.in_flight);
         // Changes that failed are still outstanding. Skip that many, so that they cannot keep us
@@ -402,19 +375,25 @@ impl<C> Conversations<C> {
             let idle = all.filter(|change| !self.in_flight.contains(change));
             idle.skip(sweep.failed).take(capacity).collect()
         };
+        let deadline = deadline_within(ctx, SHORT_TIMEOUT);
         let changes = match task {
-            Task::Index => Changes::for_indexes(ctx, streams, take(&mut streams.pending_changes())),
-            Task::Expel => Changes::for_rooms(take(&mut streams.covered_rooms())),
+            Task::Index => Changes::for_indexes(
+                ctx,
+                store,
+                take(&mut owner::pending_changes(store)),
+                deadline,
+            ),
+            Task::Expel => {
+                let replicas = store.needing_repair();
+                let mut covered = replicas
+                    .flat_map(|(replica, committed)| room_index::covered(replica, committed));
+                Changes::for_rooms(take(&mut covered), deadline)
+            }
         };
         let count = changes.all.len();
         self.sweep_mut(task)
             .record_sent(count, count < capacity, shards);
-        self.send_changes(
-            ctx,
-            changes,
-            deadline_within(ctx, SHORT_TIMEOUT),
-            Cause::Sweep(sweep.shard),
-        );
+        self.send_changes(ctx, changes, Cause::Sweep(sweep.shard));
     }
 
     /// Returns the next partition to walk, or `None` if the walk has finished or its last step is
@@ -428,7 +407,7 @@ impl<C> Conversations<C> {
     pub fn walk<W>(
         &mut self,
         ctx: &Context<'_>,
-        streams: &PartitionSet<W>,
+        store: &Store<W>,
         partition: PartitionId,
     ) -> usize {
         // A new walk may have started while the caller was waiting for the shard's lock.
@@ -439,22 +418,16 @@ impl<C> Conversations<C> {
             return 0;
         };
         let after = step.after.as_ref().map(|(room, user)| (room, user));
-        let mut found: Vec<_> = streams
-            .memberships(partition, after)
-            .take(WALK_STEP)
-            .collect();
+        let view = store.view(ctx, partition).into_iter();
+        let memberships = view.flat_map(|view| room_index::memberships(view, after));
+        let mut found: Vec<_> = memberships.take(WALK_STEP).collect();
         let seen = found.len();
         // If we read a full step's worth, the partition may have more, so note where to resume.
         let last = found.last().filter(|_| seen == WALK_STEP);
         let last = last.map(|change| (change.room.clone(), change.user.clone()));
         found.retain(|change| self.walk.wants(ctx.view.partition(change.user.as_str())));
-        let changes = Changes::for_indexes(ctx, streams, found);
-        self.send_changes(
-            ctx,
-            changes,
-            deadline_within(ctx, SHORT_TIMEOUT),
-            Cause::Walk(step, last),
-        );
+        let changes = Changes::for_indexes(ctx, store, found, deadline_within(ctx, SHORT_TIMEOUT));
+        self.send_changes(ctx, changes, Cause::Walk(step, last));
         seen
     }
 
@@ -467,30 +440,22 @@ impl<C> Conversations<C> {
 
     // ---- Rounds ---------------------------------------------------------------------------------
 
-    fn send_changes(
-        &mut self,
-        ctx: &Context<'_>,
-        changes: Changes,
-        deadline: Duration,
-        cause: Cause<C>,
-    ) {
-        let Changes { task, all, steps } = changes;
+    fn send_changes(&mut self, ctx: &Context<'_>, changes: Changes, cause: Cause<C>) {
+        let Changes {
+            task,
+            all,
+            commands,
+        } = changes;
         self.in_flight.extend(all.iter().cloned());
-        self.begin_round(ctx, steps, deadline, Purpose::Changes(task, all, cause));
+        self.begin_round(ctx, commands, Purpose::Changes(task, all, cause));
     }
 
-    fn begin_round(
-        &mut self,
-        ctx: &Context<'_>,
-        steps: Vec<Step>,
-        deadline: Duration,
-        then: Purpose<C>,
-    ) {
-        if steps.is_empty() {
+    fn begin_round(&mut self, ctx: &Context<'_>, commands: Commands, then: Purpose<C>) {
+        if commands.calls.is_empty() {
             let results = Vec::new();
             return self.end_rounds(ctx, [Ended { then, results }]);
         }
-        let attempt = self.rounds.begin(ctx.now, deadline, steps, then);
+        let attempt = self.rounds.begin(ctx.now, commands, then);
         self.send_attempt(ctx, attempt);
     }
 
@@ -501,7 +466,7 @@ impl<C> Conversations<C> {
     ) {
         for Ended { then, results } in ended {
             match then {
-                Purpose::Call(stage) => self.effects.push(Effect::Advance(stage, results)),
+                Purpose::Workflow(then) => self.effects.push(Effect::Advance(then.with(results))),
                 Purpose::Changes(task, changes, cause) => {
                     let mut done = Vec::new();
                     let mut failed = Vec::new();
@@ -536,18 +501,17 @@ impl<C> Conversations<C> {
             self.clear_in_flight(done);
         }
         match cause {
-            Cause::Step {
+            Cause::Command {
                 reply_to,
-                result,
+                reply,
                 needs_all,
             } => {
-                let result = if needs_all && !failed.is_empty() {
-                    Err(Outcome::Unknown)
+                let response = if needs_all && !failed.is_empty() {
+                    Outcome::Unknown.into()
                 } else {
-                    result
+                    Response::done(ReplyBody::Call(reply))
                 };
-                self.effects
-                    .push(Effect::Respond(reply_to, owner::response(result)));
+                self.effects.push(Effect::Respond(reply_to, response));
             }
             Cause::Sweep(shard) => {
                 ctx.counters.index_repairs.inc_by(done.len() as u64);
@@ -566,58 +530,61 @@ impl<C> Conversations<C> {
         }
     }
 
-    /// Sends steps to their current owners.
+    /// Sends commands to their current owners.
     ///
-    /// Steps that assign a new version carry a deadline on the owner's own clock, which is
+    /// [`Mode::Write`] commands carry a deadline on the owner's own clock, which is
     /// requested first. This stops a stalled owner from executing them late, without requiring
     /// synchronized clocks.
     fn send_attempt(&mut self, ctx: &Context<'_>, attempt: Attempt) {
-        let mut by_owner: BTreeMap<&NodeId, Vec<(usize, Step)>> = BTreeMap::new();
-        for (index, step) in attempt.steps {
-            let owner = ctx.owner_of(&step.stream());
-            by_owner.entry(owner).or_default().push((index, step));
+        let mut by_owner: BTreeMap<&NodeId, Vec<(usize, Call)>> = BTreeMap::new();
+        for (index, command) in attempt.commands {
+            let owner = command
+                .stream
+                .as_ref()
+                .map_or(ctx.me(), |stream| ctx.owner_of(stream));
+            by_owner.entry(owner).or_default().push((index, command));
         }
-        for (owner, steps) in by_owner {
-            let mut steps = steps.into_iter().peekable();
-            while steps.peek().is_some() {
-                let (indexes, steps) = steps.by_ref().take(STEPS_MAX).unzip();
+        for (owner, commands) in by_owner {
+            let mut commands = commands.into_iter().peekable();
+            while commands.peek().is_some() {
+                let (indexes, commands) = commands.by_ref().take(BATCH_COMMANDS_MAX).unzip();
                 let part = Part {
                     round: attempt.round,
                     deadline: attempt.deadline,
                     owner: owner.clone(),
                     indexes,
-                    steps,
+                    commands,
                 };
-                // Read the owner's clock first if necessary. `resume` then sends the steps.
-                if part.steps.iter().any(Step::takes_new_version) {
+                // Read the owner's clock first if necessary. `resume` then sends the commands.
+                if attempt.mode == Mode::Write {
                     let pending = Some(Pending::Clock(Box::new(part)));
-                    let request = PeerRequest::new(ctx, owner, Request::Clock, pending);
+                    let request = PeerRequest::new(ctx, owner, Request::call(ReadClock), pending);
                     self.effects
                         .push(Effect::Request(request.until(attempt.deadline)));
                 } else {
-                    self.send_steps(ctx, part, None);
+                    self.send_commands(ctx, part, None);
                 }
             }
         }
     }
 
-    /// Sends one owner's steps. `owner_ms` is a past reading of that owner's wall clock.
-    fn send_steps(&mut self, ctx: &Context<'_>, part: Part, owner_ms: Option<u64>) {
+    /// Sends one owner's commands. `owner_ms` is a past reading of that owner's wall clock.
+    fn send_commands(&mut self, ctx: &Context<'_>, part: Part, owner_ms: Option<u64>) {
         // If this process stalled before the clock reading, that is detected here. If it stalls
-        // afterward, the owner rejects the steps as late.
+        // afterward, the owner rejects the commands as late.
         let started_at = part
             .deadline
             .saturating_sub(ctx.settings.limits.request_timeout);
         if ctx.now >= part.deadline || owner_ms.is_some() && (ctx.is_stale)(started_at) {
             self.rounds.abort(part.round);
-            return self.fail_steps(ctx, part.round, part.indexes, Outcome::Unreachable);
+            return self.fail_commands(ctx, part.round, part.indexes, Outcome::Unreachable);
         }
         let valid_for = DELAY_MAX.min(part.deadline.saturating_sub(ctx.now));
-        let request = Request::Steps(Steps {
-            all: part.steps,
+        let request = Request::call(RunCommands {
+            commands: part.commands,
             not_after_ms: owner_ms.map_or(0, |owner_ms| owner_ms.saturating_add(millis(valid_for))),
         });
-        let pending = Pending::Steps {
+        let pending = Pending::Commands {
             round: part.round,
             indexes: part.indexes,
             valid_until: owner_ms.map(|_| ctx.now + valid_for),
@@ -627,7 +594,7 @@ impl<C> Conversations<C> {
             .push(Effect::Request(request.until(part.deadline)));
     }
 
-    fn fail_steps(
+    fn fail_commands(
         &mut self,
         ctx: &Context<'_>,
         round: RoundId,
@@ -642,7 +609,7 @@ impl<C> Conversations<C> {
     fn finish_batch(&mut self, Batch { results, reply_to }: Batch<C>) {
         self.effects.push(Effect::Respond(
             reply_to,
-            Response::done(ReplyBody::Steps(results)),
+            Response::of::<RunCommands>(Ok(results)),
         ));
     }
 }

@@ -1,4 +1,4 @@
-//! Builds conversation calls from client requests. A call counts against the session's limit on
+//! Builds workflows from client requests. A workflow counts against the session's limit on
 //! outstanding pages, which bounds their number.
 
 use std::sync::Arc;
@@ -7,12 +7,13 @@ use std::time::Duration;
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::Position;
-use ringpost_protocol::client::conversation::{
-    Conversations, MemberPage, MembersQuery, RoomSelection,
-};
-use ringpost_protocol::client::{Receipt, Reply};
+use ringpost_chat::features::members::{MemberPage, MembersQuery};
+use ringpost_protocol::client::conversation::{Conversations, RoomSelection};
+use ringpost_protocol::client::{Receipt, Reply, RequestId};
 
-use super::calls::{Call, Requester};
+use super::calls::{Done, Requester};
+use super::workflow::Workflow;
+use super::{calls, lists};
 use crate::limits::work;
 use crate::subsystem::{Caller, OpenRequest, SessionHandle, Subscriptions};
 
@@ -26,8 +27,8 @@ pub fn book_rooms(session: &impl SessionHandle, selection: &RoomSelection) -> Du
     wait.unwrap_or_default()
 }
 
-/// Builds the call that lists a client's rooms.
-pub fn rooms<S: SessionHandle>(session: &Arc<S>, id: &str, selection: RoomSelection) -> Call {
+/// Builds the workflow that lists a client's rooms.
+pub fn rooms<S: SessionHandle>(session: &Arc<S>, id: &str, selection: RoomSelection) -> Workflow {
     let estimate = estimate_list(&**session, &selection);
     let request = OpenRequest::begin(session, id, estimate);
     let respond = move |page: Result<Conversations, Rejection>| {
@@ -41,7 +42,7 @@ pub fn rooms<S: SessionHandle>(session: &Arc<S>, id: &str, selection: RoomSelect
         let id = request.id.clone();
         request.respond(Reply::Rooms { id, page });
     };
-    Call::ListRooms(
+    lists::list_rooms(
         session.user().clone(),
         selection,
         Some(requester(&**session)),
@@ -49,37 +50,30 @@ pub fn rooms<S: SessionHandle>(session: &Arc<S>, id: &str, selection: RoomSelect
     )
 }
 
-/// Builds the call that lists a room's members for a client.
+/// Builds the workflow that lists a room's members for a client.
 pub fn members<S: SessionHandle>(
     session: &Arc<S>,
     id: &str,
     room: RoomName,
     query: MembersQuery,
-) -> Call {
-    let request = OpenRequest::begin(session, id, work::read_cost(query.limit as usize, 0));
+) -> Workflow {
+    let estimate = work::read_cost(query.limit as usize, 0);
     let queried = room.clone();
-    let respond = move |page: Result<MemberPage, Rejection>| match page {
-        Ok(page) => {
-            let id = request.id.clone();
-            request.respond(Reply::Members { id, room, page });
-        }
-        Err(rejection) => request.fail(rejection),
-    };
-    Call::ListMembers(
-        queried,
-        query,
-        Some(requester(&**session)),
-        Caller::new(respond),
-    )
+    let done = respond(session, id, estimate, |id, page| Reply::Members {
+        id,
+        room,
+        page,
+    });
+    calls::list_members(queried, query, Some(requester(&**session)), done)
 }
 
-/// Builds the call that looks up the members whose presence a client has requested. It is rejected
+/// Builds the workflow that looks up the members whose presence a client has requested. It is rejected
 /// in the same cases as [`members`].
 pub fn members_for_presence(
     session: &impl SessionHandle,
     room: RoomName,
     done: impl FnOnce(Result<Vec<UserId>, Rejection>) + Send + Sync + 'static,
-) -> Call {
+) -> Workflow {
     let query = MembersQuery {
         after: None,
         limit: PRESENCE_MEMBERS_MAX,
@@ -92,17 +86,17 @@ pub fn members_for_presence(
         Ok(page.members.into_iter().map(|member| member.user).collect())
     };
     let respond = move |page: Result<MemberPage, Rejection>| done(page.and_then(users));
-    Call::ListMembers(room, query, Some(requester(session)), Caller::new(respond))
+    calls::list_members(room, query, Some(requester(session)), Caller::new(respond))
 }
 
-/// Builds the call that moves a client's read position in a room. The receipt is sent once the
+/// Builds the workflow that moves a client's read position in a room. The receipt is sent once the
 /// position is committed.
 pub fn mark_read<S: SessionHandle>(
     session: &Arc<S>,
     id: &str,
     room: RoomName,
     position: Option<Position>,
-) -> Call {
+) -> Workflow {
     let request = OpenRequest::begin(session, id, 0);
     let stream = StreamKey::Room(room.clone());
     let respond = move |copies: Result<u8, Rejection>| match copies {
@@ -118,7 +112,28 @@ pub fn mark_read<S: SessionHandle>(
         }
         Err(rejection) => request.fail(rejection),
     };
-    Call::MarkRead(room, position, requester(&**session), Caller::new(respond))
+    calls::mark_read(room, position, requester(&**session), Caller::new(respond))
+}
+
+/// Opens the client request `id`, and returns the callback that completes it with an error or with
+/// what `reply` builds from the result.
+///
+/// `estimate_us` is the expected CPU time. It is reserved from the user's budget until the actual
+/// time has been measured, and can be 0 for a cheap request.
+pub fn respond<S: SessionHandle, T>(
+    session: &Arc<S>,
+    id: &str,
+    estimate_us: u32,
+    reply: impl FnOnce(RequestId, T) -> Reply + Send + Sync + 'static,
+) -> Done<T> {
+    let request = OpenRequest::begin(session, id, estimate_us);
+    Caller::new(move |result| match result {
+        Ok(value) => {
+            let reply = reply(request.id.clone(), value);
+            request.respond(reply);
+        }
+        Err(rejection) => request.fail(rejection),
+    })
 }
 
 fn requester(session: &impl SessionHandle) -> Requester {

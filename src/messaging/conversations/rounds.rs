@@ -1,17 +1,21 @@
-//! Retry logic for rounds. A *round* is a set of steps for the owners of many streams, which are
+//! Retry logic for rounds. A *round* is a set of commands for the owners of many streams, which are
 //! retried until each has a final result or the deadline passes.
 //!
 //! Links never retry, and ownership can change at any time. The caller therefore sends each
-//! [`Attempt`] to the steps' current owners, and reports the results back to [`Rounds`]. Every step
+//! [`Attempt`] to the commands' current owners, and reports the results back to [`Rounds`]. Every command
 //! must be idempotent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ringpost_base::error::Outcome;
-use ringpost_protocol::link::conversations::{Step, StepResult};
+use ringpost_base::rpc::Call;
+use ringpost_chat::Mode;
+use ringpost_protocol::link::commands::CommandResult;
 
-/// Minimum delay before a step is retried.
+use super::workflow::Commands;
+
+/// Minimum delay before a command is retried.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 /// Maximum retry delay. Within these bounds, the delay is one eighth of the round's age.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -20,12 +24,13 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RoundId(u64);
 
-/// The steps of a round to send now, each with its index in the round.
+/// The commands of a round to send now, each with its index in the round.
 #[derive(Debug)]
 pub struct Attempt {
     pub round: RoundId,
+    pub mode: Mode,
     pub deadline: Duration,
-    pub steps: Vec<(usize, Step)>,
+    pub commands: Vec<(usize, Call)>,
 }
 
 /// A finished round.
@@ -33,28 +38,27 @@ pub struct Attempt {
 pub struct Ended<T> {
     /// The value passed to [`Rounds::begin`].
     pub then: T,
-    /// One result per step, in order. A step that timed out has [`Outcome::Unknown`] if it may have
+    /// One result per command, in order. A command that timed out has [`Outcome::Unknown`] if it may have
     /// been executed, and [`Outcome::Unreachable`] otherwise.
-    pub results: Vec<StepResult>,
+    pub results: Vec<CommandResult>,
 }
 
 #[derive(Debug)]
-struct Round<T> {
-    steps: Vec<Step>,
-    /// Each step's result if the round ended now. Ignored for steps in flight.
-    results: Vec<StepResult>,
+struct OpenRound<T> {
+    commands: Commands,
+    /// Each command's result if the round ended now. Ignored for commands in flight.
+    results: Vec<CommandResult>,
     in_flight: Vec<bool>,
-    /// Number of steps without a final result.
+    /// Number of commands without a final result.
     open: usize,
-    /// Indexes of the steps waiting for `retry_at`.
+    /// Indexes of the commands waiting for `retry_at`.
     waiting: Vec<usize>,
     retry_at: Duration,
     started_at: Duration,
-    deadline: Duration,
     then: T,
 }
 
-impl<T> Round<T> {
+impl<T> OpenRound<T> {
     fn end(self) -> Ended<T> {
         let results = self.results.into_iter().zip(self.in_flight);
         let results = results.map(|(result, is_sent)| {
@@ -74,7 +78,7 @@ impl<T> Round<T> {
 /// A node's unfinished rounds. Callers are responsible for bounding their number.
 #[derive(Debug)]
 pub struct Rounds<T> {
-    all: BTreeMap<RoundId, Round<T>>,
+    all: BTreeMap<RoundId, OpenRound<T>>,
     next: u64,
 }
 
@@ -86,65 +90,52 @@ impl<T> Default for Rounds<T> {
 }
 
 impl<T> Rounds<T> {
-    /// Starts a round, which must have at least one step. `then` is handed back exactly once, in an
+    /// Starts a round, which must have at least one command. `then` is handed back exactly once, in an
     /// [`Ended`].
-    pub fn begin(
-        &mut self,
-        now: Duration,
-        deadline: Duration,
-        steps: Vec<Step>,
-        then: T,
-    ) -> Attempt {
+    pub fn begin(&mut self, now: Duration, commands: Commands, then: T) -> Attempt {
         let id = RoundId(self.next);
         self.next += 1;
+        let count = commands.calls.len();
         let attempt = Attempt {
             round: id,
-            deadline,
-            steps: steps.iter().cloned().enumerate().collect(),
+            mode: commands.mode,
+            deadline: commands.deadline,
+            commands: commands.calls.iter().cloned().enumerate().collect(),
         };
-        let round = Round {
-            results: vec![Err(Outcome::Unreachable); steps.len()],
-            in_flight: vec![true; steps.len()],
-            open: steps.len(),
-            steps,
+        let round = OpenRound {
+            results: vec![Err(Outcome::Unreachable); count],
+            in_flight: vec![true; count],
+            open: count,
+            commands,
             waiting: Vec::new(),
             retry_at: now,
             started_at: now,
-            deadline,
             then,
         };
         self.all.insert(id, round);
         attempt
     }
 
-    /// Records the results of some of an [`Attempt`]'s steps, by index. Returns the round if it is
+    /// Records the results of some of an [`Attempt`]'s commands, by index. Returns the round if it is
     /// now finished.
     pub fn record_results(
         &mut self,
         now: Duration,
         id: RoundId,
-        results: impl IntoIterator<Item = (usize, StepResult)>,
+        results: impl IntoIterator<Item = (usize, CommandResult)>,
     ) -> Option<Ended<T>> {
         use Outcome::{Busy, NotOwner, Unknown, Unreachable};
         let round = self.all.get_mut(&id)?;
         for (index, result) in results {
             let slot = &mut round.results[index];
-            // `Unreachable` is normally retried. From an owner, though, it means that the partition
-            // is unavailable until absent nodes return, and list queries do not wait for that.
-            let is_final = matches!(
-                (&round.steps[index], &result),
-                (
-                    Step::Rooms(_) | Step::Summary { .. } | Step::Members { .. },
-                    Err(Unreachable)
-                )
-            );
+            let is_final = round.commands.fails_fast && result == Err(Unreachable);
             if !is_final && let Err(outcome @ (NotOwner | Busy | Unreachable | Unknown)) = result {
-                // We will retry the step. If this attempt may have been executed, remember that, so
+                // We will retry the command. If this attempt may have been executed, remember that, so
                 // that a timeout reports `Unknown` rather than `Unreachable`.
                 if outcome == Unknown {
                     *slot = result;
                 }
-                // The first step to fail sets the retry time, and later ones share it.
+                // The first command to fail sets the retry time, and later ones share it.
                 if round.waiting.is_empty() {
                     let spent = now.saturating_sub(round.started_at);
                     let pause = (spent / 8).clamp(PAUSE_MIN, PAUSE_MAX);
@@ -160,7 +151,7 @@ impl<T> Rounds<T> {
         if round.open > 0 {
             return None;
         }
-        self.all.remove(&id).map(Round::end)
+        self.all.remove(&id).map(OpenRound::end)
     }
 
     /// Delays all of a round's retries until at least `until`.
@@ -173,51 +164,52 @@ impl<T> Rounds<T> {
     /// Makes a round time out on the next tick.
     pub fn abort(&mut self, id: RoundId) {
         if let Some(round) = self.all.get_mut(&id) {
-            round.deadline = Duration::ZERO;
+            round.commands.deadline = Duration::ZERO;
         }
     }
 
-    /// Returns the steps to retry now, and the rounds that have timed out.
+    /// Returns the commands to retry now, and the rounds that have timed out.
     pub fn tick(&mut self, now: Duration) -> (Vec<Attempt>, Vec<Ended<T>>) {
         let mut attempts = Vec::new();
         let mut expired = Vec::new();
         for (&id, round) in &mut self.all {
-            if now >= round.deadline {
+            if now >= round.commands.deadline {
                 expired.push(id);
             } else if now >= round.retry_at && !round.waiting.is_empty() {
-                let steps = round.waiting.drain(..).map(|index| {
+                let commands = round.waiting.drain(..).map(|index| {
                     round.in_flight[index] = true;
-                    (index, round.steps[index].clone())
+                    (index, round.commands.calls[index].clone())
                 });
                 attempts.push(Attempt {
                     round: id,
-                    deadline: round.deadline,
-                    steps: steps.collect(),
+                    mode: round.commands.mode,
+                    deadline: round.commands.deadline,
+                    commands: commands.collect(),
                 });
             }
         }
         let expired = expired.iter().filter_map(|id| self.all.remove(id));
-        (attempts, expired.map(Round::end).collect())
+        (attempts, expired.map(OpenRound::end).collect())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use ringpost_base::id::UserId;
-    use ringpost_protocol::link::conversations::StepOutput;
+    use ringpost_protocol::link::conversations::CommandOutput;
 
     use super::*;
 
-    const DONE: StepResult = Ok(StepOutput::Done);
+    const DONE: CommandResult = Ok(CommandOutput::Done);
 
     fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
     }
 
-    fn started(steps: usize) -> (Rounds<()>, RoundId) {
+    fn started(commands: usize) -> (Rounds<()>, RoundId) {
         let mut rounds = Rounds::default();
-        let steps = vec![Step::Rooms(UserId::new("u").unwrap()); steps];
-        let id = rounds.begin(ms(0), ms(1000), steps, ()).round;
+        let commands = vec![Command::Rooms(UserId::new("u").unwrap()); commands];
+        let id = rounds.begin(ms(0), ms(1000), commands, ()).round;
         (rounds, id)
     }
 
@@ -232,7 +224,7 @@ mod tests {
         );
         assert!(rounds.tick(ms(2)).0.is_empty());
         let (attempts, _) = rounds.tick(ms(50));
-        assert!(matches!(attempts[0].steps[..], [(1, _)]));
+        assert!(matches!(attempts[0].commands[..], [(1, _)]));
         assert!(rounds.tick(ms(900)).0.is_empty());
         let ended = rounds.record_results(ms(901), id, [(1, DONE)]).unwrap();
         assert_eq!(ended.results, [DONE, DONE, Err(Outcome::TooMany)]);

@@ -2,6 +2,7 @@ use std::sync::mpsc;
 
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::RoomName;
+use ringpost_base::rpc::SafeInteger;
 use ringpost_chat::Version;
 use ringpost_protocol::client::conversation::{MemberOptions, MemberUpdate};
 
@@ -49,7 +50,7 @@ impl Addition {
                         .collect();
                     results.map(ReplyBody::Steps).ok_or(Outcome::Unknown).into()
                 }
-                _ => Response::done(ReplyBody::Count(0)),
+                _ => Response::of::<ReadClock>(Ok(SafeInteger(0))),
             };
             self.conversations
                 .resume(&self.node.ctx(), request.then.unwrap(), response);

@@ -26,9 +26,10 @@ use std::time::Duration;
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_chat::features::room_index::ListIndex;
 use ringpost_chat::{Permissions, Version};
 use ringpost_protocol::client::Outgoing;
-use ringpost_protocol::link::{Announcement, PeerQuery, ReplyBody, Request};
+use ringpost_protocol::link::{Announcement, Request};
 
 use super::inboxes::{Inboxes, Registered};
 use super::member_listeners::{MemberLimit, MemberListeners};
@@ -39,6 +40,8 @@ use crate::subsystem::{
     Context, Effects, GatherId, Gathers, MemberStatus, PeerRequest, Response, SessionHandle,
 };
 
+/// Maximum number of rooms per page of a user's index.
+const INDEX_PAGE_ROOMS: usize = 500;
 /// Maximum time that a welcome or an announcement waits for membership checks.
 pub(super) const CHECK_TIME: Duration = Duration::from_secs(1);
 /// Delay before retrying a failed index read.
@@ -248,14 +251,14 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         ctx: &Context<'_>,
         inboxes: &Inboxes<S>,
         pending: Pending<S>,
-        body: ReplyBody,
+        response: Response,
     ) {
-        let (mut read, mut page) = match (pending, body) {
-            (Pending::Part(wait), _) => return self.end_part(Some(wait)),
-            (Pending::Index(read), ReplyBody::IndexNames(page)) => (*read, page),
-            (Pending::Index(read), _) => {
-                return self.pause(ctx.now + INDEX_RETRY, Paused::Retry(*read));
-            }
+        let mut read = match pending {
+            Pending::Part(wait) => return self.end_part(Some(wait)),
+            Pending::Index(read) => *read,
+        };
+        let Ok(mut page) = response.into_reply::<ListIndex>() else {
+            return self.pause(ctx.now + INDEX_RETRY, Paused::Retry(read));
         };
         read.after = page.rooms.last().cloned();
         // Skip confirmed memberships, since the room itself reports any change to them.
@@ -303,9 +306,10 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
             return;
         }
         let owner = ctx.owner_of(read.session.inbox());
-        let request = Request::Query(PeerQuery::IndexNames {
+        let request = Request::call(ListIndex {
             user: read.session.user().clone(),
             after: read.after.clone(),
+            limit: INDEX_PAGE_ROOMS,
         });
         let pending = Some(Pending::Index(Box::new(read)));
         self.effects.push(Effect::Request(PeerRequest::new(

@@ -1,37 +1,180 @@
-//! Reads that an owner performs for a single client: history pages, membership checks and the room
-//! index. [`begin_history_request`] is the requesting side of a history read.
+//! Pages of history. [`ReadHistory`] is the command that reads one, and [`begin_history_request`]
+//! starts it on a client's behalf.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use ringpost_base::error::{ErrorCode, Outcome, Rejection};
-use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_base::id::UserId;
+use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_base::rpc::Rpc;
+use ringpost_chat::features::member_check::{MemberCheck, MemberGrant};
+use ringpost_chat::features::{history, member_check};
 use ringpost_chat::{
-    ArchivePage, Coverage, MessageName, PageQuery, Position, Resume, Version, Viewer,
+    ArchivePage, Command, Consumer, Conversation, Coverage, FollowUp, MessageName, Mode, PageQuery,
+    Position, Resume, Served, StreamHistory, Transaction, Version, View, Viewer,
 };
 use ringpost_protocol::client::room::PAGE_BYTES;
 use ringpost_protocol::client::{Messages, PAGE_MESSAGES_MAX, Page, Reply};
-use ringpost_protocol::link::{
-    ChangedData, IndexPage, MemberCheck, MemberGrant, PageReader, ReplyBody,
-};
-use ringpost_replication::PartitionSet;
+use serde::{Deserialize, Serialize};
 
 use crate::limits::work;
-use crate::subsystem::{Caller, Context, OpenRequest, Response, SessionHandle};
+use crate::subsystem::{Caller, OpenRequest, Response, SessionHandle};
 
 /// Page size assumed when reserving CPU budget for a request. A page contains at least one message,
 /// which may be as large as the default `--max-open-message-bytes`.
 const LARGE_PAGE_BYTES: usize = 512 * 1024;
-/// Maximum number of rooms per page of a user's index.
-const INDEX_PAGE_ROOMS: usize = 500;
 
-/// The paging parameters of a [`PeerQuery::History`](ringpost_protocol::link::PeerQuery::History),
-/// which documents the fields.
-#[derive(Debug)]
-pub struct HistoryQuery {
+/// Asks a stream's owner for a page of messages.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadHistory {
+    pub key: StreamKey,
+    /// The position to read from. `None` if the client supplied one that no node issued.
     pub at: Option<Position>,
-    pub around: Option<MessageName>,
+    /// If nonzero, reads this many messages before `at`, or the stream's latest messages. If zero,
+    /// reads forward from `at`.
     pub latest: u32,
+    /// Allows the owner to continue into its archive. Requires `latest`.
+    pub reads_archive: bool,
+    /// Centers the page on this message instead of ending it at `at`. Requires `latest`. The call
+    /// fails with `NotFound` if the message is not visible to the reader.
+    pub around: Option<MessageName>,
+    /// `None` for a backend.
+    pub reader: Option<PageReader>,
+}
+
+impl Rpc for ReadHistory {
+    const NAME: &'static str = "read_history";
+    type Reply = HistoryReply;
+
+    fn stream(&self) -> Option<StreamKey> {
+        Some(self.key.clone())
+    }
+}
+
+impl Command for ReadHistory {
+    const MODE: Mode = Mode::Query;
+
+    fn execute(self, tx: &mut Transaction<'_>) -> Result<HistoryReply, Outcome> {
+        let has_archive = tx.ctx.config.feed.filter.serves(Consumer::Archive);
+        if !(has_archive && self.reads_archive && self.latest > 0) {
+            return self.read(tx.ctx, tx.view());
+        }
+        let served = Served::open(tx.view(), &self.key)?;
+        let visible_from = match self.visible_from(tx.view()) {
+            ControlFlow::Continue(version) => version,
+            ControlFlow::Break(check) => return Ok(HistoryReply::StaleGrant(check)),
+        };
+        let query = PageQuery {
+            stream: self.key,
+            before: self.at,
+            around: self.around,
+            count: self.latest.min(PAGE_MESSAGES_MAX) as usize,
+            bytes_max: PAGE_BYTES,
+            visible_from,
+            user: self.reader.map(|reader| reader.user),
+            dedupe_ms: tx.ctx.config.ids_ms,
+        };
+        // Involve the archive only if the messages in memory do not cover the whole page.
+        let mut page = ArchivePage::new(query, &served);
+        if page.read_stream(&served) == Coverage::Complete {
+            return archive_answer(&page, Coverage::Complete);
+        }
+        tx.follow_up(FollowUp::ReadArchive(Box::new(page.query)));
+        Ok(HistoryReply::ArchiveUnavailable)
+    }
+}
+
+impl ReadHistory {
+    /// Reads the page from memory, omitting the messages that are hidden from the reader.
+    pub fn read(
+        &self,
+        ctx: &ringpost_chat::Context<'_>,
+        view: View<'_>,
+    ) -> Result<HistoryReply, Outcome> {
+        let visible_from = match self.visible_from(view) {
+            ControlFlow::Continue(version) => version,
+            ControlFlow::Break(check) => return Ok(HistoryReply::StaleGrant(check)),
+        };
+        let user = self.reader.as_ref().map(|reader| &reader.user);
+        let viewer = Viewer { visible_from, user };
+        let count = self.latest as usize;
+        let page = if count == 0 {
+            let resume = self.at.map_or(Resume::Unknown, Resume::After);
+            history::after(ctx, view, &self.key, resume, PAGE_BYTES, viewer)
+        } else if let Some(name) = &self.around {
+            history::around(view, &self.key, name, count, PAGE_BYTES, viewer)
+        } else {
+            history::latest(view, &self.key, self.at, count, PAGE_BYTES, viewer)
+        };
+        page.map(HistoryReply::Stream)
+    }
+
+    /// Returns the oldest version that is visible to the reader, or breaks with the current
+    /// membership if the reader's grant is stale.
+    fn visible_from(&self, view: View<'_>) -> ControlFlow<MemberCheck, Version> {
+        let (StreamKey::Room(room), Some(reader)) = (&self.key, &self.reader) else {
+            return ControlFlow::Continue(Version::default());
+        };
+        let room = Conversation::new(view, room);
+        let known = room.member(&reader.user).map(MemberGrant::from);
+        // If we have neither a membership nor a tombstone, we may have lost the record. We then
+        // trust the reader's grant instead of treating it as stale.
+        let has_record = known.is_some() || room.is_removed(&reader.user);
+        if has_record && reader.grant.is_some() && reader.grant != known {
+            return ControlFlow::Break(member_check::check(
+                &room,
+                &reader.user,
+                Version::default(),
+            ));
+        }
+        let grant = known.or(reader.grant);
+        ControlFlow::Continue(grant.map(|grant| grant.hidden_before()).unwrap_or_default())
+    }
+
+    /// Creates the request for the page that a client or backend has selected.
+    pub fn page(key: StreamKey, page: &Page, reader: Option<PageReader>) -> Self {
+        Self {
+            key,
+            at: page.at.filter(|_| page.around.is_none()),
+            latest: page.latest().map_or(0, |count| count.max(1)),
+            reads_archive: page.latest() > Some(0),
+            around: page.around.clone(),
+            reader,
+        }
+    }
+}
+
+/// The client on whose behalf a page is read. The owner omits anything that is hidden from it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PageReader {
+    pub user: UserId,
+    /// The membership that the request relies on, for the owner to verify.
+    pub grant: Option<MemberGrant>,
+}
+
+/// The reply to [`ReadHistory`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HistoryReply {
+    /// Messages from the in-memory stream, possibly more than were requested.
+    Stream(StreamHistory),
+    /// A finished page from an owner that has an archive. Its messages can span epochs.
+    Archive(Messages),
+    /// The page needs the archive, which did not respond.
+    ArchiveUnavailable,
+    /// The reader's grant is out of date. This is its current membership.
+    StaleGrant(MemberCheck),
+}
+
+impl HistoryReply {
+    /// Returns the messages that `page` selects, or `None` if the owner sent no page.
+    pub fn into_page(self, page: &Page) -> Option<Messages> {
+        match self {
+            Self::Stream(history) => Some(page.extract(&history)),
+            Self::Archive(messages) => Some(messages),
+            Self::ArchiveUnavailable | Self::StaleGrant(_) => None,
+        }
+    }
 }
 
 /// Starts a client's history request. Returns a [`Caller`] that forwards the owner's response to
@@ -49,17 +192,22 @@ pub fn begin_history_request<S: SessionHandle>(
         id,
         work::read_cost(messages as usize, LARGE_PAGE_BYTES),
     );
-    Caller::new(move |Response { outcome, body }| {
-        let Some(page) = body.page(&page) else {
-            return match (body, key) {
-                (ReplyBody::Membership(check), StreamKey::Room(room)) => match *check {
-                    MemberCheck::Removed => request.fail(not_a_member(&room)),
-                    _ => request.unanswered("the membership has just changed"),
-                },
-                _ if outcome == Outcome::NotFound => request.fail(ErrorCode::NotFound.into()),
-                _ if outcome == Outcome::Done => request.unanswered("the archive did not respond"),
-                _ => request.unanswered("the node that owns the messages did not respond"),
-            };
+    Caller::new(move |response: Response| {
+        let page = match (response.into_reply::<ReadHistory>(), &key) {
+            (Ok(HistoryReply::StaleGrant(MemberCheck::Removed)), StreamKey::Room(room)) => {
+                return request.fail(not_a_member(room));
+            }
+            (Ok(HistoryReply::StaleGrant(_)), _) => {
+                return request.unanswered("the membership has just changed");
+            }
+            (Ok(reply), _) => reply.into_page(&page),
+            (Err(Outcome::NotFound), _) => return request.fail(ErrorCode::NotFound.into()),
+            (Err(_), _) => {
+                return request.unanswered("the node that owns the messages did not respond");
+            }
+        };
+        let Some(page) = page else {
+            return request.unanswered("the archive did not respond");
         };
         let id = request.id.clone();
         let stream = key;
@@ -77,148 +225,18 @@ pub(super) fn not_a_member(room: &RoomName) -> Rejection {
     Rejection::new(ErrorCode::NotAllowed, message)
 }
 
-/// Reads a page of history: the messages after a position, the `latest` ones before it, or those
-/// around a given message. Messages hidden from `reader` are omitted.
-///
-/// Returns a [`MemberCheck`] instead if the reader relies on a membership that has since changed.
-pub fn read<W>(
-    ctx: &Context<'_>,
-    streams: &PartitionSet<W>,
-    key: &StreamKey,
-    HistoryQuery { at, around, latest }: HistoryQuery,
-    reader: Option<&PageReader>,
-) -> Result<ReplyBody, Outcome> {
-    let visible_from = match visible_from(ctx, streams, key, reader)? {
-        ControlFlow::Continue(version) => version,
-        ControlFlow::Break(check) => return Ok(check),
-    };
-    let user = reader.map(|reader| &reader.user);
-    let viewer = Viewer { visible_from, user };
-    let page = if latest == 0 {
-        let resume = at.map_or(Resume::Unknown, Resume::After);
-        streams.history(ctx, key, resume, PAGE_BYTES, viewer)
-    } else if let Some(name) = &around {
-        streams.around(ctx, key, name, latest as usize, PAGE_BYTES, viewer)
-    } else {
-        streams.latest(ctx, key, at, latest as usize, PAGE_BYTES, viewer)
-    };
-    Ok(ReplyBody::History(Box::new(page?)))
-}
-
-/// Like [`read`], but for a page that may need to be completed from the archive. `Continue` carries
-/// the page so far, and how much of it the in-memory stream covered.
-pub fn begin_archive_page<W>(
-    ctx: &Context<'_>,
-    streams: &PartitionSet<W>,
-    key: &StreamKey,
-    HistoryQuery { at, around, latest }: HistoryQuery,
-    reader: Option<&PageReader>,
-) -> Result<ControlFlow<ReplyBody, (Box<ArchivePage>, Coverage)>, Outcome> {
-    let served = streams.served_or_rejection(ctx, key)?;
-    let begin = |visible_from| {
-        let query = PageQuery {
-            stream: key.clone(),
-            before: at,
-            around,
-            count: latest.min(PAGE_MESSAGES_MAX) as usize,
-            bytes_max: PAGE_BYTES,
-            visible_from,
-            user: reader.map(|reader| reader.user.clone()),
-            dedupe_ms: ctx.config.ids_ms,
-        };
-        let mut page = Box::new(ArchivePage::new(query, &served));
-        let coverage = page.read_stream(&served);
-        (page, coverage)
-    };
-    Ok(visible_from(ctx, streams, key, reader)?.map_continue(begin))
-}
-
-/// Converts an [`ArchivePage`] into a response, complete or not. [`ReplyBody::None`] with
-/// [`Outcome::Done`] means that the owner responded but the archive did not.
+/// Converts an [`ArchivePage`] into a reply, complete or not.
 ///
 /// # Errors
 /// Returns [`Outcome::NotFound`] if the page lacks the message that it should be centered on.
-pub fn archive_answer(page: &ArchivePage, coverage: Coverage) -> Result<ReplyBody, Outcome> {
+pub fn archive_answer(page: &ArchivePage, coverage: Coverage) -> Result<HistoryReply, Outcome> {
     if coverage == Coverage::Incomplete {
-        return Ok(ReplyBody::None);
+        return Ok(HistoryReply::ArchiveUnavailable);
     }
     if page.is_target_missing() {
         return Err(Outcome::NotFound);
     }
-    let mut messages = Box::new(Messages::from(page));
+    let mut messages = Messages::from(page);
     messages.more |= coverage == Coverage::Usable;
-    Ok(ReplyBody::Page(messages))
-}
-
-/// Returns the oldest version visible to `reader`, or breaks with a membership check if the
-/// reader's grant is stale.
-fn visible_from<W>(
-    ctx: &Context<'_>,
-    streams: &PartitionSet<W>,
-    key: &StreamKey,
-    reader: Option<&PageReader>,
-) -> Result<ControlFlow<ReplyBody, Version>, Outcome> {
-    let mut version = Version::default();
-    if let (StreamKey::Room(room), Some(reader)) = (key, reader)
-        && let Some(conversation) = streams.live_conversation(ctx, room)
-    {
-        let known = conversation.member(&reader.user).map(MemberGrant::from);
-        // If we have neither a membership nor a tombstone, we may have lost the record. We then
-        // trust the reader's grant instead of treating it as stale.
-        let has_record = known.is_some() || conversation.is_removed(&reader.user);
-        if has_record && reader.grant.is_some() && reader.grant != known {
-            return check_member(ctx, streams, room, &reader.user, version).map(ControlFlow::Break);
-        }
-        version = known
-            .or(reader.grant)
-            .map_or(version, |grant| grant.hidden_before());
-    }
-    Ok(ControlFlow::Continue(version))
-}
-
-/// Checks whether `user` is a member of `room`. For a member, the result includes the starting
-/// position of a session that skips all messages up to `not_before`.
-pub fn check_member<W>(
-    ctx: &Context<'_>,
-    streams: &PartitionSet<W>,
-    room: &RoomName,
-    user: &UserId,
-    not_before: Version,
-) -> Result<ReplyBody, Outcome> {
-    let conversation = streams.conversation(ctx, room)?;
-    let check = match conversation.member(user) {
-        Some(member) => {
-            let from = member.since.max(not_before);
-            MemberCheck::Member {
-                grant: member.into(),
-                start: conversation.start_after(from),
-                has_gap: conversation.may_have_dropped_after(from),
-                now: conversation.position(conversation.committed),
-                changed: ChangedData {
-                    room: conversation.data_after(from),
-                    prefs: conversation
-                        .details(user)
-                        .filter(|details| details.prefs_version > from)
-                        .map(|details| details.prefs.clone()),
-                },
-            }
-        }
-        None if conversation.is_removed(user) => MemberCheck::Removed,
-        None => MemberCheck::Unknown,
-    };
-    Ok(ReplyBody::Membership(Box::new(check)))
-}
-
-/// Returns the next page of a user's room index, starting after `after`.
-pub fn index_names<W>(
-    ctx: &Context<'_>,
-    streams: &PartitionSet<W>,
-    user: &UserId,
-    after: Option<&RoomName>,
-) -> Result<ReplyBody, Outcome> {
-    let all = streams.user_index(ctx, user)?.rooms();
-    let mut later = all.map(|(room, _)| room).filter(|room| Some(*room) > after);
-    let rooms = later.by_ref().take(INDEX_PAGE_ROOMS).cloned().collect();
-    let more = later.next().is_some();
-    Ok(ReplyBody::IndexNames(IndexPage { rooms, more }))
+    Ok(HistoryReply::Archive(messages))
 }

@@ -31,10 +31,11 @@ use std::hash::RandomState;
 
 use ringpost_base::id::{SessionId, UserId};
 use ringpost_base::util::map::{Map, Set};
+use ringpost_chat::features::member_check::MemberGrant;
 use ringpost_chat::{Message, Position, Resume, StreamHistory, Version};
 use ringpost_protocol::client::room::{PAGE_BYTES, Start};
 use ringpost_protocol::client::{Event, Shared, StoredMessages};
-use ringpost_protocol::link::{Envelope, MemberGrant};
+use ringpost_protocol::link::Envelope;
 use smallvec::SmallVec;
 
 /// Units of fan-out work per turn, about 0.1 ms. The shard's lock is released between turns.

@@ -46,15 +46,17 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::delivery::pages::{HistoryReply, PageReader, ReadHistory};
 use ringpost_base::error::{ErrorCode, Outcome, Rejection};
 use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::rpc::Call;
 use ringpost_base::util::map::{Map, Set};
+use ringpost_chat::features::member_check::{ChangedData, CheckMember, MemberCheck};
 use ringpost_chat::{EpochId, Offset, Permissions, Position, Resume, StreamHistory};
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::client::{Event, Outgoing, Shared, StoredMessages, TransientMessages};
 use ringpost_protocol::link::{
-    ChangedData, Contents, Delivery, Envelope, MemberCheck, MemberDelta, MemberEvent, PageReader,
-    PeerQuery, PresenceState, ReplyBody, Request, UpdateKind,
+    Contents, Delivery, Envelope, MemberDelta, MemberEvent, PresenceState, Request, UpdateKind,
 };
 
 use super::catch_up::{CatchUpBudget, FetchDecision};
@@ -132,7 +134,7 @@ pub enum Effect<S, C> {
     /// Execute a query against the local replica. Unlike a request, this does not wait for the
     /// followers to confirm ownership, because the listeners receive their live messages from the
     /// same replica.
-    Read(PeerQuery, Pending<S>),
+    Read(Call, Pending<S>),
     Respond(C, Response),
     /// A membership change has been applied to a session. Notify the waiter, but only after
     /// executing all earlier effects. The backend's request returns at that point, and its next
@@ -230,7 +232,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                     self.schedule_advance(name, None);
                 }
             }
-            Pending::Fetch(sent) => self.handle_fetch(ctx, *sent, response.body),
+            Pending::Fetch(sent) => self.handle_fetch(ctx, *sent, response),
         }
     }
 
@@ -579,22 +581,22 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         let key = StreamKey::Room(name.clone());
         let user = session.user().clone();
         let owner = ctx.owner_of(&key);
-        let query = if fetch.purpose == Purpose::Check {
-            PeerQuery::Membership {
+        let call = if fetch.purpose == Purpose::Check {
+            Call::new(CheckMember {
                 room: name.clone(),
                 user,
                 not_before: room.not_before(fetch.session).unwrap_or_default(),
-            }
+            })
         } else {
             let grant = room.grant(fetch.session);
-            PeerQuery::History {
+            Call::new(ReadHistory {
                 key,
                 at: fetch.from.position(),
                 latest: 0,
                 reads_archive: false,
                 around: None,
-                reader: Some(Box::new(PageReader { user, grant })),
-            }
+                reader: Some(PageReader { user, grant }),
+            })
         };
         let pending = Pending::Fetch(Box::new(SentFetch {
             room: name.clone(),
@@ -604,58 +606,61 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             is_local: owner == ctx.me(),
         }));
         self.effects.push(if owner == ctx.me() {
-            Effect::Read(query, pending)
+            Effect::Read(call, pending)
         } else {
             Effect::Request(PeerRequest::new(
                 ctx,
                 owner,
-                Request::Query(query),
+                Request::Call(call),
                 Some(pending),
             ))
         });
     }
 
-    /// Handles the response to a fetch. `body` is [`ReplyBody::None`] on failure, in which case the
-    /// next tick retries.
-    fn handle_fetch(&mut self, ctx: &Context<'_>, sent: SentFetch<S>, mut body: ReplyBody) {
+    /// Handles the response to a fetch. If it failed, the next tick retries.
+    fn handle_fetch(&mut self, ctx: &Context<'_>, sent: SentFetch<S>, response: Response) {
         let name = &sent.room;
         let session = &sent.session;
         let fetch = &sent.fetch;
         self.budget
             .end_fetch(&**session, fetch.purpose, sent.charged);
+        let (check, mut history) = if fetch.purpose == Purpose::Check {
+            (response.into_reply::<CheckMember>().ok(), None)
+        } else {
+            (None, response.into_reply::<ReadHistory>().ok())
+        };
         // Many pages can be in flight. One that arrives at a full outbox is discarded and fetched
         // again.
         let join = || self.by_name.get(name)?.join_of(fetch.session);
-        if let ReplyBody::History(unused) = &body
+        if let Some(HistoryReply::Stream(unused)) = &history
             && session.is_lagging()
             && !join().is_some_and(J::is_token_join)
         {
             self.budget
                 .charge_page(&**session, fetch.purpose, work::replay_cost(unused), false);
-            body = ReplyBody::None;
+            history = None;
         }
-        let has_page = matches!(body, ReplyBody::History(_));
-        let can_continue = match (fetch.purpose, body) {
-            (Purpose::Check, ReplyBody::Membership(check)) => {
-                self.handle_check(ctx, session, name, fetch, Some(*check))
+        let has_page = matches!(history, Some(HistoryReply::Stream(_)));
+        let can_continue = match history {
+            _ if fetch.purpose == Purpose::Check => {
+                self.handle_check(ctx, session, name, fetch, check)
             }
-            (Purpose::Check, _) => self.handle_check(ctx, session, name, fetch, None),
             // We asked for a page, but the owner found our grant stale. The delivery that carries
             // the membership change has not arrived yet, so start a check now.
-            (_, ReplyBody::Membership(check)) => {
+            Some(HistoryReply::StaleGrant(check)) => {
                 if self
                     .by_name
                     .get(name)
                     .is_some_and(|room| room.awaits(fetch))
                 {
                     let interim_status =
-                        (*check == MemberCheck::Removed).then_some(MemberStatus::Changing);
+                        (check == MemberCheck::Removed).then_some(MemberStatus::Changing);
                     self.mark_in_doubt(ctx, name, fetch.session, interim_status);
                 }
                 true
             }
-            (_, ReplyBody::History(page)) => {
-                self.handle_page(ctx, session, name, fetch, *page);
+            Some(HistoryReply::Stream(page)) => {
+                self.handle_page(ctx, session, name, fetch, page);
                 true
             }
             // The fetch failed or its page was discarded. Clear it so that it can be retried.

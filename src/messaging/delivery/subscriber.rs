@@ -19,9 +19,10 @@ use std::time::Duration;
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, SessionId, StreamKey};
-use ringpost_chat::{OFFSET_END, Offset, Position, Resume, Resumed, Served, next_messages};
+use ringpost_chat::Conversation;
+use ringpost_chat::features::history::next_messages;
+use ringpost_chat::{OFFSET_END, Offset, Position, Resume, Resumed, Served};
 use ringpost_protocol::link::{Delivery, MemberDelta, MemberEvent, UpdateKind};
-use ringpost_replication::Conversation;
 
 /// Maximum size of a delivery, in bytes. Even with one extra large message, it fits in the smallest
 /// outbox.
@@ -92,7 +93,7 @@ impl Progress {
         Self {
             confirmed: served.position(resumed.cursor),
             resumed,
-            low_watermark: served.replica.last_dropped(key),
+            low_watermark: served.replica.streams().last_dropped(key),
             members_checked: 0,
             is_check_unacknowledged: false,
             members_searched: 0,
@@ -156,8 +157,8 @@ impl Progress {
             .cursor
             .max(self.members_checked)
             .max(self.members_searched);
-        self.members_searched = members.committed;
-        match member_events(Some(members), after, members.committed) {
+        self.members_searched = members.view.committed;
+        match member_events(Some(members), after, members.view.committed) {
             Some(events) => {
                 let last = events
                     .iter()
@@ -217,7 +218,7 @@ fn member_events(
         return Some(Vec::new());
     };
     let changes = members.changes(after, through)?;
-    let events: Vec<_> = changes.into_iter().map(MemberEvent::from).collect();
+    let events: Vec<_> = changes.into_iter().filter_map(MemberEvent::new).collect();
     (events.iter().map(MemberEvent::size).sum::<usize>() <= MEMBER_EVENTS_BYTES).then_some(events)
 }
 
@@ -263,7 +264,7 @@ impl Subscriber {
         let cursor = progress.resumed.cursor;
         // The reader is outdated if, since it registered, the stream has dropped messages that are
         // past its cursor.
-        let low_watermark = served.replica.last_dropped(key);
+        let low_watermark = served.replica.streams().last_dropped(key);
         progress.is_outdated |=
             cursor < low_watermark.min(served.committed) && progress.low_watermark < low_watermark;
         // Collect the messages after the cursor, up to offset `upto`. `ahead` lists those that were
@@ -308,7 +309,7 @@ impl Subscriber {
         let last = last_message.max(changes.last().map(|change| change.offset));
         // Some membership writes produce no event. The reader's position must still move past them,
         // or its next registration would conclude that it has missed events.
-        let last_write = members.map(|_| served.replica.members_changed(key));
+        let last_write = members.map(|_| served.replica.rows().members_changed(key));
         let last = last.max(last_write.filter(|at| progress.confirmed.offset < *at && *at <= upto));
         // Send even an empty delivery if we need proof that the reader received our request to
         // check its members.

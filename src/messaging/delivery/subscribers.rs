@@ -26,10 +26,13 @@ use ringpost_base::config::AtSessionLimit;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, SessionId, StreamKey, UserId};
 use ringpost_base::util::map::{Map, Set};
+use ringpost_chat::Conversation;
 use ringpost_chat::Position;
+use ringpost_chat::Store;
+use ringpost_chat::features::history;
 use ringpost_protocol::api::user::{InboxReport, UserReport, UserSession};
-use ringpost_protocol::link::{Announcement, Registration, ReplyBody, Request};
-use ringpost_replication::PartitionSet;
+use ringpost_protocol::link::{Announcement, Registration, ReplaceSession, ReplyBody, Request};
+use ringpost_replication::Partition;
 
 use super::member_sessions::CHECK_TIME;
 use super::subscriber::{Progress, Subscriber};
@@ -107,7 +110,7 @@ impl<C> Subscribers<C> {
     pub fn resume<W>(
         &mut self,
         ctx: &Context<'_>,
-        streams: &mut PartitionSet<W>,
+        streams: &mut Store<W>,
         pending: Pending,
         outcome: Outcome,
     ) {
@@ -147,7 +150,7 @@ impl<C> Subscribers<C> {
     }
 
     /// Retries failed deliveries, and expires grace periods and announcements.
-    pub fn tick<W>(&mut self, ctx: &Context<'_>, streams: &mut PartitionSet<W>) {
+    pub fn tick<W>(&mut self, ctx: &Context<'_>, streams: &mut Store<W>) {
         self.grace_periods.retain(|_, until| ctx.now < *until);
         for key in std::mem::take(&mut self.to_deliver) {
             self.deliver(ctx, streams, &key);
@@ -173,7 +176,7 @@ impl<C> Subscribers<C> {
     pub fn register<W>(
         &mut self,
         ctx: &Context<'_>,
-        streams: &mut PartitionSet<W>,
+        streams: &mut Store<W>,
         node: &NodeId,
         registration: Registration,
         is_open_here: impl Fn(&StreamKey, SessionId) -> bool,
@@ -194,14 +197,14 @@ impl<C> Subscribers<C> {
     fn admit<W>(
         &mut self,
         ctx: &Context<'_>,
-        streams: &mut PartitionSet<W>,
+        streams: &mut Store<W>,
         node: &NodeId,
         reader: &Registration,
         is_open_here: impl Fn(&StreamKey, SessionId) -> bool,
     ) -> Response {
         let key = &reader.key;
         if !ctx.is_mine(key) {
-            streams.note_rejected_reader(ctx);
+            streams.replicate(ctx, |partitions| partitions.note_rejected_reader(ctx));
             return Outcome::NotOwner.into();
         }
         // Enforce the session limit on sessions that we have not counted yet.
@@ -220,20 +223,24 @@ impl<C> Subscribers<C> {
         let mut progress = None;
         let mut response = Response::from(Outcome::Done);
         if let Some(resume) = reader.resume {
-            let resumed = streams.subscribe(ctx, key, resume, !reader.new);
+            let resumed = streams
+                .view_of(ctx, key)
+                .and_then(|view| history::subscribe(ctx, view, key, resume, !reader.new));
             if resumed == Err(Outcome::Busy) {
-                streams.refresh(ctx, key);
+                streams.replicate(ctx, |partitions| {
+                    partitions.change(ctx, ctx.partition(key), Partition::refresh);
+                });
             }
             // A reader that was accepted before stays subscribed even if we cannot resume it yet.
             let is_online = !reader.new || (is_known || reader.is_admitted) && !key.is_room();
-            match (resumed, streams.served(ctx, key)) {
+            match (resumed, streams.served(ctx, key).ok()) {
                 (Ok(resumed), Some(served)) => {
                     let recovered = resumed.recovered;
                     let (initial, checks_members) = if key.is_room() {
-                        let members = streams.members_of(ctx, &served, key);
+                        let members = Conversation::of(served.view, key);
                         Progress::in_room(resumed, resume, &served, key, members.as_ref())
                     } else {
-                        let has_rooms = served.replica.count_live(key) > 0;
+                        let has_rooms = served.replica.rows().live(key) > 0;
                         (Progress::new(resumed, &served, key), has_rooms)
                     };
                     response.body = ReplyBody::Registered {
@@ -290,7 +297,9 @@ impl<C> Subscribers<C> {
         ctx.counters.sessions_replaced.inc();
         let node = oldest.node.clone();
         let session = oldest.session;
-        let request = PeerRequest::new(ctx, &node, Request::Replace(user.clone(), session), None);
+        let user = user.clone();
+        let request = Request::call(ReplaceSession { user, session });
+        let request = PeerRequest::new(ctx, &node, request, None);
         self.effects.push(Effect::Request(request));
         // If the request might not be sent, the session must keep receiving messages. The user is
         // then one over the limit until it closes.
@@ -335,7 +344,7 @@ impl<C> Subscribers<C> {
     pub fn restart_subscribers<W>(
         &mut self,
         ctx: &Context<'_>,
-        streams: &mut PartitionSet<W>,
+        streams: &mut Store<W>,
         is_opened: impl Fn(&StreamKey) -> bool,
     ) {
         let opened = self.by_key.keys().filter(|key| is_opened(key));
@@ -427,16 +436,11 @@ impl<C> Subscribers<C> {
 
     /// Sends a stream's new messages to every subscriber that has acknowledged its previous
     /// delivery.
-    pub fn deliver<W>(
-        &mut self,
-        ctx: &Context<'_>,
-        streams: &mut PartitionSet<W>,
-        key: &StreamKey,
-    ) {
-        let Some(served) = streams.served(ctx, key) else {
+    pub fn deliver<W>(&mut self, ctx: &Context<'_>, streams: &mut Store<W>, key: &StreamKey) {
+        let Ok(served) = streams.served(ctx, key) else {
             return;
         };
-        let members = streams.members_of(ctx, &served, key);
+        let members = Conversation::of(served.view, key);
         let mut lowest_cursor = None;
         for subscriber in self.by_key.get_mut(key).into_iter().flatten() {
             let Some(progress) = &mut subscriber.progress else {
@@ -473,18 +477,13 @@ impl<C> Subscribers<C> {
         } else {
             // A message becomes history once every subscribed node has received it.
             let delivered = lowest_cursor.unwrap_or(served.committed);
-            streams.delivered(ctx, key, delivered);
+            streams.mark_delivered(ctx, key, delivered);
         }
     }
 
     /// Like [`Self::deliver`], but first clears the backoff of local readers. Call this when one of
     /// them has capacity again.
-    pub fn resume_local<W>(
-        &mut self,
-        ctx: &Context<'_>,
-        streams: &mut PartitionSet<W>,
-        key: &StreamKey,
-    ) {
+    pub fn resume_local<W>(&mut self, ctx: &Context<'_>, streams: &mut Store<W>, key: &StreamKey) {
         for subscriber in self.by_key.get_mut(key).into_iter().flatten() {
             if subscriber.node == self.me
                 && let Some(progress) = &mut subscriber.progress
@@ -553,7 +552,7 @@ impl<C> Subscribers<C> {
             .announcements
             .begin(nodes.len(), ctx.now + CHECK_TIME, reply_to);
         for node in nodes {
-            let request = Request::Announce(Box::new(announcement.clone()));
+            let request = Request::call(announcement.clone());
             let pending = Some(Pending::Announcement(inbox.clone(), id));
             self.effects.push(Effect::Request(PeerRequest::new(
                 ctx, &node, request, pending,
@@ -612,7 +611,7 @@ impl<C> Subscribers<C> {
     pub fn user_report<W>(
         &self,
         ctx: &Context<'_>,
-        streams: &PartitionSet<W>,
+        streams: &Store<W>,
         inbox: &StreamKey,
         is_open_here: impl Fn(&StreamKey, SessionId) -> bool,
     ) -> UserReport {
@@ -624,9 +623,10 @@ impl<C> Subscribers<C> {
         });
         let mut sessions: Vec<_> = sessions.collect();
         sessions.sort();
-        let served = streams.served(ctx, inbox);
-        let used = served
-            .filter(|served| served.replica.last_dropped(inbox) > 0 || served.stream.is_some());
+        let served = streams.served(ctx, inbox).ok();
+        let used = served.filter(|served| {
+            served.replica.streams().last_dropped(inbox) > 0 || served.stream.is_some()
+        });
         let inbox = used.map(|served| InboxReport {
             position: served.position(served.committed),
             acked: served.stream.map_or(served.committed, |stream| stream.read),

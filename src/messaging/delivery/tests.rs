@@ -4,11 +4,13 @@ use std::time::Duration;
 use ringpost_base::config::AtSessionLimit;
 use ringpost_base::error::{CloseCode, Outcome, Rejection};
 use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_chat::features::member_check::{CheckMember, MemberCheck, MemberGrant};
+use ringpost_chat::features::room_index::{IndexPage, ListIndex};
 use ringpost_chat::{Message, Permissions, Position, Resume, StreamHistory, Version};
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::link::{
-    Delivery, IndexPage, MemberCheck, MemberDelta, MemberEvent, MemberGrant, Registration,
-    ReplyBody, Request, UpdateKind,
+    Delivery, MemberDelta, MemberEvent, Registration, ReplaceSession, ReplyBody, Request,
+    UpdateKind,
 };
 
 use super::member_sessions::{CHECK_TIME, Hint, HintSource};
@@ -330,7 +332,7 @@ fn replaced_session_stays_subscribed_if_its_node_is_unreachable() {
         let subscribers::Effect::Request(first) = &effects[0] else {
             panic!("expected a request to the session's node in both cases");
         };
-        assert!(matches!(first.request, Request::Replace(..)));
+        assert!(first.request.is::<ReplaceSession>());
         assert_eq!(owner.subscribers.guest_count(), usize::from(!is_connected));
     }
 }
@@ -435,7 +437,7 @@ fn welcome_waits_for_membership_checks_until_timeout() {
             &node.ctx(),
             &inboxes,
             read.then.unwrap(),
-            ReplyBody::IndexNames(index),
+            Response::of::<ListIndex>(Ok(index)),
         );
         let Some(Effect::Hints(hints)) = members.next_effect() else {
             panic!("expected a hint for the room");
@@ -445,11 +447,11 @@ fn welcome_waits_for_membership_checks_until_timeout() {
             &node.ctx(),
             &inboxes,
             hints.finish().unwrap(),
-            ReplyBody::None,
+            Outcome::Done.into(),
         );
         assert!(!session.is_welcomed());
         if owner_responds {
-            members.resume(&node.ctx(), &inboxes, room_part, ReplyBody::None);
+            members.resume(&node.ctx(), &inboxes, room_part, Outcome::Done.into());
         } else {
             node.now += CHECK_TIME;
             members.tick(&node.ctx(), &inboxes);
@@ -526,7 +528,7 @@ impl Member {
         let Some(rooms::Effect::Request(request)) = self.rooms.next_effect(&ctx) else {
             panic!("expected a request to the owner");
         };
-        let response = Response::done(ReplyBody::Membership(Box::new(member_check)));
+        let response = Response::of::<CheckMember>(Ok(member_check));
         self.rooms.resume(&ctx, request.then.unwrap(), response);
         let effects: Vec<_> = std::iter::from_fn(|| self.rooms.next_effect(&ctx)).collect();
         effects

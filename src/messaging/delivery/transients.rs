@@ -34,9 +34,10 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, StreamKey};
 use ringpost_base::util::map::Map;
 use ringpost_chat::SendCondition;
+use ringpost_chat::Store;
+use ringpost_chat::features::members;
 use ringpost_protocol::client::{Shared, TransientMessages};
 use ringpost_protocol::link::{Contents, Envelope, Request};
-use ringpost_replication::PartitionSet;
 
 use super::inboxes::Inboxes;
 use super::rooms::{JoinTicket, Rooms};
@@ -104,7 +105,7 @@ pub struct Pending {
 
 /// A shard's streams and their readers.
 pub struct Recipients<'a, S, J, C> {
-    pub streams: &'a PartitionSet<C>,
+    pub streams: &'a Store<C>,
     pub subscribers: &'a Subscribers<C>,
     pub inboxes: &'a Inboxes<S>,
     pub rooms: &'a mut Rooms<S, J, C>,
@@ -139,9 +140,13 @@ impl<C> Transients<C> {
         // We need a confirmation if the member list can affect the sender's permission, or if the
         // room has had members. We also queue behind any waiting envelopes, to preserve the order.
         let involves_members = || {
-            let served = recipients.streams.of(ctx.partition(to)).served();
+            let served = recipients
+                .streams
+                .partitions()
+                .of(ctx.partition(to))
+                .served();
             envelope.condition != SendCondition::Always
-                || served.is_some_and(|(replica, _)| replica.members_changed(to) > 0)
+                || served.is_some_and(|(replica, _)| replica.rows().members_changed(to) > 0)
                 || self.unconfirmed.contains_key(to)
         };
         if to.is_room() && !envelope.to_guests && involves_members() {
@@ -241,7 +246,7 @@ impl<C> Transients<C> {
         // Work out which nodes may be unaware of a removal. If we are unconfirmed, we must assume
         // that all of them are. The same goes for a partition that we have only just started to
         // serve, because its subscribers' progress still refers to the previous replica.
-        let knows_members = is_confirmed && streams.served(ctx, to).is_some();
+        let knows_members = is_confirmed && streams.served(ctx, to).is_ok();
         let misses_removal = |node: &NodeId| {
             to.is_room() && (!knows_members || subscribers.misses_removal(to, node))
         };
@@ -386,7 +391,7 @@ impl<C> Transients<C> {
 /// with, or `None` if it may be delivered. Notices are never rejected.
 fn sender_rejection<C>(
     ctx: &Context<'_>,
-    streams: &PartitionSet<C>,
+    streams: &Store<C>,
     envelope: &Envelope,
     is_confirmed: bool,
 ) -> Option<Outcome> {
@@ -394,11 +399,12 @@ fn sender_rejection<C>(
         return None;
     };
     let to = &envelope.to;
-    let served = streams.of(ctx.partition(to)).served();
+    let served = streams.partitions().of(ctx.partition(to)).served();
     let Some((replica, _)) = served.filter(|_| is_confirmed) else {
         // We have no member list that we can trust, so only unconditional messages may pass.
         return (envelope.condition != SendCondition::Always).then_some(Outcome::Unreachable);
     };
-    let is_allowed = replica.meets_condition(to, || messages.from.clone(), envelope.condition);
+    let is_allowed =
+        members::meets_condition(replica, to, || messages.from.clone(), envelope.condition);
     (!is_allowed).then_some(Outcome::NotAllowed)
 }

@@ -236,3 +236,62 @@ pub fn feed_body(node: &NodeId, events: &[Arc<FeedEvent>], dedupe_ms: Millis) ->
     let events = events.collect();
     json::to_vec(&Body { events })
 }
+
+#[cfg(test)]
+mod tests {
+    use ringpost_base::id::UserId;
+    use ringpost_chat::{Message, Meta, Position, UnreadCount, Version};
+
+    use super::*;
+
+    fn event(kind: EventKind) -> FeedEvent {
+        FeedEvent {
+            stream: StreamKey::Inbox(UserId::new("bob").unwrap()),
+            at: Version(1),
+            kind,
+        }
+    }
+
+    fn record(meta: Meta<'_>, accepted_ms: u64) -> MessageRecord {
+        let message = Message::joined("ann", "m", meta, r#""x""#, 0, false);
+        MessageRecord::new(message, Position::START, Version::at_ms(accepted_ms))
+    }
+
+    fn unread(user: &str, meta: Meta<'_>) -> FeedEvent {
+        let count = UnreadCount {
+            user: UserId::new(user).unwrap(),
+            count: 1,
+            is_mentioned: false,
+        };
+        event(EventKind::Unread {
+            users: [count].into(),
+            record: record(meta, 0),
+        })
+    }
+
+    #[test]
+    fn a_reused_message_id_gets_a_new_event_id() {
+        let [first, second] = [0, 60_000].map(|accepted_ms| {
+            let kind = EventKind::Message(record(Meta::default(), accepted_ms));
+            event_id(&event(kind), 40_000)
+        });
+        assert_ne!(first, second);
+    }
+
+    #[test]
+    fn each_recipient_of_an_unread_event_gets_its_own_event_id() {
+        let [bob, cy] = ["bob", "cy"].map(|user| event_id(&unread(user, Meta::default()), 1));
+        assert_ne!(bob, cy);
+    }
+
+    #[test]
+    fn marks_truncated_messages() {
+        let meta = Meta {
+            is_truncated: true,
+            ..Meta::default()
+        };
+        let events = [Arc::new(unread("bob", meta))];
+        let body = String::from_utf8(feed_body(&NodeId::new("n1").unwrap(), &events, 1)).unwrap();
+        assert!(body.contains(r#""body":"x","truncated":true"#), "{body}");
+    }
+}

@@ -33,8 +33,11 @@ use std::time::Instant;
 
 use ringpost_base::id::{StreamKey, UserId};
 use ringpost_base::util::map::Map;
+use ringpost_chat::Context;
+use ringpost_chat::Store;
+use ringpost_chat::Transaction;
+use ringpost_chat::features::feed;
 use ringpost_chat::{Consumer, EventKind, FeedEvent, Position};
-use ringpost_replication::{Context, PartitionSet};
 
 use super::queue::{EventQueue, Health, Next, QueueConfig, Queueable, Response, Settled};
 use super::turns::RoundRobin;
@@ -135,18 +138,18 @@ impl PartsDone {
 
 /// Access to the shards that a [`Reader`] reads from.
 pub trait Shards {
-    /// The waiter type of the shards' [`PartitionSet`]s.
+    /// The waiter type of the shards' [`Store`]s.
     type Waiter;
 
     /// Calls `work` with the partitions of the shard that contains `stream`.
     fn with_stream<R>(
         &self,
         stream: &StreamKey,
-        work: impl FnOnce(&mut PartitionSet<Self::Waiter>, &Context<'_>) -> R,
+        work: impl FnOnce(&mut Store<Self::Waiter>, &Context<'_>) -> R,
     ) -> R;
 
     /// Calls `visit` with each shard's partitions.
-    fn for_each_shard(&self, visit: impl FnMut(&PartitionSet<Self::Waiter>));
+    fn for_each_shard(&self, visit: impl FnMut(&Store<Self::Waiter>));
 }
 
 /// Reads the feed of some of a node's shards for one consumer, one batch at a time.
@@ -194,8 +197,9 @@ impl Reader {
                 let stream = &run[0].stream;
                 let before = events.len();
                 shards.with_stream(stream, |partitions, ctx| {
+                    let view = partitions.view_of(ctx, stream).ok();
                     let read = |queued: &Arc<EventRef>| {
-                        let event = partitions.event(ctx, self.consumer, stream, queued.at)?;
+                        let event = feed::event(ctx, view?, self.consumer, stream, queued.at)?;
                         Some(event.part(queued.part))
                     };
                     // Read up to the first event that is unreadable.
@@ -204,8 +208,10 @@ impl Reader {
                     if let Some(&EventRef { at, .. }) =
                         run.get(events.len() - before).map(Arc::as_ref)
                     {
-                        let is_gone = partitions.owns_since(ctx, stream, at.epoch)
-                            && !partitions.has_event(ctx, self.consumer, stream, at);
+                        let is_gone = view.is_some_and(|view| {
+                            view.epoch() == at.epoch
+                                && feed::stored_event(view, self.consumer, stream, at).is_none()
+                        });
                         let reason = if is_gone {
                             Unreadable::EventGone(at)
                         } else {
@@ -284,7 +290,10 @@ impl Reader {
             shards.with_stream(&stream, |partitions, ctx| {
                 // List the stream's unsent parts in order. `waiting` is `None` if it has no events,
                 // or if this node may not send them right now.
-                let waiting = partitions.waiting_events(ctx, self.consumer, &stream);
+                let waiting = partitions
+                    .view_of(ctx, &stream)
+                    .ok()
+                    .and_then(|view| feed::waiting_events(view, self.consumer, &stream));
                 let parts = waiting.into_iter().flatten().flat_map(|(at, event)| {
                     self.done
                         .remaining(at, event)
@@ -315,7 +324,9 @@ impl Reader {
         self.turns.add(now, streams);
         self.done.0.retain(|(stream, at), _| {
             shards.with_stream(stream, |partitions, ctx| {
-                partitions.has_event(ctx, self.consumer, stream, *at)
+                partitions.view_of(ctx, stream).is_ok_and(|view| {
+                    feed::stored_event(view, self.consumer, stream, *at).is_some()
+                })
             })
         });
     }
@@ -341,24 +352,27 @@ impl Reader {
         for run in batch.chunk_by(|a, b| a.stream == b.stream) {
             let stream = &run[0].stream;
             let done = &mut self.done;
-            shards.with_stream(stream, |partitions, ctx| {
-                if !partitions.owns_since(ctx, stream, run[0].at.epoch) {
+            let update = |tx: &mut Transaction<'_>| {
+                if tx.view().epoch() != run[0].at.epoch {
                     // This node no longer owns the stream, and the next owner will resend the
                     // events.
                 } else if response == Response::Accepted {
                     // Remove each event whose last outstanding part was in this batch.
                     let finished = run.iter().filter(|part| done.finish(part));
                     let offsets = finished.map(|part| part.at.offset).collect();
-                    partitions.settle(ctx, self.consumer, stream, offsets);
+                    feed::settle(tx, self.consumer, stream, offsets);
                 } else {
                     // The queue has given up on these parts. Record a gap for each.
                     for rejected in run {
                         let offset = rejected.at.offset;
                         let part = rejected.part;
                         let is_last = done.finish(rejected);
-                        partitions.drop_part(ctx, self.consumer, stream, offset, part, is_last);
+                        feed::drop_part(tx, self.consumer, stream, offset, part, is_last);
                     }
                 }
+            };
+            shards.with_stream(stream, |partitions, ctx| {
+                _ = partitions.write(ctx, ctx.partition(stream), update)
             });
         }
         settled

@@ -58,6 +58,7 @@ pub use self::queries::{PendingQuery, Queries};
 use ringpost_base::config::RoomConfig;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::rpc::SafeInteger;
 use ringpost_base::util::map::Set;
 use ringpost_protocol::api::query::ROOM_USERS_MAX;
 use ringpost_protocol::client::presence::{
@@ -66,8 +67,8 @@ use ringpost_protocol::client::presence::{
 use ringpost_protocol::client::room::RosterPage;
 use ringpost_protocol::client::{Event, Shared};
 use ringpost_protocol::link::{
-    Contents, Envelope, MemberReport, PeerId, PeerQuery, PresenceState, ReplyBody, ReportScope,
-    Request,
+    Contents, Envelope, ListAnnouncedUsers, MemberReport, PeerId, PresenceState, ReportScope,
+    Request, Watch,
 };
 
 use self::dedupe::Deduplicator;
@@ -169,27 +170,23 @@ impl<S: SessionHandle> Presence<S> {
                 self.send_reports(ctx, next);
             }
             Pending::Watch(key) => {
-                let count = match response.body {
-                    ReplyBody::Count(count) => Some(count),
-                    _ => None,
-                };
+                let count = response.reply::<Watch>().ok().map(|count| count.0);
                 let sessions = self.watches.handle_response(ctx.now, &key, count);
                 notify_count(&key, count.unwrap_or_default(), &sessions);
                 if let (StreamKey::Room(room), Some(_)) = (&key, count) {
                     self.mirrors.schedule_reconcile(ctx.now, room);
                 }
             }
-            Pending::Roster(room) => self.announce_missed(ctx, &room, &response.body),
+            Pending::Roster(room) => {
+                let roster = response.reply::<ListAnnouncedUsers>().ok();
+                self.announce_missed(ctx, &room, roster.as_ref());
+            }
         }
     }
 
     /// Compares the owner's roster with the mirror, and notifies local sessions of the joins and
     /// leaves that they missed.
-    fn announce_missed(&mut self, ctx: &Context<'_>, room: &RoomName, body: &ReplyBody) {
-        let roster = match body {
-            ReplyBody::Roster(roster) => Some(roster),
-            _ => None,
-        };
+    fn announce_missed(&mut self, ctx: &Context<'_>, room: &RoomName, roster: Option<&RosterPage>) {
         let missed = self.mirrors.reconcile(ctx.now, room, roster);
         let Some(roster) = roster.filter(|_| !missed.is_empty()) else {
             return;
@@ -244,7 +241,7 @@ impl<S: SessionHandle> Presence<S> {
                 self.mirrors.reconcile(ctx.now, &room, None);
                 continue;
             }
-            let request = Request::Query(PeerQuery::AnnouncedUsers(room.clone()));
+            let request = Request::call(ListAnnouncedUsers(room.clone()));
             let request = PeerRequest::new(ctx, owner, request, Some(Pending::Roster(room)));
             self.effects.push(Effect::Request(request));
         }
@@ -495,10 +492,10 @@ impl<S: SessionHandle> Presence<S> {
                 self.close_unused_mirror(room);
             }
             // If this request is lost, the owner keeps sending changes, which this node ignores.
-            let request = Request::Watch {
+            let request = Request::call(Watch {
                 key: key.clone(),
                 ends: true,
-            };
+            });
             let request = PeerRequest::new(ctx, ctx.owner_of(key), request, None);
             self.effects.push(Effect::Request(request));
         }
@@ -507,10 +504,10 @@ impl<S: SessionHandle> Presence<S> {
     fn subscribe_at_owner(&mut self, ctx: &Context<'_>, key: &StreamKey) {
         let owner = ctx.owner_of(key);
         self.watches.set_owner(key, owner.clone());
-        let request = Request::Watch {
+        let request = Request::call(Watch {
             key: key.clone(),
             ends: false,
-        };
+        });
         let pending = Some(Pending::Watch(key.clone()));
         self.effects.push(Effect::Request(PeerRequest::new(
             ctx, owner, request, pending,
@@ -579,19 +576,18 @@ impl<S: SessionHandle> Presence<S> {
         ctx: &Context<'_>,
         readers: &impl Readership,
         node: &NodeId,
-        key: &StreamKey,
-        ends: bool,
-    ) -> Response {
+        Watch { key, ends }: &Watch,
+    ) -> Result<SafeInteger, Outcome> {
         let watcher = (key.clone(), node.clone());
-        if ends {
+        if *ends {
             self.watchers.swap_remove(&watcher);
-            return Outcome::Done.into();
+            return Ok(SafeInteger(0));
         }
         if !ctx.may_serve(key) {
-            return Outcome::NotOwner.into();
+            return Err(Outcome::NotOwner);
         }
         self.watchers.insert(watcher);
-        Response::done(ReplyBody::Count(self.presence_count(readers, key)))
+        Ok(SafeInteger(self.presence_count(readers, key)))
     }
 
     /// Handles an [`Effect::Announce`] that was skipped because the link was full.

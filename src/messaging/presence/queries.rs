@@ -12,14 +12,15 @@ use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost_base::util::map::Set;
 use ringpost_protocol::api::query::ROOM_USERS_MAX;
+use ringpost_protocol::api::user::GetUser;
 use ringpost_protocol::client::presence::{Clients, SESSION_LIST_BYTES};
 use ringpost_protocol::client::room::RosterPage;
 use ringpost_protocol::client::{Reply, RequestId};
-use ringpost_protocol::link::{PeerQuery, ReplyBody, Request};
+use ringpost_protocol::link::{CheckOnline, ListClients, ListUsers, Online, Request};
 
 use crate::limits::work;
 use crate::subsystem::{
-    Caller, Context, Effects, GatherId, Gathers, OpenRequest, PeerRequest, SessionHandle,
+    Caller, Context, Effects, GatherId, Gathers, OpenRequest, PeerRequest, Response, SessionHandle,
 };
 
 /// A presence query. Its caller receives `None` if a node does not respond within
@@ -154,13 +155,13 @@ impl Queries {
 
     pub fn begin(&mut self, ctx: &Context<'_>, query: Query) {
         let deadline = ctx.deadline();
-        let (key, peer_query, pending) = match query {
+        let (key, request, pending) = match query {
             Query::Online(users, caller) => return self.query_online(ctx, users, caller),
             Query::Users(room, after, caller) => {
                 let key = StreamKey::Room(room.clone());
                 let max = ROOM_USERS_MAX;
-                let peer_query = PeerQuery::Roster { room, after, max };
-                (key, peer_query, PendingQuery::Users(caller))
+                let request = Request::call(ListUsers { room, after, max });
+                (key, request, PendingQuery::Users(caller))
             }
             Query::Clients(StreamKey::Inbox(user), bytes_max, caller) => {
                 let pending = PendingQuery::Sessions {
@@ -169,21 +170,31 @@ impl Queries {
                     deadline,
                     caller,
                 };
-                (StreamKey::from(&user), PeerQuery::Sessions(user), pending)
+                (
+                    StreamKey::from(&user),
+                    Request::call(GetUser(user)),
+                    pending,
+                )
             }
             Query::Clients(key, bytes_max, caller) => {
                 let pending = PendingQuery::RoomClients(caller);
-                (key.clone(), PeerQuery::Clients { key, bytes_max }, pending)
+                (
+                    key.clone(),
+                    Request::call(ListClients { key, bytes_max }),
+                    pending,
+                )
             }
         };
-        self.send(ctx, ctx.owner_of(&key), peer_query, pending, deadline);
+        self.send(ctx, ctx.owner_of(&key), request, pending, deadline);
     }
 
-    pub fn resume(&mut self, ctx: &Context<'_>, pending: PendingQuery, body: ReplyBody) {
-        match (pending, body) {
+    pub fn resume(&mut self, ctx: &Context<'_>, pending: PendingQuery, response: Response) {
+        match pending {
             // One owner has responded or failed. Respond once all of them have.
-            (PendingQuery::Online(id, users), body) => {
-                if let (Some(query), ReplyBody::Online(online)) = (self.online.state(id), body) {
+            PendingQuery::Online(id, users) => {
+                if let (Some(query), Ok(Online(online))) =
+                    (self.online.state(id), response.into_reply::<CheckOnline>())
+                {
                     query.results.extend(users.into_iter().zip(online));
                 }
                 if let Some(query) = self.online.end_part(id) {
@@ -191,20 +202,19 @@ impl Queries {
                     query.caller.respond(is_complete.then_some(query.results));
                 }
             }
-            (PendingQuery::Users(caller), ReplyBody::Roster(page)) => caller.respond(Some(page)),
-            (PendingQuery::Users(caller), _) => caller.respond(None),
-            (PendingQuery::RoomClients(caller), ReplyBody::Clients(clients)) => {
-                caller.respond(Some(clients));
+            PendingQuery::Users(caller) => caller.respond(response.into_reply::<ListUsers>().ok()),
+            PendingQuery::RoomClients(caller) => {
+                caller.respond(response.into_reply::<ListClients>().ok());
             }
-            (
-                PendingQuery::Sessions {
-                    inbox,
-                    bytes_max,
-                    deadline,
-                    caller,
-                },
-                ReplyBody::Sessions(report),
-            ) => {
+            PendingQuery::Sessions {
+                inbox,
+                bytes_max,
+                deadline,
+                caller,
+            } => {
+                let Ok(report) = response.into_reply::<GetUser>() else {
+                    return caller.respond(None);
+                };
                 // We now know which nodes the user's sessions are on. Query each of them.
                 let nodes = report.sessions.into_iter().map(|session| session.node);
                 let nodes: Set<NodeId> = nodes.collect();
@@ -220,21 +230,14 @@ impl Queries {
                 let id = self.clients.begin(nodes.len(), Duration::MAX, lists);
                 for node in nodes {
                     let key = inbox.clone();
-                    let peer_query = PeerQuery::Clients { key, bytes_max };
-                    self.send(
-                        ctx,
-                        &node,
-                        peer_query,
-                        PendingQuery::NodeClients(id),
-                        deadline,
-                    );
+                    let request = Request::call(ListClients { key, bytes_max });
+                    self.send(ctx, &node, request, PendingQuery::NodeClients(id), deadline);
                 }
             }
-            (PendingQuery::RoomClients(caller) | PendingQuery::Sessions { caller, .. }, _) => {
-                caller.respond(None);
-            }
-            (PendingQuery::NodeClients(id), body) => {
-                if let (Some(query), ReplyBody::Clients(list)) = (self.clients.state(id), body) {
+            PendingQuery::NodeClients(id) => {
+                if let (Some(query), Ok(list)) =
+                    (self.clients.state(id), response.into_reply::<ListClients>())
+                {
                     query.lists.push(list);
                 }
                 if let Some(query) = self.clients.end_part(id) {
@@ -265,9 +268,9 @@ impl Queries {
         }
         let id = self.online.begin(by_owner.len(), Duration::MAX, query);
         for (owner, users) in by_owner {
-            let peer_query = PeerQuery::Online(users.clone());
+            let request = Request::call(CheckOnline(users.clone()));
             let pending = PendingQuery::Online(id, users);
-            self.send(ctx, owner, peer_query, pending, ctx.deadline());
+            self.send(ctx, owner, request, pending, ctx.deadline());
         }
     }
 
@@ -275,11 +278,11 @@ impl Queries {
         &mut self,
         ctx: &Context<'_>,
         node: &NodeId,
-        peer_query: PeerQuery,
+        request: Request,
         pending: PendingQuery,
         deadline: Duration,
     ) {
-        let request = PeerRequest::new(ctx, node, Request::Query(peer_query), Some(pending));
+        let request = PeerRequest::new(ctx, node, request, Some(pending));
         self.requests
             .push(request.until(deadline).even_if_disconnected());
     }

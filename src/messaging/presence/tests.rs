@@ -1,4 +1,5 @@
 use ringpost_base::id::Generation;
+use ringpost_protocol::link::{CheckOnline, Online};
 
 use super::*;
 use crate::subsystem::Caller;
@@ -120,18 +121,18 @@ fn online_query_needs_responses_from_all_owners() {
     let users = vec![node.user_at("n1"), node.user_at("n2")];
     let complete = vec![(users[0].clone(), true), (users[1].clone(), false)];
     for (n2_response, expected) in [
-        (ReplyBody::Online(vec![false]), Some(complete)),
-        (ReplyBody::None, None),
+        (Ok(Online(vec![false])), Some(complete)),
+        (Err(Outcome::Unknown), None),
     ] {
         let (mut queries, (sender, result)) = (Queries::default(), std::sync::mpsc::channel());
         let caller = Caller::new(move |online| sender.send(online).unwrap());
         queries.begin(&node.ctx(), Query::Online(users.clone(), caller));
         // The query completes only after both responses. If n2's is missing, the entire query
         // fails.
-        for body in [ReplyBody::Online(vec![true]), n2_response] {
+        for reply in [Ok(Online(vec![true])), n2_response] {
             assert!(result.try_recv().is_err());
             let pending = queries.next_request().unwrap().then.unwrap();
-            queries.resume(&node.ctx(), pending, body);
+            queries.resume(&node.ctx(), pending, Response::of::<CheckOnline>(reply));
         }
         assert_eq!(result.try_recv(), Ok(expected));
     }

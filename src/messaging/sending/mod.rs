@@ -33,10 +33,11 @@ pub use self::send_queue::{SenderHandle, Source};
 use ringpost_base::error::Outcome;
 use ringpost_base::id::StreamKey;
 use ringpost_base::util::trace::TraceContext;
+use ringpost_chat::Store;
+use ringpost_chat::features::send;
 use ringpost_chat::{Message, Position, SendCondition};
 use ringpost_protocol::client::Receipt;
 use ringpost_protocol::link::{Append, ReplyBody, Request};
-use ringpost_replication::PartitionSet;
 
 use crate::limits::cpu::CpuCounter;
 use crate::limits::overload::InFlight;
@@ -287,16 +288,23 @@ impl<S> Receipts<S> {
 }
 
 /// Appends messages to a locally owned stream. The outcome is reported to `waiter`.
-pub fn append<W>(ctx: &Context<'_>, streams: &mut PartitionSet<W>, append: Append, waiter: W) {
+pub fn append<W>(ctx: &Context<'_>, streams: &mut Store<W>, append: Append, waiter: W) {
     let to = &append.to;
     if let Some(trace) = &append.trace {
         ctx.log_trace(to, trace, append.messages[0].id());
     }
-    streams.skip_archived_offsets(ctx, to);
+
     // The batch must follow the sender's previous message. If we lack a failed part of an open
     // message, require that part instead, so that the append is rejected as out of order.
-    let previous = streams
-        .first_missing(ctx, to, &append.failed)
-        .or(append.previous);
-    streams.append(ctx, to, append.messages, previous, append.condition, waiter);
+    let missing = append
+        .failed
+        .iter()
+        .find(|key| !send::is_accepted(streams.view_of(ctx, to), key));
+    let batch = send::Batch {
+        stream: to,
+        previous: missing.copied().or(append.previous),
+        messages: append.messages,
+        condition: append.condition,
+    };
+    streams.send(ctx, batch, waiter);
 }

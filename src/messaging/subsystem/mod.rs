@@ -40,8 +40,8 @@ pub use self::subscriptions::{MemberStatus, SubscriptionCount, Subscriptions};
 use ringpost_base::config::Config;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, StreamKey};
-use ringpost_base::metrics::counters::Counters;
 use ringpost_base::metrics::timings::Timings;
+use ringpost_base::rpc::Rpc;
 use ringpost_base::util::span;
 use ringpost_base::util::trace::TraceContext;
 use ringpost_cluster::ring::view::{Member, MemberState};
@@ -54,12 +54,11 @@ use crate::limits::overload::MessageBacklog;
 pub struct Context<'a> {
     /// The current time, cluster membership, ring and partition map. `Context` dereferences to this
     /// field.
-    pub cluster: ringpost_replication::Context<'a>,
+    pub chat: ringpost_chat::Context<'a>,
     pub links: &'a dyn Links,
     pub settings: &'a Config,
     /// The access rules. They can be reloaded during a call, so load them for each use.
     pub access: &'a ArcSwap<Access>,
-    pub counters: &'a Counters,
     pub timings: &'a Timings,
     /// Given the time at which a backend request was read, returns whether the request may have
     /// been delayed by a process pause.
@@ -69,29 +68,29 @@ pub struct Context<'a> {
 }
 
 impl<'a> Deref for Context<'a> {
-    type Target = ringpost_replication::Context<'a>;
+    type Target = ringpost_chat::Context<'a>;
 
     fn deref(&self) -> &Self::Target {
-        &self.cluster
+        &self.chat
     }
 }
 
 impl<'a> Context<'a> {
     /// Returns the local node's ID.
     pub fn me(&self) -> &'a NodeId {
-        &self.cluster.view.me
+        &self.chat.view.me
     }
 
     /// Returns a stream's owner, which may be the local node.
     pub fn owner_of(&self, key: &StreamKey) -> &'a NodeId {
-        let owner = self.cluster.remote_owner(self.partition(key));
+        let owner = self.chat.remote_owner(self.partition(key));
         owner.map_or(self.me(), |owner| &owner.id)
     }
 
     /// Returns all other cluster members that are not down.
     pub fn peers(&self) -> impl Iterator<Item = &'a Member> + use<'a> {
         let me = self.me();
-        self.cluster
+        self.chat
             .view
             .members
             .iter()
@@ -100,7 +99,7 @@ impl<'a> Context<'a> {
 
     /// Looks up a peer. Returns `None` if `node` is the local node, unknown or down.
     pub fn peer(&self, node: &NodeId) -> Option<&'a Member> {
-        let member = self.cluster.view.member(node);
+        let member = self.chat.view.member(node);
         member.filter(|member| member.id != *self.me() && member.state != MemberState::Down)
     }
 
@@ -204,6 +203,30 @@ impl Response {
     pub fn done(body: ReplyBody) -> Self {
         let outcome = Outcome::Done;
         Self { outcome, body }
+    }
+
+    /// Creates the response to a call to `R`.
+    pub fn of<R: Rpc>(result: Result<R::Reply, Outcome>) -> Self {
+        result.map(ReplyBody::of::<R>).into()
+    }
+
+    /// Returns the reply to a call to `R`.
+    ///
+    /// # Errors
+    /// Returns the outcome of a failed call, or [`Outcome::Unknown`] if the reply is invalid.
+    pub fn reply<R: Rpc>(&self) -> Result<R::Reply, Outcome> {
+        self.clone().into_reply::<R>()
+    }
+
+    /// Like [`Self::reply`], but does not clone a reply from the local node.
+    ///
+    /// # Errors
+    /// See [`Self::reply`].
+    pub fn into_reply<R: Rpc>(self) -> Result<R::Reply, Outcome> {
+        match self.outcome {
+            Outcome::Done => self.body.decode::<R>().ok_or(Outcome::Unknown),
+            failure => Err(failure),
+        }
     }
 }
 

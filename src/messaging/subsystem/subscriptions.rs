@@ -20,8 +20,8 @@ use std::time::{Duration, Instant};
 use ringpost_base::error::Rejection;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::util::map::{Map, Set, secret_hash};
+use ringpost_chat::features::member_check::MemberGrant;
 use ringpost_chat::{Position, Resume};
-use ringpost_protocol::link::MemberGrant;
 
 use crate::auth::access::{Basis, Lease, Leased};
 

@@ -13,13 +13,14 @@ use ringpost_base::metrics::counters::Counters;
 use ringpost_base::metrics::timings::Timings;
 use ringpost_base::util::lock::locked;
 use ringpost_chat::{Budget, Position, Process, SenderTombstones, StreamLimits};
+use ringpost_chat::{PartitionConfig, Store};
 use ringpost_cluster::map::{MapState, fixture};
 use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_cluster::ring::{Partitions, Seed};
 use ringpost_protocol::client::{Close, Event, Outgoing, Shared, json};
 use ringpost_protocol::link::Contents;
 use ringpost_protocol::websocket::frame;
-use ringpost_replication::{LocalDisk, Owners, PartitionConfig, PartitionSet, Placement};
+use ringpost_replication::{LocalDisk, Owners, Placement};
 use serde_json::Value;
 
 use super::{Context, Links, ProtocolNeeds, Queued, Recovery, SessionHandle, Subscriptions};
@@ -135,7 +136,7 @@ impl TestNode {
 
     pub fn ctx(&self) -> Context<'_> {
         Context {
-            cluster: ringpost_replication::Context {
+            cluster: ringpost_chat::Context {
                 now: self.now,
                 unix_us: 1_732_350_000_000_000,
                 sent: &self.sent,
@@ -160,10 +161,10 @@ impl TestNode {
     }
 
     /// Returns a partition set in which no partition is being served.
-    pub fn streams(&self) -> PartitionSet<()> {
+    pub fn streams(&self) -> Store<()> {
         let me = Process::new(&self.view.me, Generation(1));
         let budget = Arc::new(Budget::new(1 << 24, 100));
-        PartitionSet::new(me, 0, 1, &budget, self.view.partitions)
+        Store::new(me, 0, 1, &budget, self.view.partitions)
     }
 
     /// Returns a user whose inbox is owned by the node `owner`.

@@ -5,6 +5,7 @@
 pub mod backup;
 pub mod grpc;
 pub mod query;
+pub mod removal;
 pub mod reply;
 pub mod sessions;
 pub mod status;
@@ -14,7 +15,6 @@ pub mod user;
 use std::time::Duration;
 
 use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{RoomName, UserId};
 
 /// Maximum number of messages in one backend request.
 pub const BATCH_MESSAGES_MAX: usize = 1000;
@@ -54,16 +54,6 @@ impl Fault {
 /// Creates a `bad_request` error.
 pub fn bad(message: impl Into<String>) -> Fault {
     Fault::new(ErrorCode::BadRequest, message)
-}
-
-/// Validates a user ID supplied by a backend.
-pub fn user_id(name: &str) -> Result<UserId, Fault> {
-    UserId::new(name).map_err(|error| bad(format!("not a user id: {error}")))
-}
-
-/// Validates a room name supplied by a backend.
-pub fn room_name(name: &str) -> Result<RoomName, Fault> {
-    RoomName::new(name).map_err(|error| bad(format!("not a room: {error}")))
 }
 
 impl From<Rejection> for Fault {

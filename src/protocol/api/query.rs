@@ -6,7 +6,8 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};
 use utoipa::IntoParams;
 
-use super::{Fault, bad, user_id};
+use super::{Fault, bad};
+use crate::client::checked_user;
 use crate::client::json::schemas::Name;
 
 /// Maximum number of users in one response.
@@ -120,7 +121,7 @@ impl UserPageQuery {
     /// # Errors
     /// Fails with a 400 if `after` is not a valid user ID.
     pub fn after(&self) -> Result<Option<UserId>, Fault> {
-        self.after.as_deref().map(user_id).transpose()
+        Ok(self.after.as_deref().map(checked_user).transpose()?)
     }
 
     /// Returns the page size, or the default if none was given.

@@ -6,7 +6,8 @@ use utoipa::ToSchema;
 
 use super::Fault;
 use crate::client::Receipt;
-use crate::client::json::objects::{self, ReceiptObject};
+use crate::client::json::objects;
+use crate::client::json::receipts::AnyReceipt;
 
 /// Returns the HTTP status that corresponds to a single message's receipt.
 pub fn status(receipt: &Receipt) -> u16 {
@@ -18,17 +19,10 @@ pub fn status(receipt: &Receipt) -> u16 {
 
 /// Encodes a list of receipts in the same format as the client protocol.
 pub fn receipts(all: &[(Option<String>, Receipt)]) -> Bytes {
-    let entries = all.iter().map(|(id, receipt)| ReceiptObject {
-        id: id.as_deref(),
-        status: receipt.into(),
-    });
+    let entries = all
+        .iter()
+        .map(|(id, receipt)| AnyReceipt::new(id.as_deref(), receipt));
     encoded(&entries.collect::<Vec<_>>())
-}
-
-/// Encodes one receipt in the same format as the client protocol.
-pub fn receipt(id: Option<&str>, receipt: &Receipt) -> Bytes {
-    let status = receipt.into();
-    encoded(&ReceiptObject { id, status })
 }
 
 /// Encodes a response that may contain messages. A regular serializer would write their bodies as

@@ -3,8 +3,14 @@
 
 use std::sync::Arc;
 
-use ringpost_base::id::{RoomName, SessionId, UserId};
+use ringpost_base::error::close_code_is_valid;
+use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::rpc::{
+    Rpc, SafeInteger, bounded_list, checked, invalid, optional_safe_integer, safe_integer,
+};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::client::optional_info;
 pub use crate::client::room::Subscription;
 
 /// Maximum number of sessions that a [`Selection`] can exclude.
@@ -14,10 +20,22 @@ pub const REASON_BYTES_MAX: usize = 123;
 
 /// A command for a set of sessions anywhere in the cluster. Each node applies it to its own
 /// sessions. Commands are idempotent.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionCommand {
     pub sessions: Selection,
     pub action: SessionAction,
+}
+
+/// The reply is the number of sessions closed, and is sent once the command has taken effect. The
+/// call fails with `TooMany` if a session would exceed its room limit, and with `Unreachable` if a
+/// session could not join in time.
+impl Rpc for SessionCommand {
+    const NAME: &'static str = "session_command";
+    type Reply = SafeInteger;
+
+    fn stream(&self) -> Option<StreamKey> {
+        None
+    }
 }
 
 impl SessionCommand {
@@ -42,17 +60,27 @@ impl SessionCommand {
 }
 
 /// The sessions that a command applies to.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selection {
     /// The user whose sessions are selected, or `None` for all anonymous clients.
     pub user: Option<UserId>,
     /// Narrows the selection to this one session.
     pub only: Option<SessionId>,
     /// Sessions to exclude, up to [`SPARED_MAX`].
+    #[serde(deserialize_with = "spared_sessions")]
     pub spared: Vec<SessionId>,
     /// Selects only sessions that started by this time, in milliseconds since the Unix epoch. Set
     /// when the command is replayed to a node that was unreachable.
+    #[serde(default, deserialize_with = "optional_safe_integer")]
     pub started_by_ms: Option<u64>,
+}
+
+fn spared_sessions<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<SessionId>, D::Error> {
+    checked(
+        deserializer,
+        "list of spared sessions",
+        |spared: &Vec<_>| spared.len() <= SPARED_MAX,
+    )
 }
 
 impl Selection {
@@ -73,7 +101,7 @@ impl Selection {
 }
 
 /// What a [`SessionCommand`] does to each session.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SessionAction {
     /// Closes the session, with code 4510 by default.
     Close(Option<CustomClose>),
@@ -92,42 +120,95 @@ pub enum SessionAction {
     /// Overrides the expiry of the session's token, until the client presents a new token.
     Renew {
         /// The new expiry in milliseconds since the Unix epoch, or `None` for no expiry.
+        #[serde(default, deserialize_with = "optional_safe_integer")]
         expires_at: Option<u64>,
         /// A JSON value that replaces the token's `info` claim.
+        #[serde(default, deserialize_with = "optional_info")]
         info: Option<Arc<str>>,
     },
 }
 
 /// A close code and reason chosen by a backend.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CustomClose {
     /// The close code for Ringpost's own protocol.
+    #[serde(deserialize_with = "close_code")]
     pub code: u16,
     /// The close code for Centrifugo's protocol, whose code ranges have different meanings.
+    #[serde(deserialize_with = "close_code")]
     pub other_code: u16,
     /// The close reason, up to [`REASON_BYTES_MAX`] bytes.
+    #[serde(deserialize_with = "close_reason")]
     pub reason: Box<str>,
 }
 
+fn close_code<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u16, D::Error> {
+    checked(deserializer, "close code", |code| {
+        close_code_is_valid(*code)
+    })
+}
+
+fn close_reason<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Box<str>, D::Error> {
+    let fits = |reason: &String| reason.len() <= REASON_BYTES_MAX;
+    checked(deserializer, "close reason", fits).map(Box::from)
+}
+
+/// Asks any node for its version and load.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GetNodeReport;
+
+impl Rpc for GetNodeReport {
+    const NAME: &'static str = "get_node_report";
+    type Reply = NodeReport;
+
+    fn stream(&self) -> Option<StreamKey> {
+        None
+    }
+}
+
 /// A snapshot of one node's load.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeReport {
     /// The node's Ringpost version.
     pub version: String,
+    #[serde(deserialize_with = "safe_integer")]
     pub uptime_ms: u64,
+    #[serde(deserialize_with = "safe_integer")]
     pub sessions: u64,
     /// The number of users with a session on the node.
+    #[serde(deserialize_with = "safe_integer")]
     pub users: u64,
     /// The number of rooms that the node's sessions have joined.
+    #[serde(deserialize_with = "safe_integer")]
     pub rooms: u64,
     /// The sum of those rooms' session counts.
+    #[serde(deserialize_with = "safe_integer")]
     pub subscriptions: u64,
 }
 
+/// Asks any node for the rooms in which it has sessions.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListRooms {
+    /// `None` matches all rooms.
+    pub pattern: Option<NamePattern>,
+    /// The zero-based index of the part to return.
+    pub part: u32,
+}
+
+impl Rpc for ListRooms {
+    const NAME: &'static str = "list_rooms";
+    type Reply = RoomList;
+
+    fn stream(&self) -> Option<StreamKey> {
+        None
+    }
+}
+
 /// One part of the list of rooms that have sessions on a node.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RoomList {
     /// The rooms, in no particular order.
+    #[serde(deserialize_with = "bounded_list")]
     pub rooms: Vec<ListedRoom>,
     /// Whether rooms were omitted because this part exceeded the size limit.
     pub is_truncated: bool,
@@ -136,9 +217,10 @@ pub struct RoomList {
 }
 
 /// A room and its session count on one node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedRoom {
     pub room: RoomName,
+    #[serde(deserialize_with = "safe_integer")]
     pub sessions: u64,
 }
 
@@ -180,6 +262,18 @@ impl NamePattern {
     /// Returns `true` if the pattern matches the entire name.
     pub fn matches(&self, name: &str) -> bool {
         self.0.matches(name)
+    }
+}
+
+impl Serialize for NamePattern {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.as_str())
+    }
+}
+
+impl<'de> Deserialize<'de> for NamePattern {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Self::new(&String::deserialize(deserializer)?).map_err(|_| invalid("pattern"))
     }
 }
 

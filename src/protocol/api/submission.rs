@@ -2,14 +2,13 @@
 //!
 //! A message addressed to several users is shorthand for a list with one message per user.
 
-use ringpost_base::error::ErrorCode;
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::UserId;
 use serde_json::value::RawValue;
 
-use super::{BATCH_MESSAGES_MAX, Fault, bad, user_id};
-use crate::client::Recipient;
-use crate::client::SendRequest;
+use super::{BATCH_MESSAGES_MAX, Fault, bad};
 use crate::client::json::{BackendMessage, parse_backend_message};
+use crate::client::{self, Recipient, SendRequest, checked_user};
 
 /// Maximum total size of the per-user copies that [`split`] makes. This is enough for a message at
 /// the default size limit addressed to 1,000 users.
@@ -43,7 +42,7 @@ pub struct Item<'a> {
 }
 
 /// A rejected message's ID, if it had a valid one, and the reason for the rejection.
-pub type Rejected = (Option<String>, Fault);
+pub type Rejected = (Option<String>, Rejection);
 
 /// Parses a request body. `message_bytes_max` limits the JSON size of each message.
 ///
@@ -125,10 +124,7 @@ fn parse_json(body: &[u8]) -> Result<&RawValue, Fault> {
 fn parse_item(text: &str, message_bytes_max: usize) -> (Result<Item<'_>, Rejected>, Option<&str>) {
     let BackendMessage { users, message } = parse_backend_message(text);
     let item = match message {
-        Err(invalid) => Err((
-            invalid.id,
-            Fault::new(invalid.rejection.code, invalid.rejection.message),
-        )),
+        Err(invalid) => Err((invalid.id, invalid.rejection)),
         Ok((_, send)) if text.len() - users.map_or(0, str::len) > message_bytes_max => {
             Err((Some(send.id.into_owned()), too_large(message_bytes_max)))
         }
@@ -141,9 +137,9 @@ fn parse_user_list(list: &str) -> Result<Vec<&RawValue>, Fault> {
     serde_json::from_str(list).map_err(|_| bad("`users` must be a list"))
 }
 
-fn parse_user(raw: &RawValue) -> Result<UserId, Fault> {
+fn parse_user(raw: &RawValue) -> Result<UserId, Rejection> {
     let name = serde_json::from_str::<String>(raw.get());
-    user_id(&name.map_err(|_| bad("each of `users` must be a string"))?)
+    checked_user(&name.map_err(|_| client::bad("each of `users` must be a string"))?)
 }
 
 /// Appends a copy of `message` for each of `users`. An invalid message is rejected once per user,
@@ -154,12 +150,12 @@ fn parse_user(raw: &RawValue) -> Result<UserId, Fault> {
 pub fn push_for_users<'a>(
     items: &mut Vec<Result<Item<'a>, Rejected>>,
     message: &Result<Item<'a>, Rejected>,
-    users: impl ExactSizeIterator<Item = Result<UserId, Fault>>,
+    users: impl ExactSizeIterator<Item = Result<UserId, Rejection>>,
 ) -> Result<(), Fault> {
     check_count(items.len() + users.len())?;
     items.extend(users.map(|user| {
         let mut item = message.clone()?;
-        let user = user.map_err(|fault| (Some(item.send.id.to_string()), fault))?;
+        let user = user.map_err(|error| (Some(item.send.id.to_string()), error))?;
         item.send.to = Recipient::from(&user);
         Ok(item)
     }));
@@ -181,9 +177,9 @@ pub fn check_count(messages: usize) -> Result<(), Fault> {
 }
 
 /// Returns the error for a message that exceeds the size limit.
-pub fn too_large(message_bytes_max: usize) -> Fault {
+pub fn too_large(message_bytes_max: usize) -> Rejection {
     let message = format!("a message may have at most {message_bytes_max} bytes");
-    Fault::new(ErrorCode::TooLarge, message)
+    Rejection::new(ErrorCode::TooLarge, message)
 }
 
 #[cfg(test)]
@@ -278,7 +274,8 @@ mod tests {
             (r#""to":{"users":["b"]},"ttl":5"#, "ttl"),
         ] {
             let text = format!(r#"{{"from":"a","id":"1","body":{{"ttl":1}},{fields}}}"#);
-            let (id, fault) = one(&text).unwrap_err();
+            let (id, rejection) = one(&text).unwrap_err();
+            let fault = Fault::from(rejection);
             assert_eq!((id.as_deref(), fault.status), (Some("1"), 400), "{text}");
             assert!(fault.message.contains(name), "{text}: {fault:?}");
         }

@@ -1,38 +1,57 @@
 //! Types for backend requests about a user: status reports, removals and idempotency keys.
 
 use ringpost_base::id::{NodeId, SessionId, StreamKey, UserId};
+use ringpost_base::rpc::{Rpc, bounded_list, safe_integer};
 use ringpost_chat::{MessageKey, Position};
+use serde::{Deserialize, Serialize};
 
 use super::{Fault, bad};
 
+/// Asks a user's owner for the user's sessions and inbox state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GetUser(pub UserId);
+
+impl Rpc for GetUser {
+    const NAME: &'static str = "get_user";
+    type Reply = UserReport;
+
+    fn stream(&self) -> Option<StreamKey> {
+        Some((&self.0).into())
+    }
+}
+
 /// One of a user's open sessions.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct UserSession {
     /// The node that the session is connected to.
     pub node: NodeId,
     /// The session ID, which is unique within its node.
     pub session: SessionId,
     /// When the session started, in milliseconds since the Unix epoch, or 0 if unknown.
+    #[serde(deserialize_with = "safe_integer")]
     pub since_ms: u64,
 }
 
 /// A user's state, as reported by the user's owner.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct UserReport {
     /// All of the user's sessions, sorted by node.
+    #[serde(deserialize_with = "bounded_list")]
     pub sessions: Vec<UserSession>,
     /// The inbox state, or `None` if the inbox has never held a message.
     pub inbox: Option<InboxReport>,
 }
 
 /// The state of an inbox.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InboxReport {
     /// The last committed position.
     pub position: Position,
     /// The offset up to which all messages are acknowledged.
+    #[serde(deserialize_with = "safe_integer")]
     pub acked: u64,
     /// The number of stored messages that are not yet acknowledged.
+    #[serde(deserialize_with = "safe_integer")]
     pub waiting: u64,
 }
 

@@ -3,8 +3,13 @@
 //! Without these limits, a single message could block an inbox. A recipient that cannot parse the
 //! message never acknowledges it, and so receives it again on every reconnect.
 
+use std::sync::Arc;
+
 use ringpost_base::error::{ErrorCode, Rejection};
+use ringpost_base::rpc::{checked, invalid};
 use ringpost_base::util::json_text::string_end;
+use ringpost_chat::Meta;
+use serde::Deserializer;
 use serde_json::value::RawValue;
 
 /// Maximum nesting depth of arrays and objects in a body. `serde_json` parses up to 127 levels, and
@@ -72,6 +77,25 @@ pub fn check_body_limits(body: &str) -> Result<&str, BodyError> {
         }
     }
     Ok(body)
+}
+
+/// Deserializes an optional JSON value that is forwarded to clients verbatim.
+pub(super) fn optional_json<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Box<str>>, D::Error> {
+    checked(deserializer, "JSON value", |json: &Option<Box<str>>| {
+        json.as_deref().is_none_or(|json| check_body(json).is_ok())
+    })
+}
+
+/// Like [`optional_json`], for a client's `info`, which must also fit in a message's [`Meta`].
+pub(crate) fn optional_info<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Arc<str>>, D::Error> {
+    match optional_json(deserializer)? {
+        Some(info) if info.len() > Meta::TEXT_BYTES_MAX => Err(invalid("info length")),
+        info => Ok(info.map(Arc::from)),
+    }
 }
 
 #[cfg(test)]

@@ -8,41 +8,53 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
+pub use ringpost_chat::features::members::{
+    ENTRIES_MAX, LIST_BYTES, Member, MemberPage, MembersQuery,
+};
+pub use ringpost_chat::features::summary::Recency;
 use ringpost_chat::{Data, MEMBER_DATA_BYTES_MAX, Permissions, Position, Prefs, Version};
+use utoipa::ToSchema;
 
+use super::json::schemas;
 use super::message::StoredMessage;
 
-/// Maximum number of users in one membership update, and of entries in one page of members or
-/// rooms.
-pub const ENTRIES_MAX: u32 = 1000;
 /// Maximum number of rooms that a client can request by name.
 pub const NAMED_ROOMS_MAX: u32 = 100;
-/// A page of rooms or members ends once its message previews and data reach this many bytes.
-pub const LIST_BYTES: usize = 512 * 1024;
-/// Approximate JSON size of a member, excluding its user ID and data.
-const MEMBER_BYTES: usize = 98;
 /// Approximate JSON size of a room, excluding its name, data and last message.
 const ROOM_BYTES: usize = 245;
 /// Approximate JSON size of the `start` field.
 pub(super) const START_BYTES: usize = 50;
 
-/// A member's permissions and data. For an existing member, `None` keeps the current value.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+/// The options for one membership.
+#[derive(Debug, Clone, Default, PartialEq, Eq, ToSchema)]
+#[serde(deny_unknown_fields)]
 pub struct MemberOptions {
-    /// Whether the member may send. New members default to [`Permissions::ReadWrite`].
+    /// The member's permissions. If omitted, an existing member is unchanged and a new member gets
+    /// `rw`.
+    #[schema(rename = "rights", value_type = Option<schemas::Permissions>)]
     pub permissions: Option<Permissions>,
-    /// Whether the member can see messages sent before it was added. New members default to `true`.
+    /// Set to false to hide messages from before the user became a member. If omitted, an existing
+    /// member is unchanged and a new member sees all history.
     pub history: Option<bool>,
-    /// Data that is visible to all members, such as a display name, up to 1 KiB. It replaces the
-    /// member's existing data entirely.
+    /// Data that all members can see, such as a display name. Limited to 1 KiB. Replaces the
+    /// existing data entirely, or leaves it unchanged if omitted.
+    #[schema(value_type = Option<schemas::Data>)]
     pub data: Option<Data>,
 }
 
 /// A set of users to add to and remove from a room in a single step.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, ToSchema)]
+#[schema(description = "A bulk membership update. At least one of `add` and `remove` is required.")]
+#[serde(deny_unknown_fields)]
 pub struct MemberUpdate {
+    /// The users to add. `rights`, `history` and `data` apply to all of them.
+    #[schema(value_type = Option<Vec<schemas::Name>>, max_items = 1000)]
     add: Vec<UserId>,
+    /// The users to remove. Must not overlap with `add`.
+    #[schema(value_type = Option<Vec<schemas::Name>>, max_items = 1000)]
     remove: Vec<UserId>,
+    // The server appends these fields to the schema.
+    #[schema(ignore)]
     options: MemberOptions,
 }
 
@@ -114,83 +126,6 @@ pub const fn permissions_name(permissions: Permissions) -> &'static str {
     match permissions {
         Permissions::Read => "r",
         Permissions::ReadWrite => "rw",
-    }
-}
-
-/// A member of a room.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
-    /// The member's user ID.
-    pub user: UserId,
-    /// Whether the member may send.
-    pub permissions: Permissions,
-    /// The member's read position.
-    pub read: Position,
-    /// The data that a backend has set for the member.
-    pub data: Data,
-}
-
-/// A page of a room's members, ordered by user ID.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct MemberPage {
-    /// The total number of members across all pages.
-    pub count: u64,
-    /// The members on this page.
-    pub members: Vec<Member>,
-    /// Whether another page follows.
-    pub more: bool,
-}
-
-impl MemberPage {
-    /// Returns the cursor for the next page, if there is one.
-    pub fn next(&self) -> Option<&UserId> {
-        self.members
-            .last()
-            .filter(|_| self.more)
-            .map(|member| &member.user)
-    }
-
-    /// Returns the approximate JSON size of the page, in bytes.
-    pub fn size(&self) -> usize {
-        self.members
-            .iter()
-            .map(|member| MEMBER_BYTES + member.user.as_str().len() + member.data.size())
-            .sum()
-    }
-}
-
-/// Selects a page of a room's members.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MembersQuery {
-    /// The last user on the previous page.
-    pub after: Option<UserId>,
-    /// The maximum number of members, from 1 to 1,000. Defaults to 1,000.
-    pub limit: u32,
-}
-
-impl Default for MembersQuery {
-    fn default() -> Self {
-        Self {
-            after: None,
-            limit: ENTRIES_MAX,
-        }
-    }
-}
-
-/// The sort key of a room list: the time of the room's last message or, if the member cannot see
-/// any, the time that the member was added.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Recency {
-    /// Milliseconds since the Unix epoch.
-    pub ts_ms: u64,
-    /// The version that the owner assigned to the message. Breaks ties within a millisecond.
-    pub version: Version,
-}
-
-impl From<Version> for Recency {
-    fn from(version: Version) -> Self {
-        let ts_ms = version.unix_ms();
-        Self { ts_ms, version }
     }
 }
 

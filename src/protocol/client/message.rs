@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{Meta, MetaFlags, Position};
+use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 /// Approximate JSON size of a message, excluding its sender, recipient, ID and body.
@@ -88,7 +89,7 @@ pub struct Message<'a> {
 }
 
 /// A stored message and its position in the stream.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredMessage {
     /// The position immediately after the message.
     pub position: Position,

@@ -37,6 +37,7 @@ pub mod room;
 mod shared;
 mod tags;
 
+pub(crate) use self::body::optional_info;
 pub use self::body::{BODY_DEPTH_MAX, BodyError, check_body, check_body_limits};
 pub use self::codec::{Abort, ClientProtocol, Decoded, Input};
 pub use self::event::{EVENTS_DROPPED, Event, Reason, Subscribed, Welcome};
@@ -49,7 +50,7 @@ pub use self::page::{Messages, PAGE_MESSAGES_MAX, Page};
 pub use self::reply::{JoinedRoom, Receipt, Reply, RequestId, RequestIds};
 pub use self::request::{
     Byline, Call, InvalidRequest, JOIN_DATA_BYTES_MAX, Join, JoinRoom, Qos, REQUEST_ID_BYTES_MAX,
-    Request, RequestLimits, SendKind, SendMeta, SendRequest, check_qos, checked_around,
+    Request, RequestLimits, SendKind, SendMeta, SendRequest, bad, check_qos, checked_around,
     checked_method, checked_reaction, checked_room, checked_target, checked_timeout, checked_user,
     is_request_id,
 };

@@ -1,6 +1,8 @@
 //! Pagination of a stream's stored messages.
 
+use ringpost_base::rpc::bounded_list;
 use ringpost_chat::{ArchivePage, MessageName, Position, StreamHistory};
+use serde::{Deserialize, Serialize};
 
 use super::message::StoredMessage;
 use super::room::PAGE_BYTES;
@@ -108,9 +110,10 @@ impl Page {
 }
 
 /// A page of stored messages from an inbox or room.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Messages {
     /// The messages, oldest first.
+    #[serde(deserialize_with = "bounded_list")]
     pub messages: Vec<StoredMessage>,
     /// The position to continue from when paging forward.
     pub position: Position,

@@ -8,6 +8,11 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use ringpost_base::id::{SessionId, StreamKey, UserId};
+use ringpost_base::rpc::{bounded_list, checked, safe_integer};
+use ringpost_chat::Meta;
+use serde::{Deserialize, Deserializer, Serialize};
+
+use super::body::optional_info;
 
 /// Approximate JSON size of a client, excluding its user ID and info.
 const CLIENT_BYTES: usize = 64;
@@ -19,13 +24,15 @@ pub const SESSION_LIST_BYTES: u32 = 256 * 1024;
 pub const LIST_BYTES_MAX: u32 = 1024 * 1024;
 
 /// The presence options that a `join` request or its token sets for a room.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinPresence {
     /// Whether the client requested join and leave events for other clients.
+    #[serde(skip)]
     pub wants_join_leave: bool,
     /// Overrides the room's `push_join_leave` option.
     pub push: Option<bool>,
     /// See [`ProfileFields::room_info`].
+    #[serde(default, deserialize_with = "optional_info")]
     pub room_info: Option<Arc<str>>,
     /// See [`ProfileFields::is_hidden`].
     pub is_hidden: bool,
@@ -34,7 +41,7 @@ pub struct JoinPresence {
 }
 
 /// A client's presence settings and info in one stream.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProfileFields {
     /// The `info` claim of the session's token, as JSON.
     pub session_info: Option<Arc<str>>,
@@ -51,6 +58,12 @@ pub struct ProfileFields {
 }
 
 impl ProfileFields {
+    /// Returns whether each `info` is nonempty and fits in a message's [`Meta`].
+    pub(crate) fn is_valid(&self) -> bool {
+        let mut infos = self.session_info.iter().chain(&self.room_info);
+        infos.all(|info| (1..=Meta::TEXT_BYTES_MAX).contains(&info.len()))
+    }
+
     /// Returns the combined size of the session info and room info, in bytes.
     pub fn info_bytes(&self) -> usize {
         [&self.session_info, &self.room_info]
@@ -72,12 +85,23 @@ impl ProfileFields {
 
 /// A pointer-sized handle to [`ProfileFields`]. The default profile, which most clients have, does
 /// not allocate.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Profile(Option<Arc<ProfileFields>>);
 
 impl From<ProfileFields> for Profile {
     fn from(fields: ProfileFields) -> Self {
         Self((fields != ProfileFields::default()).then(|| Arc::new(fields)))
+    }
+}
+
+impl<'de> Deserialize<'de> for Profile {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let fields = checked(
+            deserializer,
+            "info length",
+            |fields: &Option<ProfileFields>| fields.as_ref().is_none_or(ProfileFields::is_valid),
+        )?;
+        Ok(fields.unwrap_or_default().into())
     }
 }
 
@@ -97,7 +121,7 @@ impl Deref for Profile {
 }
 
 /// A client, as other clients see it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientEntry {
     pub user: UserId,
     pub session: SessionId,
@@ -112,13 +136,16 @@ impl ClientEntry {
 }
 
 /// The clients in a room, or a user's sessions.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Clients {
     /// The total number of clients, excluding hidden ones.
+    #[serde(deserialize_with = "safe_integer")]
     pub clients: u64,
     /// The number of distinct users among those clients.
+    #[serde(deserialize_with = "safe_integer")]
     pub users: u64,
     /// The clients, ordered by user ID and truncated to the requested size.
+    #[serde(deserialize_with = "bounded_list")]
     pub entries: Vec<ClientEntry>,
 }
 

@@ -21,7 +21,7 @@ use super::reply::RequestId;
 use super::tags::Tags;
 
 /// Maximum length of a request ID, in bytes of UTF-8. The minimum is 1.
-pub const REQUEST_ID_BYTES_MAX: usize = 64;
+pub const REQUEST_ID_BYTES_MAX: usize = ringpost_chat::MESSAGE_ID_BYTES_MAX;
 /// Maximum size of [`JoinRoom::data`], in bytes. This fits a token, but is kept small because a
 /// session may retain one value per room.
 pub const JOIN_DATA_BYTES_MAX: usize = 2048;
@@ -632,6 +632,6 @@ pub(crate) fn checked_position(epoch: &str, offset: u64) -> Result<Resume, Rejec
 }
 
 /// Creates a `bad_request` rejection.
-pub(super) fn bad(message: impl Into<Cow<'static, str>>) -> Rejection {
+pub fn bad(message: impl Into<Cow<'static, str>>) -> Rejection {
     Rejection::new(ErrorCode::BadRequest, message)
 }

@@ -1,20 +1,25 @@
 //! Room types shared by replies and events: server-side subscriptions, start positions and rosters.
 
 use ringpost_base::id::{RoomName, UserId};
+use ringpost_base::rpc::{bounded_list, optional_safe_integer, safe_integer};
 use ringpost_chat::{Position, Resume};
+use serde::{Deserialize, Serialize};
 
+use super::body::optional_json;
 use super::presence::JoinPresence;
 
 /// A room subscription created by a backend. Access rules and tokens are not consulted, and cannot
 /// end it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscription {
     pub room: RoomName,
     /// Replays the messages after this position. `None` replays nothing.
     pub since: Option<Resume>,
     /// When the subscription expires, in milliseconds since the Unix epoch.
+    #[serde(default, deserialize_with = "optional_safe_integer")]
     pub expires_at: Option<u64>,
     /// A JSON value to pass to the client.
+    #[serde(default, deserialize_with = "optional_json")]
     pub data: Option<Box<str>>,
     /// How the sessions participate in the room's presence.
     pub presence: JoinPresence,
@@ -26,11 +31,13 @@ pub struct Subscription {
 }
 
 /// A page of a room's roster (the users who have joined it), ordered by user ID.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RosterPage {
     /// The total number of users in the room.
+    #[serde(deserialize_with = "safe_integer")]
     pub count: u64,
     /// The users on this page.
+    #[serde(deserialize_with = "bounded_list")]
     pub users: Vec<UserId>,
     /// Whether another page follows.
     pub more: bool,

@@ -7,7 +7,7 @@ use ringpost_chat::Position;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::client::json::schemas::Recipient;
+use crate::client::json::objects::Addressee;
 use crate::client::{Message, SendRequest};
 
 /// Bodies are truncated to this many bytes.
@@ -113,9 +113,9 @@ impl<'a> Observation<'a> {
             user: self.user.map(|user| user.as_str().into()),
             session: self.session.map(|session| session.to_string().into()),
             from: self.from.map(Into::into),
-            to: self.to.map(|stream| match stream {
-                StreamKey::Inbox(user) => Addressee::User(user.as_str().into()),
-                StreamKey::Room(room) => Addressee::Room(room.as_str().into()),
+            to: self.to.map(|stream| Addressee {
+                user: (!stream.is_room()).then(|| stream.as_str().into()),
+                room: stream.is_room().then(|| stream.as_str().into()),
             }),
             id: self.id.filter(|id| !id.is_empty()).map(Into::into),
             position: self.position.map(position),
@@ -126,14 +126,6 @@ impl<'a> Observation<'a> {
             body: self.body.map(|body| truncate(body, BODY_BYTES_MAX)),
         }
     }
-}
-
-/// The recipient of a message, in the same format as in the client protocol.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Addressee {
-    User(Box<str>),
-    Room(Box<str>),
 }
 
 /// An event that involves a message or a session.
@@ -151,7 +143,6 @@ pub struct Activity {
     pub session: Option<Box<str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<Box<str>>,
-    #[schema(value_type = Option<Recipient>)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub to: Option<Addressee>,
     /// The message or request ID.
@@ -180,15 +171,14 @@ pub struct Activity {
 impl Activity {
     /// See [`Observation::concerns`].
     pub(super) fn concerns(&self, subject: &StreamKey) -> bool {
-        let name = subject.as_str();
-        match (&self.to, subject.is_room()) {
-            (Some(Addressee::Room(to)), true) | (Some(Addressee::User(to)), false)
-                if **to == *name =>
-            {
-                true
-            }
-            (_, true) => false,
-            (_, false) => [self.user.as_deref(), self.from.as_deref()].contains(&Some(name)),
+        let is_subject = |name: &Option<Box<str>>| name.as_deref() == Some(subject.as_str());
+        let to = self.to.as_ref();
+        if subject.is_room() {
+            to.is_some_and(|to| is_subject(&to.room))
+        } else {
+            is_subject(&self.user)
+                || is_subject(&self.from)
+                || to.is_some_and(|to| is_subject(&to.user))
         }
     }
 
@@ -201,12 +191,9 @@ impl Activity {
 
     /// Returns the approximate JSON size, in bytes.
     pub(super) fn size(&self) -> usize {
-        let to = self
-            .to
-            .iter()
-            .map(|(Addressee::User(name) | Addressee::Room(name))| name);
+        let to = self.to.iter().flat_map(|to| [&to.user, &to.room]);
         let texts = [&self.user, &self.from, &self.id, &self.detail, &self.body];
-        let texts = texts.into_iter().flatten().chain(to);
+        let texts = texts.into_iter().chain(to).flatten();
         FIXED_BYTES + texts.map(|text| text.len()).sum::<usize>()
     }
 }

@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::net::SocketAddr;
 
 use ringpost_base::id::StreamKey;
+use ringpost_base::rpc::{Rpc, safe_integer};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -14,7 +15,7 @@ use super::activity::Activity;
 use super::tail::TailRequest;
 
 /// An operator's request, as sent to a single node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Inspection {
     /// Requests the node's [`SubjectReport`] for a user or room.
     Subject(StreamKey),
@@ -31,7 +32,7 @@ pub enum Inspection {
     /// Polls a tail. The response is a `TailBatch`, or `null` if the node has too many tails.
     Tail(TailRequest),
     /// Requests the node's metric samples after this time, in milliseconds since the Unix epoch.
-    Stats(u64),
+    Stats(#[serde(deserialize_with = "safe_integer")] u64),
     /// Requests the node's current settings. The response is `null` if the host application does
     /// not expose them.
     Settings,
@@ -41,6 +42,16 @@ pub enum Inspection {
     /// Tells the node to drain and exit. The response is `false` if the host application does not
     /// support this.
     Leave,
+}
+
+/// The reply is JSON, whose schema depends on the variant.
+impl Rpc for Inspection {
+    const NAME: &'static str = "inspect";
+    type Reply = String;
+
+    fn stream(&self) -> Option<StreamKey> {
+        None
+    }
 }
 
 /// Information about a client, captured during the handshake.

@@ -26,7 +26,7 @@ const LEASE: Duration = Duration::from_secs(5);
 const BUFFER_BYTES_MAX: usize = 256 * 1024;
 
 /// A request to start or continue a tail.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TailRequest {
     /// A random ID that identifies the tail across polls.
     pub id: u64,

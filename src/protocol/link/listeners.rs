@@ -1,75 +1,11 @@
 //! Membership information that the owners of users and rooms send to the nodes hosting their
 //! members' sessions.
 
-use ringpost_base::id::{RoomName, UserId};
-use ringpost_chat::{Data, Membership, Offset, Permissions, Position, Prefs, Version};
-use ringpost_replication::{MemberChange, MemberChangeKind};
-
-/// What a session needs to know of a membership.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MemberGrant {
-    pub permissions: Permissions,
-    /// The version at which the membership began. A later one is another membership.
-    pub since: Version,
-    /// The member may not see the messages before `since`.
-    pub hides_history: bool,
-}
-
-impl MemberGrant {
-    /// Returns the version before which messages are hidden.
-    pub fn hidden_before(&self) -> Version {
-        if self.hides_history {
-            self.since
-        } else {
-            Version::default()
-        }
-    }
-}
-
-impl From<Membership> for MemberGrant {
-    fn from(membership: Membership) -> Self {
-        Self {
-            permissions: membership.permissions,
-            since: membership.since,
-            hides_history: membership.hides_history,
-        }
-    }
-}
-
-/// What the owner of a room says about a user.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MemberCheck {
-    /// The owner has neither a membership nor the mark of a removal.
-    Unknown,
-    Removed,
-    Member {
-        grant: MemberGrant,
-        /// The position before the first message whose version is after the membership's start and
-        /// after the asked one.
-        start: Position,
-        /// The room may have dropped messages that were meant for the session, before this check.
-        has_gap: bool,
-        /// The position of the answer.
-        now: Position,
-        changed: ChangedData,
-    },
-}
-
-/// The data that has changed since a session began. The session may have missed the events.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ChangedData {
-    pub room: Option<Data>,
-    pub prefs: Option<Prefs>,
-}
-
-/// The client for which a page of a room is read. The owner leaves out what is hidden from it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PageReader {
-    pub user: UserId,
-    /// The membership that the request relies on. If the owner knows better, it answers with a
-    /// [`MemberCheck`] and no page.
-    pub grant: Option<MemberGrant>,
-}
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_base::rpc::Rpc;
+use ringpost_chat::features::room_data;
+use ringpost_chat::{Data, MemberChange, MemberChangeKind, Offset, Permissions, Prefs, Version};
+use serde::{Deserialize, Serialize};
 
 /// The part of a delivery that only rooms with members have.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -109,10 +45,9 @@ impl MemberEvent {
         };
         size_of::<Self>() + self.user.as_str().len() + data
     }
-}
 
-impl From<MemberChange> for MemberEvent {
-    fn from(MemberChange { offset, user, kind }: MemberChange) -> Self {
+    /// Converts a change, unless it is one that sessions are not told about.
+    pub fn new(MemberChange { offset, user, kind }: MemberChange) -> Option<Self> {
         let kind = match kind {
             MemberChangeKind::Added(_) => UpdateKind::Added,
             MemberChangeKind::Permissions(_) => UpdateKind::Permissions,
@@ -120,9 +55,11 @@ impl From<MemberChange> for MemberEvent {
             MemberChangeKind::Read(read) => UpdateKind::Read(read),
             MemberChangeKind::Data => UpdateKind::Data,
             MemberChangeKind::Prefs(prefs) => UpdateKind::Prefs(prefs),
-            MemberChangeKind::RoomData(data) => UpdateKind::RoomData(data),
+            MemberChangeKind::Row(key, value) => {
+                UpdateKind::RoomData(room_data::in_row(&key, &value)?)
+            }
         };
-        Self { offset, user, kind }
+        Some(Self { offset, user, kind })
     }
 }
 
@@ -146,9 +83,9 @@ pub enum UpdateKind {
     RemovedLater,
 }
 
-/// Tells a node with sessions of a user that the user's index has changed. The answer comes when
-/// they have the change.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// Notifies a node that hosts a user's sessions that the user's index has changed. The reply is
+/// sent once the sessions have applied the change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Announcement {
     pub user: UserId,
     pub room: RoomName,
@@ -158,11 +95,11 @@ pub struct Announcement {
     pub version: Version,
 }
 
-/// A page of the rooms in a user's index.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct IndexPage {
-    /// In the order of their names.
-    pub rooms: Vec<RoomName>,
-    /// Another page follows.
-    pub more: bool,
+impl Rpc for Announcement {
+    const NAME: &'static str = "announce";
+    type Reply = ();
+
+    fn stream(&self) -> Option<StreamKey> {
+        Some((&self.user).into())
+    }
 }

@@ -3,28 +3,21 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::rpc::{Call, Payload, Rpc};
 use ringpost_base::util::trace::TraceContext;
+use ringpost_chat::ReplicaMessage;
 use ringpost_chat::{
-    Cursor, Eviction, FeedTrim, Key, Message, MessageKey, MessageName, Offset, Part, Position,
-    Resume, SavedStream, SendCondition, SenderTombstone, Skipped, StreamHistory, Version,
+    Cursor, Message, MessageKey, Offset, Part, Position, Resume, SavedStream, SendCondition,
+    SenderTombstone, Skipped,
 };
-use ringpost_cluster::map::Stamp;
+use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::{Member, View};
-use ringpost_cluster::ring::{Digest, PartitionId};
-use ringpost_replication::{OwnerTable, ReplicaMessage};
 
-use super::conversations::{Step, StepResult, Steps};
-use super::listeners::{Announcement, IndexPage, MemberCheck, MemberDelta, PageReader};
-use crate::api::sessions::{NamePattern, NodeReport, RoomList, SessionAction, SessionCommand};
-use crate::api::user::UserReport;
-use crate::client::presence::{ClientChanges, Clients, Profile};
-use crate::client::room::RosterPage;
-use crate::client::{Messages, Page};
+use super::listeners::MemberDelta;
+use crate::client::presence::{ClientChanges, Profile};
 use crate::client::{RequestId, Shared, TransientMessages};
-use crate::inspect::Inspection;
 
 /// Maximum number of steps between nodes for one envelope. Two are enough while all views agree.
 pub const HOPS_MAX: u8 = 4;
@@ -187,87 +180,6 @@ pub struct Delivery {
     pub members: Option<Box<MemberDelta>>,
 }
 
-/// A query about users or a room, for their owner, or about the receiver itself.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PeerQuery {
-    /// Asks which of these users are online. The receiver owns all of them.
-    Online(Vec<UserId>),
-    Sessions(UserId),
-    /// Asks any node what it serves.
-    Node,
-    /// Asks any node for the owners by which it routes.
-    Owners,
-    /// Asks any node for the rooms in which it has sessions.
-    Rooms {
-        /// `None` for all rooms.
-        pattern: Option<NamePattern>,
-        /// The number of the part, from 0.
-        part: u32,
-    },
-    /// Asks for the messages after a position, in a stream that the receiver owns.
-    History {
-        key: StreamKey,
-        /// The position. `None` if the client gave one that no node gave out.
-        at: Option<Position>,
-        /// If not 0, asks for this number of messages before the position instead, or for the last
-        /// ones of all.
-        latest: u32,
-        /// An owner with an archive may go on there, and give an [`ReplyBody::Page`]. Only with
-        /// `latest`.
-        reads_archive: bool,
-        /// Asks for the page around this message, and not for the one before `at`. Only with
-        /// `latest`. The outcome is [`Outcome::NotFound`] if the reader cannot see such a message.
-        around: Option<MessageName>,
-        /// `None` for a backend.
-        reader: Option<Box<PageReader>>,
-    },
-    /// Asks the owner of a room for its clients, or any node for its sessions of a user.
-    Clients {
-        key: StreamKey,
-        /// Limits the size of the list. 0 asks only for the numbers.
-        bytes_max: u32,
-    },
-    /// Asks for the users of a room whose join was announced, and whose leave was not.
-    AnnouncedUsers(RoomName),
-    Roster {
-        room: RoomName,
-        /// Last user of the previous page, if there was one.
-        after: Option<UserId>,
-        max: u32,
-    },
-    /// Asks the owner of a room whether a user is a member, and from where a session of that user
-    /// reads.
-    Membership {
-        room: RoomName,
-        user: UserId,
-        /// The session wants no message up to this version.
-        not_before: Version,
-    },
-    /// Asks the owner of a user for the names in the user's index.
-    IndexNames {
-        user: UserId,
-        /// Last room of the previous page, if there was one.
-        after: Option<RoomName>,
-    },
-}
-
-impl PeerQuery {
-    /// Returns the query for a page of history. `reader` is as in [`Self::History`].
-    pub fn page(key: StreamKey, page: &Page, reader: Option<PageReader>) -> Self {
-        let latest = page.latest().map_or(0, |count| count.max(1));
-        let at = page.at.filter(|_| page.around.is_none());
-        let reader = reader.map(Box::new);
-        Self::History {
-            key,
-            at,
-            latest,
-            reads_archive: page.latest() > Some(0),
-            around: page.around.clone(),
-            reader,
-        }
-    }
-}
-
 /// How much a report about a node's sessions in a room has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReportScope {
@@ -331,18 +243,6 @@ pub enum Request {
     Deliver(Delivery),
     /// Marks the inbox of a user whom the receiver owns as read up to a position. Gets no reply.
     Ack(UserId, Position),
-    /// Asks the owner of a partition to remove history, because the sender is short of memory. Gets
-    /// no reply.
-    Evict(Eviction),
-    /// Asks the owner of a partition to give up events, because the sender's feed exceeds its
-    /// share. Gets no reply.
-    TrimFeed(FeedTrim),
-    /// Reports how many streams of the sender wait for a copy on this ring. Gets no reply.
-    UnderReplicated(u64, Digest),
-    /// Says that the sender has registered its readers at the owners of this routing. Gets no
-    /// reply.
-    Registered(Routing),
-    Query(PeerQuery),
     /// Reports sessions of the sender in a room whose members the receiver keeps.
     Members {
         room: RoomName,
@@ -351,12 +251,6 @@ pub enum Request {
     },
     /// Reports changes in a room to a node with followers of it. Gets no reply.
     Clients(Shared<ClientChanges>),
-    /// Asks for the presence of a user or room that the receiver owns, now and whenever it changes.
-    Watch {
-        key: StreamKey,
-        /// Ends the subscription instead. Then it gets no reply.
-        ends: bool,
-    },
     /// Reports a changed presence to a node that watches it or has members of the room. Gets no
     /// reply.
     Presence {
@@ -369,70 +263,30 @@ pub enum Request {
     },
     /// Delivers a message to all sessions of the receiver. Gets no reply.
     Broadcast(Shared<TransientMessages>),
-    /// Closes a session of the receiver, because a newer one of the user replaces it. Gets no
-    /// reply.
-    Replace(UserId, SessionId),
-    Remove {
-        remove: Remove,
-        /// The receiver removes nothing once its own wall clock is past this time; see
-        /// `Steps::not_after_ms`.
-        not_after_ms: u64,
-    },
-    Announce(Box<Announcement>),
     /// Adds marks to the receiver's index; see [`ringpost_chat::SenderTombstones`]. Gets no reply.
     SenderTombstones(Vec<SenderTombstone>),
-    /// Carries out a backend's command for the receiver's sessions, whichever node owns their user.
-    SessionCommand(Box<SessionCommand>),
-    /// Asks the receiver to compact its data directory, or how far it is with the compaction of
-    /// this number. The reply body is the number as an [`ReplyBody::Count`]; see
-    /// `JournalHandle::compact` for the outcomes.
-    Compact(Option<u64>),
-    /// Gives a command to the receiver's session with this secret name, whose client has no
-    /// WebSocket.
-    Command([u8; 16], Box<[u8]>),
     /// Asks the owner of a partition for the next part of a backup.
     Save(Cursor),
     /// Asks the owner of a partition to restore parts of its streams.
     Restore(PartitionId, Vec<SavedStream>),
-    /// Asks the owner of rooms and users to carry out steps for conversations.
-    Steps(Steps),
-    /// Asks for the receiver's wall clock. The reply body is an [`ReplyBody::Count`] of
-    /// milliseconds since the Unix epoch.
-    Clock,
-    /// Says that the indexes of the users in these partitions may have lost entries. Gets no reply.
-    Reindex(Vec<PartitionId>),
-    /// Carries an operator's request. The reply body is [`ReplyBody::Inspected`].
-    Inspect(Inspection),
-}
-
-/// Removes stored messages. The reply body is [`ReplyBody::Removed`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Remove {
-    /// Sets a mark in a stream that the receiver owns.
-    Mark {
-        stream: StreamKey,
-        key: Key,
-        /// The mark gets a higher version than this one.
-        above: Version,
-        /// Names the removal, if its repeats have to be recognised.
-        id: Option<MessageKey>,
-    },
-    /// Removes the messages of one sender from all streams that the receiver owns.
-    Search {
-        /// The mark in the sender's inbox.
-        mark: SenderTombstone,
-        /// Place of the partition where the search starts.
-        from: u32,
-        /// Messages with a higher version than the mark stay.
-        spares_newer: bool,
-    },
+    /// A typed RPC. Every request that is not on a hot or bulk path is one.
+    Call(Call),
 }
 
 impl Request {
-    /// Returns whether the receiver reports its CPU time, so that the sender can charge a user for
-    /// it. These are the three kinds of request through which an owner serves a client.
+    pub fn call<R: Rpc>(request: R) -> Self {
+        Self::Call(Call::new(request))
+    }
+
+    /// Returns whether this is a call to `R`, without decoding it.
+    pub fn is<R: Rpc>(&self) -> bool {
+        matches!(self, Self::Call(call) if call.name == R::NAME)
+    }
+
+    /// Returns whether the receiver reports the request's CPU time. The sender charges that time
+    /// only if it made the request on a user's behalf.
     pub fn is_metered(&self) -> bool {
-        matches!(self, Self::Append(_) | Self::Query(_) | Self::Steps(_))
+        matches!(self, Self::Append(_) | Self::Call(_))
     }
 
     /// Returns true for a client's message on its way to the owner. Only these requests count in
@@ -464,55 +318,23 @@ impl Request {
     pub fn partition(&self, view: &View) -> Option<PartitionId> {
         let name = match self {
             Self::Replica(partition, _) | Self::Restore(partition, _) => return Some(*partition),
-            Self::Evict(eviction) => return Some(eviction.partition),
-            Self::TrimFeed(trim) => return Some(trim.partition),
             Self::Save(cursor) => return Some(cursor.partition),
             Self::Envelope(envelope) => envelope.to.as_str(),
             Self::Append(append) => append.to.as_str(),
             Self::Register(registration) => registration.key.as_str(),
             Self::Deliver(delivery) => delivery.key.as_str(),
             Self::Clients(changes) => changes.stream.as_str(),
-            Self::Announce(announcement) => announcement.user.as_str(),
-            Self::Unregister(key, _)
-            | Self::Watch { key, .. }
-            | Self::Presence { key, .. }
-            | Self::Query(PeerQuery::History { key, .. } | PeerQuery::Clients { key, .. }) => {
-                key.as_str()
-            }
-            Self::Ack(user, _)
-            | Self::Replace(user, _)
-            | Self::Query(PeerQuery::Sessions(user) | PeerQuery::IndexNames { user, .. }) => {
-                user.as_str()
-            }
-            Self::Members { room, .. }
-            | Self::Query(
-                PeerQuery::Roster { room, .. }
-                | PeerQuery::AnnouncedUsers(room)
-                | PeerQuery::Membership { room, .. },
-            ) => room.as_str(),
-            Self::Query(
-                PeerQuery::Online(_)
-                | PeerQuery::Node
-                | PeerQuery::Owners
-                | PeerQuery::Rooms { .. },
-            )
-            | Self::UnderReplicated(..)
-            | Self::Registered(_)
-            | Self::Broadcast(_)
-            | Self::Remove { .. }
-            | Self::SenderTombstones(_)
-            | Self::SessionCommand(_)
-            | Self::Compact(_)
-            | Self::Command(..)
-            | Self::Steps(_)
-            | Self::Clock
-            | Self::Reindex(_)
-            | Self::Inspect(_) => return None,
+            Self::Unregister(key, _) | Self::Presence { key, .. } => key.as_str(),
+            Self::Ack(user, _) => user.as_str(),
+            Self::Members { room, .. } => room.as_str(),
+            Self::Call(call) => call.stream.as_ref()?.as_str(),
+            Self::Broadcast(_) | Self::SenderTombstones(_) => return None,
         };
         Some(view.partition(name))
     }
 
-    /// Estimates the bytes that the request takes in a queue and in a batch.
+    /// Estimates the bytes that the request takes in a queue and in a batch. This is only cheap for
+    /// a call whose payload is already [encoded](Payload::encode).
     pub fn size(&self) -> usize {
         const FIXED: usize = 64;
         const NAME: usize = 32;
@@ -523,15 +345,8 @@ impl Request {
             Self::Append(append) => {
                 append.messages.iter().map(size).sum::<usize>() + NAME * append.failed.len()
             }
-            Self::Command(_, command) => command.len(),
-            Self::SessionCommand(command) => match &command.action {
-                SessionAction::Subscribe(subscribe) => {
-                    subscribe.data.as_deref().map_or(0, str::len)
-                }
-                _ => size_of_val(&command.sessions.spared[..]),
-            },
+            Self::Call(call) => call.request.to_bytes().len(),
             Self::Restore(_, streams) => streams.iter().map(SavedStream::size).sum(),
-            Self::Steps(steps) => steps.all.iter().map(Step::size).sum(),
             Self::Replica(_, message) => message.size(),
             Self::Deliver(delivery) => {
                 let messages: usize = delivery
@@ -541,26 +356,18 @@ impl Request {
                     .sum();
                 messages + delivery.members.as_deref().map_or(0, MemberDelta::size)
             }
-            Self::TrimFeed(trim) => size_of_val(&trim.offsets[..]),
+
             Self::SenderTombstones(marks) => FIXED * marks.len(),
             Self::Members { members, .. } => members
                 .iter()
                 .map(|member| NAME + member.info_bytes())
                 .sum(),
             Self::Clients(changes) => changes.size(),
-            Self::Query(PeerQuery::Online(users)) => NAME * users.len(),
+
             _ => 0,
         };
         FIXED + content
     }
-}
-
-/// All that decides where a node sends the requests for each partition.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Routing {
-    /// The version of its [`OwnerTable`].
-    pub owners: Stamp,
-    pub ring: Digest,
 }
 
 /// What a reply carries besides its outcome.
@@ -568,8 +375,6 @@ pub struct Routing {
 pub enum ReplyBody {
     #[default]
     None,
-    /// Answers [`PeerQuery::Online`], in the order of its users.
-    Online(Vec<bool>),
     /// Answers [`Request::Append`], with the number of copies of the accepted messages and the
     /// outcome of each message.
     Appended {
@@ -586,46 +391,26 @@ pub enum ReplyBody {
         /// the reader.
         checks_members: bool,
     },
-    /// Answers [`PeerQuery::Membership`], and a [`PeerQuery::History`] whose reader is wrong about
-    /// its membership.
-    Membership(Box<MemberCheck>),
-    IndexNames(IndexPage),
-    Sessions(UserReport),
-    /// Answers [`Request::SessionCommand`] with the number of sessions that it has closed.
-    Closed(u64),
-    Node(Box<NodeReport>),
-    Owners(Box<OwnerTable>),
-    Rooms(RoomList),
-    /// Answers [`Request::Watch`] with a number of users.
-    Count(u64),
-    Removed {
-        messages: u64,
-        /// Place of the partition where the search has to go on, or 0 after the last one.
-        next: u32,
-        /// Highest version of the marks that were set.
-        version: Version,
-    },
-    History(Box<StreamHistory>),
-    /// Answers a [`PeerQuery::History`] that may read the archive.
-    Page(Box<Messages>),
-    Roster(RosterPage),
-    Clients(Clients),
+    /// The [`Rpc::Reply`] to a [`Request::Call`].
+    Call(Payload),
     /// Answers [`Request::Save`].
     Saved(Box<Part>),
     /// Answers [`Request::Restore`].
     Restored(Skipped),
-    /// Answers [`Request::Steps`], in their order.
-    Steps(Vec<StepResult>),
-    /// Answers [`Request::Inspect`], in JSON.
-    Inspected(Bytes),
 }
 
 impl ReplyBody {
-    /// Returns the messages, if this answers [`PeerQuery::page`] with some.
-    pub fn page(&self, page: &Page) -> Option<Messages> {
+    /// Wraps the reply to a call to `R`.
+    pub fn of<R: Rpc>(reply: R::Reply) -> Self {
+        Self::Call(Payload::new(reply))
+    }
+
+    /// Recovers the reply to a call to `R`. Returns `None` if it is missing or invalid.
+    pub fn decode<R: Rpc>(self) -> Option<R::Reply> {
         match self {
-            Self::History(history) => Some(page.extract(history)),
-            Self::Page(messages) => Some(Messages::clone(messages)),
+            Self::Call(payload) => payload.into_value().ok(),
+            // A reply of `()` may be omitted.
+            Self::None => Payload::new(()).into_value().ok(),
             _ => None,
         }
     }
@@ -638,8 +423,8 @@ pub struct Reply {
     pub seq: u64,
     pub outcome: Outcome,
     pub body: ReplyBody,
-    /// The CPU time that the request took at the peer, in microseconds. Zero unless it was an
-    /// append, a query or steps.
+    /// The CPU time that the request took at the peer, in microseconds. Zero unless the request
+    /// [is metered](Request::is_metered).
     pub cpu_us: u32,
 }
 

@@ -1,8 +1,11 @@
 //! The outgoing side of a link to a peer: queues requests and matches replies to them.
 //!
-//! This module also defines the request and reply types, which [`crate::wire`] converts to
-//! protobuf. A link never retries. Each subsystem retries its own requests, and [`missed`] buffers
-//! session commands for peers that are down.
+//! This module also defines the requests and replies. Those on the hot path are variants of
+//! [`Request`], which [`crate::wire`] converts to protobuf. The others are typed RPCs (see
+//! [`ringpost_base::rpc`]), which [`catalog`] lists.
+//!
+//! A link never retries. Each subsystem retries its own requests, and [`missed`] buffers session
+//! commands for peers that are down.
 //!
 //! # Flow control
 //!
@@ -20,22 +23,29 @@
 //! Every context accepted by [`Link::push`] is returned exactly once, by [`Link::reply`],
 //! [`Link::expire`], [`Link::connected`], [`Link::disconnected`] or [`Link::take_unsent`].
 
-pub mod conversations;
+pub mod catalog;
+mod cluster;
+pub mod commands;
 mod listeners;
 mod messages;
 pub mod missed;
+mod presence;
+mod sessions;
+mod storage;
 
 use std::collections::VecDeque;
 use std::time::Instant;
 
-pub use self::listeners::{
-    Announcement, ChangedData, IndexPage, MemberCheck, MemberDelta, MemberEvent, MemberGrant,
-    PageReader, UpdateKind,
-};
+pub use self::cluster::{GetOwners, ReadClock, Routing, UnderReplicated};
+pub use self::listeners::{Announcement, MemberDelta, MemberEvent, UpdateKind};
 pub use self::messages::{
     Append, ClientReport, Contents, DELAY_MAX, Delivery, Envelope, HOPS_MAX, MemberReport, PeerId,
-    PeerQuery, PresenceState, Registration, Remove, Reply, ReplyBody, ReportScope, Request,
-    Routing, Traced,
+    PresenceState, Registration, Reply, ReplyBody, ReportScope, Request, Traced,
+};
+pub use self::presence::{CheckOnline, ListAnnouncedUsers, ListClients, ListUsers, Online, Watch};
+pub use self::sessions::{RelayCommand, ReplaceSession};
+pub use self::storage::{
+    Compact, Compaction, Evict, Reindex, Remove, RemoveMessages, Removed, TrimFeed,
 };
 use ringpost_base::error::Outcome;
 
@@ -148,10 +158,14 @@ impl<T> Link<T> {
     /// lasts. It is bounded because an owner sends nothing to a replica that does not acknowledge.
     pub fn push(
         &mut self,
-        request: Request,
+        mut request: Request,
         context: Option<T>,
         deadline: Instant,
     ) -> Result<(), Option<T>> {
+        // Encode a call now, so that measuring and sending it share one encoding.
+        if let Request::Call(call) = &mut request {
+            call.request.encode();
+        }
         let bytes = request.size();
         let queue = if request.is_message() {
             &mut self.messages
@@ -181,15 +195,15 @@ impl<T> Link<T> {
         self.connected = true;
         self.first_seq = 1;
         self.others.remove(|waiting| {
-            matches!(
-                waiting.request,
-                Request::Register(_)
-                    | Request::Unregister(..)
-                    | Request::Registered(_)
-                    | Request::Replica(..)
-                    | Request::SenderTombstones(_)
-                    | Request::Members { .. }
-            )
+            waiting.request.is::<Routing>()
+                || matches!(
+                    waiting.request,
+                    Request::Register(_)
+                        | Request::Unregister(..)
+                        | Request::Replica(..)
+                        | Request::SenderTombstones(_)
+                        | Request::Members { .. }
+                )
         })
     }
 
@@ -290,7 +304,7 @@ mod tests {
     use super::*;
 
     fn query(name: &str) -> Request {
-        Request::Query(PeerQuery::Online(vec![UserId::new(name).unwrap()]))
+        Request::call(CheckOnline(vec![UserId::new(name).unwrap()]))
     }
 
     fn message() -> Request {
@@ -310,6 +324,20 @@ mod tests {
                 .unwrap();
         }
         link
+    }
+
+    #[test]
+    fn a_new_connection_drops_routing_reports_but_keeps_other_calls() {
+        let routing = Routing {
+            owners: ringpost_cluster::map::Stamp::default(),
+            ring: ringpost_cluster::ring::Digest(7),
+        };
+        let mut link = Link::new(4, 1000);
+        link.push(Request::call(routing), Some(1), Instant::now())
+            .unwrap();
+        link.push(query("u"), Some(2), Instant::now()).unwrap();
+        assert_eq!(link.connected(), [1]);
+        assert_eq!(link.take_batch(10, 1000), [(1, query("u"))]);
     }
 
     #[test]

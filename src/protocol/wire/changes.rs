@@ -1,7 +1,6 @@
 //! Conversions for the message changes in `store.proto`, such as edits and appends.
 
 use bytes::Bytes;
-use ringpost_base::id::UserId;
 use ringpost_chat::{
     ChangeKind, ChangeStep, Compacted, Ending, Entry, Message, MessageChange, MessageState,
     Revision,
@@ -88,20 +87,11 @@ pub(super) fn write_change(change: MessageChange<'_>, text: &Bytes) -> proto::Me
 
 /// Reads the description of a change.
 pub(super) fn read_change(proto: &proto::MessageChange) -> Result<MessageChange<'_>, WireError> {
-    let author = text(&proto.author)?;
-    let target = text(&proto.target)?;
-    ensure(author.is_empty() || UserId::check(author).is_ok(), "author")?;
-    let kind = ChangeKind::from_proto(proto.kind)?;
-    ensure(
-        is_request_id(target) || kind.is_patch() && target.is_empty(),
-        "target",
-    )?;
-    ensure(proto.count < 1 << 21, "reaction count")?;
     Ok(MessageChange {
-        kind,
+        kind: ChangeKind::from_proto(proto.kind)?,
         count: proto.count,
-        author,
-        target,
+        author: text(&proto.author)?,
+        target: text(&proto.target)?,
         offset: number(proto.offset)?,
         version: Wire::from_proto(proto.version)?,
     })

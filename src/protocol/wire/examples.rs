@@ -5,28 +5,30 @@ pub mod map;
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::rpc::SafeInteger;
 use ringpost_base::util::trace::TraceContext;
+use ringpost_chat::ReplicaMessage;
 use ringpost_chat::{
     AgePoint, Alerts, Bookmark, ChangeKind, Chunk, Compacted, Count, Cursor, Data, Entry, Epoch,
-    EpochId, Eviction, ExpiryState, FeedOffsets, History, JournalRecord, Key, KeyedEntry,
-    MemberDetails, MembershipRecord, Mentions, Message, MessageChange, MessageKey, MessageName,
-    MessageState, Meta, Milestone, NumberSet, Offset, Operation, Part, Permissions, Position,
-    Prefs, Process, Reaction, Reactions, RecordLocation, Recount, ReplicaChange, ReplicaExtent,
-    Resume, RetainedOperation, Run, SavedMessage, SavedStream, SendCondition, SenderTombstone,
-    Skipped, SnapshotMeta, Stamp, StreamHash, StreamHistory, StreamState, Tally, Timeline, Value,
-    Version, Versioned,
+    EpochId, Eviction, ExpiryState, FeedOffsets, History, JournalRecord, Key, MemberDetails,
+    MembershipRecord, Mentions, Message, MessageChange, MessageKey, MessageName, MessageState,
+    Meta, Milestone, NumberSet, Offset, Operation, Part, Permissions, Position, Prefs, Process,
+    Reaction, Reactions, Recount, ReplicaChange, Resume, Row, Run, SavedMessage, SavedStream,
+    SendCondition, SenderTombstone, Skipped, SnapshotMeta, Stamp, StreamHash, StreamHistory,
+    StreamState, Tally, Timeline, Value, Version, Versioned,
 };
 use ringpost_cluster::map::MapId;
 use ringpost_cluster::ring::{Digest, PartitionId};
 use ringpost_replication::{
-    Command, Follow, IfBehind, OwnerTable, ReplicaMessage, Report, SnapshotChunk, TransferStart,
+    Command, Follow, IfBehind, OwnerTable, Report, SnapshotChunk, TransferStart,
 };
+use ringpost_replication::{RecordLocation, ReplicaExtent, RetainedOperation};
 
 use crate::api::sessions::{
-    CustomClose, ListedRoom, NamePattern, NodeReport, RoomList, Selection, SessionAction,
-    SessionCommand, Subscription,
+    CustomClose, GetNodeReport, ListRooms, ListedRoom, NamePattern, NodeReport, RoomList,
+    Selection, SessionAction, SessionCommand, Subscription,
 };
-use crate::api::user::{InboxReport, UserReport, UserSession};
+use crate::api::user::{GetUser, InboxReport, UserReport, UserSession};
 use crate::client::StoredMessage;
 use crate::client::conversation::{
     Member, MemberOptions, MemberPage, MemberUpdate, MembersQuery, Recency,
@@ -36,15 +38,20 @@ use crate::client::presence::{ClientChanges, ClientEntry, Clients, Profile, Prof
 use crate::client::room::RosterPage;
 use crate::client::{Recipient, Shared, TransientMessages};
 use crate::inspect::{Inspection, TailRequest};
-use crate::link::Contents;
 use crate::link::conversations::{IndexWrite, RoomSummary, Step, StepOutput, Steps};
 use crate::link::{
     Announcement, IndexPage, MemberCheck, MemberDelta, MemberEvent, MemberGrant, PageReader,
     UpdateKind,
 };
 use crate::link::{
-    Append, ClientReport, Delivery, Envelope, MemberReport, PeerQuery, PresenceState, Registration,
-    Remove, Reply, ReplyBody, ReportScope, Request, Routing, Traced,
+    Append, ClientReport, Delivery, Envelope, MemberReport, PresenceState, Registration, Remove,
+    Reply, ReplyBody, ReportScope, Request, Routing, Traced,
+};
+use crate::link::{
+    CheckMember, CheckOnline, Compact, Compaction, Contents, Evict, GetOwners, HistoryReply,
+    ListAnnouncedUsers, ListClients, ListIndex, ListUsers, Online, Owners, ReadClock, ReadHistory,
+    Reindex, RelayCommand, RemoveMessages, Removed, ReplaceSession, TrimFeed, UnderReplicated,
+    Watch,
 };
 
 const SESSION: SessionId = SessionId(0x0123_4567_89ab_cdef);
@@ -140,24 +147,28 @@ pub fn requests() -> Vec<(&'static str, Request)> {
     all.extend(requests_with_conditions());
     all.extend(client_requests());
     all.extend(removals());
-    all.extend([None, Some(3)].map(|number| ("compact", Request::Compact(number))));
+    all.extend([None, Some(3)].map(|number| ("compact", Request::call(Compact(number)))));
     all.extend(steps());
     all.extend(backups());
     all.extend(messages_with_meta());
     all.extend(feed::requests());
-    all.extend(inspections().map(|inspection| ("inspect", Request::Inspect(inspection))));
+    all.extend(inspections().map(|inspection| ("inspect", Request::call(inspection))));
     all
 }
 
-fn messages_with_meta() -> [(&'static str, Request); 2] {
-    let meta = Meta {
+fn session_meta() -> Meta<'static> {
+    Meta {
         session: Some(SESSION),
         session_info: "\"Alice\"",
         room_info: "[1]",
         tags: r#"{"a":"b"}"#,
         is_unsigned: true,
         ..Meta::default()
-    };
+    }
+}
+
+fn messages_with_meta() -> [(&'static str, Request); 2] {
+    let meta = session_meta();
     let append = Append {
         to: room("lobby"),
         messages: vec![Message::joined("alice", "m1", meta, "1", 300, false)],
@@ -302,8 +313,8 @@ fn steps() -> [(&'static str, Request); 3] {
     let not_after_ms = 1_732_350_002_123;
     [
         ("steps", Request::Steps(Steps { all, not_after_ms })),
-        ("clock", Request::Clock),
-        ("reindex", Request::Reindex(vec![PartitionId(300)])),
+        ("clock", Request::call(ReadClock)),
+        ("reindex", Request::call(Reindex(vec![PartitionId(300)]))),
     ]
 }
 
@@ -382,9 +393,11 @@ fn removals() -> Vec<(&'static str, Request)> {
     };
     let stream = inbox("bob");
     let key = Key::Messages;
-    let request = |remove| Request::Remove {
-        remove,
-        not_after_ms: 1_732_350_002_123,
+    let request = |remove| {
+        Request::call(RemoveMessages {
+            remove,
+            not_after_ms: 1_732_350_002_123,
+        })
     };
     vec![
         (
@@ -412,7 +425,7 @@ fn session_commands() -> Vec<(&'static str, Request)> {
     let disconnect = |started_by_ms| {
         let mut command = SessionCommand::disconnect(user("bob"));
         command.sessions.started_by_ms = started_by_ms;
-        Request::SessionCommand(Box::new(command))
+        Request::call(command)
     };
     let command = |action| {
         let sessions = Selection {
@@ -420,7 +433,7 @@ fn session_commands() -> Vec<(&'static str, Request)> {
             spared: vec![SessionId(8)],
             ..Selection::of(Some(user("bob")))
         };
-        Request::SessionCommand(Box::new(SessionCommand { sessions, action }))
+        Request::call(SessionCommand { sessions, action })
     };
     let room = RoomName::new("lobby").unwrap();
     let expires_at = Some(300);
@@ -466,11 +479,11 @@ fn session_commands() -> Vec<(&'static str, Request)> {
                 info: Some("2".into()),
             }),
         ),
-        ("ask for the owners", Request::Query(PeerQuery::Owners)),
-        ("ask about the node", Request::Query(PeerQuery::Node)),
+        ("ask for the owners", Request::call(GetOwners)),
+        ("ask about the node", Request::call(GetNodeReport)),
         (
             "ask for rooms",
-            Request::Query(PeerQuery::Rooms { pattern, part: 3 }),
+            Request::call(ListRooms { pattern, part: 3 }),
         ),
     ]
 }
@@ -530,10 +543,7 @@ fn client_requests() -> Vec<(&'static str, Request)> {
         ("released", report(ReportScope::Released, Vec::new())),
         ("client changes", Request::Clients(changes(room("lobby")))),
         ("session notice", Request::Envelope(notice)),
-        (
-            "clients",
-            Request::Query(PeerQuery::Clients { key, bytes_max }),
-        ),
+        ("clients", Request::call(ListClients { key, bytes_max })),
     ]
 }
 
@@ -553,20 +563,20 @@ fn owner_table() -> OwnerTable {
 }
 
 fn node_report() -> ReplyBody {
-    ReplyBody::Node(Box::new(NodeReport {
+    ReplyBody::of::<GetNodeReport>(NodeReport {
         version: "0.2.0".into(),
         uptime_ms: 300,
         sessions: 4,
         users: 3,
         rooms: 2,
         subscriptions: 5,
-    }))
+    })
 }
 
 fn room_list() -> ReplyBody {
     let room = RoomName::new("lobby").unwrap();
     let sessions = 2;
-    ReplyBody::Rooms(RoomList {
+    ReplyBody::of::<ListRooms>(RoomList {
         rooms: vec![ListedRoom { room, sessions }],
         is_truncated: true,
         more: true,
@@ -632,31 +642,31 @@ fn listener_requests() -> Vec<(&'static str, Request)> {
         ..delivery()
     };
     let announce = |permissions| {
-        Request::Announce(Box::new(Announcement {
+        Request::call(Announcement {
             user: user("bob"),
             room: lobby(),
             permissions,
             version: VERSION,
-        }))
+        })
     };
     let reader = PageReader {
         user: user("bob"),
         grant: Some(GRANT),
     };
-    let page = PeerQuery::History {
+    let page = ReadHistory {
         key: room("lobby"),
         at: None,
         latest: 5,
         reads_archive: false,
         around: Some(MessageName::new("alice", "m1")),
-        reader: Some(Box::new(reader)),
+        reader: Some(reader),
     };
-    let check = PeerQuery::Membership {
+    let check = CheckMember {
         room: lobby(),
         user: user("bob"),
         not_before: VERSION,
     };
-    let names = PeerQuery::IndexNames {
+    let names = ListIndex {
         user: user("bob"),
         after: Some(lobby()),
     };
@@ -664,14 +674,14 @@ fn listener_requests() -> Vec<(&'static str, Request)> {
         ("delivery with members", Request::Deliver(delivery)),
         ("announce a member", announce(Some(Permissions::Read))),
         ("announce a removal", announce(None)),
-        ("history of a member", Request::Query(page)),
-        ("check a member", Request::Query(check)),
-        ("names of an index", Request::Query(names)),
+        ("history of a member", Request::call(page)),
+        ("check a member", Request::call(check)),
+        ("names of an index", Request::call(names)),
     ]
 }
 
 fn listener_replies() -> [(&'static str, ReplyBody); 5] {
-    let check = |check| ReplyBody::Membership(Box::new(check));
+    let check = |check| ReplyBody::of::<CheckMember>(check);
     let member = MemberCheck::Member {
         changed: crate::link::ChangedData {
             room: Some(data()),
@@ -695,7 +705,7 @@ fn listener_replies() -> [(&'static str, ReplyBody); 5] {
         ("confirmed member", check(member)),
         (
             "names of an index",
-            ReplyBody::IndexNames(IndexPage { rooms, more: true }),
+            ReplyBody::of::<ListIndex>(IndexPage { rooms, more: true }),
         ),
     ]
 }
@@ -703,11 +713,11 @@ fn listener_replies() -> [(&'static str, ReplyBody); 5] {
 fn room_requests() -> Vec<(&'static str, Request)> {
     let bob = || user("bob");
     let lobby = || RoomName::new("lobby").unwrap();
-    let watch = |key, ends| Request::Watch { key, ends };
+    let watch = |key, ends| Request::call(Watch { key, ends });
     vec![
         (
             "history",
-            Request::Query(PeerQuery::History {
+            Request::call(ReadHistory {
                 key: room("lobby"),
                 at: Some(position(17)),
                 latest: 0,
@@ -742,11 +752,15 @@ fn room_requests() -> Vec<(&'static str, Request)> {
         ),
         (
             "roster",
-            Request::Query(PeerQuery::Roster {
+            Request::call(ListUsers {
                 room: lobby(),
                 after: Some(bob()),
                 max: 1000,
             }),
+        ),
+        (
+            "announced users",
+            Request::call(ListAnnouncedUsers(lobby())),
         ),
         ("watch", watch(inbox("bob"), false)),
         ("unwatch", watch(room("lobby"), true)),
@@ -762,7 +776,13 @@ fn room_requests() -> Vec<(&'static str, Request)> {
             "broadcast",
             Request::Broadcast(transient(Recipient::Everyone)),
         ),
-        ("command", Request::Command([7; 16], b"{}"[..].into())),
+        (
+            "command",
+            Request::call(RelayCommand {
+                key: [7; 16],
+                command: b"{}"[..].into(),
+            }),
+        ),
     ]
 }
 
@@ -836,7 +856,13 @@ fn user_requests() -> Vec<(&'static str, Request)> {
             "register leaving",
             self::register(None, false, false, 10_350),
         ),
-        ("replace", Request::Replace(bob(), SESSION)),
+        (
+            "replace",
+            Request::call(ReplaceSession {
+                user: bob(),
+                session: SESSION,
+            }),
+        ),
         ("register fresh", register(Some(Resume::Unread))),
         ("register at", register(Some(Resume::After(position(17))))),
         ("register unknown", register(Some(Resume::Unknown))),
@@ -845,28 +871,31 @@ fn user_requests() -> Vec<(&'static str, Request)> {
         ("ack", Request::Ack(bob(), position(20))),
         (
             "under-replicated",
-            Request::UnderReplicated(300, Digest(u64::MAX)),
+            Request::call(UnderReplicated {
+                streams: 300,
+                ring: Digest(u64::MAX),
+            }),
         ),
         (
             "registered",
-            Request::Registered(Routing {
+            Request::call(Routing {
                 owners: owner_table().version,
                 ring: Digest(u64::MAX),
             }),
         ),
         (
             "presence",
-            Request::Query(PeerQuery::Online(vec![user("alice"), bob()])),
+            Request::call(CheckOnline(vec![user("alice"), bob()])),
         ),
-        ("sessions", Request::Query(PeerQuery::Sessions(bob()))),
+        ("sessions", Request::call(GetUser(bob()))),
         (
             "evict",
-            Request::Evict(Eviction {
+            Request::call(Evict(Eviction {
                 for_conversations: false,
                 partition: PartitionId(300),
                 through: position(20),
                 user: Some(bob()),
-            }),
+            })),
         ),
     ]
 }
@@ -889,7 +918,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
             checks_members: false,
         })
     };
-    let known = |sessions, inbox| done(ReplyBody::Sessions(UserReport { sessions, inbox }));
+    let known = |sessions, inbox| done(ReplyBody::of::<GetUser>(UserReport { sessions, inbox }));
     let appended = ReplyBody::Appended {
         copies: 2,
         positions: Vec::new(),
@@ -897,18 +926,33 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
     };
     let mut all = Vec::from(bare);
     all.push(("page", done(feed::page())));
-    all.push(("inspected", done(ReplyBody::Inspected("null".into()))));
+    all.push((
+        "inspected",
+        done(ReplyBody::of::<Inspection>("null".into())),
+    ));
     all.extend([
-        ("count", done(ReplyBody::Count(300))),
+        ("count", done(ReplyBody::of::<Watch>(SafeInteger(300)))),
+        ("notice", done(ReplyBody::of::<Routing>(()))),
+        (
+            "compaction",
+            done(ReplyBody::of::<Compact>(Compaction {
+                number: 3,
+                outcome: Outcome::Busy,
+            })),
+        ),
         (
             "removed",
-            done(ReplyBody::Removed {
+            done(ReplyBody::of::<RemoveMessages>(Removed {
+                outcome: Outcome::Done,
                 version: VERSION,
                 messages: 300,
                 next: 1,
-            }),
+            })),
         ),
-        ("online", done(ReplyBody::Online(vec![true, false]))),
+        (
+            "online",
+            done(ReplyBody::of::<CheckOnline>(Online(vec![true, false]))),
+        ),
         ("appended", done(appended)),
         (
             "appended for a backend",
@@ -929,22 +973,18 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
         saved,
         restored,
         ("node", done(node_report())),
-        ("owners", done(ReplyBody::Owners(Box::new(owner_table())))),
-        ("rooms", done(room_list())),
-        ("closed", done(ReplyBody::Closed(300))),
         (
-            "history",
-            done(ReplyBody::History(Box::new(StreamHistory {
-                position: position(17),
-                recovered: true,
-                messages: vec![(18, message())],
-                upto: position(20),
-                top: 20,
-            }))),
+            "owners",
+            done(ReplyBody::of::<GetOwners>(Owners(owner_table()))),
+        ),
+        ("rooms", done(room_list())),
+        (
+            "closed",
+            done(ReplyBody::of::<SessionCommand>(SafeInteger(300))),
         ),
         (
             "clients",
-            done(ReplyBody::Clients(Clients {
+            done(ReplyBody::of::<ListClients>(Clients {
                 clients: 300,
                 users: 2,
                 entries: client_entries(),
@@ -953,15 +993,49 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
         ("step results", done(step_results())),
         (
             "roster",
-            done(ReplyBody::Roster(RosterPage {
+            done(ReplyBody::of::<ListUsers>(RosterPage {
                 count: 300,
                 users: vec![user("alice"), user("bob")],
                 more: true,
             })),
         ),
     ]);
+    all.extend(history_replies().map(|(name, body)| (name, done(body))));
     all.extend(listener_replies().map(|(name, body)| (name, done(body))));
     all
+}
+
+pub fn history() -> StreamHistory {
+    let mut from_backend = message();
+    from_backend.set_from_backend();
+    let with_meta = Message::joined("alice", "m1", session_meta(), "1", 300, false);
+    StreamHistory {
+        position: position(15),
+        recovered: true,
+        messages: (16..)
+            .zip([
+                message(),
+                from_backend,
+                with_meta,
+                message_change(),
+                reaction(),
+            ])
+            .collect(),
+        upto: position(20),
+        top: 20,
+    }
+}
+
+fn history_replies() -> [(&'static str, ReplyBody); 3] {
+    [
+        ("history", HistoryReply::Stream(history())),
+        ("archive unavailable", HistoryReply::ArchiveUnavailable),
+        (
+            "stale grant",
+            HistoryReply::StaleGrant(MemberCheck::Removed),
+        ),
+    ]
+    .map(|(name, reply)| (name, ReplyBody::of::<ReadHistory>(reply)))
 }
 
 const OUTCOMES: [(&str, Outcome); 25] = [
@@ -996,7 +1070,7 @@ pub const VERSION: Version = Version(1_732_350_000_123_004);
 
 /// Returns the marks of removal and a named entry. The entries of conversations are in other
 /// examples.
-fn keyed() -> Vec<KeyedEntry> {
+fn keyed() -> Vec<Row> {
     let name = || Key::Named("name".into());
     let all = [
         (Key::Messages, Value::Removed),
@@ -1004,7 +1078,7 @@ fn keyed() -> Vec<KeyedEntry> {
         (Key::Sent, Value::Removed),
         (name(), Value::Number(u64::MAX)),
     ];
-    let entry = |(key, value)| KeyedEntry {
+    let entry = |(key, value)| Row {
         stream: inbox("bob"),
         key,
         state: Versioned {
@@ -1337,7 +1411,7 @@ fn reaction() -> Message {
     )
 }
 
-fn message_change() -> Message {
+pub fn message_change() -> Message {
     let meta = Meta {
         state: Some(MessageState::TimedOut),
         timeout: ringpost_chat::OpenTimeout::from_seconds(600).expect("a timeout"),

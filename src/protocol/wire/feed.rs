@@ -1,18 +1,17 @@
-//! Conversions for the event feed and archive pages in `store.proto` and `link.proto`.
+//! Conversions for the event feed in `store.proto`.
 
 use std::sync::Arc;
 
 use ringpost_chat::{
-    Consumer, EventKind, FeedEntry, FeedEvent, FeedTrim, Gap, Key, Message, MessageRecord,
-    Operation, Permissions, Reported, UnreadCount,
+    Consumer, EventKind, FeedEntry, FeedEvent, Gap, Key, Message, MessageRecord, Operation,
+    Permissions, Reported, UnreadCount,
 };
 
 use super::changes::read_change_message;
-use super::field::{ensure, list, number, optional, required};
+use super::field::{ensure, number, optional, required};
+use super::proto::feed_event;
 use super::proto::feed_event::Kind;
-use super::proto::{feed_event, message_page};
 use super::{Wire, WireError, proto};
-use crate::client::{Messages, StoredMessage};
 
 /// Converts the event that an operation adds to the feed, if it has one.
 pub(super) fn write_feed_change(operation: &Operation) -> Option<Box<proto::FeedChange>> {
@@ -245,63 +244,6 @@ impl Wire for FeedEntry {
             consumer: Wire::from_proto(proto.consumer)?,
             offset: number(proto.offset)?,
             event: Arc::new(required(proto.event)?),
-        })
-    }
-}
-
-impl Wire for FeedTrim {
-    type Proto = proto::FeedTrim;
-
-    fn into_proto(self) -> Self::Proto {
-        proto::FeedTrim {
-            partition: self.partition.into_proto(),
-            consumer: self.consumer.into_proto(),
-            through: Some(self.through.into_proto()),
-            offsets: self.offsets,
-        }
-    }
-
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        ensure(proto.offsets.is_sorted(), "order of events")?;
-        Ok(Self {
-            partition: Wire::from_proto(proto.partition)?,
-            consumer: Wire::from_proto(proto.consumer)?,
-            through: required(proto.through)?,
-            offsets: list(proto.offsets, number)?,
-        })
-    }
-}
-
-impl Wire for Messages {
-    type Proto = proto::MessagePage;
-
-    fn into_proto(self) -> Self::Proto {
-        let item = |stored: StoredMessage| message_page::Item {
-            position: Some(stored.position.into_proto()),
-            message: Some(stored.message.into_proto()),
-        };
-        proto::MessagePage {
-            messages: self.messages.into_iter().map(item).collect(),
-            position: Some(self.position.into_proto()),
-            top: Some(self.top.into_proto()),
-            recovered: self.recovered,
-            more: self.more,
-            newer: self.newer,
-        }
-    }
-
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        Ok(Self {
-            messages: list(proto.messages, |item| {
-                let position = required(item.position)?;
-                let message = required(item.message)?;
-                Ok(StoredMessage { position, message })
-            })?,
-            position: required(proto.position)?,
-            top: required(proto.top)?,
-            recovered: proto.recovered,
-            more: proto.more,
-            newer: proto.newer,
         })
     }
 }

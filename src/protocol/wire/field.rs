@@ -3,13 +3,11 @@
 use std::any::type_name;
 
 use ringpost_base::id::{NodeId, RoomName, UserId};
+use ringpost_base::rpc::LIST_MAX;
 use ringpost_chat::OFFSET_END;
 use ringpost_cluster::ring::{PartitionId, Partitions};
 
 use super::{Wire, WireError};
-
-/// Maximum length of a received list.
-const LIST_MAX: usize = 1 << 24;
 
 /// Reads a message field that must be present.
 pub fn required<T: Wire>(field: Option<T::Proto>) -> Result<T, WireError> {

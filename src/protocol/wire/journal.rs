@@ -1,7 +1,8 @@
 //! Conversions for `journal.proto`: the on-disk format of replica changes.
 
-use ringpost_chat::{JournalRecord, RecordLocation, ReplicaChange};
+use ringpost_chat::{JournalRecord, ReplicaChange};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_replication::RecordLocation;
 
 use super::field::{list, number, required};
 use super::proto::change::{self, Kind};

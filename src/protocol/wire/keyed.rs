@@ -2,19 +2,16 @@
 
 use std::sync::Arc;
 
-use ringpost_base::id::UserId;
+use bytes::Bytes;
+use ringpost_chat::features::room_data::RoomData;
 use ringpost_chat::{
-    Key, KeyedEntry, MemberDetails, MembershipRecord, MessageName, Milestone, NumberSet,
-    Permissions, Run, TRAIL_MAX, Tally, Value, Version, Versioned,
+    Key, MemberDetails, MembershipRecord, MessageName, Milestone, NumberSet, Permissions, Row, Run,
+    TRAIL_MAX, Tally, Value, Version, Versioned, table,
 };
 
 use super::field::{at_most, ensure, number, required};
 use super::proto::{key, tally, versioned};
 use super::{Wire, WireError, proto};
-use crate::client::is_request_id;
-
-/// Maximum length of [`Key::Named`], in bytes.
-const NAME_BYTES_MAX: usize = 1024;
 
 impl Wire for Version {
     type Proto = u64;
@@ -36,13 +33,14 @@ impl Wire for Key {
             Self::Messages => key::Kind::Messages(proto::Empty {}),
             Self::MessagesFrom(sender) => key::Kind::MessagesFrom(sender.into_proto()),
             Self::Sent => key::Kind::Sent(proto::Empty {}),
+            Self::Restore(backup) => key::Kind::Restore(backup),
             Self::Tally => key::Kind::Tally(proto::Empty {}),
-            Self::Data => key::Kind::Data(proto::Empty {}),
+
             Self::Members => key::Kind::Members(proto::Empty {}),
             Self::Member(user) => key::Kind::Member(user.into_proto()),
             Self::Rooms => key::Kind::Rooms(proto::Empty {}),
             Self::Room(room) => key::Kind::Room(room.into_proto()),
-            Self::Named(name) => key::Kind::Named(name.as_ref().to_owned()),
+            Self::Table(key) => key::Kind::Table(key.into()),
             Self::Message(name) => key::Kind::Message(name.into_proto()),
         };
         proto::Key { kind: Some(kind) }
@@ -53,17 +51,18 @@ impl Wire for Key {
             key::Kind::Messages(_) => Self::Messages,
             key::Kind::MessagesFrom(sender) => Self::MessagesFrom(Wire::from_proto(sender)?),
             key::Kind::Sent(_) => Self::Sent,
+            key::Kind::Restore(backup) => Self::Restore(backup),
             key::Kind::Tally(_) => Self::Tally,
-            key::Kind::Data(_) => Self::Data,
+            key::Kind::Data(_) => table::key_of::<RoomData>(&()),
             key::Kind::Members(_) => Self::Members,
             key::Kind::Member(user) => Self::Member(Wire::from_proto(user)?),
             key::Kind::Rooms(_) => Self::Rooms,
             key::Kind::Room(room) => Self::Room(Wire::from_proto(room)?),
             key::Kind::Message(name) => Self::Message(Wire::from_proto(name)?),
-            key::Kind::Named(name) => {
-                ensure((1..=NAME_BYTES_MAX).contains(&name.len()), "key name")?;
-                Self::Named(name.into())
-            }
+            key::Kind::Table(key) => Self::Table(
+                key.try_into()
+                    .map_err(|_| WireError::Invalid("table key"))?,
+            ),
         })
     }
 }
@@ -79,9 +78,7 @@ impl Wire for MessageName {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let is_valid = UserId::check(&proto.sender).is_ok() && is_request_id(&proto.id);
-        ensure(is_valid, "message name")?;
-        Ok(Self::new(&proto.sender, &proto.id))
+        Self::checked(&proto.sender, &proto.id).ok_or(WireError::Invalid("message name"))
     }
 }
 
@@ -90,12 +87,11 @@ impl Wire for Versioned {
 
     fn into_proto(self) -> Self::Proto {
         let value = match self.value {
-            Value::Number(number) => versioned::Value::Number(number),
             Value::Tally(tally) => {
                 versioned::Value::Tally(Arc::unwrap_or_clone(tally).into_proto())
             }
             Value::Member(record) => versioned::Value::Member(record.into_proto()),
-            Value::Data(data) => versioned::Value::Data(data.into_proto()),
+            Value::Encoded(bytes) => versioned::Value::Encoded(Bytes::from_owner(bytes)),
             Value::Leaving => versioned::Value::Leaving(proto::Empty {}),
             Value::Indexed => versioned::Value::Indexed(proto::Empty {}),
             Value::Removed => versioned::Value::Removed(proto::Empty {}),
@@ -108,10 +104,13 @@ impl Wire for Versioned {
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let value = match proto.value.ok_or(WireError::UnknownKind("value"))? {
-            versioned::Value::Number(number) => Value::Number(number),
+            versioned::Value::Encoded(bytes) => {
+                ensure(bytes.len() <= table::VALUE_BYTES_LIMIT, "row size")?;
+                Value::Encoded(bytes[..].into())
+            }
             versioned::Value::Tally(tally) => Value::Tally(Arc::new(Wire::from_proto(tally)?)),
             versioned::Value::Member(record) => Value::Member(Wire::from_proto(record)?),
-            versioned::Value::Data(data) => Value::Data(Wire::from_proto(data)?),
+            versioned::Value::Data(data) => table::encode::<RoomData>(Wire::from_proto(data)?),
             versioned::Value::Leaving(_) => Value::Leaving,
             versioned::Value::Indexed(_) => Value::Indexed,
             versioned::Value::Removed(_) | versioned::Value::Deleted(_) => Value::Removed,
@@ -121,7 +120,7 @@ impl Wire for Versioned {
     }
 }
 
-impl Wire for KeyedEntry {
+impl Wire for Row {
     type Proto = proto::KeyedEntry;
 
     fn into_proto(self) -> Self::Proto {

@@ -2,29 +2,21 @@
 
 use bytes::Bytes;
 use ringpost_base::error::{MessageState, Outcome};
-use ringpost_base::id::StreamKey;
-use ringpost_base::id::{NodeId, RoomName, SessionId, UserId};
+use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::rpc::{Call, Payload};
 use ringpost_base::util::trace::TraceContext;
-use ringpost_chat::{
-    Eviction, Message, Offset, Position, Resume, SendCondition, SenderTombstone, StreamHistory,
-};
-use ringpost_cluster::map::{MapId, Stamp};
-use ringpost_cluster::ring::{Digest, PartitionId};
-use ringpost_replication::OwnerTable;
+use ringpost_chat::{Message, Offset, Resume, SendCondition, SenderTombstone, validate_meta};
+use ringpost_cluster::ring::PartitionId;
 
-use super::field::{ensure, list, number, optional, required, text};
-use super::proto::request::{self, Kind, remove};
-use super::proto::{envelope, peer_query, reply, resume, transient_messages};
+use super::field::{ensure, number, optional, required, text};
+use super::proto::request::{self, Kind};
+use super::proto::{envelope, reply, resume, transient_messages};
 use super::store::{is_rising, read_meta, write_meta};
 use super::{Wire, WireError, proto};
-use crate::api::user::{InboxReport, UserReport, UserSession};
-use crate::client::is_request_id;
-use crate::client::room::RosterPage;
-use crate::client::{Recipient, Shared, TransientMessages};
-use crate::link::Contents;
+use crate::client::{Recipient, Shared, TransientMessages, is_request_id};
 use crate::link::{
-    Append, ClientReport, Delivery, Envelope, MemberReport, PeerQuery, PresenceState, Registration,
-    Remove, Reply, ReplyBody, ReportScope, Request, Routing, Traced,
+    Append, ClientReport, Contents, Delivery, Envelope, MemberReport, PresenceState, Registration,
+    Reply, ReplyBody, ReportScope, Request, Traced,
 };
 
 /// Maximum number of items in a received batch. Nodes send at most 256.
@@ -151,62 +143,24 @@ impl Wire for Request {
                 is_released: extent == ReportScope::Released,
             }),
             Self::Clients(changes) => Kind::Clients((*changes).clone().into_proto()),
-            Self::Watch { key, ends } => Kind::Watch(request::Watch {
-                stream: Some(key.into_proto()),
-                ends,
-            }),
             Self::Presence { key, count, who } => Kind::Presence(request::Presence {
                 stream: Some(key.into_proto()),
                 count,
                 change: who.map(Wire::into_proto),
             }),
-            Self::Query(query) => Kind::Query(query.into_proto()),
-            Self::Replace(user, session) => Kind::Replace(request::Replace {
-                user: user.into_proto(),
-                session: session.0,
-            }),
-            Self::SessionCommand(command) => Kind::SessionCommand(command.into_proto()),
-            Self::Command(session, command) => Kind::Command(request::Command {
-                session: Bytes::copy_from_slice(&session),
-                command: command.into(),
-            }),
-            Self::Announce(announcement) => Kind::Announce(announcement.into_proto()),
-            Self::Remove {
-                remove,
-                not_after_ms,
-            } => Kind::Remove(request::Remove {
-                kind: Some(remove.into_proto()),
-                not_after_ms,
-            }),
             Self::SenderTombstones(marks) => Kind::SenderTombstones(request::SenderTombstones {
                 marks: marks.into_proto(),
             }),
-            Self::Compact(number) => Kind::Compact(request::Compact { number }),
             Self::Save(cursor) => Kind::Save(cursor.into_proto()),
             Self::Restore(partition, streams) => Kind::Restore(request::Restore {
                 partition: partition.into_proto(),
                 streams: streams.into_proto(),
             }),
-            Self::Steps(steps) => Kind::Steps(steps.into_proto()),
-            Self::Reindex(partitions) => Kind::Reindex(proto::Reindex {
-                partitions: partitions.into_proto(),
+            Self::Call(call) => Kind::Call(proto::Call {
+                name: call.name.into_owned(),
+                stream: call.stream.map(Wire::into_proto),
+                request: call.request.into_proto(),
             }),
-            Self::Inspect(inspection) => Kind::Inspect(inspection.into_proto()),
-            Self::Clock => Kind::Clock(proto::Empty {}),
-            Self::TrimFeed(trim) => Kind::TrimFeed(trim.into_proto()),
-            Self::Evict(eviction) => Kind::Evict(eviction.into_proto()),
-            Self::Registered(routing) => Kind::Registered(request::Routing {
-                map: routing.owners.map.name,
-                generation: routing.owners.map.generation,
-                last_election: routing.owners.index,
-                ring: routing.ring.0,
-            }),
-            Self::UnderReplicated(streams, ring) => {
-                Kind::UnderReplicated(request::UnderReplicated {
-                    streams,
-                    ring: ring.0,
-                })
-            }
         }
     }
 
@@ -243,35 +197,10 @@ impl Wire for Request {
                 members: Vec::from_proto(report.users)?,
             },
             Kind::Clients(changes) => Self::Clients(Shared::new(Wire::from_proto(changes)?)),
-            Kind::Watch(watch) => Self::Watch {
-                key: required(watch.stream)?,
-                ends: watch.ends,
-            },
             Kind::Presence(presence) => Self::Presence {
                 key: required(presence.stream)?,
                 count: number(presence.count)?,
                 who: optional(presence.change)?,
-            },
-            Kind::Query(query) => Self::Query(Wire::from_proto(query)?),
-            Kind::Replace(replace) => Self::Replace(
-                UserId::from_proto(replace.user)?,
-                SessionId(replace.session),
-            ),
-            Kind::SessionCommand(command) => {
-                Self::SessionCommand(Box::new(Wire::from_proto(command)?))
-            }
-            Kind::Compact(compact) => Self::Compact(compact.number.map(number).transpose()?),
-            Kind::Command(command) => {
-                let session = command.session[..].try_into();
-                let session = session.map_err(|_| WireError::Invalid("session name"))?;
-                Self::Command(session, command.command[..].into())
-            }
-            Kind::Announce(announcement) => {
-                Self::Announce(Box::new(Wire::from_proto(announcement)?))
-            }
-            Kind::Remove(request) => Self::Remove {
-                remove: Wire::from_proto(request.kind.ok_or(WireError::UnknownKind("removal"))?)?,
-                not_after_ms: number(request.not_after_ms)?,
             },
             Kind::SenderTombstones(sent) => Self::SenderTombstones(Vec::from_proto(sent.marks)?),
             Kind::Save(cursor) => Self::Save(Wire::from_proto(cursor)?),
@@ -279,20 +208,24 @@ impl Wire for Request {
                 Wire::from_proto(restore.partition)?,
                 Vec::from_proto(restore.streams)?,
             ),
-            Kind::Steps(steps) => Self::Steps(Wire::from_proto(steps)?),
-            Kind::Reindex(reindex) => Self::Reindex(Vec::from_proto(reindex.partitions)?),
-            Kind::Inspect(inspection) => Self::Inspect(Wire::from_proto(inspection)?),
-            Kind::Clock(_) => Self::Clock,
-            Kind::TrimFeed(trim) => Self::TrimFeed(Wire::from_proto(trim)?),
-            Kind::Evict(eviction) => Self::Evict(Wire::from_proto(eviction)?),
-            Kind::Registered(routing) => Self::Registered(Routing {
-                owners: stamp(routing.generation, routing.map, routing.last_election)?,
-                ring: Digest(routing.ring),
+            Kind::Call(call) => Self::Call(Call {
+                name: call.name.into(),
+                stream: optional(call.stream)?,
+                request: Wire::from_proto(call.request)?,
             }),
-            Kind::UnderReplicated(report) => {
-                Self::UnderReplicated(number(report.streams)?, Digest(report.ring))
-            }
         })
+    }
+}
+
+impl Wire for Payload {
+    type Proto = Bytes;
+
+    fn into_proto(self) -> Bytes {
+        self.to_bytes().into_owned().into()
+    }
+
+    fn from_proto(proto: Bytes) -> Result<Self, WireError> {
+        Ok(Self::from_bytes(&proto))
     }
 }
 
@@ -397,11 +330,9 @@ fn read_transient(
         let id = text(&item.id)?;
         ensure(is_request_id(id), "message id")?;
         ensure(!item.body.is_empty(), "message body")?;
-        messages.push_with(
-            id,
-            read_meta(item.session, item.meta.as_deref())?,
-            text(&item.body)?,
-        );
+        let meta = read_meta(item.session, item.meta.as_deref())?;
+        validate_meta(&meta).map_err(WireError::Invalid)?;
+        messages.push_with(id, meta, text(&item.body)?);
     }
     Ok(Shared::new(messages))
 }
@@ -564,7 +495,11 @@ impl Wire for Delivery {
             messages: Vec::from_proto(proto.messages)?,
             members: optional(proto.members)?.map(Box::new),
         };
-        ensure_in_order(&delivery.messages, delivery.position)?;
+        let offsets = delivery.messages.iter().map(|(offset, _)| *offset);
+        ensure(
+            is_rising(offsets, delivery.position.offset),
+            "order of messages",
+        )?;
         if let Some(delta) = &delivery.members {
             ensure(
                 delta.versions.len() == delivery.messages.len(),
@@ -589,11 +524,6 @@ impl Wire for (Offset, Message) {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok((number(proto.offset)?, required(proto.message)?))
     }
-}
-
-fn ensure_in_order(messages: &[(Offset, Message)], end: Position) -> Result<(), WireError> {
-    let offsets = messages.iter().map(|(offset, _)| *offset);
-    ensure(is_rising(offsets, end.offset), "order of messages")
 }
 
 impl Wire for MemberReport {
@@ -679,153 +609,6 @@ impl Wire for (UserId, bool) {
     }
 }
 
-impl Wire for PeerQuery {
-    type Proto = proto::PeerQuery;
-
-    fn into_proto(self) -> Self::Proto {
-        let kind = match self {
-            Self::Online(users) => peer_query::Kind::Online(peer_query::Online {
-                users: users.into_proto(),
-            }),
-            Self::Sessions(user) => peer_query::Kind::Sessions(user.into_proto()),
-            Self::AnnouncedUsers(room) => peer_query::Kind::AnnouncedUsers(room.into_proto()),
-            Self::Owners => peer_query::Kind::Owners(proto::Empty {}),
-            Self::Node => peer_query::Kind::Node(proto::Empty {}),
-            Self::Rooms { pattern, part } => peer_query::Kind::Rooms(peer_query::Rooms {
-                pattern: pattern.map(Wire::into_proto),
-                part,
-            }),
-            Self::Membership {
-                room,
-                user,
-                not_before,
-            } => peer_query::Kind::Membership(proto::MembershipQuery {
-                room: room.into_proto(),
-                user: user.into_proto(),
-                not_before: not_before.into_proto(),
-            }),
-            Self::IndexNames { user, after } => {
-                peer_query::Kind::IndexNames(proto::IndexNamesQuery {
-                    user: user.into_proto(),
-                    after: after.map(Wire::into_proto),
-                })
-            }
-            Self::History {
-                key,
-                at,
-                latest,
-                reads_archive,
-                around,
-                reader,
-            } => peer_query::Kind::History(peer_query::History {
-                stream: Some(key.into_proto()),
-                at: at.map(Wire::into_proto),
-                latest,
-                reads_archive,
-                around: around.map(Wire::into_proto),
-                reader: reader.map(|reader| reader.into_proto()),
-            }),
-            Self::Clients { key, bytes_max } => peer_query::Kind::Clients(peer_query::Clients {
-                stream: Some(key.into_proto()),
-                bytes_max,
-            }),
-            Self::Roster { room, after, max } => peer_query::Kind::Roster(peer_query::Roster {
-                room: room.into_proto(),
-                after: after.map(Wire::into_proto),
-                max,
-            }),
-        };
-        proto::PeerQuery { kind: Some(kind) }
-    }
-
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        Ok(match proto.kind.ok_or(WireError::UnknownKind("query"))? {
-            peer_query::Kind::Online(online) => Self::Online(Vec::from_proto(online.users)?),
-            peer_query::Kind::Sessions(user) => Self::Sessions(UserId::from_proto(user)?),
-            peer_query::Kind::AnnouncedUsers(room) => {
-                Self::AnnouncedUsers(RoomName::from_proto(room)?)
-            }
-            peer_query::Kind::Owners(_) => Self::Owners,
-            peer_query::Kind::Node(_) => Self::Node,
-            peer_query::Kind::Rooms(rooms) => Self::Rooms {
-                pattern: optional(rooms.pattern)?,
-                part: rooms.part,
-            },
-            peer_query::Kind::History(history) => Self::History {
-                key: required(history.stream)?,
-                at: optional(history.at)?,
-                latest: history.latest,
-                reads_archive: history.reads_archive,
-                around: optional(history.around)?,
-                reader: optional(history.reader)?.map(Box::new),
-            },
-            peer_query::Kind::Membership(membership) => Self::Membership {
-                room: RoomName::from_proto(membership.room)?,
-                user: UserId::from_proto(membership.user)?,
-                not_before: Wire::from_proto(membership.not_before)?,
-            },
-            peer_query::Kind::IndexNames(index) => Self::IndexNames {
-                user: UserId::from_proto(index.user)?,
-                after: optional(index.after)?,
-            },
-            peer_query::Kind::Clients(clients) => Self::Clients {
-                key: required(clients.stream)?,
-                bytes_max: clients.bytes_max,
-            },
-            peer_query::Kind::Roster(roster) => Self::Roster {
-                room: RoomName::from_proto(roster.room)?,
-                after: optional(roster.after)?,
-                max: roster.max,
-            },
-        })
-    }
-}
-
-impl Wire for Remove {
-    type Proto = remove::Kind;
-
-    fn into_proto(self) -> Self::Proto {
-        match self {
-            Self::Mark {
-                stream,
-                key,
-                above,
-                id,
-            } => remove::Kind::Mark(remove::Mark {
-                stream: Some(stream.into_proto()),
-                key: Some(key.into_proto()),
-                above: above.into_proto(),
-                id: id.map(Wire::into_proto),
-            }),
-            Self::Search {
-                mark,
-                from,
-                spares_newer,
-            } => remove::Kind::Search(remove::Search {
-                mark: Some(mark.into_proto()),
-                from,
-                spares_newer,
-            }),
-        }
-    }
-
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        Ok(match proto {
-            remove::Kind::Mark(mark) => Self::Mark {
-                stream: required(mark.stream)?,
-                key: required(mark.key)?,
-                above: Wire::from_proto(mark.above)?,
-                id: optional(mark.id)?,
-            },
-            remove::Kind::Search(search) => Self::Search {
-                mark: required(search.mark)?,
-                spares_newer: search.spares_newer,
-                from: search.from,
-            },
-        })
-    }
-}
-
 impl Wire for SenderTombstone {
     type Proto = request::SenderTombstone;
 
@@ -842,28 +625,6 @@ impl Wire for SenderTombstone {
             sender: Wire::from_proto(proto.sender)?,
             version: Wire::from_proto(proto.version)?,
             remaining_ms: number(proto.remaining_ms)?,
-        })
-    }
-}
-
-impl Wire for Eviction {
-    type Proto = proto::Eviction;
-
-    fn into_proto(self) -> Self::Proto {
-        proto::Eviction {
-            partition: self.partition.into_proto(),
-            through: Some(self.through.into_proto()),
-            for_conversations: self.for_conversations,
-            user: self.user.map(Wire::into_proto),
-        }
-    }
-
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        Ok(Self {
-            partition: PartitionId::from_proto(proto.partition)?,
-            through: required(proto.through)?,
-            for_conversations: proto.for_conversations,
-            user: optional(proto.user)?,
         })
     }
 }
@@ -965,7 +726,6 @@ impl Wire for ReplyBody {
     fn into_proto(self) -> Self::Proto {
         match self {
             Self::None => reply::Body::None(proto::Empty {}),
-            Self::Online(online) => reply::Body::Online(reply::Online { online }),
             Self::Appended {
                 copies,
                 outcomes,
@@ -984,40 +744,15 @@ impl Wire for ReplyBody {
                 recovered,
                 checks_members,
             }),
-            Self::Membership(check) => reply::Body::Membership(check.into_proto()),
-            Self::IndexNames(page) => reply::Body::IndexNames(page.into_proto()),
-            Self::Sessions(report) => reply::Body::Sessions(report.into_proto()),
-            Self::Closed(sessions) => reply::Body::Closed(sessions),
-            Self::Owners(table) => reply::Body::Owners(table.into_proto()),
-            Self::Node(report) => reply::Body::Node(report.into_proto()),
-            Self::Rooms(list) => reply::Body::Rooms(list.into_proto()),
-            Self::Inspected(json) => reply::Body::Inspected(json),
-            Self::Count(users) => reply::Body::Count(users),
-            Self::History(history) => reply::Body::History(history.into_proto()),
-            Self::Page(page) => reply::Body::Page(page.into_proto()),
+            Self::Call(payload) => reply::Body::Call(payload.into_proto()),
             Self::Saved(part) => reply::Body::Saved(part.into_proto()),
-            Self::Steps(results) => reply::Body::Steps(reply::StepResults {
-                results: results.into_proto(),
-            }),
             Self::Restored(skipped) => reply::Body::Restored(skipped.into_proto()),
-            Self::Clients(clients) => reply::Body::Clients(clients.into_proto()),
-            Self::Roster(page) => reply::Body::Roster(page.into_proto()),
-            Self::Removed {
-                messages,
-                next,
-                version,
-            } => reply::Body::Removed(reply::Removed {
-                messages,
-                next,
-                version: version.into_proto(),
-            }),
         }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(match proto {
             reply::Body::None(_) => Self::None,
-            reply::Body::Online(body) => Self::Online(list(body.online, Ok)?),
             reply::Body::Appended(appended) => Self::Appended {
                 copies: number(appended.copies)?,
                 outcomes: Vec::from_proto(appended.outcomes)?,
@@ -1028,160 +763,9 @@ impl Wire for ReplyBody {
                 recovered: registered.recovered,
                 checks_members: registered.checks_members,
             },
-            reply::Body::Membership(check) => Self::Membership(Box::new(Wire::from_proto(check)?)),
-            reply::Body::IndexNames(page) => Self::IndexNames(Wire::from_proto(page)?),
-            reply::Body::Sessions(report) => Self::Sessions(Wire::from_proto(report)?),
-            reply::Body::Closed(sessions) => Self::Closed(number(sessions)?),
-            reply::Body::Owners(table) => Self::Owners(Box::new(Wire::from_proto(table)?)),
-            reply::Body::Node(report) => Self::Node(Box::new(Wire::from_proto(report)?)),
-            reply::Body::Rooms(list) => Self::Rooms(Wire::from_proto(list)?),
-            reply::Body::Inspected(json) => Self::Inspected(json),
-            reply::Body::Count(users) => Self::Count(number(users)?),
-            reply::Body::History(history) => Self::History(Box::new(Wire::from_proto(history)?)),
-            reply::Body::Page(page) => Self::Page(Box::new(Wire::from_proto(page)?)),
+            reply::Body::Call(payload) => Self::Call(Wire::from_proto(payload)?),
             reply::Body::Saved(part) => Self::Saved(Box::new(Wire::from_proto(part)?)),
-            reply::Body::Steps(steps) => Self::Steps(Vec::from_proto(steps.results)?),
             reply::Body::Restored(skipped) => Self::Restored(Wire::from_proto(skipped)?),
-            reply::Body::Clients(clients) => Self::Clients(Wire::from_proto(clients)?),
-            reply::Body::Roster(page) => Self::Roster(Wire::from_proto(page)?),
-            reply::Body::Removed(removed) => Self::Removed {
-                messages: number(removed.messages)?,
-                next: removed.next,
-                version: Wire::from_proto(removed.version)?,
-            },
-        })
-    }
-}
-
-impl Wire for UserReport {
-    type Proto = proto::UserReport;
-
-    fn into_proto(self) -> Self::Proto {
-        proto::UserReport {
-            sessions: self.sessions.into_proto(),
-            inbox: self.inbox.map(Wire::into_proto),
-        }
-    }
-
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        Ok(Self {
-            sessions: Vec::from_proto(proto.sessions)?,
-            inbox: optional(proto.inbox)?,
-        })
-    }
-}
-
-impl Wire for UserSession {
-    type Proto = proto::UserSession;
-
-    fn into_proto(self) -> Self::Proto {
-        proto::UserSession {
-            node: self.node.into_proto(),
-            session: self.session.0,
-            since_ms: self.since_ms,
-        }
-    }
-
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        Ok(Self {
-            node: NodeId::from_proto(proto.node)?,
-            session: SessionId(proto.session),
-            since_ms: number(proto.since_ms)?,
-        })
-    }
-}
-
-impl Wire for InboxReport {
-    type Proto = proto::InboxReport;
-
-    fn into_proto(self) -> Self::Proto {
-        proto::InboxReport {
-            position: Some(self.position.into_proto()),
-            acked: self.acked,
-            waiting: self.waiting,
-        }
-    }
-
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        Ok(Self {
-            position: required(proto.position)?,
-            acked: number(proto.acked)?,
-            waiting: number(proto.waiting)?,
-        })
-    }
-}
-
-impl Wire for StreamHistory {
-    type Proto = proto::StreamHistory;
-
-    fn into_proto(self) -> Self::Proto {
-        proto::StreamHistory {
-            position: Some(self.position.into_proto()),
-            recovered: self.recovered,
-            messages: self.messages.into_proto(),
-            upto: Some(self.upto.into_proto()),
-            top: self.top,
-        }
-    }
-
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let history = Self {
-            position: required(proto.position)?,
-            recovered: proto.recovered,
-            messages: Vec::from_proto(proto.messages)?,
-            upto: required(proto.upto)?,
-            top: number(proto.top)?,
-        };
-        ensure_in_order(&history.messages, history.upto)?;
-        Ok(history)
-    }
-}
-
-impl Wire for RosterPage {
-    type Proto = proto::RosterPage;
-
-    fn into_proto(self) -> Self::Proto {
-        proto::RosterPage {
-            count: self.count,
-            users: self.users.into_proto(),
-            more: self.more,
-        }
-    }
-
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        Ok(Self {
-            count: number(proto.count)?,
-            users: Vec::from_proto(proto.users)?,
-            more: proto.more,
-        })
-    }
-}
-
-fn stamp(generation: u32, name: u64, index: u64) -> Result<Stamp, WireError> {
-    Ok(Stamp {
-        map: MapId { generation, name },
-        index: number(index)?,
-    })
-}
-
-impl Wire for OwnerTable {
-    type Proto = proto::OwnerTable;
-
-    fn into_proto(self) -> Self::Proto {
-        proto::OwnerTable {
-            map: self.version.map.name,
-            last_election: self.version.index,
-            generation: self.version.map.generation,
-            processes: self.processes.into_proto(),
-            indexes: self.indexes,
-        }
-    }
-
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        Ok(Self {
-            version: stamp(proto.generation, proto.map, proto.last_election)?,
-            processes: Vec::from_proto(proto.processes)?,
-            indexes: proto.indexes,
         })
     }
 }

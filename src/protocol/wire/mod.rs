@@ -5,19 +5,19 @@
 //! generates [`proto`]. The submodules that implement the conversions mirror those files. Protobuf
 //! validates only field types, so [`Wire::from_proto`] checks every other invariant that the node
 //! relies on: required fields, name syntax, bounds and ordering.
+//!
+//! The payloads of RPCs are opaque here. They are validated when their receiver decodes them.
 
 mod backup;
 mod bootstrap;
 mod changes;
 mod codec;
-mod conversations;
 mod data;
 #[cfg(test)]
 pub mod examples;
 mod feed;
 pub mod field;
 mod gossip;
-mod inspection;
 mod journal;
 mod keyed;
 mod link;
@@ -25,7 +25,6 @@ mod listeners;
 mod map;
 mod presence;
 mod replication;
-mod sessions;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -80,7 +79,7 @@ pub mod proto {
 
 /// The version of the protocol between nodes. A node refuses peers with another one, so raising it
 /// would end rolling upgrades. CONTRIBUTING.md says how to extend the messages without that.
-pub const PROTOCOL_VERSION: u32 = 37;
+pub const PROTOCOL_VERSION: u32 = 38;
 
 /// Why a value from a peer or from the disk is refused. Nothing of it was used, and the same bytes
 /// would be refused again.

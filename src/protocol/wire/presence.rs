@@ -1,13 +1,12 @@
-//! Conversions for `presence.proto`: a stream's client list and changes to it.
+//! Conversions for `presence.proto`: changes to a stream's client list.
 
 use std::sync::Arc;
 
 use ringpost_base::id::{SessionId, UserId};
-use ringpost_chat::Meta;
 
-use super::field::{ensure, number, optional, required};
+use super::field::{ensure, optional, required};
 use super::{Wire, WireError, proto};
-use crate::client::presence::{ClientChanges, ClientEntry, Clients, Profile, ProfileFields};
+use crate::client::presence::{ClientChanges, ClientEntry, Profile, ProfileFields};
 
 impl Wire for Profile {
     type Proto = proto::Profile;
@@ -23,17 +22,15 @@ impl Wire for Profile {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let info = |info: String| {
-            let is_valid = (1..=Meta::TEXT_BYTES_MAX).contains(&info.len());
-            ensure(is_valid, "info length").map(|()| Arc::from(info))
-        };
-        Ok(Self::from(ProfileFields {
-            session_info: proto.session_info.map(info).transpose()?,
-            room_info: proto.room_info.map(info).transpose()?,
+        let fields = ProfileFields {
+            session_info: proto.session_info.map(Arc::from),
+            room_info: proto.room_info.map(Arc::from),
             is_hidden: proto.is_hidden,
             announce: proto.announce,
             follows: proto.follows,
-        }))
+        };
+        ensure(fields.is_valid(), "info length")?;
+        Ok(fields.into())
     }
 }
 
@@ -54,26 +51,6 @@ impl Wire for ClientEntry {
             user: UserId::from_proto(proto.user)?,
             session: SessionId(proto.session),
             profile: optional(proto.profile)?.unwrap_or_default(),
-        })
-    }
-}
-
-impl Wire for Clients {
-    type Proto = proto::Clients;
-
-    fn into_proto(self) -> Self::Proto {
-        proto::Clients {
-            clients: self.clients,
-            users: self.users,
-            entries: self.entries.into_proto(),
-        }
-    }
-
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        Ok(Self {
-            clients: number(proto.clients)?,
-            users: number(proto.users)?,
-            entries: Vec::from_proto(proto.entries)?,
         })
     }
 }

@@ -1,9 +1,8 @@
 //! Conversions for `replication.proto`: the messages of the replication protocol.
 
-use ringpost_chat::{History, RetainedOperation};
-use ringpost_replication::{
-    Command, Follow, IfBehind, ReplicaMessage, Report, SnapshotChunk, TransferStart,
-};
+use ringpost_base::id::StreamKey;
+use ringpost_chat::{Chunk, History, Offset, Operation, ReplicaMessage};
+use ringpost_replication::{FencingToken, Follow, IfBehind, Report, SnapshotChunk, TransferStart};
 
 use super::field::{ensure, number, optional, required};
 use super::proto::replication::{self, Kind};
@@ -66,13 +65,13 @@ impl Wire for ReplicaMessage {
                 is_first,
             }),
             Self::Recalled(report) => Kind::Recalled(report.into_proto()),
-            Self::Query { command, after } => Kind::Query(replication::Query {
-                command: Some(command.into_proto()),
+            Self::Query { token, after } => Kind::Query(replication::Query {
+                token: Some(token.into_proto()),
                 after,
             }),
             Self::Report(report) => Kind::Report(report.into_proto()),
             Self::Leftover => Kind::Leftover(super::proto::Empty {}),
-            Self::Drop(command) => Kind::Drop(command.into_proto()),
+            Self::Drop(token) => Kind::Drop(token.into_proto()),
         }
     }
 
@@ -122,21 +121,21 @@ impl Wire for ReplicaMessage {
             },
             Kind::Recalled(report) => Self::Recalled(Box::new(Wire::from_proto(report)?)),
             Kind::Query(query) => Self::Query {
-                command: required(query.command)?,
+                token: required(query.token)?,
                 after: number(query.after)?,
             },
             Kind::Report(report) => Self::Report(Box::new(Wire::from_proto(report)?)),
             Kind::Leftover(_) => Self::Leftover,
-            Kind::Drop(command) => Self::Drop(Wire::from_proto(command)?),
+            Kind::Drop(token) => Self::Drop(Wire::from_proto(token)?),
         })
     }
 }
 
-impl Wire for Command {
-    type Proto = replication::Command;
+impl Wire for FencingToken {
+    type Proto = replication::FencingToken;
 
     fn into_proto(self) -> Self::Proto {
-        replication::Command {
+        replication::FencingToken {
             map: self.map,
             epoch: Some(self.epoch.into_proto()),
             attempt: self.attempt,
@@ -152,7 +151,7 @@ impl Wire for Command {
     }
 }
 
-impl Wire for Follow {
+impl Wire for Follow<Operation> {
     type Proto = replication::Follow;
 
     fn into_proto(self) -> Self::Proto {
@@ -162,11 +161,11 @@ impl Wire for Follow {
             IfBehind::KeepFormer => replication::IfBehind::KeepFormer,
         };
         replication::Follow {
-            command: Some(self.command.into_proto()),
+            token: Some(self.token.into_proto()),
             history: self.history.into_proto(),
             start: self.start,
             earlier: self.earlier.into_proto(),
-            expired: self.expired,
+            horizon: self.horizon,
             if_behind: if_behind.into(),
         }
     }
@@ -181,14 +180,14 @@ impl Wire for Follow {
                     return Err(WireError::UnknownKind("`if_behind` policy"));
                 }
             },
-            command: required(proto.command)?,
+            token: required(proto.token)?,
             history: History::from_proto(proto.history)?,
             start: number(proto.start)?,
             earlier: Vec::from_proto(proto.earlier)?,
-            expired: number(proto.expired)?,
+            horizon: number(proto.horizon)?,
         };
         let history = &follow.history;
-        let is_owner_epoch = history.position(0).epoch == follow.command.epoch;
+        let is_owner_epoch = history.position(0).epoch == follow.token.epoch;
         ensure(
             is_owner_epoch && starts_at_one(history) && follow.start <= history.end(),
             "history",
@@ -203,7 +202,7 @@ fn starts_at_one(history: &History) -> bool {
     history.0.first().is_some_and(|root| root.first == 1)
 }
 
-impl Wire for Report {
+impl Wire for Report<Operation> {
     type Proto = replication::Report;
 
     fn into_proto(self) -> Self::Proto {
@@ -221,13 +220,13 @@ impl Wire for Report {
             attempt: proto.attempt,
             current: optional(proto.current)?,
             retained_from: number(proto.retained_from)?,
-            operations: Vec::<RetainedOperation>::from_proto(proto.operations)?,
+            operations: Vec::from_proto(proto.operations)?,
             former: optional(proto.former)?,
         })
     }
 }
 
-impl Wire for TransferStart {
+impl Wire for TransferStart<(StreamKey, Offset)> {
     type Proto = replication::TransferStart;
 
     fn into_proto(self) -> Self::Proto {
@@ -245,7 +244,7 @@ impl Wire for TransferStart {
     }
 }
 
-impl Wire for SnapshotChunk {
+impl Wire for SnapshotChunk<Chunk> {
     type Proto = replication::SnapshotChunk;
 
     fn into_proto(self) -> Self::Proto {

@@ -6,9 +6,10 @@ use bytes::{Buf as _, Bytes};
 use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_chat::{
     AgePoint, Chunk, Count, Entry, Epoch, EpochId, ExpiryState, History, Mentions, Message,
-    MessageKey, Meta, Offset, OpenTimeout, Operation, Position, Process, Recount, ReplicaExtent,
-    ResumePoint, RetainedOperation, Sender, SnapshotMeta, StreamHash, StreamState, Timeline,
+    MessageFields, MessageKey, Meta, Offset, OpenTimeout, Operation, Position, Process, Recount,
+    Sender, SnapshotMeta, StreamHash, StreamState, Timeline,
 };
+use ringpost_replication::{ReplicaExtent, ResumePoint, RetainedOperation};
 
 use super::changes::{
     read_change, read_change_message, read_revision, write_change, write_revision,
@@ -17,7 +18,6 @@ use super::feed::{read_feed_change, write_feed_change};
 use super::field::{ensure, list, number, optional, required, text};
 use super::proto::{chunk, operation, snapshot_meta, stream_key};
 use super::{Wire, WireError, proto};
-use crate::client::is_request_id;
 
 /// Returns true if these offsets rise strictly, and are between 1 and `end`.
 pub(super) fn is_rising(offsets: impl Iterator<Item = Offset>, end: Offset) -> bool {
@@ -70,17 +70,16 @@ impl Wire for Message {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let sender = text(&proto.sender)?;
-        let id = text(&proto.id)?;
-        let body = text(&proto.body)?;
-        ensure(UserId::check(sender).is_ok(), "sender")?;
-        ensure(is_request_id(id), "message id")?;
-        let meta = read_meta(proto.session, proto.meta.as_deref())?;
-        let mut message = Self::joined(sender, id, meta, body, number(proto.ts_ms)?, proto.notify);
-        if proto.is_from_backend {
-            message.set_from_backend();
-        }
-        Ok(message)
+        let fields = MessageFields {
+            sender: text(&proto.sender)?,
+            id: text(&proto.id)?,
+            meta: read_meta(proto.session, proto.meta.as_deref())?,
+            body: text(&proto.body)?,
+            ts_ms: number(proto.ts_ms)?,
+            notify: proto.notify,
+            is_from_backend: proto.is_from_backend,
+        };
+        fields.validate().map_err(WireError::Invalid)
     }
 }
 
@@ -115,7 +114,7 @@ pub(super) fn write_meta(meta: Meta<'_>, text: &Bytes) -> Option<Box<proto::Meta
     })
 }
 
-/// Reads the [`Meta`] of a message.
+/// Reads the [`Meta`] of a message. The caller must [validate](ringpost_chat::validate_meta) it.
 pub(super) fn read_meta(
     session: Option<u64>,
     proto: Option<&proto::Meta>,
@@ -132,7 +131,7 @@ pub(super) fn read_meta(
         .map_or(Some(OpenTimeout::default()), |seconds| {
             OpenTimeout::from_seconds(seconds.into())
         });
-    let meta = Meta {
+    Ok(Meta {
         session,
         session_info: text(&proto.session_info)?,
         room_info: text(&proto.room_info)?,
@@ -150,14 +149,7 @@ pub(super) fn read_meta(
             .map(Mentions),
         reactions: text(&proto.reactions)?,
         change: proto.change.as_ref().map(read_change).transpose()?,
-    };
-    let is_short = |text: &&str| text.len() <= Meta::TEXT_BYTES_MAX;
-    ensure(
-        meta.texts().iter().chain([&meta.reactions]).all(is_short),
-        "info, tags or reactions length",
-    )?;
-    ensure(meta.mentions.is_none_or(Mentions::is_valid), "mentions")?;
-    Ok(meta)
+    })
 }
 
 impl Wire for MessageKey {
@@ -304,7 +296,7 @@ impl Wire for ReplicaExtent {
     }
 }
 
-impl Wire for RetainedOperation {
+impl Wire for RetainedOperation<Operation> {
     type Proto = proto::RetainedOperation;
 
     fn into_proto(self) -> Self::Proto {
@@ -596,21 +588,20 @@ impl Wire for StreamState {
     }
 }
 
-impl Wire for ResumePoint {
+impl Wire for ResumePoint<(StreamKey, Offset)> {
     type Proto = proto::ResumePoint;
 
     fn into_proto(self) -> Self::Proto {
         proto::ResumePoint {
-            stream: Some(self.stream.into_proto()),
-            through: self.through,
+            stream: Some(self.cursor.0.into_proto()),
+            through: self.cursor.1,
             end: self.end,
         }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(Self {
-            stream: required(proto.stream)?,
-            through: number(proto.through)?,
+            cursor: (required(proto.stream)?, number(proto.through)?),
             end: number(proto.end)?,
         })
     }

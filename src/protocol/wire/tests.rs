@@ -1,3 +1,5 @@
+mod calls;
+
 use std::fmt::Write as _;
 
 use bytes::{BufMut as _, Bytes};
@@ -6,14 +8,16 @@ use proptest::prelude::*;
 use prost::Message as _;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{Generation, NodeId, SessionId, StreamKey};
+use ringpost_chat::ReplicaMessage;
 use ringpost_chat::{
     Count, Entry, EpochId, JournalRecord, Message, MessageKey, Meta, Operation, ReplicaChange,
-    ReplicaExtent, SendCondition, SnapshotMeta, StreamHash, StreamState, Version,
+    SendCondition, SnapshotMeta, StreamHash, StreamState, Version,
 };
 use ringpost_cluster::membership::{Exchange, HealthFeedback, Identity, Record};
 use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, Unstable};
 use ringpost_cluster::ring::{Digest, PartitionId, Partitions};
-use ringpost_replication::{Follow, ReplicaMessage};
+use ringpost_replication::Follow;
+use ringpost_replication::ReplicaExtent;
 
 use super::examples::map::{map_records, partition_map};
 use super::examples::{
@@ -23,11 +27,11 @@ use super::examples::{
 use super::{GossipCodec, Replies, Requests, Wire, WireError, proto};
 use crate::api::backup::Block;
 use crate::client::presence::{ClientChanges, Profile};
-use crate::link::Contents;
 use crate::link::{
     Append, ClientReport, Delivery, Envelope, PresenceState, Registration, Reply, ReplyBody,
     Request,
 };
+use crate::link::{Contents, Online, UnderReplicated};
 
 fn encoded(value: &(impl Wire<Proto: prost::Message> + Clone)) -> Bytes {
     value.clone().encode_to_vec().into()
@@ -204,8 +208,8 @@ fn encoding_matches_the_golden_file() {
 }
 
 #[test]
-fn protocol_version_is_compatible_with_0_3_0() {
-    assert_eq!(super::PROTOCOL_VERSION, 37);
+fn protocol_version_is_pinned() {
+    assert_eq!(super::PROTOCOL_VERSION, 38);
 }
 
 #[test]
@@ -216,7 +220,13 @@ fn skips_unknown_fields_and_rejects_unknown_requests_individually() {
 
     // A batch with one request, which has the number 7 and an empty field 100.
     let unknown = b"\x0a\x05\x08\x07\xa2\x06\x00";
-    let known = (8, Request::UnderReplicated(1, Digest(7)));
+    let known = (
+        8,
+        Request::call(UnderReplicated {
+            streams: 1,
+            ring: Digest(7),
+        }),
+    );
     let requests = Requests::new(vec![known.clone()]).encode_to_vec();
     let received = Requests::decode(&[&unknown[..], &requests].concat()).unwrap();
     assert_eq!(received.items, [known]);
@@ -225,7 +235,13 @@ fn skips_unknown_fields_and_rejects_unknown_requests_individually() {
 
 #[test]
 fn rejects_malformed_and_oversized_batches() {
-    let request = (7, Request::UnderReplicated(1, Digest(7)));
+    let request = (
+        7,
+        Request::call(UnderReplicated {
+            streams: 1,
+            ring: Digest(7),
+        }),
+    );
     let batch = |count| Requests::new(vec![request.clone(); count]).encode_to_vec();
     assert!(Requests::decode(&batch(1024)).is_ok());
     assert!(Requests::decode(&batch(1025)).is_err());
@@ -235,9 +251,9 @@ fn rejects_malformed_and_oversized_batches() {
 
 #[test]
 fn rejects_oversized_lists() {
-    let online = |count| ReplyBody::Online(vec![false; count]);
-    assert!(changed(online(1 << 24), |_| {}).is_ok());
-    assert!(changed(online((1 << 24) + 1), |_| {}).is_err());
+    let online = |count| calls::is_accepted(Online(vec![false; count]));
+    assert!(online(1 << 24));
+    assert!(!online((1 << 24) + 1));
 }
 
 #[test]

@@ -6,15 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::header::CONTENT_TYPE;
+use ringpost_base::error::Rejection;
 use ringpost_base::id::StreamKey;
+use ringpost_protocol::api::body_bytes_max;
 use ringpost_protocol::api::grpc::api_server::{self, Api, ApiServer};
 use ringpost_protocol::api::grpc::{self as api, SendBatchRequest, SendBatchResponse, SendRequest};
 use ringpost_protocol::api::submission::{Item, Rejected, check_count, push_for_users, too_large};
-use ringpost_protocol::api::{Fault, bad, body_bytes_max, room_name, user_id};
 use ringpost_protocol::client::json::objects::millis_rounded_up;
 use ringpost_protocol::client::{
-    self, MentionList, Qos, REQUEST_ID_BYTES_MAX, Receipt, Recipient, SendKind, SendMeta,
-    check_body, check_qos, checked_target, is_request_id,
+    self, MentionList, Qos, REQUEST_ID_BYTES_MAX, Receipt, Recipient, SendKind, SendMeta, bad,
+    check_body, check_qos, checked_room, checked_target, checked_user, is_request_id,
 };
 use tonic::body::Body;
 use tonic::codegen::BoxFuture;
@@ -93,8 +94,8 @@ impl Api for ApiService {
         let message = request.into_inner();
         let mut item = parse_message(&message, self.0.message_bytes_max);
         if item.is_ok() && recipient_list(&message).is_some() {
-            let fault = bad("`users` needs SendBatch, which returns a receipt for each user");
-            item = Err((Some(message.id.clone()), fault));
+            let rejection = bad("`users` needs SendBatch, which returns a receipt for each user");
+            item = Err((Some(message.id.clone()), rejection));
         }
         let sent = self.0.send_one(item, trace).await;
         Ok(Response::new(receipt_to_wire(sent)))
@@ -110,7 +111,7 @@ impl Api for ApiService {
             match recipient_list(message) {
                 None => items.push(item),
                 Some(list) => {
-                    let users = list.users.iter().map(|name| user_id(name));
+                    let users = list.users.iter().map(|name| checked_user(name));
                     push_for_users(&mut items, &item, users)?;
                 }
             }
@@ -146,15 +147,19 @@ fn parse_message(message: &SendRequest, bytes_max: usize) -> Result<Item<'_>, Re
             "`id` must be 1 to {REQUEST_ID_BYTES_MAX} bytes"
         )))
     };
-    item.map_err(|fault| (id.cloned(), fault))
+    item.map_err(|rejection| (id.cloned(), rejection))
 }
 
-fn convert_message(message: &SendRequest) -> Result<Item<'_>, Fault> {
+fn convert_message(message: &SendRequest) -> Result<Item<'_>, Rejection> {
     let to = match message.to.as_ref().and_then(|target| target.to.as_ref()) {
         None => return Err(bad("`to` is missing")),
-        Some(api::target::To::User(name)) => Recipient::Stream(StreamKey::Inbox(user_id(name)?)),
-        Some(api::target::To::Room(name)) => Recipient::Stream(StreamKey::Room(room_name(name)?)),
-        Some(api::target::To::Users(_)) => Recipient::from(&user_id(&message.from)?),
+        Some(api::target::To::User(name)) => {
+            Recipient::Stream(StreamKey::Inbox(checked_user(name)?))
+        }
+        Some(api::target::To::Room(name)) => {
+            Recipient::Stream(StreamKey::Room(checked_room(name)?))
+        }
+        Some(api::target::To::Users(_)) => Recipient::from(&checked_user(&message.from)?),
         Some(api::target::To::Everyone(_)) => Recipient::Everyone,
     };
     let body = std::str::from_utf8(&message.body).map_err(|_| bad("the body is not UTF-8"))?;
@@ -165,7 +170,7 @@ fn convert_message(message: &SendRequest) -> Result<Item<'_>, Fault> {
         Err(_) => return Err(bad(format!("unknown `qos`: {}", message.qos))),
     };
     check_qos(&to, qos, message.notify).map_err(bad)?;
-    let from = user_id(&message.from)?;
+    let from = checked_user(&message.from)?;
     let kind = send_kind(message)?;
     let body = match kind {
         SendKind::Delete { .. } | SendKind::Cancel { .. } if body.is_empty() => "null",
@@ -176,8 +181,8 @@ fn convert_message(message: &SendRequest) -> Result<Item<'_>, Fault> {
         _ => check_body(body).map_err(|error| bad(error.to_string()))?,
     };
     let mentions = message.mentions.as_ref().map(|users| {
-        let users = users.users.iter().map(|name| user_id(name));
-        Ok::<_, Fault>(MentionList::new(&users.collect::<Result<Vec<_>, _>>()?)?)
+        let users = users.users.iter().map(|name| checked_user(name));
+        MentionList::new(&users.collect::<Result<Vec<_>, _>>()?)
     });
     let mut send = client::SendRequest {
         id: message.id.as_str().into(),
@@ -198,7 +203,7 @@ fn convert_message(message: &SendRequest) -> Result<Item<'_>, Fault> {
 }
 
 /// Determines whether a request creates a message or changes an existing one.
-fn send_kind(message: &SendRequest) -> Result<SendKind, Fault> {
+fn send_kind(message: &SendRequest) -> Result<SendKind, Rejection> {
     use api::change::Type;
     if message.timeout_s.is_some() && !message.open {
         return Err(bad("`timeout_s` needs `open`"));
@@ -206,8 +211,7 @@ fn send_kind(message: &SendRequest) -> Result<SendKind, Fault> {
     let timeout = message
         .timeout_s
         .map(|seconds| client::checked_timeout(seconds.into()))
-        .transpose()
-        .map_err(|rejection| bad(rejection.message.into_owned()))?;
+        .transpose()?;
     let Some(change) = &message.change else {
         return Ok(if message.open {
             SendKind::Open(timeout.unwrap_or_default())
@@ -215,9 +219,8 @@ fn send_kind(message: &SendRequest) -> Result<SendKind, Fault> {
             SendKind::Message
         });
     };
-    let target =
-        checked_target(&change.target).map_err(|rejection| bad(rejection.message.into_owned()))?;
-    let author = (!change.author.is_empty()).then(|| user_id(&change.author));
+    let target = checked_target(&change.target)?;
+    let author = (!change.author.is_empty()).then(|| checked_user(&change.author));
     match (
         change.r#type(),
         message.open,

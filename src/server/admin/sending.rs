@@ -33,7 +33,7 @@ impl Admin {
         let overload = self.service.admit(valid).err();
         let sent = items.into_iter().map(|item| match (item, &overload) {
             (Ok(item), Some(rejection)) => {
-                let rejected = (Some(item.send.id.into_owned()), rejection.clone().into());
+                let rejected = (Some(item.send.id.into_owned()), rejection.clone());
                 self.start_send(Err(rejected), trace)
             }
             (item, _) => self.start_send(item, trace),
@@ -58,15 +58,7 @@ impl Admin {
                     let receipt = receipt.await.unwrap_or_else(|_| ErrorCode::Unknown.into());
                     (Some(id), receipt.receipt)
                 }
-                Err((id, fault)) => {
-                    let receipt = Receipt::Failed {
-                        code: fault.code,
-                        message: fault.message.into(),
-                        retry_after: fault.retry_after,
-                        state: None,
-                    };
-                    (id, receipt)
-                }
+                Err((id, rejection)) => (id, rejection.into()),
             }
         }
     }

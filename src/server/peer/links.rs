@@ -45,7 +45,6 @@ use ringpost_base::util::backoff::Backoff;
 use ringpost_base::util::lock::locked;
 use ringpost_base::util::span;
 use ringpost_messaging::auth::login::TicketKey;
-use ringpost_protocol::link::conversations::StepOutput;
 use ringpost_protocol::link::{PeerId, Reply, ReplyBody};
 use ringpost_protocol::wire::proto::{ReplyBatch, RequestBatch};
 use ringpost_protocol::wire::{Replies, Requests, Wire};
@@ -514,16 +513,10 @@ fn next_batch(replies: &mut impl Iterator<Item = Reply>) -> Vec<Reply> {
     let mut bytes = 0;
     while batch.len() < BATCH_ITEMS
         && bytes < BATCH_BYTES
-        && let Some(reply) = replies.next()
+        && let Some(mut reply) = replies.next()
     {
-        let size: usize = match &reply.body {
-            ReplyBody::History(history) => history
-                .messages
-                .iter()
-                .map(|(_, message)| message.size())
-                .sum(),
-            ReplyBody::Steps(results) => results.iter().flatten().map(StepOutput::size).sum(),
-            ReplyBody::IndexNames(page) => page.rooms.iter().map(|room| room.as_str().len()).sum(),
+        let size: usize = match &mut reply.body {
+            ReplyBody::Call(payload) => payload.encode(),
             _ => 0,
         };
         bytes += size;

@@ -35,7 +35,7 @@ use ringpost_messaging::feed::LostNodes;
 use ringpost_messaging::subsystem::{Links as _, PeerRequest};
 use ringpost_protocol::api::sessions::{SessionAction, SessionCommand};
 use ringpost_protocol::link::missed::ReplayBuffer;
-use ringpost_protocol::link::{HOPS_MAX, Link, PeerId, Request, Routing};
+use ringpost_protocol::link::{HOPS_MAX, Link, PeerId, Request, Routing, UnderReplicated};
 use ringpost_replication::{OwnerTable, Owners, Registered, Shortfall};
 
 use super::config::RouterConfig;
@@ -43,7 +43,7 @@ use super::continuation::{Continuation, Waiter};
 use super::majority::Majority;
 use super::peer_link::PeerLink;
 use super::proposals::Proposals;
-use super::reports::{ReplicationReports, UnderReplicated};
+use super::reports::ReplicationReports;
 use super::takeover::Takeover;
 use super::topology::Topology;
 use crate::runtime::clock::NodeClock;
@@ -103,7 +103,7 @@ impl Cluster {
             me: view.me.clone(),
             peer_filter: Mutex::new(PeerFilter::new(config.node.data_dir.is_some())),
             settings: ClusterSettings {
-                min_copies: config.streams.min_copies,
+                min_copies: config.streams.replication.min_copies,
                 request_timeout: limits.request_timeout,
                 peer_window: limits.peer_window,
                 peer_queue_bytes_max: limits.peer_queue_bytes_max,
@@ -523,7 +523,7 @@ impl Cluster {
     /// peers if the routing is new.
     pub(super) fn note_own_readers(&self, routing: Routing) {
         if self.reports.note_own(routing) {
-            self.notify_all_peers(&Request::Registered(routing));
+            self.notify_all_peers(&Request::call(routing));
         }
     }
 
@@ -531,7 +531,7 @@ impl Cluster {
     /// the next connection.
     pub(super) fn resend_own_routing(&self, node: &NodeId) {
         if let (Some(routing), Some(link)) = (self.reports.own(), self.topology().link(node)) {
-            self.notify_peer(link, Request::Registered(routing));
+            self.notify_peer(link, Request::call(routing));
         }
     }
 
@@ -546,17 +546,14 @@ impl Cluster {
             self.takeover.complete();
         }
         let streams = shortfall.under_replicated();
-        if self
-            .reports
-            .take_due(UnderReplicated { streams, ring }, self.clock.now())
-        {
-            self.notify_all_peers(&Request::UnderReplicated(streams, ring));
+        let report = UnderReplicated { streams, ring };
+        if self.reports.take_due(report, self.clock.now()) {
+            self.notify_all_peers(&Request::call(report));
         }
     }
 
-    pub(super) fn note_shortfall_of(&self, node: &NodeId, streams: u64, ring: Digest) {
-        self.reports
-            .receive(node, UnderReplicated { streams, ring });
+    pub(super) fn note_shortfall_of(&self, node: &NodeId, report: UnderReplicated) {
+        self.reports.receive(node, report);
     }
 
     /// Returns the under-replicated stream count that another member last reported.
@@ -618,10 +615,7 @@ impl Cluster {
             // Requests are handled in order, so only the last one needs a reply.
             let then =
                 (index == last).then(|| Continuation::new(Waiter::MissedCommands(member.clone())));
-            if link
-                .push(Request::SessionCommand(Box::new(order)), then, deadline)
-                .is_err()
-            {
+            if link.push(Request::call(order), then, deadline).is_err() {
                 // The queue is full. The next connection replays all of the commands again.
                 return;
             }

@@ -4,8 +4,10 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ringpost_base::error::Outcome;
+use ringpost_base::rpc::SafeInteger;
 use ringpost_base::util::lock::locked;
 use ringpost_messaging::subsystem::Response;
+use ringpost_protocol::api::sessions::SessionCommand;
 use ringpost_protocol::link::ReplyBody;
 
 use super::replies::ReplyTo;
@@ -48,7 +50,7 @@ impl Drop for CommandReply {
         if let Some(reply_to) = self.reply_to.take() {
             reply_to.respond(Response {
                 outcome: *locked(&self.outcome),
-                body: ReplyBody::Closed(*self.closed.get_mut()),
+                body: ReplyBody::of::<SessionCommand>(SafeInteger(*self.closed.get_mut())),
             });
         }
     }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use ringpost_base::config::{Config, millis};
+use ringpost_chat::{FeedConfig, PartitionConfig};
 use ringpost_chat::{FeedFilter, StreamLimits, WhenFull, percent_of};
 use ringpost_messaging::auth::access::Access;
 use ringpost_messaging::auth::login::TicketKey;
 use ringpost_messaging::delivery::FAN_OUT_WORK;
-use ringpost_replication::{FeedConfig, PartitionConfig};
 
 /// Router settings. Some of them are not exposed in the node configuration, and exist so that
 /// simulations can vary them.
@@ -50,7 +50,10 @@ impl RouterConfig {
             when_full: WhenFull::Reject,
         };
         let streams = PartitionConfig {
-            min_copies: config.min_copies,
+            replication: ringpost_replication::Config {
+                min_copies: config.min_copies,
+                repair_after_ms: config.repair_after.map(millis),
+            },
             inboxes: StreamLimits {
                 unread_max: inbox.messages_max,
                 unread_bytes_max: inbox.bytes_max,
@@ -68,9 +71,10 @@ impl RouterConfig {
                 ..rooms
             },
             room_members_max: room.members_max,
+            user_rooms_max: room.per_user_max,
+            request_timeout: config.limits.request_timeout,
             ids_ms: millis(inbox.dedupe_window),
             absence_ms: millis(config.max_absence.unwrap_or(Config::MAX_ABSENCE)),
-            repair_after_ms: config.repair_after.map(millis),
             node_bytes_max: inbox.node_bytes_max,
             message_bytes_max: config.limits.message_bytes_max,
             open_bytes_max: config.limits.open_bytes_max,

@@ -10,7 +10,7 @@ use ringpost_messaging::delivery::{inboxes, member_sessions, rooms, subscribers,
 use ringpost_messaging::feed::InboxWatch;
 use ringpost_messaging::limits::cpu::CpuCounter;
 use ringpost_messaging::{conversations, presence, sending};
-use ringpost_protocol::link::{PeerId, PeerQuery};
+use ringpost_protocol::link::PeerId;
 
 use super::replies::ReplyTo;
 use super::senders::{Path, TransientSender};
@@ -52,9 +52,8 @@ pub(super) enum ShardWaiter {
     /// A room's transient messages, held until the replicas confirm its owner.
     Unconfirmed(StreamKey),
     Presence(presence::Pending),
-    Steps(Box<conversations::owner::Pending<Continuation>>),
-    /// A query for stored data, held until the replicas confirm that this node is still the owner.
-    Query(Box<(PeerQuery, Continuation)>),
+    /// A command that is waiting for its partition's replicas.
+    Command(Box<conversations::owner::Pending<Continuation>>),
     /// An append that emits an `inbox_full` event if it is rejected, and its sender.
     Append(Box<(InboxWatch, Continuation)>),
     /// A restore, with counts of the messages it skipped.
@@ -86,6 +85,14 @@ impl Continuation {
     /// Returns `None` if the response would be discarded.
     pub(super) fn if_awaited(self) -> Option<Self> {
         (!matches!(self.waiter, Waiter::Outside(ReplyTo::Nobody))).then_some(self)
+    }
+
+    /// Returns the recipient of a call that only peers and tasks make.
+    pub(super) fn into_reply_to(self) -> ReplyTo {
+        match self.waiter {
+            Waiter::Outside(reply_to) => reply_to,
+            waiter => unreachable!("subsystems do not make this call: {waiter:?}"),
+        }
     }
 
     /// Records which node decided the outcome of transient messages, for the latency metrics.

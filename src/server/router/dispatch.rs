@@ -38,19 +38,25 @@ use ringpost_base::error::{ErrorCode, Outcome, Rejection};
 use ringpost_base::id::{Generation, NodeId, Quoted, RoomName, StreamKey, UserId};
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::metrics::timings::Timings;
+use ringpost_base::rpc::{self, DecodeError, Rpc, SafeInteger};
 use ringpost_base::util::lock::locked;
 use ringpost_base::util::span;
 use ringpost_base::util::trace::TraceContext;
+use ringpost_chat::PartitionSet;
+use ringpost_chat::State;
+use ringpost_chat::features::member_check::MemberGrant;
+use ringpost_chat::features::{feed, room_index};
 use ringpost_chat::{
     Budget, Consumer, Journal, JournalRecord, Message, MessageKey, MessageRecord, Meta, Millis,
-    PART_BYTES, PartitionLog, Position, Process, Replay, Resume, SendCondition, SenderTombstones,
-    Served,
+    Position, Process, Replica, Resume, SendCondition, SenderTombstones, Served,
 };
+use ringpost_chat::{ReplicaMessage, Store};
 use ringpost_cluster::map;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::{DiskState, View};
-use ringpost_messaging::conversations::{self, Call, Conversations, NextRound, Task, WALK_STEP};
+use ringpost_messaging::conversations::{self, Conversations, Task, WALK_STEP, workflow::Workflow};
 use ringpost_messaging::delivery::member_sessions::Hints;
+use ringpost_messaging::delivery::pages::{PageReader, ReadHistory};
 use ringpost_messaging::delivery::rooms::NewConversation;
 use ringpost_messaging::delivery::{CatchUpBudget, CatchUpQueue, MemberListeners, pages};
 use ringpost_messaging::feed::Payload;
@@ -63,19 +69,21 @@ use ringpost_messaging::sending::{
 use ringpost_messaging::subsystem::{
     Caller, Context, PeerRequest, Queued, Response, SessionHandle, Subscriptions,
 };
+use ringpost_protocol::api::sessions::{GetNodeReport, ListRooms, SessionCommand};
 use ringpost_protocol::client::presence::ProfileFields;
 use ringpost_protocol::client::{
     self, Byline, Join, JoinRoom, Page, Qos, Receipt, Recipient, RequestId, SendRequest, Shared,
     TransientMessages,
 };
-use ringpost_protocol::inspect::{ActivityKind, Observation};
+use ringpost_protocol::inspect::{ActivityKind, Inspection, Observation};
+use ringpost_protocol::link::commands::RunCommands;
 use ringpost_protocol::link::{
-    Contents, Envelope, MemberGrant, PageReader, PeerId, PeerQuery, PresenceState, Reply,
-    ReplyBody, Request, Traced,
+    CheckOnline, Compact, Compaction, Contents, Envelope, Evict, GetOwners, Online, PeerId,
+    PresenceState, ReadClock, Reindex, RelayCommand, RemoveMessages, Reply, ReplyBody, Request,
+    Routing, Traced, TrimFeed, UnderReplicated,
 };
-use ringpost_replication::{
-    LocalDisk, Partition, PartitionSet, ReplicaMessage, Shortfall, Transfers,
-};
+use ringpost_replication::{LocalDisk, Partition, Shortfall, Transfers};
+use ringpost_replication::{PART_BYTES, Replay};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::archive::{self, ArchiveRequest};
@@ -94,7 +102,7 @@ use super::owner_sync::{FETCH_TIMEOUT, OwnerSync, SyncStep};
 use super::pause::PauseDetector;
 use super::peer_link::PeerLink;
 use super::removal::Removals;
-use super::replies::{ReplyQueue, ReplyTo};
+use super::replies::{ReplyQueue, ReplyTo, respond_to};
 use super::senders::{
     Path, PendingReceipt, ReceiptSender, Sender, TransientSender, TransientSource,
 };
@@ -172,6 +180,7 @@ pub struct Router {
     pub(super) feed_has_events: Notify,
     gap_warnings: Mutex<LogThrottle>,
     feed_warnings: Mutex<LogThrottle>,
+    call_warnings: Mutex<LogThrottle>,
 }
 
 impl Router {
@@ -211,13 +220,13 @@ impl Router {
         let member_listeners = Arc::default();
         let count = Shards::MAX.min(partitions.count().into());
         let shard = |index| {
-            let streams = PartitionSet::new(
+            let streams = Store::new(PartitionSet::new(
                 Process::new(&id, generation),
                 index,
                 count,
                 &budget,
                 partitions,
-            );
+            ));
             Shard::new(
                 index,
                 me.clone(),
@@ -280,6 +289,7 @@ impl Router {
             feed_has_events: Notify::new(),
             gap_warnings: Mutex::default(),
             feed_warnings: Mutex::default(),
+            call_warnings: Mutex::default(),
             me,
             config,
             clock,
@@ -306,7 +316,7 @@ impl Router {
     pub fn with_journal(
         mut self,
         handle: JournalHandle,
-        mut copies: BTreeMap<PartitionId, Vec<PartitionLog>>,
+        mut copies: BTreeMap<PartitionId, Vec<Replica>>,
     ) -> Self {
         // Index the tombstones first, so that peers receive them before this node serves any
         // replica.
@@ -314,6 +324,7 @@ impl Router {
             self.removals.sent.add_from(
                 millis(self.since_start()),
                 copy,
+                copy.rows().streams(),
                 self.sender_tombstones_ms(),
             );
         }
@@ -982,11 +993,11 @@ impl Router {
         }
         let owner = self.topology().owner(key.as_str());
         let user = session.user().clone();
-        let query = PeerQuery::page(key.clone(), &page, Some(PageReader { user, grant }));
+        let query = ReadHistory::page(key.clone(), &page, Some(PageReader { user, grant }));
         let caller = ReplyTo::Caller(pages::begin_history_request(session, id, key, page));
         self.send_request(PeerRequest {
             to: owner,
-            request: Request::Query(query),
+            request: Request::call(query),
             then: Some(Continuation::from(caller).charged_to(Some(session.cpu().clone()))),
             deadline: self.since_start() + self.config.node.limits.request_timeout,
             waits_for_connection: true,
@@ -1166,21 +1177,12 @@ impl Router {
 
     // ---- Conversations --------------------------------------------------------------------------
 
-    /// Starts a conversation operation. The caller receives exactly one result, within twice
-    /// `--request-timeout`. `account` is charged for the work on all nodes.
-    pub fn call_conversations(&self, call: Call, account: Option<&CpuCounter>) {
-        self.advance_call(account, |ctx| call.begin(ctx));
-    }
-
-    /// Computes the next round of a conversation operation without holding a lock, then starts it.
-    fn advance_call(
-        &self,
-        account: Option<&CpuCounter>,
-        next: impl FnOnce(&Context<'_>) -> Option<NextRound>,
-    ) {
-        if let Some(round) = self.with_context(|ctx, _| next(ctx)) {
+    /// Runs a workflow's next step without holding a lock, then starts the round that it returns.
+    /// `account` is charged for the work on all nodes.
+    pub fn run_workflow(&self, workflow: Workflow, account: Option<&CpuCounter>) {
+        if let Some(round) = self.with_context(|ctx, _| workflow.advance(ctx)) {
             self.with_conversations(account, |conversations, ctx| {
-                conversations.start_round(ctx, round);
+                conversations.start_round(ctx, round)
             });
         }
     }
@@ -1191,7 +1193,11 @@ impl Router {
         let count = self.shards.count();
         let mut effects = Vec::new();
         // First, sweep the shards for unfinished work, visiting at most `count` shards per task.
-        if self.shards.each().any(|shard| shard.streams.needs_repair()) {
+        if self
+            .shards
+            .each()
+            .any(|shard| shard.streams.needing_repair().next().is_some())
+        {
             for task in [Task::Index, Task::Expel] {
                 let next = || locked(&self.conversations).shard_to_sweep(task);
                 for index in std::iter::from_fn(next).take(count) {
@@ -1256,6 +1262,21 @@ impl Router {
         let caller = Caller::new(|Response { outcome, body }| _ = sender.send((outcome, body)));
         self.request(node, request, deadline, caller);
         response
+    }
+
+    /// Calls a node, which may be this one, and waits for its reply. See [`Self::request`].
+    ///
+    /// # Errors
+    /// Returns the outcome of a failed call, or [`Outcome::Unknown`] if the reply is invalid.
+    pub async fn call<R: Rpc>(
+        &self,
+        node: &NodeId,
+        request: R,
+        deadline: Instant,
+    ) -> Result<R::Reply, Outcome> {
+        let response = self.request_and_wait(node, Request::call(request), deadline);
+        let (outcome, body) = response.await.map_err(|_| Outcome::Unknown)?;
+        Response { outcome, body }.into_reply::<R>()
     }
 
     /// Sends a request on behalf of a subsystem that lives outside the shards.
@@ -1326,7 +1347,6 @@ impl Router {
 
     /// Handles a request from a peer or from a local caller.
     fn serve(&self, from: &PeerId, request: Request, reply_to: ReplyTo) {
-        let mut response = Response::from(Outcome::Done);
         match request {
             Request::Envelope(envelope) => {
                 return self.route(envelope, Continuation::from(reply_to).if_awaited(), None);
@@ -1345,112 +1365,154 @@ impl Router {
                         .record_delivered(recipients.count() as u64, count, body_bytes);
                 }
             }
-            Request::Remove {
-                remove,
-                not_after_ms,
-            } => {
-                let topology = self.topology();
-                return self.removals.remove(
-                    &self.shards,
-                    &topology,
-                    remove,
-                    not_after_ms,
-                    reply_to,
-                    |removal| {
-                        self.with_shard(removal.stream, |shard, ctx| {
-                            removal.apply(ctx, &mut shard.streams)
-                        })
-                    },
-                );
-            }
             Request::SenderTombstones(marks) => {
                 if self.removals.merge_tombstones(&marks) {
                     self.with_each_shard(|shard, ctx| shard.streams.remove_sent(ctx));
                 }
             }
-            Request::SessionCommand(order) => match self.session_control() {
-                Some(control) => return control.execute_command(*order, reply_to),
-                None => response.outcome = Outcome::Unreachable,
-            },
-            Request::Command(key, command) => {
-                let sink = self.hooks.commands.as_ref();
-                response.outcome =
-                    sink.map_or(Outcome::Offline, |sink| sink.deliver(&key, command.into()));
-            }
-            Request::Compact(number) => {
-                let nothing_to_do = || Response::done(ReplyBody::Count(0));
-                response = self
-                    .journal
-                    .as_ref()
-                    .map_or_else(nothing_to_do, |journal| journal.compact(number));
-            }
-            Request::Inspect(inspection) => {
-                let json =
-                    self.inspections
-                        .respond(&self.shards, &self.topology().view, inspection);
-                response.body = ReplyBody::Inspected(json);
-            }
-            Request::Registered(routing) => self.cluster.note_readers_of(&from.node, routing),
-            Request::UnderReplicated(streams, ring) => {
-                self.cluster.note_shortfall_of(&from.node, streams, ring);
-            }
             other => return self.handle(from, other, reply_to.into()),
         }
-        reply_to.respond(response);
+        reply_to.respond(Outcome::Done.into());
     }
 
     /// Handles the requests that can also originate from a local subsystem.
     fn handle(&self, from: &PeerId, request: Request, then: Continuation) {
-        let result = match request {
-            Request::Steps(steps) => {
-                return self.with_conversations(
-                    then.account.clone().as_ref(),
-                    |conversations, ctx| {
-                        conversations.execute_steps(ctx, steps, then);
-                    },
-                );
+        match request {
+            Request::Call(call) if call.stream.is_none() => {
+                self.serve_call(&from.node, &call, then)
             }
-            Request::Reindex(partitions) => {
-                self.with_conversations(None, |conversations, ctx| {
-                    conversations.reindex(ctx, partitions);
-                });
-                Ok(ReplyBody::None)
-            }
-            Request::Clock => Ok(ReplyBody::Count(self.unix_ms())),
-            Request::Query(PeerQuery::Online(users)) => {
-                // If we cannot answer for one of the users, the whole query fails with `NotOwner`.
-                let online = users.iter().map(|user| {
-                    let inbox = StreamKey::from(user);
-                    self.with_shard(&inbox, |shard, ctx| {
-                        ctx.may_serve(&inbox)
-                            .then(|| shard.subscribers.has_subscribers(&inbox))
-                    })
-                });
-                let online = self
-                    .clock
-                    .charge(then.account.as_ref(), || online.collect::<Option<_>>());
-                online.map(ReplyBody::Online).ok_or(Outcome::NotOwner)
-            }
-            Request::Query(PeerQuery::Owners) => {
-                Ok(ReplyBody::Owners(Box::new(self.topology().owner_table())))
-            }
-            Request::Query(PeerQuery::Node) => {
-                let uptime_ms = self.unix_ms().saturating_sub(self.generation().0);
-                Ok(ReplyBody::Node(Box::new(
-                    self.stats().node_report(uptime_ms),
-                )))
-            }
-            Request::Query(PeerQuery::Rooms { pattern, part }) => Ok(ReplyBody::Rooms(
-                self.stats().room_list(pattern.as_ref(), part as usize),
-            )),
             other => {
                 let partition = other.partition(&self.topology().view);
                 let partition = partition.expect("requests without a partition are handled above");
-                return self
-                    .with_partition(partition, |shard, ctx| shard.handle(ctx, from, other, then));
+                self.with_partition(partition, |shard, ctx| shard.handle(ctx, from, other, then));
             }
+        }
+    }
+
+    /// Dispatches a call that is not about a single stream. The shards serve all other calls.
+    fn serve_call(&self, from: &NodeId, call: &rpc::Call, mut then: Continuation) {
+        let result = match &*call.name {
+            CheckOnline::NAME => respond_to(call, |CheckOnline(users)| {
+                self.clock
+                    .charge(then.account.as_ref(), || self.check_online(&users))
+            }),
+            GetOwners::NAME => respond_to(call, |GetOwners| Ok(self.topology().owner_table())),
+            GetNodeReport::NAME => respond_to(call, |GetNodeReport| {
+                let uptime_ms = self.unix_ms().saturating_sub(self.generation().0);
+                Ok(self.stats().node_report(uptime_ms))
+            }),
+            ListRooms::NAME => respond_to(call, |ListRooms { pattern, part }| {
+                Ok(self.stats().room_list(pattern.as_ref(), part as usize))
+            }),
+            ReadClock::NAME => {
+                // This is protocol overhead, not work that the user asked for.
+                then.account = None;
+                respond_to(call, |ReadClock| Ok(SafeInteger(self.unix_ms())))
+            }
+            Inspection::NAME => respond_to(call, |inspection: Inspection| {
+                let view = &self.topology().view;
+                Ok(self.inspections.respond(&self.shards, view, inspection))
+            }),
+            Routing::NAME => respond_to(call, |routing: Routing| {
+                self.cluster.note_readers_of(from, routing);
+                Ok(())
+            }),
+            UnderReplicated::NAME => respond_to(call, |report: UnderReplicated| {
+                self.cluster.note_shortfall_of(from, report);
+                Ok(())
+            }),
+            Evict::NAME => respond_to(call, |Evict(eviction)| {
+                self.with_partition(eviction.partition, |shard, ctx| shard.evict(ctx, &eviction));
+                Ok(())
+            }),
+            TrimFeed::NAME => respond_to(call, |TrimFeed(trim)| {
+                self.with_partition(trim.partition, |shard, ctx| {
+                    _ = shard
+                        .streams
+                        .write(ctx, trim.partition, |tx| feed::trim(tx, &trim));
+                });
+                Ok(())
+            }),
+            Reindex::NAME => respond_to(call, |Reindex(partitions)| {
+                self.with_conversations(None, |conversations, ctx| {
+                    conversations.reindex(ctx, partitions);
+                });
+                Ok(())
+            }),
+            Compact::NAME => respond_to(call, |Compact(number)| {
+                Ok(match &self.journal {
+                    Some(journal) => journal.compact(number),
+                    None => Compaction {
+                        number: 0,
+                        outcome: Outcome::Done,
+                    },
+                })
+            }),
+            RelayCommand::NAME => call.decode().map(|RelayCommand { key, command }| {
+                let sink = self.hooks.commands.as_ref();
+                sink.map_or(Outcome::Offline, |sink| sink.deliver(&key, command.into()))
+                    .into()
+            }),
+            SessionCommand::NAME => match (call.decode(), self.session_control()) {
+                (Ok(command), Some(control)) => {
+                    return control.execute_command(command, then.into_reply_to());
+                }
+                (result, _) => result.map(|_| Outcome::Unreachable.into()),
+            },
+            RunCommands::NAME => match call.decode() {
+                Ok(batch) => {
+                    return self.with_conversations(
+                        then.account.clone().as_ref(),
+                        |conversations, ctx| {
+                            conversations.execute(ctx, batch, then);
+                        },
+                    );
+                }
+                Err(error) => Err(error),
+            },
+            RemoveMessages::NAME => match call.decode() {
+                Ok(request) => return self.remove_messages(request, then.into_reply_to()),
+                Err(error) => Err(error),
+            },
+            _ => Err(DecodeError),
         };
-        self.resume(then, result.into());
+        let response = result.unwrap_or_else(|DecodeError| {
+            self.report_invalid(call);
+            Outcome::Unreachable.into()
+        });
+        self.resume(then, response);
+    }
+
+    fn report_invalid(&self, call: &rpc::Call) {
+        if let Some(count) = locked(&self.call_warnings).allow() {
+            tracing::warn!(name = %Quoted::new(&call.name), count,
+                "a peer sent an unknown or invalid call");
+        }
+    }
+
+    /// Fails with `NotOwner` if this node cannot speak for one of the users.
+    fn check_online(&self, users: &[UserId]) -> Result<Online, Outcome> {
+        let online = users.iter().map(|user| {
+            let inbox = StreamKey::from(user);
+            self.with_shard(&inbox, |shard, ctx| {
+                ctx.may_serve(&inbox)
+                    .then(|| shard.subscribers.has_subscribers(&inbox))
+            })
+        });
+        online
+            .collect::<Option<_>>()
+            .map(Online)
+            .ok_or(Outcome::NotOwner)
+    }
+
+    fn remove_messages(&self, request: RemoveMessages, reply_to: ReplyTo) {
+        let topology = self.topology();
+        self.removals
+            .remove(&self.shards, &topology, request, reply_to, |removal| {
+                self.with_shard(removal.stream, |shard, ctx| {
+                    removal.apply(ctx, &mut shard.streams)
+                })
+            });
     }
 
     /// Resumes a continuation with its response.
@@ -1475,7 +1537,7 @@ impl Router {
             }
             Waiter::Query(awaited) => {
                 self.with_queries(account, |queries, ctx| {
-                    queries.resume(ctx, awaited, response.body);
+                    queries.resume(ctx, awaited, response);
                 });
             }
             Waiter::MissedCommands(member) => {
@@ -1617,7 +1679,11 @@ impl Router {
             } else if !Arc::ptr_eq(&new.map_state.map, &old.map_state.map) {
                 // Leave re-registering readers to the next tick. It scans all sessions, and map
                 // updates can arrive much more often than ticks.
-                self.with_each_shard(|shard, ctx| shard.streams.update(ctx, false));
+                self.with_each_shard(|shard, ctx| {
+                    shard
+                        .streams
+                        .replicate(ctx, |partitions| partitions.update(ctx, false))
+                });
             }
         })
     }
@@ -1696,8 +1762,12 @@ impl Router {
     fn sync_owners(&self) {
         match self.owner_sync.poll(&self.cluster) {
             Some(SyncStep::Fetch(peer)) => {
-                self.with_each_shard(|shard, ctx| shard.streams.note_stale_routing(ctx));
-                let request = Request::Query(PeerQuery::Owners);
+                self.with_each_shard(|shard, ctx| {
+                    shard
+                        .streams
+                        .replicate(ctx, |partitions| partitions.note_stale_routing(ctx))
+                });
+                let request = Request::call(GetOwners);
                 let response = self.request_and_wait(&peer, request, self.now() + FETCH_TIMEOUT);
                 self.owner_sync.wait_for(response);
             }
@@ -1731,7 +1801,9 @@ impl Router {
         self.counters.transfers_stalled.inc_by(stalled.len() as u64);
         for (from, partition) in stalled {
             self.with_partition(partition, |shard, ctx| {
-                shard.streams.abort_transfer(ctx, from, partition);
+                shard.streams.replicate(ctx, |partitions| {
+                    partitions.abort_transfer(ctx, from, partition)
+                });
             });
         }
         self.request_chunks();
@@ -1779,7 +1851,9 @@ impl Router {
             let from = request.from;
             let partition = request.partition;
             if !self.with_partition(partition, |shard, ctx| {
-                shard.streams.next_chunk(ctx, from, partition)
+                shard.streams.replicate(ctx, |partitions| {
+                    partitions.next_chunk(ctx, from, partition)
+                })
             }) {
                 locked(&self.transfers).withdraw(request);
             } else if let Some(journal) = journal {
@@ -1812,9 +1886,14 @@ impl Router {
         for shard in self
             .shards
             .each()
-            .filter(|shard| !shard.streams.is_settled())
+            .filter(|shard| !shard.streams.partitions().is_settled())
         {
-            all.add(self.with_context(|ctx, _| shard.streams.shortfall(ctx)));
+            all.add(self.with_context(|ctx, _| {
+                shard
+                    .streams
+                    .partitions()
+                    .shortfall(ctx, |state| state.streams().len())
+            }));
         }
         all.add(Shortfall::new(self.cluster.is_applied(&topology)));
         all
@@ -1830,16 +1909,16 @@ impl Router {
             return self.topology().others_stay()
                 && shards.any(|shard| shard.streams.streams_with_data().next().is_some());
         }
-        shards.any(|shard| self.with_context(|ctx, _| shard.streams.is_needed(ctx)))
+        shards.any(|shard| self.with_context(|ctx, _| shard.streams.partitions().is_needed(ctx)))
     }
 
     /// Calls `f` with this node's state for a partition, while holding the shard lock.
     pub fn inspect_partition<R>(
         &self,
         id: PartitionId,
-        f: impl FnOnce(&Partition<Continuation>) -> R,
+        f: impl FnOnce(&Partition<State, Continuation>) -> R,
     ) -> R {
-        f(self.shards.lock_partition(id).streams.of(id))
+        f(self.shards.lock_partition(id).streams.partitions().of(id))
     }
 
     /// Returns the IDs of all partitions in the cluster.
@@ -1858,10 +1937,7 @@ impl Router {
         read: impl FnOnce(&Served<'_>, &SenderTombstones) -> R,
     ) -> Result<R, Outcome> {
         self.with_shard(key, |shard, ctx| {
-            Ok(read(
-                &shard.streams.served_or_rejection(ctx, key)?,
-                ctx.sent,
-            ))
+            Ok(read(&shard.streams.served(ctx, key)?, ctx.sent))
         })
     }
 
@@ -1873,13 +1949,13 @@ impl Router {
         change: MessageKey,
         target: Result<MessageRecord, Outcome>,
     ) {
-        self.lock(key).streams.targets.complete(change, target);
+        self.lock(key).streams.complete_lookup(change, target);
     }
 
     // ---- Persistence ----------------------------------------------------------------------------
 
     /// Starts replaying the changes that a previous run wrote to disk.
-    pub fn replay(&self, journal: &Arc<Journal>) -> Replay {
+    pub fn replay(&self, journal: &Arc<Journal>) -> Replay<State> {
         Replay::new(journal, &self.memory.budget, self.wall_clock_at_zero())
     }
 
@@ -1894,10 +1970,14 @@ impl Router {
         for mut shard in self
             .shards
             .each()
-            .filter(|shard| shard.streams.awaits_disk())
+            .filter(|shard| shard.streams.partitions().awaits_disk())
         {
             shard.wake();
-            self.with_locked(shard, |shard, ctx| shard.streams.changes_written(ctx));
+            self.with_locked(shard, |shard, ctx| {
+                shard
+                    .streams
+                    .replicate(ctx, |partitions| partitions.changes_written(ctx))
+            });
         }
     }
 
@@ -1991,28 +2071,32 @@ impl Router {
         let access = self.config.access.load();
         let now = self.since_start();
         let has_majority = self.cluster.has_majority_in(&topology, now);
+        let cluster = ringpost_replication::Context {
+            now,
+            view: &topology.view,
+            map: &topology.map_state.map,
+            has_majority,
+            is_cut_off: !has_majority && self.cluster.is_cut_off(),
+            placement: &topology.placement,
+            owners: &topology.owners,
+            replication: &self.config.streams.replication,
+            disk: self
+                .journal
+                .as_ref()
+                .map_or(LocalDisk::Normal, JournalHandle::local_disk),
+        };
         let ctx = Context {
-            cluster: ringpost_replication::Context {
-                now,
+            chat: ringpost_chat::Context {
+                cluster,
                 unix_us: self.clock.unix_us(),
-                map: &topology.map_state.map,
-                has_majority,
-                is_cut_off: !has_majority && self.cluster.is_cut_off(),
                 sent: &self.removals.sent,
-                view: &topology.view,
-                placement: &topology.placement,
-                owners: &topology.owners,
                 config: &self.config.streams,
                 rules: &access.rules,
-                disk: self
-                    .journal
-                    .as_ref()
-                    .map_or(LocalDisk::Normal, JournalHandle::local_disk),
+                counters: &self.counters,
             },
             links: &**topology,
             settings: &self.config.node,
             access: &self.config.access,
-            counters: &self.counters,
             timings: &self.timings,
             is_stale: &|read_at| self.pause_detector.is_stale(read_at),
             backlog_of: &|owner| Arc::clone(self.load_shedder.backlog_of(&topology, owner)),
@@ -2106,8 +2190,7 @@ impl Router {
                     (Some(permit), request) => permit.send(request),
                     (None, ArchiveRequest::Lookup(lookup)) => shard
                         .streams
-                        .targets
-                        .complete(lookup.change, Err(Outcome::Busy)),
+                        .complete_lookup(lookup.change, Err(Outcome::Busy)),
                     (
                         None,
                         ArchiveRequest::Page {
@@ -2117,13 +2200,15 @@ impl Router {
                             ..
                         },
                     ) => {
-                        shard.respond(ctx, reply_to, pages::archive_answer(&page, coverage).into());
+                        let result = pages::archive_answer(&page, coverage);
+                        shard.respond(ctx, reply_to, Response::of::<ReadHistory>(result));
                     }
                 },
                 Output::WantsChunk(from, partition, priority) => {
                     locked(&self.transfers).want(from, partition, priority);
                 }
                 Output::Propose(change) => self.cluster.propose(change),
+                Output::InvalidCall(call) => self.report_invalid(&call),
                 Output::Later(job) => jobs.push(job),
             }
         }
@@ -2198,30 +2283,22 @@ impl Router {
             match effect {
                 Effect::Request(request) => self.send_request(request.map(waiter)),
                 Effect::Respond(to, response) => self.resume(to, response),
-                Effect::Step {
-                    step,
+                Effect::Execute {
+                    stream,
+                    call,
                     not_after_ms,
                     then,
-                } => {
-                    self.with_shard(&step.stream(), |shard, ctx| {
-                        shard.execute_step(ctx, step, not_after_ms, waiter(then));
-                    });
-                }
-                Effect::WriteIndexes(partition, writes) => {
-                    let writes = writes
-                        .into_iter()
-                        .map(|(write, then)| (write, waiter(then)))
-                        .collect();
-                    self.with_partition(partition, |shard, ctx| {
-                        shard.write_indexes(ctx, partition, writes);
-                    });
-                }
-                Effect::Advance(stage, results) => {
-                    self.advance_call(account, |ctx| stage.advance(ctx, results));
-                }
+                } => self.with_shard(&stream, |shard, ctx| {
+                    shard.execute_command(ctx, call, not_after_ms, waiter(then));
+                }),
+                Effect::Advance(workflow) => self.run_workflow(workflow, account),
                 Effect::ClearPending(changes) => {
-                    self.with_room(&changes[0].room, |shard, ctx| {
-                        shard.streams.clear_pending(ctx, &changes);
+                    let room = &changes[0].room;
+                    self.with_room(room, |shard, ctx| {
+                        let partition = ctx.view.partition(room.as_str());
+                        _ = shard
+                            .streams
+                            .write(ctx, partition, |tx| room_index::clear_pending(tx, &changes));
                     });
                     locked(&self.conversations).clear_in_flight(&changes);
                 }

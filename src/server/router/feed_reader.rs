@@ -4,10 +4,11 @@
 use std::sync::Arc;
 
 use ringpost_base::id::StreamKey;
+use ringpost_chat::Context;
+use ringpost_chat::Store;
 use ringpost_chat::{Consumer, FeedEvent};
 use ringpost_messaging::feed::reader::{Reader, Shards};
 use ringpost_messaging::feed::{Health, QueueConfig, Response, Settled};
-use ringpost_replication::{Context, PartitionSet};
 
 use super::continuation::Continuation;
 use super::dispatch::Router;
@@ -33,13 +34,13 @@ impl Shards for ShardSubset {
     fn with_stream<R>(
         &self,
         stream: &StreamKey,
-        work: impl FnOnce(&mut PartitionSet<Continuation>, &Context<'_>) -> R,
+        work: impl FnOnce(&mut Store<Continuation>, &Context<'_>) -> R,
     ) -> R {
         self.router
             .with_shard(stream, |shard, ctx| work(&mut shard.streams, ctx))
     }
 
-    fn for_each_shard(&self, mut look: impl FnMut(&PartitionSet<Continuation>)) {
+    fn for_each_shard(&self, mut look: impl FnMut(&Store<Continuation>)) {
         let shards = &self.router.shards;
         for index in (self.first..shards.count()).step_by(self.step) {
             look(&shards.lock(index).streams);

@@ -3,7 +3,6 @@
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use bytes::Bytes;
 use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_base::metrics::history::History;
 use ringpost_base::util::json::to_vec;
@@ -54,7 +53,7 @@ impl Inspections {
     }
 
     /// Handles an inspection request and returns the response as JSON.
-    pub(super) fn respond(&self, shards: &Shards, view: &View, inspection: Inspection) -> Bytes {
+    pub(super) fn respond(&self, shards: &Shards, view: &View, inspection: Inspection) -> String {
         let controls = self.controls.get();
         let json = match inspection {
             Inspection::Subject(subject) => to_vec(&self.subject_report(shards, view, &subject)),
@@ -78,7 +77,7 @@ impl Inspections {
                 to_vec(&(is_retry || self.is_dismissed.send(true).is_ok()))
             }
         };
-        json.into()
+        String::from_utf8(json).expect("JSON is UTF-8")
     }
 
     fn subject_report(&self, shards: &Shards, view: &View, subject: &StreamKey) -> SubjectReport {
@@ -158,7 +157,11 @@ fn session_details(view: &View, session: &Session, since: u64) -> Option<Session
 
 /// Summarizes a room, or returns `None` if this node does not serve it.
 fn room_summary(shard: &Shard, view: &View, room: &RoomName, unix_ms: u64) -> Option<RoomSummary> {
-    let (copy, _) = shard.streams.of(view.partition(room.as_str())).served()?;
+    let (copy, _) = shard
+        .streams
+        .partitions()
+        .of(view.partition(room.as_str()))
+        .served()?;
     let key = StreamKey::Room(room.clone());
     let stream = copy.stream(&key);
     let count_since = |unix_ms| stream.map_or(0, |stream| stream.count_since(unix_ms));
@@ -168,7 +171,7 @@ fn room_summary(shard: &Shard, view: &View, room: &RoomName, unix_ms: u64) -> Op
         users: shard.presence.user_count(room),
         state: RoomState {
             owner: view.me.to_string(),
-            members: copy.count_live(&key),
+            members: copy.rows().live(&key),
             stored: count_since(0),
             per_minute: count_since(unix_ms.saturating_sub(MINUTE_MS)),
             last_at: last.map(|entry| entry.message.ts_ms),

@@ -6,8 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use ringpost_base::error::Outcome;
 use ringpost_chat::Journal;
 use ringpost_cluster::ring::view::DiskState;
-use ringpost_messaging::subsystem::Response;
-use ringpost_protocol::link::ReplyBody;
+use ringpost_protocol::link::Compaction;
 use ringpost_replication::LocalDisk;
 use tokio::sync::Notify;
 
@@ -40,10 +39,7 @@ impl JournalHandle {
     }
 
     /// Requests a compaction of the data directory, or polls the one identified by `number`.
-    ///
-    /// The response carries the compaction's number. Its outcome is `Busy` while the compaction is
-    /// in progress, `Done` once it completes, and `Unreachable` if the disk has failed.
-    pub(super) fn compact(&self, number: Option<u64>) -> Response {
+    pub(super) fn compact(&self, number: Option<u64>) -> Compaction {
         let Compactions { requested, done } = &*self.compactions;
         // A number that was never issued comes from before a restart, so start a new compaction.
         let number =
@@ -60,8 +56,7 @@ impl JournalHandle {
         } else {
             Outcome::Busy
         };
-        let body = ReplyBody::Count(number);
-        Response { outcome, body }
+        Compaction { number, outcome }
     }
 
     /// Returns the disk state as it affects partitions.

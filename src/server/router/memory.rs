@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use ringpost_base::util::lock::locked;
 use ringpost_chat::{Budget, Eviction, Evictor, FeedSurvey, Millis};
 use ringpost_cluster::ring::PartitionId;
-use ringpost_protocol::link::Request;
+use ringpost_protocol::link::{Evict, Request, TrimFeed};
 
 use super::shards::Shards;
 
@@ -45,7 +45,7 @@ impl Memory {
         let mut requests = Vec::new();
         for mut survey in surveys {
             for shard in shards.each() {
-                for (partition, replica) in shard.streams.replicas() {
+                for (partition, replica) in shard.streams.partitions().replicas() {
                     survey.read(partition, replica);
                 }
             }
@@ -55,17 +55,21 @@ impl Memory {
             for (ends, for_conversations) in [(plan.through, false), (plan.conversations, true)] {
                 for (partition, offset) in ends {
                     let shard = shards.lock_partition(partition);
-                    let eviction = shard
-                        .streams
-                        .of(partition)
-                        .replica()
-                        .map(|replica| Eviction {
-                            partition,
-                            through: replica.history().position(offset),
-                            user: plan.user.clone(),
-                            for_conversations,
-                        });
-                    requests.extend(eviction.map(|eviction| (partition, Request::Evict(eviction))));
+                    let eviction =
+                        shard
+                            .streams
+                            .partitions()
+                            .of(partition)
+                            .replica()
+                            .map(|replica| Eviction {
+                                partition,
+                                through: replica.history().position(offset),
+                                user: plan.user.clone(),
+                                for_conversations,
+                            });
+                    requests.extend(
+                        eviction.map(|eviction| (partition, Request::call(Evict(eviction)))),
+                    );
                 }
             }
         }
@@ -85,7 +89,7 @@ impl Memory {
         }
         let mut survey = FeedSurvey::default();
         for shard in shards.each() {
-            for (partition, replica) in shard.streams.replicas() {
+            for (partition, replica) in shard.streams.partitions().replicas() {
                 survey.read(partition, replica);
             }
         }
@@ -95,7 +99,7 @@ impl Memory {
         survey
             .finish(bytes_max)
             .into_iter()
-            .map(|trim| (trim.partition, Request::TrimFeed(trim)))
+            .map(|trim| (trim.partition, Request::call(TrimFeed(trim))))
             .collect()
     }
 }

@@ -12,7 +12,7 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
 use ringpost_messaging::subsystem::Links as _;
-use ringpost_protocol::link::ReplyBody;
+use ringpost_protocol::link::{GetOwners, ReplyBody};
 use ringpost_replication::OwnerTable;
 use tokio::sync::oneshot::Receiver;
 use tokio::sync::oneshot::error::TryRecvError;
@@ -58,7 +58,8 @@ impl OwnerSync {
             return None;
         }
         *pending = None;
-        if let Some(Ok((_, ReplyBody::Owners(table)))) = response
+        if let Some(Ok((_, body))) = response
+            && let Some(table) = body.decode::<GetOwners>()
             && table.version > current
         {
             return Some(SyncStep::RouteBy(Some(table.into())));

@@ -23,11 +23,14 @@ use std::time::Duration;
 use ringpost_base::config::millis;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::StreamKey;
-use ringpost_chat::{Key, PartitionLog, SearchStep, SenderTombstone, SenderTombstones, Version};
+use ringpost_chat::Store;
+use ringpost_chat::features::erasure;
+use ringpost_chat::features::erasure::TombstoneScope;
+use ringpost_chat::{Key, SearchStep, SenderTombstone, SenderTombstones, Version};
+use ringpost_chat::{Mode, Transaction};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_messaging::subsystem::{Caller, Context, Response};
-use ringpost_protocol::link::{Remove, ReplyBody, Request};
-use ringpost_replication::{PartitionSet, TombstoneScope};
+use ringpost_protocol::link::{Remove, RemoveMessages, Removed, Request};
 
 use super::continuation::Continuation;
 use super::observer::Observer;
@@ -65,21 +68,31 @@ pub(super) struct StreamRemoval<'a> {
 
 impl StreamRemoval<'_> {
     /// Writes the tombstone, unless the request's wall-clock deadline has passed.
-    pub fn apply(self, ctx: &Context<'_>, streams: &mut PartitionSet<Continuation>) -> Outcome {
+    pub fn apply(self, ctx: &Context<'_>, streams: &mut Store<Continuation>) -> Outcome {
         // The tombstone's version is derived from this same clock reading.
         if ctx.unix_ms() > self.not_after_ms {
             ctx.counters.removals_late.inc();
             return Outcome::Busy;
         }
-        let waiter = |messages, version| {
-            let part = self.root.another(messages, version);
-            ReplyTo::Caller(Caller::new(|committed: Response| {
-                part.settle(committed.outcome);
-            }))
-            .into()
+        let remove = |tx: &mut Transaction<'_>| {
+            erasure::remove_messages(tx, self.stream, self.key, self.scope)
         };
-        let removed = streams.remove(ctx, self.stream, self.key, self.scope, waiter);
-        removed.err().unwrap_or(Outcome::Done)
+        let mut outcome = Outcome::Done;
+        let waiter = |result| match result {
+            Ok((messages, version)) => {
+                let part = self.root.another(messages, version);
+                ReplyTo::Caller(Caller::new(|committed: Response| {
+                    part.settle(committed.outcome)
+                }))
+                .into()
+            }
+            Err(failure) => {
+                outcome = failure;
+                Continuation::DISCARD
+            }
+        };
+        streams.transact(ctx, ctx.partition(self.stream), Mode::Write, remove, waiter);
+        outcome
     }
 }
 
@@ -99,8 +112,10 @@ impl Removals {
         &self,
         shards: &Shards,
         topology: &Topology,
-        remove: Remove,
-        not_after_ms: u64,
+        RemoveMessages {
+            remove,
+            not_after_ms,
+        }: RemoveMessages,
         reply_to: ReplyTo,
         apply: impl Fn(StreamRemoval<'_>) -> Outcome,
     ) {
@@ -167,10 +182,11 @@ impl Removals {
             let shard = shards.lock_partition(partition);
             let sent = shard
                 .streams
+                .partitions()
                 .of(partition)
                 .replica()
                 .into_iter()
-                .flat_map(PartitionLog::sent);
+                .flat_map(|replica| replica.sent());
             let from_sender = sent
                 .filter(|(_, from, version)| *from == mark.sender.as_str() && *version <= newest);
             from_sender.map(|(stream, ..)| stream.clone()).collect()
@@ -276,19 +292,18 @@ struct RemovalState {
 
 impl Drop for RemovalState {
     fn drop(&mut self) {
-        // Report the count even after a failure, because a retry will not find these messages
-        // again.
-        let body = ReplyBody::Removed {
-            messages: *self.removed.get_mut(),
-            next: *self.next.get_mut(),
-            version: Version(*self.version.get_mut()),
-        };
         let outcome = match *self.unsettled.get_mut() {
             0 => self.failure.take().unwrap_or(Outcome::Done),
             _ => Outcome::Unknown,
         };
+        let removed = Removed {
+            outcome,
+            messages: *self.removed.get_mut(),
+            next: *self.next.get_mut(),
+            version: Version(*self.version.get_mut()),
+        };
         if let Some(reply_to) = self.reply_to.take() {
-            reply_to.respond(Response { outcome, body });
+            reply_to.respond(Response::of::<RemoveMessages>(Ok(removed)));
         }
     }
 }

@@ -4,10 +4,20 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use futures_util::task::AtomicWaker;
+use ringpost_base::error::Outcome;
+use ringpost_base::rpc::{Call, DecodeError, Rpc};
 use ringpost_base::util::lock::locked;
 use ringpost_messaging::limits::cpu::CpuCounter;
 use ringpost_messaging::subsystem::{Caller, Response};
 use ringpost_protocol::link::Reply;
+
+/// Decodes a call to `R`, and returns the response that `handler` produces for it.
+pub(super) fn respond_to<R: Rpc>(
+    call: &Call,
+    handler: impl FnOnce(R) -> Result<R::Reply, Outcome>,
+) -> Result<Response, DecodeError> {
+    call.decode().map(handler).map(Response::of::<R>)
+}
 
 /// A recipient of a response outside the router. It is safe to reply while holding any lock.
 #[derive(Debug)]

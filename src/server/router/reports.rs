@@ -14,18 +14,11 @@ use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::map::Stamp;
 use ringpost_cluster::ring::Digest;
-use ringpost_protocol::link::Routing;
+use ringpost_protocol::link::{Routing, UnderReplicated};
 use ringpost_replication::Registered;
 
 /// Interval between reports while the count is unchanged.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
-
-/// A node's under-replicated stream count, and the ring it applies to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct UnderReplicated {
-    pub streams: u64,
-    pub ring: Digest,
-}
 
 /// The latest reports from each node.
 #[derive(Debug, Default)]

@@ -25,15 +25,18 @@
 //!   that holds the caller's waiter.
 //! - A partition is *opened* when this node starts serving it as its owner.
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ringpost_base::config::WebhookEvent;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
+use ringpost_base::rpc::{Call, DecodeError, Rpc};
 use ringpost_base::util::span;
-use ringpost_chat::{Consumer, Coverage, Offset, Process, SenderTombstone};
+use ringpost_chat::features::{backup, read_positions};
+use ringpost_chat::{ArchivePage, Event, Mode, Skipped, State, Transaction};
+use ringpost_chat::{Consumer, Eviction, Offset, Process, SenderTombstone};
+use ringpost_chat::{ReplicaMessage, Store};
 use ringpost_cluster::map::EntryChange;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_messaging::conversations::owner::{self, Propagation};
@@ -42,7 +45,7 @@ use ringpost_messaging::delivery::rooms::{self, NewConversation};
 use ringpost_messaging::delivery::transients::{self, Recipients};
 use ringpost_messaging::delivery::{
     CatchUpBudget, Inboxes, MemberListeners, MemberSessions, Rooms, Subscribers, Transients,
-    inboxes, pages, subscribers,
+    inboxes, subscribers,
 };
 use ringpost_messaging::feed::{InboxWatch, Payload};
 use ringpost_messaging::limits::cpu::CpuCounter;
@@ -52,15 +55,19 @@ use ringpost_messaging::sending::{self, Receipts, Sending};
 use ringpost_messaging::subsystem::{
     Context, Effects, PeerRequest, Response, SessionHandle, SubscriptionCount, Subscriptions,
 };
+use ringpost_protocol::api::user::GetUser;
 use ringpost_protocol::client::presence::{ClientEntry, Profile};
 use ringpost_protocol::client::{JoinRoom, Shared, TransientMessages};
-use ringpost_protocol::link::conversations::{IndexWrite, Step};
-use ringpost_protocol::link::{Append, Contents, Envelope, PeerId, PeerQuery, ReplyBody, Request};
-use ringpost_replication::{ChunkPriority, PartitionSet, Registered, ReplicaMessage};
+use ringpost_protocol::link::{
+    Announcement, Append, Contents, Envelope, ListAnnouncedUsers, ListClients, ListUsers, PeerId,
+    ReplaceSession, ReplyBody, Request, Watch,
+};
+use ringpost_replication::{ChunkPriority, Registered};
 
 use super::archive::ArchiveRequest;
 use super::continuation::{Continuation, ShardWaiter, Waiter};
 use super::join::JoinTicket;
+use super::replies::respond_to;
 use super::senders::{Path, Sender};
 use super::session::Session;
 use crate::runtime::clock::NodeClock;
@@ -71,7 +78,7 @@ pub(crate) struct Shard {
     index: usize,
     me: PeerId,
     clock: NodeClock,
-    pub streams: PartitionSet<Continuation>,
+    pub streams: Store<Continuation>,
     pub(super) sending: Sending<Sender>,
     pub(super) subscribers: Subscribers<Continuation>,
     pub(super) inboxes: Inboxes<Session>,
@@ -79,7 +86,6 @@ pub(crate) struct Shard {
     member_sessions: MemberSessions<Session, Continuation>,
     transients: Transients<Continuation>,
     pub(super) presence: Presence<Session>,
-    conversations: owner::Owner<Continuation>,
     pub(super) user_budgets: UserBudgets,
     /// Sender tombstones that this shard's partitions added to the node's index. The next tick
     /// broadcasts them.
@@ -138,6 +144,8 @@ pub(super) enum Output {
     WantsChunk(Process, PartitionId, ChunkPriority),
     /// A proposed change to the partition map.
     Propose(EntryChange),
+    /// A peer sent a call that is unknown or invalid.
+    InvalidCall(Call),
     /// Work that needs a different lock.
     Later(Job),
 }
@@ -171,7 +179,7 @@ impl Shard {
         index: usize,
         me: PeerId,
         clock: NodeClock,
-        streams: PartitionSet<Continuation>,
+        streams: Store<Continuation>,
         fan_out_work: usize,
         catch_up_budget: &Arc<CatchUpBudget>,
         member_listeners: &Arc<MemberListeners>,
@@ -189,7 +197,6 @@ impl Shard {
             member_sessions: MemberSessions::new(Arc::clone(member_listeners)),
             transients: Transients::default(),
             presence: Presence::default(),
-            conversations: owner::Owner::default(),
             user_budgets: UserBudgets::default(),
             new_sent_marks: Vec::new(),
             timed_append: None,
@@ -247,17 +254,11 @@ impl Shard {
                     StreamKey::Room(room) => self.rooms.handle_delivery(ctx, room, &delivery),
                 };
             }
-            Request::Ack(user, position) => streams.ack(ctx, &StreamKey::Inbox(user), position),
-            Request::Replace(user, session) => {
-                self.inboxes.replace(&StreamKey::Inbox(user), session);
-            }
-            Request::Announce(announcement) => {
-                return self.member_sessions.handle_announcement(
-                    ctx,
-                    &self.inboxes,
-                    &announcement,
-                    then,
-                );
+            Request::Ack(user, position) => {
+                let partition = ctx.view.partition(user.as_str());
+                _ = streams.write(ctx, partition, |tx| {
+                    read_positions::acknowledge(tx, &user, position)
+                });
             }
             Request::Members {
                 room,
@@ -274,44 +275,26 @@ impl Shard {
                 );
             }
             Request::Clients(changes) => self.presence.handle_client_changes(ctx, node, changes),
-            Request::Watch { key, ends } => {
-                response = self
-                    .presence
-                    .handle_watch(ctx, &self.subscribers, node, &key, ends);
-            }
             Request::Presence { key, count, who } => {
                 self.presence
                     .handle_presence(ctx, &key, count, who.as_ref());
             }
-            Request::Query(query) => return self.handle_query(ctx, query, then),
-            Request::Evict(eviction) => {
-                let knows_readers = ctx.owners.is_ready(eviction.partition);
-                streams.evict(ctx, &eviction, |room| {
-                    knows_readers && self.subscribers.is_deserted(room)
-                });
-            }
-            Request::TrimFeed(trim) => streams.trim_feed(ctx, &trim),
+            Request::Call(call) => return self.serve_call(ctx, node, call, then),
             Request::Save(cursor) => {
-                // A backup normally reads a partition that we are serving. If the partition is
-                // waiting for absent nodes or a quorum, we may hold its last replica, so we let the
-                // backup read it anyway.
-                let saved = if ctx.is_waiting(cursor.partition) {
-                    streams.save_unserved(ctx, &cursor)
-                } else {
-                    streams.save(ctx, &cursor)
-                };
-                response = saved.map(|part| ReplyBody::Saved(Box::new(part))).into();
+                let part = streams.save(ctx, &cursor);
+                response = part.map(|part| ReplyBody::Saved(Box::new(part))).into();
             }
             Request::Restore(partition, saved) => {
-                if let Some(first) = saved
-                    .first()
-                    .filter(|first| ctx.partition(&first.stream) == partition)
-                {
-                    streams.skip_archived_offsets(ctx, &first.stream);
-                }
-                let waiter =
-                    |skipped| in_shard(self.index, ShardWaiter::Restore(Box::new((skipped, then))));
-                return streams.restore(ctx, partition, saved, waiter);
+                let restore = |tx: &mut Transaction<'_>| {
+                    let mut skipped = Skipped::default();
+                    backup::restore(tx, partition, saved, &mut skipped).map(|()| skipped)
+                };
+                let waiter = |skipped: Result<_, _>| {
+                    let waiter =
+                        ShardWaiter::Restore(Box::new((skipped.unwrap_or_default(), then)));
+                    in_shard(self.index, waiter)
+                };
+                return streams.transact(ctx, partition, Mode::Merge, restore, waiter);
             }
             other => unreachable!("the router handles this request: {other:?}"),
         }
@@ -341,7 +324,9 @@ impl Shard {
                 .replication
                 .record(ctx.now.saturating_sub(timed.sent_at));
         }
-        self.streams.receive(ctx, from, partition, messages);
+        self.streams.replicate(ctx, |partitions| {
+            partitions.receive(ctx, from, partition, messages)
+        });
     }
 
     /// Passes a response to the subsystem that is waiting for it.
@@ -358,7 +343,7 @@ impl Shard {
             ShardWaiter::Rooms(awaited) => self.rooms.resume(ctx, awaited, response),
             ShardWaiter::MemberSessions(awaited) => {
                 self.member_sessions
-                    .resume(ctx, &self.inboxes, awaited, response.body);
+                    .resume(ctx, &self.inboxes, awaited, response);
             }
             ShardWaiter::Transients(copy) => self.transients.resume(ctx, &copy, response.outcome),
             ShardWaiter::Unconfirmed(room) => {
@@ -366,14 +351,10 @@ impl Shard {
                 transients.release(ctx, recipients, room, response.outcome);
             }
             ShardWaiter::Presence(awaited) => self.presence.resume(ctx, awaited, &response),
-            ShardWaiter::Steps(awaited) => {
-                self.conversations
-                    .resume(ctx, &self.streams, *awaited, &response);
+            ShardWaiter::Command(pending) => {
+                let next = owner::resume(ctx, &mut self.streams, *pending, &response);
+                self.finish_command(ctx, next);
             }
-            ShardWaiter::Query(query) => match (*query, response.outcome) {
-                ((query, then), Outcome::Done) => self.serve_query(ctx, query, then),
-                ((_, then), failure) => self.respond(ctx, then, failure.into()),
-            },
             ShardWaiter::Append(append) => {
                 let (watch, then) = *append;
                 let events = watch.events(&response.body);
@@ -449,118 +430,94 @@ impl Shard {
         sending::append(ctx, &mut self.streams, append, then);
     }
 
-    /// Serves a query, first confirming ownership if it reads stored data.
-    ///
-    /// Another node may have taken over the partition without our knowledge, leaving our data
-    /// stale. We therefore ask the replicas whether we are still the owner, and `resume` serves the
-    /// query once they agree.
-    fn handle_query(&mut self, ctx: &Context<'_>, query: PeerQuery, then: Continuation) {
-        let key = match &query {
-            PeerQuery::History { key, .. } => key.clone(),
-            PeerQuery::Membership { room, .. } => StreamKey::Room(room.clone()),
-            PeerQuery::IndexNames { user, .. } => user.into(),
-            _ => return self.serve_query(ctx, query, then),
-        };
-        let account = then.account.clone();
-        let waiter = in_shard(self.index, ShardWaiter::Query(Box::new((query, then))));
-        self.streams.confirm(ctx, &key, waiter.charged_to(account));
-    }
+    // ---- RPCs -----------------------------------------------------------------------------------
 
-    fn serve_query(&mut self, ctx: &Context<'_>, query: PeerQuery, then: Continuation) {
-        let streams = &self.streams;
+    /// Dispatches a call about one of this shard's streams. The router serves all other calls.
+    fn serve_call(&mut self, ctx: &Context<'_>, from: &NodeId, call: Call, then: Continuation) {
+        let Some(stream) = &call.stream else {
+            return self.finish_call(ctx, call, then, Err(DecodeError));
+        };
         // A new owner must not report a user as offline until all nodes have registered their
         // sessions.
-        let check_owner =
-            |key: &StreamKey| ctx.may_serve(key).then_some(()).ok_or(Outcome::NotOwner);
-        let result = match query {
-            PeerQuery::History {
-                key,
-                at,
-                latest: count @ 1..,
-                reads_archive: true,
-                around,
-                reader,
-            } if ctx.config.feed.filter.serves(Consumer::Archive) => {
-                let wanted = pages::HistoryQuery {
-                    at,
-                    around,
-                    latest: count,
-                };
-                // Start with the messages in memory, and involve the archive only if they do not
-                // cover the whole page.
-                match pages::begin_archive_page(ctx, streams, &key, wanted, reader.as_deref()) {
-                    Ok(ControlFlow::Continue((page, Coverage::Complete))) => {
-                        pages::archive_answer(&page, Coverage::Complete)
-                    }
-                    Ok(ControlFlow::Continue((page, coverage))) => {
-                        return self.outputs.push(Output::Archive(ArchiveRequest::Page {
-                            page,
-                            coverage,
-                            user: reader.map(|reader| reader.user),
-                            reply_to: then,
-                        }));
-                    }
-                    Ok(ControlFlow::Break(check)) => Ok(check),
-                    Err(outcome) => Err(outcome),
-                }
-            }
-            PeerQuery::History {
-                key,
-                at,
-                latest,
-                around,
-                reader,
-                ..
-            } => {
-                let wanted = pages::HistoryQuery { at, around, latest };
-                pages::read(ctx, streams, &key, wanted, reader.as_deref())
-            }
-            PeerQuery::Membership {
-                room,
-                user,
-                not_before,
-            } => pages::check_member(ctx, streams, &room, &user, not_before),
-            PeerQuery::IndexNames { user, after } => {
-                pages::index_names(ctx, streams, &user, after.as_ref())
-            }
-            PeerQuery::Sessions(user) => {
-                let (inbox, is_open) = (StreamKey::Inbox(user), |inbox: &StreamKey, id| {
-                    self.inboxes.is_open(inbox, id)
-                });
-                check_owner(&inbox).map(|()| {
-                    ReplyBody::Sessions(self.subscribers.user_report(ctx, streams, &inbox, is_open))
+        let check_owner = || ctx.may_serve(stream).then_some(()).ok_or(Outcome::NotOwner);
+        let result = match &*call.name {
+            // Another node may have taken over the partition without our knowledge, leaving our
+            // data stale. We therefore ask the replicas whether we are still the owner, and
+            // `resume` serves the read once they agree.
+            GetUser::NAME => respond_to(&call, |_: GetUser| {
+                let is_open = |inbox: &StreamKey, id| self.inboxes.is_open(inbox, id);
+                check_owner().map(|()| {
+                    self.subscribers
+                        .user_report(ctx, &self.streams, stream, is_open)
                 })
-            }
-            PeerQuery::Roster { room, after, max } => check_owner(&StreamKey::Room(room.clone()))
-                .map(|()| ReplyBody::Roster(self.presence.users(&room, after.as_ref(), max))),
-            PeerQuery::AnnouncedUsers(room) => check_owner(&StreamKey::Room(room.clone()))
-                .map(|()| ReplyBody::Roster(self.presence.announced_users(&room))),
-            PeerQuery::Clients { key, bytes_max } => {
-                let clients = match &key {
+            }),
+            ListUsers::NAME => respond_to(&call, |ListUsers { room, after, max }| {
+                check_owner().map(|()| self.presence.users(&room, after.as_ref(), max))
+            }),
+            ListAnnouncedUsers::NAME => respond_to(&call, |ListAnnouncedUsers(room)| {
+                check_owner().map(|()| self.presence.announced_users(&room))
+            }),
+            ListClients::NAME => respond_to(&call, |ListClients { key, bytes_max }| {
+                let list = match &key {
                     StreamKey::Room(room) => {
-                        check_owner(&key).map(|()| self.presence.clients(room, bytes_max))
+                        check_owner().map(|()| self.presence.clients(room, bytes_max))?
                     }
-                    StreamKey::Inbox(_) => Ok(self.inboxes.clients(&key, bytes_max)),
+                    StreamKey::Inbox(_) => self.inboxes.clients(&key, bytes_max),
                 };
-                if clients
-                    .as_ref()
-                    .is_ok_and(|list| bytes_max > 0 && list.clients > list.entries.len() as u64)
-                {
+                if bytes_max > 0 && list.clients > list.entries.len() as u64 {
                     ctx.counters.client_lists_cut.inc();
                 }
-                clients.map(ReplyBody::Clients)
-            }
-            PeerQuery::Online(_)
-            | PeerQuery::Node
-            | PeerQuery::Owners
-            | PeerQuery::Rooms { .. } => {
-                unreachable!("the router serves queries that span shards")
-            }
+                Ok(list)
+            }),
+            Watch::NAME => respond_to(&call, |watch: Watch| {
+                self.presence
+                    .handle_watch(ctx, &self.subscribers, from, &watch)
+            }),
+            ReplaceSession::NAME => respond_to(&call, |ReplaceSession { session, .. }| {
+                self.inboxes.replace(stream, session);
+                Ok(())
+            }),
+            Announcement::NAME => match call.decode() {
+                Ok(announcement) => {
+                    return self.member_sessions.handle_announcement(
+                        ctx,
+                        &self.inboxes,
+                        &announcement,
+                        then,
+                    );
+                }
+                Err(error) => Err(error),
+            },
+            // Only a batch has a deadline, so a `Mode::Write` command is rejected here as late.
+            _ => return self.start_command(ctx, call, 0, then),
         };
-        self.respond(ctx, then, result.into());
+        self.finish_call(ctx, call, then, result);
+    }
+
+    fn finish_call(
+        &mut self,
+        ctx: &Context<'_>,
+        call: Call,
+        then: Continuation,
+        result: Result<Response, DecodeError>,
+    ) {
+        let response = result.unwrap_or_else(|DecodeError| {
+            self.outputs.push(Output::InvalidCall(call));
+            Outcome::Unreachable.into()
+        });
+        self.respond(ctx, then, response);
     }
 
     // ---- Operations that span subsystems --------------------------------------------------------
+
+    /// Evicts history on behalf of a replica that is low on memory.
+    pub(super) fn evict(&mut self, ctx: &Context<'_>, eviction: &Eviction) {
+        let knows_readers = ctx.owners.is_ready(eviction.partition);
+        let is_deserted = |room: &StreamKey| knows_readers && self.subscribers.is_deserted(room);
+        _ = self.streams.write(ctx, eviction.partition, |tx| {
+            eviction.apply(tx, is_deserted)
+        });
+    }
 
     /// Joins a session to a room.
     pub(super) fn join(&mut self, ctx: &Context<'_>, join: JoinRoom, ticket: JoinTicket) {
@@ -608,41 +565,44 @@ impl Shard {
             .resume_local(ctx, &mut self.streams, &StreamKey::Room(room));
     }
 
-    /// Executes one step of a conversation operation. See [`owner::Owner::execute_step`].
-    pub(super) fn execute_step(
+    /// Executes a command from a batch. See [`owner::start`].
+    pub(super) fn execute_command(
         &mut self,
         ctx: &Context<'_>,
-        step: Step,
+        call: Call,
         not_after_ms: u64,
         then: Continuation,
     ) {
-        let index = self.index;
-        let account = then.account.clone();
-        self.charge(account.clone(), |shard| {
-            let waiter = |awaited| {
-                in_shard(index, ShardWaiter::Steps(Box::new(awaited))).charged_to(account.clone())
-            };
-            shard.conversations.execute_step(
-                ctx,
-                &mut shard.streams,
-                step,
-                not_after_ms,
-                then,
-                waiter,
-            );
+        self.charge(then.account.clone(), |shard| {
+            shard.start_command(ctx, call, not_after_ms, then)
         });
     }
 
-    /// See [`owner::Owner::write_indexes`].
-    pub(super) fn write_indexes(
+    fn start_command(
         &mut self,
         ctx: &Context<'_>,
-        partition: PartitionId,
-        writes: Vec<(IndexWrite, Continuation)>,
+        call: Call,
+        not_after_ms: u64,
+        then: Continuation,
     ) {
-        let waiter = |awaited| in_shard(self.index, ShardWaiter::Steps(Box::new(awaited)));
-        self.conversations
-            .write_indexes(ctx, &mut self.streams, partition, writes, waiter);
+        let Some(handler) = ringpost_messaging::command(&call.name) else {
+            return self.finish_call(ctx, call, then, Err(DecodeError));
+        };
+        let account = then.account.clone();
+        let waiter = |pending| {
+            in_shard(self.index, ShardWaiter::Command(Box::new(pending))).charged_to(account)
+        };
+        if let Err(then) = owner::start(
+            ctx,
+            &mut self.streams,
+            handler,
+            call,
+            not_after_ms,
+            then,
+            waiter,
+        ) {
+            self.respond(ctx, then, Outcome::Busy.into());
+        }
     }
 
     /// Handles a new connection from a peer, which will resend all its registrations.
@@ -663,7 +623,8 @@ impl Shard {
     pub(super) fn resume_replication(&mut self, ctx: &Context<'_>, peer: Process) {
         // The sampled operation may never be acknowledged.
         self.timed_append = None;
-        self.streams.connected(ctx, peer);
+        self.streams
+            .replicate(ctx, |partitions| partitions.connected(ctx, peer));
     }
 
     /// Runs periodic work.
@@ -689,12 +650,13 @@ impl Shard {
                     false,
                 );
             }
-            self.streams.update(ctx, true);
+            self.streams
+                .replicate(ctx, |partitions| partitions.update(ctx, true));
         } else {
             self.streams.tick(ctx);
         }
         // If partitions may have moved, register our readers with their new owners.
-        let owners_changed = std::mem::take(&mut self.streams.has_moved) || has_new_view;
+        let owners_changed = self.streams.take_moved() || has_new_view;
         if owners_changed {
             self.inboxes.follow_owners(ctx);
             self.rooms.follow_owners(ctx);
@@ -702,7 +664,8 @@ impl Shard {
             self.drain_effects(ctx);
         }
         // Tick the reader side, after restarting the readers of newly opened partitions.
-        self.streams.note_readers(ctx, registered);
+        self.streams
+            .replicate(ctx, |partitions| partitions.note_readers(ctx, registered));
         let has_changes = self.serve_opened(ctx) || owners_changed;
         self.inboxes.tick(ctx, has_changes);
         self.rooms.tick(ctx, has_changes);
@@ -718,19 +681,18 @@ impl Shard {
         self.presence.tick(ctx, &self.subscribers, changed_users);
         self.drain_effects(ctx);
         self.rooms.retry_listeners(ctx);
-        self.conversations.tick(ctx);
         self.user_budgets.expire(ctx.now);
     }
 
     /// Makes readers register again with the partitions that this node has started serving. Returns
     /// whether there were any such partitions.
     fn serve_opened(&mut self, ctx: &Context<'_>) -> bool {
-        let opened = std::mem::take(&mut self.streams.opened);
+        let opened = self.streams.take_opened();
         if opened.is_empty() {
             return false;
         }
         let with_loss = opened.iter().map(|&partition| {
-            let copy = self.streams.of(partition).replica();
+            let copy = self.streams.partitions().of(partition).replica();
             (
                 partition,
                 copy.is_some_and(|copy| copy.history().follows_loss()),
@@ -750,10 +712,7 @@ impl Shard {
     /// Returns `true` if any pending work depends on ticks for retries. A busy shard never goes
     /// idle, however long the work takes.
     pub(super) fn is_busy(&self, now: Duration) -> bool {
-        !(self.streams.is_settled()
-            && !self
-                .streams
-                .has_due_timers(ringpost_base::config::millis(now))
+        !(self.streams.is_idle(ringpost_base::config::millis(now))
             && self.sending.is_idle()
             && self.subscribers.is_idle()
             && self.rooms.is_idle()
@@ -814,8 +773,8 @@ impl Shard {
             self.on_presence_effect(ctx, effect);
         } else if let Some(effect) = self.transients.next_effect() {
             self.on_transient_effect(ctx, effect);
-        } else if let Some(effect) = self.conversations.next_effect() {
-            self.on_conversation_effect(ctx, effect);
+        } else if let Some(event) = self.streams.next_event() {
+            self.on_chat_event(event);
         } else {
             return false;
         }
@@ -855,12 +814,12 @@ impl Shard {
         use rooms::Effect;
         match effect {
             Effect::Request(request) => self.request(ctx, request.map(ShardWaiter::Rooms)),
-            Effect::Read(query, awaited) => {
-                self.serve_query(
-                    ctx,
-                    query,
-                    in_shard(self.index, ShardWaiter::Rooms(awaited)),
-                );
+            Effect::Read(call, awaited) => {
+                let then = in_shard(self.index, ShardWaiter::Rooms(awaited));
+                let handler =
+                    ringpost_messaging::command(&call.name).expect("the call is a command");
+                let next = owner::query_unconfirmed(ctx, &mut self.streams, &handler, &call, then);
+                self.finish_command(ctx, next);
             }
             Effect::Respond(to, response) => self.respond(ctx, to, response),
             Effect::MembershipApplied(to) => self.defer(Job::Resume(to, Outcome::Done.into())),
@@ -902,7 +861,7 @@ impl Shard {
             Effect::Request(request) => self.request(ctx, request.map(ShardWaiter::Transients)),
             Effect::Confirm(room) => {
                 let waiter = in_shard(self.index, ShardWaiter::Unconfirmed(room.clone()));
-                self.streams.confirm(ctx, &room, waiter);
+                self.streams.confirm(ctx, ctx.partition(&room), waiter);
             }
             Effect::Reroute(envelope, sender) => self.defer(Job::Route(envelope, sender)),
             Effect::Respond(to, outcome) => self.respond(ctx, to, outcome.into()),
@@ -915,24 +874,60 @@ impl Shard {
         }
     }
 
-    fn on_conversation_effect(&mut self, ctx: &Context<'_>, effect: owner::Effect<Continuation>) {
-        use owner::Effect;
-        match effect {
-            Effect::Respond(to, response) => self.respond(ctx, to, response),
-            Effect::Propagate(changes) => self.defer(Job::Propagate(Box::new(changes))),
-            Effect::Announce(announcement, then) => {
-                self.subscribers.announce(ctx, &announcement, then);
+    fn finish_command(&mut self, ctx: &Context<'_>, next: owner::Next<Continuation>) {
+        use owner::Next;
+        match next {
+            Next::Respond(to, response) => self.respond(ctx, to, response),
+            Next::Propagate(changes) => self.defer(Job::Propagate(Box::new(changes))),
+            Next::Announce(announcement, then) => {
+                self.subscribers.announce(ctx, &announcement, then)
             }
+            Next::ReadArchive(query, reply_to) => match self.streams.served(ctx, &query.stream) {
+                Ok(served) => {
+                    let user = query.user.clone();
+                    let mut page = Box::new(ArchivePage::new(*query, &served));
+                    let coverage = page.read_stream(&served);
+                    self.outputs.push(Output::Archive(ArchiveRequest::Page {
+                        page,
+                        coverage,
+                        user,
+                        reply_to,
+                    }));
+                }
+                Err(outcome) => self.respond(ctx, reply_to, outcome.into()),
+            },
+        }
+    }
+
+    fn on_chat_event(&mut self, event: Event) {
+        match event {
+            Event::Delivered { sender, id, reader } => {
+                let notice = Contents::Delivered {
+                    id: id.into(),
+                    user: reader,
+                };
+                self.defer(Job::Route(
+                    Envelope::new(StreamKey::Inbox(sender), notice),
+                    None,
+                ));
+            }
+            Event::SenderTombstones(mut marks) => self.new_sent_marks.append(&mut marks),
+            Event::EventsDropped(consumer, stream, count) => self
+                .outputs
+                .push(Output::EventsDropped(consumer, stream, count)),
+            Event::LookUp(lookup) => self
+                .outputs
+                .push(Output::Archive(ArchiveRequest::Lookup(lookup))),
+            Event::InvalidCall(call) => self.outputs.push(Output::InvalidCall(call)),
         }
     }
 
     fn on_stream_effect(
         &mut self,
         ctx: &Context<'_>,
-        effect: ringpost_replication::Effect<Continuation>,
+        effect: ringpost_replication::Effect<State, Continuation>,
     ) {
         use ringpost_replication::Effect;
-        let counters = ctx.counters;
         match effect {
             Effect::Send(to, partition, message) => {
                 self.send_to_replica(ctx, to, partition, message);
@@ -952,36 +947,12 @@ impl Shard {
                 self.respond(ctx, to, Response { outcome, body });
             }
             Effect::Committed(key) => self.subscribers.deliver(ctx, &mut self.streams, &key),
-            Effect::Read(sender, id, by) => {
-                if let StreamKey::Inbox(user) = by {
-                    let notice = Contents::Delivered {
-                        id: id.into(),
-                        user,
-                    };
-                    self.defer(Job::Route(
-                        Envelope::new(StreamKey::Inbox(sender), notice),
-                        None,
-                    ));
-                }
-            }
             Effect::WantsChunk(from, partition, priority) => self
                 .outputs
                 .push(Output::WantsChunk(from, partition, priority)),
             Effect::Propose(change) => self.outputs.push(Output::Propose(change)),
-            Effect::EventsDropped(consumer, stream, count) => {
-                self.outputs
-                    .push(Output::EventsDropped(consumer, stream, count));
-            }
-            Effect::LookUp(lookup) => self
-                .outputs
-                .push(Output::Archive(ArchiveRequest::Lookup(lookup))),
-            Effect::SenderTombstones(mut marks) => self.new_sent_marks.append(&mut marks),
-            Effect::Expired(count) => counters.expired.inc_by(count as u64),
-            Effect::Evicted(count) => counters.history_evicted.inc_by(count as u64),
-            Effect::Displaced(count) => counters.unread_dropped.inc_by(count as u64),
-            Effect::TimedOut(count) => counters.open_messages_cancelled.inc_by(count as u64),
             Effect::Unresponsive(partition, process) => {
-                counters.holders_passed_over.inc();
+                ctx.counters.holders_passed_over.inc();
                 let replica = ctx.placement.member(ctx.view, process);
                 let _span = span::partition(ctx.me(), partition.0).entered();
                 tracing::debug!(replica = ?replica.map(|member| &member.id),

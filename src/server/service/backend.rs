@@ -15,19 +15,23 @@ use futures_util::future::{join_all, try_join_all};
 use ringpost_base::config::millis;
 use ringpost_base::error::{ErrorCode, Outcome, Rejection};
 use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
+use ringpost_base::rpc::{Rpc, SafeInteger};
 use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::{Key, MessageKey, SenderTombstone, Version};
+use ringpost_messaging::delivery::pages::ReadHistory;
 use ringpost_messaging::limits::overload;
 use ringpost_messaging::presence::Query;
 use ringpost_messaging::subsystem::Caller;
-use ringpost_protocol::api::sessions::{ListedRoom, NamePattern, NodeReport, SessionCommand};
-use ringpost_protocol::api::user::{IdempotencyKey, Removal, UserReport};
+use ringpost_protocol::api::sessions::{
+    GetNodeReport, ListRooms, ListedRoom, NamePattern, NodeReport, SessionCommand,
+};
+use ringpost_protocol::api::user::{GetUser, IdempotencyKey, Removal, UserReport};
 use ringpost_protocol::client::checked_around;
 use ringpost_protocol::client::presence::{Clients, LIST_BYTES_MAX};
 use ringpost_protocol::client::room::RosterPage;
 use ringpost_protocol::client::{Messages, Page, SendRequest};
 use ringpost_protocol::inspect::Observation;
-use ringpost_protocol::link::{PeerQuery, Remove, ReplyBody, Request};
+use ringpost_protocol::link::{Compact, ListUsers, ReadClock, Remove, RemoveMessages, Removed};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::router::{BackendReceipt, DELAY_MAX, PendingReceipt, Router};
@@ -204,11 +208,7 @@ impl BackendService {
 
     /// Returns a user's sessions and inbox state, according to the user's owner.
     pub async fn user(&self, user: &UserId) -> Result<UserReport, ErrorCode> {
-        let query = PeerQuery::Sessions(user.clone());
-        match self.query_owner(user.as_str(), query).await? {
-            ReplyBody::Sessions(report) => Ok(report),
-            _ => Err(ErrorCode::Unreachable),
-        }
+        self.call_owner(GetUser(user.clone())).await
     }
 
     /// Returns up to `max` of the users in a room whose IDs sort after `after`, according to the
@@ -219,15 +219,12 @@ impl BackendService {
         after: Option<&UserId>,
         max: u32,
     ) -> Result<RosterPage, ErrorCode> {
-        let query = PeerQuery::Roster {
+        let request = ListUsers {
             room: room.clone(),
             after: after.cloned(),
             max,
         };
-        match self.query_owner(room.as_str(), query).await? {
-            ReplyBody::Roster(page) => Ok(page),
-            _ => Err(ErrorCode::Unreachable),
-        }
+        self.call_owner(request).await
     }
 
     /// Counts the clients and users in a room, or a user's sessions. If `include_list` is set, also
@@ -257,24 +254,22 @@ impl BackendService {
             // An embedding application can construct an invalid name, which a peer would reject.
             checked_around(name.sender(), name.id()).map_err(|_| ErrorCode::NotFound)?;
         }
-        let query = PeerQuery::page(key.clone(), &page, None);
-        let response = self.query_owner(key.as_str(), query).await?;
-        response.page(&page).ok_or(ErrorCode::Unreachable)
+        let request = ReadHistory::page(key.clone(), &page, None);
+        let reply = self.call_owner(request).await?;
+        reply.into_page(&page).ok_or(ErrorCode::Unreachable)
     }
 
-    /// Queries the owner of a user or room, retrying until the request timeout. The owner is looked
-    /// up again on each attempt, because it may change.
-    async fn query_owner(&self, name: &str, query: PeerQuery) -> Result<ReplyBody, ErrorCode> {
+    /// Calls the owner of the request's stream, retrying until the request timeout. The owner is
+    /// looked up again on each attempt, because it may change.
+    async fn call_owner<R: Rpc>(&self, request: R) -> Result<R::Reply, ErrorCode> {
+        let stream = request.stream().expect("the request is about a stream");
         let deadline = self.router.deadline();
         loop {
-            let owner = self.router.topology().owner(name);
-            let response =
-                self.router
-                    .request_and_wait(&owner, Request::Query(query.clone()), deadline);
-            match response.await {
-                Ok((Outcome::Done, response)) => return Ok(response),
-                Ok((Outcome::NotFound, _)) => return Err(ErrorCode::NotFound),
-                _ => self.back_off(deadline, ErrorCode::Unreachable).await?,
+            let owner = self.router.topology().owner(stream.as_str());
+            match self.router.call(&owner, request.clone(), deadline).await {
+                Ok(reply) => return Ok(reply),
+                Err(Outcome::NotFound) => return Err(ErrorCode::NotFound),
+                Err(_) => self.back_off(deadline, ErrorCode::Unreachable).await?,
             }
         }
     }
@@ -311,11 +306,9 @@ impl BackendService {
         deadline: Instant,
     ) -> Result<u64, ErrorCode> {
         loop {
-            let request = Request::SessionCommand(Box::new(command.clone()));
-            let response = self.router.request_and_wait(node, request, deadline);
-            match response.await {
-                Ok((Outcome::Done, ReplyBody::Closed(sessions))) => return Ok(sessions),
-                Ok((Outcome::TooMany, _)) => return Err(ErrorCode::TooLarge),
+            match self.router.call(node, command.clone(), deadline).await {
+                Ok(SafeInteger(closed)) => return Ok(closed),
+                Err(Outcome::TooMany) => return Err(ErrorCode::TooLarge),
                 _ if self.is_down(node) => return Ok(0),
                 _ => self.back_off(deadline, ErrorCode::Unknown).await?,
             }
@@ -326,21 +319,11 @@ impl BackendService {
     /// does not respond in time.
     pub async fn node_reports(&self) -> Result<BTreeMap<NodeId, NodeReport>, ErrorCode> {
         let nodes = self.router.cluster.live_nodes();
-        let responses = try_join_all(
-            nodes
-                .iter()
-                .map(|node| self.query_node(node, PeerQuery::Node)),
-        )
-        .await?;
-        let reports =
-            nodes
-                .into_iter()
-                .zip(responses)
-                .filter_map(|(node, response)| match response {
-                    ReplyBody::Node(report) => Some((node, *report)),
-                    _ => None,
-                });
-        Ok(reports.collect())
+        Ok(self
+            .call_each(nodes, GetNodeReport)
+            .await?
+            .into_iter()
+            .collect())
     }
 
     /// Returns the rooms that match `pattern` and have sessions, with their session counts across
@@ -358,20 +341,9 @@ impl BackendService {
         let mut totals = BTreeMap::<_, u64>::new();
         let mut part = 0;
         while !nodes.is_empty() {
-            let query = PeerQuery::Rooms {
-                pattern: pattern.cloned(),
-                part,
-            };
-            let responses = try_join_all(
-                nodes
-                    .iter()
-                    .map(|node| self.query_node(node, query.clone())),
-            )
-            .await?;
-            for (node, response) in std::mem::take(&mut nodes).into_iter().zip(responses) {
-                let ReplyBody::Rooms(list) = response else {
-                    continue;
-                };
+            let pattern = pattern.cloned();
+            let lists = self.call_each(std::mem::take(&mut nodes), ListRooms { pattern, part });
+            for (node, list) in lists.await? {
                 for ListedRoom { room, sessions } in list.rooms {
                     let sum = totals.entry(room).or_default();
                     *sum = sum.saturating_add(sessions);
@@ -388,20 +360,25 @@ impl BackendService {
         Ok(totals)
     }
 
-    /// Queries a node, retrying until the request timeout. Returns [`ReplyBody::None`] if the node
-    /// goes down.
-    async fn query_node(&self, node: &NodeId, query: PeerQuery) -> Result<ReplyBody, ErrorCode> {
+    /// Calls `nodes` concurrently, retrying each until the request timeout. Nodes that go down are
+    /// omitted from the result.
+    async fn call_each<R: Rpc>(
+        &self,
+        nodes: Vec<NodeId>,
+        request: R,
+    ) -> Result<Vec<(NodeId, R::Reply)>, ErrorCode> {
         let deadline = self.router.deadline();
-        loop {
-            let response =
-                self.router
-                    .request_and_wait(node, Request::Query(query.clone()), deadline);
-            match response.await {
-                Ok((Outcome::Done, response)) => return Ok(response),
-                _ if self.is_down(node) => return Ok(ReplyBody::None),
-                _ => self.back_off(deadline, ErrorCode::Unreachable).await?,
+        let request = &request;
+        let calls = nodes.into_iter().map(|node| async move {
+            loop {
+                match self.router.call(&node, request.clone(), deadline).await {
+                    Ok(reply) => return Ok::<_, ErrorCode>(Some((node, reply))),
+                    Err(_) if self.is_down(&node) => return Ok(None),
+                    Err(_) => self.back_off(deadline, ErrorCode::Unreachable).await?,
+                }
             }
-        }
+        });
+        Ok(try_join_all(calls).await?.into_iter().flatten().collect())
     }
 
     fn is_down(&self, node: &NodeId) -> bool {
@@ -466,16 +443,12 @@ impl BackendService {
                 above,
                 id,
             };
-            if let Some((outcome, response)) = self.remove_at(&owner, request, deadline).await
-                && let ReplyBody::Removed {
-                    messages, version, ..
-                } = response
-            {
-                removed += messages;
-                if outcome == Outcome::Done {
-                    break version;
+            if let Some(reply) = self.remove_at(&owner, request, deadline).await {
+                removed += reply.messages;
+                if reply.outcome == Outcome::Done {
+                    break reply.version;
                 }
-                if outcome == Outcome::Unknown {
+                if reply.outcome == Outcome::Unknown {
                     // The owner has the tombstone, and commits it once its replicas respond.
                     failure = ErrorCode::Unknown;
                 }
@@ -541,7 +514,13 @@ impl BackendService {
                 spares_newer,
             };
             let response = self.remove_at(node, search, self.router.deadline());
-            let Some((outcome, ReplyBody::Removed { messages, next, .. })) = response.await else {
+            let Some(Removed {
+                outcome,
+                messages,
+                next,
+                ..
+            }) = response.await
+            else {
                 return (removed, false);
             };
             removed += messages;
@@ -560,12 +539,7 @@ impl BackendService {
     /// If either node is paused, the request could run after its own retry and remove newer
     /// messages. We prevent that by giving it a short deadline. The two clocks may differ, so we
     /// first read the receiver's clock and express the deadline in its time.
-    async fn remove_at(
-        &self,
-        node: &NodeId,
-        remove: Remove,
-        deadline: Instant,
-    ) -> Option<(Outcome, ReplyBody)> {
+    async fn remove_at(&self, node: &NodeId, remove: Remove, deadline: Instant) -> Option<Removed> {
         let clock_ms = self.read_clock(node, deadline).await?;
         if self.router.pause_detector.has_just_resumed() {
             return None;
@@ -573,15 +547,14 @@ impl BackendService {
         let now = self.router.now();
         let valid_for = DELAY_MAX.min(deadline.saturating_duration_since(now));
         let not_after_ms = clock_ms.saturating_add(millis(valid_for));
-        let request = Request::Remove {
+        let request = RemoveMessages {
             remove,
             not_after_ms,
         };
-        let response = self.router.request_and_wait(node, request, deadline);
+        let response = self.router.call(node, request, deadline).await;
         // Local requests complete immediately, so yield to avoid starving other tasks.
         tokio::task::yield_now().await;
-        let response = response.await;
-        if matches!(response, Ok((Outcome::Unknown, ReplyBody::None))) {
+        if response == Err(Outcome::Unknown) {
             // The request may still be in flight. Let it expire before the caller retries.
             tokio::time::sleep(valid_for.saturating_sub(self.router.now() - now)).await;
         }
@@ -591,11 +564,8 @@ impl BackendService {
     /// Reads a node's wall clock in milliseconds since the Unix epoch. Returns `None` if the node
     /// does not respond.
     async fn read_clock(&self, node: &NodeId, deadline: Instant) -> Option<u64> {
-        let response = self.router.request_and_wait(node, Request::Clock, deadline);
-        match response.await {
-            Ok((_, ReplyBody::Count(unix_ms))) => Some(unix_ms),
-            _ => None,
-        }
+        let clock = self.router.call(node, ReadClock, deadline).await;
+        clock.ok().map(|SafeInteger(unix_ms)| unix_ms)
     }
 
     /// Compacts the data directories of all live nodes, and returns their sorted IDs. On success,
@@ -615,13 +585,9 @@ impl BackendService {
         let mut deadline = self.router.deadline();
         let mut number = None;
         loop {
-            let reply = self
-                .router
-                .request_and_wait(node, Request::Compact(number), deadline)
-                .await;
-            if let Ok((outcome, ReplyBody::Count(assigned))) = reply {
-                number = Some(assigned);
-                match outcome {
+            if let Ok(compaction) = self.router.call(node, Compact(number), deadline).await {
+                number = Some(compaction.number);
+                match compaction.outcome {
                     Outcome::Done => return Ok(()),
                     Outcome::Busy => deadline = self.router.deadline(),
                     _ => {}

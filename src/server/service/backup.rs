@@ -19,6 +19,7 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
 use ringpost_base::error::{ErrorCode, Outcome};
 use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_base::rpc::{self, Payload};
 use ringpost_chat::{
     Bookmark, Cursor, Key, Message, Part, SAVED_BYTES, SavedEntry, SavedStream, Skipped, Value,
     Version, Versioned,
@@ -51,8 +52,6 @@ const CONCURRENT_RESTORES_MAX: usize = 512;
 /// The room whose keyed entries record restore progress. Any messages in it are treated like those
 /// in other rooms.
 const PROGRESS_ROOM: &str = "ringpost:restore";
-/// The key prefix of a progress entry. The backup ID follows it.
-const PROGRESS_KEY: &str = "restore:";
 
 /// The reason a backup or restore step failed. Every step is safe to retry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -255,15 +254,14 @@ impl BackupService {
         let blocks = match (step, progress) {
             (RestoreStep::Begin, Progress::NotStarted) => {
                 self.check_empty().await?;
-                self.record_progress(backup, Value::Number(0)).await?;
+                self.record_progress(backup, block_count(0)).await?;
                 0
             }
             (RestoreStep::Begin, Progress::Blocks(done)) => done,
             (RestoreStep::Block { number, .. }, Progress::Blocks(done)) if number < done => done,
             (RestoreStep::Block { number, block }, Progress::Blocks(done)) if number == done => {
                 skipped = self.restore_block(block).await?;
-                self.record_progress(backup, Value::Number(done + 1))
-                    .await?;
+                self.record_progress(backup, block_count(done + 1)).await?;
                 done + 1
             }
             (RestoreStep::Finish { blocks }, Progress::Blocks(done)) if blocks == done => {
@@ -297,13 +295,14 @@ impl BackupService {
     /// Reads the restore progress for `backup`. Fails if the restore of another backup is
     /// unfinished.
     async fn progress(&self, backup: u64) -> Result<Progress, BackupError> {
-        let before = (progress_room(), Key::Named(PROGRESS_KEY.into()));
+        // Progress rows sort directly after `Key::Sent`.
+        let before = (progress_room(), Key::Sent);
         let mut next = Some(Cursor {
             backup,
             partition: self.router.topology().view.partition(PROGRESS_ROOM),
             place: Bookmark::Keyed(Some(before)),
         });
-        let own_key = progress_key(backup);
+        let own_key = Key::Restore(backup);
         let mut progress = Progress::NotStarted;
         while let Some(cursor) = next {
             let part = self.fetch_part(&cursor).await?;
@@ -311,9 +310,11 @@ impl BackupService {
             // has finished.
             for entry in part.streams.iter().flat_map(progress_entries) {
                 progress = match (entry.key == own_key, &entry.state.value) {
-                    (true, Value::Number(blocks)) => Progress::Blocks(*blocks),
+                    (true, Value::Encoded(blocks)) => {
+                        Progress::Blocks(rpc::decode(blocks).map_err(|_| BackupError::OutOfOrder)?)
+                    }
                     (true, _) => Progress::Finished,
-                    (false, Value::Number(_)) => return Err(BackupError::OtherRestore),
+                    (false, Value::Encoded(_)) => return Err(BackupError::OtherRestore),
                     (false, _) => progress,
                 };
             }
@@ -336,7 +337,7 @@ impl BackupService {
     async fn record_progress(&self, backup: u64, value: Value) -> Result<(), BackupError> {
         let version = Version(1);
         let state = Versioned { version, value };
-        let entry = SavedStream::from_entry(progress_room(), progress_key(backup), state);
+        let entry = SavedStream::from_entry(progress_room(), Key::Restore(backup), state);
         self.restore_block(Block(vec![entry])).await.map(drop)
     }
 
@@ -457,15 +458,16 @@ fn progress_room() -> StreamKey {
     StreamKey::Room(RoomName::new(PROGRESS_ROOM).expect("the name is valid"))
 }
 
-fn progress_key(backup: u64) -> Key {
-    Key::Named(format!("{PROGRESS_KEY}{backup:016x}").into())
+/// Returns the row value that records a block count. Encoded counts sort like the counts themselves.
+fn block_count(blocks: u64) -> Value {
+    Value::Encoded(Payload::new(blocks).to_bytes().into())
 }
 
 /// Returns the restore progress entries in `saved`. An owner saves each keyed entry separately, so
 /// they never share a [`SavedStream`] with other data.
 fn progress_entries(saved: &SavedStream) -> impl Iterator<Item = &SavedEntry> {
     let is_room = saved.stream.is_room() && saved.stream.as_str() == PROGRESS_ROOM;
-    let is_progress = |key: &Key| matches!(key, Key::Named(name) if name.starts_with(PROGRESS_KEY));
+    let is_progress = |key: &Key| matches!(key, Key::Restore(_));
     saved
         .keyed
         .iter()

@@ -20,7 +20,6 @@ use ringpost_protocol::inspect::{
     Activity, Inspection, RoomRanking, SubjectReport, TAILS_MAX, TailBatch, TailCursor,
     TailRequest, keep_latest,
 };
-use ringpost_protocol::link::{ReplyBody, Request};
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 
@@ -250,16 +249,11 @@ impl Inspector {
         }
         // Local requests complete immediately, so yield to avoid starving other tasks.
         tokio::task::yield_now().await;
-        let response = router.request_and_wait(
-            node,
-            Request::Inspect(inspection),
-            router.now() + RESPONSE_TIMEOUT,
-        );
-        let Ok(Ok((_, ReplyBody::Inspected(json)))) =
-            tokio::time::timeout(RESPONSE_TIMEOUT, response).await
-        else {
-            return None;
-        };
-        serde_json::from_slice(&json).ok()
+        let reply = router.call(node, inspection, router.now() + RESPONSE_TIMEOUT);
+        let json = tokio::time::timeout(RESPONSE_TIMEOUT, reply)
+            .await
+            .ok()?
+            .ok()?;
+        serde_json::from_str(&json).ok()
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{Data, Prefs, PrefsPatch};
-use ringpost_messaging::conversations::Call;
+use ringpost_messaging::conversations::{calls, lists, workflow::Workflow};
 use ringpost_messaging::subsystem::Caller;
 use ringpost_protocol::api::user::{IdempotencyKey, Removal};
 use ringpost_protocol::client::conversation::{
@@ -24,15 +24,15 @@ const LARGE_CALL_WEIGHT: usize = ENTRIES_MAX as usize / 4;
 const BASE_WEIGHT: usize = 8;
 
 impl BackendService {
-    /// Adds and removes members, and returns the new member count. See [`Call::UpdateMembers`].
+    /// Adds and removes members, and returns the new member count. See [`calls::update_members`].
     pub async fn update_members(
         &self,
         room: &RoomName,
         update: MemberUpdate,
     ) -> Result<u64, Rejection> {
         let users = update.added().len() + update.removed().len();
-        let make_call = |done| Call::UpdateMembers(room.clone(), update, done);
-        self.call(users, make_call).await
+        let workflow = |done| calls::update_members(room.clone(), update, done);
+        self.call(users, workflow).await
     }
 
     /// Returns a page of a room's members.
@@ -42,8 +42,8 @@ impl BackendService {
         query: MembersQuery,
     ) -> Result<MemberPage, Rejection> {
         check_limit(query.limit)?;
-        let make_call = |done| Call::ListMembers(room.clone(), query, None, done);
-        self.call(LARGE_CALL_WEIGHT, make_call).await
+        let workflow = |done| calls::list_members(room.clone(), query, None, done);
+        self.call(LARGE_CALL_WEIGHT, workflow).await
     }
 
     /// Returns a page of a user's room list.
@@ -53,13 +53,13 @@ impl BackendService {
         query: RoomsQuery,
     ) -> Result<Conversations, Rejection> {
         check_limit(query.limit)?;
-        let make_call = |done| Call::ListRooms(user.clone(), query.into(), None, done);
-        self.call(LARGE_CALL_WEIGHT, make_call).await
+        let workflow = |done| lists::list_rooms(user.clone(), query.into(), None, done);
+        self.call(LARGE_CALL_WEIGHT, workflow).await
     }
 
     /// Returns a room's data.
     pub async fn room_data(&self, room: &RoomName) -> Result<Data, Rejection> {
-        self.call(0, |done| Call::ReadData(room.clone(), done))
+        self.call(0, |done| calls::read_data(room.clone(), done))
             .await
     }
 
@@ -88,8 +88,10 @@ impl BackendService {
     ) -> Result<Prefs, Rejection> {
         self.send_patch(room, user, SendKind::Prefs, patch.body(), key)
             .await?;
-        self.call(0, |done| Call::ReadPrefs(room.clone(), user.clone(), done))
-            .await
+        self.call(0, |done| {
+            calls::read_prefs(room.clone(), user.clone(), done)
+        })
+        .await
     }
 
     /// Sends a patch through the normal send path, and waits for its receipt.
@@ -130,8 +132,8 @@ impl BackendService {
         key: Option<&IdempotencyKey>,
     ) -> Result<u64, Rejection> {
         let id = key.map(|key| key.id(&StreamKey::Room(room.clone()), "erase room"));
-        let make_call = |done| Call::EraseRoom(room.clone(), id, done);
-        self.call(LARGE_CALL_WEIGHT, make_call).await
+        let workflow = |done| calls::erase_room(room.clone(), id, done);
+        self.call(LARGE_CALL_WEIGHT, workflow).await
     }
 
     /// Erases a user's memberships, inbox and sent messages, and returns the number of messages
@@ -145,8 +147,8 @@ impl BackendService {
         key: Option<&IdempotencyKey>,
     ) -> Result<u64, Rejection> {
         let id = |part| key.map(|key| key.id(&user.into(), part));
-        let make_call = |done| Call::EraseMemberships(user.clone(), id("erase memberships"), done);
-        self.call(LARGE_CALL_WEIGHT, make_call).await?;
+        let workflow = |done| calls::erase_user(user.clone(), id("erase memberships"), done);
+        self.call(LARGE_CALL_WEIGHT, workflow).await?;
         let mut removed = 0;
         for (removal, part) in [
             (Removal::AllIn(user.into()), "erase inbox"),
@@ -165,7 +167,7 @@ impl BackendService {
     async fn call<T: Send + 'static>(
         &self,
         weight: usize,
-        make_call: impl FnOnce(Caller<Result<T, Rejection>>) -> Call,
+        workflow: impl FnOnce(Caller<Result<T, Rejection>>) -> Workflow,
     ) -> Result<T, Rejection> {
         let weight = u32::try_from(BASE_WEIGHT + weight).unwrap_or(u32::MAX);
         let permit = Arc::clone(&self.member_calls).acquire_many_owned(weight);
@@ -176,8 +178,8 @@ impl BackendService {
             return Err(Rejection::new(ErrorCode::RateLimited, message));
         };
         let (sender, result) = oneshot::channel();
-        self.router.call_conversations(
-            make_call(Caller::new(move |result| {
+        self.router.run_workflow(
+            workflow(Caller::new(move |result| {
                 drop(permit);
                 // The caller may have stopped waiting.
                 let _ = sender.send(result);

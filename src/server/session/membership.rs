@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, UserId};
+use ringpost_chat::features::member_check::{CheckMember, MemberCheck};
 use ringpost_chat::{Permissions, Version};
-use ringpost_protocol::link::{MemberCheck, PeerQuery, ReplyBody, Request};
 use tokio::time::{sleep, timeout};
 
 use crate::router::{Router, TICK};
@@ -44,19 +44,14 @@ impl AssumedMembership {
         let deadline = router.now() + OWNER_TIMEOUT;
         loop {
             let owner = router.topology().owner(self.room.as_str());
-            let request = Request::Query(PeerQuery::Membership {
+            let request = CheckMember {
                 room: self.room.clone(),
                 user: user.clone(),
                 not_before: Version::default(),
-            });
-            match router
-                .request_and_wait(&owner, request, deadline)
-                .await
-                .ok()?
-            {
-                (_, ReplyBody::Membership(check)) => return Some(*check),
-                (Outcome::Busy | Outcome::NotOwner, _) => sleep(TICK).await,
-                _ => return None,
+            };
+            match router.call(&owner, request, deadline).await {
+                Err(Outcome::Busy | Outcome::NotOwner) => sleep(TICK).await,
+                result => return result.ok(),
             }
         }
     }

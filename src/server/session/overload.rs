@@ -50,18 +50,7 @@ fn slot_use(request: &Request<'_>) -> Option<SlotUse> {
         | Request::RoomPresence { .. }
         | Request::MembersPresence { .. }
         | Request::Clients { .. } => Some(SlotUse::Page),
-        Request::Send(_)
-        | Request::Join(_)
-        | Request::JoinClaimed(_)
-        | Request::JoinWithToken { .. }
-        | Request::RenewRoomToken { .. }
-        | Request::Leave { .. }
-        | Request::Ack { .. }
-        | Request::Presence { .. }
-        | Request::Read { .. }
-        | Request::Call(_)
-        | Request::Auth { .. }
-        | Request::Ping { .. } => None,
+        _ => None,
     }
 }
 

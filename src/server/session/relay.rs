@@ -24,7 +24,7 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
 use ringpost_messaging::subsystem::{Caller, Response};
-use ringpost_protocol::link::Request;
+use ringpost_protocol::link::{RelayCommand, Request};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::router::{CommandSink, Router};
@@ -33,6 +33,8 @@ use crate::router::{CommandSink, Router};
 const QUEUED_BYTES_MAX: u32 = 128 * 1024;
 /// Per-command memory overhead.
 const COMMAND_OVERHEAD_BYTES: usize = 64;
+/// Upper bound on what a forwarded command takes in a peer's queue, in addition to its own bytes.
+const FORWARD_OVERHEAD_BYTES: usize = 128;
 
 /// Maximum number of ended remote sessions to remember, at about 32 bytes each. The set is cleared
 /// when it is full.
@@ -229,7 +231,7 @@ impl CommandRelay {
         key: CommandKey,
         command: &[u8],
     ) -> Outcome {
-        let bytes = command.len() + COMMAND_OVERHEAD_BYTES;
+        let bytes = command.len() + FORWARD_OVERHEAD_BYTES;
         if let Err(outcome) = locked(&self.forwarded).begin(key, bytes, self.forwarded_bytes_max) {
             return outcome;
         }
@@ -242,7 +244,10 @@ impl CommandRelay {
         });
         router.request(
             node,
-            Request::Command(key, command.into()),
+            Request::call(RelayCommand {
+                key,
+                command: command.into(),
+            }),
             router.deadline(),
             caller,
         );

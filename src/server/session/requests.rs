@@ -28,6 +28,7 @@ use ringpost_base::util::hidden::Hidden;
 use ringpost_chat::{Position, SendCondition};
 use ringpost_messaging::auth::access::{Access, Action, Basis, Callback, Lease, Leased, Subject};
 use ringpost_messaging::conversations::requests as conversations;
+use ringpost_messaging::conversations::workflow::Workflow;
 use ringpost_messaging::limits::user_work::PAUSE_MIN;
 use ringpost_messaging::limits::work;
 use ringpost_messaging::presence::Query;
@@ -185,16 +186,11 @@ impl ClientSession<'_> {
                 async move { self.rooms(&id, selection).await }.boxed()
             }
             Request::Members { id, room, query } => {
-                self.call_conversations(conversations::members(self.session, &id, room, query));
+                self.run_workflow(conversations::members(self.session, &id, room, query));
                 return None;
             }
             Request::Read { id, room, position } => {
-                self.call_conversations(conversations::mark_read(
-                    self.session,
-                    &id,
-                    room,
-                    position,
-                ));
+                self.run_workflow(conversations::mark_read(self.session, &id, room, position));
                 return None;
             }
             Request::Call(call) => self.handle_call(call).boxed(),
@@ -348,9 +344,9 @@ impl ClientSession<'_> {
         }
     }
 
-    fn call_conversations(&self, call: ringpost_messaging::conversations::Call) {
+    fn run_workflow(&self, workflow: Workflow) {
         self.router()
-            .call_conversations(call, Some(self.session.cpu()));
+            .run_workflow(workflow, Some(self.session.cpu()));
     }
 
     fn query_presence(&self, query: Query) {
@@ -604,7 +600,7 @@ impl ClientSession<'_> {
         // Fetch the members from the room's owner, and leave out those that the rules hide.
         let (done, members) = oneshot::channel();
         let done = move |members| _ = done.send(members);
-        self.call_conversations(conversations::members_for_presence(
+        self.run_workflow(conversations::members_for_presence(
             &**session,
             room.clone(),
             done,
@@ -797,7 +793,7 @@ impl ClientSession<'_> {
                 return;
             }
         }
-        self.call_conversations(conversations::rooms(self.session, id, selection));
+        self.run_workflow(conversations::rooms(self.session, id, selection));
     }
 
     /// Reads a page of history from a room or from the user's own inbox, which needs no permission.

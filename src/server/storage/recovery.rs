@@ -19,10 +19,12 @@ use std::path::Path;
 use std::{fs, io};
 
 use prost::Message as _;
-use ringpost_chat::{JournalRecord, Replay};
+use ringpost_chat::JournalRecord;
+use ringpost_chat::State;
 use ringpost_cluster::map::Coverage;
 use ringpost_protocol::wire::proto::{FileHeader, Manifest};
 use ringpost_protocol::wire::{Wire as _, WireError};
+use ringpost_replication::Replay;
 
 use super::error::{Unusable, is_disk_fault};
 use super::manifest::{self, COMPLETE, FileName, Files, MANIFEST, RESTORED, group_of};
@@ -95,7 +97,7 @@ pub(super) fn check(directory: &Path, own: &FileHeader) -> Result<(), Unusable> 
 pub(super) fn read(
     directory: &Path,
     own: &FileHeader,
-    replay: &mut Replay,
+    replay: &mut Replay<State>,
 ) -> Result<RecoveredDirectory, Unusable> {
     let manifest = read_manifest(directory, own)?;
     let mut present = BTreeSet::new();
@@ -183,7 +185,7 @@ impl RecoveredDirectory {
         name: FileName,
         bytes: Option<u64>,
         own: &FileHeader,
-        replay: &mut Replay,
+        replay: &mut Replay<State>,
     ) -> Result<Option<Damage>, Unusable> {
         let header = read_header(&mut reader, own)?;
         let mut damage = header.is_none().then_some(Damage::Record(0));

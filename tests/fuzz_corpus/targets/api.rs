@@ -3,7 +3,8 @@
 use ringpost_protocol::api::query::{ROOM_USERS_MAX, UserPageQuery, check_query, parse_query};
 use ringpost_protocol::api::reply;
 use ringpost_protocol::api::submission::{self, Submission};
-use ringpost_protocol::api::{BATCH_MESSAGES_MAX, Fault, room_name, user_id};
+use ringpost_protocol::api::{BATCH_MESSAGES_MAX, Fault};
+use ringpost_protocol::client::{checked_room, checked_user};
 
 use super::requests::check_send;
 
@@ -21,8 +22,8 @@ pub fn api(data: &[u8]) {
         let page =
             parse_query::<UserPageQuery>(query).and_then(|page| Ok((page.after()?, page.limit())));
         let faults = [
-            user_id(name).err(),
-            room_name(name).err(),
+            checked_user(name).err().map(Fault::from),
+            checked_room(name).err().map(Fault::from),
             check_query("GET", "/v1/rooms/{room}", &known, query).err(),
             page.clone().err(),
         ];
@@ -44,7 +45,7 @@ pub fn api(data: &[u8]) {
 fn check_item(item: Result<submission::Item<'_>, submission::Rejected>) {
     match item {
         Ok(item) => check_send(&item.send),
-        Err((_, fault)) => check_fault(&fault),
+        Err((_, rejection)) => check_fault(&rejection.into()),
     }
 }
 

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use ringpost::config::{Config, MinCopies, Shares};
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
-use ringpost_chat::{Eviction, Resume, StreamLimits};
+use ringpost_base::rpc::{Call, Payload};
+use ringpost_chat::PartitionConfig;
+use ringpost_chat::{Resume, StreamLimits};
 use ringpost_cluster::map::{
     Coordinator, ExclusiveResources, MapState, PartitionMap, Registration, Token,
 };
@@ -19,9 +21,9 @@ use ringpost_messaging::conversations::requests;
 use ringpost_messaging::presence::Query;
 use ringpost_protocol::client::json::{encode, parse};
 use ringpost_protocol::client::{Request as ClientRequest, RequestLimits};
-use ringpost_protocol::link::{PeerId, Request};
+use ringpost_protocol::link::catalog::{Decoder, RPCS};
+use ringpost_protocol::link::{Evict, PeerId, Reply, ReplyBody, Request, TrimFeed};
 use ringpost_protocol::wire::{Replies, Requests, Wire as _};
-use ringpost_replication::PartitionConfig;
 use ringpost_server::router::{
     PeerLink, Recovery, ReplyQueue, Router, RouterConfig, Session, SessionConfig,
 };
@@ -160,21 +162,21 @@ impl Node {
             0..=4 => {
                 let mut batch = Requests::decode(bytes).map_or(Vec::new(), |batch| batch.items);
                 for (_, request) in &mut batch {
-                    // The decoder validates partition IDs against the real partition count, so wrap
-                    // them into this node's smaller range.
-                    if let Request::Replica(partition, _)
-                    | Request::TrimFeed(ringpost_chat::FeedTrim { partition, .. })
-                    | Request::Evict(Eviction { partition, .. }) = request
-                    {
-                        partition.0 %= PARTITIONS.count();
+                    if let Request::Call(call) = request {
+                        for rpc in RPCS {
+                            assert_round_trips(&call.request, rpc.decode_request);
+                        }
                     }
+                    wrap_partition(request);
                 }
                 self.router.peer_requests(&peer, batch, &self.replies);
             }
             5..=7 => {
+                let batch = Replies::decode(bytes).map_or(Vec::new(), |batch| batch.items);
+                batch.iter().for_each(assert_reply_round_trips);
                 let topology = self.router.topology();
                 if let Some(link) = topology.link(&peer.node) {
-                    for reply in Replies::decode(bytes).map_or(Vec::new(), |batch| batch.items) {
+                    for reply in batch {
                         self.router.link_reply(link, reply);
                     }
                 }
@@ -303,15 +305,8 @@ impl Node {
                 let call = requests::members_for_presence(&**session, room, |_| ());
                 self.router.call_conversations(call, None);
             }
-            // This node has no tokens to verify and no backend to call, and the JSON protocol has
-            // no `Clients` request.
-            ClientRequest::Ping { .. }
-            | ClientRequest::Auth { .. }
-            | ClientRequest::Clients { .. }
-            | ClientRequest::JoinClaimed(_)
-            | ClientRequest::JoinWithToken { .. }
-            | ClientRequest::RenewRoomToken { .. }
-            | ClientRequest::Call(_) => {}
+            // The other requests need tokens or a backend, or are not part of the JSON protocol.
+            _ => {}
         }
     }
 
@@ -322,7 +317,9 @@ impl Node {
             self.map.apply(&record);
             self.publish_map();
         }
-        let replies = Replies::new(self.replies.take()).encode_to_vec();
+        let replies = self.replies.take();
+        replies.iter().for_each(assert_reply_round_trips);
+        let replies = Replies::new(replies).encode_to_vec();
         let replies = Replies::decode(&replies).expect("peers must be able to decode this");
         assert!(replies.rejected.is_empty(), "{:?}", replies.rejected);
         let topology = self.router.topology();
@@ -330,6 +327,11 @@ impl Node {
             let requests = Requests::new(link.take_batch(256, 256 * 1024)).encode_to_vec();
             let requests = Requests::decode(&requests).expect("peers must be able to decode this");
             assert!(requests.rejected.is_empty(), "{:?}", requests.rejected);
+            for (_, request) in &requests.items {
+                if let Request::Call(call) = request {
+                    assert!(is_valid(call), "{call:?}");
+                }
+            }
         }
         let cx = Context::from_waker(Waker::noop());
         let router = &self.router;
@@ -354,6 +356,45 @@ impl Node {
                 }
             }
         });
+    }
+}
+
+/// Wraps a request's partition ID into this node's range. The decoder validates it against the real
+/// partition count, which is larger.
+fn wrap_partition(request: &mut Request) {
+    match request {
+        Request::Replica(partition, _) => partition.0 %= PARTITIONS.count(),
+        Request::Call(call) => {
+            if let Ok(Evict(mut eviction)) = call.decode() {
+                eviction.partition.0 %= PARTITIONS.count();
+                *call = Call::new(Evict(eviction));
+            } else if let Ok(TrimFeed(mut trim)) = call.decode() {
+                trim.partition.0 %= PARTITIONS.count();
+                *call = Call::new(TrimFeed(trim));
+            }
+        }
+        _ => {}
+    }
+}
+
+fn is_valid(call: &Call) -> bool {
+    RPCS.iter()
+        .any(|rpc| rpc.name == call.name && (rpc.decode_request)(&call.request).is_ok())
+}
+
+/// Asserts that a peer would accept `payload` unchanged, if `decode` accepts it here.
+fn assert_round_trips(payload: &Payload, decode: Decoder) {
+    if let Ok(value) = decode(payload) {
+        assert_eq!(decode(&Payload::from_bytes(&value.to_bytes())), Ok(value));
+    }
+}
+
+/// A reply does not name its RPC, so this tries every reply type.
+fn assert_reply_round_trips(reply: &Reply) {
+    if let ReplyBody::Call(payload) = &reply.body {
+        for rpc in RPCS {
+            assert_round_trips(payload, rpc.decode_reply);
+        }
     }
 }
 

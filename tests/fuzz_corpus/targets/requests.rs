@@ -33,16 +33,6 @@ fn check_request(request: &Request<'_>) {
             assert!((1..=LIMITS.rooms_max).contains(&join.rooms.len()));
             assert!(!join.single || join.rooms.len() == 1);
         }
-        Request::Leave { id, .. }
-        | Request::RoomPresence { id, .. }
-        | Request::MembersPresence { id, .. }
-        | Request::Clients { id, .. }
-        | Request::Rooms { id, .. }
-        | Request::Members { id, .. }
-        | Request::Read { id, .. }
-        | Request::Auth { id, .. } => {
-            check_id(id);
-        }
         Request::History { id, page, .. } => {
             check_id(id);
             assert!(page.limit <= PAGE_MESSAGES_MAX);
@@ -60,8 +50,7 @@ fn check_request(request: &Request<'_>) {
         | Request::RenewRoomToken { .. } => {
             panic!("this protocol has no room tokens");
         }
-        Request::Ack { .. } | Request::Ping { id: None } => {}
-        Request::Ping { id: Some(id) } => check_id(id),
+        other => other.id().into_iter().for_each(check_id),
     }
 }
 

@@ -128,7 +128,7 @@ impl World {
             let id = lookup.target.id();
             let unarchived = process.router.read_served(stream, |served, _| {
                 // Include uncommitted messages, as a real node does.
-                let mut records = served.replica.unarchived(stream, u64::MAX);
+                let mut records = events::unarchived(served.replica, stream, u64::MAX);
                 records.find(|record| record.message.id() == id).cloned()
             });
             let row = archive

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rand::RngExt as _;
 use ringpost::id::{NodeId, StreamKey};
-use ringpost_chat::{EpochId, Offset, PartitionLog};
+use ringpost_chat::{EpochId, Offset, Replica};
 use ringpost_cluster::map::{EntryChangeKind, Incarnation, PartitionMap, ProposedReplica, Record};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::View;
@@ -242,7 +242,7 @@ impl World {
     pub fn served<R>(
         &self,
         stream: &StreamKey,
-        inspect: impl FnOnce(&Process, &PartitionLog, Offset) -> R,
+        inspect: impl FnOnce(&Process, &Replica, Offset) -> R,
     ) -> Option<R> {
         self.served_partition(self.rings.partition(stream), inspect)
     }
@@ -250,7 +250,7 @@ impl World {
     fn served_partition<R>(
         &self,
         id: PartitionId,
-        inspect: impl FnOnce(&Process, &PartitionLog, Offset) -> R,
+        inspect: impl FnOnce(&Process, &Replica, Offset) -> R,
     ) -> Option<R> {
         let entry = self.consensus.log.map().entries.of(id);
         let incarnation = entry.owner?.incarnation;

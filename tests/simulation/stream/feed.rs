@@ -8,12 +8,11 @@ use std::time::Duration;
 use rand::RngExt as _;
 use ringpost::config::WebhookEvent::{Changed, Member, Message, Reacted, Read, Removed, Unread};
 use ringpost::id::{StreamKey, UserId};
+use ringpost_chat::FeedConfig;
 use ringpost_chat::{
-    Alerts, Consumer, EventKind, FeedEvent, FeedFilter, Key, MessageRecord, PartitionLog, Value,
-    Version,
+    Alerts, Consumer, EventKind, FeedEvent, FeedFilter, Key, MessageRecord, Replica, Value, Version,
 };
 use ringpost_messaging::feed::{Health, QueueConfig, Response};
-use ringpost_replication::FeedConfig;
 use ringpost_server::router::{FeedReader, Router};
 
 use super::conversations::Text;
@@ -145,9 +144,9 @@ impl ConsumedStream {
         &self,
         consumer: Consumer,
         key: &StreamKey,
-        replica: &PartitionLog,
+        replica: &Replica,
     ) -> Option<String> {
-        for entry in replica.messages(key) {
+        for entry in replica.streams().messages(key) {
             let stored = entry.as_of(u64::MAX);
             let received = self.messages.get(entry.message.id());
             let reactions = entry.reactions_as_of(u64::MAX);
@@ -182,20 +181,20 @@ impl ConsumedStream {
         if consumer != Consumer::Webhook {
             return None;
         }
-        for (name, state, _) in replica.keyed_of(key, None) {
+        for (name, state, _) in replica.rows().of(key, None) {
             let Key::Member(user) = name else { continue };
             let is_member = self
                 .members
                 .get(user)
                 .is_some_and(|(_, has_ended)| !has_ended);
-            if is_member != replica.member(key, user).is_some() {
+            if is_member != replica.rows().member(key, user).is_some() {
                 return Some(format!(
                     "has {:?} for {user}: {state:?}",
                     self.members.get(user)
                 ));
             }
             if let Value::Member(member) = &state.value {
-                let newest = replica.messages(key).filter_map(|entry| {
+                let newest = replica.streams().messages(key).filter_map(|entry| {
                     let message = entry.as_of(u64::MAX);
                     let arrival = entry.ending().map(|ending| ending.offset);
                     let arrival = arrival.or((entry.number > member.count).then_some(entry.offset));
@@ -229,8 +228,8 @@ impl ConsumedStream {
     }
 
     /// Describes a tombstone that the consumer never received. Gaps do not exempt this.
-    fn missing_removal(&self, key: &StreamKey, replica: &PartitionLog) -> Option<String> {
-        let mut entries = replica.keyed_of(key, None);
+    fn missing_removal(&self, key: &StreamKey, replica: &Replica) -> Option<String> {
+        let mut entries = replica.rows().of(key, None);
         let missing = entries.find(|(name, mark, _)| {
             matches!(name, Key::Messages | Key::MessagesFrom(_) | Key::Sent)
                 && self.removals.get(name) < Some(&mark.version)

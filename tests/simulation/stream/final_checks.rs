@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use ringpost_chat::PartitionLog;
+use ringpost_chat::Replica;
 
 use super::exemptions::Exemption;
 use super::gossip::node_id;
@@ -133,7 +133,7 @@ impl World {
                     }
                     let rooms = machine.replica().filter(|_| machine.is_owner()).into_iter();
                     let mut rooms = rooms
-                        .flat_map(PartitionLog::streams)
+                        .flat_map(Replica::streams)
                         .filter(|(key, _)| key.is_room());
                     if let Some((room, _)) = rooms.find(|(_, stream)| stream.unread().messages > 0)
                     {

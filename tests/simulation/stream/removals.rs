@@ -8,9 +8,9 @@ use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use ringpost::error::Outcome;
 use ringpost_chat::{Key, SenderTombstone, Version};
-use ringpost_protocol::link::Request;
 use ringpost_protocol::link::{Remove, ReplyBody};
-use tokio::sync::oneshot::{Receiver, error::TryRecvError};
+use ringpost_protocol::link::{RemoveMessages, Request};
+use tokio::sync::oneshot::Receiver;
 
 use super::conversations::Span;
 use super::exemptions::Exemption;
@@ -124,9 +124,10 @@ impl World {
             return self.after(STEP, Event::Removal(index));
         }
         for mut reply in removal.replies.drain(..) {
-            match reply.try_recv() {
-                Ok((Outcome::Done, ReplyBody::Removed { version: set, .. })) => version = set,
-                Ok(_) | Err(TryRecvError::Closed | TryRecvError::Empty) => is_done = false,
+            let reply = reply.try_recv().ok();
+            match reply.and_then(|(_, body)| body.decode::<RemoveMessages>()) {
+                Some(removed) if removed.outcome == Outcome::Done => version = removed.version,
+                _ => is_done = false,
             }
         }
         if is_done {
@@ -193,10 +194,10 @@ impl World {
                     id: None,
                 },
             };
-            let request = Request::Remove {
+            let request = Request::call(RemoveMessages {
                 remove,
                 not_after_ms: u64::MAX,
-            };
+            });
             // The deadline does not apply to a node's requests to itself.
             replies.push(router.request_and_wait(router.me(), request, std::time::Instant::now()));
             self.touch(pid);
@@ -244,6 +245,7 @@ impl World {
             for key in streams.collect::<BTreeSet<_>>() {
                 self.served(&key, |_, replica, _| {
                     let stored = replica
+                        .streams()
                         .messages(&key)
                         .filter_map(|entry| self.ledger.find(entry.message.id()));
                     let kept = stored.filter(|number| removal.covered.contains(number));

@@ -20,8 +20,8 @@
 //! becomes *dormant* instead, and receives nothing until it is next put in doubt.
 
 use ringpost_base::id::{SessionId, UserId};
+use ringpost_chat::features::member_check::{MemberCheck, MemberGrant};
 use ringpost_chat::{Position, Version};
-use ringpost_protocol::link::{MemberCheck, MemberGrant};
 
 use super::{Events, Fetch, Found, Listener, Member, Posted, Room, Stage};
 

@@ -9,9 +9,9 @@ use serde::Serialize;
 
 use super::conversations::{MemberList, PageReply, RoomList};
 use super::objects::{
-    self, CheckedJson, ErrorFields, ErrorSubject, History, Object, ReceiptObject, Roster, Status,
-    StreamObject,
+    self, CheckedJson, ErrorFields, ErrorSubject, History, Object, Roster, StreamObject,
 };
+use super::receipts::{AnyReceipt, FailedReceipt, SessionReceipt, Status};
 use crate::client::event::{EVENTS_DROPPED, Event, UNSUBSCRIBED, Welcome};
 use crate::client::message::Message;
 use crate::client::outgoing::Outgoing;
@@ -61,37 +61,24 @@ fn messages<'a>(messages: impl Iterator<Item = Message<'a>>, size: usize) -> Byt
 
 fn reply(reply: &Reply) -> Bytes {
     let size = reply.size();
-    let receipt = |id, status| {
-        frames(
-            [ReceiptObject {
-                id: Some(id),
-                status,
-            }],
-            size,
-        )
-    };
+    let receipt = |id, status| frames([SessionReceipt { id, status }], size);
+    let failed = |id, error| frames([FailedReceipt::new(Some(id), error)], size);
     let object = |object: Object<'_>| frames([object], size);
     match reply {
         Reply::Receipts { ids, receipt } => {
-            let receipts = ids.iter().map(|id| ReceiptObject {
-                id: Some(id),
-                status: receipt.into(),
-            });
+            let receipts = ids.iter().map(|id| AnyReceipt::new(Some(id), receipt));
             frames(receipts, size)
         }
         Reply::Failed { id, rejection }
         | Reply::TokenExpired { id, rejection }
         | Reply::Disabled { id, rejection }
-        | Reply::OverLimit { id, rejection } => {
-            let error = rejection.into();
-            receipt(id.as_str(), Status::Failed { error })
-        }
+        | Reply::OverLimit { id, rejection } => failed(id.as_str(), rejection.into()),
         Reply::CallFailed { id, rejection } => {
             let mut error = ErrorFields::from(rejection);
             error.retry &= rejection.code != ErrorCode::Unknown;
-            receipt(id, Status::Failed { error })
+            failed(id, error)
         }
-        Reply::Joined { id, start } => receipt(id, Status::Joined((*start).into())),
+        Reply::Joined { id, start } => receipt(id.as_str(), Status::Joined((*start).into())),
         Reply::JoinedAll { id, rooms, .. } => {
             let rooms = rooms.iter().map(Into::into).collect();
             receipt(id, Status::JoinedAll { rooms })

@@ -6,6 +6,7 @@ mod encode;
 mod fields;
 pub mod objects;
 mod parse;
+pub mod receipts;
 pub mod schemas;
 #[cfg(test)]
 mod tests;

@@ -12,14 +12,14 @@ use ringpost_base::util::json::AsText;
 use ringpost_chat::{
     Addition, Alerts, ChangeKind, EpochId, Mentions, MessageChange, MessageState, Position, Prefs,
 };
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 use utoipa::ToSchema;
 
 use super::schemas;
 use crate::client::event::Reason;
 use crate::client::message::Message;
 use crate::client::page::Messages;
-use crate::client::reply::{JoinedRoom, Receipt};
+use crate::client::reply::JoinedRoom;
 use crate::client::room::{RosterPage, Start};
 
 /// Serializes `object` as compact JSON and appends it to `out`.
@@ -188,6 +188,16 @@ impl<'a> From<&'a StreamKey> for Address<'a> {
     }
 }
 
+/// The recipient of a message. Contains either `user` or `room`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Recipient)]
+pub struct Addressee {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user: Option<Box<str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub room: Option<Box<str>>,
+}
+
 /// A message, in the format that clients receive. A stored message reflects any changes made to it.
 #[derive(Serialize, ToSchema)]
 #[schema(as = StoredMessage)]
@@ -202,7 +212,7 @@ pub struct MessageObject<'a> {
     position: Option<PositionFields>,
     id: &'a str,
     from: &'a str,
-    #[schema(value_type = schemas::Recipient)]
+    #[schema(value_type = Addressee)]
     to: Address<'a>,
     /// Any JSON value, or `null` if the message has been deleted.
     #[schema(value_type = Value)]
@@ -212,7 +222,7 @@ pub struct MessageObject<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     tags: Option<CheckedJson<'a>>,
     /// Omitted if the message is complete and unchanged.
-    #[schema(value_type = Option<schemas::MessageState>, inline)]
+    #[schema(value_type = Option<MessageState>, inline)]
     #[serde(skip_serializing_if = "Option::is_none")]
     state: Option<&'static str>,
     /// Whether `body` is a preview of a body longer than 512 bytes. Appears only in `last`.
@@ -391,59 +401,6 @@ impl Serialize for StreamName<'_> {
     }
 }
 
-/// A `receipt`. The `id` is omitted only for a backend message that has no valid ID.
-#[derive(Serialize)]
-#[serde(tag = "type", rename = "receipt")]
-pub struct ReceiptObject<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub id: Option<&'a str>,
-    #[serde(flatten)]
-    pub status: Status<'a>,
-}
-
-/// A receipt's `status`, with the fields that accompany it.
-#[derive(Serialize)]
-#[serde(tag = "status", rename_all = "snake_case")]
-pub enum Status<'a> {
-    Sent,
-    Accepted {
-        copies: u8,
-        #[serde(skip_serializing_if = "std::ops::Not::not")]
-        duplicate: bool,
-    },
-    #[serde(rename = "accepted")]
-    Renewed,
-    Joined(StartFields),
-    #[serde(rename = "joined")]
-    JoinedAll {
-        rooms: Vec<RoomEntry<'a>>,
-    },
-    Left,
-    Failed {
-        error: ErrorFields<'a>,
-    },
-}
-
-impl<'a> From<&'a Receipt> for Status<'a> {
-    fn from(receipt: &'a Receipt) -> Self {
-        match *receipt {
-            Receipt::Sent => Self::Sent,
-            Receipt::Accepted { copies, duplicate } => Self::Accepted { copies, duplicate },
-            Receipt::Failed {
-                code,
-                ref message,
-                retry_after,
-                state,
-            } => Self::Failed {
-                error: ErrorFields {
-                    state: state.map(MessageState::as_str),
-                    ..ErrorFields::new(code, message).with_retry_after(retry_after)
-                },
-            },
-        }
-    }
-}
-
 /// An entry in the `rooms` list of a `join` receipt.
 #[derive(Serialize)]
 pub struct RoomEntry<'a> {
@@ -479,9 +436,9 @@ pub struct ErrorFields<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<u64>,
     /// For the code `closed`, the state of the message. Omitted if the message is complete.
-    #[schema(value_type = Option<schemas::MessageState>, inline)]
+    #[schema(value_type = Option<MessageState>, inline)]
     #[serde(skip_serializing_if = "Option::is_none")]
-    state: Option<&'static str>,
+    pub(super) state: Option<&'static str>,
 }
 
 impl<'a> ErrorFields<'a> {

@@ -1,32 +1,21 @@
-//! Schemas for `api/openapi.json`, covering the values that this module serializes by hand or as
-//! plain strings. The types exist only to derive their schemas.
+//! Schemas for `api/openapi.json`, covering names and the values that `ringpost-chat` defines. That
+//! crate does not depend on utoipa, and stores data and reactions as JSON text.
 
 #![expect(dead_code, reason = "only the schemas of these types are used")]
 
 use clap::ValueEnum as _;
 use ringpost_base::error::ErrorCode;
+use utoipa::ToSchema;
 use utoipa::openapi::schema::{ObjectBuilder, Type};
-use utoipa::openapi::{RefOr, Schema};
-use utoipa::{PartialSchema, ToSchema};
 
-/// A user ID or a room name in a request.
-pub struct Name(());
-
-impl PartialSchema for Name {
-    fn schema() -> RefOr<Schema> {
-        let description =
-            "A user ID or a room name: 1 to 256 bytes of UTF-8 without control characters.";
-        ObjectBuilder::new()
-            .schema_type(Type::String)
-            .description(Some(description))
-            .min_length(Some(1))
-            .max_length(Some(256))
-            .pattern(Some(r"^[^\x00-\x1f\x7f-\x9f]*$"))
-            .into()
-    }
-}
-
-impl ToSchema for Name {}
+/// A user ID or a room name: 1 to 256 bytes of UTF-8 without control characters.
+#[derive(ToSchema)]
+#[schema(
+    min_length = 1,
+    max_length = 256,
+    pattern = r"^[^\x00-\x1f\x7f-\x9f]*$"
+)]
+pub struct Name(String);
 
 /// A member's permissions: `rw` to read and send, or `r` for read-only access.
 #[derive(ToSchema)]
@@ -35,23 +24,6 @@ impl ToSchema for Name {}
 pub enum Permissions {
     Rw,
     R,
-}
-
-/// The recipient of a message. Contains either `user` or `room`.
-#[derive(ToSchema)]
-pub struct Recipient {
-    user: Option<String>,
-    room: Option<String>,
-}
-
-#[derive(ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum MessageState {
-    Open,
-    Cancelled,
-    Edited,
-    Deleted,
-    TimedOut,
 }
 
 /// Returns the schema of an error's `code` field.

@@ -136,16 +136,16 @@ pub fn requests() -> Vec<(&'static str, Request)> {
     vec![
         ("feed", Request::Replica(partition, append.into())),
         ("feed", Request::Replica(partition, snapshot.into())),
-        ("trim feed", Request::TrimFeed(trim)),
+        ("trim feed", Request::call(TrimFeed(trim))),
         (
             "page",
-            Request::Query(PeerQuery::page(room("lobby"), &Page::default(), None)),
+            Request::call(ReadHistory::page(room("lobby"), &Page::default(), None)),
         ),
     ]
 }
 
 pub fn page() -> ReplyBody {
-    ReplyBody::Page(Box::new(Messages {
+    ReplyBody::of::<ReadHistory>(HistoryReply::Archive(Messages {
         messages: vec![StoredMessage {
             position: position(300),
             message: message(),

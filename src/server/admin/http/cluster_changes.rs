@@ -11,6 +11,7 @@ use ringpost_base::util::json::to_vec;
 use ringpost_cluster::map::{Record, Removal};
 use ringpost_protocol::api::Fault;
 use ringpost_protocol::api::query::Flag;
+use ringpost_protocol::api::removal::{NodeRemoval, RemovalState};
 use ringpost_protocol::inspect::Inspection;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -72,89 +73,57 @@ pub(super) async fn bootstrap(State(admin): AdminState) -> Response {
     encoded_json(status, to_vec(&Bootstrap { cluster_id }))
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
-#[serde(rename_all = "lowercase")]
-enum RemovalState {
-    Live,
-    Leaving,
-    Absent,
-    /// The node is not a member.
-    Gone,
-}
-
-/// The progress of a node removal, and how many partitions depend on the node.
-#[derive(Debug, Serialize, ToSchema)]
-struct NodeRemoval<'a> {
-    /// The node ID.
-    member: &'a str,
-    /// The node's state. `gone` means that it is not a member. With `accept_loss` or `force`, a
-    /// running node is reported as `absent` while its previous data directory is missing.
-    #[schema(inline)]
-    state: RemovalState,
-    /// The generation of the member's most recent process. Absent if the state is `gone`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    generation: Option<u64>,
-    /// The number of partitions that have a replica on this member.
-    copies: usize,
-    /// The number of those partitions that have no in-sync replica on any other member.
-    only_copies: usize,
-    /// The number of those partitions whose other in-sync replicas are all on absent members.
-    shared_with_absent: usize,
-}
-
-impl<'a> NodeRemoval<'a> {
-    /// Builds the report for `node`. If `accepts_loss` is set and a running node has missing data
-    /// directories, the report describes those directories instead.
-    fn new(topology: &Topology, node: &'a NodeId, accepts_loss: bool) -> Self {
-        let map = &topology.map_state.map;
-        let member = map.members.get(node);
-        let is_missing = accepts_loss && map.missing_directories(node).next().is_some();
-        let mut report = Self {
-            member: node.as_str(),
-            state: match (member, topology.view.member(node)) {
-                _ if is_missing => RemovalState::Absent,
-                (None, _) => RemovalState::Gone,
-                _ if !topology.is_present(node) => RemovalState::Absent,
-                (_, Some(seen)) if seen.draining => RemovalState::Leaving,
-                _ => RemovalState::Live,
-            },
-            generation: member.map(|member| member.process.0),
-            copies: 0,
-            only_copies: 0,
-            shared_with_absent: 0,
+/// Builds the report for `node`. If `accepts_loss` is set and a running node has missing data
+/// directories, the report describes those directories instead.
+fn removal_report(topology: &Topology, node: &NodeId, accepts_loss: bool) -> NodeRemoval {
+    let map = &topology.map_state.map;
+    let member = map.members.get(node);
+    let is_missing = accepts_loss && map.missing_directories(node).next().is_some();
+    let mut report = NodeRemoval {
+        member: node.to_string(),
+        state: match (member, topology.view.member(node)) {
+            _ if is_missing => RemovalState::Absent,
+            (None, _) => RemovalState::Gone,
+            _ if !topology.is_present(node) => RemovalState::Absent,
+            (_, Some(seen)) if seen.draining => RemovalState::Leaving,
+            _ => RemovalState::Live,
+        },
+        generation: member.map(|member| member.process.0),
+        copies: 0,
+        only_copies: 0,
+        shared_with_absent: 0,
+    };
+    let member = member.filter(|_| !is_missing || !topology.is_present(node));
+    let removed: Vec<_> = map
+        .missing_directories(node)
+        .filter(|_| is_missing)
+        .chain(member)
+        .collect();
+    for entry in &map.entries.all {
+        let Some(member) = removed
+            .iter()
+            .find(|member| entry.refers_to(member.directory))
+        else {
+            continue;
         };
-        let member = member.filter(|_| !is_missing || !topology.is_present(node));
-        let removed: Vec<_> = map
-            .missing_directories(node)
-            .filter(|_| is_missing)
-            .chain(member)
+        let others = entry.in_sync().filter(|replica| {
+            let other = map.members.get(&replica.node);
+            replica.incarnation != member.incarnation
+                && other.is_some_and(|other| other.incarnation == replica.incarnation)
+        });
+        let others_live: Vec<bool> = others
+            .map(|replica| topology.is_present(&replica.node))
             .collect();
-        for entry in &map.entries.all {
-            let Some(member) = removed
-                .iter()
-                .find(|member| entry.refers_to(member.directory))
-            else {
-                continue;
-            };
-            let others = entry.in_sync().filter(|replica| {
-                let other = map.members.get(&replica.node);
-                replica.incarnation != member.incarnation
-                    && other.is_some_and(|other| other.incarnation == replica.incarnation)
-            });
-            let others_live: Vec<bool> = others
-                .map(|replica| topology.is_present(&replica.node))
-                .collect();
-            if entry.lists(member.incarnation) || others_live.is_empty() {
-                report.copies += 1;
-            }
-            if others_live.is_empty() {
-                report.only_copies += 1;
-            } else if entry.is_in_sync(member.incarnation) && !others_live.contains(&true) {
-                report.shared_with_absent += 1;
-            }
+        if entry.lists(member.incarnation) || others_live.is_empty() {
+            report.copies += 1;
         }
-        report
+        if others_live.is_empty() {
+            report.only_copies += 1;
+        } else if entry.is_in_sync(member.incarnation) && !others_live.contains(&true) {
+            report.shared_with_absent += 1;
+        }
     }
+    report
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -221,7 +190,7 @@ pub(super) async fn remove_node(
             "this node was forced out of its cluster: send the request to a member",
         ));
     }
-    let report = NodeRemoval::new(&topology, &node, accepts_loss);
+    let report = removal_report(&topology, &node, accepts_loss);
     let is_done = |report: &NodeRemoval| {
         report.state == RemovalState::Gone || (accepts_loss && report.state == RemovalState::Live)
     };
@@ -269,7 +238,7 @@ pub(super) async fn remove_node(
             }
         }
     }
-    let current = || NodeRemoval::new(&admin.router.topology(), &node, accepts_loss);
+    let current = || removal_report(&admin.router.topology(), &node, accepts_loss);
     wait_until(Instant::now() + WAIT_MAX, || is_done(&current())).await;
     let report = current();
     let status = if is_done(&report) { 200 } else { 202 };

@@ -5,10 +5,16 @@
 
 use ringpost_protocol::client::json::backend_fields;
 use serde_json::{Value, json};
-use utoipa::openapi::{Components, RefOr, Schema};
+use utoipa::openapi::{Components, Object, RefOr, Schema};
 
 /// Adds the constraints to the derived schemas.
 pub(super) fn add(components: &mut Components) {
+    // `#[serde(flatten)]` would list the options first, and lose `additionalProperties`.
+    let options = object(components, "MemberOptions").properties.clone();
+    object(components, "MemberUpdate")
+        .properties
+        .extend(options);
+
     let neither_add_nor_remove =
         json!({"not": {"anyOf": [{"required": ["add"]}, {"required": ["remove"]}]}});
     // Use one keyword per schema, because utoipa serializes several in a random order.
@@ -18,11 +24,15 @@ pub(super) fn add(components: &mut Components) {
         // A failed receipt also has an `error` field, and must match only one side of a `oneOf`.
         ("Fault", "not", json!({"required": ["status"]})),
     ] {
-        let Some(RefOr::T(Schema::Object(object))) = components.schemas.get_mut(name) else {
-            panic!("the schema {name} must be an object");
-        };
-        let keywords = object.extensions.get_or_insert_default();
+        let keywords = object(components, name).extensions.get_or_insert_default();
         keywords.insert(keyword.to_owned(), rule);
+    }
+}
+
+fn object<'a>(components: &'a mut Components, name: &str) -> &'a mut Object {
+    match components.schemas.get_mut(name) {
+        Some(RefOr::T(Schema::Object(object))) => object,
+        _ => panic!("the schema {name} must be an object"),
     }
 }
 

@@ -8,8 +8,9 @@ use hyper::http::request::Parts;
 use ringpost_base::id::{NodeId, RoomName, UserId};
 use ringpost_protocol::api::query::{not_utf8, parse_query};
 use ringpost_protocol::api::user::IdempotencyKey;
-use ringpost_protocol::api::{Fault, bad, room_name, user_id};
+use ringpost_protocol::api::{Fault, bad};
 use ringpost_protocol::client::json::schemas::Name;
+use ringpost_protocol::client::{checked_room, checked_user};
 use ringpost_protocol::websocket::handshake::single;
 use serde::de::DeserializeOwned;
 use utoipa::IntoParams;
@@ -32,7 +33,7 @@ impl<S: Send + Sync> FromRequestParts<S> for UserPath {
     type Rejection = Fault;
 
     async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, Fault> {
-        user_id(&path_parameter(head, "user").await?).map(Self)
+        Ok(Self(checked_user(&path_parameter(head, "user").await?)?))
     }
 }
 
@@ -49,7 +50,7 @@ impl<S: Send + Sync> FromRequestParts<S> for RoomPath {
     type Rejection = Fault;
 
     async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, Fault> {
-        room_name(&path_parameter(head, "room").await?).map(Self)
+        Ok(Self(checked_room(&path_parameter(head, "room").await?)?))
     }
 }
 

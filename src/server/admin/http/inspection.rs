@@ -13,8 +13,9 @@ use ringpost_base::metrics::history::Report;
 use ringpost_base::util::json::to_vec;
 use ringpost_chat::OFFSET_END;
 use ringpost_protocol::api::query::Flag;
-use ringpost_protocol::api::{Fault, bad, room_name, user_id};
+use ringpost_protocol::api::{Fault, bad};
 use ringpost_protocol::client::json::schemas::Name;
+use ringpost_protocol::client::{checked_room, checked_user};
 use ringpost_protocol::inspect::{Activity, Inspection};
 use ringpost_protocol::websocket::handshake::set_headers;
 use serde::{Deserialize, Serialize};
@@ -258,8 +259,8 @@ pub(super) async fn tail(
     request: Request,
 ) -> HandlerResult {
     let subject = match (&query.user, &query.room) {
-        (Some(user), None) => StreamKey::Inbox(user_id(user)?),
-        (None, Some(room)) => StreamKey::Room(room_name(room)?),
+        (Some(user), None) => StreamKey::Inbox(checked_user(user)?),
+        (None, Some(room)) => StreamKey::Room(checked_room(room)?),
         _ => return Err(bad("specify either `user` or `room`")),
     };
     let has_bodies = query.bodies == Some(Flag(true));

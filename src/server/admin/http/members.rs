@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::extract::{AdminState, Query, RoomPath, UserPath};
-use super::schemas;
 use crate::admin::request::check_content_type;
 use crate::admin::response::{HandlerResult, json};
 
@@ -63,7 +62,7 @@ struct MemberCount<'a> {
     path = "/v1/rooms/{room}/members",
     operation_id = "updateMembers",
     params(RoomPath),
-    request_body = schemas::MemberUpdate,
+    request_body = MemberUpdate,
     responses(
         (status = 200, body = MemberCount,
             description = "The update is stored, and has been applied to open sessions."),
@@ -118,7 +117,7 @@ struct Membership<'a> {
     path = "/v1/rooms/{room}/members/{user}",
     operation_id = "addMember",
     params(RoomPath, UserPath),
-    request_body = Option<schemas::MemberOptions>,
+    request_body = Option<MemberOptions>,
     responses(
         (status = 200, body = Membership,
             description = "The membership is stored, and has been applied to open sessions."),

@@ -3,7 +3,7 @@
 use axum::extract::State;
 use ringpost_base::id::StreamKey;
 use ringpost_protocol::api::query::{Flag, Limit, UserPageQuery};
-use ringpost_protocol::api::room_name;
+use ringpost_protocol::client::checked_room;
 use ringpost_protocol::client::json::objects::Roster;
 use ringpost_protocol::inspect::{Activity, RoomState, RoomSummary};
 use serde::{Deserialize, Serialize};
@@ -56,7 +56,7 @@ pub(super) async fn list_rooms(
 ) -> HandlerResult {
     let prefix = query.prefix.unwrap_or_default();
     if !prefix.is_empty() {
-        room_name(&prefix)?;
+        checked_room(&prefix)?;
     }
     let limit = u16::try_from(query.limit.map_or(100, Limit::get)).unwrap_or(u16::MAX);
     let Survey { found, missing } = admin.inspector.rooms(&prefix, limit).await;

@@ -1,14 +1,14 @@
 //! OpenAPI schemas for bodies that have no Rust type of their own.
 //!
-//! Requests are parsed field by field by the client protocol's parser, so that message bodies are
-//! never decoded. Receipts are also encoded by the client protocol, whose receipt type includes
-//! statuses that backends never see. The types here exist only to describe those formats.
+//! A message is parsed field by field by the client protocol's parser, which never decodes its body
+//! and reports errors in a fixed order. `PrefsPatch` describes a type in `ringpost-chat`, which
+//! does not depend on utoipa. The rest are unions of other schemas.
 
 #![expect(dead_code, reason = "only the schemas of these types are used")]
 
 use ringpost_protocol::api::reply::ErrorBody;
-use ringpost_protocol::client::json::objects::ErrorFields;
-use ringpost_protocol::client::json::schemas::{Alerts, Data, Name, Permissions};
+use ringpost_protocol::client::json::receipts::{AnyReceipt, FailedReceipt, SuccessReceipt};
+use ringpost_protocol::client::json::schemas::{Alerts, Data, Name};
 use serde_json::Value;
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{ObjectBuilder, Type};
@@ -113,35 +113,26 @@ enum MessageType {
 #[derive(ToSchema)]
 #[serde(untagged)]
 enum Target {
-    User(#[schema(inline)] ToUser),
+    #[serde(deny_unknown_fields)]
+    User {
+        /// The recipient's user ID.
+        user: Name,
+    },
     /// Shorthand for one message per user, each with its own receipt. Each recipient sees only
     /// their own ID in `to`. Every user counts toward the limit of 1,000 messages per request.
-    Users(#[schema(inline)] ToUsers),
-    Room(#[schema(inline)] ToRoom),
+    #[serde(deny_unknown_fields)]
+    Users {
+        /// The recipients' user IDs.
+        #[schema(max_items = 1000)]
+        users: Vec<String>,
+    },
+    #[serde(deny_unknown_fields)]
+    Room {
+        /// The room name.
+        room: Name,
+    },
     /// Every session in the cluster. Always uses `qos` 0.
     Everyone(#[schema(inline)] ToEveryone),
-}
-
-#[derive(ToSchema)]
-#[serde(deny_unknown_fields)]
-struct ToUser {
-    /// The recipient's user ID.
-    user: Name,
-}
-
-#[derive(ToSchema)]
-#[serde(deny_unknown_fields)]
-struct ToUsers {
-    /// The recipients' user IDs.
-    #[schema(max_items = 1000)]
-    users: Vec<String>,
-}
-
-#[derive(ToSchema)]
-#[serde(deny_unknown_fields)]
-struct ToRoom {
-    /// The room name.
-    room: Name,
 }
 
 #[derive(ToSchema)]
@@ -153,118 +144,15 @@ enum ToEveryone {
 #[derive(ToSchema)]
 #[serde(untagged)]
 pub(super) enum Receipts {
-    One(Receipt),
-    Many(#[schema(inline)] Vec<AnyReceipt>),
-}
-
-#[derive(ToSchema)]
-#[serde(untagged)]
-pub(super) enum AnyReceipt {
-    Succeeded(Receipt),
-    Failed(FailedReceipt),
+    One(SuccessReceipt<'static>),
+    Many(#[schema(inline)] Vec<AnyReceipt<'static>>),
 }
 
 #[derive(ToSchema)]
 #[serde(untagged)]
 pub(super) enum SendFailure {
-    OfMessage(FailedReceipt),
+    OfMessage(FailedReceipt<'static>),
     OfRequest(ErrorBody<'static>),
-}
-
-/// The receipt for a message that was sent successfully.
-#[derive(ToSchema)]
-pub(super) struct Receipt {
-    #[schema(inline)]
-    r#type: ReceiptType,
-    /// The message ID.
-    id: String,
-    /// `accepted` if the message was stored (`qos` 1), or `sent` if it was handed to at least one
-    /// session (`qos` 0).
-    #[schema(inline)]
-    status: Success,
-    /// For `accepted`: the number of nodes that stored the message.
-    copies: Option<u8>,
-    #[schema(schema_with = duplicate)]
-    duplicate: Option<bool>,
-}
-
-fn duplicate() -> ObjectBuilder {
-    let description =
-        "For `accepted`: present if the message was a duplicate, which is not delivered again.";
-    ObjectBuilder::new()
-        .schema_type(Type::Boolean)
-        .enum_values(Some([true]))
-        .description(Some(description))
-}
-
-/// The receipt for a message that failed.
-#[derive(ToSchema)]
-pub(super) struct FailedReceipt {
-    #[schema(inline)]
-    r#type: ReceiptType,
-    /// The message ID. Absent if the message had no valid ID.
-    id: Option<String>,
-    #[schema(inline)]
-    status: Failure,
-    /// The reason the message failed.
-    error: ErrorFields<'static>,
-}
-
-#[derive(ToSchema)]
-#[serde(rename_all = "lowercase")]
-enum ReceiptType {
-    Receipt,
-}
-
-#[derive(ToSchema)]
-#[serde(rename_all = "lowercase")]
-enum Success {
-    Accepted,
-    Sent,
-}
-
-#[derive(ToSchema)]
-#[serde(rename_all = "lowercase")]
-enum Failure {
-    Failed,
-}
-
-/// The options for one membership.
-#[derive(ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct MemberOptions {
-    /// The member's permissions. If omitted, an existing member is unchanged and a new member gets
-    /// `rw`.
-    #[serde(rename = "rights")]
-    permissions: Option<Permissions>,
-    /// Set to false to hide messages from before the user became a member. If omitted, an existing
-    /// member is unchanged and a new member sees all history.
-    history: Option<bool>,
-    /// Data that all members can see, such as a display name. Limited to 1 KiB. Replaces the
-    /// existing data entirely, or leaves it unchanged if omitted.
-    data: Option<Data>,
-}
-
-/// A bulk membership update. At least one of `add` and `remove` is required.
-#[derive(ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct MemberUpdate {
-    /// The users to add. `rights`, `history` and `data` apply to all of them.
-    #[schema(max_items = 1000)]
-    add: Option<Vec<Name>>,
-    /// The users to remove. Must not overlap with `add`.
-    #[schema(max_items = 1000)]
-    remove: Option<Vec<Name>>,
-    /// The member's permissions. If omitted, an existing member is unchanged and a new member gets
-    /// `rw`.
-    #[serde(rename = "rights")]
-    permissions: Option<Permissions>,
-    /// Set to false to hide messages from before the user became a member. If omitted, an existing
-    /// member is unchanged and a new member sees all history.
-    history: Option<bool>,
-    /// Data that all members can see, such as a display name. Limited to 1 KiB. Replaces the
-    /// existing data entirely, or leaves it unchanged if omitted.
-    data: Option<Data>,
 }
 
 /// An update to a member's preferences.

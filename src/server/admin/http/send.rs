@@ -4,9 +4,10 @@ use axum::extract::{Request, State};
 use ringpost_protocol::api::reply;
 use ringpost_protocol::api::status::set_retry_after;
 use ringpost_protocol::api::submission::{Submission, parse};
+use ringpost_protocol::client::json::receipts::{AnyReceipt, FailedReceipt};
 
 use super::extract::AdminState;
-use super::schemas::{FailedReceipt, Receipts, SendBody, SendFailure};
+use super::schemas::{Receipts, SendBody, SendFailure};
 use crate::admin::request::{check_content_type, trace_context};
 use crate::admin::response::{HandlerResult, encoded_json};
 
@@ -76,7 +77,7 @@ pub(super) async fn send(State(admin): AdminState, request: Request) -> HandlerR
     Ok(match parse(&body, admin.message_bytes_max)? {
         Submission::One(item) => {
             let (id, receipt) = admin.send_one(item, trace).await;
-            let body = reply::receipt(id.as_deref(), &receipt);
+            let body = reply::encoded(&AnyReceipt::new(id.as_deref(), &receipt));
             let mut response = encoded_json(reply::status(&receipt), body);
             set_retry_after(&mut response, receipt.retry_after());
             response

@@ -4,7 +4,7 @@ use ringpost_base::error::ErrorCode;
 use ringpost_protocol::client::centrifugo::error_number;
 use ringpost_protocol::client::centrifugo::proto;
 use ringpost_protocol::client::json::conversations::RoomList;
-use ringpost_protocol::client::json::objects::Status;
+use ringpost_protocol::client::json::receipts::Success;
 use ringpost_protocol::client::{Receipt, Reply};
 
 use super::messages::{
@@ -19,7 +19,7 @@ pub(super) fn translate(id: u32, method: &Method, reply: &Reply) -> proto::Reply
     match reply {
         Reply::Receipts { receipt, .. } => match (method, receipt) {
             (_, Receipt::Failed { code, message, .. }) => rejected(id, *code, message),
-            (Method::Change, _) => rpc_result(id, &Status::from(receipt)),
+            (Method::Change, _) => rpc_result(id, &Success::try_from(receipt).ok()),
             _ => reply_with(id, |reply| reply.publish = empty),
         },
         Reply::Failed { rejection, .. } => match (method, rejection.code) {
@@ -74,9 +74,6 @@ pub(super) fn translate(id: u32, method: &Method, reply: &Reply) -> proto::Reply
         Reply::History { .. } | Reply::Renewed { .. } => {
             unreachable!("stateful replies are handled by `Client`")
         }
-        Reply::Joined { .. }
-        | Reply::Presence { .. }
-        | Reply::RoomPresence { .. }
-        | Reply::Members { .. } => unreachable!("no command produces this reply"),
+        _ => unreachable!("no command produces this reply"),
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost_protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
-use ringpost_protocol::link::Request;
+use ringpost_protocol::link::{Request, Watch};
 
 use super::{bootstrap, request_from, run_for, session, standalone_node};
 use crate::router::Router;
@@ -131,10 +131,10 @@ fn drops_subscriptions_of_a_peer_that_reconnects() {
     let (outcome, _) = request_from(
         &router,
         "n2",
-        Request::Watch {
+        Request::call(Watch {
             key: StreamKey::from(&friend),
             ends: false,
-        },
+        }),
     )
     .unwrap();
     assert_eq!((outcome, count_mentions(&router)), (Outcome::Done, 1));

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_base::rpc::SafeInteger;
 use ringpost_protocol::api::sessions::{CustomClose, Selection, SessionAction, SessionCommand};
 use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
 use ringpost_protocol::link::{ReplyBody, Request};
@@ -38,7 +39,7 @@ fn commands_for_anonymous_clients_are_bounded_and_do_not_block_others() {
         Arc::new(Permissions::new(Arc::clone(&router))),
         None,
     );
-    let submit = |command| request_self(&router, Request::SessionCommand(Box::new(command)));
+    let submit = |command| request_self(&router, Request::call::<SessionCommand>(command));
     let for_anonymous = SessionCommand {
         sessions: Selection::of(None),
         ..close(4501)
@@ -51,7 +52,13 @@ fn commands_for_anonymous_clients_are_bounded_and_do_not_block_others() {
     );
     // A command for a named user still runs. Bob has no sessions, so it closes none.
     let response = submit(close(4501)).try_recv();
-    assert_eq!(response, Ok((Outcome::Done, ReplyBody::Closed(0))));
+    assert_eq!(
+        response,
+        Ok((
+            Outcome::Done,
+            ReplyBody::of::<SessionCommand>(SafeInteger(0))
+        ))
+    );
 }
 
 #[tokio::test]

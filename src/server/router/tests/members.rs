@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use ringpost_base::config::Config;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_chat::features::member_check::CheckMember;
 use ringpost_chat::{Grant, IndexChange, Permissions, Position, Resume, Version};
 use ringpost_cluster::ring::view::MemberState;
 use ringpost_messaging::auth::access::{Access, Basis, Lease, Leased, Rules};
@@ -23,7 +24,7 @@ use ringpost_protocol::client::conversation::RoomsQuery;
 use ringpost_protocol::client::{
     Event, Input, Join, JoinRoom, Outgoing, Page, Qos, Recipient, SendKind, json,
 };
-use ringpost_protocol::link::{Announcement, PeerQuery, Request};
+use ringpost_protocol::link::{Announcement, Request};
 use ringpost_replication::MemberUpdate;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
@@ -380,7 +381,7 @@ fn delayed_room_reports_a_gap_if_messages_were_dropped() {
         }));
         chat.add(false);
         chat.pair.clock.advance_wall_clock(5000);
-        chat.pair.drops = |request| matches!(request, Request::Query(PeerQuery::Membership { .. }));
+        chat.pair.drops = Request::is::<CheckMember>;
         let session = chat.connect();
         while session.outbox().is_held() {
             chat.pair.run(STEP);
@@ -777,7 +778,7 @@ fn check_revokes_a_join_based_on_an_ended_membership() {
         permissions: Some(Permissions::Read),
         version: ringpost_chat::Version::default(),
     };
-    request_self(&node, Request::Announce(Box::new(announcement)));
+    request_self(&node, Request::call(announcement));
     let join = Join::list("j".into(), vec![JoinRoom::new(chat.room.clone(), None)]);
     let mut joining = node.begin_join(&unconfirmed, join, false).unwrap();
     chat.lease(&unconfirmed, Basis::Membership, false);

@@ -1,6 +1,7 @@
 //! Socket-free router tests, and the fixtures they share.
 
 mod batches;
+mod calls;
 mod cleanup;
 mod commands;
 mod counting;

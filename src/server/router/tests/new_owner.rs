@@ -6,11 +6,16 @@ use std::time::Duration;
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::rpc::SafeInteger;
 use ringpost_chat::{EpochId, Position, Resume, StreamHistory};
+use ringpost_messaging::delivery::pages::{HistoryReply, ReadHistory};
 use ringpost_messaging::presence::Query;
 use ringpost_protocol::api::sessions::SessionCommand;
+use ringpost_protocol::api::user::GetUser;
 use ringpost_protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
-use ringpost_protocol::link::{PeerQuery, Registration, Reply, ReplyBody, Request};
+use ringpost_protocol::link::{
+    CheckOnline, Online, Registration, Reply, ReplyBody, Request, Routing,
+};
 
 use super::counting::{link, remote_user};
 use super::two_nodes::Pair;
@@ -26,8 +31,8 @@ fn peer_id() -> NodeId {
 
 /// Asks a user's owner whether the user is online.
 fn query_online(router: &Router, user: &UserId) -> (Outcome, ReplyBody) {
-    let query = PeerQuery::Online(vec![user.clone()]);
-    let mut response = request_self(router, Request::Query(query));
+    let query = CheckOnline(vec![user.clone()]);
+    let mut response = request_self(router, Request::call(query));
     response.try_recv().unwrap()
 }
 
@@ -69,8 +74,7 @@ fn new_owner_reports_no_user_offline_until_it_knows_all_sessions() {
     router.query_presence(Query::online(&reply_to, "p", vec![user.clone()]), None);
     let reply = take_output(&reply_to);
     assert!(reply.contains(r#""code":"unreachable""#), "{reply}");
-    let sessions =
-        request_self(&router, Request::Query(PeerQuery::Sessions(user.clone()))).try_recv();
+    let sessions = request_self(&router, Request::call(GetUser(user.clone()))).try_recv();
     assert_eq!(sessions, Ok((Outcome::NotOwner, ReplyBody::None)));
     let online = query_online(&router, &user);
     assert_eq!(online, (Outcome::NotOwner, ReplyBody::None));
@@ -89,7 +93,10 @@ fn owner_reports_no_user_offline_after_proposing_a_handoff() {
         members[0].draining = true;
         node.apply_view(Arc::new(view.with_members(members)));
     }
-    let offline = (Outcome::Done, ReplyBody::Online(vec![false]));
+    let offline = (
+        Outcome::Done,
+        ReplyBody::of::<CheckOnline>(Online(vec![false])),
+    );
     assert_eq!(query_online(&old_owner, &user), offline);
     pair.run(Duration::from_secs(2));
     let online = query_online(&old_owner, &user);
@@ -149,9 +156,15 @@ fn new_owner_is_ready_once_peers_register_after_its_election() {
     for (routing, expected) in [
         (earlier, (Outcome::NotOwner, ReplyBody::None)),
         (from_another_map, (Outcome::NotOwner, ReplyBody::None)),
-        (current, (Outcome::Done, ReplyBody::Online(vec![false]))),
+        (
+            current,
+            (
+                Outcome::Done,
+                ReplyBody::of::<CheckOnline>(Online(vec![false])),
+            ),
+        ),
     ] {
-        let batch = [(0, Request::Registered(routing))];
+        let batch = [(0, Request::call(routing))];
         router.peer_requests(&link(&router).member, batch, &Arc::default());
         router.tick();
         assert_eq!(query_online(&router, &user), expected, "{routing:?}");
@@ -193,7 +206,7 @@ fn registration_report_follows_the_registrations() {
     let sent = link.take_batch(usize::MAX, usize::MAX).into_iter();
     let sent = sent.filter_map(|(_, request)| match request {
         Request::Register(_) => Some(None),
-        Request::Registered(routing) => Some(Some(routing)),
+        Request::Call(call) => call.decode::<Routing>().ok().map(Some),
         _ => None,
     });
     assert_eq!(
@@ -301,7 +314,13 @@ fn a_guest_accepted_by_the_previous_owner_counts_before_its_stream_is_served() {
     }
     run_for(&router, &clock, Duration::from_secs(10));
     let online = query_online(&router, &user);
-    assert_eq!(online, (Outcome::Done, ReplyBody::Online(vec![true])));
+    assert_eq!(
+        online,
+        (
+            Outcome::Done,
+            ReplyBody::of::<CheckOnline>(Online(vec![true]))
+        )
+    );
     // The guest uses up the limit of one session per user.
     let one_more = session(&router, &user);
     let rejected = take_output(&one_more);
@@ -344,7 +363,7 @@ fn failed_fetch_is_retried_on_the_next_tick_only() {
                     checks_members: false,
                 },
                 Request::Members { .. } => ReplyBody::None,
-                Request::Query(PeerQuery::History { .. }) => {
+                _ if request.is::<ReadHistory>() => {
                     fetches.push(seq);
                     continue;
                 }
@@ -391,7 +410,7 @@ fn failed_fetch_is_retried_on_the_next_tick_only() {
             cpu_us: 0,
             seq: fetches[1],
             outcome: Outcome::Done,
-            body: ReplyBody::History(Box::new(page)),
+            body: ReplyBody::of::<ReadHistory>(HistoryReply::Stream(page)),
         },
     );
     assert!(
@@ -419,9 +438,9 @@ fn missed_commands_are_retained_until_all_are_acknowledged() {
     let link = topology.link(&peer_id()).unwrap();
     router.link_connected(link);
     for (seq, request) in link.take_batch(100, 1 << 20) {
-        if matches!(request, Request::SessionCommand(_)) && seq > 0 {
+        if request.is::<SessionCommand>() && seq > 0 {
             let outcome = Outcome::Done;
-            let body = ReplyBody::Closed(0);
+            let body = ReplyBody::of::<SessionCommand>(SafeInteger(0));
             router.link_reply(
                 link,
                 Reply {

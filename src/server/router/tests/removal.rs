@@ -10,7 +10,7 @@ use ringpost_chat::{SenderTombstone, Version};
 use ringpost_messaging::subsystem::{Caller, Response};
 use ringpost_protocol::api::user::Removal;
 use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
-use ringpost_protocol::link::{Remove, ReplyBody, Request};
+use ringpost_protocol::link::{Remove, RemoveMessages, Removed, ReplyBody, Request};
 use tokio::sync::oneshot;
 
 use super::{bootstrap, request_from, request_self, session, standalone_node};
@@ -74,13 +74,22 @@ fn start_removal() -> (Router, SenderTombstone, u64) {
     };
     let first = request_self(
         &router,
-        Request::Remove {
+        Request::call(RemoveMessages {
             remove: search,
             not_after_ms: u64::MAX,
-        },
+        }),
     )
     .try_recv();
-    let Ok((Outcome::Done, ReplyBody::Removed { messages, next, .. })) = first else {
+    let first = first
+        .ok()
+        .and_then(|(_, body)| body.decode::<RemoveMessages>());
+    let Some(Removed {
+        outcome: Outcome::Done,
+        messages,
+        next,
+        ..
+    }) = first
+    else {
         panic!("the first step failed");
     };
     // The stepping clock cut the step short, so part of the search remains.
@@ -130,19 +139,12 @@ fn a_removal_with_an_unfinished_part_fails() {
     first.another(3, Version(2)).settle(Outcome::Done);
     drop(first.another(5, Version(1)));
     first.settle(Outcome::Done);
-    let messages = 8;
-    let next = 0;
-    let version = Version(2);
-    let response = receiver.try_recv();
-    assert_eq!(
-        response,
-        Ok((
-            Outcome::Unknown,
-            ReplyBody::Removed {
-                messages,
-                next,
-                version
-            }
-        ))
-    );
+    let removed = Removed {
+        outcome: Outcome::Unknown,
+        messages: 8,
+        next: 0,
+        version: Version(2),
+    };
+    let body = ReplyBody::of::<RemoveMessages>(removed);
+    assert_eq!(receiver.try_recv(), Ok((Outcome::Done, body)));
 }

@@ -7,7 +7,7 @@ use ringpost_base::error::Outcome;
 use ringpost_cluster::map::{MapState, PartitionMap, fixture};
 use ringpost_messaging::presence::Query;
 use ringpost_protocol::client::{Qos, Recipient};
-use ringpost_protocol::link::{PeerQuery, ReplyBody, Request};
+use ringpost_protocol::link::{CheckOnline, GetOwners, ReplyBody, Request};
 
 use super::counting::message;
 use super::two_nodes::Pair;
@@ -67,11 +67,11 @@ fn transient_messages_presence_and_redirects_work_with_an_old_map_or_none() {
 #[test]
 fn node_reports_no_user_offline_while_fetching_newer_owners() {
     let mut pair = diverged(true);
-    pair.drops = |request| matches!(request, Request::Query(PeerQuery::Owners));
+    pair.drops = Request::is::<GetOwners>;
     for _ in 0..24 {
         pair.run(SECOND / 2);
-        let query = PeerQuery::Online(vec![pair.users[0].clone()]);
-        let response = request_self(&pair.nodes[0], Request::Query(query)).try_recv();
+        let query = CheckOnline(vec![pair.users[0].clone()]);
+        let response = request_self(&pair.nodes[0], Request::call(query)).try_recv();
         assert_eq!(response, Ok((Outcome::NotOwner, ReplyBody::None)));
     }
     pair.drops = |_| false;

@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{
-    Chunk, Count, EpochId, Journal, Key, Message, Operation, PartitionLog, Replay, Value, Version,
-    Versioned,
+    Chunk, Count, EpochId, Journal, Key, Message, Operation, Replica, Value, Version, Versioned,
 };
 use ringpost_cluster::ring::PartitionId;
+use ringpost_replication::Replay;
 
 use super::node::{Node, TempDir, header};
 use crate::storage::recovery;
@@ -21,8 +21,8 @@ use crate::storage::recovery;
 const NOW: u64 = 1000;
 
 /// Creates an empty replica in epoch `round + 1` that records its changes in `journal`.
-fn new_replica(journal: &Arc<Journal>, partition: u16, round: u32) -> PartitionLog {
-    let mut log = PartitionLog::new(&Arc::default());
+fn new_replica(journal: &Arc<Journal>, partition: u16, round: u32) -> Replica {
+    let mut log = Replica::new(&Arc::default());
     log.record(NOW, journal, PartitionId(partition));
     log.open(EpochId::numbered(round + 1), round > 0);
     log
@@ -110,7 +110,7 @@ fn populate_directory(directory: &TempDir) -> Node {
     // A replica with a gap receives a chunk, and the former replica is dropped.
     let owner = &node.replicas.all[&PartitionId(1)];
     let former = new_replica(&journal, 3, 4);
-    let mut replica = PartitionLog::new(&Arc::default());
+    let mut replica = Replica::new(&Arc::default());
     replica.record(NOW, &journal, PartitionId(3));
     replica.skip_to(owner.history(), owner.end());
     replica.add(NOW, to_chunk(owner));
@@ -121,7 +121,7 @@ fn populate_directory(directory: &TempDir) -> Node {
 }
 
 /// Returns a replica's entire content as one chunk.
-fn to_chunk(log: &PartitionLog) -> Chunk {
+fn to_chunk(log: &Replica) -> Chunk {
     let keys = log.changed_after(0);
     Chunk {
         streams: keys
@@ -146,7 +146,7 @@ fn round_trips_a_data_directory() {
     assert!(!replay.needs_checkpoints());
     let recovered = replay.finish();
     assert!(recovered.keys().eq(expected.keys()));
-    let state = |log: &PartitionLog| {
+    let state = |log: &Replica| {
         let retained: Vec<_> = log.retained_after(0).cloned().collect();
         (log.extent.clone(), retained, to_chunk(log))
     };

@@ -14,11 +14,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ringpost_base::id::{StreamKey, UserId};
-use ringpost_chat::{
-    Count, EpochId, Journal, JournalRecord, Message, Operation, PartitionLog, Replay, Version,
-};
+use ringpost_chat::{Count, EpochId, Journal, JournalRecord, Message, Operation, Replica, Version};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_protocol::wire::proto::FileHeader;
+use ringpost_replication::Replay;
 
 use crate::router::Compactions;
 use crate::storage::data_dir::Lock;
@@ -110,7 +109,7 @@ impl Drop for TempDir {
 #[derive(Debug)]
 pub struct Replicas {
     pub journal: Arc<Journal>,
-    pub all: BTreeMap<PartitionId, PartitionLog>,
+    pub all: BTreeMap<PartitionId, Replica>,
     /// The monotonic clock. It starts at zero and moves only when a test advances it.
     pub now: Duration,
 }
@@ -205,7 +204,7 @@ impl Node {
         let partition = PartitionId(partition);
         let journal = &self.replicas.journal;
         let replica = self.replicas.all.entry(partition).or_insert_with(|| {
-            let mut replica = PartitionLog::new(&Arc::default());
+            let mut replica = Replica::new(&Arc::default());
             replica.record(0, journal, partition);
             replica.open(EpochId::numbered(1), false);
             replica
@@ -244,7 +243,7 @@ impl Node {
 
     /// Returns the message bodies in each nonempty partition.
     pub fn bodies(&self) -> BTreeMap<u16, Vec<String>> {
-        let partition_bodies = |(id, replica): (&PartitionId, &PartitionLog)| {
+        let partition_bodies = |(id, replica): (&PartitionId, &Replica)| {
             let entries = replica.stream(&inbox())?.after(0);
             Some((
                 id.0,

@@ -17,7 +17,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use ringpost::error::Outcome;
 use ringpost::id::UserId;
 use ringpost_cluster::ring::view::Member;
-use ringpost_protocol::link::{PeerQuery, Reply, ReplyBody, Request};
+use ringpost_protocol::link::{CheckOnline, Online, Reply, ReplyBody, Request};
 use ringpost_protocol::wire::proto::peer_client::PeerClient;
 use ringpost_protocol::wire::{Replies, Requests, Wire as _, proto};
 use ringpost_testkit::{Cluster, Node, Signal, TIMEOUT};
@@ -40,7 +40,7 @@ fn a_link_is_an_ordinary_grpc_call() {
     let cluster = Cluster::of(1, &[]);
     let user = UserId::new("bob").expect("a valid name");
     // Larger than one HTTP/2 frame.
-    let query = Request::Query(PeerQuery::Online(vec![user; 20_000]));
+    let query = Request::call(CheckOnline(vec![user; 20_000]));
     let batch = Requests::new(vec![(7, query)]).into_proto();
     let replies = peer::runtime().block_on(async {
         let mut link = call(&cluster.nodes[0], vec![batch]).await;
@@ -57,7 +57,7 @@ fn a_link_is_an_ordinary_grpc_call() {
         cpu_us,
         seq: 7,
         outcome: Outcome::Done,
-        body: ReplyBody::Online(vec![false; 20_000]),
+        body: ReplyBody::of::<CheckOnline>(Online(vec![false; 20_000])),
     };
     assert!(replies == [expected]);
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
-use ringpost_chat::{Key, PartitionLog};
+use ringpost_chat::{Key, Replica};
 
 use super::lists::entry_for;
 use super::model::Change;
@@ -102,9 +102,9 @@ impl World {
                 log(&(number, message.user, message.sent, message.deletion()));
             });
         self.served(&room.key, |_, replica, _| {
-            let member = replica.keyed(&room.key, &Key::Member(user_id(user)));
-            log(&(replica.tally(&room.key), member));
-            for entry in replica.messages(&room.key) {
+            let member = replica.rows().get(&room.key, &Key::Member(user_id(user)));
+            log(&(replica.rows().tally(&room.key), member));
+            for entry in replica.streams().messages(&room.key) {
                 log(&(
                     entry.message.id(),
                     entry.number,
@@ -117,9 +117,9 @@ impl World {
 
     fn stored(&self, room: usize) -> Result<Stored, String> {
         let key = Target::Room(room).key();
-        let read = |replica: &PartitionLog| {
+        let read = |replica: &Replica| {
             let mut texts = BTreeMap::new();
-            for entry in replica.messages(&key) {
+            for entry in replica.streams().messages(&key) {
                 let message = entry.as_of(u64::MAX);
                 let text = Text::from_stored(&message, &entry.reactions_as_of(u64::MAX));
                 let number = message.id()[1..].parse().expect("a number");
@@ -128,7 +128,8 @@ impl World {
                 }
             }
             let users = 0..self.scenario.users;
-            let members = users.filter(|user| replica.member(&key, &user_id(*user)).is_some());
+            let members =
+                users.filter(|user| replica.rows().member(&key, &user_id(*user)).is_some());
             Ok(Stored {
                 texts,
                 members: members.collect(),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use ringpost::id::StreamKey;
-use ringpost_chat::{EpochId, PartitionLog, Position};
+use ringpost_chat::{EpochId, Position, Replica};
 use serde_json::{Value, json};
 
 use super::fields::{Assignment, Patches, possible};
@@ -130,14 +130,14 @@ impl Conversation {
     }
 
     /// Records the messages that a replica has received since the last call.
-    pub fn record_order(&mut self, replica: &PartitionLog, now: u64) {
+    pub fn record_order(&mut self, replica: &Replica, now: u64) {
         let epoch = replica.history().position(0).epoch;
         let order = self.orders.entry(epoch).or_insert_with(|| Order {
             started_at: now,
             offsets: BTreeMap::new(),
             endings: BTreeMap::new(),
         });
-        for entry in replica.messages(&self.key) {
+        for entry in replica.streams().messages(&self.key) {
             if let Some(ending) = entry.ending() {
                 order.endings.insert(
                     entry.message.id()[1..].parse().expect("a number"),

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use ringpost_chat::{Consumer, Key, PartitionLog, UnreadCount, Value as Stored};
+use ringpost_chat::{Consumer, Key, Replica, UnreadCount, Value as Stored};
 use serde_json::{Value, json};
 
 use super::fields::{Assignment, Field, KEYS, Patch, REACTIONS, possible};
@@ -278,16 +278,16 @@ impl World {
     /// events that each device received.
     pub(super) fn check_final_data(&mut self, room: usize) -> Result<(), String> {
         let key = Target::Room(room).key();
-        let read = |replica: &PartitionLog| {
+        let read = |replica: &Replica| {
             let mut fields = room_fields(&Value::Null);
             let mut members = BTreeMap::new();
-            for (name, state, _) in replica.keyed_of(&key, None) {
+            for (name, state, _) in replica.rows().of(&key, None) {
                 match (name, &state.value) {
                     (Key::Data, Stored::Data(data)) => {
                         fields.extend(room_fields(&parsed(data.as_str())));
                     }
                     (Key::Member(id), Stored::Member(member))
-                        if replica.member(&key, id).is_some() =>
+                        if replica.rows().member(&key, id).is_some() =>
                     {
                         let user = number_in(id.as_str(), "u").expect("a user");
                         let prefs = &member.details.prefs;

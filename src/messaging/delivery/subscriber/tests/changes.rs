@@ -37,9 +37,10 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey};
+use ringpost_chat::features::history::next_messages;
 use ringpost_chat::{
     Budget, ChangeKind, Chunk, Count, EpochId, Message, MessageChange, MessageState, Meta, Offset,
-    Operation, PartitionLog, Position, Resume, Resumed, Served, Version, next_messages,
+    Operation, Position, Replica, Resume, Resumed, Served, Version,
 };
 use ringpost_protocol::wire::Wire;
 
@@ -105,7 +106,7 @@ impl Shown {
 }
 
 /// Transfers the state of `from` to `replica`, as a backfill would.
-fn fetch(replica: &mut PartitionLog, from: &PartitionLog) {
+fn fetch(replica: &mut Replica, from: &Replica) {
     if replica.end() < from.end() {
         replica.skip_to(from.history(), from.end());
     }
@@ -122,16 +123,16 @@ fn fetch(replica: &mut PartitionLog, from: &PartitionLog) {
 }
 
 /// Returns a new replica with the same state as `from`.
-fn replicate(from: &PartitionLog) -> PartitionLog {
-    let mut replica = PartitionLog::new(&from.budget);
+fn replicate(from: &Replica) -> Replica {
+    let mut replica = Replica::new(&from.budget);
     fetch(&mut replica, from);
     replica
 }
 
 /// An owner and its follower, which holds exactly the committed state.
 struct Replicas {
-    owner: PartitionLog,
-    follower: PartitionLog,
+    owner: Replica,
+    follower: Replica,
     /// Operations that the owner has applied but the follower has not.
     unacked: VecDeque<Operation>,
     /// The model: each message's states, keyed by the offset at which they take effect.
@@ -141,11 +142,7 @@ struct Replicas {
 }
 
 impl Replicas {
-    fn new(
-        owner: PartitionLog,
-        states: BTreeMap<String, BTreeMap<Offset, Shown>>,
-        round: u32,
-    ) -> Self {
+    fn new(owner: Replica, states: BTreeMap<String, BTreeMap<Offset, Shown>>, round: u32) -> Self {
         Self {
             follower: replicate(&owner),
             owner,
@@ -182,8 +179,9 @@ impl Replicas {
     }
 
     /// Returns the latest state of every message in `replica`.
-    fn stored(replica: &PartitionLog) -> BTreeMap<String, Shown> {
+    fn stored(replica: &Replica) -> BTreeMap<String, Shown> {
         let messages = replica
+            .streams()
             .messages(&room())
             .map(|entry| entry.as_of(Offset::MAX));
         messages
@@ -310,7 +308,7 @@ impl Replicas {
 
     /// Simulates a failover. The new `owner` starts as a possibly stale replica, and first fetches
     /// the rest of the committed state. Uncommitted writes are lost.
-    fn successor(&self, mut owner: PartitionLog, round: u32) -> Self {
+    fn successor(&self, mut owner: Replica, round: u32) -> Self {
         fetch(&mut owner, &self.follower);
         let mut states = self.states.clone();
         for states in states.values_mut() {
@@ -402,7 +400,7 @@ impl Reader {
 fn play(seed: u64) -> usize {
     let mut rng = StdRng::seed_from_u64(seed);
     let budget = Arc::new(Budget::default());
-    let mut owner = PartitionLog::new(&budget);
+    let mut owner = Replica::new(&budget);
     owner.open(EpochId::numbered(1), false);
     let mut readers = [(); 3].map(|()| Reader {
         shown: BTreeMap::new(),

@@ -17,9 +17,12 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{StreamKey, UserId};
+use ringpost_chat::features::events;
 use ringpost_chat::{ArchivePage, Coverage, MessageName, MessageRecord, Offset};
+use ringpost_messaging::delivery::pages::ReadHistory;
 use ringpost_messaging::delivery::pages::archive_answer;
 use ringpost_messaging::limits::work;
+use ringpost_messaging::subsystem::Response;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
@@ -194,7 +197,8 @@ impl Archive {
                     }
                     Err(ReadError::NotServed(outcome)) => Err(outcome),
                 };
-                self.router.resume(reply_to, response.into());
+                self.router
+                    .resume(reply_to, Response::of::<ReadHistory>(response));
             }
             ArchiveRequest::Lookup(lookup) => {
                 let found = self.find(&lookup.stream, &lookup.target);
@@ -293,10 +297,8 @@ impl Archive {
         let in_feed = |events_max| {
             self.router.read_served(stream, |served, _| {
                 // An amendment follows all earlier operations, so it has to build on those that are not committed, too.
-                let mut records = served
-                    .replica
-                    .unarchived(stream, Offset::MAX)
-                    .take(events_max);
+                let mut records =
+                    events::unarchived(served.replica, stream, Offset::MAX).take(events_max);
                 records
                     .find(|record| target.matches(&record.message))
                     .cloned()

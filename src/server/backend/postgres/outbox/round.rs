@@ -96,7 +96,7 @@ impl RowMessage {
             .into_items()
             .pop();
         let item = item.ok_or_else(|| bad("the body has no message"))?;
-        item.map_err(|(_, fault)| fault)
+        item.map_err(|(_, rejection)| rejection.into())
     }
 }
 

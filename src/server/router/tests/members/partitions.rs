@@ -120,7 +120,8 @@ fn session_that_missed_its_addition_can_retry() {
     let mut chat = Chat::new();
     let session = chat.connect();
     assert_eq!(chat.send_as_client(&session, 1), "not_allowed");
-    chat.pair.drops = |request| matches!(request, Request::Deliver(_) | Request::Announce(_));
+    chat.pair.drops =
+        |request| matches!(request, Request::Deliver(_)) || request.is::<Announcement>();
     let change = chat.update_members(&adding(&chat.user, Permissions::ReadWrite));
     chat.pair.run(SECOND);
     assert_eq!(session.member_status(&chat.room), MemberStatus::NoMember);
@@ -152,7 +153,8 @@ fn reader_that_missed_its_promotion_can_retry() {
     chat.update_members(&adding(&chat.user, Permissions::Read));
     chat.pair.run(SECOND);
     assert_eq!(chat.send_as_client(&session, 1), "not_allowed");
-    chat.pair.drops = |request| matches!(request, Request::Deliver(_) | Request::Announce(_));
+    chat.pair.drops =
+        |request| matches!(request, Request::Deliver(_)) || request.is::<Announcement>();
     chat.update_members(&adding(&chat.user, Permissions::ReadWrite));
     chat.pair.run(SECOND);
     assert_eq!(chat.send_as_client(&session, 1), "unreachable");

@@ -1,0 +1,178 @@
+//! Backup and restore of tallies and memberships.
+//!
+//! A restored message keeps its sequence number, so each member's read count stays valid and the
+//! restore derives the read position from it. Users' room indexes are not saved. Instead,
+//! memberships are restored as pending, which makes the owner index them again.
+//!
+//! A room's members follow its messages in a backup. Until they arrive, [`Tally::awaits_members`]
+//! applies conversation limits to the room. Because the members may be removed before the backup
+//! reaches them, each room ends with an empty tally that clears the flag regardless.
+
+use std::sync::Arc;
+
+use ringpost_base::id::StreamKey;
+use ringpost_replication::Offset;
+
+use crate::features::{tally, unread_counts};
+use crate::model::member::MembershipRecord;
+use crate::model::operation::Operation;
+use crate::model::row::{Key, Row, Value, Versioned, record};
+use crate::model::tally::{Recount, Tally};
+use crate::model::version::Version;
+use crate::state::Replica;
+
+fn state_of(version: Version, tally: Tally) -> Versioned {
+    let value = Value::Tally(Arc::new(tally));
+    Versioned { version, value }
+}
+
+/// Returns the newer of the replica's own membership and the saved one. A saved membership becomes
+/// pending and loses its read position, because another cluster's offsets are meaningless here.
+fn restored(own: Option<&Versioned>, saved: &Versioned) -> Versioned {
+    if let Some(own) = own.filter(|own| own.version >= saved.version) {
+        return own.clone();
+    }
+    let Some((member, version)) = record(Some(saved), None) else {
+        return Versioned::leaving(saved.version);
+    };
+    let unread = MembershipRecord {
+        read: 0,
+        count: 0,
+        has_read: false,
+        is_pending: true,
+        notice: 0,
+        details: member.details.between(0, 0),
+        ..*member
+    };
+    Versioned::member(unread, version)
+}
+
+/// Returns a row with its offsets cleared, or `None` if backups omit it. A saved tally records
+/// whether members follow it.
+pub(super) fn saved(replica: &Replica, mut entry: Row) -> Option<Row> {
+    match (&entry.key, &mut entry.state.value) {
+        (Key::Room(_), _) | (Key::Tally, Value::Removed) => return None,
+        (Key::Member(user), Value::Member(member)) => {
+            // Backups omit endings, so rewind the count to before any streaming response whose end
+            // the member has not read.
+            unread_counts::rewind_to_unread_endings(replica, &entry.stream, user, member);
+            // A restore only needs to know whether the last notice covered all messages.
+            let is_notified = member.notice > tally::last_offset(replica, &entry.stream);
+            (member.read, member.notice) = (0, is_notified.into());
+        }
+        (_, Value::Tally(tally)) => {
+            let tally = Arc::make_mut(tally);
+            (tally.offset, tally.trail) = (0, Vec::new());
+            tally.awaits_members = replica.rows().is_conversation(&entry.stream);
+        }
+        _ => {}
+    }
+    Some(entry)
+}
+
+/// Returns the empty tally that accompanies a conversation's messages to signal that members
+/// follow. Without it, a restore would trim them to the limits of a room without members.
+pub(super) fn opening_tally(replica: &Replica, room: &StreamKey) -> Option<Versioned> {
+    let state = replica.rows().get(room, &Key::Tally);
+    let version = state
+        .filter(|_| replica.rows().is_conversation(room))?
+        .version;
+    let tally = Tally {
+        awaits_members: true,
+        ..Tally::default()
+    };
+    Some(state_of(version, tally))
+}
+
+/// Returns the empty tally that follows a room's last row to signal that no more members follow.
+pub(super) fn closing_tally(replica: &Replica, room: &StreamKey) -> Option<Versioned> {
+    let (_, state) = replica
+        .rows()
+        .tally(room)
+        .zip(replica.rows().get(room, &Key::Tally))?;
+    Some(state_of(state.version, Tally::default()))
+}
+
+/// Returns whether a backup must wait for this row to commit. It does not wait for a tally or a
+/// sender's read position, which change with every message and so are never committed in a busy
+/// room. As a result, they may count a message that is later lost.
+pub(super) fn must_wait_for(replica: &Replica, entry: &Row, committed: Offset) -> bool {
+    entry.offset > committed
+        && match entry.key {
+            Key::Tally => false,
+            Key::Member(_) => replica.rows().members_changed(&entry.stream) > committed,
+            _ => true,
+        }
+}
+
+/// Returns the operation that restores a tally. It must precede its part's messages.
+pub(super) fn restore_tally_operation(
+    replica: &Replica,
+    room: &StreamKey,
+    saved: &Versioned,
+) -> Option<Operation> {
+    let Value::Tally(saved_tally) = &saved.value else {
+        return None;
+    };
+    let own = replica
+        .rows()
+        .tally(room)
+        .zip(replica.rows().get(room, &Key::Tally));
+    let version = own.map_or(saved.version, |(_, state)| state.version);
+    let first = tally::first_tally(replica, room, replica.clock());
+    let mut tally = own.map_or(&first, |(tally, _)| tally).clone();
+    if saved_tally.number > tally.number {
+        (tally.number, tally.offset) = (saved_tally.number, replica.end() + 1);
+    }
+    // If the room has since gained members, it may have assigned these numbers to other messages.
+    let uncounted = saved_tally
+        .uncounted
+        .iter()
+        .filter(|_| version == saved.version);
+    tally.recount(&Recount {
+        uncounted: uncounted.copied().collect(),
+        dropped: if tally.trail.is_empty() {
+            first.trail
+        } else {
+            Vec::new()
+        },
+        stored_from: 0,
+    });
+    tally.awaits_members = saved_tally.awaits_members && replica.rows().live(room) == 0;
+    let is_new = own.is_none_or(|(own, _)| *own != tally);
+    is_new.then(|| Operation::put(room, Key::Tally, state_of(version, tally)))
+}
+
+/// Returns the operations that restore a membership or its tombstone. They must follow the room's
+/// messages and tally.
+pub(super) fn restore_member_operations(
+    replica: &Replica,
+    room: &StreamKey,
+    key: Key,
+    saved: &Versioned,
+) -> Vec<Operation> {
+    let own = replica.rows().get(room, &key);
+    let is_saved_newer = own.is_none_or(|own| own.version < saved.version);
+    let mut state = restored(own, saved);
+    let mut operations = Vec::new();
+    if let (Value::Member(member), Some((saved, _))) = (&mut state.value, record(Some(saved), None))
+    {
+        operations.extend(tally::start_tally_operation(replica, room, state.version));
+        let count = saved.count.min(tally::last_number(replica, room));
+        if count > member.count {
+            (member.count, member.has_read) = (count, saved.has_read);
+            member.read = member.read.max(tally::offset_of(replica, room, count));
+        }
+        if is_saved_newer {
+            member.details = saved
+                .details
+                .between(member.count, tally::last_number(replica, room));
+            // Restored messages must not trigger the same push notification again.
+            member.notice = if saved.notice > 0 { replica.end() } else { 0 };
+        }
+    }
+    if own != Some(&state) {
+        operations.push(Operation::put(room, key, state));
+    }
+    operations
+}

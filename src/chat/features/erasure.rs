@@ -1,0 +1,276 @@
+//! Removes messages, and erases rooms and users, by writing tombstones.
+//!
+//! Erasing a room writes its "all members" and "all messages" tombstones, and erasing a user writes
+//! the "all rooms" tombstone in the user's inbox. The memberships and index entries that these
+//! cover end immediately, and are replaced by tombstones of their own in the background. None of
+//! the partition's tombstones expire in the meantime. A trigger deletes the stream's rows in every
+//! [`Table`](crate::Table).
+
+use ringpost_base::error::Outcome;
+use ringpost_base::id::UserId;
+use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_base::rpc::Rpc;
+use ringpost_replication::Offset;
+use serde::{Deserialize, Serialize};
+
+use crate::features::{reactions, room_index};
+use crate::model::entry::Entry;
+use crate::model::message::MessageKey;
+use crate::model::operation::Operation;
+use crate::model::row::{Key, Value, Versioned, size_of_entry, size_of_member};
+use crate::model::version::Version;
+use crate::transaction::Transaction;
+use crate::transaction::command::{Command, Mode};
+use crate::transaction::event::{Event, FollowUp};
+
+/// Sender tombstones may exceed the node's budget by 1/16.
+const SENT_RESERVE: usize = 16;
+
+/// The messages that a tombstone covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TombstoneScope {
+    /// All committed messages. The tombstone is assigned a new version.
+    Committed {
+        /// The new version is higher than this one.
+        above: Version,
+        /// A retry with the same ID removes nothing.
+        id: Option<MessageKey>,
+    },
+    /// The messages up to the version of an earlier tombstone.
+    UpTo(Version),
+}
+
+impl TombstoneScope {
+    /// All committed messages, without deduplication.
+    pub const ALL: Self = Self::Committed {
+        above: Version(0),
+        id: None,
+    };
+}
+
+/// Removes a room's members, tables and committed messages. Replies with the number of messages.
+///
+/// Fails with [`Outcome::NodeFull`] if the tombstones free nothing and do not fit.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct EraseRoom {
+    pub room: RoomName,
+    /// A retry with the same ID removes nothing.
+    pub id: Option<MessageKey>,
+}
+
+impl Rpc for EraseRoom {
+    const NAME: &'static str = "erase_room";
+    type Reply = u64;
+
+    fn stream(&self) -> Option<StreamKey> {
+        Some(StreamKey::Room(self.room.clone()))
+    }
+}
+
+impl Command for EraseRoom {
+    const MODE: Mode = Mode::Write;
+
+    fn id(&self) -> Option<MessageKey> {
+        self.id
+    }
+
+    fn execute(self, tx: &mut Transaction<'_>) -> Result<u64, Outcome> {
+        let room = StreamKey::Room(self.room.clone());
+        tx.require_sync();
+        tx.follow_up(FollowUp::Unindex(self.room));
+        if tx.is_retry() {
+            return Ok(0);
+        }
+        let replica = tx.replica();
+        let messages = replica
+            .streams()
+            .messages(&room)
+            .take_while(|entry| entry.offset <= tx.committed())
+            .count();
+        if messages + replica.rows().live(&room) == 0 && replica.rows().erased(&room).is_none() {
+            replica
+                .budget()
+                .check_backend_fits(2 * size_of_member(room.as_str()))?;
+        }
+        for key in [Key::Members, Key::Messages] {
+            write_tombstone(tx, &room, key, tx.next_version());
+        }
+        Ok(messages as u64)
+    }
+}
+
+/// Deletes a user's index and tables, then removes the user from the rooms that the index listed.
+///
+/// Fails with [`Outcome::NodeFull`] if the tombstone frees nothing and does not fit.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct EraseUser {
+    pub user: UserId,
+    /// A retry with the same ID does not affect anything that was added since.
+    pub id: Option<MessageKey>,
+}
+
+impl Rpc for EraseUser {
+    const NAME: &'static str = "erase_user";
+    type Reply = ();
+
+    fn stream(&self) -> Option<StreamKey> {
+        Some((&self.user).into())
+    }
+}
+
+impl Command for EraseUser {
+    const MODE: Mode = Mode::Write;
+
+    fn id(&self) -> Option<MessageKey> {
+        self.id
+    }
+
+    fn execute(self, tx: &mut Transaction<'_>) -> Result<(), Outcome> {
+        let inbox = StreamKey::from(&self.user);
+        if !tx.is_retry() {
+            let rows = tx.replica().rows();
+            let frees_nothing = rows.live(&inbox) == 0 && rows.table_rows(&inbox).next().is_none();
+            if frees_nothing && rows.erased(&inbox).is_none() {
+                tx.replica()
+                    .budget()
+                    .check_backend_fits(size_of_member(inbox.as_str()))?;
+            }
+            write_tombstone(tx, &inbox, Key::Rooms, tx.next_version());
+        }
+        tx.require_sync();
+        let covered = room_index::covered(tx.replica(), Offset::MAX)
+            .filter(|change| change.user == self.user);
+        tx.follow_up(FollowUp::Expel(covered.collect()));
+        Ok(())
+    }
+}
+
+/// The trigger that deletes the table rows of an erased room or user.
+pub(super) fn erase_tables_trigger(tx: &Transaction<'_>, operation: &Operation) -> Vec<Operation> {
+    let Operation::Put {
+        stream,
+        key: Key::Members | Key::Rooms,
+        state: erased,
+        ..
+    } = operation
+    else {
+        return Vec::new();
+    };
+    let rows = tx.replica().rows().table_rows(stream);
+    let covered = rows.filter(|(_, state)| state.version <= erased.version);
+    covered
+        .map(|(key, _)| Operation::put(stream, key.clone(), erased.clone()))
+        .collect()
+}
+
+/// Writes the tombstone `key`, which removes messages from a stream. Returns their number and the
+/// tombstone's version.
+///
+/// # Errors
+///
+/// Returns [`Outcome::NodeFull`] if the tombstone frees nothing and does not fit.
+pub fn remove_messages(
+    tx: &mut Transaction<'_>,
+    stream: &StreamKey,
+    key: Key,
+    scope: TombstoneScope,
+) -> Result<(u64, Version), Outcome> {
+    let id = match scope {
+        TombstoneScope::Committed { id, .. } => id,
+        TombstoneScope::UpTo(_) => None,
+    };
+    tx.require_sync();
+    tx.deduplicate(id, |tx| {
+        let replica = tx.replica();
+        let existing = replica.rows().get(stream, &key);
+        if tx.is_retry() {
+            // If the tombstone is from a later removal, that one covers everything anyway.
+            return Ok((
+                0,
+                existing
+                    .map(|tombstone| tombstone.version)
+                    .unwrap_or_default(),
+            ));
+        }
+        let is_covered = |entry: &&Entry| match scope {
+            TombstoneScope::Committed { .. } => entry.offset <= tx.committed(),
+            TombstoneScope::UpTo(version) => entry.version <= version,
+        };
+        let covered = replica.streams().messages(stream).filter(is_covered);
+        let count = covered
+            .filter(|entry| key.applies_to(&entry.message))
+            .count();
+        if count == 0 && existing.is_none() && !replica.rows().replaces_tombstones(stream, &key) {
+            admit_tombstone(tx, stream, &key)?;
+        }
+
+        let version = match scope {
+            TombstoneScope::Committed { above, .. } => {
+                let version = tx.next_version().max(above.next());
+                write_tombstone(tx, stream, key, version);
+                version
+            }
+            TombstoneScope::UpTo(version) => {
+                tx.append_all(replica.put_if_newer(
+                    stream,
+                    key,
+                    &Versioned::removed(version),
+                    replica.end(),
+                ));
+                version
+            }
+        };
+        reactions::compact_soon(tx, stream);
+        Ok((count as u64, version))
+    })
+}
+
+/// Checks whether there is memory for a tombstone that frees nothing.
+fn admit_tombstone(tx: &Transaction<'_>, stream: &StreamKey, key: &Key) -> Result<(), Outcome> {
+    let bytes = tx.replica().budget().usage().pinned + size_of_entry(stream, key, &Value::Removed);
+    let bytes_max = tx.ctx.config.node_bytes_max;
+    // The search that follows a sender tombstone may free a lot, so even a full node accepts one.
+    let reserve = if *key == Key::Sent {
+        bytes_max / SENT_RESERVE
+    } else {
+        0
+    };
+    (bytes <= bytes_max.saturating_add(reserve))
+        .then_some(())
+        .ok_or(Outcome::NodeFull)
+}
+
+/// Writes a tombstone that spares uncommitted messages.
+fn write_tombstone(tx: &mut Transaction<'_>, stream: &StreamKey, key: Key, version: Version) {
+    tx.append(&Operation::Put {
+        stream: stream.clone(),
+        key,
+        state: Versioned::removed(version),
+        through: tx.committed(),
+    });
+}
+
+/// Adds the sender tombstones in these inboxes to the node's index, and broadcasts the new ones.
+pub(crate) fn index_sender_tombstones(tx: &mut Transaction<'_>, inboxes: &[StreamKey]) {
+    let ctx = tx.ctx;
+    let remaining_ms = ctx.config.sender_tombstones_ms(ctx.rules);
+    let new = ctx
+        .sent
+        .add_from(ctx.now_ms(), tx.replica(), inboxes, remaining_ms);
+    if !new.is_empty() {
+        tx.emit(Event::SenderTombstones(new));
+    }
+}
+
+/// Removes the messages that the node's index of sender tombstones covers.
+pub fn remove_sent(tx: &mut Transaction<'_>) {
+    for ((stream, key), version) in tx.ctx.sent.needed_by(tx.replica()) {
+        let replica = tx.replica();
+        tx.append_all(replica.put_if_newer(
+            &stream,
+            key,
+            &Versioned::removed(version),
+            replica.end(),
+        ));
+    }
+}

@@ -1,0 +1,190 @@
+//! Decides which operations produce feed events, and redacts removed text from pending events.
+//!
+//! The archive receives a message with all its reactions once per compaction, and before a message
+//! with uncompacted steps is dropped.
+//!
+//! A removal does not scan the feed, which can be very long. Instead, an event is *redacted*
+//! whenever it leaves the replica (for a consumer, a snapshot chunk or a checkpoint), and
+//! permanently before the tombstones that cover it expire.
+
+use ringpost_base::error::MessageState;
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_replication::Offset;
+
+use crate::model::entry::Entry;
+use crate::model::feed_event::{Consumer, EventKind, FeedEvent, FeedFilter, MessageRecord};
+use crate::model::meta::ChangeKind;
+use crate::model::operation::{Operation, Reported};
+use crate::model::revision::ChangeStep;
+use crate::model::row::{Key, Versioned, membership, record};
+use crate::model::stream::Stream;
+use crate::state::Replica;
+use crate::transaction::Transaction;
+
+/// Returns the next operation with its feed event attached, or `None` if it has no event.
+pub(super) fn report(tx: &Transaction<'_>, operation: &Operation) -> Option<Operation> {
+    let filter = tx.filter;
+    if filter == FeedFilter::default() {
+        return None;
+    }
+    let event = FeedEvent {
+        kind: event_of(tx.replica(), operation, filter)?,
+        stream: operation.stream()?.clone(),
+        at: tx.next_version(),
+    };
+    let consumers = filter.consumers(&event);
+    (!consumers.is_empty()).then(|| Reported::new(operation.clone(), event, consumers).into())
+}
+
+fn event_of(replica: &Replica, operation: &Operation, filter: FeedFilter) -> Option<EventKind> {
+    let stream = operation.stream()?;
+    let next = replica.end() + 1;
+    match operation {
+        Operation::Append {
+            message,
+            version,
+            reactions,
+            ..
+        } => Some(EventKind::Message(MessageRecord {
+            reactions: reactions.clone(),
+            ..MessageRecord::new(message.clone(), replica.history().position(next), *version)
+        })),
+        // Reactions that the owner removes have no key. Only the removal that caused them is
+        // reported.
+        Operation::Change {
+            key,
+            change,
+            version,
+            ..
+        } if change.is_reaction() => key.map(|_| {
+            let position = replica.history().position(next);
+            EventKind::Reacted(MessageRecord::new(change.clone(), position, *version))
+        }),
+        Operation::Compact { target, .. } if filter.serves(Consumer::Archive) => {
+            record_of_reactions(replica, replica.stream(stream)?.entry(*target)?)
+                .map(EventKind::Changed)
+        }
+        Operation::Change {
+            target,
+            change,
+            version,
+            ..
+        } if change.change()?.kind != ChangeKind::Append => {
+            let mut entry = replica.stream(stream)?.entry(*target)?.clone();
+            entry.add_step(ChangeStep {
+                offset: next,
+                version: *version,
+                change: change.clone(),
+            });
+            Some(EventKind::Changed(record_of(replica, &entry, next)))
+        }
+        Operation::Put { key, state, .. } => match key {
+            Key::Messages | Key::MessagesFrom(_) | Key::Sent => Some(EventKind::Removed {
+                key: key.clone(),
+                version: state.version,
+            }),
+            Key::Member(user) => member_event(replica, stream, user, state),
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
+fn member_event(
+    replica: &Replica,
+    room: &StreamKey,
+    user: &UserId,
+    state: &Versioned,
+) -> Option<EventKind> {
+    let old = replica.rows().get(room, &Key::Member(user.clone()));
+    let changed = |permissions| EventKind::Member {
+        user: user.clone(),
+        permissions,
+        version: state.version,
+    };
+    let Some(after) = membership(Some(state), replica.rows().erased(room)) else {
+        // An erased room's members are reported individually, as each gets its own tombstone.
+        return membership(old, None).map(|_| changed(None));
+    };
+    let data = |state| record(state, None).map(|(member, _)| &member.details.data);
+    match membership(old, replica.rows().erased(room)) {
+        Some(before)
+            if before.permissions == after.permissions && data(old) == data(Some(state)) =>
+        {
+            (after.read > before.read).then(|| EventKind::Read {
+                user: user.clone(),
+                position: replica.history().position(after.read),
+            })
+        }
+        _ => Some(changed(Some(after.permissions))),
+    }
+}
+
+/// Returns the archive record for a message with uncompacted reactions. A record contains all
+/// reactions, so the archive receives one per compaction rather than one per reaction.
+fn record_of_reactions(replica: &Replica, entry: &Entry) -> Option<MessageRecord> {
+    let last = entry.reaction_steps().last();
+    let last = last.filter(|_| !entry.is_deleted_as_of(Offset::MAX))?;
+    Some(MessageRecord {
+        cause: Some(last.change.clone()),
+        ..record_of(replica, entry, Offset::MAX)
+    })
+}
+
+/// Returns the operations that report the unreported appends and reactions of the messages that
+/// `operation` drops. They must precede it. An open message is reported as canceled.
+pub(super) fn report_unfinished_trigger(
+    tx: &Transaction<'_>,
+    operation: &Operation,
+) -> Vec<Operation> {
+    let replica = tx.replica();
+    let filter = tx.filter;
+    // Visit only the dropped messages, not all open ones. A user could keep thousands of messages
+    // open and cause a drop with each new one.
+    let is_relevant = |stream: &Stream| stream.is_changing() && filter != FeedFilter::default();
+    let Some((stream, dropped)) = replica.streams().dropped_by(operation, is_relevant) else {
+        return Vec::new();
+    };
+    let cancelled = |entry: &Entry| {
+        let mut record = record_of(replica, entry, Offset::MAX);
+        let cancelled = Some(MessageState::Cancelled);
+        record.message = record.message.in_state(cancelled, record.message.body());
+        record.revision = record.revision.max(record.version).next();
+        record
+    };
+    let report = |entry: &Entry| {
+        let record = entry.is_open().then(|| cancelled(entry));
+        let event = FeedEvent {
+            stream: stream.clone(),
+            at: tx.next_version(),
+            kind: EventKind::Changed(record.or_else(|| record_of_reactions(replica, entry))?),
+        };
+        let consumers = filter.consumers(&event);
+        (!consumers.is_empty()).then(|| Reported::new(Operation::Barrier, event, consumers).into())
+    };
+    dropped.filter_map(report).collect()
+}
+
+/// Returns a stored message as of offset `through`, positioned in the epoch that appended it.
+pub(crate) fn record_of(replica: &Replica, entry: &Entry, through: Offset) -> MessageRecord {
+    let position = replica.history().operation(entry.offset);
+    MessageRecord {
+        message: entry.as_of(through),
+        position: position.unwrap_or_else(|| replica.history().position(entry.offset)),
+        version: entry.version,
+        revision: entry.version_as_of(through),
+        reactions: entry.reactions_as_of(through),
+        cause: None,
+    }
+}
+
+/// Returns the messages up to `through` that are waiting to be archived, newest event first.
+pub fn unarchived<'a>(
+    replica: &'a Replica,
+    key: &StreamKey,
+    through: Offset,
+) -> impl Iterator<Item = &'a MessageRecord> + use<'a> {
+    let lane = replica.feed().lane(Consumer::Archive, key).into_iter();
+    let events = lane.flat_map(move |lane| lane.range(..=through).rev());
+    events.filter_map(|(_, event)| event.record())
+}

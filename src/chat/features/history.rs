@@ -1,0 +1,420 @@
+//! Reads the committed messages of a stream: where a reader resumes, what it receives next, and
+//! pages of history.
+
+use std::ops::Deref;
+
+use ringpost_base::error::Outcome;
+use ringpost_base::id::StreamKey;
+use ringpost_base::id::UserId;
+use ringpost_base::rpc::safe_integer;
+use ringpost_base::rpc::{bounded_list, invalid};
+use ringpost_replication::{Offset, Position};
+use serde::{Deserialize, Serialize};
+use serde::{Deserializer, Serializer};
+
+use crate::context::Context;
+use crate::features::amendments;
+use crate::model::entry::Entry;
+use crate::model::message::Message;
+use crate::model::resume::{Resume, Resumed};
+use crate::model::row::MessageName;
+use crate::model::stream::Stream;
+use crate::model::version::Version;
+use crate::state::Replica;
+use crate::state::feed::Lane;
+use crate::transaction::view::View;
+
+/// Who is reading a stream. The default is an unspecified user who can see all messages.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Viewer<'a> {
+    /// Messages with a lower version are hidden, and so are their changes.
+    pub visible_from: Version,
+    /// The user, whose own reactions are always listed, no matter how many others precede them.
+    pub user: Option<&'a UserId>,
+}
+
+/// A stream that this node serves, as one viewer sees it.
+#[derive(Debug, Clone, Copy)]
+pub struct Served<'a> {
+    pub view: View<'a>,
+    /// `None` if the stream has no messages.
+    pub stream: Option<&'a Stream>,
+    pub amendments: Option<&'a Lane>,
+    pub viewer: Viewer<'a>,
+}
+
+impl<'a> Deref for Served<'a> {
+    type Target = View<'a>;
+
+    fn deref(&self) -> &View<'a> {
+        &self.view
+    }
+}
+
+impl<'a> Served<'a> {
+    pub(crate) fn new(view: View<'a>, key: &StreamKey) -> Self {
+        Self {
+            view,
+            stream: view.replica.stream(key),
+            amendments: view.replica.feed().amendments(key),
+            viewer: Viewer::default(),
+        }
+    }
+
+    /// Opens a stream for reading.
+    pub fn open(view: View<'a>, key: &StreamKey) -> Result<Self, Outcome> {
+        (!view.owner.is_new)
+            .then(|| Self::new(view, key))
+            .ok_or(Outcome::Busy)
+    }
+
+    /// Returns the last committed message with this name.
+    pub fn named(&self, name: &MessageName) -> Option<&Entry> {
+        let named = self.stream?.named(name.sender(), name.id());
+        named
+            .filter(|entry| entry.offset <= self.committed)
+            .max_by_key(|entry| entry.offset)
+    }
+
+    /// Returns whether a position is in the current epoch and past the commit offset.
+    pub fn is_ahead(&self, at: Position) -> bool {
+        let last = self.position(self.committed);
+        let is_current_epoch = at.epoch == last.epoch || at == Position::in_any_epoch(at.offset);
+        is_current_epoch && at.offset > last.offset
+    }
+
+    /// Returns the offset of the last committed operation that added, changed or dropped one of the
+    /// stream's messages. For an empty stream, returns the partition's commit offset.
+    pub fn top(&self) -> Offset {
+        let last = self.stream.and_then(|stream| {
+            let last = stream
+                .after(0)
+                .rfind(|entry| entry.offset <= self.committed)?;
+            let changed = stream.last_change(self.committed);
+            let amended = self
+                .amendments
+                .and_then(|lane| lane.range(..=self.committed).next_back());
+            let changed = amended.map_or(changed, |(offset, _)| changed.max(*offset));
+            Some(last.offset.max(changed).max(stream.low_watermark))
+        });
+        last.map_or(self.committed, |last| last.min(self.committed))
+    }
+}
+
+/// Determines where a page that is centered on a message ends, given the `sizes` of the later
+/// messages. Returns how many of them to include, and a byte limit that lets the page reach the
+/// target when it is filled from the end.
+///
+/// The first later message is included regardless of size, or a reader could never get past it.
+pub fn later_half(
+    sizes: impl Iterator<Item = usize>,
+    count: usize,
+    bytes_max: usize,
+) -> (usize, usize) {
+    let mut taken = 0;
+    let mut bytes = 0;
+    for size in sizes.take(count / 2) {
+        (taken, bytes) = (taken + 1, bytes + size);
+        if bytes >= bytes_max / 2 {
+            break;
+        }
+    }
+    (taken, bytes_max.max(bytes + 1))
+}
+
+/// A page of a stream's messages.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct StreamHistory {
+    /// The requested position in the current history.
+    pub position: Position,
+    /// Whether no message after the position is missing. When paging backward, whether the position
+    /// is known.
+    pub recovered: bool,
+    /// The messages and their offsets, oldest first. When paging forward, this includes changes.
+    #[serde(deserialize_with = "bounded_list")]
+    pub messages: Vec<(Offset, Message)>,
+    /// The position from which to continue.
+    pub upto: Position,
+    /// The lowest offset after which the stream has nothing, in the epoch of `upto`.
+    #[serde(deserialize_with = "safe_integer")]
+    pub top: Offset,
+}
+
+// `remote = "Self"` derives inherent methods, which these impls wrap to validate across fields.
+impl Serialize for StreamHistory {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        Self::serialize(self, serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for StreamHistory {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let page = Self::deserialize(deserializer)?;
+        let offsets = page.messages.iter().map(|(offset, _)| *offset);
+        let with_bounds = [0].into_iter().chain(offsets).chain([page.upto.offset + 1]);
+        let is_valid = with_bounds.is_sorted_by(|one, next| one < next);
+        is_valid
+            .then_some(page)
+            .ok_or_else(|| invalid("order of messages"))
+    }
+}
+
+impl StreamHistory {
+    /// Returns an empty page for a reader that skips all existing messages. The reader continues
+    /// from `known` if that is later.
+    #[must_use]
+    pub fn skipped(self, known: Position) -> Self {
+        let mut end = self.upto;
+        end.offset = end.offset.max(self.top);
+        if known.epoch == end.epoch {
+            end = end.max(known);
+        }
+        Self {
+            position: end,
+            upto: end,
+            messages: Vec::new(),
+            ..self
+        }
+    }
+}
+
+/// Returns about `bytes_max` bytes of a reader's next messages and changes, and the offset through
+/// which the reader then has everything. The page is truncated only if it reaches `bytes_max`.
+/// `taken` is called with each item's entry.
+///
+/// A reader receives a message with its current text, and again at the offset of its last change.
+/// After a truncated page, it may therefore have text from beyond its position, which an append
+/// would duplicate. To prevent that, it receives appends only for text that it got after
+/// `exact_after`, and the caller must ensure that no page has been truncated since. Pass `None` for
+/// a reader that is not live, which receives neither appends nor individual reactions.
+pub fn next_messages(
+    served: &Served<'_>,
+    cursor: Offset,
+    exact_after: Option<Offset>,
+    bytes_max: usize,
+    mut taken: impl FnMut(&Entry),
+) -> (Vec<(Offset, Message)>, Offset) {
+    let mut messages = Vec::new();
+    let mut bytes = 0;
+    let stream = served.stream.into_iter();
+    let start = |stream: &Stream| cursor.max(stream.hidden_through(served.viewer.visible_from));
+    let mut stored = stream
+        .flat_map(|stream| stream.events_after(start(stream)))
+        .peekable();
+    let mut amended = amendments::amended(
+        served.view,
+        served.amendments,
+        served.viewer.user,
+        cursor,
+        exact_after.is_some(),
+    )
+    .into_iter()
+    .peekable();
+    loop {
+        let next_stored = stored.peek().map_or(Offset::MAX, |(offset, _)| *offset);
+        let amendment = amended.next_if(|(offset, ..)| *offset < next_stored);
+        let next = amendment
+            .as_ref()
+            .map(|(offset, entry, _)| (*offset, entry));
+        let next = next.or_else(|| stored.next());
+        let Some((offset, entry)) = next.filter(|(offset, _)| *offset <= served.committed) else {
+            break;
+        };
+        if entry.version < served.viewer.visible_from {
+            continue;
+        }
+        if bytes >= bytes_max {
+            let last = messages.last().map_or(cursor, |(offset, _)| *offset);
+            return (messages, last);
+        }
+        let message = match &amendment {
+            Some((.., change)) => Some(change.clone()),
+            None => entry.for_reader(
+                offset,
+                cursor,
+                served.committed,
+                exact_after,
+                served.viewer.user,
+            ),
+        };
+        if let Some(message) = message {
+            taken(entry);
+            bytes += message.size();
+            messages.push((offset, message));
+        }
+    }
+    (messages, cursor.max(served.committed))
+}
+
+/// Returns the offset from which a reader starts. See [`resume`].
+///
+/// # Errors
+///
+/// Returns [`Outcome::Busy`] if the owner cannot tell yet.
+pub fn subscribe(
+    ctx: &Context<'_>,
+    view: View<'_>,
+    key: &StreamKey,
+    from: Resume,
+    is_reader: bool,
+) -> Result<Resumed, Outcome> {
+    let history = view.replica.history();
+    let from = from
+        .position()
+        .map_or(from, |at| Resume::After(history.with_epoch(at)));
+    let is_ahead = |at: Position| {
+        if history.contains(at) {
+            return at.offset > view.committed;
+        }
+        // An unknown position in a later epoch is either from another cluster, or from an owner
+        // that has replaced us without our knowledge. Only a recent confirmation rules out the
+        // latter.
+        at.epoch > view.epoch() && !view.status.is_fresh
+    };
+    if ctx.is_cut_off || view.is_removing(key) || from.position().is_some_and(is_ahead) {
+        return Err(ctx.rejection(ctx.partition(key)));
+    }
+    Ok(resume(view.replica, key, from, view.committed, is_reader))
+}
+
+/// Returns the offset from which a client resumes. A client with an unknown position receives all
+/// stored messages. `is_reader` means that the client has stayed subscribed since its position.
+pub fn resume(
+    replica: &Replica,
+    key: &StreamKey,
+    from: Resume,
+    committed: Offset,
+    is_reader: bool,
+) -> Resumed {
+    let stream = replica.stream(key);
+    let history = replica.history();
+    let (after, recovered) = match from {
+        Resume::Now => (committed, None),
+        Resume::Unread => (stream.map_or(0, |stream| stream.read), None),
+        Resume::After(position) if history.contains(position) => {
+            // The default low watermark rises whenever any stream in the partition expires. It must
+            // not indicate a gap to a client that reads a new room from the start, or that has
+            // stayed subscribed.
+            let low_watermark = if is_reader || position == Position::START {
+                replica.streams().last_dropped(key)
+            } else {
+                replica.streams().low_watermark(key)
+            };
+            // `Position::START` is valid in every cluster, including the source of a backup. A
+            // restored stream may lack messages from both before and after the backup.
+            let is_restored = || replica.streams().messages(key).any(Entry::is_restored);
+            let has_gap = low_watermark > position.offset
+                || history.has_loss_after(position)
+                || (position == Position::START && !is_reader && is_restored());
+            (position.offset, Some(!has_gap))
+        }
+        Resume::After(_) | Resume::Unknown => (0, Some(false)),
+    };
+    // Advance to just before the next message or change that the client lacks, so that its position
+    // stays valid for longer.
+    let stored = stream.and_then(|stream| stream.events_after(after).next());
+    let amended = replica
+        .feed()
+        .amendments(key)
+        .and_then(|lane| lane.range(after + 1..).next());
+    let next = stored.map(|(offset, _)| offset).into_iter();
+    let next = next.chain(amended.map(|(offset, _)| *offset)).min();
+    Resumed {
+        cursor: next.map_or(committed, |next| committed.min(next - 1)),
+        recovered,
+    }
+}
+
+/// Returns about `bytes_max` bytes of the messages and changes after a position, and at least one
+/// if there are any. Appends are not included.
+pub fn after(
+    ctx: &Context<'_>,
+    view: View<'_>,
+    key: &StreamKey,
+    resume: Resume,
+    bytes_max: usize,
+    viewer: Viewer<'_>,
+) -> Result<StreamHistory, Outcome> {
+    let resumed = subscribe(ctx, view, key, resume, false)?;
+    let served = Served::open(view, key)?;
+    let served = Served { viewer, ..served };
+    let (messages, cursor) = next_messages(&served, resumed.cursor, None, bytes_max, |_| ());
+    Ok(StreamHistory {
+        position: served.position(resumed.cursor),
+        recovered: resumed.recovered.unwrap_or(true),
+        upto: served.position(cursor),
+        top: served.top(),
+        messages,
+    })
+}
+
+/// Returns up to `count` messages, and about `bytes_max` bytes, that precede a position. If the
+/// position is unknown, returns the newest messages. The resulting position has offset 0 if there
+/// are no older messages.
+pub fn latest(
+    view: View<'_>,
+    key: &StreamKey,
+    before: Option<Position>,
+    count: usize,
+    bytes_max: usize,
+    viewer: Viewer<'_>,
+) -> Result<StreamHistory, Outcome> {
+    let served = Served::open(view, key)?;
+    let wanted = before.map(|at| served.replica.history().with_epoch(at));
+    let before = wanted.filter(|at| served.is_ahead(*at) || served.replica.history().contains(*at));
+    let end = before.map_or(served.committed, |at| at.offset.saturating_sub(1));
+    let end = end.min(served.committed);
+    let stream = served.stream.into_iter();
+    let mut older = stream
+        .flat_map(|stream| stream.visible(viewer.visible_from, end))
+        .rev();
+    let mut messages = Vec::new();
+    let mut bytes = 0;
+    let next = older.find(|entry| {
+        let is_full = messages.len() >= count || bytes >= bytes_max;
+        if !is_full {
+            let message = entry.shown(served.committed, viewer.user);
+            bytes += message.size();
+            messages.push((entry.offset, message));
+        }
+        is_full
+    });
+    messages.reverse();
+    Ok(StreamHistory {
+        position: next.map_or(Position::START, |entry| served.position(entry.offset)),
+        recovered: before == wanted,
+        messages,
+        upto: served.position(end),
+        top: served.top(),
+    })
+}
+
+/// Like [`latest`], but centers the page on the last message with this name.
+///
+/// # Errors
+///
+/// Returns [`Outcome::NotFound`] if no such message is visible to the viewer.
+pub fn around(
+    view: View<'_>,
+    key: &StreamKey,
+    name: &MessageName,
+    count: usize,
+    bytes_max: usize,
+    viewer: Viewer<'_>,
+) -> Result<StreamHistory, Outcome> {
+    let served = Served::open(view, key)?;
+    let is_visible = |version| version >= viewer.visible_from;
+    let target = served.named(name).filter(|entry| is_visible(entry.version));
+    let (stream, target) = served.stream.zip(target).ok_or(Outcome::NotFound)?;
+    let later = || {
+        stream
+            .after(target.offset)
+            .take_while(|entry| entry.offset <= served.committed)
+            .filter(|entry| is_visible(entry.version))
+    };
+    let sizes = later().map(|entry| entry.shown(served.committed, viewer.user).size());
+    let (taken, bytes_max) = later_half(sizes, count, bytes_max);
+    let before = later().nth(taken).map(|next| served.position(next.offset));
+    latest(view, key, before, count, bytes_max, viewer)
+}

@@ -1,0 +1,64 @@
+//! The chat features, one per module.
+//!
+//! A feature reads through a [`View`](crate::View) and writes through a
+//! [`Transaction`](crate::Transaction). It can declare [`Table`](crate::Table)s for its data and
+//! [`Command`](crate::Command)s for its requests. `room_data` is a small example of both.
+
+pub mod amendments;
+pub mod archive_page;
+pub mod archived_targets;
+pub mod backup;
+pub mod conversation;
+pub mod edits;
+pub mod erasure;
+pub mod events;
+pub mod eviction;
+pub mod feed;
+pub mod feed_trim;
+pub mod history;
+pub mod member_check;
+pub mod members;
+pub mod notice_timers;
+pub mod notices;
+pub mod prefs;
+pub mod reactions;
+pub mod read_positions;
+pub mod retention;
+pub mod room_data;
+pub mod room_index;
+pub mod send;
+pub mod summary;
+pub mod tally;
+pub mod unread_counts;
+pub mod upkeep;
+
+use crate::transaction::Triggers;
+use crate::transaction::command::Handler;
+
+/// The commands of all features.
+pub const COMMANDS: &[Handler] = &[
+    Handler::of::<erasure::EraseRoom>(),
+    Handler::of::<erasure::EraseUser>(),
+    Handler::of::<member_check::CheckMember>(),
+    Handler::of::<members::Expel>(),
+    Handler::of::<members::ListMembers>(),
+    Handler::of::<members::UpdateMembers>(),
+    Handler::of::<read_positions::MarkRead>(),
+    Handler::of::<room_data::ReadRoomData>(),
+    Handler::of::<room_index::ListIndex>(),
+    Handler::of::<room_index::Release>(),
+    Handler::of::<room_index::Reserve>(),
+    Handler::of::<room_index::WriteIndex>(),
+    Handler::of::<summary::Summarize>(),
+];
+
+pub(crate) const TRIGGERS: &Triggers = &Triggers {
+    // The first trigger predicts the offsets of its own operations, so it must stay first.
+    before: &[
+        reactions::unreact_trigger,
+        events::report_unfinished_trigger,
+        unread_counts::preserve_mentions_trigger,
+    ],
+    after: &[tally::recount_trigger, erasure::erase_tables_trigger],
+    report: events::report,
+};

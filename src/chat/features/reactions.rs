@@ -1,0 +1,146 @@
+//! Adding and removing reactions. See "Reactions" in `docs/concepts/data-model.md`.
+//!
+//! A reaction is a change, like an edit: it is stored as a step on its target and compacted later,
+//! once all nodes have it or after 5 s at the latest. Reaction steps are kept separate from text
+//! steps, because neither depends on the other. As a result, a reaction copies no text, and a
+//! thousand reactions do not slow down the search for the last edit.
+//!
+//! The owner checks the limits against all steps and writes the resulting count into the step,
+//! which makes the step idempotent for a reader that is ahead. A reaction that changes nothing
+//! stores only its ID.
+//!
+//! A tombstone that removes a user's messages is preceded by steps that remove the user's
+//! reactions. These are compacted as soon as they commit, so that the user ID leaves memory.
+
+use ringpost_base::error::Outcome;
+use ringpost_base::id::StreamKey;
+use ringpost_replication::Offset;
+
+use crate::model::entry::Entry;
+use crate::model::limits::{Author, ID_BYTES};
+use crate::model::message::Message;
+use crate::model::meta::{ChangeKind, MessageChange, Meta, NO_ID};
+use crate::model::operation::Operation;
+use crate::model::reactions::Reaction;
+use crate::model::row::Key;
+use crate::model::stream::Stream;
+use crate::model::version::Version;
+use crate::state::Replica;
+use crate::transaction::Transaction;
+
+/// Checks that a user may react to a message with version `accepted`, and can store the reaction.
+///
+/// # Errors
+///
+/// Returns [`Outcome::NotFound`] if the target is hidden from the user, and a budget error if the
+/// user or node is out of memory.
+pub(crate) fn admit_reaction(
+    replica: &Replica,
+    room: &StreamKey,
+    change: &Message,
+    accepted: Version,
+) -> Result<(), Outcome> {
+    let member = replica.rows().member(room, &change.sender());
+    if member.is_some_and(|member| accepted < member.visible_from()) {
+        return Err(Outcome::NotFound);
+    }
+    replica
+        .budget()
+        .check_fits((change.author, ID_BYTES + change.charge().1))
+}
+
+/// Validates a reaction to `target`, and returns its stored form, or `None` if it changes nothing.
+///
+/// # Errors
+///
+/// Returns [`Outcome::TooManyReactions`], or an error from [`admit_reaction`].
+pub fn accepted_reaction(
+    replica: &Replica,
+    room: &StreamKey,
+    target: &Entry,
+    change: &Message,
+) -> Result<Option<Message>, Outcome> {
+    let counted = change.counted(target.reactions(), target.offset, target.version);
+    let frees = change.kind() == Some(ChangeKind::Unreact) && matches!(counted, Ok(Some(_)));
+    // Users whose reactions have filled their quota must still be able to remove them.
+    if !frees {
+        admit_reaction(replica, room, change, target.version)?;
+    }
+    counted
+}
+
+/// Returns the operations that remove a user's reactions, if `operation` is a tombstone for that
+/// user's messages. They must be appended next, before the tombstone. They are ordinary changes, so
+/// they reach readers and the archive in the usual way.
+pub(super) fn unreact_trigger(tx: &Transaction<'_>, operation: &Operation) -> Vec<Operation> {
+    let Operation::Put {
+        stream,
+        key: Key::MessagesFrom(user),
+        state: tombstone,
+        ..
+    } = operation
+    else {
+        return Vec::new();
+    };
+    let replica = tx.replica();
+    let version = tx.next_version();
+    let mut operations = Vec::new();
+    for entry in replica
+        .streams()
+        .messages(stream)
+        .filter(|entry| !entry.is_deleted_as_of(Offset::MAX))
+    {
+        let all = entry.reactions();
+        let mut after = entry.last_change();
+        for reaction in all
+            .of(user)
+            .filter(|own| own.stamp.version <= tombstone.version)
+        {
+            let change = unreaction(entry, reaction, version);
+            let Ok(Some(change)) = change.counted(all, entry.offset, entry.version) else {
+                continue;
+            };
+            operations.push(Operation::Change {
+                stream: stream.clone(),
+                key: None,
+                target: entry.offset,
+                after,
+                change,
+                version,
+            });
+            after = replica.end() + operations.len() as Offset;
+        }
+    }
+    operations
+}
+
+/// Returns the change with which the owner removes a reaction.
+fn unreaction(target: &Entry, reaction: Reaction<'_>, version: Version) -> Message {
+    let change = Some(MessageChange {
+        author: target.message.from(),
+        ..MessageChange::new(ChangeKind::Unreact, target.message.id())
+    });
+    let meta = Meta {
+        change,
+        ..Meta::default()
+    };
+    let name = serde_json::Value::from(reaction.name).to_string();
+    let user = reaction.user.as_str();
+    let mut change = Message::joined(user, NO_ID, meta, &name, version.unix_ms(), false);
+    change.author = Author::BACKEND;
+    change
+}
+
+/// Compacts a stream's reactions as soon as they commit, so that the ID of an erased user leaves
+/// memory.
+pub(super) fn compact_soon(tx: &mut Transaction<'_>, stream: &StreamKey) {
+    let changing = tx
+        .replica()
+        .stream(stream)
+        .into_iter()
+        .flat_map(Stream::changing);
+    let reacted = changing.filter(|entry| !entry.reaction_steps().is_empty());
+    for target in reacted.map(|entry| entry.offset).collect::<Vec<_>>() {
+        tx.compact_soon(stream, target);
+    }
+}

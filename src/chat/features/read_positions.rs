@@ -1,0 +1,127 @@
+//! The read positions of conversation members and of inboxes.
+//!
+//! A client's position marks as read the longest prefix of messages that the client can have seen.
+
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_base::rpc::Rpc;
+use ringpost_replication::{Offset, Position};
+use serde::{Deserialize, Serialize};
+
+use crate::features::{retention, tally};
+use crate::model::member::MembershipRecord;
+use crate::model::operation::Operation;
+use crate::model::row::{Key, Versioned};
+use crate::model::tally::Number;
+use crate::state::Replica;
+use crate::transaction::Transaction;
+use crate::transaction::command::{Command, Mode};
+use crate::transaction::event::Event;
+
+/// Moves a member's read position forward. Replies with the number of replicas that store it.
+///
+/// Fails with [`Outcome::NoMember`] if the user is not a member, and with [`Outcome::NotFound`] if
+/// the position is not in the room's history.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct MarkRead {
+    pub room: RoomName,
+    pub user: UserId,
+    /// `None` if the client sent a position that no node has issued.
+    pub position: Option<Position>,
+}
+
+impl Rpc for MarkRead {
+    const NAME: &'static str = "mark_read";
+    type Reply = u8;
+
+    fn stream(&self) -> Option<StreamKey> {
+        Some(StreamKey::Room(self.room.clone()))
+    }
+}
+
+impl Command for MarkRead {
+    const MODE: Mode = Mode::Merge;
+
+    fn execute(self, tx: &mut Transaction<'_>) -> Result<u8, Outcome> {
+        let room = StreamKey::Room(self.room);
+        let replica = tx.replica();
+        replica
+            .rows()
+            .member(&room, &self.user)
+            .ok_or(Outcome::NoMember)?;
+        let position = self.position.map(|at| replica.history().with_epoch(at));
+        let through = position
+            .and_then(|at| read_at(replica, at, tx.committed()))
+            .ok_or(Outcome::NotFound)?;
+        tx.append_all(read_operation(replica, &room, &self.user, through));
+        Ok(0)
+    }
+
+    fn committed(_: u8, copies: u8) -> u8 {
+        copies
+    }
+}
+
+/// Marks a user's inbox as read up to a position. Unknown positions are ignored.
+pub fn acknowledge(tx: &mut Transaction<'_>, user: &UserId, position: Position) {
+    let inbox = StreamKey::from(user);
+    let through = read_at(tx.replica(), position, tx.committed());
+    let Some((through, stream)) = through.zip(tx.replica().stream(&inbox)) else {
+        return;
+    };
+    if stream.read_by(through).next().is_none() && stream.last_change(through) <= stream.read {
+        return;
+    }
+    let to_notify = stream.read_by(through).filter(|entry| entry.message.notify);
+    let notices = to_notify.map(|entry| Event::Delivered {
+        sender: entry.message.sender(),
+        id: entry.message.id().into(),
+        reader: user.clone(),
+    });
+    for notice in notices.collect::<Vec<_>>() {
+        tx.emit(notice);
+    }
+    tx.append(&Operation::Read {
+        stream: inbox.clone(),
+        through,
+    });
+    retention::trim(tx, &inbox);
+}
+
+/// Returns the last committed offset that a client at this position has read, or `None` if the
+/// position is unknown.
+pub fn read_at(replica: &Replica, at: Position, committed: Offset) -> Option<Offset> {
+    replica
+        .history()
+        .contains(at)
+        .then(|| at.offset.min(committed))
+}
+
+/// Returns the operation that advances a member's read position to `through`, or `None` if it would
+/// change nothing.
+pub fn read_operation(
+    replica: &Replica,
+    room: &StreamKey,
+    user: &UserId,
+    through: Offset,
+) -> Option<Operation> {
+    let key = Key::Member(user.clone());
+    let (before, version) = replica.rows().member_record(room, &key)?;
+    let read = through.min(tally::last_offset(replica, room));
+    // After a restore, the tally may count messages beyond the last stored one. Nobody can read
+    // those, so a member who has read the last stored message has read everything.
+    let last = replica.streams().numbered(room).next_back();
+    let count = if last.is_some_and(|last| last.offset <= read) {
+        tally::last_number(replica, room)
+    } else {
+        tally::number_at(replica, room, read)
+    };
+    let record = MembershipRecord {
+        read: read.max(before.read),
+        count: count.max(before.count),
+        has_read: before.has_read || read >= before.read,
+        details: before.details.between(count, Number::MAX),
+        ..*before
+    };
+    (record != *before).then(|| Operation::put(room, key, Versioned::member(record, version)))
+}

@@ -1,0 +1,289 @@
+//! Unread and mention counts for conversation members.
+//!
+//! The [`Tally`] gives the number of messages after the last one that a member has read, excluding
+//! deleted and removed messages. That number needs three corrections:
+//!
+//! - The member's own messages are never unread. The membership lists them.
+//! - An open message is not unread yet.
+//! - A message that was open becomes unread when it ends, even if the member read its beginning.
+//!
+//! The last two are computed from the stream, so once such a message is dropped, it counts at its
+//! original position like any other. Silent messages have no number and need no correction.
+//!
+//! Mentions are counted from a per-user index in the stream. Before a message is dropped, its
+//! number is added to the memberships of the mentioned users who have not read it.
+
+use std::collections::BTreeMap;
+
+use ringpost_base::error::MessageState;
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_replication::Offset;
+
+use crate::features::tally;
+use crate::model::entry::{Arrival, Entry};
+use crate::model::member::MembershipRecord;
+use crate::model::message::Message;
+use crate::model::meta::Mentions;
+use crate::model::number_set::NumberSet;
+use crate::model::operation::Operation;
+use crate::model::row::{Key, Versioned};
+use crate::model::stream::Stream;
+use crate::model::tally::{Count, Number, Run, Sender, Tally};
+use crate::state::Replica;
+use crate::transaction::Transaction;
+
+/// Maximum number of open messages, and of endings, that a count corrects for. Older ones count at
+/// their original position. This bounds the work of each count and each send.
+const CORRECTIONS_MAX: usize = 256;
+
+/// Counts the unread messages of a room's members as of one offset.
+pub struct Counter<'a, F> {
+    /// [`Tally::unread`], or an equivalent function.
+    counted: F,
+    last: Number,
+    stream: Option<&'a Stream>,
+    through: Offset,
+    /// The numbers of the open messages, in descending order.
+    open: Vec<Number>,
+    /// The endings of messages that are not deleted, newest first.
+    endings: Vec<Arrival<'a>>,
+}
+
+impl<F: Fn(Number, Number) -> u64> Counter<'_, F> {
+    /// Returns the number of messages that a member has not read.
+    pub fn unread(&self, user: &UserId, member: &MembershipRecord) -> u64 {
+        let count = member.count;
+        let own = &member.details.own;
+        let open = &self.open[..self.open.partition_point(|number| *number > count)];
+        let open = match own.runs() {
+            [] => open.len(),
+            _ => open.iter().filter(|number| !own.contains(**number)).count(),
+        };
+        let excluded = self.counted_in(own.runs(), member) + open as u64;
+        let partly_read = self.partly_read(user, member).count() as u64;
+        (self.counted)(count, self.last).saturating_sub(excluded) + partly_read
+    }
+
+    /// Returns the number of unread messages that mention a member. `dropped` lists the mentions
+    /// whose messages have left the stream.
+    pub fn mentions(&self, user: &UserId, member: &MembershipRecord, dropped: &NumberSet) -> u64 {
+        let is_unread = |entry: &&Entry| {
+            (member.count + 1..=self.last).contains(&entry.number)
+                && entry.state_as_of(self.through) != Some(MessageState::Open)
+                && entry.message.from() != user.as_str()
+                && !dropped.contains(entry.number)
+                && entry.mentions(user, self.through)
+        };
+        let stored = self
+            .stream
+            .into_iter()
+            .flat_map(|stream| stream.may_mention(user, member.read));
+        let partly_read = self
+            .partly_read(user, member)
+            .filter(|entry| entry.mentions(user, self.through));
+        (stored.filter(is_unread).count() + partly_read.count()) as u64
+            + self.counted_in(dropped.runs(), member)
+    }
+
+    /// Returns how many messages in `runs` count and are after the member's read position.
+    fn counted_in(&self, runs: &[Run], member: &MembershipRecord) -> u64 {
+        let count_run =
+            |run: &Run| (self.counted)(member.count.max(run.first - 1), run.last.min(self.last));
+        runs.iter().map(count_run).sum()
+    }
+
+    /// Returns the messages whose beginning a member has read, but not their end.
+    fn partly_read(
+        &self,
+        user: &UserId,
+        member: &MembershipRecord,
+    ) -> impl Iterator<Item = &Entry> {
+        let later = self
+            .endings
+            .iter()
+            .take_while(|ending| ending.offset > member.read);
+        let partly_read = later
+            .filter(|ending| ending.entry.number <= member.count && ending.is_for(user, member));
+        partly_read.map(|ending| ending.entry)
+    }
+}
+
+/// Returns a counter as of the offset `through`. It is valid for members who have read at least
+/// through the offset `read` and the number `count`.
+fn counter<'a, F>(
+    replica: &'a Replica,
+    counted: F,
+    last: Number,
+    room: &StreamKey,
+    read: Offset,
+    count: Number,
+    through: Offset,
+) -> Counter<'a, F> {
+    let stream = replica.stream(room);
+    let changing = stream.into_iter().flat_map(Stream::changing).rev();
+    let changing = changing.filter(|entry| !entry.message.is_silent());
+    let later = changing
+        .take_while(|entry| entry.number > count)
+        .take(CORRECTIONS_MAX);
+    let open = later.filter(|entry| {
+        entry.number <= last && entry.state_as_of(through) == Some(MessageState::Open)
+    });
+    let endings = stream
+        .into_iter()
+        .flat_map(|stream| stream.endings(read))
+        .rev();
+    let endings = endings
+        .skip_while(|ending| ending.offset > through)
+        .take(CORRECTIONS_MAX);
+    Counter {
+        counted,
+        last,
+        stream,
+        through,
+        open: open.map(|entry| entry.number).collect(),
+        endings: endings
+            .filter(|ending| !ending.is_deleted(through))
+            .collect(),
+    }
+}
+
+/// Rewinds a member's count to before the first message whose ending is unread. The member's own
+/// later messages stay read. Finding those takes a scan per member, so the count is rewound by at
+/// most [`CORRECTIONS_MAX`].
+pub(crate) fn rewind_to_unread_endings(
+    replica: &Replica,
+    room: &StreamKey,
+    user: &UserId,
+    member: &mut MembershipRecord,
+) {
+    let Counter { endings, .. } =
+        counter(replica, (), 0, room, member.read, Number::MAX, Offset::MAX);
+    let unread = endings.iter().filter(|ending| ending.is_for(user, member));
+    let first = unread
+        .map(|ending| ending.entry)
+        .filter(|entry| member.count < entry.number + CORRECTIONS_MAX as Number)
+        .min_by_key(|entry| entry.number);
+    let Some((first, stream)) = first.zip(replica.stream(room)) else {
+        return;
+    };
+    let passed = stream
+        .after(first.offset)
+        .take_while(|entry| entry.number <= member.count);
+    let own =
+        passed.filter(|entry| entry.message.from() == user.as_str() && !entry.message.is_silent());
+    member.details = member
+        .details
+        .with(|details| own.for_each(|entry| details.own.insert(entry.number)));
+    member.count = member.count.min(first.number.saturating_sub(1));
+}
+
+/// Returns a counter for all of a room's members. It includes uncommitted changes.
+pub(crate) fn counter_for_all<'a>(
+    replica: &'a Replica,
+    tally: &'a Tally,
+    room: &StreamKey,
+) -> Counter<'a, impl Fn(Number, Number) -> u64 + use<'a>> {
+    counter(
+        replica,
+        tally.counter(),
+        tally.number,
+        room,
+        0,
+        0,
+        Offset::MAX,
+    )
+}
+
+/// Returns a counter for one member as of the offset `through`. `tally` may be from that offset or
+/// any later one.
+pub fn counter_for_one<'a>(
+    replica: &'a Replica,
+    tally: &'a Tally,
+    room: &StreamKey,
+    member: &MembershipRecord,
+    through: Offset,
+) -> Counter<'a, impl Fn(Number, Number) -> u64 + use<'a>> {
+    let last = tally::committed_number(replica, tally, room, through);
+    let counted = |after, last| tally.unread(after, last);
+    counter(
+        replica,
+        counted,
+        last,
+        room,
+        member.read,
+        member.count,
+        through,
+    )
+}
+
+/// The trigger that records unread mentions in the memberships before their messages are dropped.
+pub(super) fn preserve_mentions_trigger(
+    tx: &Transaction<'_>,
+    operation: &Operation,
+) -> Vec<Operation> {
+    let replica = tx.replica();
+    let has_mentions = |stream: &Stream| {
+        stream
+            .changes
+            .iter()
+            .any(|index| !index.mentions.is_empty())
+    };
+    let Some((room, dropped)) = replica.streams().dropped_by(operation, has_mentions) else {
+        return Vec::new();
+    };
+    let mut changed = BTreeMap::new();
+    for entry in dropped {
+        let mentioned = entry
+            .mentions_as_of(Offset::MAX)
+            .into_iter()
+            .flat_map(Mentions::users);
+        let others = mentioned.filter(|user| *user != entry.message.from());
+        for key in others
+            .filter_map(|user| UserId::new(user).ok())
+            .map(Key::Member)
+        {
+            if let Some((member, version)) = replica.rows().member_record(room, &key)
+                && entry.number > member.count
+            {
+                let (member, _) = changed
+                    .entry(key)
+                    .or_insert_with(|| (member.clone(), version));
+                member.details = member
+                    .details
+                    .with(|details| details.mentioned.insert(entry.number));
+            }
+        }
+    }
+    let put = |(key, (member, version)): (Key, (MembershipRecord, _))| {
+        Operation::put(room, key, Versioned::member(member, version))
+    };
+    changed.into_iter().map(put).collect()
+}
+
+/// Returns a new message's number and its effect on the sender's membership.
+pub fn next_count(replica: &Replica, stream: &StreamKey, message: &Message) -> Count {
+    if !stream.is_room() || message.is_silent() {
+        return Count::default();
+    }
+    let sender_state = |tally| {
+        let user = message.sender();
+        let (member, _) = replica
+            .rows()
+            .member_record(stream, &Key::Member(user.clone()))?;
+        Some(
+            match counter_for_one(replica, tally, stream, member, Offset::MAX).unread(&user, member)
+            {
+                0 => Sender::CaughtUp,
+                _ => Sender::Behind,
+            },
+        )
+    };
+    Count {
+        number: tally::last_number(replica, stream) + 1,
+        sender: replica
+            .rows()
+            .tally(stream)
+            .and_then(sender_state)
+            .unwrap_or_default(),
+    }
+}

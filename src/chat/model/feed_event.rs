@@ -1,0 +1,390 @@
+//! Feed events and their consumers. See "The event feed" in `docs/concepts/data-model.md`.
+
+use std::sync::Arc;
+
+use ringpost_base::config::WebhookEvent;
+use ringpost_base::id::{StreamKey, UserId};
+use serde::{Deserialize, Serialize};
+
+use super::limits::{Author, EVENT_BYTES, name_heap_bytes};
+use super::member::Permissions;
+use super::message::Message;
+use super::reactions::Reactions;
+use super::row::{Key, MessageName};
+use super::version::Version;
+use ringpost_replication::Millis;
+use ringpost_replication::{Offset, Position};
+
+/// A destination for feed events. Each consumer progresses independently.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Consumer {
+    Webhook,
+    Archive,
+    /// The stream's readers. The feed holds only changes to archived messages for them, because all
+    /// other changes are stored with their target.
+    Readers,
+}
+
+impl Consumer {
+    /// All consumers, in declaration order.
+    pub const ALL: [Self; 3] = [Self::Webhook, Self::Archive, Self::Readers];
+}
+
+/// Selects the events that an owner adds to the feed. The default selects none.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct FeedFilter {
+    /// One bit for each [`WebhookEvent`].
+    webhook: u16,
+    has_archive: bool,
+}
+
+impl FeedFilter {
+    /// Selects the given webhook events, plus those that the archive needs if there is one.
+    pub fn new(webhook: &[WebhookEvent], has_archive: bool) -> Self {
+        let webhook = webhook
+            .iter()
+            .fold(0, |bits, event| bits | 1 << *event as u16);
+        Self {
+            webhook,
+            has_archive,
+        }
+    }
+
+    /// Returns whether the webhook subscribes to `event`.
+    pub fn posts(self, event: WebhookEvent) -> bool {
+        self.webhook & 1 << event as u16 != 0
+    }
+
+    /// Returns whether this node is configured to deliver events to `consumer`.
+    pub fn serves(self, consumer: Consumer) -> bool {
+        match consumer {
+            Consumer::Webhook => self.webhook != 0,
+            Consumer::Archive => self.has_archive,
+            Consumer::Readers => false,
+        }
+    }
+
+    /// Returns the filter for restored messages, which go to the archive but not to the webhook.
+    #[must_use]
+    pub fn for_restore(self) -> Self {
+        Self { webhook: 0, ..self }
+    }
+
+    pub(crate) fn consumers(self, event: &FeedEvent) -> Vec<Consumer> {
+        use WebhookEvent::{Changed, Message, Removed};
+        let name = event.name();
+        let is_archived = self.has_archive && matches!(name, Message | Changed | Removed);
+        // The webhook receives individual reactions instead of the resulting message.
+        let is_result = event.record().is_some_and(|record| record.cause.is_some());
+        let webhook = (self.posts(name) && !is_result).then_some(Consumer::Webhook);
+        let archive = is_archived.then_some(Consumer::Archive);
+        webhook.into_iter().chain(archive).collect()
+    }
+}
+
+/// A self-contained copy of a message, as held by a feed event or the archive.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MessageRecord {
+    /// The message, with all changes through `revision` applied.
+    pub message: Message,
+    pub position: Position,
+    /// The version at which the message was accepted.
+    pub version: Version,
+    /// The version of its last change, or 0.
+    pub revision: Version,
+    /// The reactions as of `revision`.
+    pub reactions: Reactions,
+    /// The latest reaction, if the record exists only because reactions changed.
+    pub cause: Option<Message>,
+}
+
+/// Orders a stream's messages in the archive. Offsets alone are not enough, because they restart if
+/// the cluster loses its data.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SortKey {
+    pub version: Version,
+    pub offset: Offset,
+}
+
+impl MessageRecord {
+    /// Creates the record of an unchanged message.
+    pub fn new(message: Message, position: Position, version: Version) -> Self {
+        Self {
+            message,
+            position,
+            version,
+            revision: Version::default(),
+            reactions: Reactions::NONE,
+            cause: None,
+        }
+    }
+
+    /// Returns the message with its reactions as `reader` sees them.
+    pub fn shown(&self, reader: Option<&UserId>) -> Message {
+        self.message.clone().with_reactions(&self.reactions, reader)
+    }
+
+    /// Marks the message as deleted, and discards its content and reactions.
+    pub(crate) fn delete(&mut self) {
+        (self.message, self.reactions, self.cause) =
+            (self.message.deleted(), Reactions::NONE, None);
+    }
+
+    /// Returns the message or change whose sender is charged for this record.
+    pub(crate) fn charged_message(&self) -> &Message {
+        self.cause.as_ref().unwrap_or(&self.message)
+    }
+
+    pub fn sort_key(&self) -> SortKey {
+        SortKey {
+            version: self.version,
+            offset: self.position.offset,
+        }
+    }
+
+    /// Returns whether two records from the same stream describe the same message. Their versions
+    /// can differ if the sender retried after a data loss. A difference of `dedupe_ms` or more
+    /// means that the sender reused the ID for a new message.
+    pub fn is_same(&self, other: &Self, dedupe_ms: Millis) -> bool {
+        let own = &self.message;
+        let theirs = &other.message;
+        (own.from(), own.id()) == (theirs.from(), theirs.id())
+            && self.version.is_within(dedupe_ms, other.version)
+    }
+
+    /// Copies the text and reactions from a newer record of the same message, and returns whether
+    /// `other` was newer. A deleted message stays deleted.
+    pub fn update(&mut self, other: &Self) -> bool {
+        let state = |record: &Self| (record.message.is_deleted(), record.revision);
+        let is_later = state(other) > state(self);
+        if is_later {
+            (self.message, self.revision) = (other.message.clone(), other.revision);
+            self.reactions = other.reactions.clone();
+        }
+        is_later
+    }
+}
+
+/// An event in a stream. It is self-contained, because its message may be dropped before the event
+/// is delivered.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FeedEvent {
+    pub stream: StreamKey,
+    /// The owner's clock at the time of the event.
+    pub at: Version,
+    pub kind: EventKind,
+}
+
+/// The details of a [`FeedEvent`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum EventKind {
+    /// A message was accepted. The archive also receives this when a restore moves a message.
+    Message(MessageRecord),
+    /// A message was edited, deleted, completed or canceled. The archive also receives this for
+    /// reactions.
+    Changed(MessageRecord),
+    /// A reaction was added or removed. The record describes the change rather than its target.
+    Reacted(MessageRecord),
+    /// Some users did not read this message in time. A consumer receives one
+    /// [part](FeedEvent::part) per user.
+    Unread {
+        /// Never empty.
+        users: Arc<[UnreadCount]>,
+        record: MessageRecord,
+    },
+    /// A membership was added or changed, or was removed if `permissions` is `None`.
+    Member {
+        user: UserId,
+        permissions: Option<Permissions>,
+        version: Version,
+    },
+    /// A member's read position advanced.
+    Read { user: UserId, position: Position },
+    /// A tombstone removed messages up to its version. `key` is [`Key::Messages`],
+    /// [`Key::MessagesFrom`] or [`Key::Sent`].
+    Removed { key: Key, version: Version },
+    /// Events were dropped without being delivered.
+    Gap(Gap),
+}
+
+/// A user's number of unread messages in a stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnreadCount {
+    pub user: UserId,
+    pub count: u32,
+    /// Whether the user has an unread mention that no earlier event reported.
+    pub is_mentioned: bool,
+}
+
+impl UnreadCount {
+    /// Returns the memory usage, in bytes.
+    fn size(&self) -> usize {
+        size_of::<Self>() + name_heap_bytes(self.user.as_str())
+    }
+}
+
+/// The account that an event is attributed to when the feed is full or its consumer is slow. Like
+/// an [`Author`], it is meaningful only on this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum FeedAccount {
+    /// A user's clients, or all anonymous clients from one address.
+    Client(Author),
+    /// Backends that send on this user's behalf. Each user has a separate account, because a
+    /// backend may be relaying user input.
+    BackendAs(Author),
+    /// Backends that change members or remove messages. Gap events also use this account.
+    Backend,
+}
+
+/// Events that a consumer will never receive. The first one occurred at [`FeedEvent::at`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Gap {
+    /// The number of dropped events, which is at least 1.
+    pub count: u64,
+    /// The time of the last dropped event.
+    pub until: Version,
+    /// Whether some of the events belonged to other streams.
+    pub has_other_streams: bool,
+    /// The message, if the gap replaces a single event about a message.
+    pub message: Option<MessageName>,
+}
+
+impl FeedEvent {
+    /// Returns the event's type, as named in the configuration and in webhook requests.
+    pub fn name(&self) -> WebhookEvent {
+        match self.kind {
+            EventKind::Message(_) => WebhookEvent::Message,
+            EventKind::Changed(_) => WebhookEvent::Changed,
+            EventKind::Reacted(_) => WebhookEvent::Reacted,
+            EventKind::Unread { .. } => WebhookEvent::Unread,
+            EventKind::Member { .. } => WebhookEvent::Member,
+            EventKind::Read { .. } => WebhookEvent::Read,
+            EventKind::Removed { .. } => WebhookEvent::Removed,
+            EventKind::Gap(_) => WebhookEvent::Gap,
+        }
+    }
+
+    /// Returns the message that the event is about.
+    pub fn record(&self) -> Option<&MessageRecord> {
+        match &self.kind {
+            EventKind::Message(record)
+            | EventKind::Changed(record)
+            | EventKind::Reacted(record)
+            | EventKind::Unread { record, .. } => Some(record),
+            _ => None,
+        }
+    }
+
+    /// Returns the account that caused the event. A message event is attributed to the message's
+    /// sender, who controls its size, unless a reaction caused it.
+    pub fn account(&self) -> FeedAccount {
+        match (
+            self.record().map(MessageRecord::charged_message),
+            &self.kind,
+        ) {
+            (Some(message), _) if message.is_from_backend() => {
+                FeedAccount::BackendAs(Author::user(message.from()))
+            }
+            (Some(message), _) => FeedAccount::Client(message.author),
+            (None, EventKind::Read { user, .. }) => {
+                FeedAccount::Client(Author::user(user.as_str()))
+            }
+            (None, _) => FeedAccount::Backend,
+        }
+    }
+
+    /// Returns the users in an `unread` event, or an empty slice for other events.
+    pub fn unread_by(&self) -> &[UnreadCount] {
+        match &self.kind {
+            EventKind::Unread { users, .. } => users,
+            _ => &[],
+        }
+    }
+
+    /// Returns the number of events that this one expands to on delivery: one per user for an
+    /// `unread` event, and otherwise one.
+    pub fn parts(&self) -> usize {
+        self.unread_by().len().max(1)
+    }
+
+    /// Returns one of the expanded events, without copying the text. `index` must be less than
+    /// [`Self::parts`].
+    pub fn part(self: &Arc<Self>, index: usize) -> Arc<Self> {
+        match &self.kind {
+            EventKind::Unread { users, record } if users.len() > 1 => Arc::new(Self {
+                stream: self.stream.clone(),
+                at: self.at,
+                kind: EventKind::Unread {
+                    users: [users[index].clone()].into(),
+                    record: record.clone(),
+                },
+            }),
+            _ => Arc::clone(self),
+        }
+    }
+
+    /// Returns a copy of the event with `change` applied to its record, if it has one.
+    #[must_use]
+    pub(crate) fn with_record(&self, change: impl FnOnce(&mut MessageRecord)) -> Self {
+        let mut event = self.clone();
+        if let EventKind::Message(record)
+        | EventKind::Changed(record)
+        | EventKind::Reacted(record)
+        | EventKind::Unread { record, .. } = &mut event.kind
+        {
+            change(record);
+        }
+        event
+    }
+
+    /// Returns the event's stream, or `None` if the event also affects other streams.
+    pub fn only_stream(&self) -> Option<&StreamKey> {
+        match &self.kind {
+            EventKind::Removed { key: Key::Sent, .. } => None,
+            EventKind::Gap(gap) if gap.has_other_streams => None,
+            _ => Some(&self.stream),
+        }
+    }
+
+    /// Returns the sender, if the event reports the removal of one sender's messages.
+    pub fn removed_sender(&self) -> Option<&str> {
+        match &self.kind {
+            EventKind::Removed { key: Key::Sent, .. } => Some(self.stream.as_str()),
+            EventKind::Removed {
+                key: Key::MessagesFrom(sender),
+                ..
+            } => Some(sender.as_str()),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the event may be dropped under memory pressure. Deletes, removals and gaps
+    /// are never dropped.
+    pub fn is_expendable(&self) -> bool {
+        match &self.kind {
+            EventKind::Message(_)
+            | EventKind::Reacted(_)
+            | EventKind::Unread { .. }
+            | EventKind::Read { .. } => true,
+            EventKind::Changed(record) => !record.message.is_deleted(),
+            EventKind::Member { permissions, .. } => permissions.is_some(),
+            EventKind::Removed { .. } | EventKind::Gap(_) => false,
+        }
+    }
+
+    /// Returns the memory usage in bytes, including text that may be shared with a stored message.
+    pub fn size(&self) -> usize {
+        let text = self.record().map_or(0, |record| {
+            record.message.size()
+                + record.reactions.size()
+                + record.cause.as_ref().map_or(0, Message::size)
+        });
+        let users: usize = self.unread_by().iter().map(UnreadCount::size).sum();
+        EVENT_BYTES + self.stream.as_str().len() + text + users
+    }
+
+    /// Returns a copy in which the message is deleted.
+    pub(crate) fn without_text(&self) -> Arc<Self> {
+        Arc::new(self.with_record(MessageRecord::delete))
+    }
+}

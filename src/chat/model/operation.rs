@@ -1,0 +1,276 @@
+//! The operations that modify a partition.
+//!
+//! The owner and its followers apply the same operations in the same order. Operations are
+//! unconditional: the owner has already made every decision about limits, expiry and duplicates.
+
+use std::sync::Arc;
+
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_replication::{Millis, Offset};
+
+use crate::model::feed_event::{Consumer, FeedEvent};
+use crate::model::message::{Message, MessageKey};
+use crate::model::reactions::Reactions;
+use crate::model::row::{Key, Value, Versioned, size_of_entry};
+use crate::model::tally::{Count, Recount};
+use crate::model::version::Version;
+
+/// A change to a partition's state. Each operation takes the next offset.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Operation {
+    /// Appends a message to a stream, and records its key for deduplication.
+    Append {
+        stream: StreamKey,
+        key: MessageKey,
+        message: Message,
+        version: Version,
+        /// The message's initial age, which is 0 unless it comes from a backup.
+        age_ms: Millis,
+        /// See [`Entry::is_restored`](crate::Entry::is_restored).
+        is_restored: bool,
+        count: Count,
+        /// The message's initial reactions, which are empty unless it comes from a backup.
+        reactions: Reactions,
+    },
+    /// Adds a change to a message as a step. A delete also writes a [`Key::Message`] tombstone.
+    Change {
+        stream: StreamKey,
+        /// The deduplication key, or `None` if the change originates from the owner.
+        key: Option<MessageKey>,
+        /// The offset of the message to change.
+        target: Offset,
+        /// The offset of the previous change to the target, or of the target itself. A replica with
+        /// a gap may have missed that operation.
+        after: Offset,
+        change: Message,
+        version: Version,
+    },
+    /// Merges the changes up to `through`, which must be committed, into the message at `target`.
+    Compact {
+        stream: StreamKey,
+        target: Offset,
+        through: Offset,
+    },
+    /// Marks everything up to `through` as read by the user.
+    Read { stream: StreamKey, through: Offset },
+    /// Drops messages that exceed an age or size limit.
+    Drop { stream: StreamKey, through: Offset },
+    /// Writes a row. A tombstone also removes the messages that it covers.
+    Put {
+        stream: StreamKey,
+        key: Key,
+        state: Versioned,
+        /// Messages after this offset are spared, and get a version above the tombstone's. They are
+        /// uncommitted, so no reader has seen them, and every reader would see their removal as a
+        /// gap.
+        through: Offset,
+    },
+    /// Evicts messages to make space for newer ones.
+    Evict {
+        stream: StreamKey,
+        /// The offsets of the messages, in ascending order.
+        offsets: Vec<Offset>,
+    },
+    /// Updates a room's tally after messages were dropped or deleted.
+    Recount { stream: StreamKey, recount: Recount },
+    /// Records the deduplication ID of a request that stores no message, such as a command, a patch
+    /// or a no-op reaction. It follows the request's other operations. The ID counts toward the
+    /// given user's quota, if any.
+    RememberId(MessageKey, Option<UserId>),
+    /// Expires the IDs and delete tombstones up to this offset. After that, a duplicate is detected
+    /// only if the original message is still stored.
+    ExpireIds(Offset),
+    /// Merges the low watermarks of empty streams up to this offset into the default low watermark.
+    ExpireLowWatermarks(Offset),
+    /// Expires the tombstones that were written at or before this offset.
+    ExpireTombstones(Offset),
+    /// Expires the epochs that ended at or before this offset.
+    ExpireEpochs(Offset),
+    /// Advances the [`Timeline`](crate::Timeline).
+    Age {
+        by_ms: Millis,
+        /// Ages above this value need not be distinguished.
+        longest_ms: Millis,
+    },
+    /// A no-op. It can carry a feed event, or give a request an offset to wait for.
+    Barrier,
+    /// An operation with its feed event. They share an offset, so they are replicated atomically.
+    Reported(Arc<Reported>),
+    /// Removes acknowledged or dropped events from the feed.
+    Settle {
+        consumer: Consumer,
+        stream: StreamKey,
+        offsets: Vec<Offset>,
+    },
+    /// Accompanies an inbox's `unread` event, and records the event's offset in the inbox.
+    Notified(StreamKey),
+    /// A no-op that advances the log to this offset, or by one if the log is already there.
+    SkipTo(Offset),
+}
+
+/// See [`Operation::Reported`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reported {
+    /// Never an [`Operation::Reported`]. It is [`Operation::Barrier`] for a standalone event.
+    pub operation: Operation,
+    pub event: Arc<FeedEvent>,
+    /// Never empty.
+    pub consumers: Vec<Consumer>,
+    /// The deduplication key, if the event is a change to an archived message.
+    pub key: Option<MessageKey>,
+}
+
+impl Reported {
+    pub fn new(
+        operation: Operation,
+        event: impl Into<Arc<FeedEvent>>,
+        consumers: Vec<Consumer>,
+    ) -> Self {
+        debug_assert!(!matches!(operation, Operation::Reported(_)));
+        Self {
+            operation,
+            event: event.into(),
+            consumers,
+            key: None,
+        }
+    }
+}
+
+impl From<Reported> for Operation {
+    fn from(reported: Reported) -> Self {
+        Self::Reported(Arc::new(reported))
+    }
+}
+
+impl Operation {
+    /// Returns the operation without its event.
+    pub fn plain(&self) -> &Self {
+        match self {
+            Self::Reported(reported) => &reported.operation,
+            _ => self,
+        }
+    }
+
+    /// Returns the affected stream, if the operation affects exactly one.
+    pub fn stream(&self) -> Option<&StreamKey> {
+        match self {
+            Self::Append { stream, .. }
+            | Self::Change { stream, .. }
+            | Self::Compact { stream, .. }
+            | Self::Read { stream, .. }
+            | Self::Drop { stream, .. }
+            | Self::Put { stream, .. }
+            | Self::Recount { stream, .. }
+            | Self::Evict { stream, .. } => Some(stream),
+            Self::Reported(reported) => Some(&reported.event.stream),
+            _ => None,
+        }
+    }
+
+    /// Returns the operation that writes a row without removing any messages.
+    pub(crate) fn put(stream: &StreamKey, key: Key, state: Versioned) -> Self {
+        Self::Put {
+            stream: stream.clone(),
+            key,
+            state,
+            through: 0,
+        }
+    }
+}
+
+impl ringpost_replication::Operation for Operation {
+    type Topic = StreamKey;
+
+    fn size(&self) -> usize {
+        const FIXED: usize = 48;
+        let content = match self {
+            Self::Append {
+                stream,
+                message,
+                reactions,
+                ..
+            } => stream.as_str().len() + message.size() + reactions.size(),
+            Self::Change { stream, change, .. } => stream.as_str().len() + change.size(),
+            Self::Reported(reported) => reported.operation.size().max(reported.event.size()),
+            Self::Evict { stream, offsets }
+            | Self::Settle {
+                stream, offsets, ..
+            } => stream.as_str().len() + size_of_val(offsets.as_slice()),
+            Self::Put {
+                stream, key, state, ..
+            } => size_of_entry(stream, key, &state.value),
+            Self::Recount { stream, recount } => stream.as_str().len() + recount.size(),
+            _ => 0,
+        };
+        FIXED + content
+    }
+
+    fn topic(&self) -> Option<&StreamKey> {
+        self.stream()
+    }
+
+    fn offset_after(&self, before: Offset) -> Offset {
+        match self {
+            Self::SkipTo(offset) => (before + 1).max(*offset),
+            _ => before + 1,
+        }
+    }
+
+    fn expires_epochs(&self) -> Option<Offset> {
+        match self {
+            Self::ExpireEpochs(through) => Some(*through),
+            _ => None,
+        }
+    }
+
+    /// A removal deletes its messages from the stream immediately, but a failover can undo it until
+    /// it commits. A reader that started in the meantime would have skipped those messages.
+    fn blocks_reads(&self) -> bool {
+        matches!(
+            self.plain(),
+            Self::Put {
+                key: Key::Messages | Key::MessagesFrom(_),
+                ..
+            }
+        )
+    }
+
+    fn may_erase(&self) -> bool {
+        match self.plain() {
+            // Read positions change often, and overwrite nothing that must be erased from disk.
+            Self::Put { state, .. } => !matches!(
+                state.value,
+                Value::Member(_) | Value::Tally(_) | Value::Indexed
+            ),
+            Self::Drop { .. }
+            | Self::Compact { .. }
+            | Self::Evict { .. }
+            | Self::Settle { .. }
+            | Self::ExpireTombstones(_) => true,
+            Self::Append { .. }
+            | Self::Change { .. }
+            | Self::Read { .. }
+            | Self::Recount { .. }
+            | Self::RememberId(..)
+            | Self::ExpireIds(_)
+            | Self::ExpireLowWatermarks(_)
+            | Self::ExpireEpochs(_)
+            | Self::Age { .. }
+            | Self::Reported(_)
+            | Self::Notified(_)
+            | Self::SkipTo(_)
+            | Self::Barrier => false,
+        }
+    }
+
+    fn erases_from(&self, offset: Offset) -> bool {
+        match self.plain() {
+            Self::Change { change, after, .. } => change.deletes() && *after >= offset,
+            Self::Put { key, state, .. } => {
+                matches!(key, Key::Messages | Key::MessagesFrom(_) | Key::Table(_))
+                    && state.value.is_tombstone()
+            }
+            _ => false,
+        }
+    }
+}

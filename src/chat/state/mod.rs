@@ -1,0 +1,594 @@
+//! The replicated state of a partition, and how it applies operations.
+//!
+//! [`State`] consists of four tables. Each keeps its own indexes and memory accounting, and can be
+//! modified only from this module:
+//!
+//! | Table | Contents |
+//! | --- | --- |
+//! | [`Streams`] | The messages of each inbox and room |
+//! | [`Rows`] | Versioned key-value data: members, tombstones and every [`Table`](crate::Table) |
+//! | [`Ids`] | The IDs of recent requests, for deduplication |
+//! | [`Feed`] | The events that are waiting for the backend |
+
+pub(crate) mod chunk;
+pub(crate) mod feed;
+pub(crate) mod ids;
+pub(crate) mod rows;
+mod snapshot;
+mod stream_map;
+pub(crate) mod streams;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+
+use std::sync::Arc;
+
+use ringpost_base::id::StreamKey;
+use ringpost_replication::{
+    Applied, ChunkSpace, History, Millis, Offset, StateMachine, TransferStart,
+};
+
+use crate::model::budget::Budget;
+use crate::model::entry::Entry;
+use crate::model::feed_event::Consumer;
+use crate::model::limits::Author;
+use crate::model::message::{Message, MessageKey, stream_hash};
+use crate::model::operation::{Operation, Reported};
+use crate::model::reactions::Reactions;
+use crate::model::revision::ChangeStep;
+use crate::model::row::{Key, MessageName, Row, Versioned};
+use crate::model::stream::Stream;
+use crate::model::timeline::Timeline;
+use crate::model::version::Version;
+use crate::state::chunk::{Chunk, ExpiryState, SnapshotMeta};
+use crate::state::feed::{Feed, FeedEntry};
+use crate::state::ids::Ids;
+use crate::state::rows::Rows;
+use crate::state::snapshot::OutgoingSnapshot;
+use crate::state::streams::Streams;
+
+/// One node's replica of a partition. It dereferences to its [`State`].
+pub type Replica = ringpost_replication::Replica<State>;
+
+/// The inboxes and rooms of one partition.
+#[derive(Debug)]
+pub struct State {
+    streams: Streams,
+    rows: Rows,
+    ids: Ids,
+    feed: Feed,
+    expired: ExpiryState,
+    /// The highest version of any message or row so far.
+    clock: Version,
+    timeline: Timeline,
+    budget: Arc<Budget>,
+}
+
+impl State {
+    pub fn streams(&self) -> &Streams {
+        &self.streams
+    }
+
+    pub fn rows(&self) -> &Rows {
+        &self.rows
+    }
+
+    pub fn ids(&self) -> &Ids {
+        &self.ids
+    }
+
+    pub fn feed(&self) -> &Feed {
+        &self.feed
+    }
+
+    pub fn timeline(&self) -> &Timeline {
+        &self.timeline
+    }
+
+    pub fn budget(&self) -> &Budget {
+        &self.budget
+    }
+
+    /// Returns the highest version of any message or row so far.
+    pub fn clock(&self) -> Version {
+        self.clock
+    }
+
+    /// Returns how far tombstones and IDs have been expired.
+    pub fn expired(&self) -> ExpiryState {
+        self.expired
+    }
+
+    /// Returns a stream, or `None` if it has no messages.
+    pub fn stream(&self, key: &StreamKey) -> Option<&Stream> {
+        self.streams.get(key)
+    }
+
+    /// Returns the streams that have messages or rows.
+    pub fn streams_with_data(&self) -> impl Iterator<Item = &StreamKey> {
+        let others = self.rows.streams().filter(|key| self.stream(key).is_none());
+        self.streams.iter().map(|(key, _)| key).chain(others)
+    }
+
+    /// Returns the stream, sender and version of everything that removing a sender's messages would
+    /// free: messages in streams and in the feed, reactions, and delete tombstones.
+    pub fn sent(&self) -> impl Iterator<Item = (&StreamKey, &str, Version)> {
+        fn parts<'a>(
+            key: &'a StreamKey,
+            message: &'a Message,
+            version: Version,
+            reactions: &'a Reactions,
+        ) -> impl Iterator<Item = (&'a StreamKey, &'a str, Version)> {
+            let reactions = reactions
+                .iter()
+                .map(move |own| (key, own.user.as_str(), own.stamp.version));
+            reactions.chain([(key, message.from(), version)])
+        }
+        let stored = self.streams.iter().flat_map(|(key, stream)| {
+            stream
+                .after(0)
+                .flat_map(move |entry| parts(key, &entry.message, entry.version, entry.reactions()))
+        });
+        let records = self
+            .feed
+            .events()
+            .filter_map(|event| Some((&event.stream, event.record()?)));
+        let reported = records.flat_map(|(key, record)| {
+            parts(key, &record.message, record.version, &record.reactions)
+        });
+        let deleted = self.rows.streams().flat_map(|key| {
+            self.rows
+                .deleted(key)
+                .map(move |(name, version, _)| (key, name.sender(), version))
+        });
+        stored.chain(reported).chain(deleted)
+    }
+
+    /// Returns the version for a new change, given the node's current `clock`.
+    pub fn next_version(&self, clock: Version) -> Version {
+        self.clock.next().max(clock)
+    }
+
+    /// Returns the offset of the original if `message`, whose deduplication key is `key`, is a
+    /// duplicate. A message is detected while it is stored or its ID is retained, and a change only
+    /// while its ID is retained.
+    pub fn original_of(
+        &self,
+        stream: &StreamKey,
+        key: &MessageKey,
+        message: &Message,
+    ) -> Option<Offset> {
+        self.ids.get(key).or_else(|| {
+            let stream = self.stream(stream).filter(|_| !message.is_change())?;
+            stream.find_through(self.expired.ids, message.from(), message.id())
+        })
+    }
+
+    /// Returns the redacted events that a replica complete through `since` may lack, starting after
+    /// `after`. This includes older events whose message has been deleted, because the delete's
+    /// tombstone may have expired.
+    pub fn feed_entries(
+        &self,
+        since: Offset,
+        after: Option<&FeedEntry>,
+    ) -> impl Iterator<Item = FeedEntry> + use<'_> {
+        let redacted = self.feed.entries(after).map(|entry| FeedEntry {
+            event: self.rows.redacted(&entry.event),
+            ..entry
+        });
+        redacted.filter(move |entry| {
+            let record = entry.event.record();
+            entry.offset > since || record.is_some_and(|record| record.message.is_deleted())
+        })
+    }
+
+    /// Returns everything except messages, rows, events and IDs.
+    pub fn snapshot_meta(&self) -> SnapshotMeta {
+        let mut meta = SnapshotMeta {
+            streams: self
+                .streams
+                .iter()
+                .map(|(key, _)| stream_hash(key))
+                .collect(),
+            low_watermarks: self.streams.low_watermarks().collect(),
+            default_low_watermark: self.streams.default_low_watermark(),
+            clock: self.clock,
+            expired: self.expired,
+            timeline: self.timeline.clone(),
+            feed: self.feed.offsets(),
+        };
+        meta.streams.sort_unstable();
+        meta.low_watermarks.sort_unstable();
+        meta
+    }
+
+    /// Returns the operation that writes `state` to a row, or `None` if the row already has that
+    /// state or a newer one. A tombstone removes the covered messages up to the offset `through`.
+    pub fn put_if_newer(
+        &self,
+        stream: &StreamKey,
+        key: Key,
+        state: &Versioned,
+        through: Offset,
+    ) -> Option<Operation> {
+        (self.rows.get(stream, &key) < Some(state)).then(|| Operation::Put {
+            stream: stream.clone(),
+            key,
+            state: state.clone(),
+            through,
+        })
+    }
+
+    /// Returns one stream's messages and rows, which [`StateMachine::install`] loads back. This
+    /// covers the data of every feature, but not IDs or feed events, which expire on their own.
+    /// `end` is the offset of the last operation.
+    pub fn save_stream(&self, now: Millis, end: Offset, key: &StreamKey) -> Chunk {
+        let messages = self.stream(key).map(|stream| {
+            let entries = stream.after(0).cloned().collect();
+            self.streams.part_of(now, end, key, 0, end, entries)
+        });
+        let rows = self.rows.of(key, None).map(|(name, state, offset)| Row {
+            stream: key.clone(),
+            key: name.clone(),
+            state: state.clone(),
+            offset,
+        });
+        Chunk {
+            streams: Vec::from_iter(messages),
+            keyed: rows.collect(),
+            ..Chunk::default()
+        }
+    }
+
+    /// Drops everything that [`Self::save_stream`] returns, and releases its memory. Only the
+    /// stream's low watermark remains.
+    pub fn drop_stream(&mut self, key: &StreamKey) {
+        self.streams.remove(key, 0, Offset::MAX, |_| true);
+        self.rows.drop_stream(key);
+    }
+
+    /// Marks a room's messages up to `through` as delivered, and returns whether that changed
+    /// anything. This is a hint that only the owner has, rather than an operation.
+    pub fn mark_delivered(&mut self, room: &StreamKey, through: Offset) -> bool {
+        self.streams.mark_delivered(room, through)
+    }
+
+    fn add_event(&mut self, offset: Offset, reported: &Reported) {
+        for &consumer in &reported.consumers {
+            self.feed.insert(FeedEntry {
+                consumer,
+                offset,
+                event: Arc::clone(&reported.event),
+            });
+        }
+        if let Some((key, record)) = reported.key.zip(reported.event.record()) {
+            self.ids
+                .insert(key, offset, record.charged_message().author);
+            self.clock = self.clock.max(record.revision);
+        }
+    }
+
+    /// Applies [`Operation::Change`]. Returns `false` if the target, or the change that precedes an
+    /// append or a reaction, is in this replica's gap. The backfill then delivers the changed
+    /// message.
+    fn add_step(
+        &mut self,
+        key: &StreamKey,
+        target: Offset,
+        after: Offset,
+        step: ChangeStep,
+    ) -> bool {
+        self.clock = self.clock.max(step.version);
+        let entry = self.stream(key).and_then(|stream| stream.entry(target));
+        let is_partial = step.change.is_append() || step.change.is_reaction();
+        let fits = entry.is_some_and(|entry| !is_partial || entry.last_change() == after);
+        // Write the tombstone even if the target is missing, because it also hides the text in the
+        // feed and the archive.
+        if step.change.deletes()
+            && let Some((_, author, id)) = step.change.target()
+        {
+            let version = entry.map_or(step.version, |entry| entry.version.max(step.version));
+            let name = Key::Message(MessageName::new(author, id));
+            let before = self.rows.get(key, &name).map(|tombstone| tombstone.version);
+            let state = Versioned::removed(version.max(before.unwrap_or_default()));
+            self.set_row(Row {
+                stream: key.clone(),
+                key: name,
+                state,
+                offset: step.offset,
+            });
+        }
+        self.streams.add_step(key, target, step, fits);
+        fits
+    }
+
+    /// Removes the messages and amendments that a new tombstone covers. See [`Operation::Put`].
+    fn remove_covered(&mut self, row: &Row, through: Offset, history: &History) {
+        if matches!(row.key, Key::Messages | Key::MessagesFrom(_)) && row.state.value.is_tombstone()
+        {
+            self.feed.spare_events(row, through, history);
+            self.feed.remove_covered_amendments(row);
+            self.streams.remove_covered(row, through);
+        }
+    }
+
+    fn set_row(&mut self, row: Row) {
+        // Messages that a tombstone spares get the next version, so the clock must include it.
+        self.clock = self.clock.max(row.state.version.next());
+        let is_about_members = matches!(row.key, Key::Tally | Key::Members | Key::Member(_));
+        let room = is_about_members.then(|| row.stream.clone());
+        self.rows.set(row);
+        if let Some(room) = room {
+            self.update_pins_last(&room);
+        }
+    }
+
+    fn update_pins_last(&mut self, room: &StreamKey) {
+        self.streams
+            .set_pins_last(room, self.rows.is_conversation(room));
+    }
+
+    /// Removes the tombstones that were written at or before `through`.
+    fn expire_tombstones(&mut self, through: Offset) {
+        // Pending events may still contain text that only these tombstones hide.
+        self.redact_feed();
+        for stream in self.rows.with_tombstones().cloned().collect::<Vec<_>>() {
+            self.rows
+                .remove_tombstones(&stream, |_, _, offset| offset <= through);
+            // In a replica with a gap, expiring a tombstone may uncover members.
+            self.update_pins_last(&stream);
+        }
+        self.expired.through = self.expired.through.max(through);
+    }
+
+    /// Removes the tombstones of messages that were deleted at or before `through`. A replica that
+    /// missed such a delete does not need the tombstone, because its backfill delivers the deleted
+    /// message and the redacted events.
+    fn expire_deletes(&mut self, through: Offset) {
+        let streams: Vec<_> = self.rows.with_deletes(through).cloned().collect();
+        if !streams.is_empty() {
+            self.redact_feed();
+        }
+        for stream in streams {
+            self.rows.remove_tombstones(&stream, |key, _, offset| {
+                matches!(key, Key::Message(_)) && offset <= through
+            });
+        }
+        self.expired.ids = self.expired.ids.max(through);
+    }
+
+    /// Redacts pending events in place, before the tombstones that hide their text expire.
+    fn redact_feed(&mut self) {
+        let redacted = self.feed_entries(Offset::MAX, None).collect();
+        self.feed.extend(redacted);
+    }
+
+    /// Adds the events, rows, streams and IDs of a chunk, and returns its `meta`.
+    fn add_content(&mut self, now: Millis, chunk: Chunk) -> Option<SnapshotMeta> {
+        self.feed.extend(chunk.feed);
+        for row in chunk.keyed {
+            self.set_row(row);
+        }
+        for state in chunk.streams {
+            let pins_last = self.rows.is_conversation(&state.key);
+            self.streams.install(now, state, pins_last);
+        }
+        for (key, offset) in chunk.ids {
+            if self.ids.get(&key).is_none() {
+                self.ids.insert(key, offset, Author::UNKNOWN);
+            }
+        }
+        chunk.meta
+    }
+}
+
+impl StateMachine for State {
+    type Operation = Operation;
+    type Chunk = Chunk;
+    type Snapshot = OutgoingSnapshot;
+    type Environment = Arc<Budget>;
+
+    fn new(budget: &Arc<Budget>) -> Self {
+        Self {
+            streams: Streams::new(budget),
+            rows: Rows::new(budget),
+            ids: Ids::new(budget),
+            feed: Feed::new(budget),
+            expired: ExpiryState::default(),
+            clock: Version::default(),
+            timeline: Timeline::default(),
+            budget: Arc::clone(budget),
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.streams.is_empty()
+            && self.ids.is_empty()
+            && self.rows.is_empty()
+            && self.feed.is_empty()
+    }
+
+    #[expect(clippy::too_many_lines, reason = "one match arm per operation")]
+    fn apply(&mut self, applied: Applied<'_>, operation: &Operation) {
+        let Applied {
+            now,
+            offset: at,
+            history,
+        } = applied;
+        if let Operation::Reported(reported) = operation {
+            self.add_event(at, reported);
+        }
+        match operation.plain() {
+            Operation::Append {
+                stream,
+                key,
+                message,
+                version,
+                age_ms,
+                is_restored,
+                count,
+                reactions,
+            } => {
+                let at_ms = now.saturating_sub(*age_ms);
+                self.ids.insert(*key, at, message.author);
+                self.rows.apply_count(stream, at, message, *count);
+                let mut entry = Entry::new(at, at_ms, message.clone(), *version, *is_restored);
+                entry.number = count.number;
+                entry.set_reactions(reactions.clone(), 0, Version::default());
+                self.clock = self.clock.max(*version);
+                self.streams
+                    .append(stream, entry, || self.rows.is_conversation(stream));
+            }
+            Operation::Change {
+                stream,
+                key,
+                target,
+                after,
+                change,
+                version,
+            } => {
+                let step = ChangeStep {
+                    offset: at,
+                    version: *version,
+                    change: change.clone(),
+                };
+                // Record the ID only if the change was applied. Otherwise, this replica would treat
+                // a retry as a duplicate of a change that it does not have.
+                if self.add_step(stream, *target, *after, step)
+                    && let Some(key) = key
+                {
+                    self.ids.insert(*key, at, change.author);
+                    self.streams
+                        .change(stream, at, |stream, _| stream.count_change(change.author));
+                }
+            }
+            Operation::Compact {
+                stream,
+                target,
+                through,
+            } => self.streams.compact(stream, at, *target, *through),
+            Operation::Read { stream, through } => self.streams.mark_read(stream, at, *through),
+            Operation::Drop { stream, through } => {
+                self.streams.remove(stream, at, *through, |_| true)
+            }
+            Operation::Put {
+                stream,
+                key,
+                state,
+                through,
+            } => {
+                let entry = Row {
+                    stream: stream.clone(),
+                    key: key.clone(),
+                    state: state.clone(),
+                    offset: at,
+                };
+                self.remove_covered(&entry, *through, history);
+                self.set_row(entry);
+            }
+            Operation::Evict { stream, offsets } => {
+                let through = offsets.last().copied().unwrap_or_default();
+                let should_remove = |entry: &Entry| offsets.binary_search(&entry.offset).is_ok();
+                self.streams.remove(stream, at, through, should_remove);
+            }
+            Operation::Recount { stream, recount } => self.rows.apply_recount(stream, at, recount),
+            Operation::RememberId(id, user) => {
+                let author = user.as_ref().map(|user| Author::user(user.as_str()));
+                self.ids.insert(*id, at, author.unwrap_or(Author::BACKEND));
+            }
+            Operation::ExpireIds(through) => {
+                self.ids.expire(*through);
+                self.expire_deletes(*through);
+                self.streams.next_period();
+            }
+            Operation::ExpireLowWatermarks(through) => self.streams.expire_low_watermarks(*through),
+            Operation::ExpireTombstones(through) => {
+                if let Some(last) = self.rows.last_tombstone(*through) {
+                    self.expire_tombstones(*through);
+                    self.expired.offset = self.expired.offset.max(last);
+                }
+            }
+
+            Operation::Age { by_ms, longest_ms } => self.timeline.advance(*by_ms, *longest_ms, at),
+            Operation::Settle {
+                consumer,
+                stream,
+                offsets,
+            } => {
+                self.feed.remove(*consumer, stream, offsets);
+                if let (Consumer::Readers, Some(last)) = (consumer, offsets.last()) {
+                    self.streams.raise_low_watermark(stream, at, *last);
+                }
+            }
+            Operation::Notified(inbox) => self
+                .streams
+                .change(inbox, at, |stream, _| stream.notice = at),
+            Operation::ExpireEpochs(_)
+            | Operation::Barrier
+            | Operation::SkipTo(_)
+            | Operation::Reported(_) => {}
+        }
+    }
+
+    fn horizon(&self) -> Offset {
+        self.expired.offset
+    }
+
+    fn set_horizon(&mut self, horizon: Offset) {
+        self.expired.offset = horizon;
+    }
+
+    fn begin_snapshot(
+        &self,
+        end: Offset,
+        start: TransferStart<(StreamKey, Offset)>,
+    ) -> OutgoingSnapshot {
+        OutgoingSnapshot::new(self, end, start)
+    }
+
+    fn next_chunk(
+        &self,
+        snapshot: &mut OutgoingSnapshot,
+        now: Millis,
+        end: Offset,
+        space: &mut ChunkSpace,
+    ) -> Chunk {
+        snapshot.next_chunk(self, now, end, space)
+    }
+
+    /// The chunk's `meta` removes whatever the sender no longer has. It comes with the first chunk,
+    /// so that new operations have the same effect on both replicas, and again with the last one.
+    fn install(&mut self, now: Millis, chunk: Chunk) {
+        let Some(meta) = self.add_content(now, chunk) else {
+            return;
+        };
+        self.streams.retain(&meta.streams);
+        self.streams.add_low_watermarks(&meta);
+        self.feed.retain(&meta.feed);
+        self.clock = self.clock.max(meta.clock);
+        self.timeline = meta.timeline;
+        if meta.expired != self.expired {
+            self.expire_tombstones(meta.expired.through);
+            self.ids.expire(meta.expired.ids);
+            self.expire_deletes(meta.expired.ids);
+            self.expired = meta.expired;
+        }
+    }
+
+    fn checkpoint(&self, now: Millis, end: Offset, part_bytes: usize) -> Vec<Chunk> {
+        snapshot::checkpoint(self, now, end, part_bytes)
+    }
+
+    fn load(&mut self, now: Millis, part: Chunk) {
+        if let Some(meta) = self.add_content(now, part) {
+            self.streams.add_low_watermarks(&meta);
+            self.clock = meta.clock;
+            self.expired = meta.expired;
+            self.timeline = meta.timeline;
+        }
+    }
+}
+
+#[cfg(test)]
+mod journal_tests;
+#[cfg(test)]
+mod tests;

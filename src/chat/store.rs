@@ -1,0 +1,596 @@
+//! [`Store`], which runs the chat features on the replicated partitions of one shard.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use ringpost_base::error::Outcome;
+use ringpost_base::id::StreamKey;
+use ringpost_base::rpc::Call;
+use ringpost_cluster::ring::PartitionId;
+use ringpost_replication::{Journal, Millis, Offset, Partition, Step, Touched};
+
+use crate::context::Context;
+use crate::features::archived_targets::ArchivedTargets;
+use crate::features::backup::listings::Listings;
+use crate::features::backup::{Cursor, Part};
+use crate::features::history::Served;
+use crate::features::notice_timers::UnreadTimers;
+use crate::features::retention::Retention;
+use crate::features::send::Batch;
+use crate::features::upkeep::Upkeep;
+use crate::features::{TRIGGERS, erasure, feed, notice_timers, retention, send, tally, upkeep};
+use crate::model::feed_event::{Consumer, MessageRecord};
+use crate::model::message::{Message, MessageKey};
+use crate::state::feed::Lane;
+use crate::state::{Replica, State};
+use crate::transaction::command::{Handler, Mode, Reply};
+use crate::transaction::event::Event;
+use crate::transaction::owner_state::OwnerState;
+use crate::transaction::view::{Status, View};
+use crate::transaction::{Transaction, Wait};
+
+/// The replicated partitions of one shard. `T` identifies a caller that is waiting for an outcome.
+pub type PartitionSet<T> = ringpost_replication::PartitionSet<State, T>;
+
+/// Gauges for the inboxes and rooms on a node.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct StreamCounts {
+    /// Number of streams with a replica on this node.
+    pub held: usize,
+    /// Number of those that this node owns.
+    pub owned: usize,
+    /// Number of tombstones in these replicas.
+    pub tombstones: usize,
+}
+
+/// The unreplicated state and the schedule of a partition that this node serves.
+#[derive(Debug)]
+struct Owned {
+    state: OwnerState,
+    schedule: Schedule,
+}
+
+/// The periodic work of a served partition.
+#[derive(Debug, Default)]
+struct Schedule {
+    upkeep: Upkeep,
+    retention: Retention,
+}
+
+/// The feature state that a shard's partitions share, so that its limits apply per shard.
+#[derive(Debug, Default)]
+struct Shared {
+    unread: UnreadTimers,
+    targets: ArchivedTargets,
+}
+
+/// The inboxes and rooms of one shard.
+///
+/// After each call that takes `&mut self`, the caller must drain [`Self::next_effect`] and
+/// [`Self::next_event`].
+#[derive(Debug)]
+pub struct Store<T> {
+    partitions: PartitionSet<T>,
+    /// Indexed like `partitions`. An entry is present exactly while this node serves the partition.
+    owned: Vec<Option<Box<Owned>>>,
+    /// The served partitions that have periodic work, and when it is due.
+    due: BTreeMap<PartitionId, Millis>,
+    /// The served partitions that have feed events.
+    reporting: BTreeSet<PartitionId>,
+    /// The served partitions that have membership changes to send to other owners.
+    repairing: BTreeSet<PartitionId>,
+    /// See [`Self::take_opened`].
+    opened: BTreeSet<PartitionId>,
+    shared: Shared,
+    listings: Listings,
+    events: VecDeque<Event>,
+}
+
+impl<T> Store<T> {
+    pub fn new(partitions: PartitionSet<T>) -> Self {
+        Self {
+            owned: partitions.ids().map(|_| None).collect(),
+            partitions,
+            due: BTreeMap::new(),
+            reporting: BTreeSet::new(),
+            repairing: BTreeSet::new(),
+            opened: BTreeSet::new(),
+            shared: Shared::default(),
+            listings: Listings::default(),
+            events: VecDeque::new(),
+        }
+    }
+
+    /// Takes the oldest replication effect. Effects must be executed in this order.
+    pub fn next_effect(&mut self) -> Option<ringpost_replication::Effect<State, T>> {
+        self.partitions.next_effect()
+    }
+
+    pub fn next_event(&mut self) -> Option<Event> {
+        self.events.pop_front()
+    }
+
+    // ---- Replication ----------------------------------------------------------------------------
+
+    pub fn partitions(&self) -> &PartitionSet<T> {
+        &self.partitions
+    }
+
+    /// See [`ringpost_replication::PartitionSet::attach_journal`].
+    pub fn attach_journal(
+        &mut self,
+        journal: &Arc<Journal<State>>,
+        replicas: &mut BTreeMap<PartitionId, Vec<Replica>>,
+    ) {
+        self.partitions.attach_journal(journal, replicas);
+    }
+
+    /// See [`PartitionSet::take_moved`].
+    pub fn take_moved(&mut self) -> bool {
+        self.partitions.take_moved()
+    }
+
+    /// Passes an input, such as a peer's message or a new map, to the partitions. The features then
+    /// react to the resulting commits and changes of ownership.
+    pub fn replicate<R>(
+        &mut self,
+        ctx: &Context<'_>,
+        input: impl FnOnce(&mut PartitionSet<T>) -> R,
+    ) -> R {
+        let result = input(&mut self.partitions);
+        self.react(ctx);
+        result
+    }
+
+    /// Returns the partitions that this node has started serving since the last call. The caller
+    /// must make their readers subscribe again.
+    pub fn take_opened(&mut self) -> BTreeSet<PartitionId> {
+        for partition in &self.opened {
+            if let Some(owned) = &mut self.owned[self.partitions.index_of(*partition)] {
+                owned.state.is_new = false;
+            }
+        }
+        std::mem::take(&mut self.opened)
+    }
+
+    // ---- Reads ----------------------------------------------------------------------------------
+
+    /// Returns a partition's committed state.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Outcome::NotOwner`], [`Outcome::Busy`] or [`Outcome::Unreachable`] if this node
+    /// does not serve the partition.
+    pub fn view(&self, ctx: &Context<'_>, partition: PartitionId) -> Result<View<'_>, Outcome> {
+        let (replica, committed) = self.partitions.served(ctx, partition)?;
+        let owned = self.owned[self.partitions.index_of(partition)].as_ref();
+        let owner = &owned.expect("`react` has seen the partition open").state;
+        Ok(View {
+            replica,
+            committed,
+            owner,
+            status: self.status(ctx, partition),
+        })
+    }
+
+    /// Like [`Self::view`], for the partition that contains a stream.
+    pub fn view_of(&self, ctx: &Context<'_>, stream: &StreamKey) -> Result<View<'_>, Outcome> {
+        self.view(ctx, ctx.partition(stream))
+    }
+
+    /// Returns a stream for reading. See [`Self::view`] and [`Served::open`] for the errors.
+    pub fn served(&self, ctx: &Context<'_>, stream: &StreamKey) -> Result<Served<'_>, Outcome> {
+        let partition = ctx.partition(stream);
+        Served::open(self.view(ctx, partition)?, stream).map_err(|_| ctx.rejection(partition))
+    }
+
+    /// Returns the served streams that have events for a consumer.
+    pub fn lanes(&self, consumer: Consumer) -> impl Iterator<Item = (&StreamKey, &Lane)> {
+        let served = self
+            .reporting
+            .iter()
+            .filter_map(|id| self.partitions.of(*id).served());
+        served.flat_map(move |(replica, _)| replica.feed().lanes(consumer))
+    }
+
+    /// Returns the served replicas that have membership changes to send to other owners, each with
+    /// its commit offset.
+    pub fn needing_repair(&self) -> impl Iterator<Item = (&Replica, Offset)> {
+        self.repairing
+            .iter()
+            .filter_map(|id| self.partitions.of(*id).served())
+    }
+
+    /// Returns the inboxes and rooms for which this node has messages or rows.
+    pub fn streams_with_data(&self) -> impl Iterator<Item = &StreamKey> {
+        self.partitions
+            .replicas()
+            .flat_map(|(_, replica)| replica.streams_with_data())
+    }
+
+    /// Adds this shard's inboxes and rooms to `counts`.
+    pub fn count(&self, counts: &mut StreamCounts) {
+        for (id, replica) in self.partitions.replicas() {
+            counts.held += replica.streams().len();
+            counts.tombstones += replica.rows().tombstone_count();
+            if self.partitions.of(id).is_owner() {
+                counts.owned += replica.streams().len();
+            }
+        }
+    }
+
+    /// Returns the part of a backup at a cursor.
+    ///
+    /// If the partition is waiting for absent nodes or a quorum, this node may hold its last
+    /// replica. The part then comes from whatever the node has, and may be incomplete.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::view`]. Also returns [`Outcome::Busy`] if it must wait for a commit.
+    pub fn save(&mut self, ctx: &Context<'_>, cursor: &Cursor) -> Result<Part, Outcome> {
+        let partition = cursor.partition;
+        let machine = self.partitions.of(partition);
+        if ctx.is_waiting(partition) {
+            let part = machine
+                .replica()
+                .map(|replica| self.listings.read(ctx, replica, replica.end(), cursor));
+            return Ok(Part {
+                may_lack: true,
+                ..part.transpose()?.unwrap_or_default()
+            });
+        }
+        let served = machine.served().filter(|_| ctx.has_majority);
+        let (replica, committed) = served.ok_or_else(|| ctx.rejection(partition))?;
+        self.listings.read(ctx, replica, committed, cursor)
+    }
+
+    // ---- Writes ---------------------------------------------------------------------------------
+
+    /// Appends a batch of messages. `sender` receives their outcomes once the accepted ones have
+    /// committed.
+    pub fn send(&mut self, ctx: &Context<'_>, batch: Batch<'_>, sender: T) {
+        let stream = batch.stream;
+        let partition = ctx.partition(stream);
+        let count = batch.messages.len();
+        // Clients learn positions from the messages that they read.
+        let wants_positions = batch.messages.first().is_some_and(Message::is_from_backend);
+        let may_trigger_notice = batch.messages.iter().any(Message::may_trigger_notice);
+        let journal = self.partitions.journal().cloned();
+
+        let append = |tx: &mut Transaction<'_>, _: &mut Schedule, shared: &mut Shared| {
+            feed::skip_archived_offsets(tx);
+            let before = tx.replica().end();
+            let outcomes = send::append(tx, &mut shared.targets, journal.as_deref(), batch);
+            shared.unread.await_arrival(tx, stream, before);
+            if may_trigger_notice && tx.replica().end() > before {
+                shared.unread.await_existing(tx, stream);
+            }
+            outcomes
+        };
+        self.run(ctx, partition, append, |machine, step, result| {
+            let rejected = |_| vec![(0, ctx.rejection(partition)); count];
+            let outcomes = result.unwrap_or_else(rejected);
+            debug_assert_eq!(outcomes.len(), count, "every message has one outcome");
+            machine.wait(step, sender, outcomes, wants_positions);
+        });
+        self.react(ctx);
+    }
+
+    /// Executes a [`Mode::Query`] command. Call this once [`Self::confirm`] has succeeded.
+    pub fn query(
+        &mut self,
+        ctx: &Context<'_>,
+        partition: PartitionId,
+        handler: &Handler,
+        call: &Call,
+    ) -> Result<Reply, Outcome> {
+        self.write(ctx, partition, |tx| handler.execute(call, tx))?
+    }
+
+    /// Executes a command that writes. See [`Self::transact`].
+    pub fn execute(
+        &mut self,
+        ctx: &Context<'_>,
+        partition: PartitionId,
+        handler: &Handler,
+        call: &Call,
+        waiter: impl FnOnce(Result<Reply, Outcome>) -> T,
+    ) {
+        self.transact(
+            ctx,
+            partition,
+            handler.mode,
+            |tx| handler.execute(call, tx),
+            waiter,
+        );
+    }
+
+    /// Reports [`Outcome::Done`] to `waiter` once the followers have confirmed that this node's
+    /// committed state is up to date, or else an error.
+    pub fn confirm(&mut self, ctx: &Context<'_>, partition: PartitionId, waiter: T) {
+        self.replicate(ctx, |partitions| partitions.confirm(ctx, partition, waiter));
+    }
+
+    /// Runs `execute` on behalf of a caller, if the partition can accept writes.
+    ///
+    /// `waiter` receives the tentative result immediately. The caller that it returns later gets
+    /// [`Outcome::Done`] if the result stands, and an error otherwise. That happens once everything
+    /// that `execute` has written or seen is committed.
+    pub fn transact<R>(
+        &mut self,
+        ctx: &Context<'_>,
+        partition: PartitionId,
+        mode: Mode,
+        execute: impl FnOnce(&mut Transaction<'_>) -> Result<R, Outcome>,
+        waiter: impl FnOnce(Result<R, Outcome>) -> T,
+    ) {
+        let execute = |tx: &mut Transaction<'_>, _: &mut Schedule, _: &mut Shared| {
+            ctx.check_min_copies(tx.view().status.accepting?)?;
+            let before = tx.replica().end();
+            let reply = execute(tx)?;
+            Ok((reply, tx.finish(before, mode)))
+        };
+        self.run(
+            ctx,
+            partition,
+            execute,
+            |machine, step, result| match result.and_then(|result| result) {
+                Ok((reply, wait)) => {
+                    let to = waiter(Ok(reply));
+                    match wait {
+                        Wait::Commit(offset) => {
+                            machine.wait(step, to, vec![(offset, Outcome::Done)], false)
+                        }
+                        Wait::Sync(offset) => machine.wait_for_disks(step, to, offset),
+                        Wait::Confirmation(offset) => machine.confirm(step, to, offset),
+                    }
+                }
+                Err(outcome) => machine.wait(step, waiter(Err(outcome)), vec![(0, outcome)], false),
+            },
+        );
+        self.react(ctx);
+    }
+
+    /// Runs `write` without waiting for its commit, for work that is safe to lose. See
+    /// [`Self::view`] for the errors.
+    pub fn write<R>(
+        &mut self,
+        ctx: &Context<'_>,
+        partition: PartitionId,
+        write: impl FnOnce(&mut Transaction<'_>) -> R,
+    ) -> Result<R, Outcome> {
+        let result = self.run(ctx, partition, |tx, _, _| write(tx), |_, _, result| result);
+        self.react(ctx);
+        result
+    }
+
+    /// Removes the messages that the node's index of sender tombstones covers from all partitions.
+    pub fn remove_sent(&mut self, ctx: &Context<'_>) {
+        for partition in self.partitions.ids() {
+            if self.owned[self.partitions.index_of(partition)].is_some() {
+                _ = self.write(ctx, partition, erasure::remove_sent);
+            }
+        }
+    }
+
+    /// Records that a room's messages up to `through` have reached every node that has members,
+    /// which makes them history.
+    pub fn mark_delivered(&mut self, ctx: &Context<'_>, room: &StreamKey, through: Offset) {
+        let partition = ctx.partition(room);
+        if let Some(state) = self.partitions.local_state_mut(partition)
+            && state.mark_delivered(room, through)
+            && retention::has_surplus(ctx, state, room)
+        {
+            _ = self.write(ctx, partition, |tx| retention::trim(tx, room));
+        }
+    }
+
+    /// Stores the result of an [`Event::LookUp`] until its change is retried.
+    pub fn complete_lookup(&mut self, change: MessageKey, result: Result<MessageRecord, Outcome>) {
+        self.shared.targets.complete(change, result);
+    }
+
+    // ---- Periodic work --------------------------------------------------------------------------
+
+    /// Runs the work that is due. Call it every 50 ms, or less often while [`Self::is_idle`].
+    pub fn tick(&mut self, ctx: &Context<'_>) {
+        let now = ctx.now_ms();
+        self.replicate(ctx, |partitions| partitions.tick(ctx));
+        self.listings.expire(now);
+        self.shared.targets.expire(now);
+
+        // Report unread messages before retention can drop them.
+        let mut work = 0;
+        while work < notice_timers::WORK_MAX
+            && let Some((stream, timer)) = self.shared.unread.pop(now)
+        {
+            // If this node no longer serves the stream, the new owner sets its own timer.
+            self.maintain(ctx, ctx.partition(&stream), |tx, _, shared| {
+                work += shared.unread.scan(tx, &stream, timer);
+            });
+            work += 1;
+        }
+
+        let due = self.due.iter().filter(|(_, due_ms)| **due_ms <= now);
+        for partition in due.map(|(id, _)| *id).collect::<Vec<_>>() {
+            let may_purge_tombstones = self.partitions.of(partition).may_advance_horizon();
+            self.maintain(ctx, partition, |tx, schedule, shared| {
+                tx.owner.member_log.expire(now);
+                tx.owner.reservations.expire(ctx.now);
+                if tx.replica().streams().is_changing() && schedule.upkeep.due_ms <= now {
+                    let before = tx.replica().end();
+                    for stream in schedule.upkeep.visit(tx) {
+                        shared.unread.await_arrival(tx, &stream, before);
+                    }
+                }
+                if retention::can_expire(tx.replica()) && schedule.retention.due_ms() <= now {
+                    schedule.retention.run(tx, may_purge_tombstones);
+                    feed::expire(tx);
+                }
+            });
+        }
+        self.react(ctx);
+    }
+
+    /// Returns whether no work depends on frequent ticks.
+    pub fn is_idle(&self, now: Millis) -> bool {
+        self.partitions.is_settled() && !self.shared.unread.is_due(now)
+    }
+
+    // ---- Internals ------------------------------------------------------------------------------
+
+    fn status(&self, ctx: &Context<'_>, partition: PartitionId) -> Status {
+        Status {
+            accepting: self.partitions.accepting(ctx, partition),
+            is_fresh: self.partitions.of(partition).is_fresh(ctx.now_ms()),
+        }
+    }
+
+    /// Runs `execute` in a transaction if this node serves the partition, and then `finish` in the
+    /// same replication step. [`Self::react`] must follow.
+    fn run<R, U>(
+        &mut self,
+        ctx: &Context<'_>,
+        partition: PartitionId,
+        execute: impl FnOnce(&mut Transaction<'_>, &mut Schedule, &mut Shared) -> R,
+        finish: impl FnOnce(&mut Partition<State, T>, &mut Step<'_, State, T>, Result<R, Outcome>) -> U,
+    ) -> U {
+        let status = self.status(ctx, partition);
+        let owned = self.owned[self.partitions.index_of(partition)].as_deref_mut();
+        self.partitions.change(ctx, partition, |machine, step| {
+            let result = machine.writer(step).zip(owned).map(|(mut log, owned)| {
+                let mut tx = Transaction::new(
+                    ctx,
+                    &mut log,
+                    &mut owned.state,
+                    status,
+                    TRIGGERS,
+                    &mut self.events,
+                );
+                execute(&mut tx, &mut owned.schedule, &mut self.shared)
+            });
+            finish(
+                machine,
+                step,
+                result.ok_or_else(|| ctx.rejection(partition)),
+            )
+        })
+    }
+
+    /// Like [`Self::run`], for work that nobody is waiting for.
+    fn maintain(
+        &mut self,
+        ctx: &Context<'_>,
+        partition: PartitionId,
+        work: impl FnOnce(&mut Transaction<'_>, &mut Schedule, &mut Shared),
+    ) {
+        self.run(ctx, partition, work, |_, _, _| ());
+    }
+
+    /// Updates the owner state of every partition that replication has touched, and runs the work
+    /// that has become possible. That work may touch the partition again.
+    fn react(&mut self, ctx: &Context<'_>) {
+        while let Some(Touched {
+            partition,
+            has_opened,
+        }) = self.partitions.next_touched()
+        {
+            let slot = &mut self.owned[self.partitions.index_of(partition)];
+            let Some((replica, committed)) = self.partitions.of(partition).served() else {
+                if slot.take().is_some() {
+                    self.due.remove(&partition);
+                    self.reporting.remove(&partition);
+                    self.repairing.remove(&partition);
+                }
+                continue;
+            };
+            if has_opened {
+                *slot = Some(Box::new(Owned {
+                    state: OwnerState::new(replica.end()),
+                    schedule: Schedule::default(),
+                }));
+                self.opened.insert(partition);
+                if retention::can_expire(replica) {
+                    self.maintain(ctx, partition, take_over);
+                }
+                continue;
+            }
+            // The `Touched` with `has_opened` may still be in the queue.
+            let Some(owned) = slot else { continue };
+
+            owned.state.undo.commit(committed);
+            match owned.reschedule(replica) {
+                Some(due_ms) => self.due.insert(partition, due_ms),
+                None => self.due.remove(&partition),
+            };
+            include_if(&mut self.reporting, partition, !replica.feed().is_empty());
+            include_if(
+                &mut self.repairing,
+                partition,
+                replica.rows().needs_repair(),
+            );
+            if owned
+                .state
+                .urgent
+                .front()
+                .is_some_and(|urgent| urgent.offset <= committed)
+            {
+                self.maintain(ctx, partition, |tx, _, _| upkeep::compact_urgent(tx));
+            }
+        }
+    }
+}
+
+impl Owned {
+    /// Returns the time of the partition's next periodic work, if it has any.
+    fn reschedule(&mut self, replica: &Replica) -> Option<Millis> {
+        let can_expire = retention::can_expire(replica);
+        if !can_expire {
+            // The time that a partition spends empty must not count toward the age of new data.
+            self.schedule.retention = Retention::default();
+        }
+        let has_short_lived_state =
+            !self.state.member_log.is_empty() || !self.state.reservations.is_empty();
+        let due = [
+            has_short_lived_state.then_some(0),
+            replica
+                .streams()
+                .is_changing()
+                .then_some(self.schedule.upkeep.due_ms),
+            can_expire.then(|| self.schedule.retention.due_ms()),
+        ];
+        due.into_iter().flatten().min()
+    }
+}
+
+/// Repairs what the previous owner may have left unfinished or lost. A new owner does this before
+/// it accepts any request.
+fn take_over(tx: &mut Transaction<'_>, _: &mut Schedule, shared: &mut Shared) {
+    tx.append_all(tally::missing_tally_operations(
+        tx.replica(),
+        tx.ctx.clock(),
+    ));
+    // The replica may have sender tombstones that the node's index lacks, and messages whose
+    // removal the previous owner missed.
+    let inboxes = tx
+        .replica()
+        .rows()
+        .streams()
+        .filter(|stream| !stream.is_room());
+    erasure::index_sender_tombstones(tx, &inboxes.cloned().collect::<Vec<_>>());
+    erasure::remove_sent(tx);
+    upkeep::close_interrupted(tx);
+    shared.unread.await_all(tx);
+}
+
+/// Inserts or removes a partition, depending on `belongs`.
+fn include_if(set: &mut BTreeSet<PartitionId>, partition: PartitionId, belongs: bool) {
+    if belongs {
+        set.insert(partition);
+    } else {
+        set.remove(&partition);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,123 @@
+//! [`Command`], the way to ask a stream's owner to read or write something.
+//!
+//! A command contains only its feature's logic. Everything else is implemented once:
+//!
+//! - The calling node routes it to the owner, and retries it until it has a definite outcome.
+//! - The owner decodes it, checks that it may still act as the owner, recognizes retries, and holds
+//!   back the reply until the command's writes are committed.
+//! - Both nodes charge their CPU time to the calling user.
+
+use std::fmt;
+
+use ringpost_base::error::Outcome;
+use ringpost_base::rpc::{Call, Payload, Rpc, RpcType};
+
+use crate::model::message::MessageKey;
+use crate::transaction::Transaction;
+use crate::transaction::event::{Event, FollowUp};
+
+/// A request that runs on the owner of its [stream](Rpc::stream). List it in
+/// [`COMMANDS`](crate::COMMANDS).
+///
+/// A command is retried whenever its outcome is unknown, so it must either be idempotent ("set to
+/// 5", but not "add 1") or have an [ID](Self::id).
+pub trait Command: Rpc {
+    const MODE: Mode;
+
+    /// Returns a key by which the owner recognizes retries for `--dedupe-window`. See
+    /// [`Transaction::is_retry`].
+    fn id(&self) -> Option<MessageKey> {
+        None
+    }
+
+    /// Runs the command.
+    ///
+    /// # Errors
+    ///
+    /// Writes cannot be rolled back, so check everything before the first one. The calling node
+    /// retries after `Busy`, `NotOwner`, `Unreachable` and `Unknown`.
+    fn execute(self, tx: &mut Transaction<'_>) -> Result<Self::Reply, Outcome>;
+
+    /// Finalizes the reply after the commit. `copies` is the number of replicas that store the
+    /// command's writes, or 1 if it wrote nothing.
+    fn committed(reply: Self::Reply, _copies: u8) -> Self::Reply {
+        reply
+    }
+}
+
+/// The guarantees that a [`Command`] needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    /// Reads committed state, and writes nothing. It runs once the followers have confirmed the
+    /// owner, so it sees every write that was acknowledged before it started.
+    Query,
+    /// Writes, and the last writer wins. The owner rejects it if it arrives so late that its caller
+    /// may have moved on, which costs an extra round trip to read the owner's clock.
+    Write,
+    /// Writes in a way that commutes with other commands, such as by taking a maximum. Running it
+    /// late is harmless, so it has no deadline.
+    Merge,
+}
+
+/// A [`Command`] type, in a form that can be looked up by name.
+#[derive(Debug, Clone, Copy)]
+pub struct Handler {
+    pub rpc: RpcType,
+    pub mode: Mode,
+    execute: fn(&Call, &mut Transaction<'_>) -> Result<Reply, Outcome>,
+}
+
+impl Handler {
+    pub const fn of<C: Command>() -> Self {
+        Self {
+            rpc: RpcType::of::<C>(),
+            mode: C::MODE,
+            execute: execute::<C>,
+        }
+    }
+
+    pub(crate) fn execute(&self, call: &Call, tx: &mut Transaction<'_>) -> Result<Reply, Outcome> {
+        (self.execute)(call, tx)
+    }
+}
+
+fn execute<C: Command>(call: &Call, tx: &mut Transaction<'_>) -> Result<Reply, Outcome> {
+    let command = call.decode::<C>().map_err(|_| {
+        tx.emit(Event::InvalidCall(call.clone()));
+        Outcome::WrongForm
+    })?;
+    let before = tx.replica().end();
+    let reply = tx.deduplicate(command.id(), |tx| command.execute(tx))?;
+    let has_written = tx.replica().end() > before;
+    assert!(
+        !(has_written && C::MODE == Mode::Query),
+        "the query {} has written",
+        C::NAME
+    );
+    let finish =
+        move |copies| Payload::new(C::committed(reply, if has_written { copies } else { 1 }));
+    Ok(Reply {
+        finish: Box::new(finish),
+        follow_up: tx.follow_up.take(),
+    })
+}
+
+/// The tentative result of a command, which stands once its writes have committed.
+pub struct Reply {
+    finish: Box<dyn FnOnce(u8) -> Payload + Send + Sync>,
+    follow_up: Option<FollowUp>,
+}
+
+impl Reply {
+    /// Returns the command's [`Rpc::Reply`], and the work that must precede sending it. `copies` is
+    /// the number of replicas that took part in the commit.
+    pub fn finish(self, copies: u8) -> (Payload, Option<FollowUp>) {
+        ((self.finish)(copies), self.follow_up)
+    }
+}
+
+impl fmt::Debug for Reply {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reply").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,59 @@
+//! The work that a [`Transaction`](crate::Transaction) can request from the rest of the node.
+
+use crate::model::resume::PageQuery;
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_base::rpc::Call;
+
+use crate::model::feed_event::Consumer;
+use crate::model::member::{IndexChange, Permissions};
+use crate::model::message::MessageKey;
+use crate::model::row::MessageName;
+use crate::sender_tombstones::SenderTombstone;
+
+/// An action for the router, regardless of whether the transaction commits.
+#[derive(Debug)]
+pub enum Event {
+    /// Notify `sender` that `reader` has acknowledged its message `id`.
+    Delivered {
+        sender: UserId,
+        id: Box<str>,
+        reader: UserId,
+    },
+    /// Broadcast these additions to the node's index, and apply them to all partitions.
+    SenderTombstones(Vec<SenderTombstone>),
+    /// Report the number of feed events that were dropped before their consumer received them.
+    EventsDropped(Consumer, StreamKey, usize),
+    /// Find a message in the archive, and pass the result to
+    /// [`Store::complete_lookup`](crate::Store::complete_lookup).
+    LookUp(Box<Lookup>),
+    /// Report a command that could not be decoded.
+    InvalidCall(Call),
+}
+
+/// A request for the last archived message named `target`.
+#[derive(Debug, Clone)]
+pub struct Lookup {
+    pub stream: StreamKey,
+    pub target: MessageName,
+    /// The user who sent the change. `None` for a backend, which must not queue behind the user
+    /// whose message it changes.
+    pub user: Option<UserId>,
+    /// The change that is waiting for the result.
+    pub change: MessageKey,
+}
+
+/// Work that follows a command's commit and precedes its reply.
+#[derive(Debug)]
+pub enum FollowUp {
+    /// Write these changes to their users' indexes. The outcome is unknown unless all succeed.
+    Index(Vec<IndexChange>),
+    /// Remove an erased room from its members' indexes. Wait only briefly, and leave the rest to
+    /// the background repair.
+    Unindex(RoomName),
+    /// Remove an erased user from these rooms. The outcome is unknown unless all succeed.
+    Expel(Vec<IndexChange>),
+    /// Tell the user's sessions about a change to the user's index.
+    Announce(IndexChange, Option<Permissions>),
+    /// Reply with this page instead, after completing it from the archive.
+    ReadArchive(Box<PageQuery>),
+}

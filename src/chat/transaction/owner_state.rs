@@ -1,0 +1,43 @@
+//! The state that an owner keeps for a partition in addition to its replica.
+
+use std::collections::VecDeque;
+
+use ringpost_base::id::StreamKey;
+use ringpost_replication::Offset;
+
+use crate::transaction::member_log::MemberLog;
+use crate::transaction::reservations::Reservations;
+use crate::transaction::undo::UndoLog;
+
+/// A request to compact the message at `target` once the operation at `offset` has committed.
+#[derive(Debug)]
+pub(crate) struct UrgentCompaction {
+    pub offset: Offset,
+    pub target: Offset,
+    pub stream: StreamKey,
+}
+
+/// The unreplicated state of a served partition. A new owner starts from scratch.
+#[derive(Debug)]
+pub(crate) struct OwnerState {
+    pub undo: UndoLog,
+    pub member_log: MemberLog,
+    pub reservations: Reservations,
+    /// In offset order. Each entry is an uncompacted change, and those are bounded per stream.
+    pub urgent: VecDeque<UrgentCompaction>,
+    /// The partition's readers have yet to be told to subscribe again.
+    pub is_new: bool,
+}
+
+impl OwnerState {
+    /// Starts after the operation at `end`, which has committed.
+    pub fn new(end: Offset) -> Self {
+        Self {
+            undo: UndoLog::default(),
+            member_log: MemberLog::new(end),
+            reservations: Reservations::default(),
+            urgent: VecDeque::new(),
+            is_new: true,
+        }
+    }
+}

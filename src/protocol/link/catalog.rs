@@ -1,0 +1,40 @@
+//! The list of RPCs, which lets tests and the fuzzer cover each of them.
+
+use ringpost_base::rpc::RpcType;
+
+use super::cluster::{GetOwners, ReadClock, Routing, UnderReplicated};
+use super::commands::RunCommands;
+use super::listeners::Announcement;
+use super::presence::{CheckOnline, ListAnnouncedUsers, ListClients, ListUsers, Watch};
+use super::sessions::{RelayCommand, ReplaceSession};
+use super::storage::{Compact, Evict, Reindex, RemoveMessages, TrimFeed};
+use crate::api::sessions::{GetNodeReport, ListRooms, SessionCommand};
+use crate::api::user::GetUser;
+use crate::inspect::Inspection;
+
+/// Every RPC that is not a [command](ringpost_chat::Command).
+pub const RPCS: &[RpcType] = &[
+    RpcType::of::<Announcement>(),
+    RpcType::of::<CheckOnline>(),
+    RpcType::of::<Compact>(),
+    RpcType::of::<Evict>(),
+    RpcType::of::<GetNodeReport>(),
+    RpcType::of::<GetOwners>(),
+    RpcType::of::<GetUser>(),
+    RpcType::of::<Inspection>(),
+    RpcType::of::<ListAnnouncedUsers>(),
+    RpcType::of::<ListClients>(),
+    RpcType::of::<ListRooms>(),
+    RpcType::of::<ListUsers>(),
+    RpcType::of::<ReadClock>(),
+    RpcType::of::<Reindex>(),
+    RpcType::of::<RelayCommand>(),
+    RpcType::of::<RemoveMessages>(),
+    RpcType::of::<ReplaceSession>(),
+    RpcType::of::<Routing>(),
+    RpcType::of::<RunCommands>(),
+    RpcType::of::<SessionCommand>(),
+    RpcType::of::<TrimFeed>(),
+    RpcType::of::<UnderReplicated>(),
+    RpcType::of::<Watch>(),
+];

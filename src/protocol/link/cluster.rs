@@ -1,0 +1,71 @@
+//! RPCs through which nodes compare their clocks, routing and replication status.
+
+use ringpost_base::id::StreamKey;
+use ringpost_base::rpc::{Rpc, SafeInteger, safe_integer};
+use ringpost_cluster::map::Stamp;
+use ringpost_cluster::ring::Digest;
+use ringpost_replication::OwnerTable;
+use serde::{Deserialize, Serialize};
+
+/// Reads the receiver's wall clock, in milliseconds since the Unix epoch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadClock;
+
+impl Rpc for ReadClock {
+    const NAME: &'static str = "read_clock";
+    type Reply = SafeInteger;
+
+    fn stream(&self) -> Option<StreamKey> {
+        None
+    }
+}
+
+/// Asks any node for the partition owners that it uses for routing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GetOwners;
+
+impl Rpc for GetOwners {
+    const NAME: &'static str = "get_owners";
+    type Reply = OwnerTable;
+
+    fn stream(&self) -> Option<StreamKey> {
+        None
+    }
+}
+
+/// The state that determines where a node routes each partition's requests. A node sends it to its
+/// peers once it has registered its readers with those owners.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Routing {
+    /// The version of the node's [`OwnerTable`].
+    pub owners: Stamp,
+    pub ring: Digest,
+}
+
+impl Rpc for Routing {
+    const NAME: &'static str = "routing";
+    type Reply = ();
+
+    fn stream(&self) -> Option<StreamKey> {
+        None
+    }
+}
+
+/// Reports how many of the sender's streams are under-replicated, so that any node can show the
+/// cluster-wide total.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnderReplicated {
+    #[serde(deserialize_with = "safe_integer")]
+    pub streams: u64,
+    /// The ring under which they were counted.
+    pub ring: Digest,
+}
+
+impl Rpc for UnderReplicated {
+    const NAME: &'static str = "under_replicated";
+    type Reply = ();
+
+    fn stream(&self) -> Option<StreamKey> {
+        None
+    }
+}
