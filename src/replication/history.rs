@@ -169,6 +169,20 @@ impl History {
         at == Position::START || epoch.is_some_and(|epoch| at.offset <= epoch.last)
     }
 
+    /// Returns whether a reader at `at` may have seen operations that the owner of this history has
+    /// not committed. The reader must then wait. See [`Partition::is_fresh`] for `is_fresh`.
+    ///
+    /// [`Partition::is_fresh`]: crate::Partition::is_fresh
+    pub fn is_ahead(&self, at: Position, committed: Offset, is_fresh: bool) -> bool {
+        if self.contains(at) {
+            return at.offset > committed;
+        }
+        // An unknown position in a later epoch is either from another cluster, or from an owner
+        // that has replaced this one without its knowledge. Only a recent confirmation by the
+        // followers rules out the latter.
+        at.epoch > self.position(0).epoch && !is_fresh
+    }
+
     /// Returns an operation's position in the epoch that appended it, unless that has expired.
     pub fn operation(&self, offset: Offset) -> Option<Position> {
         let epoch = self.0.iter().rev().find(|epoch| epoch.contains(offset))?.id;

@@ -76,6 +76,8 @@ mod set;
 mod snapshot;
 mod state_machine;
 mod step;
+#[cfg(test)]
+mod testing;
 mod transfers;
 mod waiters;
 

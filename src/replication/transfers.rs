@@ -230,10 +230,9 @@ impl Transfers {
 
 #[cfg(test)]
 mod tests {
-    use ringpost_chat::{SnapshotMeta, StreamHash};
-
     use super::*;
     use crate::SnapshotChunk;
+    use crate::testing::Payload;
 
     const FIRST: ChunkPriority = ChunkPriority {
         in_sync_count: 1,
@@ -248,12 +247,11 @@ mod tests {
         Process { started_ms: 0, id }
     }
 
-    fn full_chunk() -> ReplicaMessage {
-        let mut chunk = SnapshotChunk::default();
-        chunk.content.meta = Some(SnapshotMeta {
-            streams: vec![StreamHash(0); CHUNK_BYTES / 8],
-            ..SnapshotMeta::default()
-        });
+    fn full_chunk() -> ReplicaMessage<Payload, Payload> {
+        let chunk = SnapshotChunk {
+            content: Payload(CHUNK_BYTES),
+            ..SnapshotChunk::default()
+        };
         ReplicaMessage::Snapshot(Some(chunk.into()))
     }
 

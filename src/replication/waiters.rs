@@ -76,6 +76,7 @@ impl<T> Waiter<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::Stateless;
 
     fn waiter(round: u64, outcomes: &[(Offset, Outcome)]) -> Waiter<()> {
         Waiter {
@@ -87,7 +88,7 @@ mod tests {
         }
     }
 
-    fn unpack(output: Output<()>) -> (usize, Vec<Outcome>) {
+    fn unpack(output: Output<Stateless, ()>) -> (usize, Vec<Outcome>) {
         match output {
             Output::Settled {
                 copies, outcomes, ..

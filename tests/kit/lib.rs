@@ -20,7 +20,6 @@
 pub mod backend;
 pub mod client;
 pub mod cluster;
-pub mod consensus;
 pub mod difference;
 pub mod frames;
 pub mod generated;

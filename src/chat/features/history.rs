@@ -263,15 +263,7 @@ pub fn subscribe(
     let from = from
         .position()
         .map_or(from, |at| Resume::After(history.with_epoch(at)));
-    let is_ahead = |at: Position| {
-        if history.contains(at) {
-            return at.offset > view.committed;
-        }
-        // An unknown position in a later epoch is either from another cluster, or from an owner
-        // that has replaced us without our knowledge. Only a recent confirmation rules out the
-        // latter.
-        at.epoch > view.epoch() && !view.status.is_fresh
-    };
+    let is_ahead = |at| history.is_ahead(at, view.committed, view.status.is_fresh);
     if ctx.is_cut_off || view.is_removing(key) || from.position().is_some_and(is_ahead) {
         return Err(ctx.rejection(ctx.partition(key)));
     }

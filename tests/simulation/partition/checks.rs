@@ -2,19 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use ringpost_chat::{History, PartitionLog, Process};
 use ringpost_cluster::map::{Entry, PartitionMap};
 use ringpost_cluster::ring::PartitionId;
-use ringpost_testkit::difference::difference;
+use ringpost_replication::{History, Process, Replica};
 
-use super::ledger::Data;
-use super::node::{PARTITIONS, Phase, machine_of};
-use super::world::World;
+use crate::node::{PARTITIONS, Phase, machine_of};
+use crate::workload::{Model, ReplicaOf, Workload};
+use crate::world::World;
 
 /// Maximum number of committed operations that an idle replica may retain.
 const KEPT_MAX: usize = 8;
 
-impl World {
+impl<W: Workload> World<W> {
     /// Checks every replica listed in the committed map against the ledger and against the others.
     ///
     /// A replica on a stopped machine is skipped, and is checked when its node restarts.
@@ -38,9 +37,18 @@ impl World {
             let Some(node) = self.cluster.nodes[machine].as_ref().filter(|_| is_current) else {
                 continue;
             };
-            let replica = node.of(partition).replica();
-            let history = replica.map_or(&empty, PartitionLog::history);
-            let extent = replica.map(|replica| &replica.extent);
+            let state = node.of(partition);
+            // Once the map has recorded a rebuild, the only listed node resumes from the better of
+            // its replicas, even if it has not seen that record yet.
+            let is_alone = map.entries.of(partition).listed.len() == 1;
+            let replica = match state.replica() {
+                Some(current) if is_alone && !current.is_complete() => state
+                    .all_replicas()
+                    .max_by_key(|replica| replica.extent().rank()),
+                current => current,
+            };
+            let history = replica.map_or(&empty, Replica::history);
+            let extent = replica.map(Replica::extent);
             assert!(
                 ledger.history.is_prefix_of(history),
                 "a listed replica is missing committed operations: {partition:?} {listed:?} {extent:?} of {:?}",
@@ -62,8 +70,8 @@ impl World {
                 replica.filter(|replica| is_new && replica.is_complete() && replica.end() == end)
             {
                 assert_eq!(
-                    Data::of(replica),
-                    ledger.data,
+                    W::Model::of(replica).data(),
+                    ledger.model.data(),
                     "replica differs from the ledger: {partition:?} {listed:?}"
                 );
                 compared.push(machine);
@@ -158,7 +166,7 @@ impl World {
                 return Some(format!("has the wrong owner according to {id}"));
             }
             let end = self.ledgers[partition.get()].history.end();
-            let is_busy = |replica: &PartitionLog| {
+            let is_busy = |replica: &ReplicaOf<W>| {
                 replica.end() != end || replica.retained_after(0).count() > KEPT_MAX
             };
             if slot.is_active || slot.state.replica().is_some_and(is_busy) {
@@ -168,7 +176,7 @@ impl World {
         None
     }
 
-    /// Returns whether all messages, deduplication IDs and tombstones have expired.
+    /// Returns whether all data, deduplication IDs and tombstones have expired.
     pub fn has_all_expired(&self) -> bool {
         let slots = self
             .cluster
@@ -178,11 +186,7 @@ impl World {
             .flat_map(|node| &node.slots);
         slots
             .flat_map(|slot| slot.state.all_replicas())
-            .all(|replica| {
-                replica.streams().len() == 0
-                    && replica.tombstone_count() == 0
-                    && replica.first_ids(1, |_| true).is_empty()
-            })
+            .all(W::has_all_expired)
     }
 
     /// Checks that the replicas of a settled cluster are identical, then drops them and checks that
@@ -190,12 +194,17 @@ impl World {
     pub fn check_end(&mut self) {
         for partition in PARTITIONS.all() {
             let nodes = self.cluster.nodes.iter().flatten();
-            let replicas: Vec<&PartitionLog> = nodes
+            let replicas: Vec<&ReplicaOf<W>> = nodes
                 .filter_map(|node| node.of(partition).replica())
                 .collect();
             for replica in &replicas {
                 assert_eq!(
-                    difference(replicas[0], replica),
+                    replicas[0].extent(),
+                    replica.extent(),
+                    "replicas differ: {partition:?}"
+                );
+                assert_eq!(
+                    W::difference(replicas[0], replica),
                     None,
                     "replicas differ: {partition:?}"
                 );
@@ -217,7 +226,7 @@ impl World {
                 .expect("the node is running");
             drop(node.slots);
             assert_eq!(
-                node.budget.usage().total(),
+                W::used_bytes(&node.environment),
                 0,
                 "memory is still accounted for after dropping all replicas"
             );

@@ -1,51 +1,37 @@
 //! Simulated senders, readers and backends: the requests they issue, the node-side code that serves
 //! those requests, and the checks on each response.
 
-use ringpost::error::Outcome;
-use ringpost::id::UserId;
-use ringpost_chat::{
-    Count, Key, Message, MessageKey, Millis, Offset, Operation, Position, Resume, Retention,
-    RetentionPolicy, StreamLimits, Value, WhenFull,
-};
+use ringpost_base::error::Outcome;
 use ringpost_cluster::ring::PartitionId;
-use ringpost_replication::Partition;
+use ringpost_replication::{Log, Millis, Offset, Partition, Position};
 
-use super::ledger::{Effect, STREAMS, id_of, register, stream};
-use super::node::{Input, PARTITIONS};
-use super::world::{Event, World};
+use crate::node::{Input, PARTITIONS, unix_us};
+use crate::workload::{
+    Decision, Expirable, Message, Model, OperationOf, STREAMS, Serving, Workload,
+};
+use crate::world::{Event, World};
 
 /// How long a sender waits for a response before it retries.
 const RETRY_MS: Millis = 1500;
-/// Retention periods for messages and tombstones, in runs with expiry enabled.
-const MESSAGE_TTL_MS: Millis = 15_000;
-const TOMBSTONE_TTL_MS: Millis = 4000;
 
 /// Identifies a request within a run.
 pub type RequestId = u64;
 
 #[derive(Debug, Clone)]
-pub enum Request {
-    Send {
-        stream: usize,
-        id: u64,
-    },
+pub enum Request<R> {
+    Send(Message),
     /// A read that must be up to date, such as a history page or a list (rule 7).
     Confirm,
-    /// A change to a message that does not exist, which must fail with `NotFound`.
-    Reject,
-    /// Sets or removes the register, and waits until the write is on disk.
-    Set(Value),
-    /// Removes a stream's messages with a tombstone, and waits until it is on disk.
-    Remove(usize),
-    /// Drops a stream's oldest messages.
-    Trim(usize),
+    /// A [`Workload::Request`].
+    Custom(R),
 }
 
 /// The guarantee that a definitive response makes, to be verified against the ledger.
 #[derive(Debug, Clone, Copy)]
 enum Claim {
     Nothing,
-    Stored(MessageKey),
+    Stored(Message),
+    Committed(Offset),
     /// The owner's state was up to date, and everything up to `through` is committed.
     Current {
         was_stale: bool,
@@ -87,12 +73,7 @@ pub struct Reader {
     era: u32,
 }
 
-pub fn message(id: u64) -> Message {
-    let sender = UserId::new("sender").expect("a valid name");
-    Message::new(&sender, &id.to_string(), "1", 0, false)
-}
-
-impl World {
+impl<W: Workload> World<W> {
     // ---- clients --------------------------------------------------------------------------------
 
     /// Starts one sender per stream.
@@ -117,7 +98,7 @@ impl World {
         &mut self,
         machine: usize,
         partition: PartitionId,
-        request: Request,
+        request: Request<W::Request>,
     ) -> RequestId {
         self.last_request_id += 1;
         let input = Input::Request(self.last_request_id, partition, request);
@@ -159,7 +140,8 @@ impl World {
         if sender.in_flight.is_none()
             && let Some(owner) = self.pick_owner(partition)
         {
-            let request_id = self.send_request(owner, partition, Request::Send { stream, id });
+            let request_id =
+                self.send_request(owner, partition, Request::Send(Message { stream, id }));
             self.senders[index].in_flight = Some((request_id, now));
         }
         let delay = 1 + self.rng.below(self.setup.send_interval_ms);
@@ -175,11 +157,15 @@ impl World {
         let stream = self.rng.index(STREAMS);
         let request = match self.rng.below(24) {
             0..4 => Request::Confirm,
-            4..7 => Request::Reject,
-            7 | 8 => Request::Set(Value::Number(self.last_request_id)),
-            9 => Request::Set(Value::Removed),
-            10 => Request::Remove(stream),
-            11 | 12 => Request::Trim(stream),
+            4..13 => {
+                let model = &self.ledgers[partition.get()].model;
+                Request::Custom(W::random_request(
+                    &mut self.rng,
+                    model,
+                    stream,
+                    self.last_request_id,
+                ))
+            }
             _ => {
                 self.read(owner, partition, stream);
                 return;
@@ -191,50 +177,26 @@ impl World {
     /// Resumes a stream's reader on a node and checks the messages it receives.
     ///
     /// Returns the `recovered` flag, or `None` if the node cannot serve the read.
-    pub fn read(&mut self, machine: usize, partition: PartitionId, number: usize) -> Option<bool> {
+    pub fn read(&mut self, machine: usize, partition: PartitionId, stream: usize) -> Option<bool> {
         let now = self.cluster.now;
         let node = self.cluster.node(machine);
-        let key = stream(number);
         let ledger = &self.ledgers[partition.get()];
         let state = node.of(partition);
         let is_up_to_date = node.map_state.map.stamp >= ledger.loss_stamp;
         if !self.cluster.is_responsive(machine) || !node.has_majority(now) || !is_up_to_date {
             return None;
         }
-        let reader = &mut self.readers[partition.get()][number];
+        let reader = &mut self.readers[partition.get()][stream];
         let Reader { position, era } = *reader;
-        let Some(resumed) = state.subscribe(now, &key, Resume::After(position), false) else {
+        let Some(is_recovered) = W::resume(state, now, stream, position, &ledger.model) else {
             self.step(machine, partition, Partition::refresh);
             return None;
         };
         let (replica, committed) = state.served().expect("the node accepted the subscription");
-        let entries = replica.messages(&key);
-        let received =
-            entries.filter(|entry| (resumed.cursor + 1..=committed).contains(&entry.offset));
-        let received: Vec<(Offset, u64)> =
-            received.map(|entry| (entry.offset, id_of(entry))).collect();
-        let log = &ledger.log[number];
-        assert!(
-            received
-                .iter()
-                .all(|(offset, id)| log.get(offset) == Some(id)),
-            "a reader saw a different order: {partition:?} {received:?}"
-        );
-        let is_recovered = resumed.recovered == Some(true);
         if is_recovered && position != Position::START {
             assert!(
                 era == ledger.era,
                 "a loss was not reported to a reader: {partition:?} {position:?}"
-            );
-            let expected = log
-                .range(position.offset + 1..)
-                .map(|(offset, id)| (*offset, *id));
-            let expected: Vec<_> = expected
-                .take_while(|(offset, _)| *offset <= committed)
-                .collect();
-            assert_eq!(
-                received, expected,
-                "recovery returned the wrong messages: {partition:?} {position:?}"
             );
         }
         (reader.position, reader.era) = (replica.history().position(committed), ledger.era);
@@ -256,111 +218,95 @@ impl World {
         machine: usize,
         partition: PartitionId,
         request_id: RequestId,
-        request: Request,
+        request: Request<W::Request>,
     ) {
         self.cluster.node_mut(machine).open_requests += 1;
         let now = self.cluster.now;
         let node = self.cluster.node(machine);
         let state = node.of(partition);
-        let ledger = &mut self.ledgers[partition.get()];
+        let ledger = &self.ledgers[partition.get()];
         let waiter = |claim| Waiter { request_id, claim };
         let can_accept = match request {
             Request::Confirm => node.has_majority(now),
             _ => state.accepting().map(|(_, copies)| copies) >= Some(node.placement.min_copies),
         };
-        let Some((replica, committed)) = state.served().filter(|_| can_accept) else {
+        let Some(serving) = self.serving(machine, partition).filter(|_| can_accept) else {
             return self.wait(machine, partition, waiter(Claim::Nothing), 0, Outcome::Busy);
         };
+        let Serving {
+            replica, committed, ..
+        } = serving;
         let was_stale = node.map_state.map.stamp < ledger.loss_stamp
             || state.entry().epoch < ledger.epoch
             || committed < ledger.history.end();
         let current = |through| waiter(Claim::Current { was_stale, through });
-        let (number, key, value) = match request {
-            Request::Send { stream, id } => {
-                return self.store(machine, partition, request_id, stream, id);
+        let decision = match request {
+            Request::Send(message) => {
+                let offset = W::accepted(replica, message);
+                let operation = W::store(&serving, message);
+                let offset = offset.unwrap_or_else(|| self.append(machine, partition, &operation));
+                let waiter = waiter(Claim::Stored(message));
+                return self.wait(machine, partition, waiter, offset, Outcome::Done);
             }
             Request::Confirm => {
+                let blocking = replica.blocking_reads(committed).last();
+                let waiter = current(blocking.map_or(0, |(_, offset)| offset));
                 return self.step(machine, partition, |state, step| {
-                    state.confirm(step, current(0));
+                    state.confirm(step, waiter, 0);
                 });
             }
-            Request::Reject => {
-                let waiter = current(replica.end());
-                return self.wait(machine, partition, waiter, 0, Outcome::NotFound);
-            }
-            Request::Trim(number) => {
-                let stream = stream(number);
-                let through = committed.saturating_sub(12);
-                self.append(machine, partition, &Operation::Drop { stream, through });
-                return self.wait(machine, partition, waiter(Claim::Nothing), 0, Outcome::Done);
-            }
-            Request::Set(value) => {
-                ledger.record_append(replica, Effect::Set(value.clone()));
-                (0, register(), value)
-            }
-            Request::Remove(stream) => {
-                let through = committed;
-                ledger.record_append(replica, Effect::Drop { stream, through });
-                (stream, Key::Messages, Value::Removed)
-            }
+            Request::Custom(request) => W::decide(&serving, request),
         };
-        self.step(machine, partition, |state, step| {
-            let (offset, _) = state
-                .put(step, &stream(number), key, value)
-                .expect("the node is serving the partition");
-            state.wait_for_disks(step, waiter(Claim::OnDisks(offset)), offset);
-        });
+        match decision {
+            Decision::Reject(outcome) => {
+                let waiter = current(replica.end());
+                self.wait(machine, partition, waiter, 0, outcome);
+            }
+            Decision::Commit(operation) => {
+                let offset = self.append(machine, partition, &operation);
+                let waiter = waiter(Claim::Committed(offset));
+                self.wait(machine, partition, waiter, offset, Outcome::Done);
+            }
+            Decision::Flush(operation) => {
+                let offset = self.append(machine, partition, &operation);
+                self.step(machine, partition, |state, step| {
+                    state.wait_for_disks(step, waiter(Claim::OnDisks(offset)), offset);
+                });
+            }
+        }
     }
 
-    fn store(
+    fn serving(&self, machine: usize, partition: PartitionId) -> Option<Serving<'_, W::State>> {
+        let now = self.cluster.now;
+        let node = self.cluster.node(machine);
+        let (replica, committed) = node.of(partition).served()?;
+        Some(Serving {
+            replica,
+            committed,
+            now,
+            unix_us: unix_us(now + node.clock_ahead),
+        })
+    }
+
+    fn append(
         &mut self,
         machine: usize,
         partition: PartitionId,
-        request_id: RequestId,
-        number: usize,
-        id: u64,
-    ) {
-        let node = self.cluster.node(machine);
-        let stream = stream(number);
-        let message = message(id);
-        let key = message.key(&stream);
-        let replica = node
-            .of(partition)
-            .replica()
-            .expect("the node is serving the partition");
-        let version = replica.next_version(node.members(self.cluster.now, partition).clock);
-        let operation = Operation::Append {
-            reactions: ringpost_chat::Reactions::default(),
-            stream,
-            key,
-            message,
-            version,
-            age_ms: 0,
-            is_restored: false,
-            count: Count::default(),
-        };
-        let known = replica.accepted(&key);
-        let offset = known.unwrap_or_else(|| self.append(machine, partition, &operation));
-        let claim = Claim::Stored(key);
-        self.wait(
-            machine,
-            partition,
-            Waiter { request_id, claim },
-            offset,
-            Outcome::Done,
-        );
-    }
-
-    fn append(&mut self, machine: usize, partition: PartitionId, operation: &Operation) -> Offset {
+        operation: &OperationOf<W>,
+    ) -> Offset {
         let replica = self.cluster.node(machine).of(partition).replica();
         self.ledgers[partition.get()].record_append(
             replica.expect("the node is serving the partition"),
-            Effect::of(operation),
+            operation.clone(),
         );
-        let offset = self.step(machine, partition, |state, step| {
-            state.append(step, operation)
-        });
-        offset.expect("the node is serving the partition")
+        self.step(machine, partition, |state, step| {
+            let mut log = state
+                .writer(step)
+                .expect("the node is serving the partition");
+            let offset = log.append(operation);
+            log.commit();
+            offset
+        })
     }
 
     fn wait(
@@ -372,43 +318,26 @@ impl World {
         outcome: Outcome,
     ) {
         self.step(machine, partition, |state, step| {
-            state.wait(step, waiter, vec![(offset, outcome)]);
+            state.wait(step, waiter, vec![(offset, outcome)], false);
         });
     }
 
     /// Expires old data from a partition, if the node is serving it.
     pub fn sweep(&mut self, machine: usize, partition: PartitionId) {
-        // Keep IDs while senders are active, or a retry would be stored twice.
-        let is_quiet = self.senders.iter().all(|sender| sender.remaining == 0);
-        let policy = RetentionPolicy {
-            ids_ms: if is_quiet { 5000 } else { 1 << 40 },
-            low_watermarks_ms: MESSAGE_TTL_MS,
-            tombstones_ms: TOMBSTONE_TTL_MS,
-            longest_ms: MESSAGE_TTL_MS,
-            shortest_ms: TOMBSTONE_TTL_MS,
-            node_bytes_max: usize::MAX,
-            partitions: PARTITIONS.count().into(),
-        };
-        let limits = StreamLimits {
-            unread_max: usize::MAX,
-            unread_bytes_max: usize::MAX,
-            read_max: usize::MAX,
-            read_bytes_max: usize::MAX,
-            age_max_ms: MESSAGE_TTL_MS,
-            ids_max: usize::MAX,
-            when_full: WhenFull::Reject,
-        };
-        let now = self.cluster.now;
         let slot = &mut self.cluster.node_mut(machine).slots[partition.get()];
-        let Some((replica, committed)) = slot.state.served() else {
-            slot.retention = Retention::default();
+        // A node that stops serving forgets its progress, because the offsets may be reused.
+        let mut sweeper = std::mem::take(&mut slot.sweeper);
+        let expirable = Expirable {
+            // Keep IDs while senders are active, or a retry would be stored twice.
+            ids: self.senders.iter().all(|sender| sender.remaining == 0),
+            tombstones: slot.state.may_advance_horizon(),
+        };
+        let Some(serving) = self.serving(machine, partition) else {
             return;
         };
-        let may_forget = slot.state.may_purge_tombstones();
-        let sweep = slot
-            .retention
-            .sweep(now, replica, committed, &policy, may_forget, |_| limits);
-        for operation in sweep.operations {
+        let operations = W::sweep(&mut sweeper, &serving, expirable);
+        self.cluster.node_mut(machine).slots[partition.get()].sweeper = sweeper;
+        for operation in operations {
             self.append(machine, partition, &operation);
         }
     }
@@ -426,7 +355,7 @@ impl World {
         self.cluster.node_mut(machine).open_requests -= 1;
         self.responses.insert(waiter.request_id, response);
         self.log(|| format!("{partition:?} n{machine} responds to {waiter:?} with {response:?}"));
-        if !matches!(response.outcome, Outcome::Done | Outcome::NotFound) {
+        if response.outcome != Outcome::Done && !response.outcome.is_permanent_rejection() {
             return;
         }
         let node = self.cluster.node(machine);
@@ -437,18 +366,25 @@ impl World {
         let is_committed = |offset| is_before_loss || offset <= ledger.history.end();
         let name = match waiter.claim {
             Claim::Nothing => return,
-            Claim::Stored(key) => {
+            Claim::Stored(message) => {
                 assert!(
-                    is_before_loss || ledger.keys.contains(&key),
+                    is_before_loss || ledger.model.has_accepted(message),
                     "a receipt without a commit"
                 );
                 let allowed =
-                    node.placement.min_copies..=self.max_replica_count(machine, partition, key);
+                    node.placement.min_copies..=self.max_replica_count(machine, partition, message);
                 assert!(
                     allowed.contains(&response.copies),
                     "{response:?} instead of {allowed:?} copies"
                 );
                 "receipts"
+            }
+            Claim::Committed(offset) => {
+                assert!(
+                    is_committed(offset),
+                    "a write was confirmed before it committed"
+                );
+                "committed writes"
             }
             Claim::Current { was_stale, through } => {
                 assert!(
@@ -457,7 +393,7 @@ impl World {
                 );
                 assert!(
                     is_committed(through),
-                    "a rejection depends on uncommitted operations"
+                    "a response depends on uncommitted operations"
                 );
                 "confirmed reads and rejections"
             }
@@ -480,7 +416,7 @@ impl World {
 
     /// Returns an upper bound on the number of listed replicas that held a message when they last
     /// acknowledged.
-    fn max_replica_count(&self, owner: usize, partition: PartitionId, key: MessageKey) -> usize {
+    fn max_replica_count(&self, owner: usize, partition: PartitionId, message: Message) -> usize {
         let node = self.cluster.node(owner);
         let entry = node.of(partition).entry();
         let listed = node
@@ -493,7 +429,8 @@ impl World {
             running.filter_map(|machine| self.cluster.node(machine).of(partition).replica());
         // Only count replicas in this epoch, because a later owner may have reset the others.
         let without_message = copies.filter(|replica| {
-            replica.history().position(0).epoch == entry.epoch && replica.accepted(&key).is_none()
+            replica.history().position(0).epoch == entry.epoch
+                && W::accepted(replica, message).is_none()
         });
         entry.listed.len() - without_message.count()
     }

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use ringpost::id::NodeId;
-use ringpost_chat::{Millis, Process};
+use ringpost_base::id::NodeId;
 use ringpost_cluster::ring::view::View;
-use ringpost_testkit::consensus::Environment;
+use ringpost_replication::{Millis, Process};
 
-use super::node::{Node, Rumor, machine_of, view_of};
+use crate::consensus::Environment;
+use crate::node::{Node, Rumor, machine_of, view_of};
+use crate::workload::Workload;
 
 /// How long a member can be unreachable before gossip reports it as down.
 const DOWN_MS: Millis = 2000;
@@ -28,14 +29,14 @@ pub struct Link {
     pub suspected_until: Millis,
 }
 
-pub struct Cluster {
+pub struct Cluster<W: Workload> {
     pub now: Millis,
     /// The process running on each machine, if any.
-    pub nodes: Vec<Option<Node>>,
+    pub nodes: Vec<Option<Node<W>>>,
     pub links: Vec<Vec<Link>>,
 }
 
-impl Cluster {
+impl<W: Workload> Cluster<W> {
     pub fn new(machines: usize) -> Self {
         Self {
             now: 1,
@@ -44,11 +45,11 @@ impl Cluster {
         }
     }
 
-    pub fn node(&self, machine: usize) -> &Node {
+    pub fn node(&self, machine: usize) -> &Node<W> {
         self.nodes[machine].as_ref().expect("the node is running")
     }
 
-    pub fn node_mut(&mut self, machine: usize) -> &mut Node {
+    pub fn node_mut(&mut self, machine: usize) -> &mut Node<W> {
         self.nodes[machine].as_mut().expect("the node is running")
     }
 
@@ -125,7 +126,7 @@ impl Cluster {
     }
 }
 
-impl Environment for Cluster {
+impl<W: Workload> Environment for Cluster<W> {
     fn is_awake(&self, node: &NodeId) -> bool {
         self.is_responsive(machine_of(node))
     }

@@ -3,13 +3,15 @@
 
 use std::sync::Arc;
 
-use ringpost_chat::{Journal, JournalRecord, Millis, Position, Process, Replay};
 use ringpost_cluster::map::DirectoryToken;
 use ringpost_cluster::ring::PartitionId;
-use ringpost_replication::ReplicaMessage;
+use ringpost_replication::{
+    Journal, MessageOf, Millis, Position, Process, RecordOf, Replay, ReplicaMessage,
+};
 
-use super::node::{Input, Node, PARTITIONS};
-use super::world::{Event, World};
+use crate::node::{Input, Node, PARTITIONS};
+use crate::workload::Workload;
+use crate::world::{Event, World};
 
 /// Where the nodes in a run store their replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,38 +39,48 @@ pub enum StopMode {
 }
 
 /// An action that is deferred until a disk write completes.
-#[derive(Debug)]
-pub enum DiskStep {
-    Ack(Process, ReplicaMessage),
+pub enum DiskStep<W: Workload> {
+    Ack(Process, MessageOf<W::State>),
     Own(Position),
     /// The reply to a node, possibly this one, that asked for an operation to be flushed.
-    Flushed(Process, ReplicaMessage),
+    Flushed(Process, MessageOf<W::State>),
 }
 
 /// A machine's data directory. It stays empty in diskless runs.
-#[derive(Default)]
-pub struct Disk {
+pub struct Disk<W: Workload> {
     /// Identifies the directory, and with it the voter.
     pub number: u64,
-    records: Vec<JournalRecord>,
+    records: Vec<RecordOf<W::State>>,
     /// Tokens of the processes whose data is intact on this machine. On a diskless machine, this is
     /// only the running process.
     pub tokens: Vec<DirectoryToken>,
     /// An earlier snapshot of `records`.
-    backup: Vec<JournalRecord>,
+    backup: Vec<RecordOf<W::State>>,
     /// The real directory while its volume is unmounted. `self` is then the empty mount point.
     pub unmounted: Option<Box<Self>>,
 }
 
-impl Disk {
+impl<W: Workload> Default for Disk<W> {
+    fn default() -> Self {
+        Self {
+            number: 0,
+            records: Vec::new(),
+            tokens: Vec::new(),
+            backup: Vec::new(),
+            unmounted: None,
+        }
+    }
+}
+
+impl<W: Workload> Disk<W> {
     pub fn back_up(&mut self) {
         self.backup.clone_from(&self.records);
     }
 
     /// Replays the directory's replicas into a new process.
-    pub fn load(&mut self, node: &mut Node, now: Millis, is_strict: bool) {
+    pub fn load(&mut self, node: &mut Node<W>, now: Millis, is_strict: bool) {
         let journal = Arc::new(Journal::new(is_strict));
-        let mut replay = Replay::new(&journal, &node.budget, 0);
+        let mut replay = Replay::new(&journal, &node.environment, 0);
         self.records
             .drain(..)
             .for_each(|record| replay.apply(record));
@@ -81,7 +93,7 @@ impl Disk {
         self.write_checkpoints(node, now);
     }
 
-    fn write_checkpoints(&mut self, node: &Node, now: Millis) {
+    fn write_checkpoints(&mut self, node: &Node<W>, now: Millis) {
         const PART_BYTES: usize = 600;
         let parts = node
             .slots
@@ -91,7 +103,7 @@ impl Disk {
     }
 }
 
-impl World {
+impl<W: Workload> World<W> {
     /// Runs `step`, deferring it until all current changes are on disk if `must_wait` is set.
     ///
     /// Steps run in order, so a step is also deferred if an earlier one is still waiting.
@@ -99,7 +111,7 @@ impl World {
         &mut self,
         machine: usize,
         partition: PartitionId,
-        step: DiskStep,
+        step: DiskStep<W>,
         must_wait: bool,
     ) {
         let node = self.cluster.node_mut(machine);
@@ -152,7 +164,7 @@ impl World {
         }
     }
 
-    fn run_disk_step(&mut self, machine: usize, partition: PartitionId, step: DiskStep) {
+    fn run_disk_step(&mut self, machine: usize, partition: PartitionId, step: DiskStep<W>) {
         let me = self.cluster.node(machine).process;
         match step {
             DiskStep::Ack(to, ack) => self.transmit(machine, to, partition, ack),
@@ -176,7 +188,7 @@ impl World {
     }
 
     /// Puts a stopped process's directory in the state that `stop_mode` calls for.
-    pub fn stop_disk(&mut self, machine: usize, node: &Node, stop_mode: StopMode) {
+    pub fn stop_disk(&mut self, machine: usize, node: &Node<W>, stop_mode: StopMode) {
         let disk = &mut self.disks[machine];
         let Some(journal) = &node.journal else {
             return disk.tokens.clear();

@@ -3,22 +3,23 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ringpost::config::MinCopies;
-use ringpost_chat::Millis;
+use ringpost_base::config::MinCopies;
 use ringpost_cluster::map::Removal;
 use ringpost_cluster::ring::PartitionId;
-use ringpost_testkit::consensus::ConsensusEvent;
+use ringpost_replication::Millis;
 
-use super::disks::{StopMode, Storage};
-use super::node::{Phase, machine_of, node_id};
-use super::random::Rng;
-use super::world::{Event, Setup, World};
+use crate::consensus::ConsensusEvent;
+use crate::disks::{StopMode, Storage};
+use crate::node::{Phase, machine_of, node_id};
+use crate::random::Rng;
+use crate::workload::Workload;
+use crate::world::{Event, Setup, World};
 
 /// Length of the fault injection phase.
 const FAULTS_MS: Millis = 45_000;
 
 /// Runs one seed, and returns how often each notable event occurred. Panics if a check fails.
-pub fn run(seed: u64, is_traced: bool) -> BTreeMap<&'static str, u64> {
+pub fn run<W: Workload>(seed: u64, is_traced: bool) -> BTreeMap<&'static str, u64> {
     let mut rng = Rng::new(seed);
     let machines = rng.choose(&[2, 3, 3, 3, 4, 4, 5, 5, 6]);
     let replicas = rng.choose(&[1, 2, 2, 2, 2, 3, 3]);
@@ -45,7 +46,7 @@ pub fn run(seed: u64, is_traced: bool) -> BTreeMap<&'static str, u64> {
     };
     // Sometimes leave out the last machine, so that it can join during the run.
     let nodes = machines - usize::from(machines > usize::from(copies_max).max(2) && rng.one_in(3));
-    let mut world = World::new(setup, nodes, rng, is_traced);
+    let mut world = World::<W>::new(setup, nodes, rng, is_traced);
     world.agreed.max_absence = world.rng.one_in(4).then_some(Duration::from_secs(5));
     world.settle();
     world.has_faults = true;
@@ -67,7 +68,7 @@ pub fn run(seed: u64, is_traced: bool) -> BTreeMap<&'static str, u64> {
     world.counts
 }
 
-impl World {
+impl<W: Workload> World<W> {
     /// Injects a random fault and schedules the next one.
     pub fn inject_fault(&mut self) {
         let longest = self.rng.choose(&[500, 4000, 9000]);

@@ -4,18 +4,19 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
-use ringpost::id::{Generation, NodeId};
-use ringpost_chat::{Budget, Journal, Millis, Offset, Process, Retention, Version};
+use ringpost_base::id::{Generation, NodeId};
 use ringpost_cluster::map::{DirectoryId, Incarnation, MapState};
 use ringpost_cluster::ring::view::{Intent, LazyRing, Member, MemberState, View};
 use ringpost_cluster::ring::{PartitionId, Partitions, Seed};
 use ringpost_replication::{
-    ChunkPriority, IncarnationStatus, Members, Partition, ReplicaMessage, Transfers,
+    ChunkPriority, IncarnationStatus, Journal, Members, MessageOf, Millis, Offset, Partition,
+    Process, Transfers,
 };
 
-use super::clients::{Request, RequestId, Waiter};
-use super::disks::DiskStep;
-use super::world::Setup;
+use crate::clients::{Request, RequestId};
+use crate::disks::DiskStep;
+use crate::workload::{EnvironmentOf, PartitionOf, Workload};
+use crate::world::Setup;
 
 pub const PARTITIONS: Partitions = Partitions(1);
 
@@ -36,10 +37,10 @@ pub fn unix_us(now: Millis) -> u64 {
 
 /// An input for a process to handle.
 #[derive(Debug)]
-pub enum Input {
+pub enum Input<W: Workload> {
     Connected(Process),
-    Message(PartitionId, Process, ReplicaMessage),
-    Request(RequestId, PartitionId, Request),
+    Message(PartitionId, Process, MessageOf<W::State>),
+    Request(RequestId, PartitionId, Request<W::Request>),
     WantsChunk(PartitionId, Process, ChunkPriority),
     /// The disk write in progress has completed.
     Written,
@@ -118,7 +119,7 @@ pub struct Placement {
 }
 
 impl Placement {
-    pub fn new(node: &Node, setup: &Setup) -> Self {
+    pub fn new<W: Workload>(node: &Node<W>, setup: &Setup) -> Self {
         let replicas = setup.replicas;
         let min_copies = setup.min_copies;
         let map = &node.map_state.map;
@@ -178,7 +179,6 @@ impl Placement {
     pub fn members(&self, partition: PartitionId, moment: Moment) -> Members<'_> {
         Members {
             now: moment.now,
-            clock: moment.clock,
             map: self.map,
             me: self.me,
             incarnations: &self.incarnations,
@@ -203,33 +203,32 @@ impl Placement {
 #[derive(Debug, Clone, Copy)]
 pub struct Moment {
     now: Millis,
-    clock: Version,
     has_majority: bool,
     chunk_bytes: usize,
 }
 
 /// One partition's state on one node.
-pub struct Slot {
-    pub state: Partition<Waiter>,
+pub struct Slot<W: Workload> {
+    pub state: PartitionOf<W>,
     /// Whether the partition has unfinished work and therefore needs ticks.
     pub is_active: bool,
-    pub retention: Retention,
+    pub sweeper: W::Sweeper,
     /// The end offset at which the replica's data was last compared with the ledger.
     pub compared: Option<Offset>,
 }
 
-pub struct Node {
+pub struct Node<W: Workload> {
     pub id: NodeId,
     pub process: Process,
-    pub slots: Vec<Slot>,
-    pub budget: Arc<Budget>,
+    pub slots: Vec<Slot<W>>,
+    pub environment: EnvironmentOf<W>,
     pub transfers: Transfers,
-    pub journal: Option<Arc<Journal>>,
+    pub journal: Option<Arc<Journal<W::State>>>,
     /// Steps waiting for the next disk write.
-    pub awaiting_disk: Vec<(PartitionId, DiskStep)>,
+    pub awaiting_disk: Vec<(PartitionId, DiskStep<W>)>,
     pub is_writing: bool,
     /// Inputs that arrived while the process was paused.
-    pub inbox: VecDeque<Input>,
+    pub inbox: VecDeque<Input<W>>,
     pub paused_until: Millis,
     pub phase: Phase,
     /// Whether the node is draining for a restart rather than leaving permanently.
@@ -248,16 +247,16 @@ pub struct Node {
     pub clock_ahead: Millis,
 }
 
-impl Node {
+impl<W: Workload> Node<W> {
     /// Creates a process that has not discovered any peers yet.
     pub fn new(machine: usize, now: Millis) -> Self {
         let id = node_id(machine);
         let process = Process::new(&id, Generation(now));
-        let budget = Arc::default();
+        let environment = EnvironmentOf::<W>::default();
         let slot = |partition| Slot {
-            state: Partition::new(partition, process, Arc::clone(&budget)),
+            state: Partition::new(partition, process, environment.clone()),
             is_active: false,
-            retention: Retention::default(),
+            sweeper: W::Sweeper::default(),
             compared: None,
         };
         let rumors = vec![Rumor {
@@ -271,7 +270,7 @@ impl Node {
             id,
             process,
             slots: PARTITIONS.all().map(slot).collect(),
-            budget,
+            environment,
             transfers: Transfers::new(usize::MAX),
             journal: None,
             awaiting_disk: Vec::new(),
@@ -291,7 +290,7 @@ impl Node {
         }
     }
 
-    pub fn of(&self, partition: PartitionId) -> &Partition<Waiter> {
+    pub fn of(&self, partition: PartitionId) -> &PartitionOf<W> {
         &self.slots[partition.get()].state
     }
 
@@ -310,7 +309,6 @@ impl Node {
     pub fn moment(&self, now: Millis, chunk_bytes: usize) -> Moment {
         Moment {
             now,
-            clock: Version(unix_us(now + self.clock_ahead)),
             has_majority: self.has_majority(now),
             chunk_bytes,
         }

@@ -1,18 +1,21 @@
 //! Hand-written scenarios for a single partition. All invariants of the randomized runs are checked
 //! here as well.
+//!
+//! A scenario only runs if it is listed in [`scenario_tests`](crate::scenario_tests), at the end of
+//! this file.
 
-use ringpost::config::MinCopies;
-use ringpost::error::Outcome;
-use ringpost_chat::{Millis, PartitionLog, Process, Value};
-use ringpost_cluster::map::{Entry, LEASE};
+use ringpost_base::config::MinCopies;
+use ringpost_base::error::Outcome;
+use ringpost_cluster::map::{Entry, EntryChangeKind, LEASE};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_replication::{Millis, Process};
 
-use super::clients::{Request, RequestId, Response, message};
-use super::disks::{StopMode, Storage};
-use super::ledger::stream;
-use super::node::{Phase, Rumor, machine_of, node_id, view_of};
-use super::random::Rng;
-use super::world::{CHUNK_BYTES, RECALLED_BYTES, Setup, World};
+use crate::clients::{Request, RequestId, Response};
+use crate::disks::{StopMode, Storage};
+use crate::node::{Phase, Rumor, machine_of, node_id, view_of};
+use crate::random::Rng;
+use crate::workload::{Message, Model, ReplicaOf, Workload};
+use crate::world::{CHUNK_BYTES, RECALLED_BYTES, Setup, World};
 
 const PARTITION: PartitionId = PartitionId(0);
 /// Longer than any scenario runs.
@@ -35,7 +38,10 @@ fn ring(machines: impl IntoIterator<Item = usize>) -> Vec<usize> {
 }
 
 /// Returns a settled cluster that holds message 1, along with its machines in preference order.
-fn cluster<const MACHINES: usize>(replicas: usize, storage: Storage) -> (World, [usize; MACHINES]) {
+fn cluster<W: Workload, const MACHINES: usize>(
+    replicas: usize,
+    storage: Storage,
+) -> (World<W>, [usize; MACHINES]) {
     let setup = Setup {
         machines: MACHINES,
         replicas,
@@ -49,7 +55,7 @@ fn cluster<const MACHINES: usize>(replicas: usize, storage: Storage) -> (World, 
         has_expiry: false,
         targeted_fault_one_in: None,
     };
-    let seed = super::env_number("RINGPOST_SIM_SEED");
+    let seed = crate::env_number("RINGPOST_SIM_SEED");
     let mut world = World::new(setup, MACHINES, Rng::new(seed.unwrap_or(1)), seed.is_some());
     let order: [usize; MACHINES] = ring(0..MACHINES).try_into().expect("all are on the ring");
     world.settle();
@@ -58,7 +64,11 @@ fn cluster<const MACHINES: usize>(replicas: usize, storage: Storage) -> (World, 
     (world, order)
 }
 
-impl World {
+fn message(id: u64) -> Message {
+    Message { stream: 0, id }
+}
+
+impl<W: Workload> World<W> {
     fn entry(&self) -> &Entry {
         self.agreed.map().entries.of(PARTITION)
     }
@@ -80,7 +90,7 @@ impl World {
             .map(|replica| machine_of(&replica.node))
     }
 
-    fn replica(&self, machine: usize) -> &PartitionLog {
+    fn replica(&self, machine: usize) -> &ReplicaOf<W> {
         self.cluster
             .node(machine)
             .of(PARTITION)
@@ -89,13 +99,11 @@ impl World {
     }
 
     fn has(&self, machine: usize, id: u64) -> bool {
-        self.replica(machine)
-            .accepted(&message(id).key(&stream(0)))
-            .is_some()
+        W::accepted(self.replica(machine), message(id)).is_some()
     }
 
     /// Returns the machine that is serving the partition under the map's current entry.
-    fn serving(&self) -> Option<usize> {
+    fn open_owner(&self) -> Option<usize> {
         let machine = self.cluster.find(self.entry().owner?.process)?;
         let state = self.cluster.node(machine).of(PARTITION);
         (state.served().is_some() && **state.entry() == *self.entry()).then_some(machine)
@@ -112,8 +120,8 @@ impl World {
 
     #[track_caller]
     fn expect_owner(&mut self) -> usize {
-        self.expect(|world| world.serving().is_some());
-        self.serving().expect("the partition is open")
+        self.expect(|world| world.open_owner().is_some());
+        self.open_owner().expect("the partition is open")
     }
 
     #[track_caller]
@@ -125,11 +133,11 @@ impl World {
     /// Asserts that the partition stays unavailable for longer than any protocol timeout.
     #[track_caller]
     fn expect_waiting(&mut self) {
-        assert!(!self.run_until(30_000, |world| world.serving().is_some()));
+        assert!(!self.run_until(30_000, |world| world.open_owner().is_some()));
     }
 
     fn send_to(&mut self, machine: usize, id: u64) -> RequestId {
-        self.send_request(machine, PARTITION, Request::Send { stream: 0, id })
+        self.send_request(machine, PARTITION, Request::Send(message(id)))
     }
 
     /// Sends a message and asserts that it is accepted. Returns the receipt's `copies`.
@@ -152,7 +160,7 @@ impl World {
     fn replace(&mut self, replica: usize) -> usize {
         self.held.chunks = true;
         self.stop(replica, StopMode::Crash);
-        self.expect(|world| world.temp_replica().is_some() && world.serving().is_some());
+        self.expect(|world| world.temp_replica().is_some() && world.open_owner().is_some());
         self.temp_replica().expect("a temporary replica is listed")
     }
 
@@ -185,8 +193,10 @@ impl World {
         self.heal();
         self.settle();
         self.check_end();
-        let messages = self.ledgers[0].data.messages[0].values().copied();
-        (messages.collect(), self.entry().loss.is_some())
+        (
+            self.ledgers[0].model.message_ids(0),
+            self.entry().loss.is_some(),
+        )
     }
 }
 
@@ -195,9 +205,8 @@ fn sorted<const COUNT: usize>(mut machines: [usize; COUNT]) -> [usize; COUNT] {
     machines
 }
 
-#[test]
-fn failover_follows_the_documented_example() {
-    let (mut world, [n1, n2, n3]) = cluster(2, Storage::Memory);
+pub fn failover_follows_the_documented_example<W: Workload>() {
+    let (mut world, [n1, n2, n3]) = cluster::<W, 3>(2, Storage::Memory);
     let epoch = world.entry().epoch;
     world.held.chunks = true;
 
@@ -212,7 +221,7 @@ fn failover_follows_the_documented_example() {
     // 2. The election does not change the listed replicas.
     world.expect(|world| world.entry().epoch > epoch);
     assert_eq!(
-        world.entry().owner.unwrap().process,
+        world.entry().owner.expect("an owner was elected").process,
         world.cluster.node(n2).process
     );
     assert_eq!(world.in_sync(), sorted([n1, n2]));
@@ -237,9 +246,8 @@ fn failover_follows_the_documented_example() {
     assert_eq!(world.finish(), (vec![1, 2, 3], false));
 }
 
-#[test]
-fn new_owner_adopts_operations_from_an_in_sync_replica() {
-    let (mut world, [owner, ..]) = cluster::<3>(3, Storage::Memory);
+pub fn new_owner_adopts_operations_from_an_in_sync_replica<W: Workload>() {
+    let (mut world, [owner, ..]) = cluster::<W, 3>(3, Storage::Memory);
     let [next, other] = ring((0..3).filter(|machine| *machine != owner))[..] else {
         panic!("two machines should remain");
     };
@@ -257,9 +265,8 @@ fn new_owner_adopts_operations_from_an_in_sync_replica() {
     assert_eq!(world.finish(), (vec![1, 2], false));
 }
 
-#[test]
-fn old_owner_discards_operations_that_the_new_owner_lacks() {
-    let (mut world, [owner, replica, _]) = cluster(2, Storage::Timed);
+pub fn old_owner_discards_operations_that_the_new_owner_lacks<W: Workload>() {
+    let (mut world, [owner, replica, _]) = cluster::<W, 3>(2, Storage::Timed);
     world.apply_without(owner, replica, 2);
     world.stop(owner, StopMode::Clean);
     assert_eq!(world.expect_owner(), replica);
@@ -267,9 +274,8 @@ fn old_owner_discards_operations_that_the_new_owner_lacks() {
     assert_eq!(world.finish(), (vec![1, 3], false));
 }
 
-#[test]
-fn partition_waits_for_absent_replicas() {
-    let (mut world, [owner, replica, ..]) = cluster::<5>(2, Storage::Strict);
+pub fn partition_waits_for_absent_replicas<W: Workload>() {
+    let (mut world, [owner, replica, ..]) = cluster::<W, 5>(2, Storage::Strict);
     world.stop(owner, StopMode::Crash);
     world.stop(replica, StopMode::Crash);
     world.expect_waiting();
@@ -278,9 +284,8 @@ fn partition_waits_for_absent_replicas() {
     assert_eq!(world.finish(), (vec![1], false));
 }
 
-#[test]
-fn rebuilds_from_a_stale_replica_and_a_temp_replica() {
-    let (mut world, [owner, replica, ..]) = cluster::<5>(2, Storage::Strict);
+pub fn rebuilds_from_a_stale_replica_and_a_temp_replica<W: Workload>() {
+    let (mut world, [owner, replica, ..]) = cluster::<W, 5>(2, Storage::Strict);
     world.replace(replica);
     assert_eq!(world.store_at(owner, 2), 2);
     world.stop(owner, StopMode::Wipe);
@@ -290,9 +295,8 @@ fn rebuilds_from_a_stale_replica_and_a_temp_replica() {
     assert_eq!(world.finish(), (vec![1, 2], false));
 }
 
-#[test]
-fn rebuilds_from_a_former_replica_and_a_temp_replica() {
-    let (mut world, [owner, replica, ..]) = cluster::<5>(2, Storage::Strict);
+pub fn rebuilds_from_a_former_replica_and_a_temp_replica<W: Workload>() {
+    let (mut world, [owner, replica, ..]) = cluster::<W, 5>(2, Storage::Strict);
     world.replace(replica);
     world.store_at(owner, 2);
     world.start(replica);
@@ -311,9 +315,40 @@ fn rebuilds_from_a_former_replica_and_a_temp_replica() {
     assert_eq!(world.finish(), (vec![1, 2, 3], false));
 }
 
-#[test]
-fn unclean_recovery_waits_for_an_absent_former_replica() {
-    let (mut world, [owner, replica, ..]) = cluster::<5>(2, Storage::Strict);
+pub fn former_replica_that_is_ahead_is_not_listed_until_the_rebuild_is_recorded<W: Workload>() {
+    let (mut world, [first, second, third]) = cluster::<W, 3>(2, Storage::Strict);
+    // The first owner returns as a temporary replica, with message 3 only in its former replica.
+    world.store_at(first, 2);
+    world.apply_without(first, second, 3);
+    world.run_for(100);
+    assert_eq!(world.replace(first), third);
+    world.start(first);
+    world.mute(second, third, FOREVER);
+    world.send_request(second, PARTITION, Request::Confirm);
+    world.expect(|world| world.temp_replica() == Some(first) && world.open_owner().is_some());
+
+    // The second owner applies message 4 at the same offset, and returns in the middle of the
+    // rebuild. Starting it checks that the listed replicas do not conflict.
+    world.apply_without(second, first, 4);
+    world.stop(second, StopMode::Clean);
+    world.held.proposals = Some(Vec::new());
+    world.expect(|world| {
+        let mut proposals = world.held.proposals.iter().flatten();
+        proposals.any(|held| {
+            held.partition == PARTITION && matches!(held.kind, EntryChangeKind::Rebuilt { .. })
+        })
+    });
+    world.start(second);
+    world.run_for(1);
+    world.stop(second, StopMode::Clean);
+
+    world.held.proposals = None;
+    assert_eq!(world.expect_owner(), first);
+    assert_eq!(world.finish(), (vec![1, 2, 3], false));
+}
+
+pub fn unclean_recovery_waits_for_an_absent_former_replica<W: Workload>() {
+    let (mut world, [owner, replica, ..]) = cluster::<W, 5>(2, Storage::Strict);
     world.replace(replica);
     world.store_at(owner, 2);
     world.stop(owner, StopMode::Wipe);
@@ -323,10 +358,11 @@ fn unclean_recovery_waits_for_an_absent_former_replica() {
     assert_eq!(world.finish(), (vec![1, 2], false));
 }
 
-#[test]
-fn losing_all_replicas_resets_the_partition_and_notifies_readers() {
-    let (mut world, [owner, replica, ..]) = cluster::<5>(2, Storage::Memory);
-    world.read(owner, PARTITION, 0).unwrap();
+pub fn losing_all_replicas_resets_the_partition_and_notifies_readers<W: Workload>() {
+    let (mut world, [owner, replica, ..]) = cluster::<W, 5>(2, Storage::Memory);
+    world
+        .read(owner, PARTITION, 0)
+        .expect("the owner serves reads");
     assert_eq!(world.read(owner, PARTITION, 0), Some(true));
     world.stop(owner, StopMode::Crash);
     world.stop(replica, StopMode::Crash);
@@ -339,9 +375,8 @@ fn losing_all_replicas_resets_the_partition_and_notifies_readers() {
     assert_eq!(world.finish(), (vec![], true));
 }
 
-#[test]
-fn unclean_recovery_uses_the_latest_replica() {
-    let (mut world, [owner, replica, _]) = cluster(2, Storage::Strict);
+pub fn unclean_recovery_uses_the_latest_replica<W: Workload>() {
+    let (mut world, [owner, replica, _]) = cluster::<W, 3>(2, Storage::Strict);
     world.disks[owner].back_up();
     world.store_at(owner, 2);
     world.disks[replica].back_up();
@@ -351,9 +386,8 @@ fn unclean_recovery_uses_the_latest_replica() {
     assert_eq!(world.finish(), (vec![1, 2], true));
 }
 
-#[test]
-fn falling_back_to_a_former_replica_is_marked_as_a_loss() {
-    let (mut world, [first, second, third]) = cluster(2, Storage::Strict);
+pub fn falling_back_to_a_former_replica_is_marked_as_a_loss<W: Workload>() {
+    let (mut world, [first, second, third]) = cluster::<W, 3>(2, Storage::Strict);
     world.store_at(first, 2);
     world.apply_without(first, second, 3);
     world.run_for(100);
@@ -369,9 +403,8 @@ fn falling_back_to_a_former_replica_is_marked_as_a_loss() {
     assert_eq!(world.finish(), (vec![1, 2, 3], true));
 }
 
-#[test]
-fn replica_returning_after_a_loss_is_reset_despite_an_equal_end_offset() {
-    let (mut world, [owner, replica, ..]) = cluster::<5>(2, Storage::Strict);
+pub fn replica_returning_after_a_loss_is_reset_despite_an_equal_end_offset<W: Workload>() {
+    let (mut world, [owner, replica, ..]) = cluster::<W, 5>(2, Storage::Strict);
     let temp_replica = world.replace(replica);
     world.stop(owner, StopMode::Wipe);
     world.run_for(3000);
@@ -387,10 +420,9 @@ fn replica_returning_after_a_loss_is_reset_despite_an_equal_end_offset() {
     assert_eq!(world.finish(), (vec![], true));
 }
 
-#[test]
-fn unclean_recovery_waits_for_the_lease_of_a_removed_owner() {
-    let (mut world, [owner, ..]) = cluster::<3>(1, Storage::Memory);
-    let lease_ms = u64::try_from(LEASE.as_millis()).unwrap();
+pub fn unclean_recovery_waits_for_the_lease_of_a_removed_owner<W: Workload>() {
+    let (mut world, [owner, ..]) = cluster::<W, 3>(1, Storage::Memory);
+    let lease_ms = u64::try_from(LEASE.as_millis()).expect("a short lease");
     world.pause(owner, FOREVER);
     world.run_for(2000);
     world.remove(owner);
@@ -408,9 +440,13 @@ fn unclean_recovery_waits_for_the_lease_of_a_removed_owner() {
     assert_eq!(world.finish(), (vec![], true));
 }
 
-#[test]
-fn handoff_leaves_no_outcome_unknown() {
-    let (mut world, [owner, ..]) = cluster::<3>(2, Storage::Memory);
+pub fn handoff_leaves_no_outcome_unknown<W: Workload>() {
+    let (mut world, [owner, ..]) = cluster::<W, 3>(2, Storage::Memory);
+    // Draining the coordinator also causes a Raft election, which can outlast the handoff's pause.
+    while world.agreed.coordinator() == Some(&node_id(owner)) {
+        world.agreed.depose();
+        world.expect(|world| world.agreed.coordinator().is_some());
+    }
     world.add_senders();
     world.drain(owner, false);
     world.expect(|world| world.cluster.nodes[owner].is_none());
@@ -425,9 +461,8 @@ fn handoff_leaves_no_outcome_unknown() {
     assert!(!world.finish().1);
 }
 
-#[test]
-fn cluster_can_be_drained_down_to_one_node() {
-    let (mut world, [first, second, last]) = cluster(2, Storage::Memory);
+pub fn cluster_can_be_drained_down_to_one_node<W: Workload>() {
+    let (mut world, [first, second, last]) = cluster::<W, 3>(2, Storage::Memory);
     for machine in [first, second] {
         world.drain(machine, false);
         world.expect(|world| world.cluster.nodes[machine].is_none());
@@ -437,17 +472,16 @@ fn cluster_can_be_drained_down_to_one_node() {
     assert_eq!(world.finish(), (vec![1, 2], false));
 }
 
-#[test]
-fn deposed_owner_commits_and_confirms_nothing_after_a_pause() {
-    let (mut world, [owner, replica, _]) = cluster(2, Storage::Memory);
+pub fn deposed_owner_commits_and_confirms_nothing_after_a_pause<W: Workload>() {
+    let (mut world, [owner, replica, _]) = cluster::<W, 3>(2, Storage::Memory);
     world.pause(owner, FOREVER);
     let requests = [
         Request::Confirm,
-        Request::Reject,
-        Request::Send { stream: 0, id: 2 },
+        Request::Custom(W::REJECTED),
+        Request::Send(message(2)),
     ];
     let request_ids = requests.map(|request| world.send_request(owner, PARTITION, request));
-    world.expect(|world| world.serving() == Some(replica));
+    world.expect(|world| world.open_owner() == Some(replica));
     world.store_at(replica, 3);
     assert!(
         world.cluster.node(owner).has_majority(world.cluster.now),
@@ -459,9 +493,8 @@ fn deposed_owner_commits_and_confirms_nothing_after_a_pause() {
     assert_eq!(world.finish(), (vec![1, 3], false));
 }
 
-#[test]
-fn owner_proposes_again_after_a_rejection() {
-    let (mut world, [owner, replica, ..]) = cluster::<5>(2, Storage::Memory);
+pub fn owner_proposes_again_after_a_rejection<W: Workload>() {
+    let (mut world, [owner, replica, ..]) = cluster::<W, 5>(2, Storage::Memory);
     world.held.proposals = Some(Vec::new());
     world.stop(replica, StopMode::Crash);
     world.expect(|world| {
@@ -490,7 +523,7 @@ fn owner_proposes_again_after_a_rejection() {
     let proposed = others
         .find(has_replica)
         .expect("another node has a replica");
-    let incarnation = |world: &World| world.agreed.map().members[&node_id(proposed)].incarnation;
+    let incarnation = |world: &World<W>| world.agreed.map().members[&node_id(proposed)].incarnation;
     let gone = incarnation(&world);
     let before = world.entry().clone();
     world.stop(proposed, StopMode::Crash);
@@ -504,10 +537,9 @@ fn owner_proposes_again_after_a_rejection() {
     assert_eq!(world.finish(), (vec![1], false));
 }
 
-#[test]
-fn flushed_write_survives_a_power_cut() {
-    let (mut world, [owner, ..]) = cluster::<3>(2, Storage::Timed);
-    let request_id = world.send_request(owner, PARTITION, Request::Set(Value::Number(7)));
+pub fn flushed_write_survives_a_power_cut<W: Workload>() {
+    let (mut world, [owner, ..]) = cluster::<W, 3>(2, Storage::Timed);
+    let request_id = world.send_request(owner, PARTITION, Request::Custom(W::FLUSHED));
     assert_eq!(world.expect_response(request_id).outcome, Outcome::Done);
     let end = world.replica(owner).end();
     (0..3).for_each(|machine| world.stop(machine, StopMode::Crash));
@@ -516,18 +548,16 @@ fn flushed_write_survives_a_power_cut() {
     assert_eq!(world.finish(), (vec![1], true));
 }
 
-#[test]
-fn power_cut_under_sync_always_loses_nothing() {
-    let (mut world, [owner, ..]) = cluster::<3>(2, Storage::Strict);
+pub fn power_cut_under_sync_always_loses_nothing<W: Workload>() {
+    let (mut world, [owner, ..]) = cluster::<W, 3>(2, Storage::Strict);
     world.store_at(owner, 2);
     (0..3).for_each(|machine| world.stop(machine, StopMode::Crash));
     assert_eq!(world.finish(), (vec![1, 2], false));
 }
 
-#[test]
-fn restarted_node_fetches_only_missed_operations() {
+pub fn restarted_node_fetches_only_missed_operations<W: Workload>() {
     for place in 0..2 {
-        let (mut world, order) = cluster::<3>(2, Storage::Timed);
+        let (mut world, order) = cluster::<W, 3>(2, Storage::Timed);
         let restarted = order[place];
         let other = order[1 - place];
         world.fill_and_delay_repairs(order[0]);
@@ -537,7 +567,7 @@ fn restarted_node_fetches_only_missed_operations() {
             (vec![other], Some(order[2]))
         );
         assert_eq!(
-            (world.serving(), world.store_at(other, 2)),
+            (world.open_owner(), world.store_at(other, 2)),
             (Some(other), 2)
         );
         world.run_for(50_000);
@@ -549,9 +579,8 @@ fn restarted_node_fetches_only_missed_operations() {
     }
 }
 
-#[test]
-fn rolled_back_node_fetches_only_missing_messages() {
-    let (mut world, [owner, replica, _]) = cluster(2, Storage::Timed);
+pub fn rolled_back_node_fetches_only_missing_messages<W: Workload>() {
+    let (mut world, [owner, replica, _]) = cluster::<W, 3>(2, Storage::Timed);
     world.fill_and_delay_repairs(owner);
     world.disks[replica].back_up();
     (2..5).for_each(|id| _ = world.store_at(owner, id));
@@ -567,10 +596,9 @@ fn rolled_back_node_fetches_only_missing_messages() {
     assert!(!world.finish().1);
 }
 
-#[test]
-fn repair_delay_depends_on_whether_the_absent_node_has_a_disk() {
+pub fn repair_delay_depends_on_whether_the_absent_node_has_a_disk<W: Workload>() {
     for (storage, delay) in [(Storage::Strict, 60_000), (Storage::Memory, 10_000)] {
-        let (mut world, [owner, replica, third]) = cluster(2, storage);
+        let (mut world, [owner, replica, third]) = cluster::<W, 3>(2, storage);
         world.fill_and_delay_repairs(owner);
         world.stop(replica, StopMode::Crash);
         world.expect(|world| world.temp_replica() == Some(third));
@@ -579,13 +607,12 @@ fn repair_delay_depends_on_whether_the_absent_node_has_a_disk() {
     }
 }
 
-#[test]
-fn repair_starts_immediately_after_a_removal_or_for_a_waiting_sender() {
+pub fn repair_starts_immediately_after_a_removal_or_for_a_waiting_sender<W: Workload>() {
     for is_removed in [true, false] {
-        let (mut world, [owner, replica, ..]) = cluster::<4>(2, Storage::Strict);
+        let (mut world, [owner, replica, ..]) = cluster::<W, 4>(2, Storage::Strict);
         world.fill_and_delay_repairs(owner);
         world.stop(replica, StopMode::Crash);
-        world.expect(|world| world.temp_replica().is_some() && world.serving().is_some());
+        world.expect(|world| world.temp_replica().is_some() && world.open_owner().is_some());
         if is_removed {
             world.remove(replica);
         } else {
@@ -596,13 +623,53 @@ fn repair_starts_immediately_after_a_removal_or_for_a_waiting_sender() {
     }
 }
 
-#[test]
-fn restarts_change_neither_the_voters_nor_min_copies() {
-    let (mut world, [first, second, _]) = cluster(2, Storage::Timed);
+pub fn restarts_change_neither_the_voters_nor_min_copies<W: Workload>() {
+    let (mut world, [first, second, _]) = cluster::<W, 3>(2, Storage::Timed);
     world.fill_and_delay_repairs(first);
     world.terminate(first);
     world.store_at(second, 2);
     assert_eq!(world.agreed.voters().count(), 3);
     assert_eq!(world.cluster.node(second).placement.min_copies, 2);
     assert!(!world.finish().1);
+}
+
+/// Defines a test for each scenario, running on the given [`Workload`].
+#[macro_export]
+macro_rules! scenario_tests {
+    ($workload:ty) => {
+        $crate::scenario_tests!($workload:
+            failover_follows_the_documented_example
+            new_owner_adopts_operations_from_an_in_sync_replica
+            old_owner_discards_operations_that_the_new_owner_lacks
+            partition_waits_for_absent_replicas
+            rebuilds_from_a_stale_replica_and_a_temp_replica
+            rebuilds_from_a_former_replica_and_a_temp_replica
+            former_replica_that_is_ahead_is_not_listed_until_the_rebuild_is_recorded
+            unclean_recovery_waits_for_an_absent_former_replica
+            losing_all_replicas_resets_the_partition_and_notifies_readers
+            unclean_recovery_uses_the_latest_replica
+            falling_back_to_a_former_replica_is_marked_as_a_loss
+            replica_returning_after_a_loss_is_reset_despite_an_equal_end_offset
+            unclean_recovery_waits_for_the_lease_of_a_removed_owner
+            handoff_leaves_no_outcome_unknown
+            cluster_can_be_drained_down_to_one_node
+            deposed_owner_commits_and_confirms_nothing_after_a_pause
+            owner_proposes_again_after_a_rejection
+            flushed_write_survives_a_power_cut
+            power_cut_under_sync_always_loses_nothing
+            restarted_node_fetches_only_missed_operations
+            rolled_back_node_fetches_only_missing_messages
+            repair_delay_depends_on_whether_the_absent_node_has_a_disk
+            repair_starts_immediately_after_a_removal_or_for_a_waiting_sender
+            restarts_change_neither_the_voters_nor_min_copies
+        );
+    };
+    ($workload:ty: $($name:ident)*) => {
+        $(
+            #[test]
+            fn $name() {
+                $crate::scenarios::$name::<$workload>();
+            }
+        )*
+    };
 }

@@ -5,20 +5,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost::config::MinCopies;
-use ringpost::id::Generation;
-use ringpost_chat::{Millis, Process};
+use ringpost_base::config::MinCopies;
+use ringpost_base::id::Generation;
 use ringpost_cluster::map::{EntryChange, EntryChanges, Record};
 use ringpost_cluster::ring::PartitionId;
-use ringpost_replication::{Output, Partition, ReplicaMessage, Step};
-use ringpost_testkit::consensus::{ConsensusEvent, ConsensusModel, registration};
+use ringpost_replication::{MessageOf, Millis, Output, Partition, Process, ReplicaMessage, Step};
 
-use super::clients::{Reader, RequestId, Response, Sender, Waiter};
-use super::cluster::Cluster;
-use super::disks::{Disk, DiskStep, StopMode, Storage};
-use super::ledger::{Ledger, STREAMS};
-use super::node::{Input, Node, PARTITIONS, Phase, Placement, unix_us};
-use super::random::Rng;
+use crate::clients::{Reader, RequestId, Response, Sender, Waiter};
+use crate::cluster::Cluster;
+use crate::consensus::{ConsensusEvent, ConsensusModel, registration};
+use crate::disks::{Disk, DiskStep, StopMode, Storage};
+use crate::ledger::Ledger;
+use crate::node::{Input, Node, PARTITIONS, Phase, Placement, unix_us};
+use crate::random::Rng;
+use crate::workload::{PartitionOf, STREAMS, Workload};
 
 const TICK_MS: Millis = 250;
 /// The value of `--drain-timeout`.
@@ -46,22 +46,22 @@ pub struct Setup {
     /// backfilling other partitions.
     pub chunk_delay_ms: Millis,
     pub repair_after_ms: Option<Millis>,
-    /// Whether messages, tombstones and epochs expire.
+    /// Whether data, tombstones and epochs expire.
     pub has_expiry: bool,
     /// If set to N, one in N proposals and map changes is immediately followed by a fault on a node
     /// involved in it.
     pub targeted_fault_one_in: Option<u64>,
 }
 
-pub enum Event {
+pub enum Event<W: Workload> {
     /// A message arrives over a connection.
     Arrive {
         from: usize,
         to: Process,
         connection: u64,
-        input: Input,
+        input: Input<W>,
     },
-    Input(Process, Input),
+    Input(Process, Input<W>),
     Tick(Process),
     /// A process resumes after a pause.
     Wake(Process),
@@ -87,15 +87,15 @@ pub struct Held {
     pub proposals: Option<Vec<EntryChange>>,
 }
 
-pub struct World {
+pub struct World<W: Workload> {
     pub setup: Setup,
     pub rng: Rng,
-    queue: BTreeMap<(Millis, u64), Event>,
+    queue: BTreeMap<(Millis, u64), Event<W>>,
     events: u64,
-    pub cluster: Cluster,
+    pub cluster: Cluster<W>,
     pub agreed: ConsensusModel,
-    pub disks: Vec<Disk>,
-    pub ledgers: Vec<Ledger>,
+    pub disks: Vec<Disk<W>>,
+    pub ledgers: Vec<Ledger<W>>,
     pub senders: Vec<Sender>,
     pub readers: Vec<[Reader; STREAMS]>,
     pub last_request_id: RequestId,
@@ -107,7 +107,7 @@ pub struct World {
     is_traced: bool,
 }
 
-impl World {
+impl<W: Workload> World<W> {
     /// Creates a world in which the first `nodes` machines have just started.
     pub fn new(setup: Setup, nodes: usize, mut rng: Rng, is_traced: bool) -> Self {
         let mut world = Self {
@@ -118,7 +118,7 @@ impl World {
             events: 0,
             cluster: Cluster::new(setup.machines),
             disks: (0..setup.machines).map(|_| Disk::default()).collect(),
-            ledgers: PARTITIONS.all().map(|_| Ledger::default()).collect(),
+            ledgers: PARTITIONS.all().map(|_| Ledger::new()).collect(),
             senders: Vec::new(),
             readers: PARTITIONS.all().map(|_| Default::default()).collect(),
             last_request_id: 0,
@@ -134,7 +134,7 @@ impl World {
         world
     }
 
-    pub fn after(&mut self, delay: Millis, event: Event) {
+    pub fn after(&mut self, delay: Millis, event: Event<W>) {
         self.events += 1;
         assert!(self.events < EVENTS_MAX, "too many events: message loop?");
         self.queue
@@ -184,7 +184,7 @@ impl World {
         }
     }
 
-    fn handle(&mut self, event: Event) {
+    fn handle(&mut self, event: Event<W>) {
         match event {
             Event::Arrive {
                 from,
@@ -327,7 +327,7 @@ impl World {
         from: usize,
         to: Process,
         partition: PartitionId,
-        message: ReplicaMessage,
+        message: MessageOf<W::State>,
     ) {
         let now = self.cluster.now;
         let node = self.cluster.node(from);
@@ -511,7 +511,7 @@ impl World {
     }
 
     /// Queues an input for a process, then handles everything queued unless the process is paused.
-    fn deliver(&mut self, to: Process, input: Option<Input>) {
+    fn deliver(&mut self, to: Process, input: Option<Input<W>>) {
         let Some(machine) = self.cluster.find(to) else {
             return;
         };
@@ -524,7 +524,7 @@ impl World {
         }
     }
 
-    fn handle_input(&mut self, machine: usize, input: Input) {
+    fn handle_input(&mut self, machine: usize, input: Input<W>) {
         if !matches!(input, Input::Written) {
             self.log(|| format!("n{machine} receives {input:?}"));
         }
@@ -585,14 +585,14 @@ impl World {
         &mut self,
         machine: usize,
         partition: PartitionId,
-        change: impl FnOnce(&mut Partition<Waiter>, &mut Step<'_, Waiter>) -> R,
+        change: impl FnOnce(&mut PartitionOf<W>, &mut Step<'_, W::State, Waiter>) -> R,
     ) -> R {
         let now = self.cluster.now;
         let node = self.cluster.node_mut(machine);
         let moment = node.moment(now, self.setup.chunk_bytes);
         let mut step = Step::new(node.placement.members(partition, moment));
         let slot = &mut node.slots[partition.get()];
-        let served = |state: &Partition<Waiter>| {
+        let served = |state: &PartitionOf<W>| {
             state
                 .served()
                 .map(|(replica, committed)| replica.history().position(committed))
@@ -623,7 +623,12 @@ impl World {
         result
     }
 
-    fn handle_output(&mut self, machine: usize, partition: PartitionId, output: Output<Waiter>) {
+    fn handle_output(
+        &mut self,
+        machine: usize,
+        partition: PartitionId,
+        output: Output<W::State, Waiter>,
+    ) {
         let me = self.cluster.node(machine).process;
         match output {
             Output::Send { to, message } => self.transmit(machine, to, partition, message),

@@ -12,9 +12,9 @@ use ringpost_chat::PartitionConfig;
 use ringpost_chat::{Journal, StreamLimits};
 use ringpost_cluster::map::MapState;
 use ringpost_messaging::auth::login::TicketKey;
+use ringpost_partition_simulation::consensus::registration;
 use ringpost_server::ClientSide;
 use ringpost_server::router::{ArchiveRequest, PeerLink, Router, RouterConfig, TICK};
-use ringpost_testkit::consensus::registration;
 use tokio::sync::mpsc;
 
 use super::disks::Disk;

@@ -4,6 +4,9 @@
 //! Links, disks, gossip and clients are simulated, and Raft is replaced by a model of a replicated
 //! log. A seed determines the whole run. Rule numbers refer to `docs/concepts/replication.md`.
 //!
+//! A [`Workload`] supplies the replicated state, its requests and its reference model. This crate's
+//! tests use the key-value store in `kv/`, and `../partition_chat/` uses the chat state.
+//!
 //! These invariants are checked after every step:
 //!
 //! - All owners commit a single sequence of operations, and all readers see messages in that order.
@@ -22,25 +25,34 @@
 //! To run more seeds, or to run a single seed and print its events:
 //!
 //! ```sh
-//! RINGPOST_SIM_RUNS=10000 cargo test --profile simulation --test partition_simulation
-//! RINGPOST_SIM_SEED=7 cargo test --test partition_simulation -- --nocapture
+//! RINGPOST_SIM_RUNS=10000 cargo test --profile simulation -p ringpost-partition-simulation
+//! RINGPOST_SIM_SEED=7 cargo test -p ringpost-partition-simulation -- --nocapture
 //! ```
+
+#![allow(missing_docs, reason = "test code")]
 
 mod checks;
 mod clients;
 mod cluster;
+pub mod consensus;
 mod disks;
 mod faults;
 mod ledger;
 mod node;
-mod planted_bugs;
 mod random;
-mod scenarios;
+pub mod scenarios;
+mod workload;
 mod world;
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+pub use self::node::PARTITIONS;
+pub use self::random::Rng;
+pub use self::workload::{
+    Decision, Expirable, Message, Model, PartitionOf, STREAMS, Serving, Workload,
+};
 
 /// Default number of seeds.
 const RUNS: u64 = if cfg!(debug_assertions) { 80 } else { 400 };
@@ -50,8 +62,8 @@ fn env_number(name: &str) -> Option<u64> {
     Some(value.parse().expect("a number"))
 }
 
-#[test]
-fn accepted_messages_survive_faults() {
+/// Runs the seeds that the `RINGPOST_SIM_*` variables select, on all cores. Panics if any fails.
+pub fn run_seeds<W: Workload>() {
     let only = env_number("RINGPOST_SIM_SEED");
     let first = only.or(env_number("RINGPOST_SIM_FIRST")).unwrap_or(1);
     let runs = only.map_or(env_number("RINGPOST_SIM_RUNS").unwrap_or(RUNS), |_| 1);
@@ -65,7 +77,8 @@ fn accepted_messages_survive_faults() {
                 return;
             }
             // Failed checks panic, and so do assertions in the production code.
-            let Ok(counts) = std::panic::catch_unwind(|| faults::run(seed, only.is_some())) else {
+            let Ok(counts) = std::panic::catch_unwind(|| faults::run::<W>(seed, only.is_some()))
+            else {
                 println!("seed {seed} failed");
                 failures.lock().expect("not poisoned").push(seed);
                 continue;
