@@ -86,8 +86,7 @@ impl<S: StateMachine> LocalReplicas<S> {
     /// Takes the replica with which this node becomes the owner, and drops the other one.
     ///
     /// This is normally the current replica. It is the better of the two after a loss, or if the
-    /// current replica has a gap, which means that a previous process declared a loss and stopped
-    /// before it resumed.
+    /// current replica has a gap, which means that a rebuild chose the former replica.
     pub(super) fn take_for_owner(&mut self, now: Millis, is_loss: bool) -> Box<Replica<S>> {
         let replica = self.current.take();
         let former = self.former.take();

@@ -82,7 +82,7 @@ pub(super) struct Rebuild<S: StateMachine> {
     queries: BTreeMap<Process, QueryState<S>>,
     on_disk: OnDisk,
     /// Other nodes' operations are applied to the former replica, which replaces the current one
-    /// once the map has recorded the loss.
+    /// once the map has recorded the rebuild.
     extends_former: bool,
 }
 
@@ -149,11 +149,18 @@ impl<S: StateMachine> Rebuild<S> {
             // After a loss, swap the replicas only once the map has recorded it. Until then, the
             // current replica may be a listed temporary replica. The former replica would be
             // mistaken for it under rule 9, and the loss would go unrecorded.
-            if !is_loss {
+            //
+            // The swap also waits if the former replica is ahead of a listed temporary replica. Its
+            // extra operations were never committed, and another listed replica may have different
+            // ones at those offsets. If the proposal were lost, the two would conflict.
+            let is_listed = step.me.is_some_and(|me| entry.lists(me));
+            let current = local.current.as_ref();
+            let is_ahead = is_listed && current.is_some_and(|current| former.end() > current.end());
+            if !is_loss && !is_ahead {
                 local.current = local.former.take();
             }
         }
-        self.extends_former = from_former && is_loss;
+        self.extends_former = from_former && local.former.is_some();
         let sources = step.others().filter(|member| is_source(member.incarnation));
         let sources: Vec<Process> = sources.map(|member| member.process).collect();
         if let Some(replica) = self.chosen(local)
