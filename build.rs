@@ -42,6 +42,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".ringpost.store.v1.MessageRecord.cause")
         .boxed(".ringpost.backup.v1.SavedMessage.reactions")
         .boxed(".ringpost.peer.v1.TransientMessages.Item.meta")
+        .boxed(".ringpost.peer.v1.MemberEvent.kind.row")
         .compile_fds(protox::compile(
             [PEER, JOURNAL, FILES, BACKUP, CONSENSUS],
             ["proto"],

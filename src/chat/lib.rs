@@ -106,7 +106,7 @@ pub use self::model::number_set::NumberSet;
 pub use self::model::open_body::{Addition, can_grow};
 pub use self::model::operation::{Operation, Reported};
 pub use self::model::reactions::{
-    REACTION_NAME_BYTES_MAX, Reaction, Reactions, Stamp, is_reaction_name,
+    REACTION_NAME_BYTES_MAX, Reaction, ReactionSummary, Reactions, Stamp, is_reaction_name,
 };
 pub use self::model::resume::{OFFSET_END, PageQuery, Resume, Resumed, is_epoch};
 pub use self::model::revision::{ChangeStep, Compacted, Ending, ReactionLog, Revision};

@@ -9,7 +9,7 @@ use crate::features::conversation::Conversation;
 use crate::model::data::{Data, ROOM_DATA_BYTES_MAX};
 use crate::model::message::Message;
 use crate::model::operation::Operation;
-use crate::model::row::{Key, Value};
+use crate::model::row::Row;
 use crate::model::table;
 use crate::model::table::{Scope, Table};
 use crate::model::version::Version;
@@ -75,8 +75,11 @@ pub(super) fn size(room: &Conversation<'_>) -> usize {
 }
 
 /// Returns the data in a changed row, or `None` if the row belongs to another table.
-pub fn in_row(key: &Key, value: &Value) -> Option<Data> {
-    table::decode::<RoomData>(Some(value).filter(|_| *key == table::key_of::<RoomData>(&()))?)
+pub fn in_row(row: &Row) -> Option<Data> {
+    if row.key != table::key_of::<RoomData>(&()) {
+        return None;
+    }
+    table::decode::<RoomData>(&row.state.value)
 }
 
 /// Returns the operation that applies a [`ChangeKind::RoomData`](crate::ChangeKind::RoomData)

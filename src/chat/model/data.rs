@@ -12,6 +12,7 @@ use ringpost_base::rpc::invalid;
 use ringpost_base::util::json_text::unescaped;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
+use utoipa::ToSchema;
 
 /// Maximum size of a room's data as JSON, in bytes.
 pub const ROOM_DATA_BYTES_MAX: usize = 8 * 1024;
@@ -24,7 +25,11 @@ type Fields<'a> = BTreeMap<String, &'a RawValue>;
 ///
 /// Keys are sorted and unnecessary escapes are removed, so the size does not depend on the library
 /// that produced the JSON.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, ToSchema)]
+#[schema(
+    value_type = BTreeMap<String, serde_json::Value>,
+    description = "A JSON object that the node stores without interpreting it."
+)]
 pub struct Data(Option<Arc<str>>);
 
 impl Serialize for Data {
@@ -87,8 +92,10 @@ impl Data {
     }
 }
 
-/// Which of a room's messages count toward a member's unread total and trigger a push notification.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// Which of a room's unread messages count toward the total and trigger the `unread` event.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Alerts {
     /// Every unread message.
@@ -120,11 +127,16 @@ pub struct Prefs {
 }
 
 /// A partial update to [`Prefs`]. The default changes nothing.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, ToSchema)]
+#[schema(description = "An update to a member's preferences.")]
+#[serde(deny_unknown_fields)]
 pub struct PrefsPatch {
-    /// `None` keeps the current value.
+    /// Which unread messages count toward the user's total and trigger `unread` events. Unchanged
+    /// if omitted.
     pub alerts: Option<Alerts>,
-    /// Each field replaces the existing one, or removes it if the value is `null`.
+    /// Private data for the member, limited to 1 KiB in total. Each key replaces the existing
+    /// value, and `null` removes the key.
+    #[schema(value_type = Option<Data>)]
     pub data: Data,
 }
 

@@ -6,6 +6,7 @@ use ringpost_base::id::RoomName;
 use ringpost_base::id::UserId;
 use ringpost_replication::Offset;
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::model::data::{Data, Prefs};
 use crate::model::limits::DETAILS_BYTES;
@@ -13,16 +14,31 @@ use crate::model::number_set::NumberSet;
 use crate::model::tally::Number;
 use crate::model::version::Version;
 
-/// What a member may do in its room.
+/// A member's permissions: `rw` to read and send, or `r` for read-only access.
+// The declaration order is the order in the OpenAPI schema. The discriminants define `Ord`.
 #[derive(
-    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    ToSchema,
 )]
+#[schema(as = Rights)]
 pub enum Permissions {
-    /// Can receive messages, history and presence.
-    Read,
-    /// Can also send.
+    /// Can send, in addition to everything that [`Self::Read`] allows.
     #[default]
-    ReadWrite,
+    #[serde(rename = "rw")]
+    ReadWrite = 1,
+    /// Can receive messages, history and presence.
+    #[serde(rename = "r")]
+    Read = 0,
 }
 
 /// The membership condition under which a client may send a message. The room's owner checks it,

@@ -8,6 +8,7 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::UserId;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer as _, Serialize};
+use utoipa::ToSchema;
 
 use super::limits::{Author, name_heap_bytes};
 use super::version::Version;
@@ -62,6 +63,18 @@ impl Reaction<'_> {
         };
         (author, GROUP_BYTES + self.name.len() + self.size())
     }
+}
+
+/// The users who reacted to a message with the same reaction.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Reaction)]
+pub struct ReactionSummary<'a> {
+    /// The total number of users.
+    #[schema(value_type = u64)]
+    count: usize,
+    /// The first 20 users. In a page fetched by a client, this also includes the client's own user
+    /// if they reacted later.
+    users: Vec<&'a str>,
 }
 
 /// Users grouped by reaction name, with both names and users in insertion order. An empty set does
@@ -232,11 +245,6 @@ impl Reactions {
     }
 
     fn json(&self, shown: usize, reader: Option<&UserId>) -> String {
-        #[derive(Serialize)]
-        struct Group<'a> {
-            count: usize,
-            users: Vec<&'a str>,
-        }
         if self.is_empty() {
             return String::new();
         }
@@ -245,7 +253,7 @@ impl Reactions {
             let listed = users.keys().take(shown).chain(later);
             let count = users.len();
             let users = listed.map(UserId::as_str).collect();
-            (name, Group { count, users })
+            (name, ReactionSummary { count, users })
         });
         let mut json = Vec::new();
         serde::Serializer::collect_map(&mut serde_json::Serializer::new(&mut json), groups)

@@ -7,10 +7,8 @@ use ringpost_base::id::{StreamKey, UserId};
 use ringpost_replication::{Millis, Offset};
 
 use crate::model::data::Prefs;
-use crate::model::member::Membership;
 use crate::model::operation::Operation;
-use crate::model::row::{Key, Value, Versioned, membership, record};
-use crate::model::version::Version;
+use crate::model::row::{Key, Row, Value, Versioned, membership, record};
 use crate::state::Replica;
 
 /// How long a change is kept. A reader that lags further behind must recheck all its members.
@@ -28,16 +26,31 @@ pub struct MemberChange {
     pub kind: MemberChangeKind,
 }
 
+impl MemberChange {
+    /// Returns the approximate size in a queue or batch, in bytes.
+    pub fn size(&self) -> usize {
+        let data = match &self.kind {
+            MemberChangeKind::Prefs(prefs) => prefs.data.size(),
+            MemberChangeKind::Row(row) => row.state.value.size(),
+            _ => 0,
+        };
+        size_of::<Self>() + self.user.as_str().len() + data
+    }
+}
+
 /// What has changed. Nothing is logged for a member's own message, or for a retry that has no
 /// effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberChangeKind {
     /// The user became a member.
-    Added(Membership),
+    Added,
     /// The member's permissions or visible history changed.
-    Permissions(Membership),
-    /// The membership ended at this version.
-    Removed(Version),
+    Permissions,
+    /// The membership ended.
+    Removed,
+    /// A warning that the message at this offset was changed after the member's removal. It is
+    /// never logged, but derived from [`Self::Removed`] for each delivery.
+    RemovedLater,
     /// A request or a restore moved the read position to this offset.
     Read(Offset),
     /// The member's data changed.
@@ -45,7 +58,7 @@ pub enum MemberChangeKind {
     /// The member's settings changed to these.
     Prefs(Prefs),
     /// A row of one of the room's [tables](crate::Table) was written or deleted.
-    Row(Key, Value),
+    Row(Box<Row>),
 }
 
 /// A room whose members or tables changed recently.
@@ -136,13 +149,16 @@ impl MemberLog {
                 .push_back((now, room.clone(), MemberChange { offset, user, kind }));
         };
         if let Key::Table(_) = key {
-            add(
-                &UserId::backend(),
-                MemberChangeKind::Row(key.clone(), state.value.clone()),
-            );
+            let row = Row {
+                stream: room.clone(),
+                key: key.clone(),
+                state: state.clone(),
+                offset,
+            };
+            add(&UserId::backend(), MemberChangeKind::Row(Box::new(row)));
             return;
         }
-        let removed = MemberChangeKind::Removed(state.version);
+        let removed = MemberChangeKind::Removed;
         // The "all members" tombstone ends every membership that it covers.
         let Key::Member(user) = key else {
             for (key, before, _) in replica.rows().of(room, Some(&Key::Members)) {
@@ -160,13 +176,13 @@ impl MemberLog {
         ) {
             (None, None) if may_lack_members && state.value == Value::Leaving => add(user, removed),
             (None, None) => {}
-            (None, Some(after)) => add(user, MemberChangeKind::Added(after)),
+            (None, Some(_)) => add(user, MemberChangeKind::Added),
             (Some(_), None) => add(user, removed),
             (Some(before), Some(after)) => {
                 if (before.permissions, before.visible_from())
                     != (after.permissions, after.visible_from())
                 {
-                    add(user, MemberChangeKind::Permissions(after));
+                    add(user, MemberChangeKind::Permissions);
                 }
                 if after.read > before.read {
                     add(user, MemberChangeKind::Read(after.read));
@@ -235,6 +251,7 @@ mod tests {
     use ringpost_replication::EpochId;
 
     use super::*;
+    use crate::model::version::Version;
 
     /// Returns the number of changes that readers receive when a removal is applied to an empty
     /// replica.

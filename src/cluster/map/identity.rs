@@ -136,7 +136,10 @@ pub enum Rejection {
 }
 
 /// Why two nodes cannot be in the same cluster without operator intervention.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, serde::Serialize, utoipa::ToSchema,
+)]
+#[serde(rename_all = "snake_case")]
 pub enum ConflictKind {
     #[error("the two nodes have different cluster IDs")]
     OtherCluster,

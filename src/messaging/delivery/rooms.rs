@@ -52,12 +52,13 @@ use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, User
 use ringpost_base::rpc::Call;
 use ringpost_base::util::map::{Map, Set};
 use ringpost_chat::features::member_check::{ChangedData, CheckMember, MemberCheck};
-use ringpost_chat::{EpochId, Offset, Permissions, Position, Resume, StreamHistory};
+use ringpost_chat::features::room_data;
+use ringpost_chat::{
+    EpochId, MemberChange, MemberChangeKind, Offset, Permissions, Position, Resume, StreamHistory,
+};
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::client::{Event, Outgoing, Shared, StoredMessages, TransientMessages};
-use ringpost_protocol::link::{
-    Contents, Delivery, Envelope, MemberDelta, MemberEvent, PresenceState, Request, UpdateKind,
-};
+use ringpost_protocol::link::{Contents, Delivery, Envelope, MemberDelta, PresenceState, Request};
 
 use super::catch_up::{CatchUpBudget, FetchDecision};
 use super::fan_out::Distributor;
@@ -1093,7 +1094,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             .filter(|change| change.offset > previous)
         {
             // A `RemovedLater` warning applies before the message at the same offset.
-            let end = if change.kind == UpdateKind::RemovedLater {
+            let end = if change.kind == MemberChangeKind::RemovedLater {
                 change.offset - 1
             } else {
                 change.offset
@@ -1111,14 +1112,14 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         ctx: &Context<'_>,
         name: &RoomName,
         epoch: EpochId,
-        change: &MemberEvent,
+        change: &MemberChange,
         is_for_all: bool,
     ) {
         let Some(room) = self.by_name.get(name) else {
             return;
         };
         // Sessions that watched the removed user's presence as a member of this room must stop.
-        if change.kind == UpdateKind::Removed && is_for_all {
+        if change.kind == MemberChangeKind::Removed && is_for_all {
             for session in room
                 .listeners()
                 .filter(|session| *session.user() != change.user)
@@ -1134,11 +1135,11 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         // Find the listeners that need individual handling. These are the user's own sessions,
         // except that room data concerns every listener with a pending check.
         let (affected, is_for_all): (Vec<_>, _) = match change.kind {
-            UpdateKind::RoomData(_) => (
+            MemberChangeKind::Row(_) => (
                 room.waiting().filter(|id| room.needs_check(*id)).collect(),
                 true,
             ),
-            UpdateKind::Prefs(_) => (room.sessions_of(&change.user).to_vec(), false),
+            MemberChangeKind::Prefs(_) => (room.sessions_of(&change.user).to_vec(), false),
             _ => (room.sessions_of(&change.user).to_vec(), is_for_all),
         };
         if affected.is_empty() && !is_for_all {
@@ -1148,7 +1149,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         for id in affected {
             let room = &self.by_name[name];
             match (&change.kind, &event, room.listener(id).cloned()) {
-                (UpdateKind::Read(_), Some(event), Some(session)) => {
+                (MemberChangeKind::Read(_), Some(event), Some(session)) => {
                     if room.grant(id).is_some() {
                         self.flush_member(ctx, name, id);
                         session.offer_event(event.clone());
@@ -1156,20 +1157,25 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 }
                 // A session in doubt receives its data from the check. The last arm restarts that
                 // check, since its response could otherwise predate this change.
-                (UpdateKind::Prefs(_), Some(event), Some(session)) if !room.needs_check(id) => {
+                (MemberChangeKind::Prefs(_), Some(event), Some(session))
+                    if !room.needs_check(id) =>
+                {
                     session.offer_event(event.clone());
                 }
-                (UpdateKind::Data, _, Some(session)) => {
+                (MemberChangeKind::Data, _, Some(session)) => {
                     if room.grant(id).is_some() {
                         notify_membership(&*session, name, true);
                     }
                 }
                 // A check has already reported this addition. The session would have seen any
                 // removal in between.
-                (UpdateKind::Added, ..) if room.is_confirmed(id) => {}
+                (MemberChangeKind::Added, ..) if room.is_confirmed(id) => {}
                 // For anything else, pause the listener and let a new check decide.
                 (kind, ..) => {
-                    let ends = matches!(kind, UpdateKind::Removed | UpdateKind::RemovedLater);
+                    let ends = matches!(
+                        kind,
+                        MemberChangeKind::Removed | MemberChangeKind::RemovedLater
+                    );
                     self.mark_in_doubt(ctx, name, id, ends.then_some(MemberStatus::Changing));
                     self.schedule_advance(name, Some(id));
                 }
@@ -1360,16 +1366,18 @@ fn notify_data(session: &impl SessionHandle, name: &RoomName, changed: ChangedDa
 
 /// Converts a membership change into the event for listeners, if there is one. New permissions are
 /// reported only to the affected user, by the check.
-fn event_for_change(room: &RoomName, change: &MemberEvent, epoch: EpochId) -> Option<Event> {
+fn event_for_change(room: &RoomName, change: &MemberChange, epoch: EpochId) -> Option<Event> {
     let room = room.clone();
     let user = change.user.clone();
     let is_member = match change.kind.clone() {
-        UpdateKind::Added | UpdateKind::Data => true,
-        UpdateKind::Prefs(prefs) => return Some(Event::Prefs { room, prefs }),
-        UpdateKind::RoomData(data) => return Some(Event::RoomData { room, data }),
-        UpdateKind::Removed => false,
-        UpdateKind::Permissions | UpdateKind::RemovedLater => return None,
-        UpdateKind::Read(offset) => {
+        MemberChangeKind::Added | MemberChangeKind::Data => true,
+        MemberChangeKind::Prefs(prefs) => return Some(Event::Prefs { room, prefs }),
+        MemberChangeKind::Row(row) => {
+            return room_data::in_row(&row).map(|data| Event::RoomData { room, data });
+        }
+        MemberChangeKind::Removed => false,
+        MemberChangeKind::Permissions | MemberChangeKind::RemovedLater => return None,
+        MemberChangeKind::Read(offset) => {
             let position = Position { epoch, offset };
             return Some(Event::Read {
                 room,

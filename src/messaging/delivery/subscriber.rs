@@ -21,8 +21,11 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, SessionId, StreamKey};
 use ringpost_chat::Conversation;
 use ringpost_chat::features::history::next_messages;
-use ringpost_chat::{OFFSET_END, Offset, Position, Resume, Resumed, Served};
-use ringpost_protocol::link::{Delivery, MemberDelta, MemberEvent, UpdateKind};
+use ringpost_chat::features::room_data;
+use ringpost_chat::{
+    MemberChange, MemberChangeKind, OFFSET_END, Offset, Position, Resume, Resumed, Served,
+};
+use ringpost_protocol::link::{Delivery, MemberDelta};
 
 /// Maximum size of a delivery, in bytes. Even with one extra large message, it fits in the smallest
 /// outbox.
@@ -162,7 +165,7 @@ impl Progress {
             Some(events) => {
                 let last = events
                     .iter()
-                    .rfind(|event| event.kind == UpdateKind::Removed);
+                    .rfind(|event| event.kind == MemberChangeKind::Removed);
                 self.last_removal = last.map_or(self.last_removal, |removal| removal.offset);
             }
             None => self.is_outdated = true,
@@ -213,13 +216,17 @@ fn member_events(
     members: Option<&Conversation<'_>>,
     after: Offset,
     through: Offset,
-) -> Option<Vec<MemberEvent>> {
+) -> Option<Vec<MemberChange>> {
     let Some(members) = members.filter(|_| after < through) else {
         return Some(Vec::new());
     };
-    let changes = members.changes(after, through)?;
-    let events: Vec<_> = changes.into_iter().filter_map(MemberEvent::new).collect();
-    (events.iter().map(MemberEvent::size).sum::<usize>() <= MEMBER_EVENTS_BYTES).then_some(events)
+    let mut events = members.changes(after, through)?;
+    // Room data is the only table whose changes are pushed to sessions.
+    events.retain(|event| match &event.kind {
+        MemberChangeKind::Row(row) => room_data::in_row(row).is_some(),
+        _ => true,
+    });
+    (events.iter().map(MemberChange::size).sum::<usize>() <= MEMBER_EVENTS_BYTES).then_some(events)
 }
 
 /// Returns a warning for each member who was removed between one of `messages` being sent and its
@@ -232,18 +239,18 @@ fn later_removals(
     members: Option<&Conversation<'_>>,
     after: Offset,
     messages: &[RangeInclusive<Offset>],
-) -> Option<Vec<MemberEvent>> {
+) -> Option<Vec<MemberChange>> {
     let through = messages.iter().map(|range| *range.end()).max().unwrap_or(0);
     let events = member_events(members, after, through)?.into_iter();
-    let removals = events.filter(|event| event.kind == UpdateKind::Removed);
+    let removals = events.filter(|event| event.kind == MemberChangeKind::Removed);
     // Place the warning at the earliest message whose range contains the removal.
-    let warning = |MemberEvent { offset, user, .. }| {
+    let warning = |MemberChange { offset, user, .. }| {
         let offset = *messages
             .iter()
             .find(|range| range.contains(&offset))?
             .start();
-        let kind = UpdateKind::RemovedLater;
-        Some(MemberEvent { offset, user, kind })
+        let kind = MemberChangeKind::RemovedLater;
+        Some(MemberChange { offset, user, kind })
     };
     Some(removals.filter_map(warning).collect())
 }

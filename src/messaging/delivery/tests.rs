@@ -6,11 +6,12 @@ use ringpost_base::error::{CloseCode, Outcome, Rejection};
 use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
 use ringpost_chat::features::member_check::{CheckMember, MemberCheck, MemberGrant};
 use ringpost_chat::features::room_index::{IndexPage, ListIndex};
-use ringpost_chat::{Message, Permissions, Position, Resume, StreamHistory, Version};
+use ringpost_chat::{
+    MemberChange, MemberChangeKind, Message, Permissions, Position, Resume, StreamHistory, Version,
+};
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::link::{
-    Delivery, MemberDelta, MemberEvent, Registration, ReplaceSession, ReplyBody, Request,
-    UpdateKind,
+    Delivery, MemberDelta, Registration, ReplaceSession, ReplyBody, Request,
 };
 
 use super::member_sessions::{CHECK_TIME, Hint, HintSource};
@@ -538,10 +539,10 @@ impl Member {
 
     /// Delivers the messages after `after`, up to `last`, with a membership change at offset
     /// `changed_at`.
-    fn deliver(&mut self, after: u64, last: u64, changed_at: u64, kind: UpdateKind) {
+    fn deliver(&mut self, after: u64, last: u64, changed_at: u64, kind: MemberChangeKind) {
         let mut delivery = build_delivery(&self.registration, after, last);
         delivery.members = Some(Box::new(MemberDelta {
-            changes: vec![MemberEvent {
+            changes: vec![MemberChange {
                 offset: changed_at,
                 user: self.session.user().clone(),
                 kind,
@@ -582,7 +583,7 @@ fn member_receives_messages_only_up_to_removal() {
     let mut member = Member::new();
     assert!(member.check(member_since(1)));
     // Deliver messages 1-4, with the user removed at offset 2.
-    member.deliver(0, 4, 2, UpdateKind::Removed);
+    member.deliver(0, 4, 2, MemberChangeKind::Removed);
     member.check(MemberCheck::Removed);
     assert_eq!(member.session.read("id"), ["1", "2"]);
     assert!(member.member_since().is_none() && member.rooms.all().next().is_none());
@@ -593,11 +594,11 @@ fn session_accepts_new_membership_after_room_lost_old_one() {
     let mut member = Member::new();
     member.check(member_since(1));
     // The owner no longer knows the member, but the session keeps its membership for now.
-    member.deliver(0, 1, 1, UpdateKind::Permissions);
+    member.deliver(0, 1, 1, MemberChangeKind::Permissions);
     member.check(MemberCheck::Unknown);
     assert_eq!(member.member_since(), Some(1));
     // The user is added again, and the new membership replaces the old one.
-    member.deliver(1, 2, 2, UpdateKind::Added);
+    member.deliver(1, 2, 2, MemberChangeKind::Added);
     member.check(member_since(5));
     assert_eq!(member.member_since(), Some(5));
 }

@@ -8,9 +8,8 @@ use ringpost_base::id::{NodeId, StreamKey};
 use ringpost_base::util::json::{self, AsText, Verbatim};
 use ringpost_chat::{
     ChangeKind, EpochId, EventKind, FeedEvent, Mentions, MessageName, MessageRecord, MessageState,
-    Millis,
+    Millis, Permissions,
 };
-use ringpost_protocol::client::conversation::permissions_name;
 use serde::Serialize;
 
 /// Returns an event's ID as 32 hexadecimal digits. The ID does not depend on the node or on the
@@ -133,7 +132,7 @@ enum Details<'a> {
         member: bool,
         #[serde(skip_serializing_if = "Option::is_none")]
         #[serde(rename = "rights")]
-        permissions: Option<&'static str>,
+        permissions: Option<Permissions>,
         version: u64,
     },
     Read {
@@ -189,7 +188,7 @@ fn details(event: &FeedEvent) -> Details<'_> {
             room,
             user: user.as_str(),
             member: permissions.is_some(),
-            permissions: permissions.map(permissions_name),
+            permissions: *permissions,
             version: version.0,
         },
         EventKind::Read { user, position } => Details::Read {

@@ -31,14 +31,13 @@ pub(super) const START_BYTES: usize = 50;
 pub struct MemberOptions {
     /// The member's permissions. If omitted, an existing member is unchanged and a new member gets
     /// `rw`.
-    #[schema(rename = "rights", value_type = Option<schemas::Permissions>)]
+    #[schema(rename = "rights")]
     pub permissions: Option<Permissions>,
     /// Set to false to hide messages from before the user became a member. If omitted, an existing
     /// member is unchanged and a new member sees all history.
     pub history: Option<bool>,
     /// Data that all members can see, such as a display name. Limited to 1 KiB. Replaces the
     /// existing data entirely, or leaves it unchanged if omitted.
-    #[schema(value_type = Option<schemas::Data>)]
     pub data: Option<Data>,
 }
 
@@ -118,14 +117,6 @@ impl MemberUpdate {
     /// Returns the options for the added users.
     pub fn options(&self) -> &MemberOptions {
         &self.options
-    }
-}
-
-/// Returns the JSON name for `permissions`.
-pub const fn permissions_name(permissions: Permissions) -> &'static str {
-    match permissions {
-        Permissions::Read => "r",
-        Permissions::ReadWrite => "rw",
     }
 }
 

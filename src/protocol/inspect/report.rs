@@ -69,12 +69,23 @@ pub struct SessionDetails {
     pub session: String,
     /// When the session started, in milliseconds since the Unix epoch.
     pub since: u64,
+    #[serde(flatten)]
+    pub client: ClientDetails,
+}
+
+/// Session details that only the session's own node can supply.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct ClientDetails {
+    /// The client's IP address and port.
     pub address: String,
+    /// The client's `User-Agent` header.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user_agent: Option<Box<str>>,
+    /// The protocol that the client uses.
     pub protocol: String,
-    /// The rooms that the session has joined or receives as a member. May be truncated.
+    /// Up to 100 of the rooms that the session has joined.
     pub rooms: Vec<String>,
+    /// The total number of rooms that the session has joined.
     pub room_count: usize,
     /// The size of the replies and stored messages waiting to be written to the client.
     pub queued_bytes: usize,

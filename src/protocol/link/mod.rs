@@ -37,7 +37,7 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 pub use self::cluster::{GetOwners, ReadClock, Routing, UnderReplicated};
-pub use self::listeners::{Announcement, MemberDelta, MemberEvent, UpdateKind};
+pub use self::listeners::{Announcement, MemberDelta};
 pub use self::messages::{
     Append, ClientReport, Contents, DELAY_MAX, Delivery, Envelope, HOPS_MAX, MemberReport, PeerId,
     PresenceState, Registration, Reply, ReplyBody, ReportScope, Request, Traced,

@@ -8,14 +8,16 @@ use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::rpc::SafeInteger;
 use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::ReplicaMessage;
+use ringpost_chat::features::room_data::RoomData;
 use ringpost_chat::{
     AgePoint, Alerts, Bookmark, ChangeKind, Chunk, Compacted, Count, Cursor, Data, Entry, Epoch,
-    EpochId, Eviction, ExpiryState, FeedOffsets, History, JournalRecord, Key, MemberDetails,
-    MembershipRecord, Mentions, Message, MessageChange, MessageKey, MessageName, MessageState,
-    Meta, Milestone, NumberSet, Offset, Operation, Part, Permissions, Position, Prefs, Process,
-    Reaction, Reactions, Recount, ReplicaChange, Resume, Row, Run, SavedMessage, SavedStream,
-    SendCondition, SenderTombstone, Skipped, SnapshotMeta, Stamp, StreamHash, StreamHistory,
-    StreamState, Tally, Timeline, Value, Version, Versioned,
+    EpochId, Eviction, ExpiryState, FeedOffsets, History, JournalRecord, Key, MemberChange,
+    MemberChangeKind, MemberDetails, MembershipRecord, Mentions, Message, MessageChange,
+    MessageKey, MessageName, MessageState, Meta, Milestone, NumberSet, Offset, Operation, Part,
+    Permissions, Position, Prefs, Process, Reaction, Reactions, Recount, ReplicaChange, Resume,
+    Row, Run, SavedMessage, SavedStream, SendCondition, SenderTombstone, Skipped, SnapshotMeta,
+    Stamp, StreamHash, StreamHistory, StreamState, Tally, Timeline, Value, Version, Versioned,
+    table,
 };
 use ringpost_cluster::map::MapId;
 use ringpost_cluster::ring::{Digest, PartitionId};
@@ -39,10 +41,7 @@ use crate::client::room::RosterPage;
 use crate::client::{Recipient, Shared, TransientMessages};
 use crate::inspect::{Inspection, TailRequest};
 use crate::link::conversations::{IndexWrite, RoomSummary, Step, StepOutput, Steps};
-use crate::link::{
-    Announcement, IndexPage, MemberCheck, MemberDelta, MemberEvent, MemberGrant, PageReader,
-    UpdateKind,
-};
+use crate::link::{Announcement, IndexPage, MemberCheck, MemberDelta, MemberGrant, PageReader};
 use crate::link::{
     Append, ClientReport, Delivery, Envelope, MemberReport, PresenceState, Registration, Remove,
     Reply, ReplyBody, ReportScope, Request, Routing, Traced,
@@ -616,18 +615,26 @@ fn requests_with_conditions() -> [(&'static str, Request); 3] {
 fn listener_requests() -> Vec<(&'static str, Request)> {
     let lobby = || RoomName::new("lobby").unwrap();
     let kinds = [
-        UpdateKind::Added,
-        UpdateKind::Permissions,
-        UpdateKind::Read(18),
-        UpdateKind::Removed,
-        UpdateKind::RemovedLater,
-        UpdateKind::Data,
-        UpdateKind::Prefs(Prefs::default()),
-        UpdateKind::RoomData(data()),
+        MemberChangeKind::Added,
+        MemberChangeKind::Permissions,
+        MemberChangeKind::Read(18),
+        MemberChangeKind::Removed,
+        MemberChangeKind::RemovedLater,
+        MemberChangeKind::Data,
+        MemberChangeKind::Prefs(Prefs::default()),
+        MemberChangeKind::Row(Box::new(Row {
+            stream: room("lobby"),
+            key: table::key_of::<RoomData>(&()),
+            state: Versioned {
+                version: VERSION,
+                value: table::encode::<RoomData>(data()),
+            },
+            offset: 19,
+        })),
     ];
     let delta = MemberDelta {
         changes: kinds
-            .map(|kind| MemberEvent {
+            .map(|kind| MemberChange {
                 offset: 19,
                 user: user("bob"),
                 kind,

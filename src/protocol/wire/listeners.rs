@@ -1,12 +1,12 @@
 //! Conversions for `listeners.proto`: the membership information that owners send to members'
 //! sessions.
 
-use ringpost_chat::Version;
+use ringpost_chat::{MemberChange, MemberChangeKind, Version};
 
 use super::field::{ensure, list, number};
 use super::proto::member_event;
 use super::{Wire, WireError, proto};
-use crate::link::{MemberDelta, MemberEvent, UpdateKind};
+use crate::link::MemberDelta;
 
 impl Wire for MemberDelta {
     type Proto = proto::MemberDelta;
@@ -20,7 +20,7 @@ impl Wire for MemberDelta {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let changes: Vec<MemberEvent> = Vec::from_proto(proto.changes)?;
+        let changes: Vec<MemberChange> = Vec::from_proto(proto.changes)?;
         ensure(
             changes.is_sorted_by_key(|change| change.offset),
             "order of changes",
@@ -33,21 +33,21 @@ impl Wire for MemberDelta {
     }
 }
 
-impl Wire for MemberEvent {
+impl Wire for MemberChange {
     type Proto = proto::MemberEvent;
 
     fn into_proto(self) -> Self::Proto {
         let kind = match self.kind {
-            UpdateKind::Added => member_event::Kind::Added(proto::Empty {}),
-            UpdateKind::Permissions => member_event::Kind::Permissions(proto::Empty {}),
-            UpdateKind::Removed => member_event::Kind::Removed(proto::Empty {}),
-            UpdateKind::Read(offset) => member_event::Kind::Read(offset),
-            UpdateKind::Data => member_event::Kind::Data(proto::Empty {}),
-            UpdateKind::Prefs(prefs) => member_event::Kind::Prefs(proto::NewPrefs {
+            MemberChangeKind::Added => member_event::Kind::Added(proto::Empty {}),
+            MemberChangeKind::Permissions => member_event::Kind::Permissions(proto::Empty {}),
+            MemberChangeKind::Removed => member_event::Kind::Removed(proto::Empty {}),
+            MemberChangeKind::Read(offset) => member_event::Kind::Read(offset),
+            MemberChangeKind::Data => member_event::Kind::Data(proto::Empty {}),
+            MemberChangeKind::Prefs(prefs) => member_event::Kind::Prefs(proto::NewPrefs {
                 prefs: prefs.into_proto(),
             }),
-            UpdateKind::RoomData(data) => member_event::Kind::RoomData(data.into_proto()),
-            UpdateKind::RemovedLater => member_event::Kind::RemovedLater(proto::Empty {}),
+            MemberChangeKind::Row(row) => member_event::Kind::Row(Box::new((*row).into_proto())),
+            MemberChangeKind::RemovedLater => member_event::Kind::RemovedLater(proto::Empty {}),
         };
         proto::MemberEvent {
             offset: self.offset,
@@ -58,14 +58,16 @@ impl Wire for MemberEvent {
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let kind = match proto.kind.ok_or(WireError::UnknownKind("change"))? {
-            member_event::Kind::Added(_) => UpdateKind::Added,
-            member_event::Kind::Permissions(_) => UpdateKind::Permissions,
-            member_event::Kind::Removed(_) => UpdateKind::Removed,
-            member_event::Kind::Read(offset) => UpdateKind::Read(number(offset)?),
-            member_event::Kind::Data(_) => UpdateKind::Data,
-            member_event::Kind::Prefs(new) => UpdateKind::Prefs(Wire::from_proto(new.prefs)?),
-            member_event::Kind::RoomData(data) => UpdateKind::RoomData(Wire::from_proto(data)?),
-            member_event::Kind::RemovedLater(_) => UpdateKind::RemovedLater,
+            member_event::Kind::Added(_) => MemberChangeKind::Added,
+            member_event::Kind::Permissions(_) => MemberChangeKind::Permissions,
+            member_event::Kind::Removed(_) => MemberChangeKind::Removed,
+            member_event::Kind::Read(offset) => MemberChangeKind::Read(number(offset)?),
+            member_event::Kind::Data(_) => MemberChangeKind::Data,
+            member_event::Kind::Prefs(new) => MemberChangeKind::Prefs(Wire::from_proto(new.prefs)?),
+            member_event::Kind::Row(row) => {
+                MemberChangeKind::Row(Box::new(Wire::from_proto(*row)?))
+            }
+            member_event::Kind::RemovedLater(_) => MemberChangeKind::RemovedLater,
         };
         Ok(Self {
             offset: number(proto.offset)?,

@@ -10,7 +10,7 @@ use ringpost_base::util::lock::locked;
 use ringpost_cluster::ring::view::View;
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::inspect::{
-    Inspection, RoomRanking, RoomState, RoomSummary, SessionDetails, SubjectReport,
+    ClientDetails, Inspection, RoomRanking, RoomState, RoomSummary, SessionDetails, SubjectReport,
 };
 use tokio::sync::watch;
 
@@ -142,16 +142,18 @@ fn session_details(view: &View, session: &Session, since: u64) -> Option<Session
         node: view.me.to_string(),
         session: session.id().to_string(),
         since,
-        address: client.address.to_string(),
-        user_agent: client.user_agent.clone(),
-        protocol: client.protocol.to_owned(),
-        rooms: rooms
-            .iter()
-            .take(SESSION_ROOMS_MAX)
-            .map(ToString::to_string)
-            .collect(),
-        room_count: rooms.len(),
-        queued_bytes: session.queued_bytes(),
+        client: ClientDetails {
+            address: client.address.to_string(),
+            user_agent: client.user_agent.clone(),
+            protocol: client.protocol.to_owned(),
+            rooms: rooms
+                .iter()
+                .take(SESSION_ROOMS_MAX)
+                .map(ToString::to_string)
+                .collect(),
+            room_count: rooms.len(),
+            queued_bytes: session.queued_bytes(),
+        },
     })
 }
 

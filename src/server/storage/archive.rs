@@ -4,7 +4,6 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use ringpost_base::config::read_file;
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
 
@@ -40,8 +39,7 @@ impl Saved for ArchiveFile {
         if !path.exists() {
             return None;
         }
-        let bytes = read_file(&path, BYTES_MAX).unwrap_or_default();
-        let content = data_dir::verify_checksum(&bytes).map(<[u8]>::to_vec);
+        let content = data_dir::read(&path, BYTES_MAX);
         if content.is_none() {
             self.counters.disk_errors.inc();
             tracing::error!(path = %path.display(), "the archive counts in the data directory are unreadable or damaged");

@@ -11,6 +11,7 @@ use std::os::unix::fs::{
 };
 use std::path::Path;
 
+use ringpost_base::config::read_file;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Creates the directory with mode 700, or removes group and other permissions if it already
@@ -79,10 +80,12 @@ pub(super) fn replace(directory: &Path, name: &str, content: &[u8]) -> io::Resul
     sync(directory)
 }
 
-/// Returns the content of a file written by [`replace`], or `None` if the checksum does not match.
-pub(super) fn verify_checksum(file: &[u8]) -> Option<&[u8]> {
+/// Returns the content of a file written by [`replace`], or `None` if the file is unreadable, is
+/// larger than `bytes_max`, or fails its checksum.
+pub(super) fn read(path: &Path, bytes_max: u64) -> Option<Vec<u8>> {
+    let file = read_file(path, bytes_max).ok()?;
     let (content, sum) = file.split_last_chunk()?;
-    (xxh3_64(content).to_le_bytes() == *sum).then_some(content)
+    (xxh3_64(content).to_le_bytes() == *sum).then(|| content.to_vec())
 }
 
 /// Deletes a file if it exists.

@@ -4,7 +4,6 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use ringpost_base::config::read_file;
 use ringpost_base::metrics::counters::Counters;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -43,8 +42,7 @@ impl KeyStore for KeyFiles {
         if !path.exists() {
             return None;
         }
-        let bytes = read_file(&path, BYTES_MAX).unwrap_or_default();
-        let content = data_dir::verify_checksum(&bytes).map(<[u8]>::to_vec);
+        let content = data_dir::read(&path, BYTES_MAX);
         if content.is_none() {
             self.counters.disk_errors.inc();
             tracing::error!(path = %path.display(), "the keys in the data directory are unreadable or damaged");

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use prost::Message as _;
-use ringpost_base::config::{Config, read_file};
+use ringpost_base::config::Config;
 use ringpost_cluster::map::{Coverage, DirectoryToken, TOKENS_MAX};
 use ringpost_cluster::ring::Partitions;
 use ringpost_protocol::wire::Wire as _;
@@ -153,8 +153,8 @@ impl MapFiles {
     pub fn read_identity(&self, found: Coverage) -> DirectoryIdentity {
         let read = || {
             let (path, recorded) = find_tokens(&self.directory)?;
-            let bytes = read_file(&path, TOKENS_BYTES_MAX).ok()?;
-            let file = proto::Tokens::decode(data_dir::verify_checksum(&bytes)?).ok()?;
+            let bytes = data_dir::read(&path, TOKENS_BYTES_MAX)?;
+            let file = proto::Tokens::decode(&bytes[..]).ok()?;
             let mut tokens: Vec<DirectoryToken> = at_most(TOKENS_MAX, file.tokens).ok()?;
             for token in &mut tokens {
                 // Cap each token by the file's name and by what this startup found.

@@ -343,10 +343,10 @@ fn member_changes_are_readable_until_they_expire() {
     assert!(matches!(
         changes(&node).unwrap()[..],
         [
-            MemberChangeKind::Added(_),
-            MemberChangeKind::Added(_),
+            MemberChangeKind::Added,
+            MemberChangeKind::Added,
             MemberChangeKind::Read(_),
-            MemberChangeKind::Removed(_)
+            MemberChangeKind::Removed
         ]
     ));
     node.wait(5);

@@ -5,16 +5,15 @@ use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::util::json::AsText;
 use ringpost_chat::{Data, Permissions, PrefsPatch};
+use serde::de::DeserializeOwned;
 use serde::{Serialize, Serializer};
 use utoipa::ToSchema;
 
 use super::fields::{Fields, Text};
 use super::objects::{CheckedJson, MessageObject, PositionFields, PrefsFields};
-use super::schemas;
 use crate::client::body::check_body;
 use crate::client::conversation::{
     Conversation, Conversations, MemberOptions, MemberPage, MemberUpdate, RoomCursor,
-    permissions_name,
 };
 use crate::client::request::{bad, checked_user};
 
@@ -46,11 +45,10 @@ pub struct MemberList<'a> {
 #[derive(Serialize, ToSchema)]
 struct MemberObject<'a> {
     user: &'a str,
-    #[schema(value_type = schemas::Permissions)]
     #[serde(rename = "rights")]
-    permissions: &'static str,
+    permissions: Permissions,
     read: PositionFields,
-    #[schema(value_type = schemas::Data)]
+    #[schema(value_type = Data)]
     data: CheckedJson<'a>,
 }
 
@@ -59,7 +57,7 @@ impl<'a> MemberList<'a> {
     pub fn new(room: &'a RoomName, page: &'a MemberPage) -> Self {
         let members = page.members.iter().map(|member| MemberObject {
             user: member.user.as_str(),
-            permissions: permissions_name(member.permissions),
+            permissions: member.permissions,
             read: member.read.into(),
             data: CheckedJson(member.data.as_str()),
         });
@@ -105,9 +103,8 @@ impl<'a> From<&'a Conversations> for RoomList<'a> {
 #[derive(Serialize, ToSchema)]
 struct UserRoom<'a> {
     room: &'a str,
-    #[schema(value_type = schemas::Permissions)]
     #[serde(rename = "rights")]
-    permissions: &'static str,
+    permissions: Permissions,
     /// The number of messages from other users after `read`, including any that are no longer
     /// stored. A streamed message counts at the position where it ended.
     unread: u64,
@@ -120,7 +117,7 @@ struct UserRoom<'a> {
     #[schema(ignore)]
     #[serde(skip_serializing_if = "Option::is_none")]
     start: Option<PositionFields>,
-    #[schema(value_type = schemas::Data)]
+    #[schema(value_type = Data)]
     data: CheckedJson<'a>,
     prefs: PrefsFields<'a>,
     /// When the user became a member, in milliseconds since the Unix epoch.
@@ -139,7 +136,7 @@ impl Serialize for RoomObject<'_> {
         let stream = StreamKey::Room(conversation.room.clone());
         let room = UserRoom {
             room: conversation.room.as_str(),
-            permissions: permissions_name(conversation.permissions),
+            permissions: conversation.permissions,
             unread: conversation.unread,
             mentions: conversation.mentions,
             data: CheckedJson(conversation.data.as_str()),
@@ -199,15 +196,23 @@ pub fn parse_prefs_patch(body: &[u8]) -> Result<PrefsPatch, Rejection> {
 
 /// Parses the `alerts` and `data` fields.
 pub(super) fn prefs_patch(fields: &Fields<'_>) -> Result<PrefsPatch, Rejection> {
-    let invalid = |_| bad(r#"`alerts` must be "all", "mentions" or "none""#);
-    let alerts = fields.get("alerts")?.map(|_| {
-        let name = serde_json::Value::from(fields.string("alerts")?);
-        serde_json::from_value(name).map_err(invalid)
-    });
     Ok(PrefsPatch {
-        alerts: alerts.transpose()?,
+        alerts: enum_field(fields, "alerts", r#""all", "mentions" or "none""#)?,
         data: data_field(fields)?.unwrap_or_default(),
     })
+}
+
+/// Parses an optional string field as an enum. `choices` lists the valid values for the error.
+fn enum_field<T: DeserializeOwned>(
+    fields: &Fields<'_>,
+    name: &str,
+    choices: &str,
+) -> Result<Option<T>, Rejection> {
+    if fields.get(name)?.is_none() {
+        return Ok(None);
+    }
+    serde_json::from_value(fields.string(name)?.into())
+        .map_err(|_| bad(format!("`{name}` must be {choices}")))
 }
 
 fn data_field(fields: &Fields<'_>) -> Result<Option<Data>, Rejection> {
@@ -240,18 +245,11 @@ fn object(body: &[u8]) -> Result<Fields<'_>, Rejection> {
 }
 
 fn options(fields: &Fields<'_>) -> Result<MemberOptions, Rejection> {
-    let mut options = MemberOptions::default();
-    if fields.get("rights")?.is_some() {
-        let name = fields.string("rights")?;
-        let permissions = [Permissions::ReadWrite, Permissions::Read]
-            .into_iter()
-            .find(|permissions| permissions_name(*permissions) == name)
-            .ok_or_else(|| bad("`rights` must be \"rw\" or \"r\""))?;
-        options.permissions = Some(permissions);
-    }
-    options.history = fields.flag("history")?;
-    options.data = data_field(fields)?;
-    Ok(options)
+    Ok(MemberOptions {
+        permissions: enum_field(fields, "rights", r#""rw" or "r""#)?,
+        history: fields.flag("history")?,
+        data: data_field(fields)?,
+    })
 }
 
 #[cfg(test)]

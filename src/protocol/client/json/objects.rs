@@ -10,7 +10,8 @@ use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::util::json::AsText;
 use ringpost_chat::{
-    Addition, Alerts, ChangeKind, EpochId, Mentions, MessageChange, MessageState, Position, Prefs,
+    Addition, Alerts, ChangeKind, Data, EpochId, Mentions, MessageChange, MessageState, Position,
+    Prefs, ReactionSummary,
 };
 use serde::{Deserialize, Serialize, Serializer};
 use utoipa::ToSchema;
@@ -238,7 +239,7 @@ pub struct MessageObject<'a> {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     silent: bool,
     /// The message's reactions, keyed by name. Omitted if there are none.
-    #[schema(value_type = Option<BTreeMap<String, schemas::Reaction>>)]
+    #[schema(value_type = Option<BTreeMap<String, ReactionSummary>>)]
     #[serde(skip_serializing_if = "Option::is_none")]
     reactions: Option<CheckedJson<'a>>,
     /// When the message was accepted, in milliseconds since the Unix epoch.
@@ -477,9 +478,8 @@ impl<'a> From<&'a Rejection> for ErrorFields<'a> {
 #[derive(Serialize, ToSchema)]
 #[schema(as = Prefs)]
 pub struct PrefsFields<'a> {
-    #[schema(value_type = schemas::Alerts)]
     alerts: Alerts,
-    #[schema(value_type = schemas::Data)]
+    #[schema(value_type = Data)]
     data: CheckedJson<'a>,
 }
 

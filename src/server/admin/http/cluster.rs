@@ -90,15 +90,7 @@ struct ClusterConflict {
     /// the two sides continued the same cluster independently. `forced_out`: the cluster has
     /// continued without the peer's data directory, or without this node's.
     #[schema(inline)]
-    reason: ConflictReason,
-}
-
-#[derive(Serialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-enum ConflictReason {
-    OtherCluster,
-    Diverged,
-    ForcedOut,
+    reason: ConflictKind,
 }
 
 impl From<&Conflict> for ClusterConflict {
@@ -107,11 +99,7 @@ impl From<&Conflict> for ClusterConflict {
             node: conflict.node.to_string(),
             address: conflict.address.clone(),
             cluster_id: format!("{:016x}", conflict.cluster),
-            reason: match conflict.kind {
-                ConflictKind::OtherCluster => ConflictReason::OtherCluster,
-                ConflictKind::Diverged => ConflictReason::Diverged,
-                ConflictKind::ForcedOut => ConflictReason::ForcedOut,
-            },
+            reason: conflict.kind,
         }
     }
 }

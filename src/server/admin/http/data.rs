@@ -1,14 +1,13 @@
 //! Endpoints for room data and member preferences.
 
 use axum::extract::{Request, State};
+use ringpost_chat::{Data, PrefsPatch};
 use ringpost_protocol::client::json::conversations::{parse_data, parse_prefs_patch};
 use ringpost_protocol::client::json::objects::{CheckedJson, PrefsFields};
-use ringpost_protocol::client::json::schemas::Data;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::extract::{AdminState, IdempotencyHeader, RoomPath, UserPath};
-use super::schemas;
 use crate::admin::request::check_content_type;
 use crate::admin::response::{HandlerResult, json};
 
@@ -117,7 +116,7 @@ struct MemberPrefs<'a> {
     path = "/v1/rooms/{room}/members/{user}/prefs",
     operation_id = "patchPrefs",
     params(RoomPath, UserPath, IdempotencyHeader),
-    request_body = schemas::PrefsPatch,
+    request_body = PrefsPatch,
     responses(
         (status = 200, body = MemberPrefs,
             description = "The member's complete preferences after the update."),

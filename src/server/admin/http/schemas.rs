@@ -1,14 +1,14 @@
 //! OpenAPI schemas for bodies that have no Rust type of their own.
 //!
-//! A message is parsed field by field by the client protocol's parser, which never decodes its body
-//! and reports errors in a fixed order. `PrefsPatch` describes a type in `ringpost-chat`, which
-//! does not depend on utoipa. The rest are unions of other schemas.
+//! `Message` and its parts describe the input of the client protocol's hand-written parser, which
+//! is on the hot path: it never decodes a message's body, and it reports errors in a fixed order.
+//! The other types are unions of schemas, or binary content.
 
 #![expect(dead_code, reason = "only the schemas of these types are used")]
 
 use ringpost_protocol::api::reply::ErrorBody;
 use ringpost_protocol::client::json::receipts::{AnyReceipt, FailedReceipt, SuccessReceipt};
-use ringpost_protocol::client::json::schemas::{Alerts, Data, Name};
+use ringpost_protocol::client::json::schemas::Name;
 use serde_json::Value;
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{ObjectBuilder, Type};
@@ -153,18 +153,6 @@ pub(super) enum Receipts {
 pub(super) enum SendFailure {
     OfMessage(FailedReceipt<'static>),
     OfRequest(ErrorBody<'static>),
-}
-
-/// An update to a member's preferences.
-#[derive(ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct PrefsPatch {
-    /// Which unread messages count toward the user's total and trigger `unread` events. Unchanged
-    /// if omitted.
-    alerts: Option<Alerts>,
-    /// Private data for the member, limited to 1 KiB in total. Each key replaces the existing
-    /// value, and `null` removes the key.
-    data: Option<Data>,
 }
 
 #[derive(ToSchema)]

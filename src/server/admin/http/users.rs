@@ -10,7 +10,7 @@ use ringpost_protocol::api::query::Flag;
 use ringpost_protocol::api::user::{UserReport, UserSession};
 use ringpost_protocol::client::conversation::RoomsQuery;
 use ringpost_protocol::client::json::conversations::RoomList;
-use ringpost_protocol::inspect::{Activity, SessionDetails};
+use ringpost_protocol::inspect::{Activity, ClientDetails, SessionDetails};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use utoipa::{IntoParams, ToSchema};
@@ -78,25 +78,7 @@ struct Session<'a> {
     since: u64,
     #[serde(flatten)]
     #[schema(inline)]
-    client: Option<Client<'a>>,
-}
-
-/// Session details that only the session's own node can supply.
-#[derive(Serialize, ToSchema)]
-struct Client<'a> {
-    /// The client's IP address and port.
-    address: &'a str,
-    /// The client's `User-Agent` header.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    user_agent: Option<&'a str>,
-    /// The protocol that the client uses.
-    protocol: &'a str,
-    /// Up to 100 of the rooms that the session has joined.
-    rooms: &'a [String],
-    /// The total number of rooms that the session has joined.
-    room_count: usize,
-    /// The size of the replies and stored messages waiting to be written to the client.
-    queued_bytes: usize,
+    client: Option<&'a ClientDetails>,
 }
 
 /// The state of a user's inbox.
@@ -154,14 +136,7 @@ impl<'a> Session<'a> {
             node,
             id,
             since: details.map_or(session.since_ms, |details| details.since),
-            client: details.map(|details| Client {
-                address: &details.address,
-                user_agent: details.user_agent.as_deref(),
-                protocol: &details.protocol,
-                rooms: &details.rooms,
-                room_count: details.room_count,
-                queued_bytes: details.queued_bytes,
-            }),
+            client: details.map(|details| &details.client),
         }
     }
 }
