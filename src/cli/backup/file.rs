@@ -41,11 +41,11 @@ pub enum FileError {
 pub struct Totals {
     pub blocks: u64,
     pub messages: u64,
-    /// Keyed entries of all kinds, including tombstones and memberships.
+    /// Rows of all kinds, including tombstones and memberships.
     pub keyed: u64,
-    /// Keyed entries that are tombstones.
+    /// Rows that are tombstones.
     pub tombstones: u64,
-    /// Keyed entries that are memberships.
+    /// Rows that are memberships.
     pub members: u64,
     /// File size in bytes.
     pub bytes: u64,

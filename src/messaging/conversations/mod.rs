@@ -14,9 +14,9 @@
 //!
 //! # The room index
 //!
-//! A user's inbox has a keyed entry for each of the user's rooms. This index is only a *hint*: it
-//! may be out of date, so we use it to find which owners to query, but never to grant permissions.
-//! The room's own member list is authoritative.
+//! A user's inbox has a row for each of the user's rooms. This index is only a *hint*: it may be
+//! out of date, so we use it to find which owners to query, but never to grant permissions. The
+//! room's own member list is authoritative.
 //!
 //! The room and the index are usually in different partitions, so they cannot be written
 //! atomically. Instead, each membership change has a *version* that orders it, and proceeds as
@@ -145,8 +145,8 @@ pub enum Effect<C> {
         then: Pending,
     },
     /// Run this step of a workflow, and pass the round that it returns to
-    /// [`Conversations::start_round`]. A step may sort thousands of rooms, so it runs as an effect to
-    /// avoid blocking other workflows.
+    /// [`Conversations::start_round`]. A step may sort thousands of rooms, so it runs as an effect
+    /// to avoid blocking other workflows.
     Advance(Workflow),
     /// These changes to one room have reached the indexes. Clear their pending flag in the room,
     /// then call [`Conversations::clear_in_flight`].
@@ -271,13 +271,13 @@ impl<C> Conversations<C> {
                     );
                     self.end_rounds(ctx, ended);
                 }
-                // The commands were never sent. Report `Busy`, because `Unreachable` would mean that
-                // their partitions are unavailable, which only an owner can know.
+                // The commands were never sent. Report `Busy`, because `Unreachable` would mean
+                // that their partitions are unavailable, which only an owner can know.
                 Err(Outcome::Unreachable | Outcome::Busy) => {
                     self.fail_commands(ctx, round, indexes, Outcome::Busy)
                 }
-                // The commands may still be in transit. Delay the retry until the owner would reject
-                // them as late, so that they cannot run after it.
+                // The commands may still be in transit. Delay the retry until the owner would
+                // reject them as late, so that they cannot run after it.
                 _ => {
                     self.rounds.pause(round, valid_until.unwrap_or_default());
                     self.fail_commands(ctx, round, indexes, Outcome::Unknown);
@@ -298,8 +298,8 @@ impl<C> Conversations<C> {
         }
     }
 
-    /// Retries the commands that are due, times out overdue rounds and batches, and starts a walk if
-    /// one is needed.
+    /// Retries the commands that are due, times out overdue rounds and batches, and starts a walk
+    /// if one is needed.
     pub fn tick(&mut self, ctx: &Context<'_>) {
         let (attempts, expired) = self.rounds.tick(ctx.now);
         for attempt in attempts {

@@ -19,15 +19,15 @@ use super::listeners::MemberDelta;
 use crate::client::presence::{ClientChanges, Profile};
 use crate::client::{RequestId, Shared, TransientMessages};
 
-/// Maximum number of steps between nodes for one envelope. Two are enough while all views agree.
+/// Maximum number of node-to-node hops for an envelope. Two are enough while all views agree.
 pub const HOPS_MAX: u8 = 4;
-/// A change must not begin so long after it was last known to be wanted, because its caller may
-/// have given up. It is the shortest standstill, and the time for which a change is valid on its
-/// way to the owner. Callers time out after seconds, and a busy machine delays a timer for much
-/// less.
+/// A write must not start this long after it was last known to be wanted, because its caller may
+/// have given up. This is both the shortest stall that counts as a process pause, and how long a
+/// write stays valid in transit to the owner. Callers time out after several seconds, while a busy
+/// machine delays a timer by far less.
 pub const DELAY_MAX: Duration = Duration::from_secs(2);
 
-/// A node in one generation, from a start to its end. State from earlier generations is gone.
+/// One run of a node, from start to exit. State from earlier generations no longer exists.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerId {
     pub node: NodeId,
@@ -43,39 +43,39 @@ impl From<&Member> for PeerId {
     }
 }
 
-/// Transient messages, or a notice, on their way to a stream's sessions.
+/// Transient messages or a notice, addressed to a stream's sessions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Envelope {
     pub to: StreamKey,
     pub payload: Contents,
-    /// The sender's session, if it does not want its own message.
+    /// The sender's session, if it opted out of receiving its own message.
     pub except: Option<SessionId>,
-    /// Number of steps between nodes so far, at most [`HOPS_MAX`].
+    /// The number of node-to-node hops so far, at most [`HOPS_MAX`].
     pub hops: u8,
-    /// True if the owner has sent this to a node where the user is a guest, which does not forward
-    /// it.
+    /// Whether the owner sent this to a node where the user has a guest session. That node does not
+    /// forward it.
     pub to_guests: bool,
-    /// True if the receiving node may not know yet that a member was removed. Then no membership
-    /// brings these messages.
+    /// Whether the receiver may not know yet that a member was removed. If so, it must not deliver
+    /// these messages on the basis of membership.
     pub skips_members: bool,
-    /// What the right to send the messages depends on.
+    /// The condition on which the permission to send depends.
     pub condition: SendCondition,
     pub trace: Option<Box<Traced>>,
 }
 
-/// What an [`Envelope`] carries.
+/// The payload of an [`Envelope`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Contents {
-    /// At least one message. Their recipient is that of the envelope.
+    /// At least one message, addressed to the envelope's recipient.
     Messages(Shared<TransientMessages>),
-    /// The notice that `user` has acknowledged the message `id` of the envelope's recipient.
+    /// A notice that `user` has acknowledged message `id`, which the envelope's recipient sent.
     Delivered { id: RequestId, user: UserId },
-    /// The notice that sessions of the envelope's recipient, a user, have begun or ended.
+    /// A notice that sessions of the envelope's recipient, a user, have started or ended.
     Clients(Shared<ClientChanges>),
 }
 
 impl Envelope {
-    /// Creates an envelope at the start of its way, for all sessions of a stream.
+    /// Creates an envelope for all of a stream's sessions, with a hop count of 0.
     pub fn new(to: StreamKey, payload: Contents) -> Self {
         Self {
             to,
@@ -89,7 +89,7 @@ impl Envelope {
         }
     }
 
-    /// Returns the number of messages. A notice has 0.
+    /// Returns the number of messages, or 0 for a notice.
     pub fn messages(&self) -> u64 {
         match &self.payload {
             Contents::Messages(messages) => messages.count(),
@@ -97,7 +97,7 @@ impl Envelope {
         }
     }
 
-    /// Returns the size of the messages' bodies, in bytes. A notice has 0.
+    /// Returns the total size of the message bodies in bytes, or 0 for a notice.
     pub fn body_bytes(&self) -> usize {
         match &self.payload {
             Contents::Messages(messages) => messages.body_bytes(),
@@ -105,7 +105,7 @@ impl Envelope {
         }
     }
 
-    /// Returns what the payload counts against the bounds of queues, in bytes.
+    /// Returns the number of bytes that the payload counts toward queue limits.
     pub fn size(&self) -> usize {
         match &self.payload {
             Contents::Messages(messages) => messages.size(),
@@ -115,79 +115,77 @@ impl Envelope {
     }
 }
 
-/// A message that belongs to a trace, for the log.
+/// The trace context of a message, for logging.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Traced {
     pub context: TraceContext,
-    /// The sender's id for the message, 1 to 64 bytes.
+    /// The message ID chosen by the sender, 1 to 64 bytes.
     pub id: Box<str>,
 }
 
-/// Messages of one sender for a stream, on their way to the owner. The owner accepts them only in
-/// this order.
+/// Asks a stream's owner to store one sender's messages, strictly in the given order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Append {
     pub to: StreamKey,
     /// At least one message.
     pub messages: Vec<Message>,
-    /// The sender's message before these, if it had no outcome yet.
+    /// The sender's preceding message, if it has no outcome yet.
     pub previous: Option<MessageKey>,
-    /// If the first message is an append: the parts of its text that have failed before it. The
-    /// owner must have them all.
+    /// If the first message appends to an open message: the earlier appends that failed. The owner
+    /// must have all of them.
     pub failed: Vec<MessageKey>,
-    /// What the right to send each of the messages depends on.
+    /// The condition on which the permission to send depends. It applies to every message.
     pub condition: SendCondition,
-    /// Trace of the first message.
+    /// The trace context of the first message.
     pub trace: Option<Box<TraceContext>>,
 }
 
-/// A reader that registers at the owner of its stream: a session for an inbox, or a node for its
-/// listeners of a room.
+/// Registers a reader with a stream's owner. An inbox's reader is a session. A room's reader is a
+/// node, on behalf of its listeners.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Registration {
     pub key: StreamKey,
     pub session: SessionId,
-    /// Grows with each registration of the reader. Deliveries name it.
+    /// Increases with each of the reader's registrations. Deliveries echo it.
     pub nonce: u64,
-    /// Start of the session in milliseconds since the Unix epoch.
+    /// When the session started, in milliseconds since the Unix epoch.
     pub since_ms: u64,
-    /// Place after which the reader continues. `None` if it only wants transient messages.
+    /// Where the reader resumes. `None` if it wants only transient messages.
     pub resume: Option<Resume>,
-    /// True if no owner has confirmed the reader yet, with a position if it wants one. The limit of
-    /// sessions applies to it.
+    /// True until an owner has confirmed the reader, with a position if it wants one. The session
+    /// limit applies to new readers.
     pub new: bool,
-    /// True once any owner has taken the reader. One that is still `new` was taken while its stream
-    /// was unavailable, and its user is online.
+    /// Whether any owner has admitted the reader. If it is still `new`, it was admitted while its
+    /// stream was unavailable, and its user is online.
     pub is_admitted: bool,
-    /// Time in milliseconds for which the limit of sessions ignores the session, because it was
-    /// told to move. 0 if it counts.
+    /// How long the session limit ignores this session because it has been redirected, or 0.
     pub leaving_ms: u64,
 }
 
-/// Committed messages on their way from the owner to a registered reader.
+/// Carries committed messages from the owner to a registered reader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Delivery {
     pub key: StreamKey,
     pub session: SessionId,
     pub nonce: u64,
-    /// Position of the reader before these messages, as the owner knows it.
+    /// The reader's position before these messages, as known to the owner.
     pub after: Position,
     /// The position after the last message.
     pub position: Position,
-    /// The messages, in order, with their offsets. None if the reader has missed the last ones.
+    /// The messages in order, with their offsets. Empty if the reader has missed the last ones.
     pub messages: Vec<(Offset, Message)>,
-    /// `None` unless the stream is a room that has members, or has just had some.
+    /// `None` unless the stream is a room that has members, or had some until just now.
     pub members: Option<Box<MemberDelta>>,
 }
 
-/// How much a report about a node's sessions in a room has.
+/// Which of a node's sessions in a room a report covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReportScope {
-    /// Some sessions. The others are as reported before.
+    /// Some sessions. The others are unchanged since earlier reports.
     Changes,
-    /// All sessions that are in the room.
+    /// All sessions in the room.
     Full,
-    /// None, because the receiver is no longer a holder of the room.
+    /// No sessions, because the receiver no longer tracks the room's presence.
     Released,
 }
 
@@ -195,7 +193,7 @@ pub enum ReportScope {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberReport {
     pub user: UserId,
-    /// The presence state of the user, over all of its sessions on the node.
+    /// The user's state, aggregated over all of the user's sessions on the node.
     pub state: PresenceState,
     pub client: ClientReport,
 }
@@ -207,67 +205,67 @@ impl MemberReport {
     }
 }
 
-/// The part of a [`MemberReport`] that is about the session alone.
+/// The session-specific part of a [`MemberReport`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientReport {
     pub session: SessionId,
     pub state: PresenceState,
-    /// `None` if it is as in an earlier report.
+    /// `None` if unchanged since an earlier report.
     pub profile: Option<Profile>,
-    /// The profile lacks its infos, which a later report has.
+    /// Whether the profile omits its info fields, which follow in a later report.
     pub infos_follow: bool,
 }
 
-/// Where a user or a session stands in a room. `Joined` becomes `Present` once an owner has taken
+/// The status of a user or session in a room. `Joined` becomes `Present` once an owner has accepted
 /// the report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum PresenceState {
     #[default]
     Joined,
     Present,
-    /// The connection has ended; the user may come back.
+    /// The connection has closed, but the user may return.
     Disconnected,
     Left,
 }
 
-/// What one node asks of another over a link.
+/// A request from one node to another over a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
     Envelope(Envelope),
     Append(Append),
-    /// Carries a message about a partition. Gets no reply.
+    /// A replication message for a partition. No reply.
     Replica(PartitionId, Box<ReplicaMessage>),
     Register(Registration),
-    /// Removes a reader that has ended. Gets no reply.
+    /// Removes a reader that has closed. No reply.
     Unregister(StreamKey, SessionId),
     Deliver(Delivery),
-    /// Marks the inbox of a user whom the receiver owns as read up to a position. Gets no reply.
+    /// Acknowledges a user's inbox up to a position. Sent to the owner. No reply.
     Ack(UserId, Position),
-    /// Reports sessions of the sender in a room whose members the receiver keeps.
+    /// Reports the sender's sessions in a room to a node that tracks the room's presence.
     Members {
         room: RoomName,
         extent: ReportScope,
         members: Vec<MemberReport>,
     },
-    /// Reports changes in a room to a node with followers of it. Gets no reply.
+    /// Reports client changes in a room to a node whose sessions follow them. No reply.
     Clients(Shared<ClientChanges>),
-    /// Reports a changed presence to a node that watches it or has members of the room. Gets no
-    /// reply.
+    /// Reports a presence change to a node that is watching the stream or has sessions in the room.
+    /// No reply.
     Presence {
         key: StreamKey,
-        /// Number of users in the room. For a user 1 if online, else 0.
+        /// For a room, the number of users in it. For a user, 1 if online and 0 otherwise.
         count: u64,
-        /// The user who has joined the room (`true`) or left it, if known. The receiver also tells
-        /// its members.
+        /// The user who joined (`true`) or left the room, if known. The receiver also forwards this
+        /// to its sessions in the room.
         who: Option<(UserId, bool)>,
     },
-    /// Delivers a message to all sessions of the receiver. Gets no reply.
+    /// Delivers messages to every session on the receiver. No reply.
     Broadcast(Shared<TransientMessages>),
-    /// Adds marks to the receiver's index; see [`ringpost_chat::SenderTombstones`]. Gets no reply.
+    /// Adds tombstones to the receiver's [index](ringpost_chat::SenderTombstones). No reply.
     SenderTombstones(Vec<SenderTombstone>),
-    /// Asks the owner of a partition for the next part of a backup.
+    /// Asks a partition's owner for the next part of a backup.
     Save(Cursor),
-    /// Asks the owner of a partition to restore parts of its streams.
+    /// Asks a partition's owner to restore parts of its streams.
     Restore(PartitionId, Vec<SavedStream>),
     /// A typed RPC. Every request that is not on a hot or bulk path is one.
     Call(Call),
@@ -289,7 +287,7 @@ impl Request {
         matches!(self, Self::Append(_) | Self::Call(_))
     }
 
-    /// Returns true for a client's message on its way to the owner. Only these requests count in
+    /// Returns whether this carries client messages to their owner. Only such requests count toward
     /// the window.
     pub fn is_message(&self) -> bool {
         match self {
@@ -299,8 +297,8 @@ impl Request {
         }
     }
 
-    /// Returns the number of messages that the request forwards for their senders, and the size of
-    /// their bodies in bytes.
+    /// Returns the number of messages that the request forwards on behalf of their senders, and the
+    /// total size of their bodies in bytes.
     pub fn forwarded(&self) -> Option<(u64, usize)> {
         match self {
             Self::Envelope(envelope) => Some((envelope.messages(), envelope.body_bytes())),
@@ -313,8 +311,8 @@ impl Request {
         }
     }
 
-    /// Returns the partition that a request is about, unless it is about several or about the
-    /// receiver itself.
+    /// Returns the partition that the request is about, or `None` if it is about several partitions
+    /// or about the receiver itself.
     pub fn partition(&self, view: &View) -> Option<PartitionId> {
         let name = match self {
             Self::Replica(partition, _) | Self::Restore(partition, _) => return Some(*partition),
@@ -333,8 +331,8 @@ impl Request {
         Some(view.partition(name))
     }
 
-    /// Estimates the bytes that the request takes in a queue and in a batch. This is only cheap for
-    /// a call whose payload is already [encoded](Payload::encode).
+    /// Returns the approximate size in a queue or batch, in bytes. For a call, this is cheap only
+    /// if the payload is already [encoded](Payload::encode).
     pub fn size(&self) -> usize {
         const FIXED: usize = 64;
         const NAME: usize = 32;
@@ -375,27 +373,27 @@ impl Request {
 pub enum ReplyBody {
     #[default]
     None,
-    /// Answers [`Request::Append`], with the number of copies of the accepted messages and the
-    /// outcome of each message.
+    /// The reply to [`Request::Append`]: the number of replicas that hold the accepted messages,
+    /// and each message's outcome.
     Appended {
         copies: u8,
         outcomes: Vec<Outcome>,
-        /// For messages of backends, one for each outcome. Else none.
+        /// One per outcome if the messages are from a backend, and empty otherwise.
         positions: Vec<Position>,
     },
     Registered {
         position: Position,
         /// See [`ringpost_chat::Resumed::recovered`].
         recovered: Option<bool>,
-        /// For an inbox: the user's index has rooms. For a room: members may have changed unseen by
-        /// the reader.
+        /// For an inbox: the user's index is not empty. For a room: the members may have changed
+        /// without the reader seeing it.
         checks_members: bool,
     },
     /// The [`Rpc::Reply`] to a [`Request::Call`].
     Call(Payload),
-    /// Answers [`Request::Save`].
+    /// The reply to [`Request::Save`].
     Saved(Box<Part>),
-    /// Answers [`Request::Restore`].
+    /// The reply to [`Request::Restore`].
     Restored(Skipped),
 }
 
@@ -416,10 +414,10 @@ impl ReplyBody {
     }
 }
 
-/// The reply to a request that has a number.
+/// The reply to a request that has a sequence number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reply {
-    /// The request's number within its stream.
+    /// The request's sequence number within its connection.
     pub seq: u64,
     pub outcome: Outcome,
     pub body: ReplyBody,

@@ -11,34 +11,33 @@ use std::time::Duration;
 use super::PeerId;
 use crate::api::sessions::{SessionAction, SessionCommand};
 
-/// Bytes of the commands that are kept. Above it the oldest unsubscribes are dropped, and only
-/// without any the oldest others.
+/// Maximum total size of the buffered commands. When it is exceeded, the oldest unsubscribes are
+/// evicted first, and then the oldest other commands.
 const BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Approximate memory of a command without its texts and lists, in bytes.
+/// Approximate size of a command in memory, excluding its strings and lists.
 const COMMAND_BYTES: usize = 256;
-/// Number of unsubscribes that are recognised; the oldest are forgotten. Several times as many as
-/// another member can keep.
+/// Maximum number of unsubscribe nonces to remember, after which the oldest are evicted. This is
+/// several times as many unsubscribes as another member can buffer.
 const NONCES_MAX: usize = 4 * BYTES_MAX / COMMAND_BYTES;
-/// Longest time that a member may miss commands before it counts as down.
+/// Maximum time for which a member can miss commands before it is marked as down.
 const DETECTION_DELAY_MAX: Duration = Duration::from_secs(60);
 const DOWN_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The commands that down members have missed. All times have the same, arbitrary start.
+/// The commands that members have missed while down. All times share one arbitrary origin.
 #[derive(Debug, Default)]
 pub struct ReplayBuffer {
-    /// The commands that close sessions, the oldest first.
+    /// Commands that close sessions, oldest first.
     closes: VecDeque<BufferedCommand>,
-    /// The commands that remove sessions from rooms, the oldest first. Many backends give them as a
-    /// matter of routine.
+    /// Commands that remove sessions from rooms, oldest first. Many backends issue these routinely.
     unsubscribes: VecDeque<BufferedCommand>,
-    /// The size of both queues.
+    /// The combined size of both queues.
     bytes: usize,
-    /// The nonces of the unsubscribes that this node has carried out. They outlast the commands,
-    /// because this node may be the one that is down, and get them again after hours.
+    /// The nonces of the unsubscribes that this node has executed. They outlive the commands,
+    /// because this node may be the one that is down, and receive a replay hours later.
     nonces: BTreeSet<u64>,
-    /// The same, the oldest first.
+    /// The same nonces, oldest first.
     nonces_by_age: VecDeque<u64>,
-    /// The down members, and since when each may have missed commands.
+    /// The members that are down, and the time from which each may have missed commands.
     down: BTreeMap<PeerId, Duration>,
 }
 
@@ -64,8 +63,8 @@ impl BufferedCommand {
 }
 
 impl ReplayBuffer {
-    /// Keeps a command, which must mean the same if it is repeated hours later. Returns the number
-    /// of commands that were dropped to make space.
+    /// Buffers a command, which must have the same meaning if it is replayed hours later. Returns
+    /// the number of commands evicted to make room.
     pub fn push(&mut self, now: Duration, command: SessionCommand) -> u64 {
         let buffered = BufferedCommand { at: now, command };
         self.bytes += buffered.size();
@@ -97,7 +96,7 @@ impl ReplayBuffer {
         evicted
     }
 
-    /// Remembers the nonce of an unsubscribe. Returns whether it is new.
+    /// Records the nonce of an unsubscribe. Returns whether it is new.
     pub fn note_nonce(&mut self, nonce: u64) -> bool {
         if !self.nonces.insert(nonce) {
             return false;
@@ -111,18 +110,18 @@ impl ReplayBuffer {
         true
     }
 
-    /// Notes that a member counts as down. It may have missed the commands of the last
-    /// [`DETECTION_DELAY_MAX`], too.
+    /// Marks a member as down. It may also have missed commands during the preceding
+    /// [`DETECTION_DELAY_MAX`].
     pub fn mark_down(&mut self, now: Duration, member: PeerId) {
         let since = now.saturating_sub(DETECTION_DELAY_MAX);
-        // An earlier process of the same node does not come back.
+        // Earlier processes of the same node never return.
         self.down
             .retain(|known, _| known.node != member.node || *known == member);
         self.down.entry(member).or_insert(since);
     }
 
-    /// Returns the commands that a member has missed: those that close sessions, and then the
-    /// others, each the oldest first. None if it was not down.
+    /// Returns the commands that a member has missed: first those that close sessions, then the
+    /// rest, each oldest first. Empty if the member was not down.
     pub fn missed_by(&self, member: &PeerId) -> Vec<SessionCommand> {
         let since = self.down.get(member);
         let all = self.closes.iter().chain(&self.unsubscribes);
@@ -130,7 +129,7 @@ impl ReplayBuffer {
         missed.map(|buffered| buffered.command.clone()).collect()
     }
 
-    /// Forgets that a member was down, because it has got its commands.
+    /// Records that a member has received the commands that it missed.
     pub fn caught_up(&mut self, member: &PeerId) {
         self.down.remove(member);
     }

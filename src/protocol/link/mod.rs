@@ -91,27 +91,27 @@ struct Sent<T> {
     is_message: bool,
 }
 
-/// Requests for one peer. `T` is the context that the caller needs to handle an answer.
+/// The requests for one peer. `T` is the context that the caller needs to handle a reply.
 #[derive(Debug)]
 pub struct Link<T> {
     window: usize,
-    /// Maximum size of the requests that wait in each queue, in bytes.
+    /// Maximum total size of the requests in each queue.
     queue_bytes_max: usize,
     connected: bool,
     messages: Queue<T>,
     others: Queue<T>,
-    /// `sent[i]` is the request number `first_seq + i`, or `None` once it is answered.
+    /// `sent[i]` is request number `first_seq + i`, or `None` once it has completed.
     sent: VecDeque<Option<Sent<T>>>,
     first_seq: u64,
-    /// Number of messages that are sent and not answered.
+    /// The number of messages that have been sent and are awaiting a reply.
     pub in_flight: usize,
-    /// True if the peer is no longer a member. The link then refuses all requests.
+    /// Set once the peer is no longer a member. The link then rejects all requests.
     retired: bool,
 }
 
 impl<T> Link<T> {
-    /// Creates a link without a connection. At most `window` messages are in flight at a time, and
-    /// each queue holds `queue_bytes_max` bytes.
+    /// Creates a disconnected link. At most `window` messages are in flight at a time, and each
+    /// queue holds up to `queue_bytes_max` bytes.
     pub fn new(window: usize, queue_bytes_max: usize) -> Self {
         let queue = || Queue {
             waiting: VecDeque::new(),
@@ -135,27 +135,28 @@ impl<T> Link<T> {
         self.connected
     }
 
-    /// Returns whether there is a connection, and space for requests that no client waits for.
+    /// Returns whether the link is connected and has room for background requests.
     pub fn has_capacity(&self) -> bool {
         self.connected && self.others.bytes < self.queue_bytes_max / 2
     }
 
-    /// Returns the number of requests that are not sent yet.
+    /// Returns the number of requests that have not been sent yet.
     pub fn waiting(&self) -> usize {
         self.messages.waiting.len() + self.others.waiting.len()
     }
 
-    /// Returns whether a message waits only because too many others are in flight.
+    /// Returns whether a message is blocked only because the window is full.
     pub fn waits_for_window(&self) -> bool {
         let is_full = self.connected && self.in_flight >= self.window;
         is_full && !self.messages.waiting.is_empty()
     }
 
-    /// Queues a request. Without a context it gets no reply. An empty queue takes a request of any
-    /// size. Returns the context as an error if the queue is full, or after [`Self::take_unsent`].
+    /// Queues a request. A request without a context gets no reply. Returns the context as an error
+    /// if the queue is full, or after [`Self::take_unsent`]. An empty queue accepts any size.
     ///
-    /// Replication is never refused for its size, because it must not have gaps while a connection
-    /// lasts. It is bounded because an owner sends nothing to a replica that does not acknowledge.
+    /// Replication messages are exempt from the size limit, because they must have no gaps within a
+    /// connection. They are bounded because an owner stops sending to a replica that does not
+    /// acknowledge.
     pub fn push(
         &mut self,
         mut request: Request,
@@ -187,9 +188,9 @@ impl<T> Link<T> {
         Ok(())
     }
 
-    /// Starts to use a new connection, with request numbers from 1. Drops waiting requests that are
-    /// made anew on each connection: registrations of readers, members of rooms, replication, and
-    /// marks. Returns their contexts.
+    /// Starts using a new connection, whose sequence numbers start at 1. Drops the queued requests
+    /// that are regenerated for each connection, and returns their contexts: routing reports,
+    /// reader registrations, room presence reports, replication messages and sender tombstones.
     pub fn connected(&mut self) -> Vec<T> {
         assert!(self.sent.is_empty(), "a link has one connection at a time");
         self.connected = true;
@@ -207,8 +208,8 @@ impl<T> Link<T> {
         })
     }
 
-    /// Takes the requests that may be sent now. Each comes with its number, or with 0 if it wants
-    /// no reply.
+    /// Takes the requests that can be sent now, each with its sequence number, or with 0 if it
+    /// expects no reply.
     pub fn take_batch(&mut self, requests_max: usize, bytes_max: usize) -> Vec<(u64, Request)> {
         let mut batch = Vec::new();
         let mut bytes = 0;
@@ -237,8 +238,8 @@ impl<T> Link<T> {
         batch
     }
 
-    /// Returns the context of the request with this number, or `None` if it is unknown or already
-    /// answered.
+    /// Completes the request with this sequence number and returns its context. Returns `None` if
+    /// the request is unknown or has already completed.
     pub fn reply(&mut self, seq: u64) -> Option<T> {
         let index = usize::try_from(seq.checked_sub(self.first_seq)?).ok()?;
         let sent = self.sent.get_mut(index)?.take()?;
@@ -276,16 +277,16 @@ impl<T> Link<T> {
         expired
     }
 
-    /// Handles a broken connection. Returns the contexts of unanswered requests, whose outcome is
-    /// unknown.
+    /// Handles a broken connection. Returns the contexts of the requests that were awaiting a
+    /// reply, whose outcome is unknown.
     pub fn disconnected(&mut self) -> Vec<T> {
         self.connected = false;
         self.in_flight = 0;
         self.sent.drain(..).flatten().map(|s| s.context).collect()
     }
 
-    /// Returns all requests that were never sent, in order, because the peer is no longer a member.
-    /// From now on the link refuses requests: a caller with an old view would wait forever.
+    /// Returns all unsent requests, in order, once the peer is no longer a member. The link then
+    /// rejects new requests, because a caller with a stale view would otherwise wait forever.
     pub fn take_unsent(&mut self) -> Vec<(Request, Option<T>)> {
         self.retired = true;
         let unsent = std::iter::from_fn(|| self.others.pop().or_else(|| self.messages.pop()));
@@ -309,7 +310,7 @@ mod tests {
 
     fn message() -> Request {
         let user = UserId::new("u").unwrap();
-        // The smallest envelope: it counts in the window like any other.
+        // The smallest possible envelope. It counts toward the window like any other.
         let payload = Contents::Delivered {
             id: "m".into(),
             user: user.clone(),

@@ -69,7 +69,7 @@ impl Wire for SavedStream {
             keyed: Vec::from_proto(proto.keyed)?,
         };
         let mut acks = saved.messages.iter().map(|message| message.is_acked);
-        // Acknowledgements are cumulative, so all acknowledged messages come before the others.
+        // Acknowledgments are cumulative, so acknowledged messages precede all others.
         let is_in_order = acks.clone().is_sorted_by(|one, next| one >= next);
         ensure(is_in_order, "order of acknowledged messages")?;
         let is_allowed = !saved.stream.is_room() || !acks.any(|is_acked| is_acked);
@@ -169,8 +169,8 @@ impl Wire for BackupPage {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        // Only the last page has 100 percent. This check keeps an empty or cut answer from passing
-        // for the end of a backup.
+        // Only the last page reports 100 percent. This prevents an empty or truncated response from
+        // being mistaken for the end of a backup.
         ensure(
             proto.next.is_empty() == (proto.percent == 100),
             "end of a backup",
@@ -251,7 +251,7 @@ impl Wire for Skipped {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        // A block has far fewer than 2^32 messages. With this bound, the sums of these numbers
+        // A block has far fewer than 2^32 messages. The bound ensures that sums of these counts
         // cannot overflow.
         let count = |field: u64| number::<u32>(field).map(u64::from);
         Ok(Self {

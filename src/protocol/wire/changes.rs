@@ -72,8 +72,7 @@ impl Wire for ChangeKind {
     }
 }
 
-/// Converts the description of a change. Its author and target are slices of `text`, and are not
-/// copied.
+/// Converts a change's metadata. The author and target are zero-copy slices of `text`.
 pub(super) fn write_change(change: MessageChange<'_>, text: &Bytes) -> proto::MessageChange {
     proto::MessageChange {
         kind: change.kind.into_proto(),
@@ -85,7 +84,6 @@ pub(super) fn write_change(change: MessageChange<'_>, text: &Bytes) -> proto::Me
     }
 }
 
-/// Reads the description of a change.
 pub(super) fn read_change(proto: &proto::MessageChange) -> Result<MessageChange<'_>, WireError> {
     Ok(MessageChange {
         kind: ChangeKind::from_proto(proto.kind)?,
@@ -97,14 +95,13 @@ pub(super) fn read_change(proto: &proto::MessageChange) -> Result<MessageChange<
     })
 }
 
-/// Reads a message that must be the change of another.
+/// Reads a message, which must be a change to another message.
 pub(super) fn read_change_message(proto: Option<proto::Message>) -> Result<Message, WireError> {
     let change: Message = required(proto)?;
     ensure(change.is_change() && !change.is_patch(), "change")?;
     Ok(change)
 }
 
-/// Converts the changes of a message.
 pub(super) fn write_revision(revision: &Revision) -> proto::Revision {
     let step = |step: &ChangeStep| revision::Step {
         offset: step.offset,
@@ -127,7 +124,7 @@ pub(super) fn write_revision(revision: &Revision) -> proto::Revision {
     }
 }
 
-/// Reads the changes of a message into its entry.
+/// Reads a message's changes into its entry.
 pub(super) fn read_revision(proto: proto::Revision, entry: &mut Entry) -> Result<(), WireError> {
     ensure(proto.id.is_empty() || is_request_id(&proto.id), "change ID")?;
     let compacted = Compacted {

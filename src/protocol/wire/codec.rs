@@ -16,11 +16,11 @@ use tonic_prost::ProstEncoder;
 
 use super::WireError;
 
-/// Maximum number of fields in a message, counting each item of a list as a field. That is far more
-/// than the requests of a batch or the members of a cluster, and takes about 10 MiB when decoded.
+/// Maximum number of fields in a message, counting each list item as a field. This far exceeds the
+/// size of any batch or member list, and takes about 10 MiB when decoded.
 const FIELDS_MAX: usize = 1 << 16;
 
-/// Encodes `T` and decodes `U`. `build.rs` gives it to the generated clients and servers.
+/// Encodes `T` and decodes `U`. `build.rs` configures the generated clients and servers to use it.
 #[derive(Debug)]
 pub(crate) struct BoundedCodec<T, U>(PhantomData<fn(T) -> U>);
 

@@ -19,8 +19,7 @@ pub(super) fn write_feed_change(operation: &Operation) -> Option<Box<proto::Feed
         return None;
     };
     let mut event = FeedEvent::clone(&reported.event).into_proto();
-    // An append already carries the message, so the event leaves it out. `read_record` puts it
-    // back.
+    // An append already carries the message, so the event omits it. `read_record` restores it.
     if let (Operation::Append { .. }, Some(Kind::Message(record))) =
         (operation.plain(), &mut event.kind)
     {
@@ -33,7 +32,7 @@ pub(super) fn write_feed_change(operation: &Operation) -> Option<Box<proto::Feed
     }))
 }
 
-/// Adds its event to an operation.
+/// Attaches a feed event to its operation.
 pub(super) fn read_feed_change(
     operation: Operation,
     proto: proto::FeedChange,
@@ -90,8 +89,8 @@ impl Wire for MessageRecord {
     }
 }
 
-/// Reads a record. If its operation has `appended` a message, the record shares that message and
-/// has none of its own.
+/// Reads a record. If its operation `appended` a message, the record shares that message instead of
+/// carrying its own.
 fn read_record(
     proto: proto::MessageRecord,
     appended: Option<&Message>,

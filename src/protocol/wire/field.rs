@@ -19,8 +19,8 @@ pub fn optional<T: Wire>(field: Option<T::Proto>) -> Result<Option<T>, WireError
     field.map(T::from_proto).transpose()
 }
 
-/// Reads a `uint64` or `uint32`. It must be below 2^53, so that sums do not overflow and JSON
-/// readers keep it exact.
+/// Reads a `uint64` or `uint32`. It must be less than 2^53, so that sums cannot overflow and JSON
+/// parsers preserve it exactly.
 pub fn number<T: TryFrom<u64>>(field: impl Into<u64>) -> Result<T, WireError> {
     match field.into() {
         value @ 0..OFFSET_END => T::try_from(value).map_err(|_| WireError::OutOfBounds),
@@ -28,7 +28,7 @@ pub fn number<T: TryFrom<u64>>(field: impl Into<u64>) -> Result<T, WireError> {
     }
 }
 
-/// Reads a text that is declared as `bytes`.
+/// Reads UTF-8 text from a field that is declared as `bytes`.
 pub(super) fn text(field: &[u8]) -> Result<&str, WireError> {
     std::str::from_utf8(field).map_err(|_| WireError::Invalid("UTF-8 text"))
 }
@@ -38,7 +38,7 @@ pub fn ensure(is_valid: bool, what: &'static str) -> Result<(), WireError> {
     is_valid.then_some(()).ok_or(WireError::Invalid(what))
 }
 
-/// Reads a repeated field whose items have no conversion of their own.
+/// Reads a repeated field whose items do not implement [`Wire`].
 pub(super) fn list<P, T>(
     field: Vec<P>,
     read: impl Fn(P) -> Result<T, WireError>,
@@ -49,7 +49,7 @@ pub(super) fn list<P, T>(
     field.into_iter().map(read).collect()
 }
 
-/// Reads a repeated field with a bound of its own.
+/// Reads a repeated field that may have at most `items` items.
 pub fn at_most<T: Wire>(items: usize, field: Vec<T::Proto>) -> Result<Vec<T>, WireError> {
     if field.len() > items {
         return Err(WireError::TooLong);

@@ -14,10 +14,10 @@ use super::field::{ensure, number, required};
 use super::proto::gossip_header::{IndirectProbe, Kind};
 use super::{Wire, WireError, proto};
 
-/// Longest `host:port` or URL of a member, in bytes.
+/// Maximum length of a member's `host:port` or URL.
 const ADDRESS_BYTES_MAX: usize = 1024;
 
-/// Encodes and decodes foca's packets. Each header and each member is preceded by its length.
+/// Encodes and decodes foca's packets. Each header and each member is length-prefixed.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct GossipCodec;
 
@@ -69,7 +69,7 @@ impl proto::MemberList {
     }
 }
 
-/// Leaves out the caller and the time, which the gossip driver adds before the call.
+/// Omits the caller and the time, which the gossip driver adds before the call.
 impl From<Exchange> for proto::MemberList {
     fn from(exchange: Exchange) -> Self {
         Self {
@@ -83,7 +83,7 @@ impl From<Exchange> for proto::MemberList {
     }
 }
 
-/// Skips members that are not valid.
+/// Skips invalid members.
 impl TryFrom<proto::MemberList> for Exchange {
     type Error = WireError;
 
@@ -182,8 +182,8 @@ impl Wire for Disk {
     }
 }
 
-/// Reads the URL of a member, to which clients connect, or its `host:port`. Neither has control
-/// characters or spaces.
+/// Reads a member's client URL or its `host:port`. Neither may contain control characters or
+/// spaces.
 fn address(field: String) -> Result<Arc<str>, WireError> {
     let is_visible = field.bytes().all(|byte| byte.is_ascii_graphic());
     ensure(is_visible && field.len() <= ADDRESS_BYTES_MAX, "address")?;

@@ -1,4 +1,4 @@
-//! Conversions for the keyed entries in `store.proto`, such as memberships and tombstones.
+//! Conversions for the rows in `store.proto`, such as memberships and tombstones.
 
 use std::sync::Arc;
 

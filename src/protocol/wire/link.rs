@@ -22,29 +22,29 @@ use crate::link::{
 /// Maximum number of items in a received batch. Nodes send at most 256.
 const ITEMS_MAX: usize = 1024;
 
-/// Requests with their numbers, which count up from 1 within a stream. A request with the number 0
-/// gets no reply.
+/// Requests with their sequence numbers, which start at 1 on each connection. A request with
+/// sequence number 0 gets no reply.
 pub type Requests = Batch<(u64, Request)>;
 /// The replies to requests, in any order.
 pub type Replies = Batch<Reply>;
 
-/// Requests or replies that are sent together. An invalid one is refused alone, so that the link
-/// can go on.
+/// Requests or replies that are sent together. Invalid items are rejected individually, so that the
+/// link stays up.
 #[derive(Debug)]
 pub struct Batch<T> {
     pub items: Vec<T>,
-    /// Numbers of those that were received and are not valid.
+    /// The sequence numbers and errors of the received items that failed validation.
     pub rejected: Vec<(u64, WireError)>,
 }
 
 impl<T: Wire> Batch<T> {
-    /// Returns a batch to send.
+    /// Creates an outgoing batch.
     pub fn new(items: Vec<T>) -> Self {
         let rejected = Vec::new();
         Self { items, rejected }
     }
 
-    /// Sorts received items into the valid and the rejected ones.
+    /// Separates received items into valid and rejected ones.
     fn received(items: Vec<T::Proto>, seq_of: fn(&T::Proto) -> u64) -> Result<Self, WireError> {
         if items.len() > ITEMS_MAX {
             return Err(WireError::TooLong);
@@ -285,7 +285,7 @@ impl Wire for Envelope {
     }
 }
 
-/// Converts transient messages without their recipient. The ids and bodies are not copied.
+/// Converts transient messages, omitting their recipient. The IDs and bodies are not copied.
 fn write_transient(messages: &Shared<TransientMessages>) -> proto::TransientMessages {
     struct Text(Shared<TransientMessages>);
 
@@ -309,8 +309,8 @@ fn write_transient(messages: &Shared<TransientMessages>) -> proto::TransientMess
     }
 }
 
-/// Reads transient messages for a recipient. It copies them, because a slice would keep the whole
-/// received buffer.
+/// Reads transient messages for a recipient. They are copied, because a slice would keep the entire
+/// receive buffer alive.
 fn read_transient(
     proto: proto::TransientMessages,
     to: Recipient,

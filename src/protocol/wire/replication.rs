@@ -22,8 +22,7 @@ impl Wire for ReplicaMessage {
             } => Kind::Append(replication::Append {
                 attempt,
                 before,
-                // Send the distance instead of the offset. It is mostly 0, which takes no space in
-                // protobuf.
+                // Send the distance instead of the offset. It is usually 0, which protobuf omits.
                 uncommitted: before.saturating_sub(committed),
                 operations: operations.into_proto(),
             }),
@@ -196,8 +195,8 @@ impl Wire for Follow<Operation> {
     }
 }
 
-/// Returns true if a history's first epoch begins at offset 1. Then it has an epoch
-/// for wherever a copy ends, and the copy can take operations.
+/// Returns whether a history's first epoch starts at offset 1. If so, some epoch covers any offset
+/// at which a replica may end, so the replica can apply further operations.
 fn starts_at_one(history: &History) -> bool {
     history.0.first().is_some_and(|root| root.first == 1)
 }
@@ -263,7 +262,7 @@ impl Wire for SnapshotChunk<Chunk> {
             content: required(proto.content)?,
             is_last: proto.is_last,
         };
-        // Without this check, the next operation could put its message behind one with a higher
+        // Without this check, the next operation could append its message after one with a higher
         // offset.
         let mut streams = chunk.content.streams.iter();
         ensure(

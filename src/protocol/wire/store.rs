@@ -19,7 +19,7 @@ use super::field::{ensure, list, number, optional, required, text};
 use super::proto::{chunk, operation, snapshot_meta, stream_key};
 use super::{Wire, WireError, proto};
 
-/// Returns true if these offsets rise strictly, and are between 1 and `end`.
+/// Returns whether the offsets are strictly increasing and within `1..=end`.
 pub(super) fn is_rising(offsets: impl Iterator<Item = Offset>, end: Offset) -> bool {
     let all = std::iter::once(0).chain(offsets).chain([end + 1]);
     all.is_sorted_by(|one, next| one < next)
@@ -50,8 +50,8 @@ impl Wire for Message {
     type Proto = proto::Message;
 
     fn into_proto(self) -> Self::Proto {
-        // The sender, the id, the meta and the body are consecutive parts of one text. The fields
-        // are slices of it, not copies.
+        // The sender, ID, metadata and body are consecutive parts of one string. The fields are
+        // zero-copy slices of it.
         let mut text = Bytes::from_owner(Arc::<[u8]>::from(Arc::clone(self.text())));
         let (meta, body) = self.meta_and_body();
         proto::Message {
@@ -83,8 +83,8 @@ impl Wire for Message {
     }
 }
 
-/// Converts the [`Meta`] of a message except its session. Returns `None` if there
-/// is nothing else. Its texts are slices of `text`, and are not copied.
+/// Converts a message's [`Meta`], except for its session. Returns `None` if nothing else is set.
+/// The text fields are zero-copy slices of `text`.
 pub(super) fn write_meta(meta: Meta<'_>, text: &Bytes) -> Option<Box<proto::Meta>> {
     let session = meta.session;
     (meta
@@ -114,7 +114,7 @@ pub(super) fn write_meta(meta: Meta<'_>, text: &Bytes) -> Option<Box<proto::Meta
     })
 }
 
-/// Reads the [`Meta`] of a message. The caller must [validate](ringpost_chat::validate_meta) it.
+/// Reads a message's [`Meta`]. The caller must [validate](ringpost_chat::validate_meta) it.
 pub(super) fn read_meta(
     session: Option<u64>,
     proto: Option<&proto::Meta>,
@@ -520,7 +520,7 @@ impl Wire for StreamState {
     type Proto = proto::StreamState;
 
     fn into_proto(self) -> Self::Proto {
-        // `unchanged` is sent as the distances between its offsets, which are shorter varints.
+        // `unchanged` is delta-encoded, which yields shorter varints.
         let before = std::iter::once(&self.after).chain(&self.unchanged);
         let pairs = self.unchanged.iter().zip(before);
         proto::StreamState {

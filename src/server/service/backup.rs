@@ -6,7 +6,7 @@
 //!
 //! The coordinating node keeps no state between requests. A backup's position is in its cursor,
 //! which any owner can interpret, so a backup survives a failover. A restore records its progress
-//! in the cluster as a keyed entry, and advances it only once a block is on its replicas' disks.
+//! in the cluster as a row, and advances it only once a block is on its replicas' disks.
 
 use std::collections::BTreeMap;
 use std::iter::successors;
@@ -49,8 +49,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of partitions to restore concurrently, which lets owners batch their disk writes.
 const CONCURRENT_RESTORES_MAX: usize = 512;
 
-/// The room whose keyed entries record restore progress. Any messages in it are treated like those
-/// in other rooms.
+/// The room whose rows record restore progress. Any messages in it are treated like those in other
+/// rooms.
 const PROGRESS_ROOM: &str = "ringpost:restore";
 
 /// The reason a backup or restore step failed. Every step is safe to retry.
@@ -306,8 +306,8 @@ impl BackupService {
         let mut progress = Progress::NotStarted;
         while let Some(cursor) = next {
             let part = self.fetch_part(&cursor).await?;
-            // An entry holds a block count while its restore is running, and a tombstone once it
-            // has finished.
+            // A row holds a block count while its restore is running, and a tombstone once it has
+            // finished.
             for entry in part.streams.iter().flat_map(progress_entries) {
                 progress = match (entry.key == own_key, &entry.state.value) {
                     (true, Value::Encoded(blocks)) => {
@@ -319,7 +319,7 @@ impl BackupService {
                 };
             }
             // Stop once the part contains anything else, because we are then past the progress
-            // entries.
+            // rows.
             let is_past = part
                 .streams
                 .iter()
@@ -458,13 +458,14 @@ fn progress_room() -> StreamKey {
     StreamKey::Room(RoomName::new(PROGRESS_ROOM).expect("the name is valid"))
 }
 
-/// Returns the row value that records a block count. Encoded counts sort like the counts themselves.
+/// Returns the row value that records a block count. Encoded counts sort like the counts
+/// themselves.
 fn block_count(blocks: u64) -> Value {
     Value::Encoded(Payload::new(blocks).to_bytes().into())
 }
 
-/// Returns the restore progress entries in `saved`. An owner saves each keyed entry separately, so
-/// they never share a [`SavedStream`] with other data.
+/// Returns the restore progress rows in `saved`. An owner saves each row separately, so they never
+/// share a [`SavedStream`] with other data.
 fn progress_entries(saved: &SavedStream) -> impl Iterator<Item = &SavedEntry> {
     let is_room = saved.stream.is_room() && saved.stream.as_str() == PROGRESS_ROOM;
     let is_progress = |key: &Key| matches!(key, Key::Restore(_));
