@@ -42,7 +42,7 @@ const MEMBER_BYTES: usize = 98;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct UpdateMembers {
     pub room: RoomName,
-    /// No user may be in both `add` and `remove`.
+    /// No user may occur twice in `add` and `remove`, and no added user may have a reserved ID.
     pub add: Vec<UserId>,
     /// Applies to the users in `add`.
     pub grant: Grant,
@@ -73,6 +73,12 @@ impl Command for UpdateMembers {
                 .is_some_and(|data| data.size() > MEMBER_DATA_BYTES_MAX)
         {
             return Err(Outcome::TooLarge);
+        }
+        let users: BTreeSet<_> = self.add.iter().chain(&self.remove).collect();
+        if users.len() < self.add.len() + self.remove.len()
+            || self.add.iter().any(UserId::is_reserved)
+        {
+            return Err(Outcome::WrongForm);
         }
         admit(tx, &room, &self.add, &self.remove, &self.grant)?;
 
@@ -178,7 +184,7 @@ impl Command for ListMembers {
         let mut all = room.members(self.query.after.as_ref());
         let mut members = Vec::new();
         let mut bytes = 0;
-        while members.len() < self.query.limit.min(ENTRIES_MAX) as usize
+        while members.len() < self.query.limit.clamp(1, ENTRIES_MAX) as usize
             && bytes < LIST_BYTES
             && let Some((user, member)) = all.next()
         {

@@ -194,7 +194,8 @@ impl Rpc for Release {
 }
 
 impl Command for Release {
-    const MODE: Mode = Mode::Query;
+    // It must take effect immediately, even if a follower has stalled.
+    const MODE: Mode = Mode::Merge;
 
     fn execute(self, tx: &mut Transaction<'_>) -> Result<(), Outcome> {
         tx.owner.reservations.release(&self.user, &self.room);

@@ -2,7 +2,7 @@
 //!
 //! A command contains only its feature's logic. Everything else is implemented once:
 //!
-//! - The calling node routes it to the owner, and retries it until it has a definite outcome.
+//! - A workflow routes it to the owner, and retries it until it has a definite outcome.
 //! - The owner decodes it, checks that it may still act as the owner, recognizes retries, and holds
 //!   back the reply until the command's writes are committed.
 //! - Both nodes charge their CPU time to the calling user.

@@ -54,6 +54,6 @@ pub enum FollowUp {
     Expel(Vec<IndexChange>),
     /// Tell the user's sessions about a change to the user's index.
     Announce(IndexChange, Option<Permissions>),
-    /// Reply with this page instead, after completing it from the archive.
+    /// Reply with this page instead. Read it from memory, and from the archive if necessary.
     ReadArchive(Box<PageQuery>),
 }

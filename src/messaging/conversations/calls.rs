@@ -12,7 +12,7 @@ use ringpost_chat::features::read_positions::MarkRead;
 use ringpost_chat::features::room_data::ReadRoomData;
 use ringpost_chat::features::room_index::{Release, Reserve};
 use ringpost_chat::features::summary::{Summarize, Summary};
-use ringpost_chat::{Command, Data, Grant, MessageKey, Mode, Position, Prefs, Version};
+use ringpost_chat::{Command, Data, Grant, MessageKey, Position, Prefs, Version};
 use ringpost_protocol::client::conversation::MemberUpdate;
 
 use super::workflow::{Round, Workflow};
@@ -63,14 +63,9 @@ pub fn run<C: Command>(
     done: Done<C::Reply>,
 ) -> Workflow {
     Workflow::new(move |ctx| {
-        let round = Round::one(command, ctx.deadline(), move |ctx, result| {
+        Some(Round::one(command, ctx.deadline(), move |ctx, result| {
             complete(done, result.map_err(|outcome| reject(ctx, outcome)))
-        });
-        Some(if C::MODE == Mode::Query {
-            round.fail_fast()
-        } else {
-            round
-        })
+        }))
     })
 }
 
@@ -218,7 +213,7 @@ pub fn list_members(
         Outcome::NoMember => rejection(ctx, outcome),
         _ => unreachable_error(NO_RESPONSE),
     };
-    run_for(requester, deny, command, reject, done)
+    run_for(requester, deny, command, reject, done).fail_fast()
 }
 
 /// Reads the data of a room that has members.
@@ -240,11 +235,9 @@ pub fn read_prefs(room: RoomName, user: UserId, done: Done<Prefs>) -> Workflow {
     };
     let done =
         Caller::new(|result: Result<Summary, _>| done.respond(result.map(|room| room.prefs)));
-    run(
-        command,
-        |_, outcome| read_rejected(outcome, "the user is not a member of the room"),
-        done,
-    )
+    let reject =
+        |_: &Context<'_>, outcome| read_rejected(outcome, "the user is not a member of the room");
+    run(command, reject, done).fail_fast()
 }
 
 /// Moves a member's read position. Completes with the number of replicas that have stored it.

@@ -12,7 +12,8 @@ use ringpost_chat::features::members::{ENTRIES_MAX, Expel};
 use ringpost_chat::features::room_index;
 use ringpost_chat::features::room_index::{UserIndex, WriteIndex};
 use ringpost_chat::{
-    Conversation, FollowUp, Handler, IndexChange, Mode, PageQuery, Permissions, Reply, Store,
+    ArchivePage, Conversation, Coverage, FollowUp, Handler, IndexChange, Mode, Permissions, Reply,
+    Store,
 };
 use ringpost_cluster::ring::PartitionId;
 use ringpost_protocol::link::{Announcement, ReplyBody};
@@ -43,8 +44,8 @@ pub enum Next<C> {
     Propagate(Propagation<C>),
     /// Notify a user's sessions of a committed index change, then respond with `Done`.
     Announce(Announcement, C),
-    /// Complete this page from the archive, then respond with it.
-    ReadArchive(Box<PageQuery>, C),
+    /// Complete this page from the archive if necessary, then respond with it.
+    ReadArchive(Box<ArchivePage>, Coverage, C),
 }
 
 /// Committed changes to send to other owners, and the command that is waiting for them to arrive.
@@ -212,7 +213,16 @@ fn finish<W, C>(
 
     let (changes, needs_all) = match follow_up {
         None => return Next::Respond(reply_to, Response::done(ReplyBody::Call(reply))),
-        Some(FollowUp::ReadArchive(query)) => return Next::ReadArchive(query, reply_to),
+        Some(FollowUp::ReadArchive(query)) => {
+            return match store.served(ctx, &query.stream) {
+                Ok(served) => {
+                    let mut page = Box::new(ArchivePage::new(*query, &served));
+                    let coverage = page.read_stream(&served);
+                    Next::ReadArchive(page, coverage, reply_to)
+                }
+                Err(outcome) => Next::Respond(reply_to, outcome.into()),
+            };
+        }
         Some(FollowUp::Announce(change, permissions)) => {
             return match announcement(ctx, store, change, permissions) {
                 Ok(announcement) => Next::Announce(announcement, reply_to),

@@ -27,6 +27,11 @@ impl Workflow {
     pub fn advance(self, ctx: &Context<'_>) -> Option<Round> {
         self.0(ctx)
     }
+
+    /// Applies [`Round::fail_fast`] to the first round.
+    pub(super) fn fail_fast(self) -> Self {
+        Self::new(|ctx| self.advance(ctx).map(Round::fail_fast))
+    }
 }
 
 impl fmt::Debug for Workflow {

@@ -12,7 +12,7 @@ use ringpost_chat::features::member_check::{MemberCheck, MemberGrant};
 use ringpost_chat::features::{history, member_check};
 use ringpost_chat::{
     ArchivePage, Command, Consumer, Conversation, Coverage, FollowUp, MessageName, Mode, PageQuery,
-    Position, Resume, Served, StreamHistory, Transaction, Version, View, Viewer,
+    Position, Resume, StreamHistory, Transaction, Version, View, Viewer,
 };
 use ringpost_protocol::client::room::PAGE_BYTES;
 use ringpost_protocol::client::{Messages, PAGE_MESSAGES_MAX, Page, Reply};
@@ -60,7 +60,6 @@ impl Command for ReadHistory {
         if !(has_archive && self.reads_archive && self.latest > 0) {
             return self.read(tx.ctx, tx.view());
         }
-        let served = Served::open(tx.view(), &self.key)?;
         let visible_from = match self.visible_from(tx.view()) {
             ControlFlow::Continue(version) => version,
             ControlFlow::Break(check) => return Ok(HistoryReply::StaleGrant(check)),
@@ -75,12 +74,7 @@ impl Command for ReadHistory {
             user: self.reader.map(|reader| reader.user),
             dedupe_ms: tx.ctx.config.ids_ms,
         };
-        // Involve the archive only if the messages in memory do not cover the whole page.
-        let mut page = ArchivePage::new(query, &served);
-        if page.read_stream(&served) == Coverage::Complete {
-            return archive_answer(&page, Coverage::Complete);
-        }
-        tx.follow_up(FollowUp::ReadArchive(Box::new(page.query)));
+        tx.follow_up(FollowUp::ReadArchive(Box::new(query)));
         Ok(HistoryReply::ArchiveUnavailable)
     }
 }

@@ -1390,7 +1390,7 @@ impl Router {
     }
 
     /// Dispatches a call that is not about a single stream. The shards serve all other calls.
-    fn serve_call(&self, from: &NodeId, call: &rpc::Call, mut then: Continuation) {
+    fn serve_call(&self, from: &NodeId, call: &rpc::Call, then: Continuation) {
         let result = match &*call.name {
             CheckOnline::NAME => respond_to(call, |CheckOnline(users)| {
                 self.clock
@@ -1404,11 +1404,7 @@ impl Router {
             ListRooms::NAME => respond_to(call, |ListRooms { pattern, part }| {
                 Ok(self.stats().room_list(pattern.as_ref(), part as usize))
             }),
-            ReadClock::NAME => {
-                // This is protocol overhead, not work that the user asked for.
-                then.account = None;
-                respond_to(call, |ReadClock| Ok(SafeInteger(self.unix_ms())))
-            }
+            ReadClock::NAME => respond_to(call, |ReadClock| Ok(SafeInteger(self.unix_ms()))),
             Inspection::NAME => respond_to(call, |inspection: Inspection| {
                 let view = &self.topology().view;
                 Ok(self.inspections.respond(&self.shards, view, inspection))

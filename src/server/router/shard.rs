@@ -34,13 +34,15 @@ use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost_base::rpc::{Call, DecodeError, Rpc};
 use ringpost_base::util::span;
 use ringpost_chat::features::{backup, read_positions};
-use ringpost_chat::{ArchivePage, Event, Mode, Skipped, State, Transaction};
 use ringpost_chat::{Consumer, Eviction, Offset, Process, SenderTombstone};
+use ringpost_chat::{Coverage, Event, Mode, Skipped, State, Transaction};
 use ringpost_chat::{ReplicaMessage, Store};
 use ringpost_cluster::map::EntryChange;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_messaging::conversations::owner::{self, Propagation};
 use ringpost_messaging::delivery::member_sessions::{self, Hints};
+use ringpost_messaging::delivery::pages::ReadHistory;
+use ringpost_messaging::delivery::pages::archive_answer;
 use ringpost_messaging::delivery::rooms::{self, NewConversation};
 use ringpost_messaging::delivery::transients::{self, Recipients};
 use ringpost_messaging::delivery::{
@@ -441,9 +443,6 @@ impl Shard {
         // sessions.
         let check_owner = || ctx.may_serve(stream).then_some(()).ok_or(Outcome::NotOwner);
         let result = match &*call.name {
-            // Another node may have taken over the partition without our knowledge, leaving our
-            // data stale. We therefore ask the replicas whether we are still the owner, and
-            // `resume` serves the read once they agree.
             GetUser::NAME => respond_to(&call, |_: GetUser| {
                 let is_open = |inbox: &StreamKey, id| self.inboxes.is_open(inbox, id);
                 check_owner().map(|()| {
@@ -882,20 +881,18 @@ impl Shard {
             Next::Announce(announcement, then) => {
                 self.subscribers.announce(ctx, &announcement, then)
             }
-            Next::ReadArchive(query, reply_to) => match self.streams.served(ctx, &query.stream) {
-                Ok(served) => {
-                    let user = query.user.clone();
-                    let mut page = Box::new(ArchivePage::new(*query, &served));
-                    let coverage = page.read_stream(&served);
-                    self.outputs.push(Output::Archive(ArchiveRequest::Page {
-                        page,
-                        coverage,
-                        user,
-                        reply_to,
-                    }));
-                }
-                Err(outcome) => self.respond(ctx, reply_to, outcome.into()),
-            },
+            Next::ReadArchive(page, Coverage::Complete, to) => {
+                let reply = archive_answer(&page, Coverage::Complete);
+                self.respond(ctx, to, Response::of::<ReadHistory>(reply));
+            }
+            Next::ReadArchive(page, coverage, reply_to) => {
+                self.outputs.push(Output::Archive(ArchiveRequest::Page {
+                    user: page.query.user.clone(),
+                    page,
+                    coverage,
+                    reply_to,
+                }));
+            }
         }
     }
 
