@@ -11,10 +11,17 @@ use std::time::{Duration, Instant};
 
 use ringpost::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost::{Config, Node};
-use ringpost_chat::{Budget, EpochId, Grant, Operation, Process, Replica, Version};
-use ringpost_cluster::map::{Entry, Incarnation, ListedReplica, Owner};
+use ringpost_base::metrics::counters::Counters;
+use ringpost_chat::features::{members, room_index, tally};
+use ringpost_chat::{
+    Budget, Context, Grant, Operation, PartitionSet, Process, Replica, SenderTombstones, Store,
+    Version,
+};
+use ringpost_cluster::map::fixture;
 use ringpost_cluster::ring::PartitionId;
-use ringpost_replication::{IncarnationStatus, Members, Partition, Step};
+use ringpost_messaging::auth::access::Rules;
+use ringpost_messaging::subsystem::testing::{partition_config, view_of};
+use ringpost_replication::{LocalDisk, Owners, Placement};
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 
 #[global_allocator]
@@ -176,25 +183,9 @@ fn allocated() -> usize {
     stats.bytes_allocated - stats.bytes_deallocated + 16 * (stats.allocations - stats.deallocations)
 }
 
-/// Returns a partition map entry whose only replica is on the owner.
-fn owned_by(member: &IncarnationStatus) -> Arc<Entry> {
-    let node = member.node.clone();
-    let incarnation = member.incarnation;
-    let process = member.process;
-    Arc::new(Entry {
-        epoch: EpochId::numbered(1),
-        owner: Some(Owner {
-            incarnation,
-            process,
-        }),
-        listed: vec![ListedReplica {
-            node,
-            directory: ringpost_cluster::map::DirectoryId(1),
-            incarnation,
-            first: 0,
-        }],
-        ..Entry::default()
-    })
+/// Discards a store's effects and events.
+fn drain(store: &mut Store<()>) {
+    while store.next_effect().is_some() || store.next_event().is_some() {}
 }
 
 /// Models 1,000,000 memberships across 4,096 partitions at 1% scale, measured on the owner.
@@ -205,45 +196,39 @@ fn membership_takes_at_most_250_bytes_and_is_accounted_accurately() {
     const USERS: usize = 1000;
     const MEMBERS: usize = 100;
     let _guard = SERIAL.lock();
-    let live = [Process::default()];
     let version = Version(1);
-    let incarnations = [IncarnationStatus {
-        node: NodeId::new("n1").expect("valid ID"),
-        incarnation: Incarnation(1),
-        process: live[0],
-        is_live: true,
-        intent: ringpost_cluster::ring::view::Intent::Stay,
-        has_disk: false,
-        had_replicas: false,
-    }];
-    let members = Members {
-        now: 1000,
-        clock: version,
-        map: 1,
-        me: Some(incarnations[0].incarnation),
-        incarnations: &incarnations,
-        missing: &[],
-        has_majority: true,
-        awaits_leases: false,
-        preference: &live,
-        zones: &[],
-        replicas: 1,
-        min_copies: 1,
-        repair_after_ms: None,
-        chunk_bytes: 1,
-        delays: &[],
+    let view = view_of("n1", &["n1"]);
+    let map = Arc::new(fixture::initialized(&view));
+    let config = partition_config();
+    let mut ctx = Context {
+        cluster: ringpost_replication::Context {
+            now: Duration::from_secs(1),
+            view: &view,
+            map: &map,
+            has_majority: true,
+            is_cut_off: false,
+            placement: &Placement::new(&view, &fixture::map_state(&map, &view.me)),
+            owners: &Owners::new(view.partitions),
+            replication: &config.replication,
+            disk: LocalDisk::Normal,
+        },
+        unix_us: version.0,
+        sent: &SenderTombstones::default(),
+        config: &config,
+        rules: &Rules::default(),
+        counters: &Counters::default(),
     };
+    let me = Process::from(view.me().expect("the node is a member"));
     let budget = Arc::new(Budget::default());
-    let open = |_| {
-        let mut partition = Partition::<()>::new(PartitionId(0), live[0], Arc::clone(&budget));
-        partition.update(&mut Step::new(members), &owned_by(&incarnations[0]));
-        partition
-    };
-    let mut partitions: Vec<_> = (0..PARTITIONS).map(open).collect();
+    let mut store = Store::new(PartitionSet::new(me, 0, 1, &budget, view.partitions));
+    store.replicate(&ctx, |partitions| partitions.update(&ctx, true));
+    store.take_opened();
+    drain(&mut store);
     let mut apply = |name: usize, plan: &mut dyn FnMut(&Replica) -> Vec<Operation>| {
-        let partition = &mut partitions[name % PARTITIONS];
-        let operations = plan(partition.replica().expect("the partition is open"));
-        partition.append_all(&mut Step::new(members), &operations);
+        let partition = PartitionId((name % PARTITIONS).try_into().expect("a small number"));
+        let written = store.write(&ctx, partition, |tx| tx.append_all(plan(tx.replica())));
+        written.expect("the partition is open");
+        drain(&mut store);
     };
     let before = allocated();
     for number in 0..ROOMS {
@@ -252,31 +237,34 @@ fn membership_takes_at_most_250_bytes_and_is_accounted_accurately() {
         let user_indices = (0..MEMBERS).map(|member| (number * MEMBERS + member) % USERS);
         let user = |index| UserId::new(&format!("user-{}", 10_000 + index)).expect("valid ID");
         let users: Vec<_> = user_indices.map(user).collect();
-        apply(number, &mut |copy| {
-            Vec::from_iter(copy.start_tally_operation(&room, version))
+        apply(number, &mut |replica| {
+            Vec::from_iter(tally::start_tally_operation(replica, &room, version))
         });
-        apply(number, &mut |copy| {
-            let add = |user| copy.add_member_operation(&room, user, &Grant::default(), version);
+        apply(number, &mut |replica| {
+            let add = |user| {
+                members::add_member_operation(replica, &room, user, &Grant::default(), version)
+            };
             users.iter().map(add).collect()
         });
         let mut changes = Vec::new();
-        apply(number, &mut |copy| {
-            changes.extend(copy.pending(copy.end()));
+        apply(number, &mut |replica| {
+            changes.extend(room_index::pending(replica, replica.end()));
             changes
                 .iter()
-                .filter_map(|change| copy.clear_pending_operation(change))
+                .filter_map(|change| room_index::clear_pending_operation(replica, change))
                 .collect()
         });
         for change in &changes {
             let index = change.user.as_str()["user-".len()..].parse();
-            apply(index.expect("a number"), &mut |copy| {
-                Vec::from_iter(copy.index_operation(change))
+            apply(index.expect("a number"), &mut |replica| {
+                Vec::from_iter(room_index::index_operation(replica, change))
             });
         }
     }
-    for partition in &mut partitions {
-        partition.expire_member_log(members.now + 60_000);
-    }
+    // Let the owner's log of recent membership changes expire.
+    ctx.cluster.now += Duration::from_secs(60);
+    store.tick(&ctx);
+    drain(&mut store);
     let [actual, counted] =
         [allocated() - before, budget.usage().total()].map(|bytes| bytes / (ROOMS * MEMBERS));
     println!("a membership takes {actual} bytes, and counts as {counted}");

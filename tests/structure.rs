@@ -36,6 +36,18 @@ const LAYERS: &[(&str, &[&str])] = &[
         "protocol",
         &["wire", "link", "inspect", "api", "client", "websocket"],
     ),
+    (
+        "chat",
+        &[
+            "store",
+            "features",
+            "transaction",
+            "context",
+            "sender_tombstones",
+            "state",
+            "model",
+        ],
+    ),
     ("cluster", &["map", "epoch membership", "ring"]),
     (
         "base",
@@ -54,7 +66,9 @@ const LAYERS: &[(&str, &[&str])] = &[
 const ACYCLIC: &[&str] = &[
     "base::config",
     "base::util",
-    "chat",
+    "chat::features",
+    "chat::model",
+    "chat::transaction",
     "cli",
     "cluster::membership",
     "cluster::ring",
@@ -115,6 +129,13 @@ fn files_do_not_import_each_other_in_cycles() {
         let cycles = cycles(&imports, &parent);
         assert!(cycles.is_empty(), "{cycles:#?}");
     }
+}
+
+/// Cargo rejects a regular dependency as a cycle, but it would accept a dev-dependency.
+#[test]
+fn replication_does_not_depend_on_chat() {
+    let manifest = include_str!("../src/replication/Cargo.toml");
+    assert!(!manifest.contains("ringpost-chat"));
 }
 
 /// A second `impl` block would let subsystem logic move to where it can reach all router state.

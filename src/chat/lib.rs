@@ -130,11 +130,11 @@ pub use self::state::streams::Streams;
 pub use self::state::testing;
 pub use self::state::{Replica, State};
 pub use self::store::{PartitionSet, Store, StreamCounts};
-pub use self::transaction::Transaction;
-pub use self::transaction::command::{Command, Handler, Mode, Reply};
+pub use self::transaction::command::{Command, Handler, Reply};
 pub use self::transaction::event::{Event, FollowUp, Lookup};
 pub use self::transaction::member_log::{MemberChange, MemberChangeKind};
 pub use self::transaction::view::View;
+pub use self::transaction::{Mode, Transaction};
 
 /// The replication journal, instantiated for chat like the aliases that follow.
 pub type Journal = ringpost_replication::Journal<State>;

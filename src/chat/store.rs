@@ -23,11 +23,11 @@ use crate::model::feed_event::{Consumer, MessageRecord};
 use crate::model::message::{Message, MessageKey};
 use crate::state::feed::Lane;
 use crate::state::{Replica, State};
-use crate::transaction::command::{Handler, Mode, Reply};
+use crate::transaction::command::{Handler, Reply};
 use crate::transaction::event::Event;
 use crate::transaction::owner_state::OwnerState;
 use crate::transaction::view::{Status, View};
-use crate::transaction::{Transaction, Wait};
+use crate::transaction::{Mode, Transaction, Wait};
 
 /// The replicated partitions of one shard. `T` identifies a caller that is waiting for an outcome.
 pub type PartitionSet<T> = ringpost_replication::PartitionSet<State, T>;

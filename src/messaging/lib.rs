@@ -57,6 +57,8 @@ pub mod limits;
 pub mod presence;
 pub mod sending;
 pub mod subsystem;
+#[cfg(test)]
+mod tests;
 
 use ringpost_base::id::{NodeId, StreamKey};
 

@@ -284,14 +284,13 @@ fn streams_after(replica: &Replica, after: Option<&StreamKey>) -> BinaryHeap<Rev
     later.cloned().map(Reverse).collect()
 }
 
-/// Restores a part, and counts the messages that it omits in `skipped`. After an error, some
-/// streams may have been restored. Retrying is safe.
+/// Restores a part, and returns counts of the messages that it omits. After an error, some streams
+/// may have been restored. Retrying is safe.
 pub fn restore(
     tx: &mut Transaction<'_>,
     partition: PartitionId,
     streams: Vec<SavedStream>,
-    skipped: &mut Skipped,
-) -> Result<(), Outcome> {
+) -> Result<Skipped, Outcome> {
     let ctx = tx.ctx;
     if streams
         .iter()
@@ -299,8 +298,9 @@ pub fn restore(
     {
         return Err(Outcome::Unreachable);
     }
+    let mut skipped = Skipped::default();
     if streams.is_empty() {
-        return Ok(());
+        return Ok(skipped);
     }
     feed::skip_archived_offsets(tx);
     tx.filter = tx.filter.for_restore();
@@ -312,11 +312,11 @@ pub fn restore(
         let age_max_ms = ctx.limits_as(&stream, is_conversation).age_max_ms;
         let (operations, more) =
             restore_operations(tx.replica(), saved, ctx.unix_ms(), age_max_ms, ctx.sent)?;
-        *skipped += more;
+        skipped += more;
         tx.append_all(operations);
         erasure::index_sender_tombstones(tx, &[stream]);
     }
-    Ok(())
+    Ok(skipped)
 }
 
 /// Returns the operations that restore a portion of a stream, and counts of the skipped messages.

@@ -19,9 +19,9 @@ use crate::model::message::MessageKey;
 use crate::model::operation::Operation;
 use crate::model::row::{Key, Value, Versioned, size_of_entry, size_of_member};
 use crate::model::version::Version;
-use crate::transaction::Transaction;
-use crate::transaction::command::{Command, Mode};
+use crate::transaction::command::Command;
 use crate::transaction::event::{Event, FollowUp};
+use crate::transaction::{Mode, Transaction};
 
 /// Sender tombstones may exceed the node's budget by 1/16.
 const SENT_RESERVE: usize = 16;

@@ -11,8 +11,8 @@ use crate::features::room_data;
 use crate::model::data::{Data, Prefs};
 use crate::model::member::{Membership, Permissions};
 use crate::model::version::Version;
-use crate::transaction::Transaction;
-use crate::transaction::command::{Command, Mode};
+use crate::transaction::command::Command;
+use crate::transaction::{Mode, Transaction};
 
 /// The parts of a membership that a session needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

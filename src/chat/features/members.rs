@@ -21,9 +21,9 @@ use crate::model::operation::Operation;
 use crate::model::row::{Key, Versioned, membership, size_of_member};
 use crate::model::version::Version;
 use crate::state::Replica;
-use crate::transaction::Transaction;
-use crate::transaction::command::{Command, Mode};
+use crate::transaction::command::Command;
 use crate::transaction::event::FollowUp;
+use crate::transaction::{Mode, Transaction};
 
 /// Maximum number of users in one membership update, and of entries in one page of members or
 /// rooms.

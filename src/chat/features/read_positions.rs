@@ -14,9 +14,9 @@ use crate::model::operation::Operation;
 use crate::model::row::{Key, Versioned};
 use crate::model::tally::Number;
 use crate::state::Replica;
-use crate::transaction::Transaction;
-use crate::transaction::command::{Command, Mode};
+use crate::transaction::command::Command;
 use crate::transaction::event::Event;
+use crate::transaction::{Mode, Transaction};
 
 /// Moves a member's read position forward. Replies with the number of replicas that store it.
 ///

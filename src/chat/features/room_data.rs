@@ -13,8 +13,8 @@ use crate::model::row::Row;
 use crate::model::table;
 use crate::model::table::{Scope, Table};
 use crate::model::version::Version;
-use crate::transaction::Transaction;
-use crate::transaction::command::{Command, Mode};
+use crate::transaction::command::Command;
+use crate::transaction::{Mode, Transaction};
 
 /// The data of each room.
 pub struct RoomData;

@@ -15,10 +15,10 @@ use crate::model::operation::Operation;
 use crate::model::row::{Key, Value, Versioned, record, size_of_member};
 use crate::model::version::Version;
 use crate::state::Replica;
-use crate::transaction::Transaction;
-use crate::transaction::command::{Command, Mode};
+use crate::transaction::command::Command;
 use crate::transaction::event::FollowUp;
 use crate::transaction::view::View;
+use crate::transaction::{Mode, Transaction};
 
 /// A user's room index. It is only a hint, so it includes uncommitted changes.
 #[derive(Debug, Clone, Copy)]

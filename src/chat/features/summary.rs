@@ -14,9 +14,9 @@ use crate::model::member::{MembershipRecord, Permissions};
 use crate::model::message::Message;
 use crate::model::row::Key;
 use crate::model::version::Version;
-use crate::transaction::Transaction;
-use crate::transaction::command::{Command, Mode};
+use crate::transaction::command::Command;
 use crate::transaction::view::View;
+use crate::transaction::{Mode, Transaction};
 
 /// Returns a member's view of a room. Fails with [`Outcome::NoMember`] if the user is not a member.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -27,7 +27,7 @@ use crate::testing::duplicate;
 use crate::{
     Bookmark, Budget, Command, Count, FeedConfig, Grant, History, Key, LimitRules, Operation,
     PartitionConfig, Position, Process, ReplicaMessage, Resume, SavedStream, SendCondition,
-    SenderTombstone, SenderTombstones, Skipped, StreamLimits, Version, Versioned, WhenFull,
+    SenderTombstone, SenderTombstones, StreamLimits, Version, Versioned, WhenFull,
 };
 
 const LIMITS: StreamLimits = StreamLimits {
@@ -247,7 +247,7 @@ impl TestStore {
             ctx,
             partition,
             &Handler::of::<C>(),
-            Call::new(command),
+            &Call::new(command),
             Result::ok,
         );
     }
@@ -261,8 +261,8 @@ impl TestStore {
     /// Runs a query without confirming the owner first.
     fn ask<C: Command>(&mut self, ctx: &Context<'_>, query: C) -> Result<C::Reply, Outcome> {
         let partition = ctx.partition(&query.stream().unwrap());
-        let reply = self.query(ctx, partition, &Handler::of::<C>(), Call::new(query))?;
-        Ok(reply.into_value().unwrap())
+        let reply = self.query(ctx, partition, &Handler::of::<C>(), &Call::new(query))?;
+        result_of::<C>(Some(reply), Outcome::Done)
     }
 
     fn write_to<R>(
@@ -293,7 +293,7 @@ impl TestStore {
             user: user.clone(),
             position: Some(position),
         };
-        self.call(ctx, command)
+        self.call(ctx, command).map(drop)
     }
 
     fn summary(&self, ctx: &Context<'_>, room: &RoomName, user: &str) -> Option<Summary> {
@@ -310,17 +310,8 @@ impl TestStore {
         assert_eq!(self.settled().1, [Outcome::Done]);
     }
 
-    /// Applies the node's index of sender tombstones to all partitions.
-    fn remove_sent(&mut self, ctx: &Context<'_>) {
-        for partition in self.partitions().ids() {
-            self.write(ctx, partition, erasure::remove_sent).unwrap();
-        }
-    }
-
     fn restore(&mut self, ctx: &Context<'_>, partition: PartitionId, streams: Vec<SavedStream>) {
-        let restore = |tx: &mut Transaction<'_>| {
-            backup::restore(tx, partition, streams, &mut Skipped::default())
-        };
+        let restore = |tx: &mut Transaction<'_>| backup::restore(tx, partition, streams);
         self.transact(ctx, partition, Mode::Merge, restore, |_| None);
         assert_eq!(self.settled().1, [Outcome::Done]);
     }
@@ -334,7 +325,7 @@ impl TestStore {
 
 fn result_of<C: Command>(reply: Option<Reply>, outcome: Outcome) -> Result<C::Reply, Outcome> {
     match outcome {
-        Outcome::Done => Ok(reply.unwrap().payload.into_value().unwrap()),
+        Outcome::Done => Ok(reply.unwrap().finish(1).0.into_value().unwrap()),
         outcome => Err(outcome),
     }
 }

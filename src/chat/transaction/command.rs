@@ -13,8 +13,8 @@ use ringpost_base::error::Outcome;
 use ringpost_base::rpc::{Call, Payload, Rpc, RpcType};
 
 use crate::model::message::MessageKey;
-use crate::transaction::Transaction;
 use crate::transaction::event::{Event, FollowUp};
+use crate::transaction::{Mode, Transaction};
 
 /// A request that runs on the owner of its [stream](Rpc::stream). List it in
 /// [`COMMANDS`](crate::COMMANDS).
@@ -43,20 +43,6 @@ pub trait Command: Rpc {
     fn committed(reply: Self::Reply, _copies: u8) -> Self::Reply {
         reply
     }
-}
-
-/// The guarantees that a [`Command`] needs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mode {
-    /// Reads committed state, and writes nothing. It runs once the followers have confirmed the
-    /// owner, so it sees every write that was acknowledged before it started.
-    Query,
-    /// Writes, and the last writer wins. The owner rejects it if it arrives so late that its caller
-    /// may have moved on, which costs an extra round trip to read the owner's clock.
-    Write,
-    /// Writes in a way that commutes with other commands, such as by taking a maximum. Running it
-    /// late is harmless, so it has no deadline.
-    Merge,
 }
 
 /// A [`Command`] type, in a form that can be looked up by name.

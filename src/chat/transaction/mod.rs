@@ -29,7 +29,6 @@ use crate::model::table::RowKey as _;
 use crate::model::table::{Scope, Table, VALUE_BYTES_LIMIT};
 use crate::model::version::Version;
 use crate::state::{Replica, State};
-use crate::transaction::command::Mode;
 use crate::transaction::event::{Event, FollowUp};
 use crate::transaction::owner_state::{OwnerState, UrgentCompaction};
 use crate::transaction::view::{Status, View};
@@ -45,6 +44,20 @@ pub(crate) struct Triggers {
     pub after: &'static [Trigger],
     /// Returns the operation with its feed event attached, or `None` if it produces no event.
     pub report: fn(&Transaction<'_>, &Operation) -> Option<Operation>,
+}
+
+/// The guarantees that a [`Command`](crate::Command) needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    /// Reads committed state, and writes nothing. It runs once the followers have confirmed the
+    /// owner, so it sees every write that was acknowledged before it started.
+    Query,
+    /// Writes, and the last writer wins. The owner rejects it if it arrives so late that its caller
+    /// may have moved on, which costs an extra round trip to read the owner's clock.
+    Write,
+    /// Writes in a way that commutes with other commands, such as by taking a maximum. Running it
+    /// late is harmless, so it has no deadline.
+    Merge,
 }
 
 /// What must happen before a transaction's result may be reported.

@@ -36,6 +36,26 @@ pub struct View<'a> {
 }
 
 impl<'a> View<'a> {
+    /// Returns a view of a replica that is not in a store. It hides uncommitted messages, but not
+    /// uncommitted rows.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn of_replica(replica: &'a Replica, committed: Offset) -> Self {
+        static OWNER: std::sync::LazyLock<OwnerState> = std::sync::LazyLock::new(|| OwnerState {
+            is_new: false,
+            ..OwnerState::new(0)
+        });
+        let status = Status {
+            accepting: Ok(1),
+            is_fresh: true,
+        };
+        Self {
+            replica,
+            committed,
+            owner: &OWNER,
+            status,
+        }
+    }
+
     /// Returns the position that clients see for an offset.
     pub fn position(self, offset: Offset) -> Position {
         self.replica.history().position(offset)

@@ -239,6 +239,30 @@ fn fill(
     page
 }
 
+/// Returns a room's place in the list. A hidden last message must not reveal its time.
+fn cursor(summary: &Summary, room: RoomName, shows_last: bool) -> RoomCursor {
+    let last = summary.recency.filter(|_| shows_last);
+    RoomCursor::new(room, last.unwrap_or(summary.since.into()))
+}
+
+fn conversation(room: RoomName, summary: Summary) -> Conversation {
+    Conversation {
+        room,
+        permissions: summary.permissions,
+        unread: summary.unread,
+        mentions: summary.mentions,
+        data: summary.data,
+        prefs: summary.prefs,
+        read: summary.read,
+        top: summary.top,
+        start: None,
+        added_ts_ms: summary.since.unix_ms(),
+        last: summary
+            .last
+            .map(|(position, message)| StoredMessage { position, message }),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use ringpost_base::error::Outcome;
@@ -250,8 +274,8 @@ mod tests {
     /// When the user was added to each room.
     const ADDED_MS: u64 = 5;
 
-    fn found(ts_ms: u64, last_bytes: u32) -> StepOutput {
-        StepOutput::Summary(Box::new(Summary {
+    fn found(ts_ms: u64, last_bytes: u32) -> Summary {
+        Summary {
             permissions: Permissions::ReadWrite,
             unread: 1,
             mentions: 0,
@@ -267,7 +291,7 @@ mod tests {
             }),
             last_bytes,
             last: None,
-        }))
+        }
     }
 
     /// Returns the room names on each page. Asserts that every page counts `unread` messages, and
@@ -326,29 +350,5 @@ mod tests {
         let (page, chosen) = choose(summaries.into_iter(), &selection, |_| true);
         assert_eq!((chosen.len(), page.next, page.unread), (2, None, 0));
         assert_eq!(page.unavailable, rooms[2..]);
-    }
-}
-
-/// Returns a room's place in the list. A hidden last message must not reveal its time.
-fn cursor(summary: &Summary, room: RoomName, shows_last: bool) -> RoomCursor {
-    let last = summary.recency.filter(|_| shows_last);
-    RoomCursor::new(room, last.unwrap_or(summary.since.into()))
-}
-
-fn conversation(room: RoomName, summary: Summary) -> Conversation {
-    Conversation {
-        room,
-        permissions: summary.permissions,
-        unread: summary.unread,
-        mentions: summary.mentions,
-        data: summary.data,
-        prefs: summary.prefs,
-        read: summary.read,
-        top: summary.top,
-        start: None,
-        added_ts_ms: summary.since.unix_ms(),
-        last: summary
-            .last
-            .map(|(position, message)| StoredMessage { position, message }),
     }
 }

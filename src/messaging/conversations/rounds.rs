@@ -196,11 +196,14 @@ impl<T> Rounds<T> {
 #[cfg(test)]
 mod tests {
     use ringpost_base::id::UserId;
-    use ringpost_protocol::link::conversations::CommandOutput;
+    use ringpost_base::rpc::Payload;
+    use ringpost_chat::features::erasure::EraseUser;
 
     use super::*;
 
-    const DONE: CommandResult = Ok(CommandOutput::Done);
+    fn reply() -> Payload {
+        Payload::new(())
+    }
 
     fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
@@ -208,15 +211,19 @@ mod tests {
 
     fn started(commands: usize) -> (Rounds<()>, RoundId) {
         let mut rounds = Rounds::default();
-        let commands = vec![Command::Rooms(UserId::new("u").unwrap()); commands];
-        let id = rounds.begin(ms(0), ms(1000), commands, ()).round;
+        let command = EraseUser {
+            user: UserId::new("u").unwrap(),
+            id: None,
+        };
+        let commands = Commands::new(vec![command; commands], ms(1000));
+        let id = rounds.begin(ms(0), commands, ()).round;
         (rounds, id)
     }
 
     #[test]
-    fn retries_only_steps_without_final_result() {
+    fn retries_only_commands_without_final_result() {
         let (mut rounds, id) = started(3);
-        let first = [DONE, Err(Outcome::NotOwner), Err(Outcome::TooMany)];
+        let first = [Ok(reply()), Err(Outcome::NotOwner), Err(Outcome::TooMany)];
         assert!(
             rounds
                 .record_results(ms(1), id, first.into_iter().enumerate())
@@ -226,8 +233,13 @@ mod tests {
         let (attempts, _) = rounds.tick(ms(50));
         assert!(matches!(attempts[0].commands[..], [(1, _)]));
         assert!(rounds.tick(ms(900)).0.is_empty());
-        let ended = rounds.record_results(ms(901), id, [(1, DONE)]).unwrap();
-        assert_eq!(ended.results, [DONE, DONE, Err(Outcome::TooMany)]);
+        let ended = rounds
+            .record_results(ms(901), id, [(1, Ok(reply()))])
+            .unwrap();
+        assert_eq!(
+            ended.results,
+            [Ok(reply()), Ok(reply()), Err(Outcome::TooMany)]
+        );
     }
 
     #[test]
@@ -240,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn timed_out_step_is_unknown_if_any_attempt_may_have_executed() {
+    fn timed_out_command_is_unknown_if_any_attempt_may_have_executed() {
         use Outcome::{Busy, Unknown, Unreachable};
         let (mut rounds, id) = started(4);
         rounds.record_results(
@@ -255,6 +267,10 @@ mod tests {
             ended[0].results,
             [Unreachable, Unknown, Unknown, Unknown].map(Err)
         );
-        assert!(rounds.record_results(ms(1001), id, [(3, DONE)]).is_none());
+        assert!(
+            rounds
+                .record_results(ms(1001), id, [(3, Ok(reply()))])
+                .is_none()
+        );
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 use ringpost_base::config::AtSessionLimit;
 use ringpost_base::error::{CloseCode, Outcome, Rejection};
 use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
-use ringpost_chat::features::member_check::{CheckMember, MemberCheck, MemberGrant};
+use ringpost_chat::features::member_check::{ChangedData, CheckMember, MemberCheck, MemberGrant};
 use ringpost_chat::features::room_index::{IndexPage, ListIndex};
 use ringpost_chat::{
     MemberChange, MemberChangeKind, Message, Permissions, Position, Resume, StreamHistory, Version,
@@ -570,7 +570,7 @@ fn member_since(version: u64) -> MemberCheck {
         hides_history: false,
     };
     MemberCheck::Member {
-        changed: ringpost_protocol::link::ChangedData::default(),
+        changed: ChangedData::default(),
         grant,
         start: at(0),
         has_gap: false,

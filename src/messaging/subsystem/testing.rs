@@ -13,7 +13,7 @@ use ringpost_base::metrics::counters::Counters;
 use ringpost_base::metrics::timings::Timings;
 use ringpost_base::util::lock::locked;
 use ringpost_chat::{Budget, Position, Process, SenderTombstones, StreamLimits};
-use ringpost_chat::{PartitionConfig, Store};
+use ringpost_chat::{FeedConfig, PartitionConfig, PartitionSet, Store};
 use ringpost_cluster::map::{MapState, fixture};
 use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_cluster::ring::{Partitions, Seed};
@@ -65,13 +65,17 @@ pub fn view_of(me: &str, names: &[&str]) -> Arc<View> {
 /// Returns a partition configuration with small limits.
 pub fn partition_config() -> PartitionConfig {
     PartitionConfig {
-        feed: ringpost_replication::FeedConfig::default(),
-        min_copies: MinCopies::Fixed(1),
-        repair_after_ms: Some(0),
+        feed: FeedConfig::default(),
+        replication: ringpost_replication::Config {
+            min_copies: MinCopies::Fixed(1),
+            repair_after_ms: Some(0),
+        },
         inboxes: LIMITS,
         rooms: LIMITS,
         conversations: LIMITS,
         room_members_max: 100,
+        user_rooms_max: 100,
+        request_timeout: Duration::from_secs(5),
         ids_ms: 600_000,
         absence_ms: 30 * 24 * 3_600_000,
         node_bytes_max: 1 << 24,
@@ -136,35 +140,38 @@ impl TestNode {
 
     pub fn ctx(&self) -> Context<'_> {
         Context {
-            cluster: ringpost_chat::Context {
-                now: self.now,
+            chat: ringpost_chat::Context {
+                cluster: ringpost_replication::Context {
+                    now: self.now,
+                    view: &self.view,
+                    map: &self.map_state.map,
+                    has_majority: true,
+                    is_cut_off: false,
+                    placement: &self.placement,
+                    owners: &self.owners,
+                    replication: &self.config.replication,
+                    disk: LocalDisk::Normal,
+                },
                 unix_us: 1_732_350_000_000_000,
                 sent: &self.sent,
-                view: &self.view,
-                map: &self.map_state.map,
-                has_majority: true,
-                is_cut_off: false,
-                placement: &self.placement,
-                owners: &self.owners,
                 config: &self.config,
                 rules: &self.rules,
-                disk: LocalDisk::Normal,
+                counters: &self.counters,
             },
             links: self,
             settings: &self.settings,
             access: &self.access,
-            counters: &self.counters,
             timings: &self.timings,
             is_stale: &|_| false,
             backlog_of: &|_| Arc::default(),
         }
     }
 
-    /// Returns a partition set in which no partition is being served.
+    /// Returns a store that serves no partitions.
     pub fn streams(&self) -> Store<()> {
         let me = Process::new(&self.view.me, Generation(1));
         let budget = Arc::new(Budget::new(1 << 24, 100));
-        Store::new(me, 0, 1, &budget, self.view.partitions)
+        Store::new(PartitionSet::new(me, 0, 1, &budget, self.view.partitions))
     }
 
     /// Returns a user whose inbox is owned by the node `owner`.

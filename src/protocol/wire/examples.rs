@@ -1,11 +1,12 @@
 //! Test fixtures that cover every kind of request, reply and journal change.
 
+mod commands;
 mod feed;
 pub mod map;
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
-use ringpost_base::rpc::SafeInteger;
+use ringpost_base::rpc::{Payload, SafeInteger};
 use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::ReplicaMessage;
 use ringpost_chat::features::room_data::RoomData;
@@ -16,13 +17,13 @@ use ringpost_chat::{
     MessageKey, MessageName, MessageState, Meta, Milestone, NumberSet, Offset, Operation, Part,
     Permissions, Position, Prefs, Process, Reaction, Reactions, Recount, ReplicaChange, Resume,
     Row, Run, SavedMessage, SavedStream, SendCondition, SenderTombstone, Skipped, SnapshotMeta,
-    Stamp, StreamHash, StreamHistory, StreamState, Tally, Timeline, Value, Version, Versioned,
-    table,
+    Stamp, StreamHash, StreamHistory, StreamState, TableKey, Tally, Timeline, Value, Version,
+    Versioned, table,
 };
 use ringpost_cluster::map::MapId;
 use ringpost_cluster::ring::{Digest, PartitionId};
 use ringpost_replication::{
-    Command, Follow, IfBehind, OwnerTable, Report, SnapshotChunk, TransferStart,
+    FencingToken, Follow, IfBehind, OwnerTable, Report, ResumePoint, SnapshotChunk, TransferStart,
 };
 use ringpost_replication::{RecordLocation, ReplicaExtent, RetainedOperation};
 
@@ -32,25 +33,20 @@ use crate::api::sessions::{
 };
 use crate::api::user::{GetUser, InboxReport, UserReport, UserSession};
 use crate::client::StoredMessage;
-use crate::client::conversation::{
-    Member, MemberOptions, MemberPage, MemberUpdate, MembersQuery, Recency,
-};
 use crate::client::presence::JoinPresence;
 use crate::client::presence::{ClientChanges, ClientEntry, Clients, Profile, ProfileFields};
 use crate::client::room::RosterPage;
 use crate::client::{Recipient, Shared, TransientMessages};
 use crate::inspect::{Inspection, TailRequest};
-use crate::link::conversations::{IndexWrite, RoomSummary, Step, StepOutput, Steps};
-use crate::link::{Announcement, IndexPage, MemberCheck, MemberDelta, MemberGrant, PageReader};
+use crate::link::{Announcement, MemberDelta};
 use crate::link::{
     Append, ClientReport, Delivery, Envelope, MemberReport, PresenceState, Registration, Remove,
     Reply, ReplyBody, ReportScope, Request, Routing, Traced,
 };
 use crate::link::{
-    CheckMember, CheckOnline, Compact, Compaction, Contents, Evict, GetOwners, HistoryReply,
-    ListAnnouncedUsers, ListClients, ListIndex, ListUsers, Online, Owners, ReadClock, ReadHistory,
-    Reindex, RelayCommand, RemoveMessages, Removed, ReplaceSession, TrimFeed, UnderReplicated,
-    Watch,
+    CheckOnline, Compact, Compaction, Contents, Evict, GetOwners, ListAnnouncedUsers, ListClients,
+    ListUsers, Online, ReadClock, Reindex, RelayCommand, RemoveMessages, Removed, ReplaceSession,
+    TrimFeed, UnderReplicated, Watch,
 };
 
 const SESSION: SessionId = SessionId(0x0123_4567_89ab_cdef);
@@ -147,7 +143,9 @@ pub fn requests() -> Vec<(&'static str, Request)> {
     all.extend(client_requests());
     all.extend(removals());
     all.extend([None, Some(3)].map(|number| ("compact", Request::call(Compact(number)))));
-    all.extend(steps());
+    all.extend(commands::requests());
+    all.push(("clock", Request::call(ReadClock)));
+    all.push(("reindex", Request::call(Reindex(vec![PartitionId(300)]))));
     all.extend(backups());
     all.extend(messages_with_meta());
     all.extend(feed::requests());
@@ -245,78 +243,6 @@ fn backup_replies() -> [(&'static str, ReplyBody); 2] {
     ]
 }
 
-fn steps() -> [(&'static str, Request); 3] {
-    let room = || RoomName::new("lobby").unwrap();
-    let options = MemberOptions {
-        data: Some(data()),
-        permissions: Some(Permissions::Read),
-        history: Some(false),
-    };
-    let update = MemberUpdate::new(vec![user("alice")], vec![user("bob")], options);
-    let query = MembersQuery {
-        after: Some(user("alice")),
-        limit: 300,
-    };
-    let all = vec![
-        Step::Update {
-            room: room(),
-            update: Box::new(update.unwrap()),
-            above: VERSION,
-        },
-        Step::Expel {
-            room: room(),
-            user: user("bob"),
-            through: VERSION,
-        },
-        Step::EraseRoom {
-            room: room(),
-            id: Some(MessageKey([3; 16])),
-        },
-        Step::Read {
-            room: room(),
-            user: user("bob"),
-            position: Some(position(20)),
-        },
-        Step::Members {
-            room: room(),
-            requester: Some(user("bob")),
-            query,
-        },
-        Step::Summary {
-            wants_data: true,
-            room: room(),
-            user: user("bob"),
-            wants_last: true,
-        },
-        Step::Data(room()),
-        Step::Reserve {
-            user: user("bob"),
-            room: room(),
-        },
-        Step::Release {
-            user: user("bob"),
-            room: room(),
-        },
-        Step::Index(IndexWrite {
-            user: user("bob"),
-            room: room(),
-            permissions: Some(Permissions::ReadWrite),
-            version: VERSION,
-        }),
-        Step::Rooms(user("bob")),
-        Step::EraseUser {
-            user: user("bob"),
-            id: None,
-        },
-    ];
-    let not_after_ms = 1_732_350_002_123;
-    [
-        ("steps", Request::Steps(Steps { all, not_after_ms })),
-        ("clock", Request::call(ReadClock)),
-        ("reindex", Request::call(Reindex(vec![PartitionId(300)]))),
-    ]
-}
-
 fn inspections() -> [Inspection; 7] {
     [
         Inspection::Subject(inbox("bob")),
@@ -335,53 +261,6 @@ fn inspections() -> [Inspection; 7] {
         Inspection::SetLogFilter("debug".to_owned()),
         Inspection::Leave,
     ]
-}
-
-fn step_results() -> ReplyBody {
-    let permissions = Permissions::ReadWrite;
-    let read = position(4);
-    let member = Member {
-        data: data(),
-        user: user("bob"),
-        permissions,
-        read,
-    };
-    let summary = RoomSummary {
-        mentions: 2,
-        data: data(),
-        prefs: prefs(),
-        data_bytes: 18,
-        permissions,
-        unread: 300,
-        read,
-        top: position(21),
-        since: VERSION,
-        recency: Some(Recency {
-            ts_ms: 1_732_350_000_123,
-            version: VERSION,
-        }),
-        last_bytes: 300,
-        last: Some(StoredMessage {
-            position: position(20),
-            message: message(),
-        }),
-    };
-    ReplyBody::Steps(vec![
-        Err(Outcome::TooMany),
-        Ok(StepOutput::Data(data())),
-        Ok(StepOutput::Done),
-        Ok(StepOutput::NotMember),
-        Ok(StepOutput::UnknownPosition),
-        Ok(StepOutput::Count(300)),
-        Ok(StepOutput::Version(VERSION)),
-        Ok(StepOutput::Members(MemberPage {
-            count: 300,
-            members: vec![member],
-            more: true,
-        })),
-        Ok(StepOutput::Summary(Box::new(summary))),
-        Ok(StepOutput::Rooms(vec![RoomName::new("lobby").unwrap()])),
-    ])
 }
 
 fn removals() -> Vec<(&'static str, Request)> {
@@ -582,12 +461,6 @@ fn room_list() -> ReplyBody {
     })
 }
 
-const GRANT: MemberGrant = MemberGrant {
-    permissions: Permissions::ReadWrite,
-    since: VERSION,
-    hides_history: true,
-};
-
 fn requests_with_conditions() -> [(&'static str, Request); 3] {
     let append = Append {
         to: room("lobby"),
@@ -656,64 +529,10 @@ fn listener_requests() -> Vec<(&'static str, Request)> {
             version: VERSION,
         })
     };
-    let reader = PageReader {
-        user: user("bob"),
-        grant: Some(GRANT),
-    };
-    let page = ReadHistory {
-        key: room("lobby"),
-        at: None,
-        latest: 5,
-        reads_archive: false,
-        around: Some(MessageName::new("alice", "m1")),
-        reader: Some(reader),
-    };
-    let check = CheckMember {
-        room: lobby(),
-        user: user("bob"),
-        not_before: VERSION,
-    };
-    let names = ListIndex {
-        user: user("bob"),
-        after: Some(lobby()),
-    };
     vec![
         ("delivery with members", Request::Deliver(delivery)),
         ("announce a member", announce(Some(Permissions::Read))),
         ("announce a removal", announce(None)),
-        ("history of a member", Request::call(page)),
-        ("check a member", Request::call(check)),
-        ("names of an index", Request::call(names)),
-    ]
-}
-
-fn listener_replies() -> [(&'static str, ReplyBody); 5] {
-    let check = |check| ReplyBody::of::<CheckMember>(check);
-    let member = MemberCheck::Member {
-        changed: crate::link::ChangedData {
-            room: Some(data()),
-            prefs: Some(prefs()),
-        },
-        grant: GRANT,
-        start: position(17),
-        has_gap: true,
-        now: position(20),
-    };
-    let rooms = vec![RoomName::new("lobby").unwrap()];
-    let registered = ReplyBody::Registered {
-        position: position(17),
-        recovered: None,
-        checks_members: true,
-    };
-    [
-        ("registered with members", registered),
-        ("unknown member", check(MemberCheck::Unknown)),
-        ("removed member", check(MemberCheck::Removed)),
-        ("confirmed member", check(member)),
-        (
-            "names of an index",
-            ReplyBody::of::<ListIndex>(IndexPage { rooms, more: true }),
-        ),
     ]
 }
 
@@ -722,17 +541,6 @@ fn room_requests() -> Vec<(&'static str, Request)> {
     let lobby = || RoomName::new("lobby").unwrap();
     let watch = |key, ends| Request::call(Watch { key, ends });
     vec![
-        (
-            "history",
-            Request::call(ReadHistory {
-                key: room("lobby"),
-                at: Some(position(17)),
-                latest: 0,
-                reads_archive: false,
-                around: None,
-                reader: None,
-            }),
-        ),
         (
             "members",
             Request::Members {
@@ -980,10 +788,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
         saved,
         restored,
         ("node", done(node_report())),
-        (
-            "owners",
-            done(ReplyBody::of::<GetOwners>(Owners(owner_table()))),
-        ),
+        ("owners", done(ReplyBody::of::<GetOwners>(owner_table()))),
         ("rooms", done(room_list())),
         (
             "closed",
@@ -997,7 +802,6 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
                 entries: client_entries(),
             })),
         ),
-        ("step results", done(step_results())),
         (
             "roster",
             done(ReplyBody::of::<ListUsers>(RosterPage {
@@ -1007,8 +811,18 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
             })),
         ),
     ]);
-    all.extend(history_replies().map(|(name, body)| (name, done(body))));
-    all.extend(listener_replies().map(|(name, body)| (name, done(body))));
+    all.push((
+        "registered with members",
+        done(ReplyBody::Registered {
+            position: position(17),
+            recovered: None,
+            checks_members: true,
+        }),
+    ));
+    // The content of a reply to `ReadHistory`, which the messaging crate declares.
+    all.push(("history", done(ReplyBody::Call(Payload::new(history())))));
+    let commands = commands::replies().into_iter();
+    all.extend(commands.map(|(name, body)| (name, done(body))));
     all
 }
 
@@ -1031,18 +845,6 @@ pub fn history() -> StreamHistory {
         upto: position(20),
         top: 20,
     }
-}
-
-fn history_replies() -> [(&'static str, ReplyBody); 3] {
-    [
-        ("history", HistoryReply::Stream(history())),
-        ("archive unavailable", HistoryReply::ArchiveUnavailable),
-        (
-            "stale grant",
-            HistoryReply::StaleGrant(MemberCheck::Removed),
-        ),
-    ]
-    .map(|(name, reply)| (name, ReplyBody::of::<ReadHistory>(reply)))
 }
 
 const OUTCOMES: [(&str, Outcome); 25] = [
@@ -1075,15 +877,15 @@ const OUTCOMES: [(&str, Outcome); 25] = [
 
 pub const VERSION: Version = Version(1_732_350_000_123_004);
 
-/// Returns the marks of removal and a named entry. The entries of conversations are in other
-/// examples.
+/// Returns tombstones and encoded rows. The rows of conversations are in other examples.
 fn keyed() -> Vec<Row> {
-    let name = || Key::Named("name".into());
+    let encoded = |number: u64| Value::Encoded(Payload::new(number).to_bytes().into());
     let all = [
         (Key::Messages, Value::Removed),
         (Key::MessagesFrom(user("alice")), Value::Removed),
         (Key::Sent, Value::Removed),
-        (name(), Value::Number(u64::MAX)),
+        (Key::Restore(u64::MAX), encoded(u64::MAX)),
+        (Key::Table(TableKey::new("drafts", "lobby")), encoded(300)),
     ];
     let entry = |(key, value)| Row {
         stream: inbox("bob"),
@@ -1123,27 +925,27 @@ pub fn extent() -> ReplicaExtent {
     }
 }
 
-pub fn command() -> Command {
-    Command {
+pub fn token() -> FencingToken {
+    FencingToken {
         map: u64::MAX,
         epoch: epoch_id(7),
         attempt: 2,
     }
 }
 
-fn retained() -> Vec<RetainedOperation> {
+fn retained() -> Vec<RetainedOperation<Operation>> {
     let before = 8;
     let operation = Operation::ExpireIds(4);
     vec![RetainedOperation { before, operation }]
 }
 
-pub fn follow() -> Follow {
+pub fn follow() -> Follow<Operation> {
     Follow {
-        command: command(),
+        token: token(),
         history: extent().history,
         start: 8,
         earlier: retained(),
-        expired: 5,
+        horizon: 5,
         if_behind: IfBehind::Reject,
     }
 }
@@ -1348,7 +1150,10 @@ fn member_operations() -> Vec<Operation> {
     let entries = [
         (Key::Tally, Value::Tally(tally.into())),
         (Key::Members, Value::Removed),
-        (Key::Data, Value::Data(data())),
+        (
+            table::key_of::<RoomData>(&()),
+            table::encode::<RoomData>(data()),
+        ),
         (Key::Member(user("alice")), Value::Member(member)),
         (Key::Member(user("alice")), Value::Leaving),
         (Key::Rooms, Value::Removed),
@@ -1377,8 +1182,7 @@ fn member_operations() -> Vec<Operation> {
     operations
 }
 
-/// Returns a change with every field.
-fn data() -> Data {
+pub fn data() -> Data {
     Data::parse(r#"{"title":"a"}"#).expect("an object")
 }
 
@@ -1418,6 +1222,7 @@ fn reaction() -> Message {
     )
 }
 
+/// Returns a change with every field.
 pub fn message_change() -> Message {
     let meta = Meta {
         state: Some(MessageState::TimedOut),
@@ -1476,7 +1281,7 @@ fn snapshot_with_changes() -> ReplicaMessage {
         change: message_change(),
     };
     let mut state = stream();
-    let mut chunk = SnapshotChunk::default();
+    let mut chunk = SnapshotChunk::<Chunk>::default();
     state.entries[0].set_changes(
         compacted,
         Some(ringpost_chat::Ending {
@@ -1511,9 +1316,8 @@ fn control() -> Vec<ReplicaMessage> {
             resume,
         }))
     };
-    let resume = ringpost_chat::ResumePoint {
-        stream: room("lobby"),
-        through: 18,
+    let resume = ResumePoint {
+        cursor: (room("lobby"), 18),
         end: 300,
     };
     let report = Report {
@@ -1544,19 +1348,19 @@ fn control() -> Vec<ReplicaMessage> {
         ReplicaMessage::Snapshot(Some(Box::new(chunk))),
         ReplicaMessage::Snapshot(None),
         ReplicaMessage::Query {
-            command: command(),
+            token: token(),
             after: 8,
         },
         ReplicaMessage::Report(Box::new(report)),
-        ReplicaMessage::Report(Box::default()),
+        ReplicaMessage::Report(Box::new(Report::empty(0))),
         ReplicaMessage::Leftover,
-        ReplicaMessage::Drop(command()),
+        ReplicaMessage::Drop(token()),
         ReplicaMessage::BackfillNow { attempt },
         ReplicaMessage::Recall {
             id: 4,
             after: 8,
             is_first: true,
         },
-        ReplicaMessage::Recalled(Box::default()),
+        ReplicaMessage::Recalled(Box::new(Report::empty(0))),
     ]
 }

@@ -9,9 +9,11 @@ use prost::Message as _;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{Generation, NodeId, SessionId, StreamKey};
 use ringpost_chat::ReplicaMessage;
+use ringpost_chat::features::room_data::RoomData;
 use ringpost_chat::{
-    Count, Entry, EpochId, JournalRecord, Message, MessageKey, Meta, Operation, ReplicaChange,
-    SendCondition, SnapshotMeta, StreamHash, StreamState, Version,
+    Chunk, Count, Data, Entry, EpochId, JournalRecord, Key, Message, MessageKey, Meta, Operation,
+    ReplicaChange, SendCondition, SnapshotMeta, StreamHash, StreamState, Value, Version, Versioned,
+    table,
 };
 use ringpost_cluster::membership::{Exchange, HealthFeedback, Identity, Record};
 use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, Unstable};
@@ -21,8 +23,8 @@ use ringpost_replication::ReplicaExtent;
 
 use super::examples::map::{map_records, partition_map};
 use super::examples::{
-    changes, command, delivery, envelope, extent, follow, inbox, message, meta, position, replicas,
-    replies, requests, saved_stream, stream, user,
+    changes, data, delivery, envelope, extent, follow, inbox, message, meta, position, replicas,
+    replies, requests, saved_stream, stream, token, user,
 };
 use super::{GossipCodec, Replies, Requests, Wire, WireError, proto};
 use crate::api::backup::Block;
@@ -393,7 +395,7 @@ fn invalid_requests_are_rejected() {
     assert!(with(|registration| registration.leaving_ms = u64::MAX).is_err());
 
     let remove = |partition| {
-        let message = ReplicaMessage::Drop(command());
+        let message = ReplicaMessage::Drop(token());
         let request = Request::Replica(PartitionId(partition), Box::new(message));
         changed(request, |_| {})
     };
@@ -455,9 +457,12 @@ fn invalid_replica_data_is_rejected() {
     assert!(with(|state| state.through = 19).is_err());
     assert!(with(|state| (state.entries, state.after) = (Vec::new(), 23)).is_err());
     assert!(
-        changed(ringpost_replication::SnapshotChunk::default(), |chunk| {
-            chunk.content.ids = vec![(message().key(&stream().key), 1 << 53)];
-        })
+        changed(
+            ringpost_replication::SnapshotChunk::<Chunk>::default(),
+            |chunk| {
+                chunk.content.ids = vec![(message().key(&stream().key), 1 << 53)];
+            }
+        )
         .is_err()
     );
     assert!(with(|state| state.entries.reverse()).is_err());
@@ -476,9 +481,9 @@ fn invalid_replica_data_is_rejected() {
     assert!(with(|meta| meta.default_low_watermark = 1 << 53).is_err());
     assert!(with(|meta| meta.low_watermarks[0].0 = StreamHash(u64::MAX)).is_ok());
 
-    let with = |change: fn(&mut Follow)| changed(follow(), change);
+    let with = |change: fn(&mut Follow<Operation>)| changed(follow(), change);
     assert!(with(|_| {}).is_ok());
-    assert!(with(|follow| follow.command.epoch.number += 1).is_err());
+    assert!(with(|follow| follow.token.epoch.number += 1).is_err());
     assert!(with(|follow| follow.history.0.clear()).is_err());
     assert!(with(|follow| follow.history.0[0].first = 2).is_err());
     assert!(with(|follow| follow.start = follow.history.end() + 1).is_err());
@@ -491,6 +496,45 @@ fn invalid_replica_data_is_rejected() {
     assert!(with(|extent| extent.history.0[1].last = 7).is_err());
     assert!(with(|extent| extent.history.0.reverse()).is_err());
     assert!(with(|extent| extent.history.0[0].id = EpochId::ZERO).is_err());
+}
+
+#[test]
+fn invalid_table_rows_are_rejected() {
+    let key = |text: String| {
+        let kind = Some(proto::key::Kind::Table(text));
+        Key::from_proto(proto::Key { kind })
+    };
+    let with = |table, name| key(format!("{}\n{}", "t".repeat(table), "n".repeat(name)));
+    assert!(with(1, 0).is_ok() && with(64, 1024).is_ok());
+    assert!(with(0, 1).is_err() && with(65, 1).is_err() && with(1, 1025).is_err());
+    assert!(key("table".into()).is_err());
+
+    let row = |bytes| {
+        let version = Version(7);
+        let value = Value::Encoded(vec![0; bytes].into());
+        changed(Versioned { version, value }, |_| {})
+    };
+    assert!(row(table::VALUE_BYTES_LIMIT).is_ok());
+    assert!(row(table::VALUE_BYTES_LIMIT + 1).is_err());
+}
+
+#[test]
+fn room_data_from_an_old_backup_decodes_to_a_table_row() {
+    // Field 45, which is empty.
+    let key = Key::decode(b"\xea\x02\x00");
+    assert_eq!(key, Ok(table::key_of::<RoomData>(&())));
+
+    // The version 7, and the data in field 44.
+    let row = |json: &str| {
+        let length = u8::try_from(json.len()).unwrap();
+        let bytes = [&[0x08, 7, 0xe2, 0x02, length], json.as_bytes()].concat();
+        let state = Versioned::decode(&bytes).ok()?;
+        assert_eq!(state.version, Version(7));
+        table::decode::<RoomData>(&state.value)
+    };
+    assert_eq!(row(data().as_str()), Some(data()));
+    assert_eq!(row(""), Some(Data::default()));
+    assert_eq!(row("[]"), None);
 }
 
 #[test]

@@ -35,7 +35,7 @@ use ringpost_base::rpc::{Call, DecodeError, Rpc};
 use ringpost_base::util::span;
 use ringpost_chat::features::{backup, read_positions};
 use ringpost_chat::{Consumer, Eviction, Offset, Process, SenderTombstone};
-use ringpost_chat::{Coverage, Event, Mode, Skipped, State, Transaction};
+use ringpost_chat::{Coverage, Event, Mode, State, Transaction};
 use ringpost_chat::{ReplicaMessage, Store};
 use ringpost_cluster::map::EntryChange;
 use ringpost_cluster::ring::PartitionId;
@@ -287,10 +287,7 @@ impl Shard {
                 response = part.map(|part| ReplyBody::Saved(Box::new(part))).into();
             }
             Request::Restore(partition, saved) => {
-                let restore = |tx: &mut Transaction<'_>| {
-                    let mut skipped = Skipped::default();
-                    backup::restore(tx, partition, saved, &mut skipped).map(|()| skipped)
-                };
+                let restore = |tx: &mut Transaction<'_>| backup::restore(tx, partition, saved);
                 let waiter = |skipped: Result<_, _>| {
                     let waiter =
                         ShardWaiter::Restore(Box::new((skipped.unwrap_or_default(), then)));

@@ -8,9 +8,8 @@ use std::time::{Duration, Instant};
 
 use ringpost::config::{Config, MinCopies, Shares};
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
-use ringpost_base::rpc::{Call, Payload};
-use ringpost_chat::PartitionConfig;
-use ringpost_chat::{Resume, StreamLimits};
+use ringpost_base::rpc::{Call, Decoder, Payload, RpcType};
+use ringpost_chat::{FeedConfig, PartitionConfig, Resume, StreamLimits};
 use ringpost_cluster::map::{
     Coordinator, ExclusiveResources, MapState, PartitionMap, Registration, Token,
 };
@@ -21,7 +20,8 @@ use ringpost_messaging::conversations::requests;
 use ringpost_messaging::presence::Query;
 use ringpost_protocol::client::json::{encode, parse};
 use ringpost_protocol::client::{Request as ClientRequest, RequestLimits};
-use ringpost_protocol::link::catalog::{Decoder, RPCS};
+use ringpost_protocol::link::catalog::RPCS;
+use ringpost_protocol::link::commands::{CommandResult, RunCommands};
 use ringpost_protocol::link::{Evict, PeerId, Reply, ReplyBody, Request, TrimFeed};
 use ringpost_protocol::wire::{Replies, Requests, Wire as _};
 use ringpost_server::router::{
@@ -163,9 +163,7 @@ impl Node {
                 let mut batch = Requests::decode(bytes).map_or(Vec::new(), |batch| batch.items);
                 for (_, request) in &mut batch {
                     if let Request::Call(call) = request {
-                        for rpc in RPCS {
-                            assert_round_trips(&call.request, rpc.decode_request);
-                        }
+                        assert_call_round_trips(call);
                     }
                     wrap_partition(request);
                 }
@@ -271,13 +269,13 @@ impl Node {
             }
             ClientRequest::Rooms { id, selection } => self
                 .router
-                .call_conversations(requests::rooms(session, &id, selection), None),
+                .run_workflow(requests::rooms(session, &id, selection), None),
             ClientRequest::Members { id, room, query } => self
                 .router
-                .call_conversations(requests::members(session, &id, room, query), None),
+                .run_workflow(requests::members(session, &id, room, query), None),
             ClientRequest::Read { id, room, position } => {
                 self.router
-                    .call_conversations(requests::mark_read(session, &id, room, position), None);
+                    .run_workflow(requests::mark_read(session, &id, room, position), None);
             }
             ClientRequest::Leave { room, .. } => _ = self.router.leave(session, &room),
             ClientRequest::Presence {
@@ -303,7 +301,7 @@ impl Node {
             }
             ClientRequest::MembersPresence { room, .. } => {
                 let call = requests::members_for_presence(&**session, room, |_| ());
-                self.router.call_conversations(call, None);
+                self.router.run_workflow(call, None);
             }
             // The other requests need tokens or a backend, or are not part of the JSON protocol.
             _ => {}
@@ -377,9 +375,29 @@ fn wrap_partition(request: &mut Request) {
     }
 }
 
+/// Returns every RPC and every command.
+fn rpcs() -> impl Iterator<Item = RpcType> {
+    let commands = ringpost_messaging::commands().map(|command| command.rpc);
+    RPCS.iter().copied().chain(commands)
+}
+
+/// Returns the commands in a batch, or nothing for any other call.
+fn commands_in(call: &Call) -> Vec<Call> {
+    call.decode::<RunCommands>()
+        .map_or(Vec::new(), |batch| batch.commands)
+}
+
 fn is_valid(call: &Call) -> bool {
-    RPCS.iter()
-        .any(|rpc| rpc.name == call.name && (rpc.decode_request)(&call.request).is_ok())
+    rpcs().any(|rpc| rpc.name == call.name && (rpc.decode_request)(&call.request).is_ok())
+        && commands_in(call).iter().all(is_valid)
+}
+
+fn assert_call_round_trips(call: &Call) {
+    for call in commands_in(call).iter().chain([call]) {
+        for rpc in rpcs() {
+            assert_round_trips(&call.request, rpc.decode_request);
+        }
+    }
 }
 
 /// Asserts that a peer would accept `payload` unchanged, if `decode` accepts it here.
@@ -392,8 +410,11 @@ fn assert_round_trips(payload: &Payload, decode: Decoder) {
 /// A reply does not name its RPC, so this tries every reply type.
 fn assert_reply_round_trips(reply: &Reply) {
     if let ReplyBody::Call(payload) = &reply.body {
-        for rpc in RPCS {
-            assert_round_trips(payload, rpc.decode_reply);
+        let results: Vec<CommandResult> = payload.decode().unwrap_or_default();
+        for payload in results.iter().flatten().chain([payload]) {
+            for rpc in rpcs() {
+                assert_round_trips(payload, rpc.decode_reply);
+            }
         }
     }
 }
@@ -406,9 +427,11 @@ fn config() -> RouterConfig {
     settings.limits.outbound_bytes_max = OUTBOUND_BYTES_MAX;
     let mut config = RouterConfig::new(&settings, Arc::default());
     config.streams = PartitionConfig {
-        feed: ringpost_replication::FeedConfig::default(),
-        min_copies: MinCopies::Fixed(1),
-        repair_after_ms: Some(0),
+        feed: FeedConfig::default(),
+        replication: ringpost_replication::Config {
+            min_copies: MinCopies::Fixed(1),
+            repair_after_ms: Some(0),
+        },
         inboxes: LIMITS,
         rooms: LIMITS,
         conversations: LIMITS,
@@ -422,6 +445,7 @@ fn config() -> RouterConfig {
             node_percent: 100,
             inbox_percent: 100,
         },
+        ..config.streams
     };
     config.fan_out_work = 100;
     config

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use ringpost::error::Outcome;
 use ringpost::id::StreamKey;
+use ringpost_chat::features::events;
 use ringpost_chat::{
     ArchivePage, Consumer, Coverage, MessageName, MessageRecord, PageQuery, SenderTombstones,
     Served, Version,

@@ -147,7 +147,7 @@ impl World {
         let id = self.rings.partition(&key);
         let low_watermarks = self.processes().filter_map(|process| {
             process.router.inspect_partition(id, |partition| {
-                Some(partition.replica()?.low_watermark(&key))
+                Some(partition.replica()?.streams().low_watermark(&key))
             })
         });
         low_watermarks

@@ -8,9 +8,9 @@ use std::time::Duration;
 use rand::RngExt as _;
 use ringpost::config::WebhookEvent::{Changed, Member, Message, Reacted, Read, Removed, Unread};
 use ringpost::id::{StreamKey, UserId};
-use ringpost_chat::FeedConfig;
 use ringpost_chat::{
-    Alerts, Consumer, EventKind, FeedEvent, FeedFilter, Key, MessageRecord, Replica, Value, Version,
+    Alerts, Consumer, EventKind, FeedConfig, FeedEvent, FeedFilter, Key, MessageRecord, Replica,
+    Value, Version,
 };
 use ringpost_messaging::feed::{Health, QueueConfig, Response};
 use ringpost_server::router::{FeedReader, Router};

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use ringpost_chat::Replica;
-
 use super::exemptions::Exemption;
 use super::gossip::node_id;
 use super::ledger::user_id;
@@ -133,7 +131,7 @@ impl World {
                     }
                     let rooms = machine.replica().filter(|_| machine.is_owner()).into_iter();
                     let mut rooms = rooms
-                        .flat_map(Replica::streams)
+                        .flat_map(|replica| replica.streams().iter())
                         .filter(|(key, _)| key.is_room());
                     if let Some((room, _)) = rooms.find(|(_, stream)| stream.unread().messages > 0)
                     {

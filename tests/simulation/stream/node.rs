@@ -8,8 +8,7 @@ use rand::RngExt as _;
 use ringpost::config::{Config, Shares};
 use ringpost::error::CloseCode;
 use ringpost::id::{Generation, StreamKey};
-use ringpost_chat::PartitionConfig;
-use ringpost_chat::{Journal, StreamLimits};
+use ringpost_chat::{Journal, PartitionConfig, StreamLimits};
 use ringpost_cluster::map::MapState;
 use ringpost_messaging::auth::login::TicketKey;
 use ringpost_partition_simulation::consensus::registration;
@@ -128,7 +127,10 @@ fn config(scenario: &Scenario, pid: Pid) -> RouterConfig {
     config.ticket_key = Some(ticket_key(pid));
     config.streams = PartitionConfig {
         feed: feed::config(scenario),
-        min_copies: scenario.min_copies,
+        replication: ringpost_replication::Config {
+            min_copies: scenario.min_copies,
+            repair_after_ms: Some(scenario.repair_after / MS),
+        },
         rooms: StreamLimits {
             unread_max: if scenario.room_max < 1000 { 30 } else { 1000 },
             read_max: scenario.room_max,
@@ -145,8 +147,9 @@ fn config(scenario: &Scenario, pid: Pid) -> RouterConfig {
             read_max: scenario.inbox_max,
             ..LIMITS
         },
+        user_rooms_max: settings.room.per_user_max,
+        request_timeout: settings.limits.request_timeout,
         ids_ms: 600_000,
-        repair_after_ms: Some(scenario.repair_after / MS),
         absence_ms: 30 * 24 * 3_600_000,
         node_bytes_max: scenario.memory,
         message_bytes_max: 64 * 1024,

@@ -8,8 +8,7 @@ use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use ringpost::error::Outcome;
 use ringpost_chat::{Key, SenderTombstone, Version};
-use ringpost_protocol::link::{Remove, ReplyBody};
-use ringpost_protocol::link::{RemoveMessages, Request};
+use ringpost_protocol::link::{Remove, RemoveMessages, ReplyBody, Request};
 use tokio::sync::oneshot::Receiver;
 
 use super::conversations::Span;

@@ -267,7 +267,7 @@ impl Node {
 
 #[test]
 fn commands_have_distinct_names() {
-    let names: BTreeSet<_> = COMMANDS.iter().map(|handler| handler.name).collect();
+    let names: BTreeSet<_> = COMMANDS.iter().map(|handler| handler.rpc.name).collect();
     assert_eq!(names.len(), COMMANDS.len());
 }
 
@@ -621,13 +621,16 @@ fn a_deposed_owner_does_not_acknowledge_a_write_that_changes_nothing() {
     node.is_down = false;
     let ctx = node.world.context();
     assert!(node.store.view_of(&ctx, &inbox()).unwrap().is_accepting());
+    let end = |store: &TestStore| store.view_of(&ctx, &inbox()).unwrap().replica.end();
+    let before = end(&node.store);
     node.store.submit(&ctx, put("a", "1"));
+    assert_eq!(end(&node.store), before, "nothing was written");
     cluster.deliver();
     cluster.run();
-    let [(Some(reply), outcome)] = &cluster.nodes[deposed].settled[..] else {
+    let [(Some(_), outcome)] = &cluster.nodes[deposed].settled[..] else {
         panic!("the command must run, and have one outcome");
     };
-    assert_eq!((reply.has_written, *outcome), (false, Outcome::Busy));
+    assert_eq!(*outcome, Outcome::Busy);
 }
 
 #[test]

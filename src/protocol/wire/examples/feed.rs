@@ -5,7 +5,7 @@ use ringpost_chat::{
 };
 
 use super::*;
-use crate::client::{Messages, Page};
+use crate::client::Messages;
 
 fn record() -> MessageRecord {
     MessageRecord {
@@ -137,15 +137,12 @@ pub fn requests() -> Vec<(&'static str, Request)> {
         ("feed", Request::Replica(partition, append.into())),
         ("feed", Request::Replica(partition, snapshot.into())),
         ("trim feed", Request::call(TrimFeed(trim))),
-        (
-            "page",
-            Request::call(ReadHistory::page(room("lobby"), &Page::default(), None)),
-        ),
     ]
 }
 
+/// Returns the content of a reply to `ReadHistory` that comes from the archive.
 pub fn page() -> ReplyBody {
-    ReplyBody::of::<ReadHistory>(HistoryReply::Archive(Messages {
+    ReplyBody::Call(Payload::new(Messages {
         messages: vec![StoredMessage {
             position: position(300),
             message: message(),

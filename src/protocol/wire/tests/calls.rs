@@ -2,18 +2,30 @@
 
 use std::collections::BTreeSet;
 
-use ringpost_base::rpc::{Payload, Portable};
+use ringpost_base::id::RoomName;
+use ringpost_base::rpc::{Call, Decoder, Payload, Portable, RpcType};
+use ringpost_chat::features::room_data::ReadRoomData;
+use ringpost_chat::features::room_index::IndexPage;
 use ringpost_chat::{
-    Consumer, Data, FeedTrim, Key, Message, MessageName, Meta, ROOM_DATA_BYTES_MAX, StreamHistory,
+    COMMANDS, Consumer, Data, FeedTrim, Key, Message, MessageName, Meta, ROOM_DATA_BYTES_MAX,
+    StreamHistory, TableKey,
 };
 use ringpost_cluster::ring::{PartitionId, Partitions};
 use serde_json::{Value, json};
 
 use crate::api::sessions::{CustomClose, NamePattern, SPARED_MAX, Selection, SessionAction};
+use crate::client::Messages;
 use crate::client::presence::{Profile, ProfileFields};
-use crate::link::catalog::{Decoder, RPCS};
-use crate::link::{IndexPage, ReplyBody, Request};
+use crate::link::catalog::RPCS;
+use crate::link::commands::{BATCH_COMMANDS_MAX, RunCommands};
+use crate::link::{ReadClock, ReplyBody, Request};
 use crate::wire::examples::{history, message_change, position, replies, requests};
+
+/// Returns every RPC and command, except for those of the messaging crate, which tests its own.
+fn rpcs() -> impl Iterator<Item = RpcType> {
+    let commands = COMMANDS.iter().map(|command| command.rpc);
+    RPCS.iter().copied().chain(commands)
+}
 
 fn encoded(payload: &Payload) -> Payload {
     Payload::from_bytes(&payload.to_bytes())
@@ -45,8 +57,8 @@ fn assert_examples_round_trip(name: &str, examples: &[Payload], decode: Decoder)
 
 #[test]
 fn rpc_names_are_distinct() {
-    let names: BTreeSet<_> = RPCS.iter().map(|rpc| rpc.name).collect();
-    assert_eq!(names.len(), RPCS.len());
+    let names: BTreeSet<_> = rpcs().map(|rpc| rpc.name).collect();
+    assert_eq!(names.len(), rpcs().count());
 }
 
 #[test]
@@ -54,7 +66,7 @@ fn every_rpc_has_example_requests_and_replies_that_round_trip() {
     let mut calls = Vec::new();
     for (_, request) in requests() {
         if let Request::Call(call) = request {
-            assert!(RPCS.iter().any(|rpc| rpc.name == call.name), "{call:?}");
+            assert!(rpcs().any(|rpc| rpc.name == call.name), "{call:?}");
             calls.push(call.request);
         }
     }
@@ -65,10 +77,32 @@ fn every_rpc_has_example_requests_and_replies_that_round_trip() {
             _ => None,
         });
     let replies: Vec<_> = replies.collect();
-    for rpc in RPCS {
+    for rpc in rpcs() {
         assert_examples_round_trip(rpc.name, &calls, rpc.decode_request);
         assert_examples_round_trip(rpc.name, &replies, rpc.decode_reply);
     }
+    assert_examples_round_trip("a stream's history", &replies, |payload| {
+        payload.decode::<StreamHistory>().map(Payload::new)
+    });
+    assert_examples_round_trip("an archive page", &replies, |payload| {
+        payload.decode::<Messages>().map(Payload::new)
+    });
+}
+
+#[test]
+fn invalid_command_batches_are_rejected() {
+    let room = RoomName::new("lobby").unwrap();
+    let command = Call::new(ReadRoomData { room });
+    let batch = |call: &Call, count, not_after_ms| {
+        is_accepted(RunCommands {
+            commands: vec![call.clone(); count],
+            not_after_ms,
+        })
+    };
+    assert!(batch(&command, BATCH_COMMANDS_MAX, (1 << 53) - 1));
+    assert!(!batch(&command, BATCH_COMMANDS_MAX + 1, 0));
+    assert!(!batch(&command, 1, 1 << 53));
+    assert!(!batch(&Call::new(ReadClock), 1, 0), "it has no stream");
 }
 
 #[test]
@@ -109,7 +143,8 @@ fn invalid_stored_values_are_rejected() {
     assert!(!is_accepted_as::<Data>(data(ROOM_DATA_BYTES_MAX + 1)));
     assert!(is_accepted(Data::default()) && !is_accepted_as::<Data>(json!("[]")));
     assert!(!is_accepted(MessageName::new("ann", "")));
-    assert!(is_accepted(Key::Named("n".into())) && !is_accepted(Key::Named("".into())));
+    let key = |table| Key::Table(TableKey::new(table, ""));
+    assert!(is_accepted(key("t")) && !is_accepted(key("")));
 
     let count = Partitions::DEFAULT.count();
     assert!(is_accepted(PartitionId(count - 1)) && !is_accepted(PartitionId(count)));

@@ -11,12 +11,16 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use ringpost_base::config::Config;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_base::rpc::Call;
 use ringpost_chat::features::member_check::CheckMember;
-use ringpost_chat::{Grant, IndexChange, Permissions, Position, Resume, Version};
+use ringpost_chat::features::members::UpdateMembers;
+use ringpost_chat::features::read_positions::MarkRead;
+use ringpost_chat::features::room_index::{self, WriteIndex};
+use ringpost_chat::{Command, Grant, Handler, IndexChange, Permissions, Position, Resume, Version};
 use ringpost_cluster::ring::view::MemberState;
 use ringpost_messaging::auth::access::{Access, Basis, Lease, Leased, Rules};
 use ringpost_messaging::auth::login::Principal;
-use ringpost_messaging::conversations::Call;
+use ringpost_messaging::conversations::lists;
 use ringpost_messaging::conversations::requests::book_rooms;
 use ringpost_messaging::delivery::member_sessions::{Hint, HintSource};
 use ringpost_messaging::subsystem::{Caller, SessionHandle as _, Subscriptions};
@@ -24,8 +28,8 @@ use ringpost_protocol::client::conversation::RoomsQuery;
 use ringpost_protocol::client::{
     Event, Input, Join, JoinRoom, Outgoing, Page, Qos, Recipient, SendKind, json,
 };
+use ringpost_protocol::link::commands::RunCommands;
 use ringpost_protocol::link::{Announcement, Request};
-use ringpost_replication::MemberUpdate;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
@@ -55,8 +59,40 @@ struct Chat {
     sent: u32,
 }
 
-fn discard_reply() -> Continuation {
-    Continuation::DISCARD
+/// A change to a room's members.
+#[derive(Default)]
+struct MemberUpdate {
+    add: Vec<UserId>,
+    grant: Grant,
+    remove: Vec<UserId>,
+}
+
+impl MemberUpdate {
+    fn command(&self, room: &RoomName) -> UpdateMembers {
+        UpdateMembers {
+            room: room.clone(),
+            add: self.add.clone(),
+            grant: self.grant.clone(),
+            remove: self.remove.clone(),
+            above: Version::default(),
+        }
+    }
+}
+
+/// Executes a command on its owner, and discards the reply. This skips the follow-up work, such as
+/// writing indexes and announcing changes, so that tests can control its timing.
+fn execute<C: Command>(owner: &Router, command: C) {
+    let stream = command.stream().unwrap();
+    let call = Call::new(command);
+    owner.with_shard(&stream, |shard, ctx| {
+        let partition = ctx.partition(&stream);
+        shard
+            .streams
+            .execute(ctx, partition, &Handler::of::<C>(), &call, |result| {
+                result.unwrap();
+                Continuation::DISCARD
+            });
+    });
 }
 
 impl Chat {
@@ -88,17 +124,36 @@ impl Chat {
 
     /// Updates the room's members, and returns the resulting index change.
     fn update_members(&self, update: &MemberUpdate) -> IndexChange {
-        let mut changes = Vec::new();
-        let written = self.pair.nodes[0].with_shard(&self.key(), |shard, ctx| {
+        let owner = &self.pair.nodes[0];
+        execute(owner, update.command(&self.room));
+        let user = update.add.iter().chain(&update.remove).next().unwrap();
+        owner.with_shard(&self.key(), |shard, ctx| {
+            let view = shard.streams.view_of(ctx, &self.key()).unwrap();
+            room_index::index_change(view.replica, &self.room, user).unwrap()
+        })
+    }
+
+    /// Marks a change as indexed, so that the room's owner does not send it.
+    fn clear_pending(&self, change: &IndexChange) {
+        let changes = std::slice::from_ref(change);
+        let cleared = self.pair.nodes[0].with_shard(&self.key(), |shard, ctx| {
+            let partition = ctx.partition(&self.key());
             shard
                 .streams
-                .change_members(ctx, &self.room, update, |applied| {
-                    changes = applied;
-                    discard_reply()
-                })
+                .write(ctx, partition, |tx| room_index::clear_pending(tx, changes))
         });
-        written.unwrap();
-        changes.remove(0)
+        cleared.unwrap();
+    }
+
+    /// Writes a change to its user's index, without an announcement.
+    fn write_index(&self, change: &IndexChange) {
+        let write = WriteIndex {
+            user: change.user.clone(),
+            room: change.room.clone(),
+            permissions: change.is_member.then_some(Permissions::ReadWrite),
+            version: change.version,
+        };
+        execute(&self.pair.nodes[0], write);
     }
 
     /// Adds the user and waits for the announcement to complete, sending messages throughout.
@@ -119,17 +174,9 @@ impl Chat {
 
     /// Writes the user's index and waits for the announcement to complete.
     fn index_and_announce(&mut self, change: &IndexChange) {
+        self.write_index(change);
         let inbox = StreamKey::from(&self.user);
         let owner = &self.pair.nodes[0];
-        let indexed = owner.with_shard(&inbox, |shard, ctx| {
-            shard.streams.write_index(
-                ctx,
-                ctx.partition(&inbox),
-                std::slice::from_ref(change),
-                discard_reply,
-            )
-        });
-        indexed.unwrap();
         let is_done = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&is_done);
         let done = ReplyTo::Caller(Caller::new(move |_| flag.store(true, Ordering::Relaxed)));
@@ -318,11 +365,7 @@ fn open_session_learns_of_an_older_membership_indexed_late() {
         ..MemberUpdate::default()
     });
     // Otherwise, the room's owner would write the index before the session starts.
-    chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx| {
-        shard
-            .streams
-            .clear_pending(ctx, std::slice::from_ref(&change));
-    });
+    chat.clear_pending(&change);
     chat.pair.clock.advance_wall_clock(5000);
     let session = chat.connect();
     assert_eq!(session.member_status(&chat.room), MemberStatus::NoMember);
@@ -351,11 +394,7 @@ fn late_membership_reports_a_gap_if_messages_were_dropped() {
         chat.pair.run(SECOND);
         let change = add(&chat, &chat.user);
         // Otherwise, the room's owner would write the index and announce the addition in time.
-        chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx| {
-            shard
-                .streams
-                .clear_pending(ctx, std::slice::from_ref(&change));
-        });
+        chat.clear_pending(&change);
         if is_session_newer {
             chat.pair.clock.advance_wall_clock(5000);
             session = chat.connect();
@@ -581,17 +620,18 @@ fn index_repair_includes_a_member_with_an_uncommitted_read() {
     let mut chat = Chat::new();
     chat.add(false);
     chat.pair.run(SECOND);
-    let repaired = chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx| {
-        let conversation = shard.streams.conversation(ctx, &chat.room).unwrap();
-        let end = conversation.position(conversation.committed);
-        shard
-            .streams
-            .mark_read(ctx, &chat.room, &chat.user, end, |_| discard_reply())
-            .unwrap();
-        shard
-            .streams
-            .memberships(ctx.partition(&chat.key()), None)
-            .count()
+    let owner = &chat.pair.nodes[0];
+    let end = owner.read_served(&chat.key(), |served, _| served.position(served.committed));
+    let read = MarkRead {
+        room: chat.room.clone(),
+        user: chat.user.clone(),
+        position: Some(end.unwrap()),
+    };
+    execute(owner, read);
+    let repaired = owner.with_shard(&chat.key(), |shard, ctx| {
+        let view = shard.streams.view_of(ctx, &chat.key()).unwrap();
+        assert!(view.committed < view.replica.end());
+        room_index::memberships(view, None).count()
     });
     assert_eq!(repaired, 1);
 }
@@ -1053,24 +1093,19 @@ fn room_list_reports_unavailable_rooms_and_returns_the_rest() {
         add: vec![chat.user.clone()],
         ..MemberUpdate::default()
     };
-    chat.pair.nodes[1].with_shard(&StreamKey::Room(far.clone()), |shard, ctx| {
-        shard
-            .streams
-            .change_members(ctx, &far, &update, |_| discard_reply())
-            .unwrap();
-    });
+    execute(&chat.pair.nodes[1], update.command(&far));
     chat.add(false);
     for (is_silent, rooms, unavailable) in [(false, 2, vec![]), (true, 1, vec![far.clone()])] {
         chat.pair.run(SECOND);
         if is_silent {
             // The other node must keep working as a replica, or this one could not confirm its own
             // responses.
-            chat.pair.drops = |request| matches!(request, Request::Steps(_));
+            chat.pair.drops = Request::is::<RunCommands>;
         }
         let (done, mut listed) = oneshot::channel();
         let caller = Caller::new(|listed| _ = done.send(listed));
-        node.call_conversations(
-            Call::ListRooms(
+        node.run_workflow(
+            lists::list_rooms(
                 chat.user.clone(),
                 RoomsQuery::default().into(),
                 None,
@@ -1121,18 +1156,11 @@ impl Chat {
 
     /// Adds a user to the room and writes its index, without an announcement.
     fn index(&self, user: &UserId) {
-        let changes = [self.update_members(&MemberUpdate {
+        let change = self.update_members(&MemberUpdate {
             add: vec![user.clone()],
             ..MemberUpdate::default()
-        })];
-        let inbox = StreamKey::from(user);
-        let owner = &self.pair.nodes[0];
-        let indexed = owner.with_shard(&inbox, |shard, ctx| {
-            shard
-                .streams
-                .write_index(ctx, ctx.partition(&inbox), &changes, discard_reply)
         });
-        indexed.unwrap();
+        self.write_index(&change);
     }
 }
 

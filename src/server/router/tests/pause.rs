@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use ringpost_base::error::ErrorCode;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_messaging::conversations::Call;
+use ringpost_messaging::conversations::calls;
 use ringpost_messaging::subsystem::Caller;
 use ringpost_protocol::api::user::Removal;
 use ringpost_protocol::client::{Qos, Receipt, Recipient, SendMeta, SendRequest};
@@ -132,7 +132,7 @@ fn erasure_requested_before_a_pause_is_not_sent_after_it() {
         let (mut pair, room) = pair_with_room();
         let (done, result) = mpsc::channel();
         let caller = Caller::new(move |erased: Result<_, _>| done.send(erased.is_ok()).unwrap());
-        pair.nodes[0].call_conversations(Call::EraseRoom(room, None, caller), None);
+        pair.nodes[0].run_workflow(calls::erase_room(room, None, caller), None);
         stall(&pair.clock, pause);
         run(&mut pair, 3 * SECOND);
         assert_eq!(result.try_recv(), Ok(is_erased));

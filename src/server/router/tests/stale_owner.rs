@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_chat::features::members::MembersQuery;
 use ringpost_cluster::map::fixture;
-use ringpost_messaging::conversations::Call;
+use ringpost_messaging::conversations::{calls, lists};
 use ringpost_messaging::subsystem::Caller;
-use ringpost_protocol::client::conversation::{MembersQuery, RoomsQuery};
+use ringpost_protocol::client::conversation::RoomsQuery;
 use ringpost_protocol::client::{Page, Qos, Recipient, SendKind};
 use tokio::sync::oneshot;
 
@@ -43,14 +44,14 @@ impl Requests {
         let after = None;
         let limit = 10;
         let caller = Caller::new(move |page| _ = done.send(Result::is_ok(&page)));
-        node.call_conversations(
-            Call::ListMembers(room, MembersQuery { after, limit }, None, caller),
+        node.run_workflow(
+            calls::list_members(room, MembersQuery { after, limit }, None, caller),
             None,
         );
         let (done, rooms) = oneshot::channel();
         let caller = Caller::new(move |page| _ = done.send(Result::is_ok(&page)));
-        node.call_conversations(
-            Call::ListRooms(user.clone(), RoomsQuery::default().into(), None, caller),
+        node.run_workflow(
+            lists::list_rooms(user.clone(), RoomsQuery::default().into(), None, caller),
             None,
         );
         let lists = [("members", members), ("rooms", rooms)];

@@ -10,7 +10,7 @@ use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{Position, Resume, SendCondition};
 use ringpost_cluster::map::MapState;
 use ringpost_messaging::auth::login::Principal;
-use ringpost_messaging::conversations::Call;
+use ringpost_messaging::conversations::lists;
 use ringpost_messaging::subsystem::Caller;
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client::conversation::RoomsQuery;
@@ -175,8 +175,8 @@ fn replays_lists_and_member_sends_fail_fast_while_unavailable() {
     let caller = Caller::new(|page: Result<_, Rejection>| {
         _ = reply_sender.send(page.err().map(|rejection| rejection.code));
     });
-    node.router.call_conversations(
-        Call::ListRooms(user("bob"), RoomsQuery::default().into(), None, caller),
+    node.router.run_workflow(
+        lists::list_rooms(user("bob"), RoomsQuery::default().into(), None, caller),
         None,
     );
     node.router.tick();
@@ -247,7 +247,11 @@ fn each_room_reports_its_gap_if_it_recovers_right_after_the_receipt() {
 fn starting_node_does_not_know_its_readers_before_it_finds_its_cluster() {
     let (router, clock) = standalone_node(1 << 20);
     let inbox = StreamKey::from(&UserId::new("ann").unwrap());
-    router.with_shard(&inbox, |shard, ctx| shard.streams.update(ctx, true));
+    router.with_shard(&inbox, |shard, ctx| {
+        shard
+            .streams
+            .replicate(ctx, |partitions| partitions.update(ctx, true));
+    });
     let knows_readers = || router.with_shard(&inbox, |_, ctx| ctx.may_serve(&inbox));
     run_for(&router, &clock, SECOND);
     assert!(!knows_readers());

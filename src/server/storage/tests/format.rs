@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{
-    Chunk, Count, EpochId, Journal, Key, Message, Operation, Replica, Value, Version, Versioned,
+    Chunk, Count, EpochId, Journal, Key, Message, Operation, Replica, TableKey, Value, Version,
+    Versioned,
 };
 use ringpost_cluster::ring::PartitionId;
 use ringpost_replication::Replay;
@@ -66,7 +67,11 @@ fn operations() -> Vec<Operation> {
         put(Key::Messages, Value::Removed),
         put(Key::MessagesFrom(alice.clone()), Value::Removed),
         put(Key::Sent, Value::Removed),
-        put(Key::Named("number".into()), Value::Number(9)),
+        put(Key::Restore(9), Value::Encoded([9].into())),
+        put(
+            Key::Table(TableKey::new("numbers", "nine")),
+            Value::Encoded([9].into()),
+        ),
         Operation::Read {
             stream: inbox(),
             through: 3,
@@ -113,7 +118,7 @@ fn populate_directory(directory: &TempDir) -> Node {
     let mut replica = Replica::new(&Arc::default());
     replica.record(NOW, &journal, PartitionId(3));
     replica.skip_to(owner.history(), owner.end());
-    replica.add(NOW, to_chunk(owner));
+    replica.install(NOW, to_chunk(owner));
     drop(former);
     node.replicas.all.insert(PartitionId(3), replica);
     node.settle();
@@ -122,15 +127,15 @@ fn populate_directory(directory: &TempDir) -> Node {
 
 /// Returns a replica's entire content as one chunk.
 fn to_chunk(log: &Replica) -> Chunk {
-    let keys = log.changed_after(0);
+    let keys = log.streams().changed_after(0);
     Chunk {
         streams: keys
             .iter()
-            .filter_map(|key| log.state_of(NOW, key))
+            .flat_map(|key| log.save_stream(NOW, log.end(), key).streams)
             .collect(),
-        keyed: log.keyed_entries(None).collect(),
+        keyed: log.rows().after(None).collect(),
         feed: log.feed_entries(0, None).collect(),
-        ids: log.first_ids(usize::MAX, |_| true),
+        ids: log.ids().first(usize::MAX, |_| true),
         meta: Some(log.snapshot_meta()),
     }
 }
@@ -139,7 +144,7 @@ fn to_chunk(log: &Replica) -> Chunk {
 fn round_trips_a_data_directory() {
     let directory = TempDir::new();
     let expected = populate_directory(&directory).replicas.all;
-    let mut replay = Replay::new(&Arc::default(), &Arc::default(), 0);
+    let mut replay = Replay::new(&Arc::new(Journal::new(false)), &Arc::default(), 0);
     let found = recovery::read(&directory.0, &header(), &mut replay).unwrap();
     // The two files are the checkpoint for partition 1 and the journal.
     assert_eq!((found.damaged, found.files.len()), (Vec::new(), 2));
@@ -148,13 +153,14 @@ fn round_trips_a_data_directory() {
     assert!(recovered.keys().eq(expected.keys()));
     let state = |log: &Replica| {
         let retained: Vec<_> = log.retained_after(0).cloned().collect();
-        (log.extent.clone(), retained, to_chunk(log))
+        (log.extent().clone(), retained, to_chunk(log))
     };
     for (partition, replicas) in &recovered {
         let states: Vec<_> = replicas.iter().map(state).collect();
         assert_eq!(states, [state(&expected[partition])], "{partition:?}");
         let entries = replicas[0]
             .streams()
+            .iter()
             .flat_map(|(_, stream)| stream.after(0));
         let bodies: Vec<_> = entries.map(|entry| entry.message.body()).collect();
         // `operations` drops message 1, evicts message 2, and removes message 5 from the room.

@@ -125,7 +125,7 @@ impl Source for Replicas {
 
     fn checkpoint(&self, partition: PartitionId) -> Vec<JournalRecord> {
         let replicas = self.all.get(&partition).into_iter();
-        self.journal.checkpoint(partition, replicas, 1000, 0, 1024)
+        ringpost_replication::checkpoint(&self.journal, partition, replicas, 1000, 0, 1024)
     }
 }
 

@@ -7,7 +7,7 @@ use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use ringpost::error::Rejection;
 use ringpost_chat::Data;
-use ringpost_messaging::conversations;
+use ringpost_messaging::conversations::calls;
 use ringpost_messaging::subsystem::Caller;
 use ringpost_protocol::client::conversation::{MemberOptions, MemberUpdate};
 
@@ -121,23 +121,20 @@ impl World {
             Kind::Update { room, user, change } => {
                 effect = change;
                 let update = update_for(user, change);
-                router.call_conversations(
-                    conversations::Call::UpdateMembers(room_name(room), update, caller(reply)),
+                router.run_workflow(
+                    calls::update_members(room_name(room), update, caller(reply)),
                     None,
                 );
             }
             Kind::EraseRoom(room) => {
                 self.chat.rooms[room].erasures.push(span);
-                router.call_conversations(
-                    conversations::Call::EraseRoom(room_name(room), None, caller(reply)),
+                router.run_workflow(
+                    calls::erase_room(room_name(room), None, caller(reply)),
                     None,
                 );
             }
             Kind::EraseUser(user) => {
-                router.call_conversations(
-                    conversations::Call::EraseMemberships(user_id(user), None, caller(reply)),
-                    None,
-                );
+                router.run_workflow(calls::erase_user(user_id(user), None, caller(reply)), None);
             }
         }
         for (room, user) in &pairs {

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use ringpost_chat::features::room_data;
 use ringpost_chat::{Consumer, Key, Replica, UnreadCount, Value as Stored};
 use serde_json::{Value, json};
 
@@ -283,7 +284,10 @@ impl World {
             let mut members = BTreeMap::new();
             for (name, state, _) in replica.rows().of(&key, None) {
                 match (name, &state.value) {
-                    (Key::Data, Stored::Data(data)) => {
+                    (Key::Table(_), value) => {
+                        let Some(data) = room_data::in_row(name, value) else {
+                            continue;
+                        };
                         fields.extend(room_fields(&parsed(data.as_str())));
                     }
                     (Key::Member(id), Stored::Member(member))

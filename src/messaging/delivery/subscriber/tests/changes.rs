@@ -2,7 +2,7 @@
 //!
 //! # Model
 //!
-//! One room is stored on two real partition logs, an owner and a follower. An operation is
+//! One room is stored on two real replicas, an owner and a follower. An operation is
 //! committed once the follower has applied it. The model (`Replicas::states`) separately records
 //! each message's text and state after every change, keyed by offset.
 //!
@@ -25,7 +25,7 @@
 //! - The owner rejects exactly the changes that the model rejects.
 //! - After each entry, a reader's message matches the model at that entry's offset. A new message
 //!   may instead arrive in its latest committed state.
-//! - At the end, the follower and all readers match the model, and dropping the logs releases their
+//! - At the end, the follower and all readers match the model, and dropping the replicas releases their
 //!   entire memory budget.
 //! - Appends still reach readers as appends, rather than always as full replacements.
 
@@ -37,10 +37,11 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey};
-use ringpost_chat::features::history::next_messages;
+use ringpost_chat::features::history::{next_messages, resume};
+use ringpost_chat::testing::state_of;
 use ringpost_chat::{
     Budget, ChangeKind, Chunk, Count, EpochId, Message, MessageChange, MessageState, Meta, Offset,
-    Operation, Position, Replica, Resume, Resumed, Served, Version,
+    Operation, Position, Replica, Resume, Resumed, Served, Version, View,
 };
 use ringpost_protocol::wire::Wire;
 
@@ -113,18 +114,18 @@ fn fetch(replica: &mut Replica, from: &Replica) {
     replica.continue_with(1, from.history(), &[]);
     let chunk = Chunk {
         feed: Vec::new(),
-        streams: from.state_of(1, &room()).into_iter().collect(),
-        keyed: from.keyed_entries(None).collect(),
-        ids: from.first_ids(usize::MAX, |_| true),
+        streams: state_of(from, 1, &room()).into_iter().collect(),
+        keyed: from.rows().after(None).collect(),
+        ids: from.ids().first(usize::MAX, |_| true),
         meta: Some(from.snapshot_meta()),
     };
-    replica.add(1, Chunk::from_proto(chunk.into_proto()).unwrap());
+    replica.install(1, Chunk::from_proto(chunk.into_proto()).unwrap());
     replica.fill();
 }
 
 /// Returns a new replica with the same state as `from`.
-fn replicate(from: &Replica) -> Replica {
-    let mut replica = Replica::new(&from.budget);
+fn replicate(from: &Replica, budget: &Arc<Budget>) -> Replica {
+    let mut replica = Replica::new(budget);
     fetch(&mut replica, from);
     replica
 }
@@ -139,32 +140,34 @@ struct Replicas {
     states: BTreeMap<String, BTreeMap<Offset, Shown>>,
     /// Changes whenever readers must register again.
     round: u32,
+    budget: Arc<Budget>,
 }
 
 impl Replicas {
-    fn new(owner: Replica, states: BTreeMap<String, BTreeMap<Offset, Shown>>, round: u32) -> Self {
+    fn new(
+        owner: Replica,
+        states: BTreeMap<String, BTreeMap<Offset, Shown>>,
+        round: u32,
+        budget: &Arc<Budget>,
+    ) -> Self {
         Self {
-            follower: replicate(&owner),
+            follower: replicate(&owner, budget),
             owner,
             unacked: VecDeque::new(),
             states,
             round,
+            budget: Arc::clone(budget),
         }
     }
 
     fn served(&self) -> Served<'_> {
-        Served {
-            amendments: None,
-            replica: &self.owner,
-            stream: self.owner.stream(&room()),
-            committed: self.follower.end(),
-            viewer: ringpost_chat::Viewer::default(),
-        }
+        let view = View::of_replica(&self.owner, self.follower.end());
+        Served::open(view, &room()).unwrap()
     }
 
     fn resume(&self, position: Position) -> Resumed {
         let from = Resume::After(position);
-        self.owner.resume(&room(), from, self.follower.end(), false)
+        resume(&self.owner, &room(), from, self.follower.end(), false)
     }
 
     /// Returns the state of message `id` at offset `at`, according to the model.
@@ -290,7 +293,8 @@ impl Replicas {
         let through = self.follower.end().saturating_sub(rng.random_range(0..8));
         let changing = self
             .owner
-            .changing_streams()
+            .streams()
+            .changing()
             .flat_map(|(_, stream)| stream.changing());
         let targets: Vec<_> = changing
             .map(|change| change.offset)
@@ -315,7 +319,7 @@ impl Replicas {
             states.retain(|offset, _| *offset <= owner.end());
         }
         owner.open(EpochId::numbered(round + 1), false);
-        Self::new(owner, states, round)
+        Self::new(owner, states, round, &self.budget)
     }
 }
 
@@ -408,7 +412,7 @@ fn play(seed: u64) -> usize {
         live: None,
         appends: 0,
     });
-    let mut replicas = Replicas::new(owner, BTreeMap::new(), 0);
+    let mut replicas = Replicas::new(owner, BTreeMap::new(), 0, &budget);
     // A stale replica that has stopped following the owner.
     let mut stale = None;
     for round in (1..).take(STEPS) {
@@ -423,11 +427,11 @@ fn play(seed: u64) -> usize {
                 reader.read_live(&replicas, outcomes[rng.random_range(0..3)]);
             }
             88..93 => reader.read_page(&replicas, rng.random_range(1..200)),
-            93..95 => stale = Some(replicate(&replicas.follower)),
+            93..95 => stale = Some(replicate(&replicas.follower, &budget)),
             _ => {
                 let candidate = stale
                     .take()
-                    .unwrap_or_else(|| replicate(&replicas.follower));
+                    .unwrap_or_else(|| replicate(&replicas.follower, &budget));
                 replicas = replicas.successor(candidate, round);
             }
         }

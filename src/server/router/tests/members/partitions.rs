@@ -75,12 +75,7 @@ fn replaced_owner_relays_no_transient_messages_to_or_from_a_removed_member() {
         remove: vec![chat.user.clone()],
         ..MemberUpdate::default()
     };
-    chat.pair.nodes[1].with_shard(&chat.key(), |shard, ctx| {
-        shard
-            .streams
-            .change_members(ctx, &chat.room, &removal, |_| discard_reply())
-            .unwrap();
-    });
+    execute(&chat.pair.nodes[1], removal.command(&chat.room));
     chat.send(Qos::AtMostOnce);
     chat.pair.run(10 * SECOND);
     assert_eq!(chat.run_and_receive(&member).0, [0; 0]);

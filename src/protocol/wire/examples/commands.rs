@@ -1,0 +1,171 @@
+//! Test fixtures for the commands of the chat crate, and for the batch that carries them.
+
+use ringpost_base::rpc::{Call, Rpc};
+use ringpost_chat::Grant;
+use ringpost_chat::features::erasure::{EraseRoom, EraseUser};
+use ringpost_chat::features::member_check::{ChangedData, CheckMember, MemberCheck, MemberGrant};
+use ringpost_chat::features::members::{
+    Expel, ListMembers, Member, MemberPage, MembersQuery, UpdateMembers,
+};
+use ringpost_chat::features::read_positions::MarkRead;
+use ringpost_chat::features::room_data::ReadRoomData;
+use ringpost_chat::features::room_index::{IndexPage, ListIndex, Release, Reserve, WriteIndex};
+use ringpost_chat::features::summary::{Recency, Summarize, Summary};
+
+use super::*;
+use crate::link::commands::RunCommands;
+
+fn lobby() -> RoomName {
+    RoomName::new("lobby").unwrap()
+}
+
+fn request<R: Rpc>(request: R) -> (&'static str, Request) {
+    (R::NAME, Request::call(request))
+}
+
+fn reply<R: Rpc>(reply: R::Reply) -> (&'static str, ReplyBody) {
+    (R::NAME, ReplyBody::of::<R>(reply))
+}
+
+pub fn requests() -> Vec<(&'static str, Request)> {
+    let erase_room = EraseRoom {
+        room: lobby(),
+        id: Some(MessageKey([3; 16])),
+    };
+    let erase_user = EraseUser {
+        user: user("bob"),
+        id: None,
+    };
+    vec![
+        request(RunCommands {
+            commands: vec![Call::new(erase_room.clone()), Call::new(erase_user.clone())],
+            not_after_ms: 1_732_350_002_123,
+        }),
+        request(erase_room),
+        request(erase_user),
+        request(UpdateMembers {
+            room: lobby(),
+            add: vec![user("alice")],
+            grant: Grant {
+                permissions: Some(Permissions::Read),
+                hides_history: Some(true),
+                data: Some(data()),
+            },
+            remove: vec![user("bob")],
+            above: VERSION,
+        }),
+        request(Expel {
+            room: lobby(),
+            user: user("bob"),
+            through: VERSION,
+        }),
+        request(MarkRead {
+            room: lobby(),
+            user: user("bob"),
+            position: Some(position(20)),
+        }),
+        request(ListMembers {
+            room: lobby(),
+            requester: Some(user("bob")),
+            query: MembersQuery {
+                after: Some(user("alice")),
+                limit: 300,
+            },
+        }),
+        request(CheckMember {
+            room: lobby(),
+            user: user("bob"),
+            not_before: VERSION,
+        }),
+        request(Summarize {
+            room: lobby(),
+            user: user("bob"),
+            wants_last: true,
+            wants_data: true,
+        }),
+        request(ReadRoomData { room: lobby() }),
+        request(Reserve {
+            user: user("bob"),
+            room: lobby(),
+        }),
+        request(Release {
+            user: user("bob"),
+            room: lobby(),
+        }),
+        request(WriteIndex {
+            user: user("bob"),
+            room: lobby(),
+            permissions: Some(Permissions::ReadWrite),
+            version: VERSION,
+        }),
+        request(ListIndex {
+            user: user("bob"),
+            after: Some(lobby()),
+            limit: 300,
+        }),
+    ]
+}
+
+pub fn replies() -> Vec<(&'static str, ReplyBody)> {
+    let permissions = Permissions::ReadWrite;
+    let read = position(4);
+    vec![
+        reply::<RunCommands>(vec![Err(Outcome::TooMany), Ok(Payload::new(300_u64))]),
+        reply::<EraseRoom>(300),
+        reply::<EraseUser>(()),
+        reply::<UpdateMembers>(300),
+        reply::<Expel>(()),
+        reply::<MarkRead>(2),
+        reply::<ListMembers>(MemberPage {
+            count: 300,
+            members: vec![Member {
+                user: user("bob"),
+                permissions,
+                read,
+                data: data(),
+            }],
+            more: true,
+        }),
+        reply::<CheckMember>(MemberCheck::Unknown),
+        reply::<CheckMember>(MemberCheck::Removed),
+        reply::<CheckMember>(MemberCheck::Member {
+            grant: MemberGrant {
+                permissions,
+                since: VERSION,
+                hides_history: true,
+            },
+            start: position(17),
+            has_gap: true,
+            now: position(20),
+            changed: ChangedData {
+                room: Some(data()),
+                prefs: Some(prefs()),
+            },
+        }),
+        reply::<Summarize>(Summary {
+            permissions,
+            unread: 300,
+            mentions: 2,
+            data: data(),
+            prefs: prefs(),
+            data_bytes: 18,
+            read,
+            top: position(21),
+            since: VERSION,
+            recency: Some(Recency {
+                ts_ms: 1_732_350_000_123,
+                version: VERSION,
+            }),
+            last_bytes: 300,
+            last: Some((position(20), message())),
+        }),
+        reply::<ReadRoomData>(data()),
+        reply::<Reserve>(VERSION),
+        reply::<Release>(()),
+        reply::<WriteIndex>(()),
+        reply::<ListIndex>(IndexPage {
+            rooms: vec![lobby()],
+            more: true,
+        }),
+    ]
+}
