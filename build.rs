@@ -12,8 +12,6 @@ const API: &str = "ringpost/v1/api.proto";
 const PEER: &str = "ringpost/peer/v1/peer.proto";
 const JOURNAL: &str = "ringpost/disk/v1/journal.proto";
 const FILES: &str = "ringpost/disk/v1/files.proto";
-/// The RPCs and files used to replicate the partition map.
-const CONSENSUS: &str = "ringpost/map/v1/consensus.proto";
 /// The backup file format, and the RPCs that create and restore a backup.
 const BACKUP: &str = "ringpost/backup/v1/backup.proto";
 
@@ -43,10 +41,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".ringpost.backup.v1.SavedMessage.reactions")
         .boxed(".ringpost.peer.v1.TransientMessages.Item.meta")
         .boxed(".ringpost.peer.v1.MemberEvent.kind.row")
-        .compile_fds(protox::compile(
-            [PEER, JOURNAL, FILES, BACKUP, CONSENSUS],
-            ["proto"],
-        )?)?;
+        .compile_fds(protox::compile([PEER, JOURNAL, FILES, BACKUP], ["proto"])?)?;
     let descriptors = protox::compile(["centrifuge.proto", API], ["proto"])?;
     let sparse_messages = descriptors
         .file

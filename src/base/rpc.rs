@@ -14,7 +14,8 @@
 //! # Validation
 //!
 //! Decoding must reject any value that could make the receiver panic. IDs and positions validate
-//! themselves. Use [`safe_integer`] for other numbers that take part in arithmetic.
+//! themselves. Use [`safe_integer`] for other numbers that take part in arithmetic. The partition
+//! map's types instead have `is_valid` methods, which are called on the whole decoded message.
 
 use std::any::Any;
 use std::borrow::Cow;
@@ -136,7 +137,7 @@ trait Erased: Any + fmt::Debug + Send + Sync {
 
 impl<T: Portable> Erased for T {
     fn encode(&self) -> Vec<u8> {
-        rmp_serde::to_vec_named(self).expect("portable values always serialize")
+        encode(self)
     }
 }
 
@@ -201,7 +202,16 @@ impl Payload {
     }
 }
 
-/// Decodes the output of [`Payload::to_bytes`].
+/// Encodes a value with named fields.
+///
+/// # Panics
+///
+/// Panics if the value's `Serialize` implementation fails, which a derived one never does.
+pub fn encode<T: Portable>(value: &T) -> Vec<u8> {
+    rmp_serde::to_vec_named(value).expect("portable values always serialize")
+}
+
+/// Decodes the output of [`encode`] or [`Payload::to_bytes`].
 ///
 /// # Errors
 ///
@@ -254,6 +264,36 @@ impl<'de> Deserialize<'de> for Payload {
     }
 }
 
+/// Encodes a bulk field with its structs as arrays, which omits their field names. For use with
+/// `#[serde(with)]`.
+///
+/// The order of those structs' fields is therefore part of the format. A struct can gain a last
+/// field marked `#[serde(default)]`, but an older node rejects a value that contains it.
+pub mod compact {
+    use serde::{Deserialize, Deserializer, Serializer, de, ser};
+
+    use super::{Portable, decode};
+
+    /// # Errors
+    ///
+    /// Fails if the serializer does.
+    pub fn serialize<T: Portable, S: Serializer>(value: &T, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(&rmp_serde::to_vec(value).map_err(ser::Error::custom)?)
+    }
+
+    /// # Errors
+    ///
+    /// Fails if the field does not contain a valid `T`.
+    pub fn deserialize<'de, T: Portable, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
+        decode(<&[u8]>::deserialize(from)?).map_err(de::Error::custom)
+    }
+}
+
+/// Returns true if all the numbers are within the bound of [`safe_integer`].
+pub fn are_safe(numbers: &[u64]) -> bool {
+    numbers.iter().all(|number| *number < 1 << 53)
+}
+
 /// Deserializes an integer below 2^53, so that sums cannot overflow and JSON represents it exactly.
 /// For use with `#[serde(deserialize_with)]`.
 ///
@@ -261,7 +301,7 @@ impl<'de> Deserialize<'de> for Payload {
 ///
 /// Fails for any other value.
 pub fn safe_integer<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
-    checked(deserializer, "number", |value| *value < 1 << 53)
+    checked(deserializer, "number", |value| are_safe(&[*value]))
 }
 
 /// Like [`safe_integer`], for an optional field.

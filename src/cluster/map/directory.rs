@@ -5,6 +5,8 @@
 //! its directory, and the map stores the token of the last process that joined. A directory without
 //! that token is treated as a different directory, and the map keeps waiting for the original.
 
+use serde::{Deserialize, Serialize};
+
 use super::{MapMember, Token};
 
 /// Maximum number of tokens in a data directory. There are more than two only if processes exit
@@ -13,11 +15,11 @@ pub const TOKENS_MAX: usize = 64;
 
 /// Identifies a data directory, or a diskless process. The map assigns it on the first join. Unlike
 /// an [`Incarnation`](super::Incarnation), it survives crashes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DirectoryId(pub u64);
 
 /// How much of the data acknowledged by a process is present in a directory, from least to most.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Coverage {
     /// The directory was copied while the process was running, so the original may hold more.
     Snapshot,
@@ -29,7 +31,7 @@ pub enum Coverage {
 }
 
 /// Records that a process has used a data directory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirectoryToken {
     pub token: Token,
     pub coverage: Coverage,

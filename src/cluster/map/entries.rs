@@ -24,20 +24,22 @@ use std::fmt;
 use std::sync::{Arc, LazyLock};
 
 use ringpost_base::id::NodeId;
+use ringpost_base::rpc::{LIST_MAX, are_safe, compact};
+use serde::{Deserialize, Serialize};
 
-use super::{DirectoryId, Incarnation, MapMember, Stamp};
+use super::{DirectoryId, Incarnation, MEMBERS_MAX, MapMember, Stamp};
 use crate::epoch::{EpochId, Offset, Process};
-use crate::ring::PartitionId;
+use crate::ring::{PartitionId, Partitions};
 
 /// The process that owns a partition during one epoch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
     pub incarnation: Incarnation,
     pub process: Process,
 }
 
 /// A replica that is listed in an entry.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedReplica {
     /// The node that hosts the replica. It may still hold most of the data after the incarnation is
     /// gone.
@@ -63,21 +65,21 @@ impl ListedReplica {
 }
 
 /// A replica that an entry no longer lists but may still need. See [`Entry::former`].
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FormerReplica {
     pub node: NodeId,
     pub directory: DirectoryId,
 }
 
 /// A replica that an owner proposes to list. See [`ListedReplica`] for the fields.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ProposedReplica {
     pub incarnation: Incarnation,
     pub first: Offset,
 }
 
 /// The map's state for one partition.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Entry {
     /// The index of the last record that changed this entry.
     pub version: u64,
@@ -153,11 +155,19 @@ impl Entry {
             kind,
         }
     }
+
+    /// Returns true if a decoded value is within bounds.
+    fn is_valid(&self) -> bool {
+        are_safe(&[self.version, self.elected])
+            && self.listed.len() <= MEMBERS_MAX
+            && self.listed.iter().all(|replica| are_safe(&[replica.first]))
+            && self.former.len() <= LIST_MAX
+    }
 }
 
 /// A conditional change to one entry. It is ignored unless the entry still has this epoch and
 /// version.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryChange {
     pub partition: PartitionId,
     pub epoch: EpochId,
@@ -165,8 +175,21 @@ pub struct EntryChange {
     pub kind: EntryChangeKind,
 }
 
+impl EntryChange {
+    /// Returns true if a decoded value is within bounds.
+    fn is_valid(&self) -> bool {
+        let replicas = match &self.kind {
+            EntryChangeKind::SetReplicas(replicas) => replicas.as_slice(),
+            _ => &[],
+        };
+        are_safe(&[self.version])
+            && replicas.len() <= MEMBERS_MAX
+            && replicas.iter().all(|replica| are_safe(&[replica.first]))
+    }
+}
+
 /// The kinds of change to an entry.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EntryChangeKind {
     /// The coordinator makes this incarnation the owner in a new epoch. The listed replicas are
     /// unchanged.
@@ -182,18 +205,28 @@ pub enum EntryChangeKind {
 
 /// A batch of entry changes in one record. There is at most one per partition, unless a node
 /// retried.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct EntryChanges {
     /// The submitting node's wall clock time, in microseconds since the Unix epoch. It becomes part
     /// of any new epoch ID.
     pub unix_us: u64,
+    #[serde(with = "compact")]
     pub all: Vec<EntryChange>,
 }
 
+impl EntryChanges {
+    /// Returns true if a decoded value is within bounds.
+    pub(super) fn is_valid(&self) -> bool {
+        self.all.len() <= usize::from(Partitions::DEFAULT.count())
+            && self.all.iter().all(EntryChange::is_valid)
+    }
+}
+
 /// The entries of all partitions. Clones share the individual entries.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Entries {
     /// Indexed by partition. Trailing partitions that have never changed are omitted.
+    #[serde(with = "compact")]
     pub all: Vec<Arc<Entry>>,
     /// The index of the last record that changed an owner.
     pub last_election: u64,
@@ -307,6 +340,13 @@ impl Entries {
             last_election: self.last_election,
         }
     }
+
+    /// Returns true if a decoded value is within bounds.
+    pub(super) fn is_valid(&self) -> bool {
+        are_safe(&[self.last_election])
+            && self.all.len() <= usize::from(Partitions::DEFAULT.count())
+            && self.all.iter().all(|entry| entry.is_valid())
+    }
 }
 
 /// Returns the entry that results from a change, or `None` if the change violates a protocol rule.
@@ -398,7 +438,7 @@ fn apply_change(
 }
 
 /// Why a partition's owner changed.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Reason {
     /// The partition had no owner in this generation of the map.
     NoOwner,
@@ -409,7 +449,7 @@ pub enum Reason {
 }
 
 /// A summary of entry changes, for logs and metrics.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct EntriesSummary {
     /// The number of partitions that each node took over, grouped by reason.
     pub elected: BTreeMap<Reason, BTreeMap<NodeId, usize>>,

@@ -28,15 +28,18 @@
 //!
 //! Each function that applies a record returns `None` if the record had no effect.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 use ringpost_base::id::{Generation, NodeId};
+use ringpost_base::rpc::{are_safe, invalid};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     Coverage, DirectoryId, DirectoryToken, ExclusiveResources, Incarnation, MapMember,
-    PartitionMap, Provenance, Stamp, Token, tokens_with,
+    PartitionMap, Provenance, Stamp, TOKENS_MAX, Token, tokens_with,
 };
 
 /// Maximum number of members. Once it is reached, no node can join until another is removed.
@@ -45,8 +48,28 @@ pub const MEMBERS_MAX: usize = 1024;
 /// rejoin.
 pub const LOSSES_MAX: usize = 64;
 
+/// Encodes the members as a list, because decoding a map would silently drop duplicates.
+pub(super) fn serialize<S: Serializer>(
+    members: &BTreeMap<NodeId, MapMember>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(members)
+}
+
+/// Decodes a list of members, and rejects duplicate node IDs.
+pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<BTreeMap<NodeId, MapMember>, D::Error> {
+    let list = Vec::<(NodeId, MapMember)>::deserialize(deserializer)?;
+    let count = list.len();
+    let members = BTreeMap::from_iter(list);
+    (members.len() == count)
+        .then_some(members)
+        .ok_or_else(|| invalid("member list"))
+}
+
 /// A member or missing directory that an operator has abandoned.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcceptedLoss {
     pub node: NodeId,
     /// The last member record, which is used to recognize the directory if it returns.
@@ -56,8 +79,15 @@ pub struct AcceptedLoss {
     pub partitions: usize,
 }
 
+impl AcceptedLoss {
+    /// Returns true if a decoded value is within bounds.
+    pub(super) fn is_valid(&self) -> bool {
+        are_safe(&[self.unix_ms, self.partitions as u64]) && self.member.is_valid()
+    }
+}
+
 /// A process's request to become the member for its `--id`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Join {
     pub node: NodeId,
     pub process: Generation,
@@ -71,8 +101,17 @@ pub struct Join {
     pub seen: Stamp,
 }
 
+impl Join {
+    /// Returns true if a decoded value is within bounds.
+    pub(super) fn is_valid(&self) -> bool {
+        are_safe(&[self.process.0])
+            && self.inherited.len() <= TOKENS_MAX
+            && self.resources.is_valid()
+    }
+}
+
 /// Why a member is removed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Removal {
     /// The member removed itself at the end of a drain, so it has stopped serving.
     Drained,
@@ -83,7 +122,7 @@ pub enum Removal {
 }
 
 /// The effect of a record on a member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MapMemberChange {
     /// The node was not a member before.
     Added,

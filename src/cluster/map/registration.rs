@@ -4,13 +4,17 @@
 use std::sync::Arc;
 
 use ringpost_base::id::{Generation, NodeId};
+use serde::{Deserialize, Serialize};
 
 use super::{
     DirectoryToken, Incarnation, Join, MapMember, PartitionMap, Record, Removal, Token, tokens_with,
 };
 
+/// Maximum length of a `host:port` address. A DNS name has at most 253 bytes.
+const PEER_BYTES_MAX: usize = 512;
+
 /// Resources that only one process can hold at a time: a peer address and a data directory.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExclusiveResources {
     /// The peer address, as `host:port`.
     pub peer: Arc<str>,
@@ -24,6 +28,11 @@ impl ExclusiveResources {
     /// has stopped.
     pub fn excludes(&self, other: &Self) -> bool {
         self.peer == other.peer || (self.directory.is_some() && self.directory == other.directory)
+    }
+
+    /// Returns true if a decoded value is within bounds.
+    pub(super) fn is_valid(&self) -> bool {
+        self.peer.len() <= PEER_BYTES_MAX
     }
 }
 

@@ -7,24 +7,36 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use ringpost_base::id::{Generation, NodeId, ZoneName};
+use ringpost_base::rpc::are_safe;
+use serde::{Deserialize, Serialize};
 
+use super::MEMBERS_MAX;
 use crate::ring::zones::spread;
 
 /// Five voters tolerate two failures. More would slow down every commit.
 pub const VOTERS_MAX: usize = 5;
+/// Maximum number of voter sets in a decoded [`Electorate`]. Joint consensus uses two.
+const SETS_MAX: usize = 8;
 
 /// The identity under which a node participates in Raft. It corresponds to a data directory, or to
 /// a diskless process.
 ///
 /// Raft requires that a voter never forgets its votes. A node therefore becomes a new voter if it
 /// loses its log, or if it returns to a generation after promising a bootstrap ballot.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Voter {
     pub node: NodeId,
     /// When this identity was created, on the clock that gossip uses to order processes.
     pub since: Generation,
     /// A random number that keeps the identity unique if the clock goes backward.
     pub tag: u64,
+}
+
+impl Voter {
+    /// Returns true if a decoded value is within bounds.
+    pub fn is_valid(&self) -> bool {
+        are_safe(&[self.since.0])
+    }
 }
 
 impl fmt::Display for Voter {
@@ -34,7 +46,7 @@ impl fmt::Display for Voter {
 }
 
 /// The Raft membership configuration: all voters and learners.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Electorate {
     /// One voter set, or several during joint consensus. A quorum is a majority of every set.
     pub sets: Vec<BTreeSet<Voter>>,
@@ -70,6 +82,18 @@ impl Electorate {
     /// Returns true if the voters that satisfy `counts` are a majority of at least one set.
     pub fn has_majority_of_a_set(&self, counts: impl Fn(&Voter) -> bool) -> bool {
         self.sets.iter().any(|set| is_majority(set, &counts))
+    }
+
+    /// Returns true if a decoded value is within bounds, and no voter is also a learner.
+    pub fn is_valid(&self) -> bool {
+        (1..=SETS_MAX).contains(&self.sets.len())
+            && self
+                .sets
+                .iter()
+                .all(|set| (1..=VOTERS_MAX).contains(&set.len()))
+            && self.learners.len() <= 2 * MEMBERS_MAX
+            && self.voters().chain(&self.learners).all(Voter::is_valid)
+            && !self.voters().any(|voter| self.learners.contains(voter))
     }
 }
 

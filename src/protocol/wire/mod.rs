@@ -1,7 +1,7 @@
 //! Converts between a node's internal types and the protobuf messages that it sends to peers and
 //! writes to disk.
 //!
-//! The messages are declared in `proto/ringpost/{peer,store,disk,backup,map}/v1`, from which prost
+//! The messages are declared in `proto/ringpost/{peer,store,disk,backup}/v1`, from which prost
 //! generates [`proto`]. The submodules that implement the conversions mirror those files. Protobuf
 //! validates only field types, so [`Wire::from_proto`] checks every other invariant that the node
 //! relies on: required fields, name syntax, bounds and ordering.
@@ -9,7 +9,6 @@
 //! The payloads of RPCs are opaque here. They are validated when their receiver decodes them.
 
 mod backup;
-mod bootstrap;
 mod changes;
 mod codec;
 mod data;
@@ -18,11 +17,11 @@ pub mod examples;
 mod feed;
 pub mod field;
 mod gossip;
+mod identity;
 mod journal;
 mod keyed;
 mod link;
 mod listeners;
-mod map;
 mod presence;
 mod replication;
 mod store;
@@ -43,16 +42,6 @@ pub mod proto {
     pub use self::disk::v1::*;
     pub use self::peer::v1::*;
     pub use self::store::v1::*;
-
-    /// The partition map. It has a module of its own, because Raft and replication use the same
-    /// words for different things.
-    pub mod map {
-        pub use self::v1::*;
-
-        pub mod v1 {
-            tonic::include_proto!("ringpost.map.v1");
-        }
-    }
 
     // Generated code finds the messages of another package by these paths.
     mod backup {

@@ -1,4 +1,5 @@
 mod calls;
+mod map;
 
 use std::fmt::Write as _;
 
@@ -85,28 +86,6 @@ fn journal_records_round_trip() {
 }
 
 #[test]
-fn partition_map_and_records_round_trip() {
-    assert_eq!(decode(&encoded(&partition_map())), Ok(partition_map()));
-    for record in map_records() {
-        assert_eq!(decode(&encoded(&record)), Ok(record));
-    }
-}
-
-#[test]
-fn a_partition_map_with_an_invalid_member_is_rejected() {
-    let tamperings: [fn(&mut proto::map::PartitionMap); 5] = [
-        |map| map.members.push(map.members[0].clone()),
-        |map| map.members[0].node = "n 1".to_owned(),
-        |map| map.members[0].resources = None,
-        |map| map.members[0].version = u64::MAX,
-        |map| map.stamp = None,
-    ];
-    for tampering in tamperings {
-        assert!(tampered(partition_map(), tampering).is_err());
-    }
-}
-
-#[test]
 fn message_meta_round_trips_through_journal_and_backup() {
     let meta = Meta {
         session: Some(SessionId(7)),
@@ -188,11 +167,14 @@ fn encoding_matches_the_golden_file() {
                 .into(),
         ),
         ("journal", encoded(&changes())),
-        ("partition map", encoded(&partition_map())),
+        (
+            "partition map",
+            ringpost_base::rpc::encode(&partition_map()).into(),
+        ),
     ];
     let records = map_records()
         .into_iter()
-        .map(|record| ("map record", encoded(&record)));
+        .map(|record| ("map record", ringpost_base::rpc::encode(&record).into()));
     let lines = requests
         .chain(replies)
         .chain(headers)

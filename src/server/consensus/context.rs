@@ -8,13 +8,12 @@ use std::time::Duration;
 use ringpost_base::id::NodeId;
 use ringpost_cluster::map::bootstrap::{BootstrapRequest, BootstrapResponse};
 use ringpost_cluster::map::{MapId, MapState, Record};
-use ringpost_protocol::wire::Wire as _;
-use ringpost_protocol::wire::proto::map as proto;
+use ringpost_protocol::wire::proto::RawBytes;
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::Status;
 
 use super::instance::RaftInstance;
-use super::messages::{Reply, Request};
+use super::messages::{Reply, Request, encode};
 use super::network::Network;
 use crate::peer::MapService;
 use crate::router::Router;
@@ -162,12 +161,8 @@ impl Context {
 
 #[tonic::async_trait]
 impl MapService for Context {
-    async fn handle(
-        &self,
-        caller: &NodeId,
-        request: proto::Request,
-    ) -> Result<proto::Reply, Status> {
-        let request = Request::from_proto(request);
+    async fn handle(&self, caller: &NodeId, request: RawBytes) -> Result<RawBytes, Status> {
+        let request = Request::decode(&request.data);
         let request = request.map_err(|error| Status::invalid_argument(error.to_string()))?;
         // A peer must not report state or request a lease under another node's ID.
         let author = match &request {
@@ -180,6 +175,6 @@ impl MapService for Context {
                 "the request claims to be from another node",
             ));
         }
-        self.serve(request).await.map(Reply::into_proto)
+        self.serve(request).await.map(|reply| encode(&reply))
     }
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use ringpost_protocol::wire::proto::map::Saved;
+use ringpost_base::rpc::Payload;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::router::Router;
@@ -17,10 +17,10 @@ const QUEUE_MAX: usize = 64;
 
 /// An operation on the map's files. See the corresponding methods of [`MapFiles`].
 pub(super) enum Write {
-    Append(Vec<Saved>),
-    Replace(Vec<Saved>),
+    Append(Vec<Payload>),
+    Replace(Vec<Payload>),
     /// Rewrites both files. After a failure, all other writes are rejected until this one succeeds.
-    Everything(DirectoryIdentity, Vec<Saved>),
+    Everything(DirectoryIdentity, Vec<Payload>),
     Identity(DirectoryIdentity),
     /// Checks that the files still exist, without writing.
     Check,
@@ -107,9 +107,9 @@ async fn run(
                 Write::Append(records) => files.append(&records),
                 Write::Replace(records) => files.replace_log(&records),
                 Write::Everything(identity, records) => files
-                    .write_identity(identity)
+                    .write_identity(&identity)
                     .and_then(|()| files.replace_log(&records)),
-                Write::Identity(identity) => files.write_identity(identity),
+                Write::Identity(identity) => files.write_identity(&identity),
                 Write::Check => files.check(),
             };
             (files, written)

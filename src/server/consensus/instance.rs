@@ -177,7 +177,7 @@ impl RaftInstance {
         let handler = async {
             Ok(match call {
                 RaftCall::Append(append) => {
-                    Reply::Appended(raft.append_entries(append).await.map_err(stopped)?)
+                    Reply::appended(raft.append_entries(append).await.map_err(stopped)?)
                 }
                 RaftCall::Campaign(request) => {
                     Reply::Voted(raft.vote(request).await.map_err(stopped)?)

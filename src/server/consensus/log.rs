@@ -5,15 +5,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use openraft::EntryPayload;
+use ringpost_base::rpc::{self, DecodeError};
 use ringpost_cluster::map::MapChange;
 use ringpost_cluster::map::bootstrap::{AcceptorState, Head, MapSnapshot};
-use ringpost_protocol::wire::field::{ensure, optional, required};
-use ringpost_protocol::wire::proto::map::Saved;
-use ringpost_protocol::wire::proto::map::saved::{Kind, Start};
-use ringpost_protocol::wire::{Wire as _, WireError};
+use serde::{Deserialize, Serialize};
 
-use super::messages::RaftWire as _;
-use super::raft_types::{Entry, LogId, Payload, Vote, electorate, log_id, position};
+use super::raft_types::{
+    Entry, LogId, Payload, Vote, electorate, is_valid_entry, is_valid_vote, log_id, position,
+};
 use crate::storage::map_files::{Condition, SavedLog};
 
 /// A snapshot, the entries around it, and the map that results from applying them.
@@ -96,8 +95,8 @@ impl RaftLog {
     ///
     /// Raft does not need it. Without it, however, a node that starts without a quorum would know
     /// only the members in its snapshot, and an operator could not remove the others.
-    pub fn committed_record(&self) -> Saved {
-        saved(Kind::Committed(self.applied.head.position.index))
+    pub fn committed_record(&self) -> rpc::Payload {
+        Saved::Committed(self.applied.head.position.index).into()
     }
 
     /// Returns the position of the last entry, and the Raft membership at that position.
@@ -138,25 +137,61 @@ pub(super) fn apply(state: &mut MapSnapshot, entry: &Entry) -> Option<MapChange>
     }
 }
 
-/// Wraps `kind` in a file record.
-pub(super) fn saved(kind: Kind) -> Saved {
-    Saved { kind: Some(kind) }
+/// A record in the `map` file, which consists of a `Start` record and subsequent changes.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) enum Saved {
+    Start {
+        acceptor: AcceptorState,
+        /// `None` if the node has no map.
+        log: Option<(MapSnapshot, Vote)>,
+    },
+    /// Replaces any entries at or after its index.
+    Entry(Entry),
+    Vote(Vote),
+    /// Drops the entries at or after this index.
+    Truncate(u64),
+    /// The entries up to this index are committed. Later entries may be committed as well.
+    Committed(u64),
+}
+
+impl Saved {
+    /// Returns true if a decoded record is within bounds and consistent.
+    fn is_valid(&self) -> bool {
+        match self {
+            Self::Start { acceptor, log } => {
+                let id = log.as_ref().map(|(snapshot, _)| snapshot.map.stamp.map);
+                acceptor.is_valid()
+                    && id == acceptor.lineage.as_ref().map(|lineage| lineage.id)
+                    && log
+                        .iter()
+                        .all(|(snapshot, vote)| snapshot.is_valid() && is_valid_vote(vote))
+            }
+            Self::Entry(entry) => is_valid_entry(entry),
+            Self::Vote(vote) => is_valid_vote(vote),
+            Self::Truncate(_) | Self::Committed(_) => true,
+        }
+    }
+}
+
+impl From<Saved> for rpc::Payload {
+    fn from(record: Saved) -> Self {
+        Self::new(record)
+    }
 }
 
 /// Returns the records for a freshly written log file.
-pub(super) fn to_file(acceptor: &AcceptorState, log: Option<&RaftLog>) -> Vec<Saved> {
-    let start = Kind::Start(Start {
-        acceptor: Some(acceptor.clone().into_proto()),
-        snapshot: log.map(|log| log.snapshot.clone().into_proto()),
-        vote: log.map(|log| log.vote.clone().into_raft_proto()),
-    });
+pub(super) fn to_file(acceptor: &AcceptorState, log: Option<&RaftLog>) -> Vec<rpc::Payload> {
+    let start = Saved::Start {
+        acceptor: acceptor.clone(),
+        log: log.map(|log| (log.snapshot.clone(), log.vote.clone())),
+    };
     let entries = log
         .into_iter()
         .flat_map(|log| log.after(&log.snapshot))
-        .map(|entry| Kind::Entry(entry.clone().into_raft_proto()));
+        .map(|entry| Saved::Entry(entry.clone()));
     let has_applied = |log: &&RaftLog| log.applied.head.position > log.snapshot.head.position;
     let committed = log.filter(has_applied).map(RaftLog::committed_record);
-    let records = [start].into_iter().chain(entries).map(saved);
+    let records = [start].into_iter().chain(entries).map(rpc::Payload::from);
     records.chain(committed).collect()
 }
 
@@ -177,7 +212,7 @@ impl RecoveredLog {
         };
         let mut records = file.records.into_iter();
         if records
-            .try_for_each(|record| recovered.replay(record))
+            .try_for_each(|record| recovered.replay(record.into_value()?))
             .is_err()
         {
             recovered.condition = Condition::Damaged;
@@ -186,38 +221,32 @@ impl RecoveredLog {
         recovered
     }
 
-    fn replay(&mut self, record: Saved) -> Result<(), WireError> {
-        let kind = record.kind.ok_or(WireError::UnknownKind("record"))?;
-        match (kind, &mut self.log) {
-            (Kind::Start(start), None) => {
-                let acceptor: AcceptorState = required(start.acceptor)?;
-                let snapshot: Option<MapSnapshot> = optional(start.snapshot)?;
-                let id = snapshot.as_ref().map(|snapshot| snapshot.map.stamp.map);
-                ensure(
-                    id == acceptor.lineage.as_ref().map(|lineage| lineage.id),
-                    "log",
-                )?;
-                if let Some(snapshot) = snapshot {
-                    self.log = Some(RaftLog {
-                        vote: Vote::required(start.vote)?,
-                        ..RaftLog::from_snapshot(snapshot)
-                    });
-                }
+    fn replay(&mut self, record: Saved) -> Result<(), DecodeError> {
+        if !record.is_valid() {
+            return Err(DecodeError);
+        }
+        match (record, &mut self.log) {
+            (Saved::Start { acceptor, log }, None) => {
                 self.acceptor = Some(acceptor);
+                self.log = log.map(|(snapshot, vote)| RaftLog {
+                    vote,
+                    ..RaftLog::from_snapshot(snapshot)
+                });
             }
-            (Kind::Entry(entry), Some(log)) => {
-                let entry = Entry::from_raft_proto(entry)?;
+            (Saved::Entry(entry), Some(log)) => {
                 log.truncate(entry.log_id.index);
                 if entry.log_id.index > log.purged.index {
                     let last = log.entries.back().map_or(&log.purged, |last| &last.log_id);
-                    ensure(entry.log_id.index == last.index + 1, "order of entries")?;
+                    if entry.log_id.index != last.index + 1 {
+                        return Err(DecodeError);
+                    }
                     log.entries.push_back(entry);
                 }
             }
-            (Kind::Vote(vote), Some(log)) => log.vote = Vote::from_raft_proto(vote)?,
-            (Kind::Truncate(index), Some(log)) => log.truncate(index),
-            (Kind::Committed(index), Some(log)) => log.apply_through(index),
-            (Kind::Start(_), Some(_)) | (_, None) => return Err(WireError::Invalid("log")),
+            (Saved::Vote(vote), Some(log)) => log.vote = vote,
+            (Saved::Truncate(index), Some(log)) => log.truncate(index),
+            (Saved::Committed(index), Some(log)) => log.apply_through(index),
+            (Saved::Start { .. }, Some(_)) | (_, None) => return Err(DecodeError),
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
@@ -14,11 +14,10 @@ use ringpost_base::id::NodeId;
 use ringpost_cluster::map::voters::Voter;
 use ringpost_cluster::map::{MapId, PartitionMap};
 use ringpost_cluster::ring::view::View;
-use ringpost_protocol::wire::Wire as _;
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::messages::{RaftCall, Reply, Request};
+use super::messages::{RaftCall, Reply, Request, encode};
 use super::raft_types::{Snapshot, Types, Vote, map_snapshot};
 use super::store::Store;
 use crate::peer::MapCalls;
@@ -62,11 +61,10 @@ impl Network {
         // And if the caller is cancelled, the RPC still completes instead of resetting its HTTP/2
         // stream.
         let calls = Arc::clone(&self.calls);
-        let call =
-            tokio::spawn(async move { calls.call(&member, request.into_proto(), limit).await });
+        let call = tokio::spawn(async move { calls.call(&member, encode(&request), limit).await });
         let reply = propagate_panic(call.await)
             .map_err(|_| Status::cancelled("the node is shutting down"))??;
-        Reply::from_proto(reply).map_err(|error| Status::invalid_argument(error.to_string()))
+        Reply::decode(&reply.data).map_err(|error| Status::invalid_argument(error.to_string()))
     }
 }
 
@@ -160,7 +158,9 @@ impl RaftNetworkV2<Types> for RaftClient {
             return Err(unreachable("a learner needs no heartbeat yet"));
         }
         match self.call(RaftCall::Append(request)).await? {
-            Reply::Appended(result) => Ok(result),
+            Reply::Appended(matched) => Ok(Ok(matched)),
+            Reply::Conflict(log_id) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+            Reply::HigherVote(vote) => Ok(Err(AppendError::HigherVote(vote))),
             _ => wrong_reply(),
         }
     }

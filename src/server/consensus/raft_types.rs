@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::impls::leader_id_adv::LeaderId;
-use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
+use openraft::{AsyncRuntime, EntryPayload, OptionalSend, TokioRuntime};
+use ringpost_base::rpc::are_safe;
 use ringpost_cluster::map::bootstrap::{Head, LogPosition, MapSnapshot};
 use ringpost_cluster::map::voters::{Electorate, Voter};
 use ringpost_cluster::map::{MapChange, PartitionMap, Record};
+use serde::{Deserialize, Serialize};
 use tracing::instrument::{WithDispatch, WithSubscriber as _};
 
 openraft::declare_raft_types!(
@@ -31,13 +33,33 @@ pub(super) type Membership = openraft::Membership<Voter, ()>;
 pub(super) type Snapshot = openraft::Snapshot<Leader, Membership, Arc<PartitionMap>>;
 
 /// A record in the Raft log. It is reference-counted because Raft clones it for every node.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Payload(pub Arc<Record>);
 
 impl fmt::Display for Payload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a record")
     }
+}
+
+/// Returns true if a decoded vote is within bounds.
+pub(super) fn is_valid_vote(vote: &Vote) -> bool {
+    are_safe(&[vote.leader_id.term]) && vote.leader_id.node_id.is_valid()
+}
+
+/// Returns true if a decoded log ID is within bounds.
+pub(super) fn is_valid_id(id: &LogId) -> bool {
+    are_safe(&[id.leader_id.term, id.index]) && id.leader_id.node_id.is_valid()
+}
+
+/// Returns true if a decoded entry is within bounds.
+pub(super) fn is_valid_entry(entry: &Entry) -> bool {
+    is_valid_id(&entry.log_id)
+        && match &entry.payload {
+            EntryPayload::Blank => true,
+            EntryPayload::Normal(Payload(record)) => record.is_valid(),
+            EntryPayload::Membership(membership) => electorate(membership).is_valid(),
+        }
 }
 
 pub(super) fn log_id(position: LogPosition) -> LogId {

@@ -13,12 +13,10 @@ use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::map::bootstrap::{AcceptorState, MapSnapshot};
 use ringpost_cluster::map::{MapChange, PartitionMap};
-use ringpost_protocol::wire::proto::map::saved::Kind;
 use tokio::sync::watch;
 
 use super::disk::{Disk, Job, Write};
-use super::log::{self, RaftLog, saved, to_file};
-use super::messages::RaftWire as _;
+use super::log::{self, RaftLog, Saved, to_file};
 use super::raft_types::{
     Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, Types, Vote, map_snapshot,
     raft_snapshot, snapshot_meta,
@@ -156,8 +154,7 @@ impl RaftLogStorage<Types> for Store {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        let describe =
-            |_: &RaftLog| Write::Append(vec![saved(Kind::Vote(vote.clone().into_raft_proto()))]);
+        let describe = |_: &RaftLog| Write::Append(vec![Saved::Vote(vote.clone()).into()]);
         self.change_durably(|log| log.vote = vote.clone(), describe)
             .await
     }
@@ -168,7 +165,7 @@ impl RaftLogStorage<Types> for Store {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        let record = |entry: &Entry| saved(Kind::Entry(entry.clone().into_raft_proto()));
+        let record = |entry: &Entry| Saved::Entry(entry.clone()).into();
         self.change(
             |log| log.entries.extend(entries.iter().cloned()),
             |_| Write::Append(entries.iter().map(record).collect()),
@@ -179,7 +176,7 @@ impl RaftLogStorage<Types> for Store {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let index = last.map_or(0, |last| last.index + 1);
-        let describe = |_: &RaftLog| Write::Append(vec![saved(Kind::Truncate(index))]);
+        let describe = |_: &RaftLog| Write::Append(vec![Saved::Truncate(index).into()]);
         self.change_durably(|log| log.truncate(index), describe)
             .await
     }

@@ -4,15 +4,14 @@
 //! 2. `position(term, index)` and `id(term, index)` refer to its entries. Most other numbers are
 //! arbitrary, but `golden.txt` depends on them.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
 use openraft::EntryPayload;
-use openraft::raft::{
-    AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest, VoteResponse,
-};
-use prost::Message as _;
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest, VoteResponse};
 use ringpost_base::id::Generation;
+use ringpost_base::rpc::{self, DecodeError, Portable};
 use ringpost_cluster::map::bootstrap::{
     AcceptorState, Ballot, BootstrapRequest, BootstrapResponse, Head, KnownMap, Lineage,
     LogPosition, MapSnapshot, Plan, Promise, Proposal, Report,
@@ -20,12 +19,8 @@ use ringpost_cluster::map::bootstrap::{
 use ringpost_cluster::map::fixture::node;
 use ringpost_cluster::map::voters::{Electorate, Voter};
 use ringpost_cluster::map::{Incarnation, MapId, PartitionMap, Record, Token, tokens_with};
-use ringpost_protocol::wire::Wire;
-use ringpost_protocol::wire::proto::map::saved::Kind;
-use ringpost_protocol::wire::proto::map::{self as proto, Saved};
 
-use super::log::{RaftLog, RecoveredLog, saved, to_file};
-use super::messages::RaftWire as _;
+use super::log::{RaftLog, RecoveredLog, Saved, to_file};
 use super::messages::{LeaseRequest, RaftCall, Reply, Request};
 use super::raft_types::{Entry, LogId, Payload, Types, Vote, log_id, membership};
 use crate::storage::map_files::{Condition, SavedLog};
@@ -214,14 +209,12 @@ fn replies() -> Vec<Reply> {
         BootstrapResponse::Accepted(BALLOT),
         BootstrapResponse::Started(BALLOT),
     ];
-    let log_id = id(1, 4);
-    let hint = None;
     let others = [
         Reply::Lease { has_lease: true },
         Reply::Ack,
-        Reply::Appended(Ok(Some(id(2, 7)))),
-        Reply::Appended(Err(AppendError::Conflict { log_id, hint })),
-        Reply::Appended(Err(AppendError::HigherVote(vote()))),
+        Reply::Appended(Some(id(2, 7))),
+        Reply::Conflict(id(1, 4)),
+        Reply::HigherVote(vote()),
         Reply::Voted(VoteResponse::new(vote(), Some(id(2, 7)), true)),
         Reply::Installed(vote()),
     ];
@@ -229,14 +222,21 @@ fn replies() -> Vec<Reply> {
 }
 
 /// Returns a file in which the last entry was appended and then truncated.
-fn file() -> Vec<Saved> {
+fn file() -> Vec<rpc::Payload> {
     let mut log = RaftLog::from_snapshot(snapshot());
     log.entries = entries().into();
-    let changes = [Kind::Vote(vote().into_raft_proto()), Kind::Truncate(7)];
-    [to_file(&acceptor(), Some(&log)), changes.map(saved).into()].concat()
+    let changes = [Saved::Vote(vote()), Saved::Truncate(7)];
+    [
+        to_file(&acceptor(), Some(&log)),
+        changes.map(rpc::Payload::from).into(),
+    ]
+    .concat()
 }
 
-fn recovered(records: Vec<Saved>) -> RecoveredLog {
+fn recovered(mut records: Vec<rpc::Payload>) -> RecoveredLog {
+    for record in &mut records {
+        record.encode();
+    }
     let condition = Condition::Intact;
     RecoveredLog::from_file(SavedLog { records, condition })
 }
@@ -244,24 +244,23 @@ fn recovered(records: Vec<Saved>) -> RecoveredLog {
 /// Detects encoding changes, which require a new `PROTOCOL_VERSION` or a new on-disk format.
 #[test]
 fn messages_round_trip_and_match_the_golden_encoding() {
-    fn encoded<T>(value: T) -> Vec<u8>
-    where
-        T: Wire<Proto: prost::Message + Default> + std::fmt::Debug,
-    {
-        let before = format!("{value:?}");
-        let bytes = value.encode_to_vec();
-        assert_eq!(format!("{:?}", T::decode(&bytes).unwrap()), before);
+    fn encoded<T: Portable>(value: &T, decode: fn(&[u8]) -> Result<T, DecodeError>) -> Vec<u8> {
+        let bytes = rpc::encode(value);
+        assert_eq!(
+            format!("{:?}", decode(&bytes).unwrap()),
+            format!("{value:?}")
+        );
         bytes
     }
     let requests = requests()
         .into_iter()
-        .map(|message| ("request", encoded(message)));
+        .map(|message| ("request", encoded(&message, Request::decode)));
     let replies = replies()
         .into_iter()
-        .map(|message| ("reply", encoded(message)));
+        .map(|message| ("reply", encoded(&message, Reply::decode)));
     let file = file()
         .into_iter()
-        .map(|message| ("file", message.encode_to_vec()));
+        .map(|message| ("file", message.to_bytes().into_owned()));
     let mut found = String::new();
     for (name, bytes) in requests.chain(replies).chain(file) {
         write!(found, "{name}: ").unwrap();
@@ -273,36 +272,61 @@ fn messages_round_trip_and_match_the_golden_encoding() {
     assert!(found == include_str!("golden.txt"), "found:\n{found}");
 }
 
+fn is_accepted(call: RaftCall) -> bool {
+    let request = Request::Raft {
+        map: MAP,
+        voter: voter("b"),
+        call,
+    };
+    Request::decode(&rpc::encode(&request)).is_ok()
+}
+
 #[test]
 fn invalid_append_requests_are_rejected() {
-    fn electorate(append: &mut proto::request::Append) -> &mut proto::Electorate {
-        match &mut append.entries[1].kind {
-            Some(proto::entry::Kind::Electorate(electorate)) => electorate,
-            other => panic!("{other:?}"),
-        }
+    fn set_voters(append: &mut AppendEntriesRequest<Types>, sets: Vec<BTreeSet<Voter>>) {
+        let electorate = Electorate {
+            sets,
+            ..electorate("d")
+        };
+        append.entries[1].payload = EntryPayload::Membership(membership(&electorate));
     }
     // Each mutation makes a valid request break one rule.
-    let invalid_mutations: [fn(&mut proto::request::Append); 7] = [
+    let invalid_mutations: [fn(&mut AppendEntriesRequest<Types>); 8] = [
         // The entries have a gap.
         |append| drop(append.entries.remove(1)),
         // The previous entry is from a later term.
-        |append| append.previous = Some(id(3, 4).into_raft_proto()),
+        |append| append.prev_log_id = Some(id(3, 4)),
+        // The next index would overflow.
+        |append| append.prev_log_id = Some(id(1, u64::MAX)),
         // The vote is older than the entries.
-        |append| append.vote = Some(Vote::new_committed(1, voter("a")).into_raft_proto()),
+        |append| append.vote = Vote::new_committed(1, voter("a")),
         // The vote is not committed.
-        |append| append.vote = Some(Vote::new(3, voter("a")).into_raft_proto()),
+        |append| append.vote = Vote::new(3, voter("a")),
         // There are no voter sets.
-        |append| electorate(append).sets.clear(),
+        |append| set_voters(append, Vec::new()),
         // A voter set is empty.
-        |append| electorate(append).sets[0].voters.clear(),
-        // A learner is also a voter.
-        |append| electorate(append).learners.push(voter("a").into_proto()),
+        |append| set_voters(append, vec![BTreeSet::new(), [voter("a")].into()]),
+        // A record is out of bounds.
+        |append| {
+            let record = Record::LeasesOver { index: 1 << 53 };
+            append.entries[2].payload = EntryPayload::Normal(Payload(record.into()));
+        },
     ];
+    assert!(is_accepted(RaftCall::Append(append())));
     for mutate in invalid_mutations {
-        let mut proto = append().into_raft_proto();
-        mutate(&mut proto);
-        assert!(AppendEntriesRequest::<Types>::from_raft_proto(proto).is_err());
+        let mut append = append();
+        mutate(&mut append);
+        assert!(!is_accepted(RaftCall::Append(append)));
     }
+}
+
+/// Only a snapshot can express this, because an entry lists its voters and learners together.
+#[test]
+fn a_learner_that_is_also_a_voter_is_rejected() {
+    let mut snapshot = snapshot();
+    assert!(is_accepted(RaftCall::Install(vote(), snapshot.clone())));
+    snapshot.head.electorate = electorate("a").into();
+    assert!(!is_accepted(RaftCall::Install(vote(), snapshot)));
 }
 
 #[test]

@@ -11,8 +11,8 @@ use futures_util::FutureExt as _;
 use ringpost_base::id::{Generation, NodeId};
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::ring::view::Member;
-use ringpost_protocol::wire::proto::map as proto;
-use ringpost_protocol::wire::proto::map::consensus_client::ConsensusClient;
+use ringpost_protocol::wire::proto::RawBytes;
+use ringpost_protocol::wire::proto::consensus_client::ConsensusClient;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Request, Status};
@@ -33,11 +33,7 @@ const IDLE_MAX: Duration = Duration::from_secs(20);
 #[tonic::async_trait]
 pub(crate) trait MapService: Send + Sync {
     /// Handles one request. `caller` has already passed the [`PeerGate`].
-    async fn handle(
-        &self,
-        caller: &NodeId,
-        request: proto::Request,
-    ) -> Result<proto::Reply, Status>;
+    async fn handle(&self, caller: &NodeId, request: RawBytes) -> Result<RawBytes, Status>;
 }
 
 /// The client for partition map RPCs.
@@ -81,9 +77,9 @@ impl MapCalls {
     pub async fn call(
         &self,
         member: &Member,
-        request: proto::Request,
+        request: RawBytes,
         limit: Duration,
-    ) -> Result<proto::Reply, Status> {
+    ) -> Result<RawBytes, Status> {
         let link = self.gate.router.topology().link(&member.id).cloned();
         let is_relayed = link.is_some_and(|link| link.is_relayed());
         let shared = self.slot(member, is_relayed);

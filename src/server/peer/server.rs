@@ -16,11 +16,11 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use ringpost_base::id::NodeId;
 use ringpost_cluster::membership::Input;
 use ringpost_protocol::link::PeerId;
+use ringpost_protocol::wire::proto::consensus_server::{Consensus, ConsensusServer};
 use ringpost_protocol::wire::proto::links_server::{Links, LinksServer};
-use ringpost_protocol::wire::proto::map::consensus_server::{Consensus, ConsensusServer};
 use ringpost_protocol::wire::proto::peer_server::{Peer, PeerServer};
 use ringpost_protocol::wire::proto::{
-    Caller, GossipEnd, GossipPacket, MemberList, RawBytes, RequestBatch, map,
+    Caller, GossipEnd, GossipPacket, MemberList, RawBytes, RequestBatch,
 };
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -269,7 +269,7 @@ impl Links for Connection {
 
 #[tonic::async_trait]
 impl Consensus for Connection {
-    async fn ask(&self, request: Request<map::Request>) -> RpcResult<map::Reply> {
+    async fn ask(&self, request: Request<RawBytes>) -> RpcResult<RawBytes> {
         let peer = self.check_caller(&request)?;
         let is_first = self.purpose.borrow().is_none();
         self.dedicate(Purpose::Map)?;

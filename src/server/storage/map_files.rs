@@ -1,6 +1,8 @@
 //! The `map` and `tokens` files, which hold this node's Raft log and the directory's identity.
 //!
-//! `proto/ringpost/map/v1/consensus.proto` describes their formats. Every write is synced,
+//! `map` is a file of checksummed records with number 0: a header, followed by the `Saved` records
+//! of `consensus/log.rs`. `tokens` contains a [`DirectoryIdentity`], followed by its xxh3 hash as 8
+//! little-endian bytes. Those two types are encoded as `MessagePack`. Every write is synced,
 //! regardless of `--sync`.
 //!
 //! # Terms
@@ -13,16 +15,17 @@
 //! - A *suspect* log is readable, but may be older than what its voter acknowledged.
 //! - A directory is *forced out* if the cluster has abandoned it and continued without it.
 
+use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use prost::Message as _;
 use ringpost_base::config::Config;
+use ringpost_base::rpc::{self, Payload};
 use ringpost_cluster::map::{Coverage, DirectoryToken, TOKENS_MAX};
 use ringpost_cluster::ring::Partitions;
-use ringpost_protocol::wire::Wire as _;
-use ringpost_protocol::wire::field::at_most;
-use ringpost_protocol::wire::proto::{FileHeader, map as proto};
+use ringpost_protocol::wire::proto::FileHeader;
+use serde::{Deserialize, Serialize};
 
 use super::data_dir;
 use super::record::{RecordReader, RecordWriter};
@@ -39,6 +42,7 @@ const TOKENS: &str = "tokens";
 const NEW_TOKENS: &str = "tokens.new";
 /// An empty marker file. An operator can delete it to undo a forced removal.
 const FORCED_OUT: &str = "forced-out";
+/// [`TOKENS_MAX`] tokens take about 2.2 KB.
 const TOKENS_BYTES_MAX: u64 = 4096;
 /// The possible names of the `tokens` file. Each name caps the coverage of the tokens inside.
 const TOKEN_FILES: [(&str, Coverage); 4] = [
@@ -93,7 +97,7 @@ pub(super) fn record_loss(
 }
 
 /// The contents of the `tokens` and `forced-out` files.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct DirectoryIdentity {
     /// The cluster ID. The Raft log also stores it, so it survives corruption of either file.
     pub cluster: Option<u64>,
@@ -102,13 +106,14 @@ pub(crate) struct DirectoryIdentity {
     /// its log.
     pub has_peers: bool,
     /// Whether the cluster has abandoned this directory and continued without it.
+    #[serde(skip)]
     pub is_forced_out: bool,
 }
 
-/// The records in the `map` file, up to the first invalid one.
+/// The records in the `map` file, up to the first corrupt one. They are not decoded yet.
 #[derive(Debug, Default)]
 pub(crate) struct SavedLog {
-    pub records: Vec<proto::Saved>,
+    pub records: Vec<Payload>,
     pub condition: Condition,
 }
 
@@ -154,18 +159,12 @@ impl MapFiles {
         let read = || {
             let (path, recorded) = find_tokens(&self.directory)?;
             let bytes = data_dir::read(&path, TOKENS_BYTES_MAX)?;
-            let file = proto::Tokens::decode(&bytes[..]).ok()?;
-            let mut tokens: Vec<DirectoryToken> = at_most(TOKENS_MAX, file.tokens).ok()?;
-            for token in &mut tokens {
+            let mut identity: DirectoryIdentity = rpc::decode(&bytes).ok()?;
+            for token in &mut identity.tokens {
                 // Cap each token by the file's name and by what this startup found.
                 token.coverage = lower_coverage(token.coverage, lower_coverage(recorded, found));
             }
-            Some(DirectoryIdentity {
-                cluster: file.cluster,
-                has_peers: file.has_peers,
-                is_forced_out: false,
-                tokens,
-            })
+            (identity.tokens.len() <= TOKENS_MAX).then_some(identity)
         };
         DirectoryIdentity {
             is_forced_out: self.directory.join(FORCED_OUT).exists(),
@@ -174,17 +173,12 @@ impl MapFiles {
     }
 
     /// Replaces the directory's identity.
-    pub fn write_identity(&self, identity: DirectoryIdentity) -> io::Result<()> {
-        let file = proto::Tokens {
-            tokens: identity.tokens.into_proto(),
-            cluster: identity.cluster,
-            has_peers: identity.has_peers,
-        };
+    pub fn write_identity(&self, identity: &DirectoryIdentity) -> io::Result<()> {
         reserve::make_room(&self.directory, TOKENS_BYTES_MAX, true);
         if identity.is_forced_out {
             data_dir::open_file(&self.directory.join(FORCED_OUT))?;
         }
-        data_dir::replace(&self.directory, TOKENS, &file.encode_to_vec())?;
+        data_dir::replace(&self.directory, TOKENS, &rpc::encode(identity))?;
         // The new file records each token's coverage itself, so delete any renamed predecessor.
         TOKEN_FILES[1..]
             .iter()
@@ -220,11 +214,7 @@ impl MapFiles {
 
     /// Appends the log's records to `records`. Returns `None` if any synced data is missing. An
     /// invalid record beyond the synced length is just a torn write.
-    fn read_records(
-        &self,
-        mut reader: RecordReader,
-        records: &mut Vec<proto::Saved>,
-    ) -> Option<()> {
+    fn read_records(&self, mut reader: RecordReader, records: &mut Vec<Payload>) -> Option<()> {
         let header = FileHeader::decode(reader.next_record()?.ok()?).ok()?;
         let own = &self.header;
         let synced = header.synced_bytes?;
@@ -235,19 +225,20 @@ impl MapFiles {
         loop {
             let at = reader.position();
             match reader.next_record() {
-                Some(Ok(record)) => records.push(proto::Saved::decode(record).ok()?),
+                Some(Ok(record)) => records.push(Payload::from_bytes(record)),
                 Some(Err(_)) | None => return (at >= synced && !records.is_empty()).then_some(()),
             }
         }
     }
 
     /// Atomically replaces the log with `records`.
-    pub fn replace_log(&mut self, records: &[proto::Saved]) -> io::Result<()> {
+    pub fn replace_log(&mut self, records: &[Payload]) -> io::Result<()> {
         self.log = None;
         let new = self.directory.join(NEW_MAP);
-        reserve::make_room(&self.directory, size(records), true);
+        let records: Vec<_> = records.iter().map(Payload::to_bytes).collect();
+        reserve::make_room(&self.directory, size(&records), true);
         let mut log = RecordWriter::create(&new, 0, &self.header)?;
-        write(&mut log, records)?;
+        write(&mut log, &records)?;
         fs::rename(new, self.directory.join(MAP))?;
         data_dir::remove(&self.directory.join(SUSPECT_MAP))?;
         data_dir::sync(&self.directory)?;
@@ -258,26 +249,26 @@ impl MapFiles {
 
     /// Appends `records` to the log and syncs it. After a failure, the log must be replaced before
     /// it can be appended to again.
-    pub fn append(&mut self, records: &[proto::Saved]) -> io::Result<()> {
+    pub fn append(&mut self, records: &[Payload]) -> io::Result<()> {
         let failed = || io::Error::other("an earlier write failed");
         let mut log = self.log.take().ok_or_else(failed)?;
-        reserve::make_room(&self.directory, size(records), false);
-        write(&mut log, records)?;
+        let records: Vec<_> = records.iter().map(Payload::to_bytes).collect();
+        reserve::make_room(&self.directory, size(&records), false);
+        write(&mut log, &records)?;
         self.check()?;
         self.log = Some(log);
         Ok(())
     }
 }
 
-fn size(records: &[proto::Saved]) -> u64 {
-    records
-        .iter()
-        .map(|record| record.encoded_len() as u64)
-        .sum()
+fn size(records: &[Cow<'_, [u8]>]) -> u64 {
+    records.iter().map(|record| record.len() as u64).sum()
 }
 
-fn write(log: &mut RecordWriter, records: &[proto::Saved]) -> io::Result<()> {
-    records.iter().try_for_each(|record| log.append(record))?;
+fn write(log: &mut RecordWriter, records: &[Cow<'_, [u8]>]) -> io::Result<()> {
+    records
+        .iter()
+        .try_for_each(|record| log.append_bytes(record))?;
     log.commit()
 }
 
@@ -297,7 +288,7 @@ mod tests {
             let path = std::env::temp_dir().join(name);
             fs::create_dir(&path).unwrap();
             let mut files = MapFiles::new(&path, &Config::new(NodeId::new("n1").unwrap()));
-            files.write_identity(identity(Coverage::Complete)).unwrap();
+            files.write_identity(&identity(Coverage::Complete)).unwrap();
             files.replace_log(&records()[..2]).unwrap();
             files.append(&records()[2..]).unwrap();
             Self(files)
@@ -320,9 +311,8 @@ mod tests {
         }
     }
 
-    fn records() -> Vec<proto::Saved> {
-        let kinds = (1..=3).map(|index| Some(proto::saved::Kind::Truncate(index)));
-        kinds.map(|kind| proto::Saved { kind }).collect()
+    fn records() -> Vec<Payload> {
+        (1..=3_u64).map(Payload::new).collect()
     }
 
     #[test]

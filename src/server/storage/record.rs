@@ -92,7 +92,12 @@ impl RecordWriter {
 
     /// Appends a record without syncing it.
     pub fn append(&mut self, record: &impl Message) -> io::Result<()> {
-        self.bytes += self.write(self.bytes, &record.encode_to_vec())?;
+        self.append_bytes(&record.encode_to_vec())
+    }
+
+    /// Like [`Self::append`], for a record that is already encoded.
+    pub fn append_bytes(&mut self, content: &[u8]) -> io::Result<()> {
+        self.bytes += self.write(self.bytes, content)?;
         Ok(())
     }
 

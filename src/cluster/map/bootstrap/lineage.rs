@@ -3,6 +3,8 @@
 use std::cmp::Reverse;
 
 use ringpost_base::id::NodeId;
+use ringpost_base::rpc::are_safe;
+use serde::{Deserialize, Serialize};
 
 use super::messages::Report;
 use crate::map::MapId;
@@ -14,7 +16,7 @@ pub const ANCESTORS_MAX: usize = 32;
 const YOUNG_MS: u64 = 60_000;
 
 /// The ancestry of one map generation.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
     pub id: MapId,
     /// The most recent ancestors, oldest first.
@@ -63,6 +65,11 @@ impl Lineage {
         let predates_ancestors =
             oldest.is_some_and(|oldest| oldest.generation > other.id.generation);
         self.cluster == other.cluster && (predates_ancestors || self.ancestors.contains(&other.id))
+    }
+
+    /// Returns true if a decoded value is within bounds.
+    pub(super) fn is_valid(&self) -> bool {
+        self.ancestors.len() <= ANCESTORS_MAX && are_safe(&[self.created_ms])
     }
 }
 
