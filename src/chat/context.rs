@@ -10,9 +10,7 @@ use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::Member;
 use ringpost_replication::Millis;
 
-use crate::model::feed_event::FeedFilter;
-use crate::model::limits::{LimitRules, StreamLimits};
-use crate::model::version::Version;
+use crate::model::{FeedFilter, LimitRules, StreamLimits, Version};
 use crate::sender_tombstones::SenderTombstones;
 
 /// The settings that all partitions of a node share.

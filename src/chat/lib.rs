@@ -77,64 +77,26 @@ pub use self::context::{Context, FeedConfig, PartitionConfig};
 pub use self::features::COMMANDS;
 pub use self::features::archive_page::{ArchivePage, Coverage};
 pub use self::features::backup::{
-    Bookmark, ClockReading, Cursor, Listing, Part, SAVED_BYTES, SavedEntry, SavedMessage,
+    Bookmark, ClockReading, Cursor, Listing, Part, SAVED_BYTES, SavedMessage, SavedRow,
     SavedStream, Skipped,
 };
 pub use self::features::conversation::Conversation;
 pub use self::features::eviction::{Eviction, Evictor};
 pub use self::features::feed_trim::{FeedSurvey, FeedTrim};
 pub use self::features::history::{Served, StreamHistory, Viewer};
-pub use self::model::budget::{Account, Budget, FeedUsage, Shortage, Usage};
-pub use self::model::data::{
-    Alerts, Data, MEMBER_DATA_BYTES_MAX, Prefs, PrefsPatch, ROOM_DATA_BYTES_MAX,
-};
-pub use self::model::entry::{Arrival, Entry};
-pub use self::model::feed_event::{
-    Consumer, EventKind, FeedAccount, FeedEvent, FeedFilter, Gap, MessageRecord, SortKey,
-    UnreadCount,
-};
-pub use self::model::limits::{LimitRules, StreamLimits, WhenFull, percent_of};
-pub use self::model::member::{
-    Details, Grant, IndexChange, MemberDetails, Membership, MembershipRecord, Permissions,
-    SendCondition,
-};
-pub use self::model::message::{
-    MESSAGE_ID_BYTES_MAX, Message, MessageFields, MessageKey, StreamHash, validate_meta,
-};
-pub use self::model::meta::{ChangeKind, Mentions, MessageChange, Meta, MetaFlags, OpenTimeout};
-pub use self::model::number_set::NumberSet;
-pub use self::model::open_body::{Addition, can_grow};
-pub use self::model::operation::{Operation, Reported};
-pub use self::model::reactions::{
-    REACTION_NAME_BYTES_MAX, Reaction, ReactionSummary, Reactions, Stamp, is_reaction_name,
-};
-pub use self::model::resume::{OFFSET_END, PageQuery, Resume, Resumed, is_epoch};
-pub use self::model::revision::{ChangeStep, Compacted, Ending, ReactionLog, Revision};
-pub use self::model::row::{
-    Key, MessageName, Row, TableKey, Value, Versioned, membership, record, size_of_entry,
-    size_of_member,
-};
-pub use self::model::stream::Stream;
-pub use self::model::table;
-pub use self::model::table::{RowKey, Scope, Table};
-pub use self::model::tally::{Count, Milestone, Number, Recount, Run, Sender, TRAIL_MAX, Tally};
-pub use self::model::timeline::{AgePoint, Timeline};
-pub use self::model::version::Version;
+pub use self::model::*;
 pub use self::sender_tombstones::{SearchStep, SenderTombstone, SenderTombstones};
-pub use self::state::chunk::{Chunk, ExpiryState, SnapshotMeta, StreamState};
-pub use self::state::feed::{Feed, FeedEntry, FeedOffsets, Lane};
-pub use self::state::ids::Ids;
-pub use self::state::rows::Rows;
-pub use self::state::streams::Streams;
 #[cfg(any(test, feature = "testing"))]
 pub use self::state::testing;
-pub use self::state::{Replica, State};
+pub use self::state::{
+    Chunk, ExpiryState, Feed, FeedEntry, FeedOffsets, Ids, Lane, Replica, Rows, SnapshotMeta,
+    State, StreamState, Streams,
+};
 pub use self::store::{PartitionSet, Store, StreamCounts};
-pub use self::transaction::command::{Command, Handler, Reply};
-pub use self::transaction::event::{Event, FollowUp, Lookup};
-pub use self::transaction::member_log::{MemberChange, MemberChangeKind};
-pub use self::transaction::view::View;
-pub use self::transaction::{Mode, Transaction};
+pub use self::transaction::{
+    Command, Event, FollowUp, Handler, Lookup, MemberChange, MemberChangeKind, Mode, Reply,
+    Transaction, View,
+};
 
 /// The replication journal, instantiated for chat like the aliases that follow.
 pub type Journal = ringpost_replication::Journal<State>;

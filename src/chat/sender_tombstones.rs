@@ -26,9 +26,7 @@ use ringpost_replication::Millis;
 use serde::{Deserialize, Serialize};
 
 use crate::model::limits::shrink;
-use crate::model::message::Message;
-use crate::model::row::Key;
-use crate::model::version::Version;
+use crate::model::{Key, Message, Version};
 use crate::state::Replica;
 
 /// Interval between scans for expired tombstones.

@@ -19,15 +19,11 @@ use crate::features::retention::Retention;
 use crate::features::send::Batch;
 use crate::features::upkeep::Upkeep;
 use crate::features::{TRIGGERS, erasure, feed, notice_timers, retention, send, tally, upkeep};
-use crate::model::feed_event::{Consumer, MessageRecord};
-use crate::model::message::{Message, MessageKey};
-use crate::state::feed::Lane;
-use crate::state::{Replica, State};
-use crate::transaction::command::{Handler, Reply};
-use crate::transaction::event::Event;
+use crate::model::{Consumer, Message, MessageKey, MessageRecord};
+use crate::state::{Lane, Replica, State};
 use crate::transaction::owner_state::OwnerState;
-use crate::transaction::view::{Status, View};
-use crate::transaction::{Mode, Transaction, Wait};
+use crate::transaction::view::Status;
+use crate::transaction::{Event, Handler, Mode, Reply, Transaction, View, Wait};
 
 /// The replicated partitions of one shard. `T` identifies a caller that is waiting for an outcome.
 pub type PartitionSet<T> = ringpost_replication::PartitionSet<State, T>;

@@ -16,9 +16,9 @@ pub fn difference(one: &Replica, other: &Replica) -> Option<String> {
     if left != right {
         return Some(format!("{left:?} {right:?}"));
     }
-    let keyed = |replica: &Replica| replica.rows().after(None).collect::<Vec<_>>();
-    let left = keyed(one);
-    let right = keyed(other);
+    let rows = |replica: &Replica| replica.rows().after(None).collect::<Vec<_>>();
+    let left = rows(one);
+    let right = rows(other);
     if left != right {
         return Some(format!("{left:?} {right:?}"));
     }

@@ -14,20 +14,14 @@ use ringpost_replication::Offset;
 use crate::context::Context;
 use crate::features::archived_targets::ArchivedTargets;
 use crate::features::{edits, reactions};
-use crate::model::entry::Entry;
-use crate::model::feed_event::{Consumer, EventKind, FeedEvent, FeedFilter, MessageRecord};
-use crate::model::limits::{USER_MESSAGES_MIN, percent_of};
-use crate::model::message::{Message, MessageKey};
-use crate::model::meta::ChangeKind;
-use crate::model::operation::{Operation, Reported};
-use crate::model::row::{Key, MessageName, Versioned};
-use crate::model::version::Version;
+use crate::model::limits::USER_MESSAGES_MIN;
+use crate::model::{
+    ChangeKind, Consumer, Entry, EventKind, FeedEvent, FeedFilter, Key, Message, MessageKey,
+    MessageName, MessageRecord, Operation, Reported, Version, Versioned, percent_of,
+};
 use crate::sender_tombstones::SenderTombstones;
-use crate::state::Replica;
-use crate::state::feed::Lane;
-use crate::transaction::Transaction;
-use crate::transaction::event::Lookup;
-use crate::transaction::view::View;
+use crate::state::{Lane, Replica};
+use crate::transaction::{Lookup, Transaction, View};
 
 /// Maximum number of amendments that a stream keeps for its readers. It bounds the cost of a
 /// delivery, which scans all of them.

@@ -15,11 +15,7 @@ use ringpost_replication::{EpochId, Offset, Position};
 
 use crate::features::events;
 use crate::features::history::{Served, later_half};
-use crate::model::entry::Entry;
-use crate::model::feed_event::{MessageRecord, SortKey};
-use crate::model::resume::PageQuery;
-use crate::model::row::MessageName;
-use crate::model::version::Version;
+use crate::model::{Entry, MessageName, MessageRecord, PageQuery, SortKey, Version};
 use crate::sender_tombstones::SenderTombstones;
 use crate::state::Replica;
 

@@ -10,11 +10,8 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::UserId;
 use ringpost_replication::{Millis, Offset};
 
-use crate::model::feed_event::MessageRecord;
-use crate::model::message::MessageKey;
-use crate::model::row::MessageName;
-use crate::transaction::Transaction;
-use crate::transaction::event::{Event, Lookup};
+use crate::model::{MessageKey, MessageName, MessageRecord};
+use crate::transaction::{Event, Lookup, Transaction};
 
 /// Maximum number of pending or completed lookups per shard. Further changes must wait.
 const LOOKUPS_MAX: usize = 256;

@@ -17,15 +17,11 @@ use ringpost_cluster::ring::PartitionId;
 use ringpost_replication::{Millis, Offset, Position};
 
 use crate::features::{edits, erasure, feed, tally};
-use crate::model::entry::Entry;
 use crate::model::limits::{Author, ENTRY_BYTES, ID_BYTES, STREAM_BYTES};
-use crate::model::message::{Message, MessageKey};
-use crate::model::operation::Operation;
-use crate::model::reactions::Reactions;
-use crate::model::row::{Key, Versioned, size_of_entry};
-use crate::model::stream::Stream;
-use crate::model::tally::{Count, Number, Sender};
-use crate::model::version::Version;
+use crate::model::{
+    Count, Entry, Key, Message, MessageKey, Number, Operation, Reactions, Sender, Stream, Version,
+    Versioned, size_of_row,
+};
 use crate::sender_tombstones::SenderTombstones;
 use crate::state::Replica;
 use crate::transaction::Transaction;
@@ -50,7 +46,7 @@ pub struct SavedMessage {
 
 /// A row in a backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SavedEntry {
+pub struct SavedRow {
     pub key: Key,
     pub state: Versioned,
 }
@@ -62,12 +58,12 @@ pub struct SavedStream {
     /// Oldest first. Acknowledged messages precede all others.
     pub messages: Vec<SavedMessage>,
     /// Rows, which are restored after the messages. Only a tally is restored before them.
-    pub keyed: Vec<SavedEntry>,
+    pub rows: Vec<SavedRow>,
 }
 
 impl SavedStream {
     pub fn has_tally(&self) -> bool {
-        self.keyed.iter().any(|entry| entry.key == Key::Tally)
+        self.rows.iter().any(|entry| entry.key == Key::Tally)
     }
 
     /// Creates a portion that contains a single row.
@@ -75,7 +71,7 @@ impl SavedStream {
         Self {
             stream,
             messages: Vec::new(),
-            keyed: vec![SavedEntry { key, state }],
+            rows: vec![SavedRow { key, state }],
         }
     }
 
@@ -85,12 +81,12 @@ impl SavedStream {
             .messages
             .iter()
             .map(|saved| ITEM_BYTES + saved.message.size() + saved.reactions.size());
-        ITEM_BYTES + self.stream.as_str().len() + messages.sum::<usize>() + self.keyed_bytes()
+        ITEM_BYTES + self.stream.as_str().len() + messages.sum::<usize>() + self.row_bytes()
     }
 
-    fn keyed_bytes(&self) -> usize {
-        let size = |entry: &SavedEntry| size_of_entry(&self.stream, &entry.key, &entry.state.value);
-        self.keyed.iter().map(size).sum()
+    fn row_bytes(&self) -> usize {
+        let size = |entry: &SavedRow| size_of_row(&self.stream, &entry.key, &entry.state.value);
+        self.rows.iter().map(size).sum()
     }
 }
 
@@ -104,7 +100,7 @@ pub enum Bookmark {
     /// After this message.
     Message(StreamKey, Position),
     /// After all messages, and after this row if there is one.
-    Keyed(Option<(StreamKey, Key)>),
+    Rows(Option<(StreamKey, Key)>),
 }
 
 /// A backup's progress within the cluster.
@@ -202,7 +198,7 @@ pub fn save(
             let is_known = replica.history().contains(position);
             Some((key, if is_known { position.offset } else { 0 }))
         }
-        Bookmark::Keyed(after) => {
+        Bookmark::Rows(after) => {
             last_entry = after;
             None
         }
@@ -235,8 +231,8 @@ pub fn save(
             streams.push(SavedStream {
                 stream: key.clone(),
                 messages,
-                keyed: members::opening_tally(replica, &key)
-                    .map(|state| SavedEntry {
+                rows: members::opening_tally(replica, &key)
+                    .map(|state| SavedRow {
                         key: Key::Tally,
                         state,
                     })
@@ -263,7 +259,7 @@ pub fn save(
     for entry in entries.filter_map(|entry| members::saved(replica, entry)) {
         // The replica lacks the state from before an uncommitted change, so wait for the commit.
         if bytes >= SAVED_BYTES || members::must_wait_for(replica, &entry, committed) {
-            return (streams, Some(Bookmark::Keyed(last_entry)));
+            return (streams, Some(Bookmark::Rows(last_entry)));
         }
         let before = last_entry.replace((entry.stream.clone(), entry.key.clone()));
         let ended = before.filter(|(stream, _)| *stream != entry.stream);
@@ -335,12 +331,12 @@ pub fn restore_operations(
     age_max_ms: Millis,
     sent: &SenderTombstones,
 ) -> Result<(Vec<Operation>, Skipped), Outcome> {
-    let mut pinned_bytes = saved.keyed_bytes();
+    let mut pinned_bytes = saved.row_bytes();
     let has_tally = saved.has_tally();
     let SavedStream {
         stream,
         messages,
-        keyed,
+        rows,
     } = saved;
     let keys: Vec<_> = messages
         .iter()
@@ -357,8 +353,8 @@ pub fn restore_operations(
     let read = existing.map_or(0, |stream| stream.read);
     let mut skipped = Skipped::default();
     let mut acked = read;
-    let (tally, keyed): (Vec<_>, Vec<_>) =
-        keyed.into_iter().partition(|entry| entry.key == Key::Tally);
+    let (tally, rows): (Vec<_>, Vec<_>) =
+        rows.into_iter().partition(|entry| entry.key == Key::Tally);
     let tally = tally
         .first()
         .and_then(|entry| members::restore_tally_operation(replica, &stream, &entry.state));
@@ -434,7 +430,7 @@ pub fn restore_operations(
         let through = acked;
         operations.push(Operation::Read { stream, through });
     }
-    restore_keyed(replica, &stream, keyed, &mut operations);
+    restore_rows(replica, &stream, rows, &mut operations);
     if !operations.is_empty() {
         replica
             .budget()
@@ -444,15 +440,15 @@ pub fn restore_operations(
 }
 
 /// Adds the operations that restore a part's rows, after those that restore its messages.
-fn restore_keyed(
+fn restore_rows(
     replica: &Replica,
     stream: &StreamKey,
-    keyed: Vec<SavedEntry>,
+    rows: Vec<SavedRow>,
     operations: &mut Vec<Operation>,
 ) {
     // The tombstones must also cover the messages that the earlier operations append.
     let end = replica.end() + operations.len() as Offset;
-    for SavedEntry { key, state } in keyed {
+    for SavedRow { key, state } in rows {
         if let Key::Member(_) = key {
             operations.extend(members::restore_member_operations(
                 replica, stream, key, &state,

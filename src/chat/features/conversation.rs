@@ -3,11 +3,8 @@
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_replication::{Offset, Position};
 
-use crate::model::member::{Membership, MembershipRecord};
-use crate::model::row::{Key, membership, record};
-use crate::model::version::Version;
-use crate::transaction::member_log::MemberChange;
-use crate::transaction::view::View;
+use crate::model::{Key, Membership, MembershipRecord, Version, membership, record};
+use crate::transaction::{MemberChange, View};
 
 /// The committed members of a room that this node serves. The room may have none.
 #[derive(Debug, Clone)]

@@ -37,12 +37,12 @@ use ringpost_base::id::StreamKey;
 use ringpost_replication::Offset;
 
 use crate::features::reactions;
-use crate::model::entry::Entry;
-use crate::model::message::{Message, MessageKey, NO_BODY};
-use crate::model::meta::{ChangeKind, Meta, NO_ID};
-use crate::model::operation::Operation;
-use crate::model::row::{Key, MessageName, Value, size_of_entry};
-use crate::model::version::Version;
+use crate::model::message::NO_BODY;
+use crate::model::meta::NO_ID;
+use crate::model::{
+    ChangeKind, Entry, Key, Message, MessageKey, MessageName, Meta, Operation, Value, Version,
+    size_of_row,
+};
 use crate::state::Replica;
 use crate::transaction::Transaction;
 
@@ -169,7 +169,7 @@ pub fn admit_tombstone(
     delete: &Message,
 ) -> Result<(), Outcome> {
     let key = Key::Message(MessageName::new(target.from(), target.id()));
-    let bytes = size_of_entry(stream, &key, &Value::Removed);
+    let bytes = size_of_row(stream, &key, &Value::Removed);
     replica.budget().check_tombstone_fits(delete.author, bytes)
 }
 

@@ -7,21 +7,16 @@
 //! [`Table`](crate::Table).
 
 use ringpost_base::error::Outcome;
-use ringpost_base::id::UserId;
-use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::rpc::Rpc;
 use ringpost_replication::Offset;
 use serde::{Deserialize, Serialize};
 
 use crate::features::{reactions, room_index};
-use crate::model::entry::Entry;
-use crate::model::message::MessageKey;
-use crate::model::operation::Operation;
-use crate::model::row::{Key, Value, Versioned, size_of_entry, size_of_member};
-use crate::model::version::Version;
-use crate::transaction::command::Command;
-use crate::transaction::event::{Event, FollowUp};
-use crate::transaction::{Mode, Transaction};
+use crate::model::{
+    Entry, Key, MessageKey, Operation, Value, Version, Versioned, size_of_member, size_of_row,
+};
+use crate::transaction::{Command, Event, FollowUp, Mode, Transaction};
 
 /// Sender tombstones may exceed the node's budget by 1/16.
 const SENT_RESERVE: usize = 16;
@@ -227,7 +222,7 @@ pub fn remove_messages(
 
 /// Checks whether there is memory for a tombstone that frees nothing.
 fn admit_tombstone(tx: &Transaction<'_>, stream: &StreamKey, key: &Key) -> Result<(), Outcome> {
-    let bytes = tx.replica().budget().usage().pinned + size_of_entry(stream, key, &Value::Removed);
+    let bytes = tx.replica().budget().usage().pinned + size_of_row(stream, key, &Value::Removed);
     let bytes_max = tx.ctx.config.node_bytes_max;
     // The search that follows a sender tombstone may free a lot, so even a full node accepts one.
     let reserve = if *key == Key::Sent {

@@ -11,13 +11,10 @@ use ringpost_base::error::MessageState;
 use ringpost_base::id::{StreamKey, UserId};
 use ringpost_replication::Offset;
 
-use crate::model::entry::Entry;
-use crate::model::feed_event::{Consumer, EventKind, FeedEvent, FeedFilter, MessageRecord};
-use crate::model::meta::ChangeKind;
-use crate::model::operation::{Operation, Reported};
-use crate::model::revision::ChangeStep;
-use crate::model::row::{Key, Versioned, membership, record};
-use crate::model::stream::Stream;
+use crate::model::{
+    ChangeKind, ChangeStep, Consumer, Entry, EventKind, FeedEvent, FeedFilter, Key, MessageRecord,
+    Operation, Reported, Stream, Versioned, membership, record,
+};
 use crate::state::Replica;
 use crate::transaction::Transaction;
 

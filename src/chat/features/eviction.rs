@@ -22,11 +22,9 @@ use ringpost_replication::{Millis, Offset, Position};
 use serde::{Deserialize, Serialize};
 
 use crate::features::retention;
-use crate::model::budget::{Account, Shortage, WORTHWHILE};
-use crate::model::entry::Entry;
+use crate::model::budget::WORTHWHILE;
 use crate::model::limits::{ENTRY_BYTES, LOW_WATERMARK_BYTES, STREAM_BYTES};
-use crate::model::operation::Operation;
-use crate::model::stream::Stream;
+use crate::model::{Account, Entry, Operation, Shortage, Stream};
 use crate::state::Replica;
 use crate::transaction::Transaction;
 

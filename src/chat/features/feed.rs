@@ -9,11 +9,8 @@ use ringpost_replication::{Millis, Offset, Position};
 use crate::context::Context;
 use crate::features::feed_trim::{DroppedEvents, FeedTrim};
 use crate::features::{feed_trim, notices};
-use crate::model::feed_event::{Consumer, FeedEvent};
-use crate::model::operation::Operation;
-use crate::transaction::Transaction;
-use crate::transaction::event::Event;
-use crate::transaction::view::View;
+use crate::model::{Consumer, FeedEvent, Operation};
+use crate::transaction::{Event, Transaction, View};
 
 /// How long an owner keeps events that it never sends: those for readers, and those for a consumer
 /// that this node has not configured. It is long enough for a rolling configuration change.

@@ -16,11 +16,10 @@ use ringpost_cluster::ring::PartitionId;
 use ringpost_replication::{Offset, Position};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::model::feed_event::{Consumer, EventKind, FeedAccount, FeedEvent, Gap};
-use crate::model::operation::{Operation, Reported};
-use crate::model::resume::OFFSET_END;
-use crate::model::row::MessageName;
-use crate::model::version::Version;
+use crate::model::{
+    Consumer, EventKind, FeedAccount, FeedEvent, Gap, MessageName, OFFSET_END, Operation, Reported,
+    Version,
+};
 use crate::state::Replica;
 
 /// Maximum number of gap events per partition and consumer. Further streams share a gap.

@@ -4,25 +4,16 @@
 use std::ops::Deref;
 
 use ringpost_base::error::Outcome;
-use ringpost_base::id::StreamKey;
-use ringpost_base::id::UserId;
-use ringpost_base::rpc::safe_integer;
-use ringpost_base::rpc::{bounded_list, invalid};
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_base::rpc::{bounded_list, invalid, safe_integer};
 use ringpost_replication::{Offset, Position};
-use serde::{Deserialize, Serialize};
-use serde::{Deserializer, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::context::Context;
 use crate::features::amendments;
-use crate::model::entry::Entry;
-use crate::model::message::Message;
-use crate::model::resume::{Resume, Resumed};
-use crate::model::row::MessageName;
-use crate::model::stream::Stream;
-use crate::model::version::Version;
-use crate::state::Replica;
-use crate::state::feed::Lane;
-use crate::transaction::view::View;
+use crate::model::{Entry, Message, MessageName, Resume, Resumed, Stream, Version};
+use crate::state::{Lane, Replica};
+use crate::transaction::View;
 
 /// Who is reading a stream. The default is an unspecified user who can see all messages.
 #[derive(Debug, Clone, Copy, Default)]

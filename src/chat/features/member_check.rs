@@ -8,11 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::features::conversation::Conversation;
 use crate::features::room_data;
-use crate::model::data::{Data, Prefs};
-use crate::model::member::{Membership, Permissions};
-use crate::model::version::Version;
-use crate::transaction::command::Command;
-use crate::transaction::{Mode, Transaction};
+use crate::model::{Data, Membership, Permissions, Prefs, Version};
+use crate::transaction::{Command, Mode, Transaction};
 
 /// The parts of a membership that a session needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,15 +15,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::features::conversation::Conversation;
 use crate::features::{room_index, tally};
-use crate::model::data::{Data, MEMBER_DATA_BYTES_MAX};
-use crate::model::member::{Details, Grant, MembershipRecord, Permissions, SendCondition};
-use crate::model::operation::Operation;
-use crate::model::row::{Key, Versioned, membership, size_of_member};
-use crate::model::version::Version;
+use crate::model::{
+    Data, Details, Grant, Key, MEMBER_DATA_BYTES_MAX, MembershipRecord, Operation, Permissions,
+    SendCondition, Version, Versioned, membership, size_of_member,
+};
 use crate::state::Replica;
-use crate::transaction::command::Command;
-use crate::transaction::event::FollowUp;
-use crate::transaction::{Mode, Transaction};
+use crate::transaction::{Command, FollowUp, Mode, Transaction};
 
 /// Maximum number of users in one membership update, and of entries in one page of members or
 /// rooms.

@@ -32,8 +32,7 @@ pub mod tally;
 pub mod unread_counts;
 pub mod upkeep;
 
-use crate::transaction::Triggers;
-use crate::transaction::command::Handler;
+use crate::transaction::{Handler, Triggers};
 
 /// The commands of all features.
 pub const COMMANDS: &[Handler] = &[

@@ -9,8 +9,7 @@ use ringpost_replication::{Millis, Offset};
 use crate::context::Context;
 use crate::features::notices;
 use crate::features::notices::{NoticeContext, Overdue};
-use crate::model::entry::Arrival;
-use crate::model::limits::WhenFull;
+use crate::model::{Arrival, WhenFull};
 use crate::transaction::Transaction;
 
 /// Minimum interval between scans of a stream, each of which may visit all of its members.

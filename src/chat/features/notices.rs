@@ -26,16 +26,10 @@ use ringpost_replication::Offset;
 
 use crate::context::Context;
 use crate::features::{events, unread_counts};
-use crate::model::data::Alerts;
-use crate::model::entry::{Arrival, Entry};
-use crate::model::feed_event::{Consumer, EventKind, FeedEvent, UnreadCount};
-use crate::model::member::MembershipRecord;
-use crate::model::meta::Mentions;
-use crate::model::operation::{Operation, Reported};
-use crate::model::reactions::Reactions;
-use crate::model::row::{Key, Versioned, record};
-use crate::model::stream::Stream;
-use crate::model::version::Version;
+use crate::model::{
+    Alerts, Arrival, Consumer, Entry, EventKind, FeedEvent, Key, MembershipRecord, Mentions,
+    Operation, Reactions, Reported, Stream, UnreadCount, Version, Versioned, record,
+};
 use crate::state::Replica;
 use crate::transaction::Transaction;
 

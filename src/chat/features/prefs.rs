@@ -3,13 +3,8 @@
 use ringpost_base::error::Outcome;
 use ringpost_base::id::StreamKey;
 
-use crate::model::data::PrefsPatch;
 use crate::model::limits::{DETAILS_BYTES, ID_BYTES};
-use crate::model::member::MembershipRecord;
-use crate::model::message::Message;
-use crate::model::operation::Operation;
-use crate::model::row::{Key, Versioned};
-use crate::model::version::Version;
+use crate::model::{Key, MembershipRecord, Message, Operation, PrefsPatch, Version, Versioned};
 use crate::state::Replica;
 
 /// Returns the operation that applies a [`ChangeKind::Prefs`](crate::ChangeKind::Prefs) patch, or

@@ -16,15 +16,11 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::StreamKey;
 use ringpost_replication::Offset;
 
-use crate::model::entry::Entry;
 use crate::model::limits::{Author, ID_BYTES};
-use crate::model::message::Message;
-use crate::model::meta::{ChangeKind, MessageChange, Meta, NO_ID};
-use crate::model::operation::Operation;
-use crate::model::reactions::Reaction;
-use crate::model::row::Key;
-use crate::model::stream::Stream;
-use crate::model::version::Version;
+use crate::model::meta::NO_ID;
+use crate::model::{
+    ChangeKind, Entry, Key, Message, MessageChange, Meta, Operation, Reaction, Stream, Version,
+};
 use crate::state::Replica;
 use crate::transaction::Transaction;
 

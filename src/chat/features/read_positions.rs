@@ -9,14 +9,9 @@ use ringpost_replication::{Offset, Position};
 use serde::{Deserialize, Serialize};
 
 use crate::features::{retention, tally};
-use crate::model::member::MembershipRecord;
-use crate::model::operation::Operation;
-use crate::model::row::{Key, Versioned};
-use crate::model::tally::Number;
+use crate::model::{Key, MembershipRecord, Number, Operation, Versioned};
 use crate::state::Replica;
-use crate::transaction::command::Command;
-use crate::transaction::event::Event;
-use crate::transaction::{Mode, Transaction};
+use crate::transaction::{Command, Event, Mode, Transaction};
 
 /// Moves a member's read position forward. Replies with the number of replicas that store it.
 ///

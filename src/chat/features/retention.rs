@@ -14,8 +14,8 @@ use ringpost_replication::{Millis, Offset, StateMachine as _};
 
 use crate::context::Context;
 use crate::features::tally;
-use crate::model::limits::{LOW_WATERMARK_BYTES, StreamLimits};
-use crate::model::operation::Operation;
+use crate::model::limits::LOW_WATERMARK_BYTES;
+use crate::model::{Operation, StreamLimits};
 use crate::state::{Replica, State};
 use crate::transaction::Transaction;
 

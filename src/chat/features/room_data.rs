@@ -6,15 +6,10 @@ use ringpost_base::rpc::Rpc;
 use serde::{Deserialize, Serialize};
 
 use crate::features::conversation::Conversation;
-use crate::model::data::{Data, ROOM_DATA_BYTES_MAX};
-use crate::model::message::Message;
-use crate::model::operation::Operation;
-use crate::model::row::Row;
-use crate::model::table;
-use crate::model::table::{Scope, Table};
-use crate::model::version::Version;
-use crate::transaction::command::Command;
-use crate::transaction::{Mode, Transaction};
+use crate::model::{
+    Data, Message, Operation, ROOM_DATA_BYTES_MAX, Row, Scope, Table, Version, table,
+};
+use crate::transaction::{Command, Mode, Transaction};
 
 /// The data of each room.
 pub struct RoomData;

@@ -10,15 +10,12 @@ use ringpost_base::rpc::{Rpc, bounded_list, invalid};
 use ringpost_replication::Offset;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::model::member::{IndexChange, MembershipRecord, Permissions};
-use crate::model::operation::Operation;
-use crate::model::row::{Key, Value, Versioned, record, size_of_member};
-use crate::model::version::Version;
+use crate::model::{
+    IndexChange, Key, MembershipRecord, Operation, Permissions, Value, Version, Versioned, record,
+    size_of_member,
+};
 use crate::state::Replica;
-use crate::transaction::command::Command;
-use crate::transaction::event::FollowUp;
-use crate::transaction::view::View;
-use crate::transaction::{Mode, Transaction};
+use crate::transaction::{Command, FollowUp, Mode, Transaction, View};
 
 /// A user's room index. It is only a hint, so it includes uncommitted changes.
 #[derive(Debug, Clone, Copy)]

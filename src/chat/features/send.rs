@@ -10,18 +10,11 @@ use ringpost_replication::{Journal, Offset};
 use crate::features::archived_targets::ArchivedTargets;
 use crate::features::edits::ChangeTarget;
 use crate::features::{amendments, edits, members, prefs, room_data, unread_counts};
-use crate::model::feed_event::Consumer;
-use crate::model::member::SendCondition;
-use crate::model::message::{Message, MessageKey};
-use crate::model::meta::ChangeKind;
-use crate::model::operation::Operation;
-use crate::model::reactions::Reactions;
-use crate::model::stream::Stream;
-use crate::model::version::Version;
+use crate::model::{
+    ChangeKind, Consumer, Message, MessageKey, Operation, Reactions, SendCondition, Stream, Version,
+};
 use crate::state::State;
-use crate::transaction::Transaction;
-use crate::transaction::event::Lookup;
-use crate::transaction::view::View;
+use crate::transaction::{Lookup, Transaction, View};
 
 /// One sender's messages for a stream, in order.
 #[derive(Debug)]

@@ -9,14 +9,8 @@ use serde::{Deserialize, Serialize};
 use crate::features::conversation::Conversation;
 use crate::features::history::Served;
 use crate::features::{room_data, unread_counts};
-use crate::model::data::{Data, Prefs};
-use crate::model::member::{MembershipRecord, Permissions};
-use crate::model::message::Message;
-use crate::model::row::Key;
-use crate::model::version::Version;
-use crate::transaction::command::Command;
-use crate::transaction::view::View;
-use crate::transaction::{Mode, Transaction};
+use crate::model::{Data, Key, MembershipRecord, Message, Permissions, Prefs, Version};
+use crate::transaction::{Command, Mode, Transaction, View};
 
 /// Returns a member's view of a room. Fails with [`Outcome::NoMember`] if the user is not a member.
 #[derive(Debug, Clone, Serialize, Deserialize)]

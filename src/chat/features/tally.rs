@@ -9,11 +9,11 @@ use std::sync::Arc;
 use ringpost_base::id::StreamKey;
 use ringpost_replication::Offset;
 
-use crate::model::entry::Entry;
-use crate::model::operation::Operation;
-use crate::model::row::{Key, Value, Versioned, record};
-use crate::model::tally::{Milestone, Number, Recount, Run, Tally, join, normalize_trail};
-use crate::model::version::Version;
+use crate::model::tally::{join, normalize_trail};
+use crate::model::{
+    Entry, Key, Milestone, Number, Operation, Recount, Run, Tally, Value, Version, Versioned,
+    record,
+};
 use crate::state::Replica;
 use crate::transaction::Transaction;
 

@@ -20,15 +20,10 @@ use ringpost_base::id::{StreamKey, UserId};
 use ringpost_replication::Offset;
 
 use crate::features::tally;
-use crate::model::entry::{Arrival, Entry};
-use crate::model::member::MembershipRecord;
-use crate::model::message::Message;
-use crate::model::meta::Mentions;
-use crate::model::number_set::NumberSet;
-use crate::model::operation::Operation;
-use crate::model::row::{Key, Versioned};
-use crate::model::stream::Stream;
-use crate::model::tally::{Count, Number, Run, Sender, Tally};
+use crate::model::{
+    Arrival, Count, Entry, Key, MembershipRecord, Mentions, Message, Number, NumberSet, Operation,
+    Run, Sender, Stream, Tally, Versioned,
+};
 use crate::state::Replica;
 use crate::transaction::Transaction;
 

@@ -7,7 +7,7 @@ use ringpost_replication::{Millis, Offset};
 
 use crate::features::edits::STEP_BYTES_MAX;
 use crate::features::{edits, retention};
-use crate::model::operation::Operation;
+use crate::model::Operation;
 use crate::transaction::Transaction;
 
 /// Interval between visits to the messages that are changing. An append is not compacted until the

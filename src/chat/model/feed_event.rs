@@ -12,8 +12,7 @@ use super::message::Message;
 use super::reactions::Reactions;
 use super::row::{Key, MessageName};
 use super::version::Version;
-use ringpost_replication::Millis;
-use ringpost_replication::{Offset, Position};
+use ringpost_replication::{Millis, Offset, Position};
 
 /// A destination for feed events. Each consumer progresses independently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use ringpost_base::id::RoomName;
-use ringpost_base::id::UserId;
+use ringpost_base::id::{RoomName, UserId};
 use ringpost_replication::Offset;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -14,8 +14,9 @@ use ringpost_replication::Offset;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::model::limits::{Author, ENTRY_BYTES, MENTION_BYTES, STREAM_BYTES};
-use crate::model::meta::is_default;
-use crate::model::meta::{ChangeKind, Mentions, MessageChange, Meta, MetaFlags, OpenTimeout};
+use crate::model::meta::{
+    ChangeKind, Mentions, MessageChange, Meta, MetaFlags, OpenTimeout, is_default,
+};
 use crate::model::reactions::{Reaction, Reactions, Stamp};
 use crate::model::version::Version;
 

@@ -11,7 +11,7 @@ use ringpost_replication::{Millis, Offset};
 use crate::model::feed_event::{Consumer, FeedEvent};
 use crate::model::message::{Message, MessageKey};
 use crate::model::reactions::Reactions;
-use crate::model::row::{Key, Value, Versioned, size_of_entry};
+use crate::model::row::{Key, Value, Versioned, size_of_row};
 use crate::model::tally::{Count, Recount};
 use crate::model::version::Version;
 
@@ -198,7 +198,7 @@ impl ringpost_replication::Operation for Operation {
             } => stream.as_str().len() + size_of_val(offsets.as_slice()),
             Self::Put {
                 stream, key, state, ..
-            } => size_of_entry(stream, key, &state.value),
+            } => size_of_row(stream, key, &state.value),
             Self::Recount { stream, recount } => stream.as_str().len() + recount.size(),
             _ => 0,
         };

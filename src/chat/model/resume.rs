@@ -1,8 +1,7 @@
 //! Where a client asks to resume a stream, and where it actually does.
 
 use ringpost_base::id::{StreamKey, UserId};
-use ringpost_replication::Millis;
-use ringpost_replication::{EpochId, Offset, Position};
+use ringpost_replication::{EpochId, Millis, Offset, Position};
 use serde::{Deserialize, Serialize};
 
 use crate::model::row::MessageName;

@@ -261,12 +261,12 @@ pub struct Row {
 impl Row {
     /// Returns the memory that the budget charges for the row, in bytes.
     pub fn size(&self) -> usize {
-        size_of_entry(&self.stream, &self.key, &self.state.value)
+        size_of_row(&self.stream, &self.key, &self.state.value)
     }
 }
 
 /// See [`Row::size`].
-pub fn size_of_entry(stream: &StreamKey, key: &Key, value: &Value) -> usize {
+pub fn size_of_row(stream: &StreamKey, key: &Key, value: &Value) -> usize {
     let data = value.size();
     if key.is_named() {
         return size_of_member(key.name()) + data;

@@ -1,7 +1,6 @@
 //! Tracks the age of a partition's operations, counting only time during which it had an owner.
 
-use ringpost_replication::Millis;
-use ringpost_replication::Offset;
+use ringpost_replication::{Millis, Offset};
 
 /// Adjacent points are at most 1/4 of their age apart, unless they were added at longer intervals.
 const PRECISION: Millis = 4;

@@ -3,11 +3,7 @@
 use ringpost_base::id::StreamKey;
 use ringpost_replication::{Millis, Offset};
 
-use crate::model::entry::Entry;
-use crate::model::message::{MessageKey, StreamHash};
-use crate::model::row::Row;
-use crate::model::timeline::Timeline;
-use crate::model::version::Version;
+use crate::model::{Entry, MessageKey, Row, StreamHash, Timeline, Version};
 use crate::state::feed::{FeedEntry, FeedOffsets};
 
 /// The state of a [`Stream`](crate::Stream) with some or all of its messages. See that type for the
@@ -77,7 +73,7 @@ pub struct SnapshotMeta {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Chunk {
     pub streams: Vec<StreamState>,
-    pub keyed: Vec<Row>,
+    pub rows: Vec<Row>,
     pub feed: Vec<FeedEntry>,
     /// Deduplication IDs, with the offsets at which they were accepted.
     pub ids: Vec<(MessageKey, Offset)>,
@@ -102,7 +98,7 @@ impl ringpost_replication::Chunk for Chunk {
         let streams = self.streams.iter().map(StreamState::size);
         meta + Self::ID_BYTES * self.ids.len()
             + streams
-                .chain(self.keyed.iter().map(Row::size))
+                .chain(self.rows.iter().map(Row::size))
                 .chain(self.feed.iter().map(|entry| entry.event.size()))
                 .sum::<usize>()
     }

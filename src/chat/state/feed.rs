@@ -16,9 +16,7 @@ use std::sync::Arc;
 use ringpost_base::id::StreamKey;
 use ringpost_replication::{History, Offset, Position};
 
-use crate::model::budget::{Budget, FeedUsage, Usage};
-use crate::model::feed_event::{Consumer, EventKind, FeedEvent, MessageRecord};
-use crate::model::row::Row;
+use crate::model::{Budget, Consumer, EventKind, FeedEvent, FeedUsage, MessageRecord, Row, Usage};
 
 /// A pending event for one consumer.
 #[derive(Debug, Clone, PartialEq, Eq)]

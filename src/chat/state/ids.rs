@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use ringpost_replication::Offset;
 
-use crate::model::budget::{Budget, Usage};
 use crate::model::limits::{Author, ID_BYTES, shrink};
-use crate::model::message::MessageKey;
+use crate::model::{Budget, MessageKey, Usage};
 
 /// The memory charged for each ID.
 const ID: Usage = Usage::pinned(ID_BYTES);

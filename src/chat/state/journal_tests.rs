@@ -3,8 +3,7 @@
 use proptest::prelude::*;
 use ringpost_base::id::UserId;
 use ringpost_cluster::ring::PartitionId;
-use ringpost_replication::{Chunk as _, Operation as _};
-use ringpost_replication::{Replay, ReplicaExtent, RetainedOperation};
+use ringpost_replication::{Chunk as _, Operation as _, Replay, ReplicaExtent, RetainedOperation};
 
 use super::testing::state_of;
 use super::*;
@@ -51,7 +50,7 @@ fn opened(journal: &Arc<Journal>) -> Replica {
 struct Contents {
     extent: ReplicaExtent,
     streams: Vec<StreamState>,
-    keyed: Vec<Row>,
+    rows: Vec<Row>,
     ids: Vec<(MessageKey, Offset)>,
     meta: SnapshotMeta,
 }
@@ -64,7 +63,7 @@ fn state(replica: &Replica) -> Contents {
             .iter()
             .filter_map(|key| state_of(replica, 0, key))
             .collect(),
-        keyed: replica.rows().after(None).collect(),
+        rows: replica.rows().after(None).collect(),
         ids: replica.ids().first(usize::MAX, |_| true),
         meta: replica.snapshot_meta(),
     }

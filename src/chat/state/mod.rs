@@ -27,24 +27,18 @@ use ringpost_replication::{
     Applied, ChunkSpace, History, Millis, Offset, StateMachine, TransferStart,
 };
 
-use crate::model::budget::Budget;
-use crate::model::entry::Entry;
-use crate::model::feed_event::Consumer;
+pub use self::chunk::{Chunk, ExpiryState, SnapshotMeta, StreamState};
+pub use self::feed::{Feed, FeedEntry, FeedOffsets, Lane};
+pub use self::ids::Ids;
+pub use self::rows::Rows;
+pub use self::streams::Streams;
 use crate::model::limits::Author;
-use crate::model::message::{Message, MessageKey, stream_hash};
-use crate::model::operation::{Operation, Reported};
-use crate::model::reactions::Reactions;
-use crate::model::revision::ChangeStep;
-use crate::model::row::{Key, MessageName, Row, Versioned};
-use crate::model::stream::Stream;
-use crate::model::timeline::Timeline;
-use crate::model::version::Version;
-use crate::state::chunk::{Chunk, ExpiryState, SnapshotMeta};
-use crate::state::feed::{Feed, FeedEntry};
-use crate::state::ids::Ids;
-use crate::state::rows::Rows;
+use crate::model::message::stream_hash;
+use crate::model::{
+    Budget, ChangeStep, Consumer, Entry, Key, Message, MessageKey, MessageName, Operation,
+    Reactions, Reported, Row, Stream, Timeline, Version, Versioned,
+};
 use crate::state::snapshot::OutgoingSnapshot;
-use crate::state::streams::Streams;
 
 /// One node's replica of a partition. It dereferences to its [`State`].
 pub type Replica = ringpost_replication::Replica<State>;
@@ -234,7 +228,7 @@ impl State {
         });
         Chunk {
             streams: Vec::from_iter(messages),
-            keyed: rows.collect(),
+            rows: rows.collect(),
             ..Chunk::default()
         }
     }
@@ -365,7 +359,7 @@ impl State {
     /// Adds the events, rows, streams and IDs of a chunk, and returns its `meta`.
     fn add_content(&mut self, now: Millis, chunk: Chunk) -> Option<SnapshotMeta> {
         self.feed.extend(chunk.feed);
-        for row in chunk.keyed {
+        for row in chunk.rows {
             self.set_row(row);
         }
         for state in chunk.streams {

@@ -13,17 +13,12 @@ use ringpost_base::id::{StreamKey, UserId};
 use ringpost_base::util::paged_map::PagedMap;
 use ringpost_replication::Offset;
 
-use crate::model::budget::{Budget, Usage};
-use crate::model::feed_event::{FeedEvent, MessageRecord};
 use crate::model::limits::{Author, DETAILS_BYTES, GROUP_BYTES, UNSETTLED_BYTES};
-use crate::model::member::{Membership, MembershipRecord};
-use crate::model::message::Message;
-use crate::model::reactions::Reactions;
-use crate::model::row::{
-    Key, MessageName, Row, TableKey, Value, Versioned, membership, record, size_of_entry,
+use crate::model::{
+    Budget, Count, FeedEvent, Key, Membership, MembershipRecord, Message, MessageName,
+    MessageRecord, Number, Reactions, Recount, Row, Sender, TableKey, Tally, Usage, Value, Version,
+    Versioned, membership, record, size_of_row,
 };
-use crate::model::tally::{Count, Number, Recount, Sender, Tally};
-use crate::model::version::Version;
 
 /// A row's state, and the offset of the last operation that changed it.
 type Slot = (Versioned, Offset);
@@ -280,7 +275,7 @@ impl Rows {
         match group.entries.insert(key.clone(), (state, offset)) {
             None => group.named += usize::from(key.is_named()),
             Some((old, at)) => {
-                self.bytes -= size_of_entry(&stream, &key, &old.value);
+                self.bytes -= size_of_row(&stream, &key, &old.value);
                 self.tallies -= usize::from(matches!(old.value, Value::Tally(_)));
                 group.live -= usize::from(is_live(&old, erased));
                 if old.value.is_tombstone() {
@@ -444,7 +439,7 @@ impl Rows {
             let should_remove =
                 state.value.is_tombstone() && should_remove(key, state.version, *offset);
             if should_remove {
-                self.bytes -= size_of_entry(stream, key, &state.value);
+                self.bytes -= size_of_row(stream, key, &state.value);
                 self.tombstone_count -= 1;
                 group.tombstone_count -= 1;
                 group.named -= usize::from(key.is_named());
@@ -722,7 +717,7 @@ impl Rows {
         self.accounted(|rows| {
             for (key, (state, offset)) in group.entries.after(None) {
                 refund(&rows.budget, stream, key, &state.value);
-                rows.bytes -= size_of_entry(stream, key, &state.value);
+                rows.bytes -= size_of_row(stream, key, &state.value);
                 if state.value.is_tombstone() {
                     uncount(&mut rows.tombstone_offsets, *offset);
                 } else if is_pending(state) {
@@ -763,9 +758,9 @@ impl Drop for Rows {
 fn charge_of(stream: &StreamKey, key: &Key, value: &Value) -> Option<(Author, Usage)> {
     let (user, bytes) = match (key, value) {
         (Key::Table(_), _) if !stream.is_room() => {
-            (stream.as_str(), size_of_entry(stream, key, value))
+            (stream.as_str(), size_of_row(stream, key, value))
         }
-        (Key::Message(name), _) => (name.sender(), size_of_entry(stream, key, value)),
+        (Key::Message(name), _) => (name.sender(), size_of_row(stream, key, value)),
         (Key::Member(user), Value::Member(member))
             if member.details.prefs_version != Version::default() =>
         {

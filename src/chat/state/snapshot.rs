@@ -9,8 +9,7 @@ use std::collections::VecDeque;
 use ringpost_base::id::StreamKey;
 use ringpost_replication::{ChunkSpace, Millis, Offset, TransferStart};
 
-use crate::model::message::MessageKey;
-use crate::model::row::{Key, Row};
+use crate::model::{Key, MessageKey, Row};
 use crate::state::State;
 use crate::state::chunk::{Chunk, SnapshotMeta, StreamState};
 use crate::state::feed::{FeedEntry, FeedOffsets};
@@ -32,7 +31,7 @@ pub struct OutgoingSnapshot {
     /// Whether all events have been sent. This is cached because checking scans the whole feed.
     are_events_sent: bool,
     /// The last row that was sent.
-    keyed: Option<(StreamKey, Key)>,
+    rows: Option<(StreamKey, Key)>,
     /// The remaining streams in order, each with the offset through which it has been sent.
     streams: VecDeque<(StreamKey, Offset)>,
     /// The last ID that was sent.
@@ -64,7 +63,7 @@ impl OutgoingSnapshot {
             end,
             event: None,
             are_events_sent: false,
-            keyed: None,
+            rows: None,
             id: None,
             ids_end: None,
         }
@@ -83,7 +82,7 @@ impl OutgoingSnapshot {
         // because an ID without its message would make a retry look like a duplicate.
         Chunk {
             feed: self.next_events(state, space),
-            keyed: self.next_keyed(state, space),
+            rows: self.next_rows(state, space),
             streams: self.next_streams(now, end, state, space),
             ids: self.next_ids(end, state, space),
             meta: (space.is_first_chunk() || !space.is_full()).then(|| state.snapshot_meta()),
@@ -106,14 +105,14 @@ impl OutgoingSnapshot {
         taken
     }
 
-    fn next_keyed(&mut self, state: &State, space: &mut ChunkSpace) -> Vec<Row> {
-        let entries = state.rows().after(self.keyed.as_ref());
+    fn next_rows(&mut self, state: &State, space: &mut ChunkSpace) -> Vec<Row> {
+        let entries = state.rows().after(self.rows.as_ref());
         let entries = entries.filter(|entry| entry.offset > self.start.complete_through);
         let taken: Vec<_> = entries
             .take_while(|entry| space.take(entry.size()))
             .collect();
         if let Some(last) = taken.last() {
-            self.keyed = Some((last.stream.clone(), last.key.clone()));
+            self.rows = Some((last.stream.clone(), last.key.clone()));
         }
         taken
     }
@@ -273,7 +272,7 @@ pub(super) fn checkpoint(state: &State, now: Millis, end: Offset, bytes_max: usi
         }
     }
     for entry in state.rows.after(None) {
-        builder.part_for(entry.size()).keyed.push(entry);
+        builder.part_for(entry.size()).rows.push(entry);
     }
     for entry in state.feed_entries(0, None) {
         builder.part_for(entry.event.size()).feed.push(entry);

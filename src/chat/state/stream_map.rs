@@ -5,7 +5,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use hashbrown::HashTable;
 use ringpost_base::id::StreamKey;
 
-use crate::model::stream::Stream;
+use crate::model::Stream;
 
 /// A map from keys to streams. About half of a hash table's slots are empty, so the entries are
 /// boxed: a slot takes 9 bytes here, compared with 41 in a `HashMap`.

@@ -6,14 +6,9 @@ use std::sync::Arc;
 use ringpost_base::id::StreamKey;
 use ringpost_replication::{Millis, Offset};
 
-use crate::model::budget::{Budget, Usage};
-use crate::model::entry::Entry;
 use crate::model::limits::{LOW_WATERMARK_BYTES, shrink};
-use crate::model::message::{StreamHash, stream_hash};
-use crate::model::operation::Operation;
-use crate::model::revision::ChangeStep;
-use crate::model::row::Row;
-use crate::model::stream::Stream;
+use crate::model::message::stream_hash;
+use crate::model::{Budget, ChangeStep, Entry, Operation, Row, Stream, StreamHash, Usage};
 use crate::state::chunk::{SnapshotMeta, StreamState};
 use crate::state::stream_map::StreamMap;
 

@@ -14,8 +14,9 @@ use ringpost_cluster::map::{PartitionMap, fixture};
 use ringpost_cluster::ring::view::MemberState::Alive;
 use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_cluster::ring::{Partitions, Seed};
-use ringpost_replication::StateMachine as _;
-use ringpost_replication::{Effect, FencingToken, Follow, IfBehind, LocalDisk, Owners, Placement};
+use ringpost_replication::{
+    Effect, FencingToken, Follow, IfBehind, LocalDisk, Owners, Placement, StateMachine as _,
+};
 
 use super::*;
 use crate::features::erasure::TombstoneScope;

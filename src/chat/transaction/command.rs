@@ -12,7 +12,7 @@ use std::fmt;
 use ringpost_base::error::Outcome;
 use ringpost_base::rpc::{Call, Payload, Rpc, RpcType};
 
-use crate::model::message::MessageKey;
+use crate::model::MessageKey;
 use crate::transaction::event::{Event, FollowUp};
 use crate::transaction::{Mode, Transaction};
 

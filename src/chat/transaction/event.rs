@@ -1,13 +1,10 @@
 //! The work that a [`Transaction`](crate::Transaction) can request from the rest of the node.
 
-use crate::model::resume::PageQuery;
+use crate::model::PageQuery;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::rpc::Call;
 
-use crate::model::feed_event::Consumer;
-use crate::model::member::{IndexChange, Permissions};
-use crate::model::message::MessageKey;
-use crate::model::row::MessageName;
+use crate::model::{Consumer, IndexChange, MessageKey, MessageName, Permissions};
 use crate::sender_tombstones::SenderTombstone;
 
 /// An action for the router, regardless of whether the transaction commits.

@@ -6,9 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use ringpost_base::id::{StreamKey, UserId};
 use ringpost_replication::{Millis, Offset};
 
-use crate::model::data::Prefs;
-use crate::model::operation::Operation;
-use crate::model::row::{Key, Row, Value, Versioned, membership, record};
+use crate::model::{Key, Operation, Prefs, Row, Value, Versioned, membership, record};
 use crate::state::Replica;
 
 /// How long a change is kept. A reader that lags further behind must recheck all its members.
@@ -251,7 +249,7 @@ mod tests {
     use ringpost_replication::EpochId;
 
     use super::*;
-    use crate::model::version::Version;
+    use crate::model::Version;
 
     /// Returns the number of changes that readers receive when a removal is applied to an empty
     /// replica.

@@ -18,20 +18,20 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::StreamKey;
 use ringpost_replication::{Log, Offset};
 
+pub use self::command::{Command, Handler, Reply};
+pub use self::event::{Event, FollowUp, Lookup};
+pub use self::member_log::{MemberChange, MemberChangeKind};
+pub use self::view::View;
 use crate::context::Context;
-use crate::model::feed_event::FeedFilter;
 use crate::model::limits::Author;
-use crate::model::message::MessageKey;
-use crate::model::operation::Operation;
-use crate::model::row::{TableKey, Value, Versioned, size_of_entry};
-use crate::model::table;
-use crate::model::table::RowKey as _;
-use crate::model::table::{Scope, Table, VALUE_BYTES_LIMIT};
-use crate::model::version::Version;
+use crate::model::table::VALUE_BYTES_LIMIT;
+use crate::model::{
+    FeedFilter, MessageKey, Operation, RowKey as _, Scope, Table, TableKey, Value, Version,
+    Versioned, size_of_row, table,
+};
 use crate::state::{Replica, State};
-use crate::transaction::event::{Event, FollowUp};
 use crate::transaction::owner_state::{OwnerState, UrgentCompaction};
-use crate::transaction::view::{Status, View};
+use crate::transaction::view::Status;
 
 /// Returns the operations that must accompany an operation, given the state before it.
 pub(crate) type Trigger = fn(&Transaction<'_>, &Operation) -> Vec<Operation>;
@@ -226,8 +226,7 @@ impl<'a> Transaction<'a> {
         if before.is_none_or(Value::is_tombstone) && rows.count(stream, T::NAME) >= T::ROWS_MAX {
             return Err(Outcome::TooMany);
         }
-        let bytes =
-            size_of_entry(stream, &key, &value).saturating_sub(before.map_or(0, Value::size));
+        let bytes = size_of_row(stream, &key, &value).saturating_sub(before.map_or(0, Value::size));
         // A user at the quota must still be able to shrink a row, and to retry the write that
         // filled the quota.
         if T::SCOPE == Scope::Room || before.is_none_or(|before| before.size() < value.size()) {

@@ -8,9 +8,7 @@ use std::collections::VecDeque;
 use ringpost_base::id::StreamKey;
 use ringpost_replication::Offset;
 
-use crate::model::operation::Operation;
-use crate::model::row::{Key, Versioned};
-use crate::model::tally::{Run, Sender};
+use crate::model::{Key, Operation, Run, Sender, Versioned};
 use crate::state::Replica;
 
 /// The state of a row before an uncommitted operation changed it.

@@ -2,13 +2,9 @@
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::StreamKey;
-use ringpost_replication::EpochId;
-use ringpost_replication::{Offset, Position};
+use ringpost_replication::{EpochId, Offset, Position};
 
-use crate::model::row::{Key, TableKey, Versioned};
-use crate::model::table;
-use crate::model::table::RowKey as _;
-use crate::model::table::Table;
+use crate::model::{Key, RowKey as _, Table, TableKey, Versioned, table};
 use crate::state::Replica;
 use crate::transaction::owner_state::OwnerState;
 

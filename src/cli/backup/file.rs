@@ -42,7 +42,7 @@ pub struct Totals {
     pub blocks: u64,
     pub messages: u64,
     /// Rows of all kinds, including tombstones and memberships.
-    pub keyed: u64,
+    pub rows: u64,
     /// Rows that are tombstones.
     pub tombstones: u64,
     /// Rows that are memberships.
@@ -56,8 +56,8 @@ impl Totals {
         self.blocks += 1;
         for saved in &block.0 {
             self.messages += saved.messages.len() as u64;
-            self.keyed += saved.keyed.len() as u64;
-            for value in saved.keyed.iter().map(|entry| &entry.state.value) {
+            self.rows += saved.rows.len() as u64;
+            for value in saved.rows.iter().map(|entry| &entry.state.value) {
                 if value.is_tombstone() || *value == Value::Leaving {
                     self.tombstones += 1;
                 }
@@ -72,7 +72,7 @@ impl Totals {
         BackupEnd {
             blocks: self.blocks,
             messages: self.messages,
-            keyed: self.keyed,
+            rows: self.rows,
             may_lack,
         }
     }
@@ -253,7 +253,7 @@ mod tests {
         let tombstone = SavedStream::from_entry(StreamKey::Inbox(bob), Key::Messages, tombstone);
         let messages = SavedStream {
             messages: vec![message],
-            keyed: Vec::new(),
+            rows: Vec::new(),
             ..tombstone.clone()
         };
         vec![Block(vec![messages]), Block(vec![tombstone])]

@@ -96,8 +96,8 @@ fn verify(mut file: &File) -> Result<(Totals, Vec<SavedStream>), FileError> {
     let mut progress = Progress::new("verified");
     let mut tombstones = Vec::new();
     while let Some(block) = reader.next_block()? {
-        for SavedStream { stream, keyed, .. } in block.0 {
-            let sent = keyed.into_iter().filter(|entry| entry.key == Key::Sent);
+        for SavedStream { stream, rows, .. } in block.0 {
+            let sent = rows.into_iter().filter(|entry| entry.key == Key::Sent);
             tombstones.extend(
                 sent.map(|entry| SavedStream::from_entry(stream.clone(), entry.key, entry.state)),
             );

@@ -16,8 +16,9 @@ use ringpost_chat::features::members::LIST_BYTES;
 use ringpost_chat::features::room_index::ListIndex;
 use ringpost_chat::features::summary::{Summarize, Summary};
 use ringpost_protocol::client::StoredMessage;
-use ringpost_protocol::client::conversation::Conversation;
-use ringpost_protocol::client::conversation::{Conversations, RoomCursor, RoomSelection};
+use ringpost_protocol::client::conversation::{
+    Conversation, Conversations, RoomCursor, RoomSelection,
+};
 
 use super::calls::{Done, Requester, complete, deadline_within, unreachable_error};
 use super::workflow::{Round, Workflow};

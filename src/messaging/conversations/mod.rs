@@ -60,8 +60,7 @@ use std::time::Duration;
 
 use ringpost_base::config::millis;
 use ringpost_base::error::Outcome;
-use ringpost_base::id::NodeId;
-use ringpost_base::id::StreamKey;
+use ringpost_base::id::{NodeId, StreamKey};
 use ringpost_base::rpc::{Call, Payload};
 use ringpost_base::util::map::Set;
 use ringpost_chat::features::room_index;

@@ -5,8 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use ringpost_base::error::{ErrorCode, Outcome, Rejection};
-use ringpost_base::id::UserId;
-use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::rpc::Rpc;
 use ringpost_chat::features::member_check::{MemberCheck, MemberGrant};
 use ringpost_chat::features::{history, member_check};

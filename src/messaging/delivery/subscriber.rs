@@ -19,11 +19,11 @@ use std::time::Duration;
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, SessionId, StreamKey};
-use ringpost_chat::Conversation;
 use ringpost_chat::features::history::next_messages;
 use ringpost_chat::features::room_data;
 use ringpost_chat::{
-    MemberChange, MemberChangeKind, OFFSET_END, Offset, Position, Resume, Resumed, Served,
+    Conversation, MemberChange, MemberChangeKind, OFFSET_END, Offset, Position, Resume, Resumed,
+    Served,
 };
 use ringpost_protocol::link::{Delivery, MemberDelta};
 

@@ -33,11 +33,8 @@ use std::time::Instant;
 
 use ringpost_base::id::{StreamKey, UserId};
 use ringpost_base::util::map::Map;
-use ringpost_chat::Context;
-use ringpost_chat::Store;
-use ringpost_chat::Transaction;
 use ringpost_chat::features::feed;
-use ringpost_chat::{Consumer, EventKind, FeedEvent, Position};
+use ringpost_chat::{Consumer, Context, EventKind, FeedEvent, Position, Store, Transaction};
 
 use super::queue::{EventQueue, Health, Next, QueueConfig, Queueable, Response, Settled};
 use super::turns::RoundRobin;

@@ -25,17 +25,15 @@ mod tests;
 
 use std::time::Duration;
 
-pub use self::batch::Batches;
-pub use self::batch::{BatchStart, TransientBatch};
+pub use self::batch::{BatchStart, Batches, TransientBatch};
 pub use self::held::{Held, HeldMessages};
 use self::send_queue::{AttemptId, Item, SendQueues};
 pub use self::send_queue::{SenderHandle, Source};
 use ringpost_base::error::Outcome;
 use ringpost_base::id::StreamKey;
 use ringpost_base::util::trace::TraceContext;
-use ringpost_chat::Store;
 use ringpost_chat::features::send;
-use ringpost_chat::{Message, Position, SendCondition};
+use ringpost_chat::{Message, Position, SendCondition, Store};
 use ringpost_protocol::client::Receipt;
 use ringpost_protocol::link::{Append, ReplyBody, Request};
 

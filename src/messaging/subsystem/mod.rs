@@ -35,8 +35,9 @@ use arc_swap::ArcSwap;
 pub(crate) use self::gather::{GatherId, Gathers};
 pub(crate) use self::session::OpenRequest;
 pub use self::session::{ProtocolNeeds, Queued, Recovery, SessionHandle};
-pub use self::subscriptions::WATCHED_MEMBERS_MAX;
-pub use self::subscriptions::{MemberStatus, SubscriptionCount, Subscriptions};
+pub use self::subscriptions::{
+    MemberStatus, SubscriptionCount, Subscriptions, WATCHED_MEMBERS_MAX,
+};
 use ringpost_base::config::Config;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, StreamKey};

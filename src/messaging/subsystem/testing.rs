@@ -12,8 +12,10 @@ use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, User
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::metrics::timings::Timings;
 use ringpost_base::util::lock::locked;
-use ringpost_chat::{Budget, Position, Process, SenderTombstones, StreamLimits};
-use ringpost_chat::{FeedConfig, PartitionConfig, PartitionSet, Store};
+use ringpost_chat::{
+    Budget, FeedConfig, PartitionConfig, PartitionSet, Position, Process, SenderTombstones, Store,
+    StreamLimits,
+};
 use ringpost_cluster::map::{MapState, fixture};
 use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_cluster::ring::{Partitions, Seed};

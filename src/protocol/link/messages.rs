@@ -7,10 +7,9 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::rpc::{Call, Payload, Rpc};
 use ringpost_base::util::trace::TraceContext;
-use ringpost_chat::ReplicaMessage;
 use ringpost_chat::{
-    Cursor, Message, MessageKey, Offset, Part, Position, Resume, SavedStream, SendCondition,
-    SenderTombstone, Skipped,
+    Cursor, Message, MessageKey, Offset, Part, Position, ReplicaMessage, Resume, SavedStream,
+    SendCondition, SenderTombstone, Skipped,
 };
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::{Member, View};
@@ -355,7 +354,7 @@ impl Request {
                 messages + delivery.members.as_deref().map_or(0, MemberDelta::size)
             }
 
-            Self::SenderTombstones(marks) => FIXED * marks.len(),
+            Self::SenderTombstones(tombstones) => FIXED * tombstones.len(),
             Self::Members { members, .. } => members
                 .iter()
                 .map(|member| NAME + member.info_bytes())

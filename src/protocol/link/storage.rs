@@ -29,7 +29,7 @@ impl Rpc for RemoveMessages {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Remove {
     /// Writes a tombstone to a stream that the receiver owns.
-    Mark {
+    Tombstone {
         stream: StreamKey,
         key: Key,
         /// The tombstone is assigned a version greater than this.

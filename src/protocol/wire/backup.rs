@@ -1,6 +1,6 @@
 //! Conversions for `backup.proto`: backup contents and restore requests.
 
-use ringpost_chat::{Bookmark, Cursor, Part, SavedEntry, SavedMessage, SavedStream, Skipped};
+use ringpost_chat::{Bookmark, Cursor, Part, SavedMessage, SavedRow, SavedStream, Skipped};
 
 use super::field::{ensure, number, optional, required};
 use super::proto::{backup_cursor, restore_request};
@@ -33,11 +33,11 @@ impl Wire for SavedMessage {
     }
 }
 
-impl Wire for SavedEntry {
-    type Proto = proto::SavedEntry;
+impl Wire for SavedRow {
+    type Proto = proto::SavedRow;
 
     fn into_proto(self) -> Self::Proto {
-        proto::SavedEntry {
+        proto::SavedRow {
             key: Some(self.key.into_proto()),
             state: Some(self.state.into_proto()),
         }
@@ -58,7 +58,7 @@ impl Wire for SavedStream {
         proto::SavedStream {
             stream: Some(self.stream.into_proto()),
             messages: self.messages.into_proto(),
-            keyed: self.keyed.into_proto(),
+            rows: self.rows.into_proto(),
         }
     }
 
@@ -66,7 +66,7 @@ impl Wire for SavedStream {
         let saved = Self {
             stream: required(proto.stream)?,
             messages: Vec::from_proto(proto.messages)?,
-            keyed: Vec::from_proto(proto.keyed)?,
+            rows: Vec::from_proto(proto.rows)?,
         };
         let mut acks = saved.messages.iter().map(|message| message.is_acked);
         // Acknowledgments are cumulative, so acknowledged messages precede all others.
@@ -102,8 +102,8 @@ impl Wire for Cursor {
                 stream: Some(stream.into_proto()),
                 position: Some(position.into_proto()),
             })),
-            Bookmark::Keyed(None) => Some(After::Messages(proto::Empty {})),
-            Bookmark::Keyed(Some((stream, key))) => Some(After::Entry(LastEntry {
+            Bookmark::Rows(None) => Some(After::Messages(proto::Empty {})),
+            Bookmark::Rows(Some((stream, key))) => Some(After::Entry(LastEntry {
                 stream: Some(stream.into_proto()),
                 key: Some(key.into_proto()),
             })),
@@ -122,9 +122,9 @@ impl Wire for Cursor {
             Some(After::Message(last)) => {
                 Bookmark::Message(required(last.stream)?, required(last.position)?)
             }
-            Some(After::Messages(_)) => Bookmark::Keyed(None),
+            Some(After::Messages(_)) => Bookmark::Rows(None),
             Some(After::Entry(last)) => {
-                Bookmark::Keyed(Some((required(last.stream)?, required(last.key)?)))
+                Bookmark::Rows(Some((required(last.stream)?, required(last.key)?)))
             }
         };
         Ok(Self {

@@ -8,45 +8,41 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::rpc::{Payload, SafeInteger};
 use ringpost_base::util::trace::TraceContext;
-use ringpost_chat::ReplicaMessage;
 use ringpost_chat::features::room_data::RoomData;
 use ringpost_chat::{
     AgePoint, Alerts, Bookmark, ChangeKind, Chunk, Compacted, Count, Cursor, Data, Entry, Epoch,
     EpochId, Eviction, ExpiryState, FeedOffsets, History, JournalRecord, Key, MemberChange,
     MemberChangeKind, MemberDetails, MembershipRecord, Mentions, Message, MessageChange,
     MessageKey, MessageName, MessageState, Meta, Milestone, NumberSet, Offset, Operation, Part,
-    Permissions, Position, Prefs, Process, Reaction, Reactions, Recount, ReplicaChange, Resume,
-    Row, Run, SavedMessage, SavedStream, SendCondition, SenderTombstone, Skipped, SnapshotMeta,
-    Stamp, StreamHash, StreamHistory, StreamState, TableKey, Tally, Timeline, Value, Version,
-    Versioned, table,
+    Permissions, Position, Prefs, Process, Reaction, Reactions, Recount, ReplicaChange,
+    ReplicaMessage, Resume, Row, Run, SavedMessage, SavedStream, SendCondition, SenderTombstone,
+    Skipped, SnapshotMeta, Stamp, StreamHash, StreamHistory, StreamState, TableKey, Tally,
+    Timeline, Value, Version, Versioned, table,
 };
 use ringpost_cluster::map::MapId;
 use ringpost_cluster::ring::{Digest, PartitionId};
 use ringpost_replication::{
-    FencingToken, Follow, IfBehind, OwnerTable, Report, ResumePoint, SnapshotChunk, TransferStart,
+    FencingToken, Follow, IfBehind, OwnerTable, RecordLocation, ReplicaExtent, Report, ResumePoint,
+    RetainedOperation, SnapshotChunk, TransferStart,
 };
-use ringpost_replication::{RecordLocation, ReplicaExtent, RetainedOperation};
 
 use crate::api::sessions::{
     CustomClose, GetNodeReport, ListRooms, ListedRoom, NamePattern, NodeReport, RoomList,
     Selection, SessionAction, SessionCommand, Subscription,
 };
 use crate::api::user::{GetUser, InboxReport, UserReport, UserSession};
-use crate::client::StoredMessage;
-use crate::client::presence::JoinPresence;
-use crate::client::presence::{ClientChanges, ClientEntry, Clients, Profile, ProfileFields};
-use crate::client::room::RosterPage;
-use crate::client::{Recipient, Shared, TransientMessages};
-use crate::inspect::{Inspection, TailRequest};
-use crate::link::{Announcement, MemberDelta};
-use crate::link::{
-    Append, ClientReport, Delivery, Envelope, MemberReport, PresenceState, Registration, Remove,
-    Reply, ReplyBody, ReportScope, Request, Routing, Traced,
+use crate::client::presence::{
+    ClientChanges, ClientEntry, Clients, JoinPresence, Profile, ProfileFields,
 };
+use crate::client::room::RosterPage;
+use crate::client::{Recipient, Shared, StoredMessage, TransientMessages};
+use crate::inspect::{Inspection, TailRequest};
 use crate::link::{
-    CheckOnline, Compact, Compaction, Contents, Evict, GetOwners, ListAnnouncedUsers, ListClients,
-    ListUsers, Online, ReadClock, Reindex, RelayCommand, RemoveMessages, Removed, ReplaceSession,
-    TrimFeed, UnderReplicated, Watch,
+    Announcement, Append, CheckOnline, ClientReport, Compact, Compaction, Contents, Delivery,
+    Envelope, Evict, GetOwners, ListAnnouncedUsers, ListClients, ListUsers, MemberDelta,
+    MemberReport, Online, PresenceState, ReadClock, Registration, Reindex, RelayCommand, Remove,
+    RemoveMessages, Removed, ReplaceSession, Reply, ReplyBody, ReportScope, Request, Routing,
+    Traced, TrimFeed, UnderReplicated, Watch,
 };
 
 const SESSION: SessionId = SessionId(0x0123_4567_89ab_cdef);
@@ -218,7 +214,7 @@ fn backups() -> Vec<(&'static str, Request)> {
             "save messages",
             save(Bookmark::Message(inbox("bob"), Position::START)),
         ),
-        ("save entries", save(Bookmark::Keyed(entry))),
+        ("save entries", save(Bookmark::Rows(entry))),
         (
             "restore",
             Request::Restore(PartitionId(300), vec![saved_stream()]),
@@ -229,7 +225,7 @@ fn backups() -> Vec<(&'static str, Request)> {
 fn backup_replies() -> [(&'static str, ReplyBody); 2] {
     let part = Part {
         streams: vec![saved_stream()],
-        next: Some(cursor(Bookmark::Keyed(None))),
+        next: Some(cursor(Bookmark::Rows(None))),
         may_lack: true,
     };
     let skipped = Skipped {
@@ -280,7 +276,7 @@ fn removals() -> Vec<(&'static str, Request)> {
     vec![
         (
             "remove all",
-            request(Remove::Mark {
+            request(Remove::Tombstone {
                 stream,
                 key,
                 above: VERSION,
@@ -878,7 +874,7 @@ const OUTCOMES: [(&str, Outcome); 25] = [
 pub const VERSION: Version = Version(1_732_350_000_123_004);
 
 /// Returns tombstones and encoded rows. The rows of conversations are in other examples.
-fn keyed() -> Vec<Row> {
+fn rows() -> Vec<Row> {
     let encoded = |number: u64| Value::Encoded(Payload::new(number).to_bytes().into());
     let all = [
         (Key::Messages, Value::Removed),
@@ -904,7 +900,7 @@ fn chunk() -> Chunk {
     Chunk {
         ids: vec![(key, 18), (key, 20)],
         streams: vec![stream()],
-        keyed: keyed(),
+        rows: rows(),
         feed: Vec::new(),
         meta: Some(meta()),
     }
@@ -1012,7 +1008,7 @@ pub fn changes() -> JournalRecord {
         now: 2002,
         chunk: Chunk {
             streams: vec![stream()],
-            keyed: Vec::new(),
+            rows: Vec::new(),
             ..chunk()
         },
     };

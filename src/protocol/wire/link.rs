@@ -148,9 +148,11 @@ impl Wire for Request {
                 count,
                 change: who.map(Wire::into_proto),
             }),
-            Self::SenderTombstones(marks) => Kind::SenderTombstones(request::SenderTombstones {
-                marks: marks.into_proto(),
-            }),
+            Self::SenderTombstones(tombstones) => {
+                Kind::SenderTombstones(request::SenderTombstones {
+                    tombstones: tombstones.into_proto(),
+                })
+            }
             Self::Save(cursor) => Kind::Save(cursor.into_proto()),
             Self::Restore(partition, streams) => Kind::Restore(request::Restore {
                 partition: partition.into_proto(),
@@ -202,7 +204,9 @@ impl Wire for Request {
                 count: number(presence.count)?,
                 who: optional(presence.change)?,
             },
-            Kind::SenderTombstones(sent) => Self::SenderTombstones(Vec::from_proto(sent.marks)?),
+            Kind::SenderTombstones(sent) => {
+                Self::SenderTombstones(Vec::from_proto(sent.tombstones)?)
+            }
             Kind::Save(cursor) => Self::Save(Wire::from_proto(cursor)?),
             Kind::Restore(restore) => Self::Restore(
                 Wire::from_proto(restore.partition)?,

@@ -19,11 +19,11 @@ pub mod field;
 mod gossip;
 mod identity;
 mod journal;
-mod keyed;
 mod link;
 mod listeners;
 mod presence;
 mod replication;
+mod rows;
 mod store;
 #[cfg(test)]
 mod tests;

@@ -738,7 +738,7 @@ impl Wire for Chunk {
         };
         proto::Chunk {
             streams: self.streams.into_proto(),
-            keyed: self.keyed.into_proto(),
+            rows: self.rows.into_proto(),
             feed: self.feed.into_proto(),
             ids: self.ids.into_iter().map(accepted).collect(),
             meta: self.meta.map(Wire::into_proto),
@@ -748,7 +748,7 @@ impl Wire for Chunk {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(Self {
             streams: Vec::from_proto(proto.streams)?,
-            keyed: Vec::from_proto(proto.keyed)?,
+            rows: Vec::from_proto(proto.rows)?,
             feed: Vec::from_proto(proto.feed)?,
             ids: list(proto.ids, |id| Ok((required(id.key)?, number(id.offset)?)))?,
             meta: optional(proto.meta)?,

@@ -9,18 +9,16 @@ use proptest::prelude::*;
 use prost::Message as _;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{Generation, NodeId, SessionId, StreamKey};
-use ringpost_chat::ReplicaMessage;
 use ringpost_chat::features::room_data::RoomData;
 use ringpost_chat::{
     Chunk, Count, Data, Entry, EpochId, JournalRecord, Key, Message, MessageKey, Meta, Operation,
-    ReplicaChange, SendCondition, SnapshotMeta, StreamHash, StreamState, Value, Version, Versioned,
-    table,
+    ReplicaChange, ReplicaMessage, SendCondition, SnapshotMeta, StreamHash, StreamState, Value,
+    Version, Versioned, table,
 };
 use ringpost_cluster::membership::{Exchange, HealthFeedback, Identity, Record};
 use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, Unstable};
 use ringpost_cluster::ring::{Digest, PartitionId, Partitions};
-use ringpost_replication::Follow;
-use ringpost_replication::ReplicaExtent;
+use ringpost_replication::{Follow, ReplicaExtent};
 
 use super::examples::map::{map_records, partition_map};
 use super::examples::{
@@ -31,10 +29,9 @@ use super::{GossipCodec, Replies, Requests, Wire, WireError, proto};
 use crate::api::backup::Block;
 use crate::client::presence::{ClientChanges, Profile};
 use crate::link::{
-    Append, ClientReport, Delivery, Envelope, PresenceState, Registration, Reply, ReplyBody,
-    Request,
+    Append, ClientReport, Contents, Delivery, Envelope, Online, PresenceState, Registration, Reply,
+    ReplyBody, Request, UnderReplicated,
 };
-use crate::link::{Contents, Online, UnderReplicated};
 
 fn encoded(value: &(impl Wire<Proto: prost::Message> + Clone)) -> Bytes {
     value.clone().encode_to_vec().into()

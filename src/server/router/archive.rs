@@ -2,8 +2,7 @@
 //! is held while they run.
 
 use ringpost_base::id::UserId;
-use ringpost_chat::Lookup;
-use ringpost_chat::{ArchivePage, Coverage};
+use ringpost_chat::{ArchivePage, Coverage, Lookup};
 
 use super::continuation::Continuation;
 

@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use ringpost_base::config::{Config, millis};
-use ringpost_chat::{FeedConfig, PartitionConfig};
-use ringpost_chat::{FeedFilter, StreamLimits, WhenFull, percent_of};
+use ringpost_chat::{FeedConfig, FeedFilter, PartitionConfig, StreamLimits, WhenFull, percent_of};
 use ringpost_messaging::auth::access::Access;
 use ringpost_messaging::auth::login::TicketKey;
 use ringpost_messaging::delivery::FAN_OUT_WORK;

@@ -42,19 +42,18 @@ use ringpost_base::rpc::{self, DecodeError, Rpc, SafeInteger};
 use ringpost_base::util::lock::locked;
 use ringpost_base::util::span;
 use ringpost_base::util::trace::TraceContext;
-use ringpost_chat::PartitionSet;
-use ringpost_chat::State;
 use ringpost_chat::features::member_check::MemberGrant;
 use ringpost_chat::features::{feed, room_index};
 use ringpost_chat::{
     Budget, Consumer, Journal, JournalRecord, Message, MessageKey, MessageRecord, Meta, Millis,
-    Position, Process, Replica, Resume, SendCondition, SenderTombstones, Served,
+    PartitionSet, Position, Process, Replica, ReplicaMessage, Resume, SendCondition,
+    SenderTombstones, Served, State, Store,
 };
-use ringpost_chat::{ReplicaMessage, Store};
 use ringpost_cluster::map;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::{DiskState, View};
-use ringpost_messaging::conversations::{self, Conversations, Task, WALK_STEP, workflow::Workflow};
+use ringpost_messaging::conversations::workflow::Workflow;
+use ringpost_messaging::conversations::{self, Conversations, Task, WALK_STEP};
 use ringpost_messaging::delivery::member_sessions::Hints;
 use ringpost_messaging::delivery::pages::{PageReader, ReadHistory};
 use ringpost_messaging::delivery::rooms::NewConversation;
@@ -82,8 +81,7 @@ use ringpost_protocol::link::{
     PresenceState, ReadClock, Reindex, RelayCommand, RemoveMessages, Reply, ReplyBody, Request,
     Routing, Traced, TrimFeed, UnderReplicated,
 };
-use ringpost_replication::{LocalDisk, Partition, Shortfall, Transfers};
-use ringpost_replication::{PART_BYTES, Replay};
+use ringpost_replication::{LocalDisk, PART_BYTES, Partition, Replay, Shortfall, Transfers};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::archive::{self, ArchiveRequest};
@@ -1365,8 +1363,8 @@ impl Router {
                         .record_delivered(recipients.count() as u64, count, body_bytes);
                 }
             }
-            Request::SenderTombstones(marks) => {
-                if self.removals.merge_tombstones(&marks) {
+            Request::SenderTombstones(tombstones) => {
+                if self.removals.merge_tombstones(&tombstones) {
                     self.with_each_shard(|shard, ctx| shard.streams.remove_sent(ctx));
                 }
             }
@@ -1576,7 +1574,8 @@ impl Router {
         let outdated = link.lock().connected();
         drop(outdated);
         self.cluster.replay_missed(link);
-        self.removals.send_tombstones(link, &self.removals.marks());
+        self.removals
+            .send_tombstones(link, &self.removals.tombstones());
         self.resync_with(link.node());
     }
 

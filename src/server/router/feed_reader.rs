@@ -4,9 +4,7 @@
 use std::sync::Arc;
 
 use ringpost_base::id::StreamKey;
-use ringpost_chat::Context;
-use ringpost_chat::Store;
-use ringpost_chat::{Consumer, FeedEvent};
+use ringpost_chat::{Consumer, Context, FeedEvent, Store};
 use ringpost_messaging::feed::reader::{Reader, Shards};
 use ringpost_messaging::feed::{Health, QueueConfig, Response, Settled};
 

@@ -6,7 +6,7 @@
 //! A removal writes a tombstone (a *mark* in the code) to each affected stream. There are two kinds
 //! of request:
 //!
-//! - `Remove::Mark` writes one tombstone to one stream.
+//! - `Remove::Tombstone` writes one tombstone to one stream.
 //! - `Remove::Search` scans this node's partitions for streams that contain a sender's messages,
 //!   and writes a tombstone to each. It stops after about a millisecond, and the reply tells the
 //!   caller where to continue.
@@ -23,11 +23,11 @@ use std::time::Duration;
 use ringpost_base::config::millis;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::StreamKey;
-use ringpost_chat::Store;
 use ringpost_chat::features::erasure;
 use ringpost_chat::features::erasure::TombstoneScope;
-use ringpost_chat::{Key, SearchStep, SenderTombstone, SenderTombstones, Version};
-use ringpost_chat::{Mode, Transaction};
+use ringpost_chat::{
+    Key, Mode, SearchStep, SenderTombstone, SenderTombstones, Store, Transaction, Version,
+};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_messaging::subsystem::{Caller, Context, Response};
 use ringpost_protocol::link::{Remove, RemoveMessages, Removed, Request};
@@ -45,7 +45,7 @@ use crate::runtime::clock::NodeClock;
 /// blocked for this long.
 const SEARCH_TIME: Duration = Duration::from_millis(1);
 /// Maximum number of tombstones per request to a peer, which comes to at most 150 KB.
-const MARKS_MAX: usize = 512;
+const TOMBSTONES_MAX: usize = 512;
 
 /// Executes message removals on this node.
 #[derive(Debug)]
@@ -131,7 +131,7 @@ impl Removals {
             })
         };
         let outcome = match remove {
-            Remove::Mark {
+            Remove::Tombstone {
                 stream,
                 key,
                 above,
@@ -228,7 +228,7 @@ impl Removals {
     }
 
     /// Returns the tombstones in this node's index.
-    pub fn marks(&self) -> Vec<SenderTombstone> {
+    pub fn tombstones(&self) -> Vec<SenderTombstone> {
         self.sent.all(millis(self.clock.since_start()))
     }
 
@@ -236,8 +236,8 @@ impl Removals {
     ///
     /// On a new connection, they must precede the replication messages: an owner starts serving
     /// once all members have responded, and must know their tombstones by then.
-    pub(super) fn send_tombstones(&self, link: &PeerLink, marks: &[SenderTombstone]) {
-        for chunk in marks.chunks(MARKS_MAX) {
+    pub(super) fn send_tombstones(&self, link: &PeerLink, tombstones: &[SenderTombstone]) {
+        for chunk in tombstones.chunks(TOMBSTONES_MAX) {
             // This only fails if the member is gone.
             let _ = link.push(
                 Request::SenderTombstones(chunk.to_vec()),
@@ -248,10 +248,10 @@ impl Removals {
     }
 
     /// Merges tombstones from a peer. Returns whether the shards must reapply the index.
-    pub(super) fn merge_tombstones(&self, marks: &[SenderTombstone]) -> bool {
+    pub(super) fn merge_tombstones(&self, tombstones: &[SenderTombstone]) -> bool {
         let now = millis(self.clock.since_start());
         let mut must_reapply = false;
-        for mark in marks {
+        for mark in tombstones {
             must_reapply |= self.sent.add(now, mark) || self.sent.is_searching(&mark.sender);
         }
         must_reapply
@@ -264,7 +264,7 @@ impl Removals {
         self.sent.expire(now);
         let mut new = self.sent.take_abandoned(now);
         for mut shard in shards.each() {
-            new.append(&mut shard.without_waking().new_sent_marks);
+            new.append(&mut shard.without_waking().new_sender_tombstones);
         }
         for link in topology.links() {
             self.send_tombstones(link, &new);

@@ -34,15 +34,15 @@ use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost_base::rpc::{Call, DecodeError, Rpc};
 use ringpost_base::util::span;
 use ringpost_chat::features::{backup, read_positions};
-use ringpost_chat::{Consumer, Eviction, Offset, Process, SenderTombstone};
-use ringpost_chat::{Coverage, Event, Mode, State, Transaction};
-use ringpost_chat::{ReplicaMessage, Store};
+use ringpost_chat::{
+    Consumer, Coverage, Event, Eviction, Mode, Offset, Process, ReplicaMessage, SenderTombstone,
+    State, Store, Transaction,
+};
 use ringpost_cluster::map::EntryChange;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_messaging::conversations::owner::{self, Propagation};
 use ringpost_messaging::delivery::member_sessions::{self, Hints};
-use ringpost_messaging::delivery::pages::ReadHistory;
-use ringpost_messaging::delivery::pages::archive_answer;
+use ringpost_messaging::delivery::pages::{ReadHistory, archive_answer};
 use ringpost_messaging::delivery::rooms::{self, NewConversation};
 use ringpost_messaging::delivery::transients::{self, Recipients};
 use ringpost_messaging::delivery::{
@@ -91,7 +91,7 @@ pub(crate) struct Shard {
     pub(super) user_budgets: UserBudgets,
     /// Sender tombstones that this shard's partitions added to the node's index. The next tick
     /// broadcasts them.
-    pub(super) new_sent_marks: Vec<SenderTombstone>,
+    pub(super) new_sender_tombstones: Vec<SenderTombstone>,
     /// The operation currently being sampled for replication latency, if any.
     timed_append: Option<TimedAppend>,
     outputs: Effects<Output>,
@@ -200,7 +200,7 @@ impl Shard {
             transients: Transients::default(),
             presence: Presence::default(),
             user_budgets: UserBudgets::default(),
-            new_sent_marks: Vec::new(),
+            new_sender_tombstones: Vec::new(),
             timed_append: None,
             outputs: Effects::default(),
             #[cfg(test)]
@@ -905,7 +905,9 @@ impl Shard {
                     None,
                 ));
             }
-            Event::SenderTombstones(mut marks) => self.new_sent_marks.append(&mut marks),
+            Event::SenderTombstones(mut tombstones) => {
+                self.new_sender_tombstones.append(&mut tombstones)
+            }
             Event::EventsDropped(consumer, stream, count) => self
                 .outputs
                 .push(Output::EventsDropped(consumer, stream, count)),

@@ -26,10 +26,9 @@ use ringpost_protocol::api::sessions::{
     GetNodeReport, ListRooms, ListedRoom, NamePattern, NodeReport, SessionCommand,
 };
 use ringpost_protocol::api::user::{GetUser, IdempotencyKey, Removal, UserReport};
-use ringpost_protocol::client::checked_around;
 use ringpost_protocol::client::presence::{Clients, LIST_BYTES_MAX};
 use ringpost_protocol::client::room::RosterPage;
-use ringpost_protocol::client::{Messages, Page, SendRequest};
+use ringpost_protocol::client::{Messages, Page, SendRequest, checked_around};
 use ringpost_protocol::inspect::Observation;
 use ringpost_protocol::link::{Compact, ListUsers, ReadClock, Remove, RemoveMessages, Removed};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
@@ -437,7 +436,7 @@ impl BackendService {
             let owner = self.router.topology().owner(stream.as_str());
             let stream = stream.clone();
             let key = key.clone();
-            let request = Remove::Mark {
+            let request = Remove::Tombstone {
                 stream,
                 key,
                 above,

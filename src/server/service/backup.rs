@@ -21,7 +21,7 @@ use ringpost_base::error::{ErrorCode, Outcome};
 use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_base::rpc::{self, Payload};
 use ringpost_chat::{
-    Bookmark, Cursor, Key, Message, Part, SAVED_BYTES, SavedEntry, SavedStream, Skipped, Value,
+    Bookmark, Cursor, Key, Message, Part, SAVED_BYTES, SavedRow, SavedStream, Skipped, Value,
     Version, Versioned,
 };
 use ringpost_cluster::ring::PartitionId;
@@ -29,8 +29,7 @@ use ringpost_protocol::api::Fault;
 use ringpost_protocol::api::backup::{
     BackupPage, Block, RestoreReply, RestoreRequest, RestoreStep,
 };
-use ringpost_protocol::link::ReplyBody;
-use ringpost_protocol::link::Request;
+use ringpost_protocol::link::{ReplyBody, Request};
 use ringpost_protocol::wire::Wire as _;
 use tokio::sync::oneshot;
 
@@ -300,7 +299,7 @@ impl BackupService {
         let mut next = Some(Cursor {
             backup,
             partition: self.router.topology().view.partition(PROGRESS_ROOM),
-            place: Bookmark::Keyed(Some(before)),
+            place: Bookmark::Rows(Some(before)),
         });
         let own_key = Key::Restore(backup);
         let mut progress = Progress::NotStarted;
@@ -466,11 +465,11 @@ fn block_count(blocks: u64) -> Value {
 
 /// Returns the restore progress rows in `saved`. An owner saves each row separately, so they never
 /// share a [`SavedStream`] with other data.
-fn progress_entries(saved: &SavedStream) -> impl Iterator<Item = &SavedEntry> {
+fn progress_entries(saved: &SavedStream) -> impl Iterator<Item = &SavedRow> {
     let is_room = saved.stream.is_room() && saved.stream.as_str() == PROGRESS_ROOM;
     let is_progress = |key: &Key| matches!(key, Key::Restore(_));
     saved
-        .keyed
+        .rows
         .iter()
         .filter(move |entry| is_room && is_progress(&entry.key))
 }

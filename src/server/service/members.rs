@@ -7,7 +7,8 @@ use std::sync::Arc;
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{Data, Prefs, PrefsPatch};
-use ringpost_messaging::conversations::{calls, lists, workflow::Workflow};
+use ringpost_messaging::conversations::workflow::Workflow;
+use ringpost_messaging::conversations::{calls, lists};
 use ringpost_messaging::subsystem::Caller;
 use ringpost_protocol::api::user::{IdempotencyKey, Removal};
 use ringpost_protocol::client::conversation::{

@@ -33,11 +33,10 @@ use ringpost_messaging::limits::user_work::PAUSE_MIN;
 use ringpost_messaging::limits::work;
 use ringpost_messaging::presence::Query;
 use ringpost_messaging::subsystem::{SessionHandle as _, Subscriptions, WATCHED_MEMBERS_MAX};
-use ringpost_protocol::client::check_qos;
 use ringpost_protocol::client::conversation::RoomSelection;
 use ringpost_protocol::client::{
     Call, Input, Join, JoinRoom, Page, RawMessage, Receipt, Recipient, Reply, Request, SendKind,
-    SendRequest,
+    SendRequest, check_qos,
 };
 use tokio::sync::oneshot;
 

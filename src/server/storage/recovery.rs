@@ -19,8 +19,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use prost::Message as _;
-use ringpost_chat::JournalRecord;
-use ringpost_chat::State;
+use ringpost_chat::{JournalRecord, State};
 use ringpost_cluster::map::Coverage;
 use ringpost_protocol::wire::proto::{FileHeader, Manifest};
 use ringpost_protocol::wire::{Wire as _, WireError};

@@ -1,9 +1,8 @@
 //! Fuzzes the parsing of backend API requests.
 
 use ringpost_protocol::api::query::{ROOM_USERS_MAX, UserPageQuery, check_query, parse_query};
-use ringpost_protocol::api::reply;
 use ringpost_protocol::api::submission::{self, Submission};
-use ringpost_protocol::api::{BATCH_MESSAGES_MAX, Fault};
+use ringpost_protocol::api::{BATCH_MESSAGES_MAX, Fault, reply};
 use ringpost_protocol::client::{checked_room, checked_user};
 
 use super::requests::check_send;

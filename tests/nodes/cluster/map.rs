@@ -8,8 +8,8 @@ use std::{fs, thread};
 use ringpost::config::DiskSync;
 use ringpost::id::NodeId;
 use ringpost::{Config, Node};
+use ringpost_base::rpc;
 use ringpost_cluster::map::{Incarnation, MapState, Record};
-use ringpost_protocol::wire::Wire;
 use ringpost_testkit::client::Client;
 use ringpost_testkit::cluster::{Cluster, embedded_configs, log_directory};
 use ringpost_testkit::node::Signal;
@@ -248,8 +248,8 @@ fn snapshots_compact_the_log_and_a_lagging_node_catches_up() {
     nodes.start([2]);
     let map = nodes.settled().map;
     let index = map.stamp.index;
-    // A log entry takes about 55 bytes, and the snapshot is as large as the map.
-    let bytes_max = 20_000 + Wire::encode_to_vec((*map).clone()).len() as u64;
+    // A log entry takes about 145 bytes, and the snapshot is as large as the map.
+    let bytes_max = 45_000 + rpc::encode(&*map).len() as u64;
     let is_small = || fs::metadata(nodes.directory.join("n1/map")).unwrap().len() < bytes_max;
     wait_until(TIMEOUT, "the log is compacted", is_small);
     nodes.crash(0..3);

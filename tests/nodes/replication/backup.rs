@@ -571,11 +571,11 @@ fn a_block_is_rejected_for_invalid_json_or_without_a_quorum() {
             reactions: Reactions::default(),
         }];
         let stream = StreamKey::from(&bob);
-        let keyed = Vec::new();
+        let rows = Vec::new();
         let block = Block(vec![SavedStream {
             stream,
             messages,
-            keyed,
+            rows,
         }]);
         RestoreStep::Block { number: 0, block }
     };

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 
 use super::exemptions::Exemption;
 use super::gossip::node_id;
-use super::ledger::user_id;
-use super::ledger::{Sent, Target};
+use super::ledger::{Sent, Target, user_id};
 use super::node::Process;
 use super::world::World;
 

@@ -14,8 +14,7 @@ use tokio::sync::oneshot::Receiver;
 use super::conversations::Span;
 use super::exemptions::Exemption;
 use super::gossip::Known;
-use super::ledger::user_id;
-use super::ledger::{Sent, Target};
+use super::ledger::{Sent, Target, user_id};
 use super::scenario::{MS, SECOND};
 use super::world::{Event, Pid, World};
 
@@ -186,7 +185,7 @@ impl World {
                     from: 0,
                     spares_newer: false,
                 },
-                None => Remove::Mark {
+                None => Remove::Tombstone {
                     stream: stream.key(),
                     key: key.clone(),
                     above: Version::default(),

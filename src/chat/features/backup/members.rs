@@ -14,11 +14,9 @@ use ringpost_base::id::StreamKey;
 use ringpost_replication::Offset;
 
 use crate::features::{tally, unread_counts};
-use crate::model::member::MembershipRecord;
-use crate::model::operation::Operation;
-use crate::model::row::{Key, Row, Value, Versioned, record};
-use crate::model::tally::{Recount, Tally};
-use crate::model::version::Version;
+use crate::model::{
+    Key, MembershipRecord, Operation, Recount, Row, Tally, Value, Version, Versioned, record,
+};
 use crate::state::Replica;
 
 fn state_of(version: Version, tally: Tally) -> Versioned {

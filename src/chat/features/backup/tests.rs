@@ -155,13 +155,13 @@ fn restore_preserves_all_data_and_is_idempotent() {
             assert!(restored.ids().get(&new.message.key(key)).is_some());
         }
     }
-    let keyed = |replica: &Replica| -> Vec<_> {
+    let rows = |replica: &Replica| -> Vec<_> {
         let entries = replica.rows().after(None);
         entries
             .map(|entry| (entry.stream, entry.key, entry.state))
             .collect()
     };
-    assert_eq!(keyed(&restored), keyed(&replica));
+    assert_eq!(rows(&restored), rows(&replica));
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn skips_uncommitted_data() {
         &mut Listing::default(),
     );
     assert_eq!((part.len(), part[0].messages.len()), (1, 1));
-    assert_eq!(next, Some(Bookmark::Keyed(None)));
+    assert_eq!(next, Some(Bookmark::Rows(None)));
 }
 
 #[test]

@@ -586,7 +586,7 @@ fn with_reused_id() -> Node {
         messages: [(1, r#""first secret""#), (2, r#""second secret""#)]
             .map(saved)
             .into(),
-        keyed: Vec::new(),
+        rows: Vec::new(),
     };
     node.store.restore(&ctx, partition, vec![part]);
     node

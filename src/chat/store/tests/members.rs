@@ -507,14 +507,14 @@ fn a_restored_room_is_not_a_conversation_if_its_members_were_removed() {
 
     // The member is removed between the part with the tally and the next one.
     let member = 2;
-    assert_eq!(after[member].keyed[0].key, Key::Member(user("ann")));
+    assert_eq!(after[member].rows[0].key, Key::Member(user("ann")));
     assert!(!is_conversation_after(
         [&before[..member], &after[member..]].concat()
     ));
 
     // The room is erased before the restore is repeated.
     let tombstone = Versioned {
-        version: after[member].keyed[0].state.version,
+        version: after[member].rows[0].state.version,
         value: Value::Removed,
     };
     let erased = vec![SavedStream::from_entry(stream(), Key::Members, tombstone)];

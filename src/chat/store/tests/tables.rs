@@ -12,7 +12,7 @@ use crate::features::room_data::RoomData;
 use crate::features::room_index;
 use crate::model::limits::{Author, ID_BYTES};
 use crate::{
-    COMMANDS, ChangeKind, Data, MessageChange, Meta, Scope, Table, TableKey, Usage, size_of_entry,
+    COMMANDS, ChangeKind, Data, MessageChange, Meta, Scope, Table, TableKey, Usage, size_of_row,
     table,
 };
 
@@ -404,7 +404,7 @@ fn rows_count_toward_their_users_quota_until_they_are_deleted() {
     let text = "x".repeat(4000);
     node.call(put("a", &text)).unwrap();
     let key = table::key_of::<Notes>(&"a".to_owned());
-    let size = size_of_entry(&inbox(), &key, &table::encode::<Notes>(text.clone()));
+    let size = size_of_row(&inbox(), &key, &table::encode::<Notes>(text.clone()));
     assert_eq!(
         (node.charged(), node.world.budget.usage().pinned),
         (size, size)

@@ -16,9 +16,8 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 pub use self::encode::encode;
-pub use self::parse::parse;
 pub(crate) use self::parse::{BackendMessage, parse_backend_message};
-pub use self::parse::{backend_fields, parse_prefs, parse_react, parse_read, parse_rooms};
+pub use self::parse::{backend_fields, parse, parse_prefs, parse_react, parse_read, parse_rooms};
 use super::codec::{Abort, ClientProtocol, Decoded, Input};
 use super::message::RawMessage;
 use super::outgoing::Outgoing;

@@ -104,7 +104,7 @@ pub fn requests() -> Vec<(&'static str, Request)> {
             notice: 17,
             ..stream()
         }],
-        keyed: Vec::new(),
+        rows: Vec::new(),
         ids: Vec::new(),
         feed: vec![FeedEntry {
             consumer,

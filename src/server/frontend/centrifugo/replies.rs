@@ -1,8 +1,7 @@
 //! Translates the session replies that do not affect the client's state.
 
 use ringpost_base::error::ErrorCode;
-use ringpost_protocol::client::centrifugo::error_number;
-use ringpost_protocol::client::centrifugo::proto;
+use ringpost_protocol::client::centrifugo::{error_number, proto};
 use ringpost_protocol::client::json::conversations::RoomList;
 use ringpost_protocol::client::json::receipts::Success;
 use ringpost_protocol::client::{Receipt, Reply};

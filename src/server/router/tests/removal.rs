@@ -17,8 +17,7 @@ use super::{bootstrap, request_from, request_self, session, standalone_node};
 use crate::router::Router;
 use crate::router::removal::RemovalPart;
 use crate::router::replies::ReplyTo;
-use crate::runtime::clock::NodeClock;
-use crate::runtime::clock::{Clock, SystemClock};
+use crate::runtime::clock::{Clock, NodeClock, SystemClock};
 use crate::service::BackendService;
 
 /// A clock that advances by one millisecond each time it is read.

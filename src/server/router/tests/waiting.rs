@@ -4,15 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::error::Rejection;
-use ringpost_base::error::{CloseCode, ErrorCode};
+use ringpost_base::error::{CloseCode, ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{Position, Resume, SendCondition};
 use ringpost_cluster::map::MapState;
 use ringpost_messaging::auth::login::Principal;
 use ringpost_messaging::conversations::lists;
-use ringpost_messaging::subsystem::Caller;
-use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_messaging::subsystem::{Caller, SessionHandle as _};
 use ringpost_protocol::client::conversation::RoomsQuery;
 use ringpost_protocol::client::{Join, JoinRoom, Qos, Recipient};
 use serde_json::Value;

@@ -133,7 +133,7 @@ fn to_chunk(log: &Replica) -> Chunk {
             .iter()
             .flat_map(|key| log.save_stream(NOW, log.end(), key).streams)
             .collect(),
-        keyed: log.rows().after(None).collect(),
+        rows: log.rows().after(None).collect(),
         feed: log.feed_entries(0, None).collect(),
         ids: log.ids().first(usize::MAX, |_| true),
         meta: Some(log.snapshot_meta()),

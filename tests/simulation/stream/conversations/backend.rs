@@ -13,9 +13,7 @@ use ringpost_protocol::client::conversation::{MemberOptions, MemberUpdate};
 
 use super::model::{Change, member_data};
 use super::span::Span;
-use crate::ledger::Target;
-use crate::ledger::room_name;
-use crate::ledger::user_id;
+use crate::ledger::{Target, room_name, user_id};
 use crate::scenario::{MS, SECOND};
 use crate::world::{Event, Pid, World};
 

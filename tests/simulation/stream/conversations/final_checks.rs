@@ -11,8 +11,7 @@ use super::model::Change;
 use super::text::{Message, Text};
 use super::viewer::View;
 use crate::exemptions::Exemption;
-use crate::ledger::Target;
-use crate::ledger::user_id;
+use crate::ledger::{Target, user_id};
 use crate::run::CALM;
 use crate::world::World;
 

@@ -152,7 +152,7 @@ impl Cluster {
         match effect {
             Effect::Send(to, partition, message) => {
                 if let ReplicaMessage::Snapshot(Some(chunk)) = &message {
-                    let rows = chunk.content.keyed.iter();
+                    let rows = chunk.content.rows.iter();
                     self.backfilled_rows +=
                         rows.filter(|row| matches!(row.key, Key::Table(_))).count();
                 }

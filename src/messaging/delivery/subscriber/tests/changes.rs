@@ -115,7 +115,7 @@ fn fetch(replica: &mut Replica, from: &Replica) {
     let chunk = Chunk {
         feed: Vec::new(),
         streams: state_of(from, 1, &room()).into_iter().collect(),
-        keyed: from.rows().after(None).collect(),
+        rows: from.rows().after(None).collect(),
         ids: from.ids().first(usize::MAX, |_| true),
         meta: Some(from.snapshot_meta()),
     };

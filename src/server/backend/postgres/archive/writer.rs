@@ -276,7 +276,7 @@ impl Writer<'_> {
             .archive
             .router
             .removals
-            .marks()
+            .tombstones()
             .into_iter()
             .map(|tombstone| FeedEvent {
                 stream: StreamKey::Inbox(tombstone.sender),

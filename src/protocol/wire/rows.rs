@@ -121,10 +121,10 @@ impl Wire for Versioned {
 }
 
 impl Wire for Row {
-    type Proto = proto::KeyedEntry;
+    type Proto = proto::Row;
 
     fn into_proto(self) -> Self::Proto {
-        proto::KeyedEntry {
+        proto::Row {
             stream: Some(self.stream.into_proto()),
             key: Some(self.key.into_proto()),
             state: Some(self.state.into_proto()),
