@@ -159,8 +159,8 @@ impl<T> Store<T> {
     /// does not serve the partition.
     pub fn view(&self, ctx: &Context<'_>, partition: PartitionId) -> Result<View<'_>, Outcome> {
         let (replica, committed) = self.partitions.served(ctx, partition)?;
-        let owned = self.owned[self.partitions.index_of(partition)].as_ref();
-        let owner = &owned.expect("`react` has seen the partition open").state;
+        let slot = self.owned[self.partitions.index_of(partition)].as_ref();
+        let owner = &slot.expect("`react` has seen the partition open").state;
         Ok(View {
             replica,
             committed,
@@ -335,7 +335,7 @@ impl<T> Store<T> {
                     let to = waiter(Ok(reply));
                     match wait {
                         Wait::Commit(offset) => {
-                            machine.wait(step, to, vec![(offset, Outcome::Done)], false)
+                            machine.wait(step, to, vec![(offset, Outcome::Done)], false);
                         }
                         Wait::Sync(offset) => machine.wait_for_disks(step, to, offset),
                         Wait::Confirmation(offset) => machine.confirm(step, to, offset),

@@ -75,8 +75,8 @@ impl<S: StateMachine> LocalReplicas<S> {
     }
 
     /// Creates an empty replica without an epoch, which is journaled if the node has a disk.
-    pub(super) fn new_replica(&self, now: Millis) -> Box<Replica<S>> {
-        let mut replica = Box::new(Replica::<S>::new(&self.environment));
+    pub(super) fn new_replica(&self, now: Millis) -> Replica<S> {
+        let mut replica = Replica::<S>::new(&self.environment);
         if let Some((journal, id)) = &self.journal {
             replica.record(now, journal, *id);
         }
@@ -87,6 +87,7 @@ impl<S: StateMachine> LocalReplicas<S> {
     ///
     /// This is normally the current replica. It is the better of the two after a loss, or if the
     /// current replica has a gap, which means that a rebuild chose the former replica.
+    #[expect(clippy::unnecessary_box_returns, reason = "the replica stays boxed")]
     pub(super) fn take_for_owner(&mut self, now: Millis, is_loss: bool) -> Box<Replica<S>> {
         let replica = self.current.take();
         let former = self.former.take();
@@ -96,7 +97,7 @@ impl<S: StateMachine> LocalReplicas<S> {
                 .is_some_and(|replica| !replica.is_complete());
         let choices = former.filter(|_| has_choice).into_iter().chain(replica);
         let best = choices.max_by_key(|replica| replica.extent().rank());
-        best.unwrap_or_else(|| self.new_replica(now))
+        best.unwrap_or_else(|| Box::new(self.new_replica(now)))
     }
 
     pub(super) fn stop_following(&mut self) {
@@ -228,7 +229,7 @@ impl<S: StateMachine> LocalReplicas<S> {
     /// Starts an empty replica. The best old replica is kept until the new one is complete, in case
     /// all other replicas are lost in the meantime.
     fn reset(&mut self, now: Millis, horizon: Offset) {
-        let mut new = self.new_replica(now);
+        let mut new = Box::new(self.new_replica(now));
         // An empty replica has no data to delete, so it has missed no deletions before the horizon.
         new.local_state_mut().set_horizon(horizon);
         self.repair_delay = RepairDelay::NotStarted;

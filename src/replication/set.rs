@@ -382,7 +382,7 @@ impl<S: StateMachine, T> PartitionSet<S, T> {
         }
         for (partition, through) in written {
             self.change(ctx, partition, |machine, step| {
-                machine.written(step, through)
+                machine.written(step, through);
             });
         }
     }

@@ -39,7 +39,7 @@ const DROP_BATCH: usize = AMENDMENTS_MAX / 4;
 pub(super) fn admit(
     tx: &mut Transaction<'_>,
     targets: &mut ArchivedTargets,
-    lookup: Lookup,
+    lookup: &Lookup,
     change: &Message,
     is_next: bool,
 ) -> Result<Vec<Operation>, Outcome> {

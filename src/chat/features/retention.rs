@@ -150,7 +150,7 @@ impl Retention {
         // replica with streams needs it even if it has no IDs.
         let ids = ids.filter(|through| {
             !replica.ids().is_empty()
-                || replica.streams().len() > 0
+                || !replica.streams().is_empty()
                 || replica.rows().with_deletes(*through).next().is_some()
         });
         operations.extend(ids.map(Operation::ExpireIds));

@@ -139,7 +139,7 @@ fn admit(
                     user: user(),
                     change: key,
                 };
-                let operations = amendments::admit(tx, targets, lookup, message, is_next);
+                let operations = amendments::admit(tx, targets, &lookup, message, is_next);
                 operations.map(|all| {
                     if all.is_empty() {
                         with_id(None)

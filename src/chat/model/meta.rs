@@ -94,7 +94,7 @@ impl Serialize for Mentions<'_> {
 mod joined_mentions {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    use super::Mentions;
+    use crate::model::meta::Mentions;
 
     #[expect(clippy::ref_option, reason = "serde passes the field by reference")]
     pub fn serialize<S: Serializer>(

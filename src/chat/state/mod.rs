@@ -462,7 +462,7 @@ impl StateMachine for State {
             } => self.streams.compact(stream, at, *target, *through),
             Operation::Read { stream, through } => self.streams.mark_read(stream, at, *through),
             Operation::Drop { stream, through } => {
-                self.streams.remove(stream, at, *through, |_| true)
+                self.streams.remove(stream, at, *through, |_| true);
             }
             Operation::Put {
                 stream,

@@ -198,7 +198,7 @@ type TestStore = Store<Option<Reply>>;
 impl TestStore {
     fn update(&mut self, ctx: &Context<'_>, is_membership_change: bool) {
         self.replicate(ctx, |partitions| {
-            partitions.update(ctx, is_membership_change)
+            partitions.update(ctx, is_membership_change);
         });
         self.take_opened();
     }
@@ -278,7 +278,7 @@ impl TestStore {
     fn ack(&mut self, ctx: &Context<'_>, inbox: &StreamKey, position: Position) {
         let user = UserId::new(inbox.as_str()).unwrap();
         self.write_to(ctx, inbox, |tx| {
-            read_positions::acknowledge(tx, &user, position)
+            read_positions::acknowledge(tx, &user, position);
         });
     }
 
@@ -545,7 +545,7 @@ fn a_follower_with_a_slow_disk_delays_acks_and_then_ignores_appends() {
         if_behind: IfBehind::Backfill,
     }));
     store.replicate(&ctx, |partitions| {
-        partitions.receive(&ctx, owner, partition, vec![follow])
+        partitions.receive(&ctx, owner, partition, vec![follow]);
     });
     let user = UserId::new("alice").unwrap();
     let message = Message::new(&user, "m", &"1".repeat(1 << 20), 0, false);
@@ -568,7 +568,7 @@ fn a_follower_with_a_slow_disk_delays_acks_and_then_ignores_appends() {
             operations: vec![operation.clone()],
         };
         store.replicate(&ctx, |partitions| {
-            partitions.receive(&ctx, owner, partition, vec![append])
+            partitions.receive(&ctx, owner, partition, vec![append]);
         });
     }
     let acked = |store: &mut TestStore| -> Vec<Offset> {

@@ -112,7 +112,7 @@ pub fn update_members(room: RoomName, update: MemberUpdate, done: Done<u64>) -> 
                     }
                     Err(outcome) => {
                         _ = rejection
-                            .get_or_insert_with(|| reservation_rejected(ctx, user, outcome))
+                            .get_or_insert_with(|| reservation_rejected(ctx, user, outcome));
                     }
                 }
             }

@@ -273,7 +273,7 @@ impl<C> Conversations<C> {
                 // The commands were never sent. Report `Busy`, because `Unreachable` would mean
                 // that their partitions are unavailable, which only an owner can know.
                 Err(Outcome::Unreachable | Outcome::Busy) => {
-                    self.fail_commands(ctx, round, indexes, Outcome::Busy)
+                    self.fail_commands(ctx, round, indexes, Outcome::Busy);
                 }
                 // The commands may still be in transit. Delay the retry until the owner would
                 // reject them as late, so that they cannot run after it.

@@ -4,6 +4,7 @@ use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::RoomName;
 use ringpost_base::rpc::{Rpc as _, SafeInteger};
 use ringpost_chat::features::erasure::EraseRoom;
+use ringpost_chat::features::members::MembersQuery;
 use ringpost_chat::features::members::UpdateMembers;
 use ringpost_chat::features::room_data::ReadRoomData;
 use ringpost_chat::features::room_index::Reserve;
@@ -196,12 +197,23 @@ fn owner_rejects_a_write_after_its_deadline() {
 }
 
 #[test]
-fn only_a_query_fails_fast_if_its_partition_is_unavailable() {
+fn only_a_list_fails_fast_if_its_partition_is_unavailable() {
     let unavailable = |_: &NodeId, _: &Call| Some(Err(Outcome::Unreachable));
-    let mut query = single(|room| ReadRoomData { room });
+    let mut query = Running::begin(|node, done| {
+        let all = MembersQuery {
+            after: None,
+            limit: 1,
+        };
+        calls::list_members(node.room_at("n2"), all, None, done)
+    });
     query.run(unavailable);
     let rejection = query.result.try_recv().unwrap().unwrap_err();
     assert_eq!(rejection.code, ErrorCode::Unreachable);
+
+    let mut read = single(|room| ReadRoomData { room });
+    read.run(unavailable);
+    read.wait(Duration::from_millis(50));
+    assert_eq!(read.run(unavailable), ["read_room_data"]);
 
     let mut write = single(erase);
     write.run(unavailable);

@@ -14,18 +14,21 @@ use ringpost_protocol::link::commands::CommandResult;
 
 use crate::subsystem::Context;
 
+/// Takes the results so far, and returns the next round, if any.
+type Step<T> = Box<dyn FnOnce(&Context<'_>, T) -> Option<Round> + Send + Sync>;
+
 /// The next step of a workflow. It needs no shared state, so the router runs it without a lock.
-pub struct Workflow(Box<dyn FnOnce(&Context<'_>) -> Option<Round> + Send + Sync>);
+pub struct Workflow(Step<()>);
 
 impl Workflow {
     /// Creates a workflow. `start` returns its first round, or `None` if it has already finished.
     pub fn new(start: impl FnOnce(&Context<'_>) -> Option<Round> + Send + Sync + 'static) -> Self {
-        Self(Box::new(start))
+        Self(Box::new(|ctx, ()| start(ctx)))
     }
 
     /// Returns the next round, or `None` if the workflow has finished.
     pub fn advance(self, ctx: &Context<'_>) -> Option<Round> {
-        self.0(ctx)
+        self.0(ctx, ())
     }
 
     /// Applies [`Round::fail_fast`] to the first round.
@@ -73,9 +76,7 @@ pub struct Round {
 }
 
 /// Resumes a workflow with a round's results.
-pub(super) struct Continue(
-    Box<dyn FnOnce(&Context<'_>, Vec<CommandResult>) -> Option<Round> + Send + Sync>,
-);
+pub(super) struct Continue(Step<Vec<CommandResult>>);
 
 impl Continue {
     pub fn with(self, results: Vec<CommandResult>) -> Workflow {

@@ -61,6 +61,7 @@ pub struct Subscribers<C> {
 
 /// Actions for the router to perform on behalf of [`Subscribers`].
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "nearly all effects are requests")]
 pub enum Effect<C> {
     Request(PeerRequest<Pending>),
     Respond(C, Response),

@@ -369,7 +369,7 @@ impl Reader {
                 }
             };
             shards.with_stream(stream, |partitions, ctx| {
-                _ = partitions.write(ctx, ctx.partition(stream), update)
+                _ = partitions.write(ctx, ctx.partition(stream), update);
             });
         }
         settled

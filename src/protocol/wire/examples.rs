@@ -722,11 +722,11 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
     let done = |body| reply(Outcome::Done, body);
     let [saved, restored] = backup_replies().map(|(name, body)| (name, done(body)));
     let bare = OUTCOMES.map(|(name, outcome)| (name, reply(outcome, ReplyBody::None)));
-    let registered = |recovered| {
+    let registered = |recovered, checks_members| {
         done(ReplyBody::Registered {
             position: position(17),
             recovered,
-            checks_members: false,
+            checks_members,
         })
     };
     let known = |sessions, inbox| done(ReplyBody::of::<GetUser>(UserReport { sessions, inbox }));
@@ -773,8 +773,8 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
                 positions: vec![position(17)],
             }),
         ),
-        ("registered fresh", registered(None)),
-        ("registered with a gap", registered(Some(false))),
+        ("registered fresh", registered(None, false)),
+        ("registered with a gap", registered(Some(false), false)),
         ("sessions", known(vec![user_session()], None)),
         ("no sessions", known(Vec::new(), None)),
         (
@@ -807,14 +807,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
             })),
         ),
     ]);
-    all.push((
-        "registered with members",
-        done(ReplyBody::Registered {
-            position: position(17),
-            recovered: None,
-            checks_members: true,
-        }),
-    ));
+    all.push(("registered with members", registered(None, true)));
     // The content of a reply to `ReadHistory`, which the messaging crate declares.
     all.push(("history", done(ReplyBody::Call(Payload::new(history())))));
     let commands = commands::replies().into_iter();

@@ -139,8 +139,8 @@ fn client_reports_round_trip() {
     assert_eq!(decode(&encoded(&report)), Ok(report));
 }
 
-/// Shows a change of the encoding, which needs a new `PROTOCOL_VERSION`, or a new format on disk if
-/// the journal has it.
+/// Detects encoding changes. Adding a line is compatible, but changing one requires a new
+/// `PROTOCOL_VERSION` or, if the journal is affected, a new disk format.
 #[test]
 fn encoding_matches_the_golden_file() {
     let replication = replicas()

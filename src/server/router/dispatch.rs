@@ -218,12 +218,9 @@ impl Router {
         let member_listeners = Arc::default();
         let count = Shards::MAX.min(partitions.count().into());
         let shard = |index| {
+            let process = Process::new(&id, generation);
             let streams = Store::new(PartitionSet::new(
-                Process::new(&id, generation),
-                index,
-                count,
-                &budget,
-                partitions,
+                process, index, count, &budget, partitions,
             ));
             Shard::new(
                 index,
@@ -1180,7 +1177,7 @@ impl Router {
     pub fn run_workflow(&self, workflow: Workflow, account: Option<&CpuCounter>) {
         if let Some(round) = self.with_context(|ctx, _| workflow.advance(ctx)) {
             self.with_conversations(account, |conversations, ctx| {
-                conversations.start_round(ctx, round)
+                conversations.start_round(ctx, round);
             });
         }
     }
@@ -1377,7 +1374,7 @@ impl Router {
     fn handle(&self, from: &PeerId, request: Request, then: Continuation) {
         match request {
             Request::Call(call) if call.stream.is_none() => {
-                self.serve_call(&from.node, &call, then)
+                self.serve_call(&from.node, &call, then);
             }
             other => {
                 let partition = other.partition(&self.topology().view);
@@ -1677,7 +1674,7 @@ impl Router {
                 self.with_each_shard(|shard, ctx| {
                     shard
                         .streams
-                        .replicate(ctx, |partitions| partitions.update(ctx, false))
+                        .replicate(ctx, |partitions| partitions.update(ctx, false));
                 });
             }
         })
@@ -1760,7 +1757,7 @@ impl Router {
                 self.with_each_shard(|shard, ctx| {
                     shard
                         .streams
-                        .replicate(ctx, |partitions| partitions.note_stale_routing(ctx))
+                        .replicate(ctx, |partitions| partitions.note_stale_routing(ctx));
                 });
                 let request = Request::call(GetOwners);
                 let response = self.request_and_wait(&peer, request, self.now() + FETCH_TIMEOUT);
@@ -1797,7 +1794,7 @@ impl Router {
         for (from, partition) in stalled {
             self.with_partition(partition, |shard, ctx| {
                 shard.streams.replicate(ctx, |partitions| {
-                    partitions.abort_transfer(ctx, from, partition)
+                    partitions.abort_transfer(ctx, from, partition);
                 });
             });
         }
@@ -1971,7 +1968,7 @@ impl Router {
             self.with_locked(shard, |shard, ctx| {
                 shard
                     .streams
-                    .replicate(ctx, |partitions| partitions.changes_written(ctx))
+                    .replicate(ctx, |partitions| partitions.changes_written(ctx));
             });
         }
     }

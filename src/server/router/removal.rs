@@ -82,7 +82,7 @@ impl StreamRemoval<'_> {
             Ok((messages, version)) => {
                 let part = self.root.another(messages, version);
                 ReplyTo::Caller(Caller::new(|committed: Response| {
-                    part.settle(committed.outcome)
+                    part.settle(committed.outcome);
                 }))
                 .into()
             }

@@ -259,7 +259,7 @@ impl Shard {
             Request::Ack(user, position) => {
                 let partition = ctx.view.partition(user.as_str());
                 _ = streams.write(ctx, partition, |tx| {
-                    read_positions::acknowledge(tx, &user, position)
+                    read_positions::acknowledge(tx, &user, position);
                 });
             }
             Request::Members {
@@ -324,7 +324,7 @@ impl Shard {
                 .record(ctx.now.saturating_sub(timed.sent_at));
         }
         self.streams.replicate(ctx, |partitions| {
-            partitions.receive(ctx, from, partition, messages)
+            partitions.receive(ctx, from, partition, messages);
         });
     }
 
@@ -511,7 +511,7 @@ impl Shard {
         let knows_readers = ctx.owners.is_ready(eviction.partition);
         let is_deserted = |room: &StreamKey| knows_readers && self.subscribers.is_deserted(room);
         _ = self.streams.write(ctx, eviction.partition, |tx| {
-            eviction.apply(tx, is_deserted)
+            eviction.apply(tx, is_deserted);
         });
     }
 
@@ -570,7 +570,7 @@ impl Shard {
         then: Continuation,
     ) {
         self.charge(then.account.clone(), |shard| {
-            shard.start_command(ctx, call, not_after_ms, then)
+            shard.start_command(ctx, call, not_after_ms, then);
         });
     }
 
@@ -876,7 +876,7 @@ impl Shard {
             Next::Respond(to, response) => self.respond(ctx, to, response),
             Next::Propagate(changes) => self.defer(Job::Propagate(Box::new(changes))),
             Next::Announce(announcement, then) => {
-                self.subscribers.announce(ctx, &announcement, then)
+                self.subscribers.announce(ctx, &announcement, then);
             }
             Next::ReadArchive(page, Coverage::Complete, to) => {
                 let reply = archive_answer(&page, Coverage::Complete);
@@ -906,7 +906,7 @@ impl Shard {
                 ));
             }
             Event::SenderTombstones(mut tombstones) => {
-                self.new_sender_tombstones.append(&mut tombstones)
+                self.new_sender_tombstones.append(&mut tombstones);
             }
             Event::EventsDropped(consumer, stream, count) => self
                 .outputs

@@ -253,11 +253,9 @@ impl Node {
             return;
         };
         match request {
-            ClientRequest::Ack { position } => {
-                if let Some(position) = position {
-                    self.router.ack(session, position);
-                }
-            }
+            ClientRequest::Ack {
+                position: Some(position),
+            } => self.router.ack(session, position),
             ClientRequest::Send(send) => self.router.send(session, &send),
             ClientRequest::Join(join) => {
                 if let Some(mut joining) = self.router.begin_join(session, join, false) {

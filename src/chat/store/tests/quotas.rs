@@ -110,7 +110,7 @@ impl Node {
         let ctx = self.world.context();
         let written = written.collect();
         self.store.write_to(&ctx, to, |tx| {
-            feed::settle(tx, Consumer::Archive, to, written)
+            feed::settle(tx, Consumer::Archive, to, written);
         });
         outcome
     }

@@ -10,7 +10,7 @@ use super::*;
 use crate::features::erasure::{EraseRoom, EraseUser};
 use crate::features::room_data::RoomData;
 use crate::features::room_index;
-use crate::model::limits::{Author, ID_BYTES};
+use crate::model::limits::{Author, ID_BYTES, LOW_WATERMARK_BYTES};
 use crate::{
     COMMANDS, ChangeKind, Data, MessageChange, Meta, Scope, Table, TableKey, Usage, size_of_row,
     table,
@@ -692,7 +692,10 @@ fn a_conversation_can_be_saved_dropped_and_installed_again() {
     assert!(state.stream(&room()).is_none() && state.rows().is_empty());
     assert!(!state.rows().needs_repair() && !state.rows().has_tallies());
     let ids = state.ids().iter().count();
-    assert_eq!(state.budget().usage(), Usage::pinned(ids * ID_BYTES));
+    assert_eq!(
+        state.budget().usage(),
+        Usage::pinned(ids * ID_BYTES + LOW_WATERMARK_BYTES)
+    );
 
     state.install(ctx.now_ms(), saved);
     assert_eq!(observe(&node.store), before);

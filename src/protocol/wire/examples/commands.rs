@@ -1,5 +1,6 @@
 //! Test fixtures for the commands of the chat crate, and for the batch that carries them.
 
+use ringpost_base::rpc;
 use ringpost_base::rpc::{Call, Rpc};
 use ringpost_chat::Grant;
 use ringpost_chat::features::erasure::{EraseRoom, EraseUser};
@@ -36,9 +37,15 @@ pub fn requests() -> Vec<(&'static str, Request)> {
         user: user("bob"),
         id: None,
     };
+    // A batch is compared before its commands are decoded.
+    let commands =
+        [Call::new(erase_room.clone()), Call::new(erase_user.clone())].map(|call| Call {
+            request: Payload::from_bytes(&call.request.to_bytes()),
+            ..call
+        });
     vec![
         request(RunCommands {
-            commands: vec![Call::new(erase_room.clone()), Call::new(erase_user.clone())],
+            commands: commands.into(),
             not_after_ms: 1_732_350_002_123,
         }),
         request(erase_room),
@@ -110,7 +117,10 @@ pub fn replies() -> Vec<(&'static str, ReplyBody)> {
     let permissions = Permissions::ReadWrite;
     let read = position(4);
     vec![
-        reply::<RunCommands>(vec![Err(Outcome::TooMany), Ok(Payload::new(300_u64))]),
+        reply::<RunCommands>(vec![
+            Err(Outcome::TooMany),
+            Ok(Payload::from_bytes(&rpc::encode(&300))),
+        ]),
         reply::<EraseRoom>(300),
         reply::<EraseUser>(()),
         reply::<UpdateMembers>(300),

@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use ringpost_chat::features::room_data;
+use ringpost_chat::features::room_data::RoomData;
+use ringpost_chat::table;
 use ringpost_chat::{Consumer, Key, Replica, UnreadCount, Value as Stored};
 use serde_json::{Value, json};
 
@@ -284,8 +285,8 @@ impl World {
             let mut members = BTreeMap::new();
             for (name, state, _) in replica.rows().of(&key, None) {
                 match (name, &state.value) {
-                    (Key::Table(_), value) => {
-                        let Some(data) = room_data::in_row(name, value) else {
+                    (Key::Table(_), value) if *name == table::key_of::<RoomData>(&()) => {
+                        let Some(data) = table::decode::<RoomData>(value) else {
                             continue;
                         };
                         fields.extend(room_fields(&parsed(data.as_str())));

@@ -243,7 +243,7 @@ fn a_rejected_unread_event_is_not_substituted() {
     let offset = *lane.keys().next().unwrap();
     let ctx = node.world.context();
     node.store.write_to(&ctx, &room(), |tx| {
-        feed::drop_part(tx, Webhook, &room(), offset, 0, true)
+        feed::drop_part(tx, Webhook, &room(), offset, 0, true);
     });
     node.advance(20);
     assert_eq!(node.take_webhooks(&room()), ["gap 1"]);

@@ -161,7 +161,7 @@ impl Cluster {
                 if let Some(node) = running.find(|node| process(node) == to) {
                     let ctx = node.world.context();
                     node.store.replicate(&ctx, |partitions| {
-                        partitions.receive(&ctx, from, partition, vec![message])
+                        partitions.receive(&ctx, from, partition, vec![message]);
                     });
                 }
             }
@@ -174,7 +174,7 @@ impl Cluster {
                 });
             }
             Effect::Settled { to, outcomes, .. } => {
-                self.nodes[index].settled.push((to, outcomes[0]))
+                self.nodes[index].settled.push((to, outcomes[0]));
             }
             Effect::Committed(_) | Effect::Unresponsive(..) => {}
         }
