@@ -93,9 +93,9 @@ pub use self::state::{
     State, StreamState, Streams,
 };
 pub use self::store::{PartitionSet, Store, StreamCounts};
+pub use self::transaction::command::{Command, Handler, Reply};
 pub use self::transaction::{
-    Command, Event, FollowUp, Handler, Lookup, MemberChange, MemberChangeKind, Mode, Reply,
-    Transaction, View,
+    Event, FollowUp, Lookup, MemberChange, MemberChangeKind, Mode, Transaction, View,
 };
 
 /// The replication journal, instantiated for chat like the aliases that follow.

@@ -21,9 +21,10 @@ use crate::features::upkeep::Upkeep;
 use crate::features::{TRIGGERS, erasure, feed, notice_timers, retention, send, tally, upkeep};
 use crate::model::{Consumer, Message, MessageKey, MessageRecord};
 use crate::state::{Lane, Replica, State};
+use crate::transaction::command::{Handler, Reply};
 use crate::transaction::owner_state::OwnerState;
 use crate::transaction::view::Status;
-use crate::transaction::{Event, Handler, Mode, Reply, Transaction, View, Wait};
+use crate::transaction::{Event, Mode, Transaction, View, Wait};
 
 /// The replicated partitions of one shard. `T` identifies a caller that is waiting for an outcome.
 pub type PartitionSet<T> = ringpost_replication::PartitionSet<State, T>;

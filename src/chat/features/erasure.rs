@@ -16,7 +16,8 @@ use crate::features::{reactions, room_index};
 use crate::model::{
     Entry, Key, MessageKey, Operation, Value, Version, Versioned, size_of_member, size_of_row,
 };
-use crate::transaction::{Command, Event, FollowUp, Mode, Transaction};
+use crate::transaction::command::Command;
+use crate::transaction::{Event, FollowUp, Mode, Transaction};
 
 /// Sender tombstones may exceed the node's budget by 1/16.
 const SENT_RESERVE: usize = 16;

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use crate::features::conversation::Conversation;
 use crate::features::room_data;
 use crate::model::{Data, Membership, Permissions, Prefs, Version};
-use crate::transaction::{Command, Mode, Transaction};
+use crate::transaction::command::Command;
+use crate::transaction::{Mode, Transaction};
 
 /// The parts of a membership that a session needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -20,7 +20,8 @@ use crate::model::{
     SendCondition, Version, Versioned, membership, size_of_member,
 };
 use crate::state::Replica;
-use crate::transaction::{Command, FollowUp, Mode, Transaction};
+use crate::transaction::command::Command;
+use crate::transaction::{FollowUp, Mode, Transaction};
 
 /// Maximum number of users in one membership update, and of entries in one page of members or
 /// rooms.

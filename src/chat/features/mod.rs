@@ -32,7 +32,8 @@ pub mod tally;
 pub mod unread_counts;
 pub mod upkeep;
 
-use crate::transaction::{Handler, Triggers};
+use crate::transaction::Triggers;
+use crate::transaction::command::Handler;
 
 /// The commands of all features.
 pub const COMMANDS: &[Handler] = &[

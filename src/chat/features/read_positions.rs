@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use crate::features::{retention, tally};
 use crate::model::{Key, MembershipRecord, Number, Operation, Versioned};
 use crate::state::Replica;
-use crate::transaction::{Command, Event, Mode, Transaction};
+use crate::transaction::command::Command;
+use crate::transaction::{Event, Mode, Transaction};
 
 /// Moves a member's read position forward. Replies with the number of replicas that store it.
 ///

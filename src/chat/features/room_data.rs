@@ -9,7 +9,8 @@ use crate::features::conversation::Conversation;
 use crate::model::{
     Data, Message, Operation, ROOM_DATA_BYTES_MAX, Row, Scope, Table, Version, table,
 };
-use crate::transaction::{Command, Mode, Transaction};
+use crate::transaction::command::Command;
+use crate::transaction::{Mode, Transaction};
 
 /// The data of each room.
 pub struct RoomData;

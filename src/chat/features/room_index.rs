@@ -15,7 +15,8 @@ use crate::model::{
     size_of_member,
 };
 use crate::state::Replica;
-use crate::transaction::{Command, FollowUp, Mode, Transaction, View};
+use crate::transaction::command::Command;
+use crate::transaction::{FollowUp, Mode, Transaction, View};
 
 /// A user's room index. It is only a hint, so it includes uncommitted changes.
 #[derive(Debug, Clone, Copy)]

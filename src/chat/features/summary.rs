@@ -10,7 +10,8 @@ use crate::features::conversation::Conversation;
 use crate::features::history::Served;
 use crate::features::{room_data, unread_counts};
 use crate::model::{Data, Key, MembershipRecord, Message, Permissions, Prefs, Version};
-use crate::transaction::{Command, Mode, Transaction, View};
+use crate::transaction::command::Command;
+use crate::transaction::{Mode, Transaction, View};
 
 /// Returns a member's view of a room. Fails with [`Outcome::NoMember`] if the user is not a member.
 #[derive(Debug, Clone, Serialize, Deserialize)]

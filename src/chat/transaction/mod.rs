@@ -18,7 +18,6 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::StreamKey;
 use ringpost_replication::{Log, Offset};
 
-pub use self::command::{Command, Handler, Reply};
 pub use self::event::{Event, FollowUp, Lookup};
 pub use self::member_log::{MemberChange, MemberChangeKind};
 pub use self::view::View;
