@@ -129,6 +129,14 @@ impl MessageRecord {
             (self.message.deleted(), Reactions::NONE, None);
     }
 
+    /// Removes the change that caused this record, without shifting its sender's charge to the
+    /// message's sender.
+    pub(crate) fn remove_cause(&mut self) {
+        if self.cause.take().is_some() {
+            self.message.set_from_backend();
+        }
+    }
+
     /// Returns the message or change whose sender is charged for this record.
     pub(crate) fn charged_message(&self) -> &Message {
         self.cause.as_ref().unwrap_or(&self.message)
@@ -384,6 +392,10 @@ impl FeedEvent {
 
     /// Returns a copy in which the message is deleted.
     pub(crate) fn without_text(&self) -> Arc<Self> {
-        Arc::new(self.with_record(MessageRecord::delete))
+        Arc::new(self.with_record(|record| {
+            // Replicas may or may not have redacted the cause already, and must agree either way.
+            record.remove_cause();
+            record.delete();
+        }))
     }
 }

@@ -583,9 +583,7 @@ impl Rows {
         Arc::new(event.with_record(|record| {
             record.reactions = reactions;
             if has_erased_cause {
-                // Do not shift the erased user's charge to the message's sender.
-                record.cause = None;
-                record.message.set_from_backend();
+                record.remove_cause();
             }
         }))
     }

@@ -276,3 +276,17 @@ fn delete_tombstone_expires_with_its_id_and_events_stay_redacted() {
         assert_eq!((bodies, replica.ids().iter().count()), (vec!["null"], 0));
     }
 }
+
+/// One replica can receive an event that is already partly redacted, while another has the original.
+#[test]
+fn redacting_an_events_cause_and_its_text_commute() {
+    let mut record = MessageRecord::new(message("1"), Position::START, Version(1));
+    record.cause = Some(message("reaction"));
+    let event = FeedEvent {
+        stream: room("a"),
+        at: Version(2),
+        kind: EventKind::Changed(record),
+    };
+    let without_cause = event.with_record(MessageRecord::remove_cause);
+    assert_eq!(without_cause.without_text(), event.without_text());
+}
