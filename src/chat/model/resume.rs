@@ -75,6 +75,6 @@ pub struct PageQuery {
     pub visible_from: Version,
     /// See [`Viewer::user`](crate::Viewer::user).
     pub user: Option<UserId>,
-    /// See [`MessageRecord::is_same`].
+    /// See [`MessageRecord::is_same`](crate::MessageRecord::is_same).
     pub dedupe_ms: Millis,
 }
