@@ -341,8 +341,8 @@ pub struct Machine {
     events: VecDeque<Event>,
     surrogates: SplitSurrogates,
     inbox: Stream,
-    /// Deduplicates broadcasts, and messages from rooms that are neither joined nor tracked by
-    /// `catch_up`. It mixes several streams, so its positions are meaningless.
+    /// Deduplicates transient messages, and messages from rooms that are neither joined nor tracked
+    /// by `catch_up`. It mixes several streams, so its positions are meaningless.
     other_streams: Stream,
     acks: Acks,
 
@@ -903,7 +903,10 @@ impl Machine {
         let is_new = match (&entry, entry.stream_and_position()) {
             (Entry::Message(message), (stream, _)) => {
                 let wanted = !self.is_without_echo(message);
-                match self.stream_mut(stream) {
+                // A transient message can arrive on both connections of a move, and its room's
+                // state may be dropped in between.
+                let is_stored = message.position.is_some();
+                match self.stream_mut(stream).filter(|_| is_stored) {
                     Some(stream) => stream.record_message(message, wanted),
                     None => self.other_streams.record_message(message, wanted),
                 }
