@@ -407,6 +407,22 @@ fn buffer_keeps_the_newest_entries_and_is_released_on_removal() {
 }
 
 #[test]
+fn transient_message_is_delivered_once_despite_a_removal_during_a_move() {
+    let mut member = Member::new();
+    let old = member.connection;
+    let redirect = json!({"type": "redirect", "url": "ws://b:2/ws?hop=1", "reason": "moved"});
+    member.receive(&redirect);
+    member.script.advance(Duration::ZERO);
+    let new = member.script.expect_attempt_at("b:2");
+    member.script.receive_room_message(old, "r", "q", None);
+    member.remove_from("r");
+    member.script.welcome(new, "n2");
+    member.script.receive_room_message(new, "r", "q", None);
+    assert_eq!(member.entries(), "mq");
+    assert_eq!(member.script.machine.stats.duplicates_dropped, 1);
+}
+
+#[test]
 fn delivers_messages_overtaken_by_the_first_list_even_if_read() {
     // The user reads the messages on another device, either before or after the list is built.
     for read in [7, 2] {
