@@ -31,7 +31,7 @@ export class Inbox {
   /** @type {Item[]} */
   #buffer = [];
   #seen;
-  /** Deduplicates messages that belong to neither the inbox nor a joined room. */
+  /** Deduplicates messages outside the inbox, except for the stored messages of joined rooms. */
   #seenElsewhere;
   #autoAck;
   #now;
@@ -91,7 +91,8 @@ export class Inbox {
   }
 
   /**
-   * Records a message that is not from a joined room. Returns `false` if it is a duplicate.
+   * Records any message other than a stored one from a joined room. Returns `false` if it is a
+   * duplicate.
    * @param {Message} message
    */
   isNew({ stream, from, id }) {

@@ -380,7 +380,10 @@ export function createMachine(settings, host) {
     if (name && !room && !catchUp.memberOf(name) && hasLaterLeave(0, name)) return true;
     let isNew;
     if (type === "message") {
-      isNew = (room ? room.seen.add(from, id) : inbox.isNew(frame)) && !noEcho.has(name, from, id);
+      // A transient message can arrive on both connections of a redirect, and its room's state may
+      // be dropped in between.
+      const isUnseen = room && position ? room.seen.add(from, id) : inbox.isNew(frame);
+      isNew = isUnseen && !noEcho.has(name, from, id);
     } else {
       // Changes have no ID, so deduplicate them by position. Delivering a `changed` at the current
       // position twice is harmless.

@@ -168,6 +168,21 @@ describe("redirects", () => {
     assert.equal((await lost).error.code, "unknown");
   });
 
+  it("a transient message is delivered once if the user is removed from its room during a redirect", () => {
+    const script = scripted();
+    const old = script.connect();
+    void outcomeOf(script.machine.join("a"));
+    script.receive(old, { type: "receipt", id: script.written()[0].id, status: "joined", epoch: "r", offset: 0 });
+    script.receive(old, { type: "redirect", url: "ws://n3:3/ws?hop=1", reason: "drain", after_ms: 350 });
+    const [[, link]] = script.at(350).actions("open");
+    script.message(old, undefined, { stream: "room:a", id: "q0" });
+    assert.equal(script.actions("message").length, 1);
+    script.receive(old, { type: "error", code: "not_allowed", message: "no", retry: false, room: "a" });
+    script.welcome(link, { epoch: "e", offset: 0, recovered: true });
+    script.message(link, undefined, { stream: "room:a", id: "q0" });
+    assert.deepEqual(script.actions("message"), []);
+  });
+
   it("a client that disconnects before a scheduled redirect still connects to the new node", () => {
     const script = scripted();
     const old = script.connect();
