@@ -80,6 +80,8 @@ impl fmt::Debug for Epoch {
 ///
 /// *Invariant:* an epoch has one owner, which only appends. Two histories that share an epoch are
 /// therefore identical up to the end of that epoch in the shorter one.
+///
+/// A rebuild can split an epoch around later, empty ones. Its last part then determines its end.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct History(pub Vec<Epoch>);
 
@@ -103,16 +105,50 @@ impl History {
             last,
             lossy,
         });
-        // Keep the history bounded, but never remove the root. See `past`.
-        let empty = || (1..self.0.len()).filter(|index| self.0[*index].is_empty());
-        if let Some(oldest) = empty()
-            .next()
-            .filter(|_| empty().count() > EMPTY_EPOCHS_MAX)
-        {
+        self.trim();
+    }
+
+    /// Keeps the history bounded, but never removes the root. See [`Self::past`].
+    fn trim(&mut self) {
+        loop {
+            let empty = || (1..self.0.len()).filter(|index| self.0[*index].is_empty());
+            let oldest = match empty().next() {
+                Some(oldest) if empty().count() > EMPTY_EPOCHS_MAX => oldest,
+                _ if self.0.len() > EPOCHS_MAX => 1,
+                _ => return,
+            };
             self.remove(oldest..oldest + 1);
-        } else if self.0.len() > EPOCHS_MAX {
-            self.remove(1..2);
         }
+    }
+
+    /// Returns this history with the empty epochs that `other` ends in, if it continues an earlier
+    /// epoch past them. That epoch is split around them, so that positions in them remain valid.
+    /// Returns `None` if there is nothing to add, or if one of them follows a loss.
+    ///
+    /// The empty epochs must keep their offsets. Their owners may have appended operations that
+    /// neither history has, which [`Self::common`] would otherwise mistake for this history's.
+    pub(super) fn with_empty_epochs_of(&self, other: &Self) -> Option<Self> {
+        let end = other.end();
+        let index = self.0.iter().position(|epoch| epoch.contains(end + 1))?;
+        let split = self.0[index];
+        let is_shared = |epoch: &Epoch| epoch.id == split.id && epoch.last == end;
+        let later = &other.0[other.0.iter().rposition(is_shared)? + 1..];
+        let is_missing = |epoch: &&Epoch| self.epoch(epoch.id).is_none();
+        let mut inserted: Vec<Epoch> = later.iter().filter(is_missing).copied().collect();
+        if inserted.is_empty() || inserted.iter().any(|epoch| epoch.lossy) {
+            return None;
+        }
+        inserted.push(Epoch {
+            first: end + 1,
+            lossy: false,
+            ..split
+        });
+        let mut history = self.clone();
+        history.0[index].last = end;
+        let rest = history.0.split_off(index + 1);
+        history.0.extend(inserted.into_iter().chain(rest));
+        history.trim();
+        Some(history)
     }
 
     /// Makes the last epoch, which must be empty, start one offset later. The skipped offset is
@@ -370,6 +406,39 @@ mod tests {
         assert!(history(&[(1, 5), (2, 5)]).is_prefix_of(&all));
         assert!(!history(&[(1, 5), (2, 6)]).is_prefix_of(&all));
         assert!(!history(&[(1, 8)]).is_prefix_of(&all));
+    }
+
+    #[test]
+    fn history_that_is_ahead_keeps_positions_in_later_empty_epochs() {
+        let at = |number, offset| Position {
+            epoch: epoch_id(number),
+            offset,
+        };
+        let ahead = history(&[(1, 3), (2, 7)]);
+        let idle = history(&[(1, 3), (2, 5), (3, 5)]);
+        let merged = ahead.with_empty_epochs_of(&idle).unwrap();
+        assert_eq!(merged, history(&[(1, 3), (2, 5), (3, 5), (2, 7)]));
+        assert!(merged.contains(at(3, 5)) && merged.contains(at(2, 7)));
+        assert!(!merged.contains(at(3, 6)));
+        assert_eq!(merged.with_empty_epochs_of(&idle), None);
+
+        // Comparisons are unchanged, even if the owner of epoch 3 has since appended operations.
+        let diverged = history(&[(1, 3), (2, 5), (3, 9)]);
+        for other in [&ahead, &idle, &diverged, &history(&[(1, 3), (2, 6)])] {
+            assert_eq!(merged.common(other), ahead.common(other), "{other:?}");
+            assert_eq!(other.common(&merged), other.common(&ahead), "{other:?}");
+        }
+        assert!((0..=7).all(|offset| merged.through(offset).is_prefix_of(&ahead)));
+    }
+
+    #[test]
+    fn epochs_with_operations_or_after_a_loss_are_not_inserted() {
+        let ahead = history(&[(1, 7)]);
+        let diverged = history(&[(1, 5), (2, 6)]);
+        assert_eq!(ahead.with_empty_epochs_of(&diverged), None);
+        let mut after_loss = history(&[(1, 5)]);
+        after_loss.open(epoch_id(2), true);
+        assert_eq!(ahead.with_empty_epochs_of(&after_loss), None);
     }
 
     #[test]

@@ -169,6 +169,18 @@ impl<S: StateMachine> Rebuild<S> {
             self.send_queries(step, entry, fencing, local);
             return None;
         }
+        // The chosen replica may end in uncommitted operations, and so never have entered the last
+        // owner's epoch. Readers hold positions in that epoch even if it is empty, and would be told
+        // of a gap if it were forgotten.
+        if let Some(replica) = self.chosen(local).filter(|_| !is_loss) {
+            let reports = sources
+                .iter()
+                .filter_map(|node| self.queries.get(node)?.report.as_ref());
+            let own = step.me.is_some_and(is_source).then_some(&own);
+            for extent in reports.chain(own).flat_map(|report| &report.current) {
+                replica.keep_empty_epochs(&extent.history);
+            }
+        }
         let end = Position {
             epoch: entry.epoch,
             offset: self.chosen(local).map_or(0, |replica| replica.end()),

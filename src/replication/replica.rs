@@ -192,6 +192,17 @@ impl<S: StateMachine> Replica<S> {
         self.commit(later.retained.committed);
     }
 
+    /// Records the empty epochs at the end of `history`, if this replica is ahead of it. See
+    /// [`History::with_empty_epochs_of`].
+    pub(super) fn keep_empty_epochs(&mut self, history: &History) {
+        if let Some(history) = self.history().with_empty_epochs_of(history) {
+            self.set_extent(ReplicaExtent {
+                history,
+                ..self.extent
+            });
+        }
+    }
+
     /// Adopts `history` through this replica's end if the next operation is in a different epoch.
     fn enter(&mut self, history: &History) {
         let end = self.end();
