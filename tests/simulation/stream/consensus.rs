@@ -271,6 +271,22 @@ impl World {
             && self.processes().all(|process| !process.me().draining)
     }
 
+    /// Returns the nodes with a missing data directory that an unavailable partition refers to.
+    pub fn awaited_nodes(&self) -> Vec<&NodeId> {
+        let map = self.consensus.log.map();
+        let is_awaited = |directory| {
+            self.rings.partitions.all().any(|id| {
+                map.entries.of(id).refers_to(directory)
+                    && self.served_partition(id, |_, _, _| ()).is_none()
+            })
+        };
+        map.missing
+            .iter()
+            .filter(|(_, member)| is_awaited(member.directory))
+            .map(|(node, _)| node)
+            .collect()
+    }
+
     /// Returns whether the cluster would survive a crash of the nodes in `hit`.
     ///
     /// The remaining nodes must form a quorum. If the crash `loses_data`, they must also hold an

@@ -229,11 +229,12 @@ impl World {
     }
 
     /// Starts every stopped member of the map, as an operator would if the cluster were waiting for
-    /// them.
+    /// them. This includes removed nodes whose data directory an unavailable partition still needs.
     pub fn start_absent_members(&mut self) {
         let log = &self.consensus.log;
         let members = log.map().members.keys().chain(log.voters());
-        for machine in members.map(machine_of).collect::<Vec<_>>() {
+        let nodes = members.chain(self.awaited_nodes());
+        for machine in nodes.map(machine_of).collect::<Vec<_>>() {
             self.start(machine);
         }
     }
