@@ -16,7 +16,7 @@ use super::scenario::{MS, SECOND};
 use super::world::{Event, Pid, World};
 
 /// Batch limits, matching those in `peer::links`.
-const BATCH_REQUESTS: usize = 256;
+const BATCH_ITEMS: usize = 256;
 const BATCH_BYTES: usize = 256 * 1024;
 /// How long a caller waits for the first reply on a new stream.
 const CONNECT_TIMEOUT: u64 = 2 * SECOND;
@@ -167,10 +167,13 @@ impl World {
         self.after(after, Event::Requests(stream));
     }
 
-    fn push_replies(&mut self, stream: usize, batch: Vec<u8>) {
-        let after = self.arrival(stream, true, batch.len());
-        self.streams[stream].replies.batches.push_back(batch);
-        self.after(after, Event::Replies(stream));
+    /// Sends batches of replies in a single write, so that they arrive together.
+    fn push_replies(&mut self, stream: usize, batches: Vec<Vec<u8>>) {
+        let after = self.arrival(stream, true, batches.iter().map(Vec::len).sum());
+        for batch in batches {
+            self.streams[stream].replies.batches.push_back(batch);
+            self.after(after, Event::Replies(stream));
+        }
     }
 
     /// Returns whether the next batch can be delivered now. If the route is blocked, schedules
@@ -217,7 +220,7 @@ impl World {
                 number,
                 replies: Arc::default(),
             });
-            self.push_replies(id, Vec::new());
+            self.push_replies(id, vec![Vec::new()]);
             return;
         };
         if *newest == number {
@@ -392,7 +395,7 @@ impl World {
             .collect();
         for (stream, link) in open {
             loop {
-                let batch = link.take_batch(BATCH_REQUESTS, BATCH_BYTES);
+                let batch = link.take_batch(BATCH_ITEMS, BATCH_BYTES);
                 if batch.is_empty() {
                     break;
                 }
@@ -413,9 +416,14 @@ impl World {
             let Some(server) = &self.streams[id].server else {
                 continue;
             };
-            let replies = server.replies.take();
-            if !replies.is_empty() {
-                self.push_replies(id, Replies::new(replies).encode_to_vec());
+            let mut replies = server.replies.take().into_iter();
+            let mut batches = Vec::new();
+            while !replies.as_slice().is_empty() {
+                let batch = replies.by_ref().take(BATCH_ITEMS).collect();
+                batches.push(Replies::new(batch).encode_to_vec());
+            }
+            if !batches.is_empty() {
+                self.push_replies(id, batches);
             }
         }
     }
