@@ -27,6 +27,7 @@ pub struct Transients {
 }
 
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 struct Transient {
     client: usize,
     to: Target,
@@ -35,6 +36,8 @@ struct Transient {
     is_sent: bool,
     /// Whether the sender received a definitive failure.
     is_rejected: bool,
+    /// Whether that failure was `offline`.
+    is_offline: bool,
     /// Whether any node wrote it to a client.
     was_delivered: bool,
     /// The clients whose app has received it since the app last started.
@@ -65,6 +68,7 @@ impl World {
             created_at: self.now,
             is_sent: false,
             is_rejected: false,
+            is_offline: false,
             was_delivered: false,
             received: BTreeSet::new(),
         });
@@ -83,6 +87,7 @@ impl World {
         let message = &mut self.transients.messages[number];
         (message.is_sent, message.is_rejected) =
             (error.is_none(), error.is_some_and(SendError::is_definite));
+        message.is_offline = error.map(code_of) == Some("offline");
         let Transient {
             client,
             to,
@@ -214,8 +219,12 @@ impl World {
             let mut readers = (0..self.clients.len())
                 .filter(is_reader)
                 .filter(|client| !self.has_resubscribed(*client, message.to, since));
-            let is_complete =
-                message.is_sent && readers.all(|client| message.received.contains(&client));
+            // A user is offline while all their devices are reconnecting.
+            let is_complete = if message.is_offline {
+                readers.next().is_none()
+            } else {
+                message.is_sent && readers.all(|client| message.received.contains(&client))
+            };
             if self.may_send(message.client, message.to) && !is_complete {
                 return self
                     .ledger
