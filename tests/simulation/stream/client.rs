@@ -626,7 +626,6 @@ impl World {
             client: sender,
             to,
             created_at,
-            has_failed,
             ..
         } = self.ledger.messages[number];
         let last = self.clients[client]
@@ -635,8 +634,15 @@ impl World {
             .or_insert(number);
         *last = number.max(*last);
         let last = *last;
-        if last > number
-            && !self.exempt(Exemption::OrderAfterFailure, has_failed)
+        if last == number {
+            return;
+        }
+        // A slow sender's failure receipt may still be waiting in its socket.
+        if !self.ledger.messages[number].has_failed && !self.is_lost_since(to, created_at) {
+            self.read_pending_output(sender);
+        }
+        let has_failed = self.ledger.messages[number].has_failed;
+        if !self.exempt(Exemption::OrderAfterFailure, has_failed)
             && !self.exempt_if_lost(Exemption::StoredAgainAfterLoss, to, created_at)
         {
             let [id, later] = [number, last].map(|number| &self.ledger.messages[number].id);

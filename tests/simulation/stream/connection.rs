@@ -254,6 +254,16 @@ impl World {
         }
     }
 
+    /// Makes a slow client read its connections now, so that the ledger records the failures that
+    /// nodes have already written to them.
+    pub fn read_pending_output(&mut self, client: usize) {
+        for id in 0..self.connections.len() {
+            if self.connections[id].client == client {
+                self.read_from_node(id);
+            }
+        }
+    }
+
     fn read_from_node(&mut self, id: usize) {
         let received = self.read_socket(id);
         let connection = &mut self.connections[id];
