@@ -138,7 +138,9 @@ impl Conversation {
             endings: BTreeMap::new(),
         });
         for entry in replica.streams().messages(&self.key) {
-            if let Some(ending) = entry.ending() {
+            // A replica with a gap may have missed the change that closed a message, and then takes
+            // a later edit for its ending until it is backfilled.
+            if let Some(ending) = entry.ending().filter(|_| replica.is_complete()) {
                 order.endings.insert(
                     entry.message.id()[1..].parse().expect("a number"),
                     ending.offset,
