@@ -542,7 +542,10 @@ impl World {
                 Ok(()) => true,
                 Err(TextError::Impossible | TextError::Stale) => false,
                 Err(TextError::Incomplete) => {
+                    // An edit inherits the archived message's mentions, which are outdated if an
+                    // earlier edit was dropped from the feed.
                     self.exempt(Exemption::StateLost, loss.is_since(started_at))
+                        || text.state == "edited" && self.is_amended_in_gap(room, number)
                 }
             }
     }
