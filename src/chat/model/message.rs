@@ -315,10 +315,11 @@ impl Message {
         Some((serde_json::from_str(self.body()).ok()?, is_on))
     }
 
-    /// Attaches the reaction summary for `reader`.
+    /// Attaches the reaction summary for `reader`. A deleted message has none, even if `all` is
+    /// from before the delete.
     #[must_use]
     pub(crate) fn with_reactions(self, all: &Reactions, reader: Option<&UserId>) -> Self {
-        if all.is_empty() {
+        if all.is_empty() || self.is_deleted() {
             return self;
         }
         let (meta, body) = self.meta_and_body();
