@@ -45,6 +45,7 @@ pub enum ErrorCode {
 
 impl ErrorCode {
     /// The number of variants. `Closed` must remain the last one.
+    #[cfg(feature = "server")]
     pub(crate) const COUNT: usize = Self::Closed as usize + 1;
 
     /// Returns the code as it appears on the wire.
