@@ -170,8 +170,8 @@ impl<S: StateMachine> Rebuild<S> {
             return None;
         }
         // The chosen replica may end in uncommitted operations, and so never have entered the last
-        // owner's epoch. Readers hold positions in that epoch even if it is empty, and would be told
-        // of a gap if it were forgotten.
+        // owner's epoch. Readers hold positions in that epoch even if it is empty, and would be
+        // told of a gap if it were forgotten.
         if let Some(replica) = self.chosen(local).filter(|_| !is_loss) {
             let reports = sources
                 .iter()
