@@ -1,7 +1,8 @@
 //! Deadline-based waiting, which tests use instead of fixed sleeps.
 
+use std::cell::RefCell;
 use std::fmt::Display;
-use std::sync::{Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -27,27 +28,42 @@ fn slack() -> u32 {
 const POLL_MIN: Duration = Duration::from_millis(10);
 const POLL_MAX: Duration = Duration::from_millis(100);
 
-/// Number of clusters running in this process.
+/// Number of tests in this process that are running a cluster.
 static RUNNING: Mutex<u32> = Mutex::new(0);
 static RELEASED: Condvar = Condvar::new();
 
-/// A permit to run one cluster, released on drop.
-pub struct ClusterPermit(());
+thread_local! {
+    /// The permit that this thread's test holds, if any.
+    static HELD: RefCell<Weak<Slot>> = const { RefCell::new(Weak::new()) };
+}
+
+/// A test's permit to run clusters, released when the last of them is dropped.
+pub struct ClusterPermit {
+    _slot: Arc<Slot>,
+}
+
+struct Slot;
 
 /// Blocks until another cluster may run.
 ///
 /// Deadlines assume that the machine is not overloaded, so only one cluster runs at a time, or two
 /// with a small ring. With longer deadlines (`RINGPOST_TEST_SLACK`), up to three run concurrently.
+/// A test's further clusters share its permit. Otherwise, tests that need two would deadlock.
 pub fn cluster_permit() -> ClusterPermit {
+    if let Some(slot) = HELD.with_borrow(Weak::upgrade) {
+        return ClusterPermit { _slot: slot };
+    }
     let has_small_ring = crate::node::partition_bits().is_some();
     let limit = slack().clamp(if has_small_ring { 2 } else { 1 }, 3);
     let running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
     let running = RELEASED.wait_while(running, |running| *running >= limit);
     *running.unwrap_or_else(PoisonError::into_inner) += 1;
-    ClusterPermit(())
+    let slot = Arc::new(Slot);
+    HELD.set(Arc::downgrade(&slot));
+    ClusterPermit { _slot: slot }
 }
 
-impl Drop for ClusterPermit {
+impl Drop for Slot {
     fn drop(&mut self) {
         *RUNNING.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
         RELEASED.notify_one();
