@@ -1,5 +1,5 @@
-//! Benchmarks the PostgreSQL archive on three nodes: its lag and CPU cost under load, compared with
-//! a cluster that has no archive, and the latency of reading a page of history.
+//! Benchmarks the PostgreSQL archive on three nodes: its lag and CPU cost under load, and the
+//! latency of reading a page of history. It uses plain rooms; `just history` covers conversations.
 //!
 //! ```text
 //! cargo bench --profile checked --bench archive
@@ -120,7 +120,6 @@ fn main() {
     } else {
         (300_000, 10_000_000, 1000)
     };
-    measure_load("without an archive", &Cluster::of(3, &[]), messages / 2);
     let Some((cluster, database)) = with_archive(Cluster::reserve(3)) else {
         return;
     };

@@ -257,7 +257,7 @@ fn membership_takes_at_most_250_bytes_and_is_accounted_accurately() {
         for change in &changes {
             let index = change.user.as_str()["user-".len()..].parse();
             apply(index.expect("a number"), &mut |replica| {
-                Vec::from_iter(room_index::index_operation(replica, change))
+                Vec::from_iter(room_index::index_operation(replica, change, 0))
             });
         }
     }

@@ -17,7 +17,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "frontend peer admin backend storage",
             "handler credentials",
             "service",
-            "session",
+            "archive session",
             "router",
             "net",
             "runtime",

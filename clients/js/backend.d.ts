@@ -125,7 +125,7 @@ export interface Backend {
   getRoom(room: string, options?: Query<"getRoom">): Result<"getRoom">;
   /** Returns a page of a room's messages, oldest first. */
   getRoomMessages(room: string, options?: Query<"getRoomMessages">): Result<"getRoomMessages">;
-  /** Returns a room's data. Fails with `not_found` if the room has no members. */
+  /** Returns a room's data. Fails with `not_found` if the room is not a conversation. */
   getRoomData(room: string, options?: CallOptions): Result<"getRoomData">;
   /**
    * Replaces the given keys in a room's data; `null` removes a key. The room must have at least one
@@ -171,9 +171,11 @@ export interface Backend {
   /**
    * Bootstraps a new cluster without waiting for missing seeds. Retry until `cluster_id` is set.
    */
-  bootstrap(options?: CallOptions): Result<"bootstrap">;
+  bootstrap(options?: Query<"bootstrap">): Result<"bootstrap">;
   /** Removes a node from the cluster. Retry until `state` is `gone`. */
   removeNode(member: string, options?: Query<"removeNode">): Result<"removeNode">;
+  /** Continues with an archive whose database has lost writes that no node can repeat. */
+  acceptArchiveLoss(options?: CallOptions): Result<"acceptArchiveLoss">;
   /** Erases removed data from every node's disk. Large data sets may need a longer `timeoutMs`. */
   compact(options?: CallOptions): Result<"compact">;
   /** Returns a page of a backup, as protobuf. */

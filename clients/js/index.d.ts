@@ -163,6 +163,8 @@ export interface RoomList<Body = any> {
   rooms: (Conversation<Body> & { top: Position; start?: Position })[];
   /** Rooms whose owner node did not respond. */
   unavailable?: string[];
+  /** Set if rooms may be missing because the cluster's archive is unavailable. */
+  partial?: boolean;
   next?: string;
 }
 
@@ -369,6 +371,11 @@ export interface History<Entry = StoredMessage> extends Position {
    * `around`.
    */
   newer?: boolean;
+  /**
+   * Set on a conversation's oldest page if earlier messages were dropped. Never set if the cluster
+   * has an archive.
+   */
+  truncated?: boolean;
 }
 
 /** A page of the users in a room. Pass `next` as `after` to fetch the next page. */

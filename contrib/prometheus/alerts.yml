@@ -452,8 +452,37 @@ groups:
           severity: warning
         annotations:
           summary: "The archive is behind: an event on {{ $labels.instance }} has waited {{ $value | humanizeDuration }}"
-          description: "The database is unreachable or too slow. Once the backlog reaches --max-feed-share, events from the busiest senders are dropped."
+          description: "The database is unreachable or too slow. As the backlog nears --max-feed-share, writes to conversations fail, starting with the busiest senders."
           runbook_url: docs/reference/alerts.md#alert-ringpostarchivelags
+
+      - alert: RingpostArchiveLostWrites
+        expr: ringpost_archive_partitions_behind > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The archive has lost writes of {{ $value }} partitions, as seen by {{ $labels.instance }}"
+          description: "The database was rolled back. Passive conversations in these partitions are unavailable until the right database returns or an operator accepts the loss."
+          runbook_url: docs/reference/alerts.md#alert-ringpostarchivelostwrites
+
+      - alert: RingpostActivationsFailing
+        expr: increase(ringpost_activations_failed_total[2m]) > 0
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} cannot load passive conversations"
+          description: "The database is unreachable or too slow, or the node is out of memory. Requests to these conversations are failing."
+          runbook_url: docs/reference/alerts.md#alert-ringpostactivationsfailing
+
+      - alert: RingpostHistoryDropped
+        expr: increase(ringpost_conversation_messages_dropped_total[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Conversations on {{ $labels.instance }} are losing their oldest messages"
+          description: "They have reached an age or size limit, or memory is low, and there is no archive."
+          runbook_url: docs/reference/alerts.md#alert-ringposthistorydropped
 
       - alert: RingpostFeedGap
         expr: increase(ringpost_feed_dropped_total[10m]) > 0

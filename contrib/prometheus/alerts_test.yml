@@ -164,6 +164,23 @@ tests:
           - { labels: '{alertname="RingpostOutboxLags"}', value: 1 }
           - { labels: '{alertname="RingpostOutboxFailed"}', value: 1 }
 
+  - name: Fires when conversations cannot be loaded or lose data.
+    interval: 15s
+    input_series:
+      - { series: 'ringpost_archive_partitions_behind{job="ringpost",instance="n1"}', values: "0x20 7x40" }
+      - { series: 'ringpost_activations_failed_total{job="ringpost",instance="n1"}', values: "0x20 1+1x40" }
+      - { series: 'ringpost_conversation_messages_dropped_total{job="ringpost",instance="n1"}', values: "0x20 1+1x40" }
+    alert_rule_test:
+      - { eval_time: 6m, alertname: RingpostArchiveLostWrites }
+      - { eval_time: 6m, alertname: RingpostActivationsFailing }
+    promql_expr_test:
+      - eval_time: 10m
+        expr: count by (alertname) (ALERTS{alertstate="firing",instance="n1"})
+        exp_samples:
+          - { labels: '{alertname="RingpostArchiveLostWrites"}', value: 1 }
+          - { labels: '{alertname="RingpostActivationsFailing"}', value: 1 }
+          - { labels: '{alertname="RingpostHistoryDropped"}', value: 1 }
+
   - name: The slow delivery summary includes the path and the latency.
     interval: 15s
     input_series:

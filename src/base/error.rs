@@ -231,7 +231,7 @@ pub enum Outcome {
     TooLarge,
     /// The sender's membership changed and no longer permits sending.
     NotAllowed,
-    /// A backend's patch refers to a room without members, or to a user who is not a member.
+    /// A backend's patch refers to a plain room, or to a user who is not a member.
     NoMember,
     /// The patched data would exceed its size limit.
     DataTooLarge,

@@ -10,6 +10,7 @@ use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::Member;
 use ringpost_replication::Millis;
 
+use crate::model::Consumer;
 use crate::model::{FeedFilter, LimitRules, StreamLimits, Version};
 use crate::sender_tombstones::SenderTombstones;
 
@@ -20,7 +21,7 @@ pub struct PartitionConfig {
     pub inboxes: StreamLimits,
     /// A room's messages count as unread until they have reached every node that has members.
     pub rooms: StreamLimits,
-    /// The limits of a room that has members.
+    /// The limits of a conversation.
     pub conversations: StreamLimits,
     /// `--max-room-members`.
     pub room_members_max: usize,
@@ -41,6 +42,8 @@ pub struct PartitionConfig {
     /// Each user's quota, as a share of these limits.
     pub shares: Shares,
     pub feed: FeedConfig,
+    /// `--passivate-after`. It has no effect without an archive.
+    pub passivate_after_ms: Millis,
 }
 
 /// The event feed's settings. The default disables the feed.
@@ -106,7 +109,7 @@ impl<'a> Context<'a> {
         self.limits_as(key, false)
     }
 
-    /// Like [`Self::limits`], for a room that may have members. Only the history limits differ.
+    /// Like [`Self::limits`], for a room that may be a conversation. Only the history limits differ.
     pub fn limits_as(&self, key: &StreamKey, is_conversation: bool) -> StreamLimits {
         let config = self.config;
         let defaults = if is_conversation {
@@ -117,6 +120,11 @@ impl<'a> Context<'a> {
             config.inboxes
         };
         self.rules.limits(key, defaults)
+    }
+
+    /// Returns whether this node writes to an archive.
+    pub fn has_archive(&self) -> bool {
+        self.config.feed.filter.serves(Consumer::Archive)
     }
 
     /// Returns the lowest version that a new message or row may have.

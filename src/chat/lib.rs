@@ -77,8 +77,8 @@ pub use self::context::{Context, FeedConfig, PartitionConfig};
 pub use self::features::COMMANDS;
 pub use self::features::archive_page::{ArchivePage, Coverage};
 pub use self::features::backup::{
-    Bookmark, ClockReading, Cursor, Listing, Part, SAVED_BYTES, SavedMessage, SavedRow,
-    SavedStream, Skipped,
+    Bookmark, ClockReading, Content, Cursor, Listing, Part, RestoreMode, RestorePart, SAVED_BYTES,
+    SavedMessage, SavedRow, SavedStream, Section, Skipped,
 };
 pub use self::features::conversation::Conversation;
 pub use self::features::eviction::{Eviction, Evictor};
@@ -89,13 +89,13 @@ pub use self::sender_tombstones::{SearchStep, SenderTombstone, SenderTombstones}
 #[cfg(any(test, feature = "testing"))]
 pub use self::state::testing;
 pub use self::state::{
-    Chunk, ExpiryState, Feed, FeedEntry, FeedOffsets, Ids, Lane, Replica, Rows, SnapshotMeta,
-    State, StreamState, Streams,
+    Chunk, ExpiryState, Feed, FeedEntry, FeedOffsets, Ids, Lane, Replica, Rows, STUB_BYTES,
+    SnapshotMeta, State, StreamState, Streams, Stubs,
 };
 pub use self::store::{PartitionSet, Store, StreamCounts};
 pub use self::transaction::command::{Command, Handler, Reply};
 pub use self::transaction::{
-    Event, FollowUp, Lookup, MemberChange, MemberChangeKind, Mode, Transaction, View,
+    Event, FollowUp, Lookup, MemberChange, MemberChangeKind, Mode, Residency, Transaction, View,
 };
 
 /// The replication journal, instantiated for chat like the aliases that follow.

@@ -80,6 +80,8 @@ pub struct SenderTombstones {
     searches: Mutex<BTreeMap<UserId, OpenSearch>>,
     /// The highest version of any tombstone so far.
     newest: AtomicU64,
+    /// The number of tombstones added so far.
+    added: AtomicU64,
     /// The time of the next scan by [`Self::expire`].
     expires_ms: AtomicU64,
 }
@@ -99,6 +101,7 @@ impl SenderTombstones {
                 IndexedTombstone { version, until_ms },
             );
             self.newest.fetch_max(version.0, Ordering::Relaxed);
+            self.added.fetch_add(1, Ordering::Relaxed);
         }
         is_new
     }
@@ -176,6 +179,11 @@ impl SenderTombstones {
     /// node's clock is behind.
     pub fn newest(&self) -> Version {
         Version(self.newest.load(Ordering::Relaxed))
+    }
+
+    /// Returns a counter that changes whenever a tombstone is added.
+    pub fn added(&self) -> u64 {
+        self.added.load(Ordering::Relaxed)
     }
 
     /// Returns whether a tombstone covers a message with this version.

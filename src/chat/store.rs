@@ -4,21 +4,28 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use ringpost_base::error::Outcome;
+use ringpost_base::id::RoomName;
 use ringpost_base::id::StreamKey;
 use ringpost_base::rpc::Call;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_replication::Position;
 use ringpost_replication::{Journal, Millis, Offset, Partition, Step, Touched};
 
 use crate::context::Context;
+use crate::features::activation::{self, LoadTicket};
+use crate::features::archive_sync;
 use crate::features::archived_targets::ArchivedTargets;
 use crate::features::backup::listings::Listings;
-use crate::features::backup::{Cursor, Part};
+use crate::features::backup::recall::Recollection;
+use crate::features::backup::{self, Bookmark, Content, Cursor, Part, RestorePart, Skipped};
 use crate::features::history::Served;
 use crate::features::notice_timers::UnreadTimers;
+use crate::features::passivation::{self, Passivation};
 use crate::features::retention::Retention;
 use crate::features::send::Batch;
 use crate::features::upkeep::Upkeep;
 use crate::features::{TRIGGERS, erasure, feed, notice_timers, retention, send, tally, upkeep};
+use crate::model::ArchivedRoom;
 use crate::model::{Consumer, Message, MessageKey, MessageRecord};
 use crate::state::{Lane, Replica, State};
 use crate::transaction::command::{Handler, Reply};
@@ -38,6 +45,26 @@ pub struct StreamCounts {
     pub owned: usize,
     /// Number of tombstones in these replicas.
     pub tombstones: usize,
+    /// Number of conversations that this node owns and has in memory.
+    pub active_conversations: usize,
+    /// Number of conversations that this node owns and that only the archive has.
+    pub passive_conversations: usize,
+}
+
+/// How long a removal waits for the archive before its outcome is reported as unknown.
+const ARCHIVE_WAIT_MS: Millis = 3000;
+
+/// A caller whose removal has yet to reach the archive.
+#[derive(Debug)]
+struct AwaitedRemoval<T> {
+    partition: PartitionId,
+    stream: StreamKey,
+    /// The position of the stream's last removal event.
+    event: Position,
+    /// The offset that must reach the disks afterward.
+    offset: Offset,
+    deadline_ms: Millis,
+    caller: T,
 }
 
 /// The unreplicated state and the schedule of a partition that this node serves.
@@ -52,6 +79,7 @@ struct Owned {
 struct Schedule {
     upkeep: Upkeep,
     retention: Retention,
+    passivation: Passivation,
 }
 
 /// The feature state that a shard's partitions share, so that its limits apply per shard.
@@ -78,6 +106,14 @@ pub struct Store<T> {
     repairing: BTreeSet<PartitionId>,
     /// See [`Self::take_opened`].
     opened: BTreeSet<PartitionId>,
+    /// The served partitions that need a sync with the archive.
+    unsynced: BTreeSet<PartitionId>,
+    /// The served partitions that have passivations in progress or requested.
+    passivating: BTreeSet<PartitionId>,
+    /// When the last passivation sweep ran, and how many conversations it found.
+    last_sweep: (Millis, usize),
+    /// Bounded by the limits on backend requests.
+    awaited_removals: Vec<AwaitedRemoval<T>>,
     shared: Shared,
     listings: Listings,
     events: VecDeque<Event>,
@@ -92,6 +128,10 @@ impl<T> Store<T> {
             reporting: BTreeSet::new(),
             repairing: BTreeSet::new(),
             opened: BTreeSet::new(),
+            unsynced: BTreeSet::new(),
+            passivating: BTreeSet::new(),
+            last_sweep: (0, 0),
+            awaited_removals: Vec::new(),
             shared: Shared::default(),
             listings: Listings::default(),
             events: VecDeque::new(),
@@ -205,6 +245,14 @@ impl<T> Store<T> {
             .flat_map(|(_, replica)| replica.streams_with_data())
     }
 
+    /// Returns the number of passive rooms in this shard's replicas.
+    pub fn count_stubs(&self) -> usize {
+        let replicas = self.partitions.replicas();
+        replicas
+            .map(|(_, replica)| replica.stubs().all().len())
+            .sum()
+    }
+
     /// Adds this shard's inboxes and rooms to `counts`.
     pub fn count(&self, counts: &mut StreamCounts) {
         for (id, replica) in self.partitions.replicas() {
@@ -212,6 +260,8 @@ impl<T> Store<T> {
             counts.tombstones += replica.rows().tombstone_count();
             if self.partitions.of(id).is_owner() {
                 counts.owned += replica.streams().len();
+                counts.active_conversations += replica.rows().tally_count();
+                counts.passive_conversations += replica.stubs().all().len();
             }
         }
     }
@@ -236,9 +286,43 @@ impl<T> Store<T> {
                 ..part.transpose()?.unwrap_or_default()
             });
         }
+        if let Bookmark::Backlog(through) = cursor.place {
+            return backup::archived::await_backlog(self.view(ctx, partition)?, cursor, through);
+        }
         let served = machine.served().filter(|_| ctx.has_majority);
         let (replica, committed) = served.ok_or_else(|| ctx.rejection(partition))?;
-        self.listings.read(ctx, replica, committed, cursor)
+        let mut part = self.listings.read(ctx, replica, committed, cursor)?;
+        if cursor.content == Content::All {
+            part.streams
+                .retain(|saved| !replica.rows().is_conversation(&saved.stream));
+        }
+        Ok(part)
+    }
+
+    /// Checks that [`Self::restore_part`] would accept a part now, so that querying the archive for it
+    /// is worthwhile. See [`backup::admit`] for the errors.
+    pub fn admit_restore(&mut self, ctx: &Context<'_>, part: &RestorePart) -> Result<(), Outcome> {
+        let is_passivating = !self.passivating.is_empty();
+        let admit = |tx: &mut Transaction<'_>| backup::admit(tx, part, is_passivating);
+        self.write(ctx, part.partition, admit)?
+    }
+
+    /// Restores or imports a part. `recollection` is empty without an archive. See
+    /// [`Self::transact`] for `waiter`.
+    pub fn restore_part(
+        &mut self,
+        ctx: &Context<'_>,
+        part: RestorePart,
+        recollection: &Recollection,
+        waiter: impl FnOnce(Result<Skipped, Outcome>) -> T,
+    ) {
+        let is_passivating = !self.passivating.is_empty();
+        let partition = part.partition;
+        let restore = |tx: &mut Transaction<'_>| {
+            backup::admit(tx, &part, is_passivating)?;
+            backup::restore(tx, part, recollection)
+        };
+        self.transact(ctx, partition, Mode::Merge, restore, waiter);
     }
 
     // ---- Writes ---------------------------------------------------------------------------------
@@ -325,14 +409,34 @@ impl<T> Store<T> {
             ctx.check_min_copies(tx.view().status.accepting?)?;
             let before = tx.replica().end();
             let reply = execute(tx)?;
-            Ok((reply, tx.finish(before, mode)))
+            let removal = tx
+                .removed_from
+                .take()
+                .filter(|_| ctx.has_archive())
+                .and_then(|stream| {
+                    let event = feed::last_unarchived_removal(tx.replica(), &stream)?;
+                    Some((stream, tx.view().position(event)))
+                });
+            Ok((reply, tx.finish(before, mode), removal))
         };
+        let mut awaited = None;
         self.run(
             ctx,
             partition,
             execute,
             |machine, step, result| match result.and_then(|result| result) {
-                Ok((reply, wait)) => {
+                Ok((reply, Wait::Sync(offset), Some((stream, event)))) => {
+                    let deadline_ms = ctx.now_ms() + ARCHIVE_WAIT_MS;
+                    awaited = Some(AwaitedRemoval {
+                        partition,
+                        stream,
+                        event,
+                        offset,
+                        deadline_ms,
+                        caller: waiter(Ok(reply)),
+                    });
+                }
+                Ok((reply, wait, _)) => {
                     let to = waiter(Ok(reply));
                     match wait {
                         Wait::Commit(offset) => {
@@ -345,6 +449,7 @@ impl<T> Store<T> {
                 Err(outcome) => machine.wait(step, waiter(Err(outcome)), vec![(0, outcome)], false),
             },
         );
+        self.awaited_removals.extend(awaited);
         self.react(ctx);
     }
 
@@ -385,6 +490,143 @@ impl<T> Store<T> {
     /// Stores the result of an [`Event::LookUp`] until its change is retried.
     pub fn complete_lookup(&mut self, change: MessageKey, result: Result<MessageRecord, Outcome>) {
         self.shared.targets.complete(change, result);
+    }
+
+    // ---- The archive ----------------------------------------------------------------------------
+
+    /// Returns the partitions that this node serves.
+    pub fn served_partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.partitions
+            .ids()
+            .zip(&self.owned)
+            .filter_map(|(id, owned)| owned.as_ref().map(|_| id))
+    }
+
+    /// Returns the served partitions that need a sync with the archive.
+    pub fn unsynced(&self) -> impl Iterator<Item = PartitionId> {
+        self.unsynced.iter().copied()
+    }
+
+    /// Runs [`activation::finish`]. See [`Self::transact`] for `waiter`.
+    pub fn activate(
+        &mut self,
+        ctx: &Context<'_>,
+        room: &RoomName,
+        ticket: LoadTicket,
+        archived: ArchivedRoom,
+        waiter: impl FnOnce(Result<Reply, Outcome>) -> T,
+    ) {
+        let stream = StreamKey::Room(room.clone());
+        let partition = ctx.partition(&stream);
+        // A room that was lost while it was active may still owe push notifications.
+        let may_owe_notices = archived.checkpoint.is_none();
+        self.transact(
+            ctx,
+            partition,
+            Mode::Merge,
+            |tx| activation::finish(tx, room, ticket, archived),
+            waiter,
+        );
+        if may_owe_notices {
+            self.maintain(ctx, partition, |tx, _, shared| {
+                shared.unread.await_existing(tx, &stream);
+            });
+            self.react(ctx);
+        }
+    }
+
+    /// Restarts a room's idle time, for a use that does not change the room.
+    pub fn note_use(&mut self, ctx: &Context<'_>, room: &StreamKey) {
+        let owned = self.owned[self.partitions.index_of(ctx.partition(room))].as_mut();
+        if let Some(idle) = owned.and_then(|owned| owned.state.room_use.get_mut(room)) {
+            (idle.since_ms, idle.is_wanted) = (ctx.now_ms(), false);
+        }
+    }
+
+    /// Passivates idle rooms. Call it with every [`Self::tick`]. `pressure` is as in
+    /// [`Budget::cluster_pressure`](crate::Budget::cluster_pressure), and `is_delivered` returns
+    /// whether all of a room's readers have reached an offset.
+    pub fn passivate(
+        &mut self,
+        ctx: &Context<'_>,
+        pressure: u8,
+        is_delivered: impl Fn(&StreamKey, Offset) -> bool,
+    ) {
+        if !ctx.has_archive() {
+            return;
+        }
+        let idle_ms = passivation::idle_ms(ctx, pressure);
+        let (swept_ms, rooms) = self.last_sweep;
+        let is_sweep_due =
+            ctx.now_ms() >= swept_ms + passivation::sweep_interval_ms(idle_ms, rooms);
+
+        let mut partitions = self.passivating.clone();
+        let owned = partitions
+            .iter()
+            .filter_map(|id| self.owned[self.partitions.index_of(*id)].as_ref());
+        let mut in_progress = owned
+            .map(|owned| owned.schedule.passivation.in_progress())
+            .sum();
+        if is_sweep_due {
+            self.last_sweep = (ctx.now_ms(), 0);
+            // A partition with conversations always has something to expire.
+            for &id in self.due.keys() {
+                let rooms = self
+                    .partitions
+                    .of(id)
+                    .replica()
+                    .map_or(0, |replica| replica.rows().tally_count());
+                self.last_sweep.1 += rooms;
+                partitions.extend((rooms > 0).then_some(id));
+            }
+        }
+
+        for partition in partitions {
+            self.maintain(ctx, partition, |tx, schedule, shared| {
+                let is_quiet =
+                    |room: &StreamKey, top| !shared.unread.is_set(room) && is_delivered(room, top);
+                schedule.passivation.advance(tx, &is_quiet);
+                if std::mem::take(&mut tx.owner.wants_sweep) || is_sweep_due {
+                    schedule
+                        .passivation
+                        .sweep(tx, idle_ms, &is_quiet, &mut in_progress);
+                }
+            });
+        }
+        self.react(ctx);
+    }
+
+    /// Passes on the callers whose removals have been archived, and fails those that cannot wait
+    /// any longer.
+    fn release_removals(&mut self, ctx: &Context<'_>) {
+        for removal in std::mem::take(&mut self.awaited_removals) {
+            let AwaitedRemoval {
+                partition,
+                event,
+                offset,
+                ..
+            } = removal;
+            let served = self
+                .partitions
+                .of(partition)
+                .served()
+                .map(|(replica, _)| replica);
+            // In another epoch, the event may have been lost rather than archived.
+            let served = served.filter(|replica| replica.history().position(event.offset) == event);
+            let is_archived = served
+                .is_some_and(|replica| feed::is_archived(replica, &removal.stream, event.offset));
+            if served.is_some() && !is_archived && ctx.now_ms() < removal.deadline_ms {
+                self.awaited_removals.push(removal);
+                continue;
+            }
+            self.partitions.change(ctx, partition, |machine, step| {
+                if is_archived {
+                    machine.wait_for_disks(step, removal.caller, offset);
+                } else {
+                    machine.wait(step, removal.caller, vec![(0, Outcome::Unknown)], false);
+                }
+            });
+        }
     }
 
     // ---- Periodic work --------------------------------------------------------------------------
@@ -431,7 +673,10 @@ impl<T> Store<T> {
 
     /// Returns whether no work depends on frequent ticks.
     pub fn is_idle(&self, now: Millis) -> bool {
-        self.partitions.is_settled() && !self.shared.unread.is_due(now)
+        self.partitions.is_settled()
+            && !self.shared.unread.is_due(now)
+            && self.passivating.is_empty()
+            && self.awaited_removals.is_empty()
     }
 
     // ---- Internals ------------------------------------------------------------------------------
@@ -440,6 +685,7 @@ impl<T> Store<T> {
         Status {
             accepting: self.partitions.accepting(ctx, partition),
             is_fresh: self.partitions.of(partition).is_fresh(ctx.now_ms()),
+            may_advance_horizon: self.partitions.of(partition).may_advance_horizon(),
         }
     }
 
@@ -487,6 +733,9 @@ impl<T> Store<T> {
     /// Updates the owner state of every partition that replication has touched, and runs the work
     /// that has become possible. That work may touch the partition again.
     fn react(&mut self, ctx: &Context<'_>) {
+        if !self.awaited_removals.is_empty() {
+            self.release_removals(ctx);
+        }
         while let Some(Touched {
             partition,
             has_opened,
@@ -498,6 +747,8 @@ impl<T> Store<T> {
                     self.due.remove(&partition);
                     self.reporting.remove(&partition);
                     self.repairing.remove(&partition);
+                    self.unsynced.remove(&partition);
+                    self.passivating.remove(&partition);
                 }
                 continue;
             };
@@ -507,7 +758,12 @@ impl<T> Store<T> {
                     schedule: Schedule::default(),
                 }));
                 self.opened.insert(partition);
-                if retention::can_expire(replica) {
+                include_if(
+                    &mut self.unsynced,
+                    partition,
+                    ctx.has_archive() && archive_sync::is_needed(replica),
+                );
+                if retention::can_expire(replica) || replica.sync_state().synced_at > 0 {
                     self.maintain(ctx, partition, take_over);
                 }
                 continue;
@@ -526,6 +782,18 @@ impl<T> Store<T> {
                 partition,
                 replica.rows().needs_repair(),
             );
+            if ctx.has_archive() {
+                include_if(
+                    &mut self.unsynced,
+                    partition,
+                    archive_sync::is_needed(replica),
+                );
+                include_if(
+                    &mut self.passivating,
+                    partition,
+                    owned.state.wants_sweep || owned.schedule.passivation.in_progress() > 0,
+                );
+            }
             if owned
                 .state
                 .urgent
@@ -563,10 +831,14 @@ impl Owned {
 /// Repairs what the previous owner may have left unfinished or lost. A new owner does this before
 /// it accepts any request.
 fn take_over(tx: &mut Transaction<'_>, _: &mut Schedule, shared: &mut Shared) {
-    tx.append_all(tally::missing_tally_operations(
-        tx.replica(),
-        tx.ctx.clock(),
-    ));
+    archive_sync::detach(tx);
+    // If the archive has the rooms, the sync after a loss reloads them with their own tallies.
+    if !tx.ctx.has_archive() || tx.replica().sync_state().synced_at == 0 {
+        tx.append_all(tally::missing_tally_operations(
+            tx.replica(),
+            tx.ctx.clock(),
+        ));
+    }
     // The replica may have sender tombstones that the node's index lacks, and messages whose
     // removal the previous owner missed.
     let inboxes = tx

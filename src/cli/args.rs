@@ -32,8 +32,8 @@ Examples:
   # Run a three-node demo cluster with a web UI
   ringpost demo
 
-  # Start a single node on the default ports, and show its cluster
-  ringpost serve --id n1 --insecure-users &
+  # Start a single node for development, and show its cluster
+  ringpost dev &
   ringpost status
 
   # Find alice's node, send her a message, and check whether it was delivered
@@ -51,11 +51,13 @@ Exit codes: 0 on success, 1 on failure, 2 if the arguments or configuration are 
 )]
 pub enum Cli {
     Serve(Box<ServeArgs>),
+    Dev(DevArgs),
     Demo(DemoArgs),
     Locate(LocateArgs),
     Status(StatusArgs),
     Bootstrap(BootstrapArgs),
     Remove(RemoveArgs),
+    Archive(ArchiveArgs),
     User(UserArgs),
     Room(RoomArgs),
     Rooms(RoomsArgs),
@@ -64,6 +66,8 @@ pub enum Cli {
     Health(HealthArgs),
     Backup(BackupArgs),
     Restore(RestoreArgs),
+    Import(ImportArgs),
+    Export(ExportArgs),
     Send(SendArgs),
     Access(AccessArgs),
     Bench(Box<BenchArgs>),
@@ -171,6 +175,27 @@ fn without_backticks(arg: Arg) -> Arg {
     arg.help(help).long_help(long_help)
 }
 
+/// Run a single node for development, with no setup.
+///
+/// The node listens on loopback, and keeps its conversations in SQLite in ./.ringpost. Clients can
+/// log in with ?user=NAME, or with a token signed with the generated secret. Web pages on localhost
+/// can connect from any port. It prints its URLs and the equivalent `ringpost serve` command.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  ringpost dev
+
+  # Use another client port, and send events to your backend
+  ringpost dev --listen 127.0.0.1:9001 --webhook-url http://127.0.0.1:3000/events \\
+               --webhook-secret-file .ringpost/jwt-secret
+
+Exit codes: 0 after a drain, 1 if the node fails, 2 if the configuration is invalid.")]
+pub struct DevArgs {
+    /// Flags for `ringpost serve`, which add to the defaults or replace them
+    #[arg(value_name = "FLAG", allow_hyphen_values = true)]
+    pub flags: Vec<String>,
+}
+
 /// Run a demo cluster with a web UI.
 ///
 /// Starts real nodes in a single process, on free loopback ports above 10000, and serves a support
@@ -246,15 +271,44 @@ pub struct StatusArgs {
 /// missing node may hold the data of an existing cluster. If you are sure that none of them does,
 /// run this command against one of the waiting nodes. It has no effect if the node already belongs
 /// to a cluster.
+///
+/// With --from-archive, the cluster also takes over an archive that belongs to another cluster.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   ringpost bootstrap --node http://127.0.0.1:7201
+  ringpost bootstrap --from-archive --node http://127.0.0.1:7201
 
 Exit codes: 0 if the node now belongs to a cluster, 1 otherwise.")]
 pub struct BootstrapArgs {
     #[command(flatten)]
     pub query: AdminQuery,
+
+    /// Serve the conversations in the archive, after the previous cluster's nodes were lost. If that
+    /// cluster is still running, its rooms stop storing messages
+    #[arg(long)]
+    pub from_archive: bool,
+}
+
+/// Show the state of the archive.
+///
+/// Shows whether a node can use the database, and whether the database has lost writes. If the
+/// cluster is waiting for an operator, the output also shows the safe action, the destructive
+/// alternative, and what that alternative would lose.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  ringpost archive --node http://127.0.0.1:7201
+  ringpost archive --accept-loss --node http://127.0.0.1:7201
+
+Exit codes: 0 on success, 1 if the request failed or the node has no archive.")]
+pub struct ArchiveArgs {
+    #[command(flatten)]
+    pub query: AdminQuery,
+
+    /// Continue with a database that has lost writes. Removals in the lost period may be undone
+    #[arg(long)]
+    pub accept_loss: bool,
 }
 
 /// Remove a node from the cluster.
@@ -454,7 +508,7 @@ pub struct HealthArgs {
     pub timeout: Duration,
 }
 
-/// Connection flags shared by `backup` and `restore`.
+/// Connection flags shared by `backup`, `restore`, `import` and `export`.
 #[derive(Debug, Args)]
 pub struct BackupNode {
     #[command(flatten)]
@@ -472,9 +526,9 @@ pub struct BackupNode {
 /// Back up a running cluster to a file.
 ///
 /// Run this against any node. The cluster keeps serving clients during the backup. The file
-/// contains all inbox and room messages, acknowledgments, memberships and tombstones, and is
-/// readable only by its owner. It is replaced atomically, so a failed backup leaves the previous
-/// one intact.
+/// contains all inbox and room messages, acknowledgments, memberships and tombstones, including
+/// those in the archive, and is readable only by its owner. It is replaced atomically, so a failed
+/// backup leaves the previous one intact.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -494,6 +548,11 @@ pub struct BackupArgs {
     /// a restore is unfinished
     #[arg(long)]
     pub allow_incomplete: bool,
+
+    /// Save only what is in memory, without passive conversations and archived history. Use this
+    /// if you back up the database yourself
+    #[arg(long)]
+    pub without_archive: bool,
 }
 
 /// Restore a backup into an empty cluster.
@@ -514,6 +573,48 @@ pub struct RestoreArgs {
     /// Backup file created by `ringpost backup`
     #[arg(long, value_name = "FILE")]
     pub from: PathBuf,
+}
+
+/// Import conversations from a JSON Lines file.
+///
+/// The cluster needs an archive, and keeps serving clients. Messages keep their IDs, timestamps and
+/// order, trigger no webhook, and count as read unless a member line has a read position. The whole
+/// file is checked before anything is changed. Running the command again creates no duplicates.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  ringpost import --node http://127.0.0.1:7201 tickets.jsonl
+
+Exit codes: 0 on success, 1 if a line or room was rejected or the import is incomplete.")]
+pub struct ImportArgs {
+    #[command(flatten)]
+    pub node: BackupNode,
+
+    /// File with one room, member or message per line, as written by `ringpost export`
+    #[arg(value_name = "FILE")]
+    pub file: PathBuf,
+}
+
+/// Write conversations to standard output as JSON Lines.
+///
+/// The cluster needs an archive, and keeps serving clients. `ringpost import` reads the output.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  ringpost export --node http://127.0.0.1:7201 --room ticket:17
+
+Exit codes: 0 on success, 1 if the output is incomplete.")]
+pub struct ExportArgs {
+    #[command(flatten)]
+    pub node: BackupNode,
+
+    /// Export only this room
+    #[arg(long, value_name = "ROOM", value_parser = RoomName::new)]
+    pub room: Option<RoomName>,
+
+    /// Export only the conversations that this user is a member of
+    #[arg(long, value_name = "USER", value_parser = UserId::new, conflicts_with = "room")]
+    pub user: Option<UserId>,
 }
 
 /// Send a message and print its receipt.

@@ -1,4 +1,5 @@
-//! `ringpost bootstrap`: starts a new cluster without waiting for missing seeds.
+//! `ringpost bootstrap`: starts a new cluster without waiting for missing seeds, and optionally
+//! takes over the archive.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -14,12 +15,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Requests a bootstrap, and retries until the node belongs to a cluster or [`TIMEOUT`] elapses.
-pub async fn run(BootstrapArgs { query }: BootstrapArgs) -> CommandResult {
+pub async fn run(args: BootstrapArgs) -> CommandResult {
+    let query = args.query;
+    let path = format!("/v1/cluster/bootstrap?from_archive={}", args.from_archive);
     let node = query.server.node();
     let before = parse_json(&node, &get_admin(&query, "/v1/cluster").await?)?;
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let last_error = match attempt(&query, Request::post("/v1/cluster/bootstrap")).await? {
+        let last_error = match attempt(&query, Request::post(&path)).await? {
             Attempt::Done(body) => {
                 if let Some(id) = parse_json(&node, &body)?["cluster_id"]
                     .as_str()
@@ -27,6 +30,8 @@ pub async fn run(BootstrapArgs { query }: BootstrapArgs) -> CommandResult {
                 {
                     print(&if query.json {
                         body
+                    } else if args.from_archive {
+                        format!("cluster {id} now owns the archive")
                     } else if before["cluster_id"].is_null() {
                         format!("bootstrapped cluster {id}")
                     } else {
@@ -39,7 +44,7 @@ pub async fn run(BootstrapArgs { query }: BootstrapArgs) -> CommandResult {
             Attempt::Retry(reason) | Attempt::Unreachable(reason) => reason,
         };
         if Instant::now() >= deadline {
-            return Err(format!("no cluster after {TIMEOUT:?}: {last_error}").into());
+            return Err(format!("not done after {TIMEOUT:?}: {last_error}").into());
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }

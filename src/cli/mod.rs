@@ -8,12 +8,14 @@
 
 mod access;
 mod address;
+mod archive;
 pub mod args;
 mod backup;
 mod bench;
 mod bootstrap;
 mod controls;
 mod demo;
+mod dev;
 mod inspect;
 mod manual;
 mod open_files;
@@ -52,12 +54,14 @@ fn run() -> CommandResult {
     let (command, settings) =
         Settings::read(std::env::args_os(), ringpost::config::memory::limit())?;
     match command {
-        Cli::Serve(args) => run_async(serve::run(*args, &settings)),
+        Cli::Serve(args) => run_async(serve::run(*args, &settings, serve::announce)),
+        Cli::Dev(args) => run_async(dev::run(args)),
         Cli::Demo(args) => run_async(demo::run(args)),
         Cli::Locate(args) => run_async(request::locate(args)),
         Cli::Status(args) => run_async(status::run(args)),
         Cli::Bootstrap(args) => run_async(bootstrap::run(args)),
         Cli::Remove(args) => run_async(remove::run(args)),
+        Cli::Archive(args) => run_async(archive::run(args)),
         Cli::User(args) => run_async(inspect::user(args)),
         Cli::Room(args) => run_async(inspect::room(args)),
         Cli::Rooms(args) => run_async(inspect::rooms(args)),
@@ -66,6 +70,8 @@ fn run() -> CommandResult {
         Cli::Health(args) => run_async(request::health(args)),
         Cli::Backup(args) => run_async(backup::backup(args)),
         Cli::Restore(args) => run_async(backup::restore(args)),
+        Cli::Import(args) => run_async(backup::import(args)),
+        Cli::Export(args) => run_async(backup::export(args)),
         Cli::Send(args) => run_async(request::send(args)),
         Cli::Access(args) => access::run(&args),
         Cli::Bench(args) => run_async(bench::run(*args)),

@@ -27,7 +27,12 @@ use super::signals::{reload_signals, signals};
 use super::terminal;
 
 /// Validates the configuration and, unless `--check` is set, runs the node until it exits.
-pub async fn run(args: ServeArgs, settings: &Settings) -> CommandResult {
+/// `announce` is called once the node is listening.
+pub async fn run(
+    args: ServeArgs,
+    settings: &Settings,
+    announce: impl FnOnce(&Ready),
+) -> CommandResult {
     // Install these handlers before reading any files. By default, the reload signals would kill a
     // node that is still starting.
     let hangup = terminal::hangup();
@@ -81,7 +86,8 @@ pub async fn run(args: ServeArgs, settings: &Settings) -> CommandResult {
     for warning in warnings.chain(file_limit_warning) {
         warn!("{warning}");
     }
-    run_node(config, Controls::new(settings, log), reloads, hangup).await
+    let controls = Controls::new(settings, log);
+    run_node(config, controls, reloads, hangup, announce).await
 }
 
 /// Returns a warning for each listen address whose IP does not belong to this machine.
@@ -110,6 +116,7 @@ async fn run_node(
     controls: Controls,
     mut reloads: mpsc::Receiver<&'static str>,
     hangup: impl Future<Output = ()>,
+    announce: impl FnOnce(&Ready),
 ) -> CommandResult {
     let mut hangup = pin!(hangup);
     let mut signals = signals();
@@ -184,7 +191,7 @@ async fn reload_on(signals: &mut mpsc::Receiver<&'static str>, node: &Node) -> I
 
 /// Prints the ready line with the bound addresses. They are printable ASCII, so `Debug` formatting
 /// yields valid JSON strings.
-fn announce(ready: &Ready) {
+pub fn announce(ready: &Ready) {
     let id = &ready.id;
     let url = &ready.url;
     let peer = &ready.peer;

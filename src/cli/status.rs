@@ -8,6 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::Value;
 
+use super::archive;
 use super::args::StatusArgs;
 use super::outcome::CommandResult;
 use super::output::{printable, table};
@@ -251,6 +252,8 @@ fn render(cluster: &Value, address: &str) -> String {
         .chain(incidents(cluster))
         .chain(availability(cluster))
         .chain(advice(cluster, address))
+        .chain(archive::summary(&cluster["archive"]))
+        .chain(archive::advice(&cluster["archive"], address))
         .chain((voters.len() == 2).then(|| caveat.to_owned()));
     parts.extend(lines.map(|line| printable(&line)));
     for failed in &failed_seeds {

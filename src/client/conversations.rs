@@ -19,6 +19,10 @@ pub struct Conversations {
     /// Rooms that were omitted because their owner did not respond. Retry later to include them.
     #[serde(default)]
     pub unavailable: Vec<String>,
+    /// Whether rooms may be missing because the cluster's archive is unavailable. Retry later to
+    /// include them.
+    #[serde(default)]
+    pub partial: bool,
 }
 
 /// A room, from the point of view of one of its members.

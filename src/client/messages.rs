@@ -490,6 +490,9 @@ pub struct History {
     /// Whether there are newer messages. Set only by
     /// [`Client::history_around`](super::Client::history_around).
     pub newer: bool,
+    /// Whether this is a conversation's oldest page only because earlier messages were dropped.
+    /// Never set if the cluster has an archive.
+    pub truncated: bool,
     /// The position as of which the page is current. The messages already reflect every change up
     /// to this position, including the text of any [`Appended`] event.
     pub top: Position,
@@ -649,6 +652,10 @@ pub struct Redirect {
 /// A reply to any type of request. Only the fields relevant to that type are set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "they are fields of the protocol"
+)]
 pub struct Reply {
     pub id: String,
     pub status: String,
@@ -666,6 +673,7 @@ pub struct Reply {
     pub messages: Option<Vec<Entry>>,
     pub more: bool,
     newer: bool,
+    truncated: bool,
     pub top: Option<Position>,
     /// The result of a call, as raw JSON.
     #[serde(deserialize_with = "raw_json")]
@@ -686,6 +694,7 @@ impl Reply {
             messages: messages.collect(),
             more: self.more,
             newer: self.newer,
+            truncated: self.truncated,
             top: self.top?,
         })
     }
@@ -829,14 +838,14 @@ mod tests {
     #[test]
     fn parses_history_with_mentions_and_reactions() {
         let page = reply(
-            r#"{"type":"history","id":"h","more":false,"newer":true,"top":{"epoch":"e","offset":9},"messages":[
+            r#"{"type":"history","id":"h","more":false,"newer":true,"truncated":true,"top":{"epoch":"e","offset":9},"messages":[
             {"type":"message","stream":"room:r","epoch":"e","offset":3,"id":"m","from":"a","to":{"room":"r"},"body":1,
             "mentions":["b"],"silent":true,"reactions":{"👍":{"count":30,"users":["c"]}}}]}"#,
         );
         let page = page.history().unwrap();
         let message = &page.messages[0];
         let users = vec!["c".to_owned()];
-        assert!(page.newer && !page.more && message.silent);
+        assert!(page.newer && page.truncated && !page.more && message.silent);
         assert_eq!(message.mentions, ["b"]);
         assert_eq!(message.reactions["👍"], Reaction { count: 30, users });
     }

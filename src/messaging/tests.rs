@@ -83,6 +83,7 @@ fn replies() -> [(&'static str, HistoryReply); 4] {
         messages: Vec::new(),
         upto: position(20),
         top: 20,
+        is_truncated: false,
     };
     let archive = Messages {
         messages: Vec::new(),
@@ -91,6 +92,7 @@ fn replies() -> [(&'static str, HistoryReply); 4] {
         recovered: Some(false),
         more: true,
         newer: true,
+        truncated: false,
     };
     [
         ("stream", HistoryReply::Stream(stream)),

@@ -193,6 +193,25 @@ impl History {
         completed.flatten().unwrap_or(at)
     }
 
+    /// Moves a position from an expired epoch to the oldest epoch that remains, unless writes may
+    /// have been lost in between. Any other position is returned unchanged.
+    pub fn without_expiry(&self, at: Position) -> Position {
+        let [root, next, ..] = &self.0[..] else {
+            return at;
+        };
+        let is_expired = (root.id < at.epoch && at.epoch < next.id)
+            && (root.id.started_us..=next.id.started_us).contains(&at.epoch.started_us)
+            && at.offset < next.first;
+        if is_expired && !next.lossy {
+            Position {
+                epoch: next.id,
+                ..at
+            }
+        } else {
+            at
+        }
+    }
+
     /// Returns whether there are [past](Self::past) epochs, which can eventually expire.
     pub fn has_past(&self) -> bool {
         !self.past().is_empty()
@@ -361,6 +380,26 @@ mod tests {
         ] {
             assert_eq!(EpochId::parse(text), None, "{text}");
         }
+    }
+
+    #[test]
+    fn expired_position_is_revived_only_if_nothing_was_lost_since() {
+        let at = |number, offset| Position {
+            epoch: epoch_id(number),
+            offset,
+        };
+        let mut history = history(&[(1, 5), (2, 9), (3, 12)]);
+        history.expire(9);
+        assert!(!history.contains(at(2, 7)));
+        assert_eq!(history.without_expiry(at(2, 7)), at(3, 7));
+
+        let mut foreign = at(2, 7);
+        foreign.epoch.started_us -= 1;
+        for unchanged in [at(1, 7), at(2, 10), at(3, 7), at(4, 7), foreign] {
+            assert_eq!(history.without_expiry(unchanged), unchanged);
+        }
+        history.0[1].lossy = true;
+        assert_eq!(history.without_expiry(at(2, 7)), at(2, 7));
     }
 
     #[test]

@@ -35,6 +35,8 @@
 //! - `runtime`: the clock, randomness, task management and non-blocking logging.
 
 mod admin;
+#[doc(hidden)]
+pub mod archive;
 mod backend;
 mod consensus;
 mod credentials;

@@ -29,10 +29,11 @@ pub fn difference(one: &Replica, other: &Replica) -> Option<String> {
     }
     // The metadata lists every stream, so by now both replicas are known to have the same streams.
     let streams = |replica: &Replica| {
-        let all = replica
-            .streams()
-            .iter()
-            .flat_map(|(key, _)| replica.save_stream(0, replica.end(), key).streams);
+        let end = replica.end();
+        let all = replica.streams().iter().map(|(key, stream)| {
+            let entries = stream.after(0).cloned().collect();
+            replica.streams().part_of(0, end, key, 0, end, entries)
+        });
         let mut streams: Vec<StreamState> = all.collect();
         streams.sort_unstable_by(|a, b| a.key.cmp(&b.key));
         for stream in &mut streams {

@@ -2,7 +2,7 @@
 
 use std::fs::{self, Permissions};
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
@@ -38,11 +38,16 @@ impl Postgres {
     /// Initializes a stopped database on the cluster's IP address. Skips the test if PostgreSQL is
     /// not installed.
     pub fn for_cluster(cluster: &Cluster) -> Option<Self> {
+        Self::at(cluster.ip)
+    }
+
+    /// Like [`Self::for_cluster`], for a test that has no cluster.
+    pub fn at(ip: IpAddr) -> Option<Self> {
         let Some(bin_dir) = bin_dir() else {
             skipped("PostgreSQL is not installed");
             return None;
         };
-        let [address, ..] = free_addresses(cluster.ip);
+        let [address, ..] = free_addresses(ip);
         let name = format!("ringpost-postgres-{}-{address}", std::process::id());
         let directory = std::env::temp_dir().join(name);
         fs::create_dir(&directory).expect("a new directory");
@@ -291,10 +296,21 @@ pub fn with_archive(cluster: Cluster) -> Option<(Cluster, Postgres)> {
     let cluster = database
         .as_database_of(cluster.with(&["--archive"]), "disable")
         .started();
-    database
-        .session()
-        .wait_for("SELECT to_regclass('ringpost_messages') IS NULL", &["f"]);
+    wait_archive_state(&cluster, "ok");
+    // Rooms in a partition that has not synced yet would be unreachable during an outage.
+    let total = cluster.nodes[0].get_admin("/v1/cluster").json()["partitions"]["total"].to_string();
+    let synced = "SELECT count(*) FROM ringpost_partitions WHERE generation > 0";
+    database.session().wait_for(synced, &[&total]);
     Some((cluster, database))
+}
+
+/// Waits until every running node reports this `state` for its archive.
+#[track_caller]
+pub fn wait_archive_state(cluster: &Cluster, state: &str) {
+    wait_until(6 * TIMEOUT, &format!("the archive is {state}"), || {
+        let mut nodes = cluster.running();
+        nodes.all(|node| node.get_admin("/v1/cluster").json()["archive"]["state"] == state)
+    });
 }
 
 /// Waits until every running node has flushed its events to the archive.

@@ -36,12 +36,14 @@ mod protocol {
     pub mod generated;
 }
 mod replication {
+    pub mod archived_backup;
     pub mod backup;
     pub mod disk;
     pub mod formats;
     pub mod replicas;
 }
 mod server {
+    pub mod archive_owner;
     pub mod handlers;
     pub mod leaks;
     pub mod log_spans;

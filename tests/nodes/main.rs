@@ -3,6 +3,12 @@
 //! The folders mirror `src/`. They share one test binary because that builds faster than one each.
 //! To run a single area: `cargo test --test nodes protocol::api::`.
 
+mod chat {
+    pub mod passivation;
+}
+mod cli {
+    pub mod dev;
+}
 mod cluster {
     pub mod map;
 }
@@ -19,6 +25,7 @@ mod protocol {
 mod server {
     pub mod dashboard;
     pub mod inspection;
+    pub mod room_catalog;
 }
 mod reference {
     mod configuration;

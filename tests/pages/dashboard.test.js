@@ -301,6 +301,7 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
       await page.shows(legend("Latency"), ["p50 1 ms", "p90 9 ms", "p99 10.8 ms"]);
       await page.shows(legend("Rejections"), ["offline 10/s", "too_large 2/s"]);
       await page.shows(legend("Memory"), ["cluster 25%", "fullest node 25%"]);
+      await page.shows(legend("Conversations"), ["active 30", "passive 400"]);
       await page.shows(legend("Feed lag"), ["webhook 1.5 s", "archive 0 ms"]);
       await page.shows("#map tbody tr", "00000000000000c1 node-2 node-1, node-2, node-3 yes node-10 7 of 4,096, 7 waiting for node-10 30 to node-2");
       await page.shows("#nodes tbody th", ["Zone a · 6 of 6 up · 46.2% of the ring", "Zone b · 4 of 6 up · 53.8% of the ring"]);

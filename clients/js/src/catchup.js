@@ -137,9 +137,9 @@ export function createCatchUp(host, joined, deliver) {
    * Handles a page of the room list.
    * @param {any} reply
    */
-  function onListPage({ rooms = [], unavailable, next }) {
+  function onListPage({ rooms = [], unavailable, partial = false, next }) {
     const isOnePage = !nextListPage?.after;
-    let partial = nextListPage?.partial || unavailable?.length > 0;
+    partial ||= nextListPage?.partial || unavailable?.length > 0;
     for (const { room: name, read, top, start } of rooms) {
       // Without `start`, the session is not subscribed to this room yet.
       partial ||= !start;

@@ -62,6 +62,7 @@ describe("the backend client", { skip: withoutCluster }, () => {
         const body = requestBody ? [bodies[id]] : [];
         const call = backend[id](...names, ...body, { ...queries[id], signal: controller.signal });
         if (id === "restore") await assert.rejects(call, { code: "not_allowed" }, "the cluster is not empty");
+        else if (id === "acceptArchiveLoss") await assert.rejects(call, { code: "not_allowed" }, "there is no archive");
         else if (id === "backup") assert.ok((await call) instanceof Uint8Array);
         else assert.equal(typeof (await call), "text/plain" in responses[200].content ? "string" : "object", id);
         controller.abort();

@@ -36,7 +36,9 @@ function scripted() {
       if (!pending.length) script.now = Math.max(script.now, model.deadline());
       model.tick();
       const { fields, done } = pending.shift();
-      const reply = handleRequest(script.rooms, fields, { pageMax: 1000, isDown: script.isDown });
+      const listed = script.rooms.filter((room) => !script.isMissing?.(room));
+      const reply = handleRequest(listed, fields, { pageMax: 1000, isDown: script.isDown });
+      if (script.isMissing) reply.partial = true;
       script.now += script.replyMs;
       done(error && errorFromWire(error), { ...reply, padding: script.padding.repeat(reply.rooms.length) });
       return fields.only?.join() ?? fields.limit;
@@ -146,6 +148,21 @@ describe("the room list", () => {
     assert.deepEqual([summaryOf(script), script.model.snapshot().unavailable], [["live", 200, 200], ["r3"]]);
     script.isDown = () => false;
     assert.deepEqual([script.settle(), script.model.snapshot().unavailable], [["r3"], []]);
+  });
+
+  it("keeps the rooms that a partial list lacks, and starts over with a backoff", () => {
+    const script = live();
+    script.model.offline();
+    script.rooms[5].remove("alice");
+    for (const room of script.rooms) room.connect();
+    script.isMissing = ({ name }) => name !== "r1";
+    script.model.online();
+    const start = script.now;
+    for (let count = 0; count < 10; count += 1) assert.equal(script.step(), 25);
+    assert.ok(script.now - start > 20_000);
+    assert.deepEqual(summaryOf(script), ["stale", 200, 200]);
+    script.isMissing = undefined;
+    assert.deepEqual([script.settle(), summaryOf(script)], [[25, 100, 400, "r5"], ["live", 199, 199]]);
   });
 
   it("keeps its rows during a reconnect, and drops the rooms that the user has left", () => {

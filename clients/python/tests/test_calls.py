@@ -66,6 +66,8 @@ def test_operator_endpoints_work(backend: Backend, room: str) -> None:
     assert backend.set_log_filter("warn", node="n1")["nodes"] == {"n1": "warn"}
     assert backend.bootstrap()["cluster_id"] == backend.cluster()["cluster_id"]
     assert backend.remove_node("n9", dry_run=True)["state"] == "gone"
+    with fails("not_allowed"):  # The node has no archive.
+        backend.accept_archive_loss()
     with fails("not_allowed"):  # The `begin` step is rejected on a non-empty cluster.
         backend.restore(b"\x0912345678\x12\x00")
 

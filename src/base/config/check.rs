@@ -12,8 +12,8 @@ use ipnet::IpNet;
 
 use super::values::duration_text;
 use super::{
-    Config, ConfigError, InboxConfig, MinCopies, PeerAuthConfig, PostgresConfig, Redirect,
-    UserAuthConfig, address,
+    ArchiveConfig, Config, ConfigError, DEFAULTS, InboxConfig, MinCopies, PeerAuthConfig,
+    PostgresConfig, Redirect, UserAuthConfig, address,
 };
 use crate::util::networks::permits;
 
@@ -37,6 +37,7 @@ impl Config {
         self.users.check_key_urls()?;
         self.check_peers()?;
         self.check_postgres()?;
+        self.check_archive()?;
         self.check_files()
     }
 
@@ -152,11 +153,12 @@ impl Config {
         for (key, time) in [
             ("inbox-age", inbox.age_max),
             ("room-age", self.room.age_max),
-            ("conversation-age", self.room.conversation_age),
             ("dedupe-window", inbox.dedupe_window),
         ] {
             bounded_duration(key, time, ONE_MS..=30 * DAY, "1ms to 30d")?;
         }
+        let age = self.room.conversation_age;
+        bounded_duration("conversation-age", age, ONE_MS.., "at least 1ms")?;
         let absence_range = Duration::from_secs(1)..=365 * DAY;
         let absence = self.max_absence.unwrap_or(Self::MAX_ABSENCE);
         bounded_duration("max-absence", absence, absence_range, "1s to 365d")?;
@@ -259,6 +261,16 @@ impl Config {
             };
             return reject("insecure-users", self.insecure_users, reason);
         }
+        if self.insecure_optional_tokens && !users.is_enabled() {
+            let reason = "it requires --jwt-keys or --jwt-secret-file; without tokens, use \
+                          --insecure-users";
+            return reject("insecure-optional-tokens", true, reason);
+        }
+        if self.insecure_optional_tokens && !is_local(self.listen) {
+            let reason = "anyone who can reach it could act as any user; use a loopback address, \
+                          or run `ringpost serve` without --insecure-optional-tokens";
+            return reject("listen", self.listen, reason);
+        }
         if self.api_keys.is_none() && !is_local(self.admin_listen) && !self.insecure_peers {
             let reason = "anyone who can reach it could send as any user; set --api-keys-file, use \
                           a loopback address, or set --insecure-peers if the network is dedicated \
@@ -326,11 +338,9 @@ impl Config {
         let PostgresConfig {
             url_file,
             ca,
-            archive,
             outbox,
         } = &self.postgres;
-        let is_used = *archive || *outbox;
-        let feature_flag = if *archive { "archive" } else { "outbox" };
+        let is_used = self.archive.enabled || *outbox;
         match (url_file, ca) {
             // Check this first, because the other errors print the value, which includes the
             // password.
@@ -339,12 +349,12 @@ impl Config {
                 "a URL",
                 "put the URL in a file, and pass the path to that file",
             ),
-            _ if is_used && !cfg!(feature = "postgres") => reject(
-                feature_flag,
-                true,
+            (Some(file), _) if !cfg!(feature = "postgres") => reject(
+                "postgres-url-file",
+                file.display(),
                 "this binary was built without the Cargo feature \"postgres\"",
             ),
-            (None, _) if is_used => reject(feature_flag, true, "it requires --postgres-url-file"),
+            (None, _) if *outbox => reject("outbox", true, "it requires --postgres-url-file"),
             (None, Some(file)) => reject(
                 "postgres-ca",
                 file.display(),
@@ -355,6 +365,44 @@ impl Config {
                 file.display(),
                 "it has no effect without --outbox or --archive",
             ),
+            _ => Ok(()),
+        }
+    }
+
+    fn check_archive(&self) -> CheckResult {
+        let ArchiveConfig {
+            enabled,
+            sqlite_file,
+            passivate_after,
+            age_max,
+        } = &self.archive;
+        if !enabled {
+            let reason = "it has no effect without --archive";
+            return match (sqlite_file, age_max) {
+                (Some(file), _) => reject("sqlite-file", file.display(), reason),
+                (_, Some(age)) => reject("archive-age", duration_text(*age), reason),
+                _ if *passivate_after != DEFAULTS.archive.passivate_after => {
+                    reject("passivate-after", duration_text(*passivate_after), reason)
+                }
+                _ => Ok(()),
+            };
+        }
+        let range = ONE_MS..=365 * DAY;
+        bounded_duration("passivate-after", *passivate_after, range, "1ms to 365d")?;
+        if let Some(age) = age_max {
+            bounded_duration("archive-age", *age, ONE_MS.., "at least 1ms")?;
+        }
+        match (&self.postgres.url_file, sqlite_file) {
+            (Some(_), Some(file)) => {
+                let reason = "it cannot be combined with --postgres-url-file, which puts the \
+                              archive in PostgreSQL";
+                reject("sqlite-file", file.display(), reason)
+            }
+            (None, None) if self.data_dir.is_none() => {
+                let reason = "it needs a database; set --postgres-url-file for PostgreSQL, or set \
+                              --data-dir or --sqlite-file for the embedded SQLite";
+                reject("archive", true, reason)
+            }
             _ => Ok(()),
         }
     }

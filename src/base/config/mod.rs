@@ -65,6 +65,7 @@ const STORAGE: &str = "Replication and storage";
 // option, because clap gives the short names a special meaning.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Node", mut_args(configure_flags()))]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub struct Config {
     /// Unique name of this node in the cluster: 1-64 characters from `A-Z a-z 0-9 . _ -`
     ///
@@ -180,6 +181,16 @@ pub struct Config {
           default_missing_value = "true")]
     pub insecure_users: bool,
 
+    /// Like `--insecure-users`, but also accept tokens. For development only. Default: false
+    ///
+    /// A client that has a token must have a valid one, and any other client can name its user with
+    /// `?user=NAME`. All users have full permissions. `--listen` must be a loopback address.
+    /// `ringpost dev` sets this flag.
+    #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), default_value = "false",
+          help_heading = USERS, action = ArgAction::Set, num_args = 0..=1, require_equals = true,
+          default_missing_value = "true")]
+    pub insecure_optional_tokens: bool,
+
     /// Client authentication.
     #[command(flatten, next_help_heading = USERS)]
     pub users: UserAuthConfig,
@@ -243,7 +254,8 @@ pub struct Config {
     /// Comma-separated origins that browsers may connect from. Default: the nodes' own hosts
     ///
     /// Each entry is either an exact `scheme://host[:port]`, or a wildcard such as
-    /// `https://*.example.com`, which matches all subdomains. Other origins are rejected with 403.
+    /// `https://*.example.com`, which matches all subdomains. The port `*` matches any port, as in
+    /// `http://localhost:*`. Other origins are rejected with 403.
     ///
     /// If the list is empty, the origin's host must match the `Host` header or a node's advertised
     /// URL, on any port. Clients other than browsers send no `Origin` header and are not
@@ -388,7 +400,11 @@ pub struct Config {
     #[command(flatten, next_help_heading = "Webhooks")]
     pub webhook: WebhookConfig,
 
-    /// The PostgreSQL archive and outbox.
+    /// The archive.
+    #[command(flatten, next_help_heading = "Archive")]
+    pub archive: ArchiveConfig,
+
+    /// The PostgreSQL connection, and the outbox.
     #[command(flatten, next_help_heading = "PostgreSQL")]
     pub postgres: PostgresConfig,
 
@@ -414,6 +430,15 @@ impl Config {
     pub fn network_threads(&self) -> usize {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         self.threads.map_or((cpus / 2).max(1), usize::from)
+    }
+
+    /// Returns the path of the archive's SQLite database, or `None` if the node does not use one.
+    pub fn sqlite_file(&self) -> Option<PathBuf> {
+        if !self.archive.enabled || self.postgres.url_file.is_some() {
+            return None;
+        }
+        let in_data_dir = || Some(self.data_dir.as_ref()?.join("archive.sqlite"));
+        self.archive.sqlite_file.clone().or_else(in_data_dir)
     }
 
     /// Creates the default configuration: a single-node cluster that listens on the loopback ports
@@ -759,7 +784,8 @@ pub struct RoomConfig {
 
     /// Maximum number of rooms that one user can be a member of. Default: 2000
     ///
-    /// Requests to add the user to more rooms are rejected.
+    /// Requests to add the user to more rooms are rejected. With `--archive`, only active rooms
+    /// count, and the user's least recently used ones are passivated instead.
     #[arg(id = "max_rooms_per_user", value_name = "N", value_parser = number::<usize>,
           default_value_t = 2000)]
     pub per_user_max: usize,
@@ -776,7 +802,7 @@ pub struct RoomConfig {
           default_value_t = 4_000_000)]
     pub member_listeners_max: usize,
 
-    /// Maximum number of messages retained per conversation (a room with members). Default: 10000
+    /// Maximum number of messages retained per conversation. Default: 10000
     ///
     /// Messages are dropped as for `--max-room-messages`, but still count as unread. The latest
     /// message is always retained.
@@ -789,9 +815,9 @@ pub struct RoomConfig {
           default_value_t = 8 * 1024 * 1024)]
     pub conversation_bytes_max: usize,
 
-    /// How long a conversation retains a message (at most 30d). Default: 30d
+    /// How long a conversation retains a message in memory. Default: 30d
     ///
-    /// The latest message is always retained.
+    /// Any duration is allowed, such as 3650d. The latest message is always retained.
     #[arg(id = "conversation_age", value_name = "TIME", value_parser = parse_duration,
           default_value = "30d")]
     pub conversation_age: Duration,
@@ -841,7 +867,8 @@ pub struct WebhookConfig {
     /// Default: 25
     ///
     /// Beyond this limit, the node drops the oldest events of the sender with the largest backlog
-    /// and reports a gap. Removal events are never dropped.
+    /// and reports a gap. Removal events are never dropped. Neither is conversation data that is
+    /// waiting for the archive: its senders get a retryable error instead.
     #[arg(id = "max_feed_share", value_name = "PERCENT", value_parser = number::<u8>,
           default_value_t = 25)]
     pub feed_share: u8,
@@ -867,7 +894,39 @@ pub struct WebhookConfig {
     pub retry_for: Duration,
 }
 
-/// The PostgreSQL connection, and the features that use it. Requires the `postgres` Cargo feature.
+/// The archive, a database that holds all conversations so that memory needs only the active ones.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub struct ArchiveConfig {
+    /// Keep all conversations and stored messages in a database. Default: false
+    ///
+    /// The database is PostgreSQL if `--postgres-url-file` is set, and otherwise an embedded SQLite
+    /// database in `--data-dir`. Idle conversations then leave memory, and history is no longer
+    /// limited by it. Set this on every node. Archiving never delays message delivery.
+    #[arg(id = "archive", value_name = "BOOL", value_parser = BoolishValueParser::new(),
+          default_value = "false", action = ArgAction::Set, num_args = 0..=1,
+          require_equals = true, default_missing_value = "true")]
+    pub enabled: bool,
+
+    /// Path to the archive's SQLite database. Default: archive.sqlite in `--data-dir`
+    ///
+    /// All nodes of a cluster must use the same file, so they must run on one machine. The file
+    /// must not be on a network file system. For a cluster of several machines, use PostgreSQL.
+    #[arg(value_name = "FILE")]
+    pub sqlite_file: Option<PathBuf>,
+
+    /// How long a conversation must be unused before it leaves memory. Default: 15m
+    ///
+    /// The next request that needs the conversation loads it from the archive. Conversations leave
+    /// earlier when memory runs low.
+    #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "15m")]
+    pub passivate_after: Duration,
+
+    /// Age at which messages are deleted from the archive. Default: forever
+    #[arg(id = "archive_age", value_name = "TIME", value_parser = parse_duration)]
+    pub age_max: Option<Duration>,
+}
+
+/// The PostgreSQL connection, and the outbox. Requires the `postgres` Cargo feature.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct PostgresConfig {
     /// Path to a file that contains the database URL. Default: none
@@ -882,15 +941,6 @@ pub struct PostgresConfig {
     /// Default: the system's root certificates
     #[arg(id = "postgres_ca", value_name = "FILE")]
     pub ca: Option<PathBuf>,
-
-    /// Archive all stored messages in the `ringpost_messages` table. Default: false
-    ///
-    /// History requests fall back to the archive for messages that are no longer in memory. Set
-    /// this on every node. Archiving never delays message delivery.
-    #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), default_value = "false",
-          action = ArgAction::Set, num_args = 0..=1, require_equals = true,
-          default_missing_value = "true")]
-    pub archive: bool,
 
     /// Send the messages that backends insert into the `ringpost_outbox` table. Default: false
     ///

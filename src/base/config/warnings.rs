@@ -26,6 +26,9 @@ impl Config {
                 );
             }
         }
+        if self.insecure_optional_tokens {
+            warn("--insecure-optional-tokens: anyone who can reach --listen can act as any user");
+        }
         if let Some(warning) = self.users.audience_warning() {
             warn(warning);
         }

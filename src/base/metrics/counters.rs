@@ -108,6 +108,9 @@ counters! {
     /// Total number of acknowledged messages and room messages evicted early because of memory
     /// pressure.
     history_evicted,
+    /// Total number of messages that conversations have lost to an age limit, a size limit or
+    /// eviction. Always 0 with an archive.
+    conversation_messages_dropped,
     /// Total number of unacknowledged messages dropped from full inboxes under a `drop-oldest`
     /// rule.
     unread_dropped,
@@ -305,8 +308,17 @@ counters! {
     /// Total number of times that the archive was found to have been rolled back, as after a
     /// database failover, or to have had its table replaced.
     archive_setbacks,
-    /// Total number of failed PostgreSQL connections and statements, plus database changes that
-    /// need an operator's attention.
+    /// Total number of attempts to write to a conversation that had to wait, because too much
+    /// data is waiting to be archived.
+    archive_backlog_waits,
+    /// Total number of idle conversations moved out of memory.
+    passivations,
+    /// Total number of passive conversations loaded from the archive.
+    activations,
+    /// Total number of times that a passive conversation could not be loaded in time.
+    activations_failed,
+    /// Total number of failed database connections and statements, in PostgreSQL or SQLite, plus
+    /// database changes that need an operator's attention.
     postgres_errors,
     /// Total number of outbox messages sent.
     postgres_outbox_sent,

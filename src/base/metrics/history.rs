@@ -46,6 +46,10 @@ struct Sample {
     resident_bytes: u64,
     webhook_lag_ms: u64,
     archive_lag_ms: u64,
+    /// The number of conversations that the node owns and has in memory.
+    active_conversations: u64,
+    /// The number of conversations that the node owns and that only the archive has.
+    passive_conversations: u64,
 }
 
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
@@ -104,6 +108,8 @@ impl History {
             resident_bytes: round_to_u64(metrics.value("process_resident_memory_bytes")),
             webhook_lag_ms: round_to_u64(1e3 * metrics.value("ringpost_feed_lag_seconds")),
             archive_lag_ms: round_to_u64(1e3 * metrics.value("ringpost_archive_lag_seconds")),
+            active_conversations: round_to_u64(metrics.value("ringpost_conversations_active")),
+            passive_conversations: round_to_u64(metrics.value("ringpost_conversations_passive")),
         });
         self.totals = totals;
         self.alerts.evaluate(STEP, metrics);

@@ -47,9 +47,13 @@ readings! {
         gauge streams_held: usize,
         /// Number of streams that this node owns.
         gauge streams_owned: usize,
-        /// Number of tombstones on this node, including replicas. They are kept for
-        /// `--max-absence`, or for `--dedupe-window` in the case of a deleted message.
+        /// Number of tombstones on this node, including replicas. A room's tombstones are kept for
+        /// `--dedupe-window` while no node is absent, and others for `--max-absence`.
         gauge removal_marks: usize,
+        /// Number of conversations that this node owns and has in memory.
+        gauge conversations_active: usize,
+        /// Number of conversations that this node owns and that are stored only in the archive.
+        gauge conversations_passive: usize,
         /// Size in bytes of the stored messages on this node, including replicas. May lag by a few
         /// seconds.
         gauge inbox_bytes: usize,
@@ -64,6 +68,9 @@ readings! {
         gauge feed_lag_seconds: Duration,
         /// Age in seconds of the oldest event on this node that is waiting to be archived.
         gauge archive_lag_seconds: Duration,
+        /// Number of partitions in the cluster for which the archive has lost writes, as seen by
+        /// this node.
+        gauge archive_partitions_behind: usize,
         /// Total number of attempts to store a message that had to wait for history to be evicted.
         counter eviction_waits: u64,
         /// Number of this node's streams that have too few replicas or are being taken over.

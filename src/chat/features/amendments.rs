@@ -99,6 +99,10 @@ pub fn update_target(
     since: Offset,
     sent: &SenderTombstones,
 ) -> Result<(), Outcome> {
+    // Passivation drops all of a conversation's amendments.
+    if replica.rows().is_conversation(stream) && replica.streams().last_dropped(stream) > since {
+        return Err(Outcome::Busy);
+    }
     if let Some(lane) = replica.feed().amendments(stream) {
         if lane.len() > AMENDMENTS_MAX - DROP_BATCH && lane.keys().next() > Some(&since) {
             return Err(Outcome::Busy);
@@ -204,6 +208,7 @@ pub fn amend_operations(
     let mut record = MessageRecord {
         revision: version,
         cause: None,
+        is_in_conversation: replica.rows().tally(stream).is_some(),
         ..target.clone()
     };
     if change.is_reaction() {

@@ -120,7 +120,7 @@ impl ArchivePage {
                 .flat_map(|stream| stream.after(at.offset.saturating_sub(1)));
             // A restored message may be older than messages that precede the position.
             let next = later.find(|entry| entry.offset == at.offset || !entry.is_restored());
-            self.end = next.map(|entry| events::record_of(replica, entry, 0));
+            self.end = next.map(|entry| events::record_of(replica, key, entry, 0));
             // An offset below the stream's first may come from an earlier cluster, regardless of
             // its epoch.
             let is_inside = at.offset > replica.streams().low_watermark(key)
@@ -266,7 +266,7 @@ impl ArchivePage {
             if self.belongs(SortKey { version, offset }) {
                 self.insert(MessageRecord {
                     position: served.position(offset),
-                    ..events::record_of(served.replica, entry, served.committed)
+                    ..events::record_of(served.replica, &self.query.stream, entry, served.committed)
                 });
             }
         }

@@ -3,124 +3,47 @@
 //!
 //! Saved data contains neither offsets nor monotonic timestamps, so it can be restored into any
 //! cluster.
+//!
+//! With an archive, [`archived`] saves what the database has, [`recall`] compares each part with
+//! the database before it is restored, and `import` applies parts that come from another system. A
+//! restore never writes to the database itself. It goes through the feed, like any other change.
 
+pub mod archived;
+mod import;
 pub(crate) mod listings;
 mod members;
+pub mod recall;
+mod saved;
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap, HashSet};
-use std::ops::AddAssign;
+use std::collections::{BTreeSet, BinaryHeap, HashMap, HashSet};
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::StreamKey;
-use ringpost_cluster::ring::PartitionId;
-use ringpost_replication::{Millis, Offset, Position};
+use ringpost_replication::{Millis, Offset};
 
-use crate::features::{edits, erasure, feed, tally};
+use self::recall::{Namesakes, Recalled, Recollection};
+use self::saved::ITEM_BYTES;
+pub use self::saved::{
+    Bookmark, Content, Cursor, Part, RestoreMode, RestorePart, SAVED_BYTES, SavedMessage, SavedRow,
+    SavedStream, Section, Skipped,
+};
+use crate::features::{archive_sync, edits, erasure, events, feed, passivation, retention, tally};
 use crate::model::limits::{Author, ENTRY_BYTES, ID_BYTES, STREAM_BYTES};
 use crate::model::{
-    Count, Entry, Key, Message, MessageKey, Number, Operation, Reactions, Sender, Stream, Version,
-    Versioned, size_of_row,
+    Count, Entry, EventKind, Key, MessageKey, MessageRecord, Operation, Reactions, Row, Sender,
+    Stream, Value, Version,
 };
 use crate::sender_tombstones::SenderTombstones;
 use crate::state::Replica;
 use crate::transaction::Transaction;
 
-/// Target size of a part, in bytes. It bounds how long saving or restoring one locks a shard.
-pub const SAVED_BYTES: usize = 128 * 1024;
-/// Fixed overhead per stream or message in a part, which limits a part to 1,024 of them.
-const ITEM_BYTES: usize = 128;
-
-/// A message in a backup.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SavedMessage {
-    pub message: Message,
-    pub version: Version,
-    /// The time from which its age is measured, in ms since the Unix epoch.
-    pub accepted_ms: u64,
-    /// Whether the user has acknowledged it. Always false in a room.
-    pub is_acked: bool,
-    pub number: Number,
-    pub reactions: Reactions,
-}
-
-/// A row in a backup.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SavedRow {
-    pub key: Key,
-    pub state: Versioned,
-}
-
-/// A portion of a stream in a backup.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SavedStream {
-    pub stream: StreamKey,
-    /// Oldest first. Acknowledged messages precede all others.
-    pub messages: Vec<SavedMessage>,
-    /// Rows, which are restored after the messages. Only a tally is restored before them.
-    pub rows: Vec<SavedRow>,
-}
-
-impl SavedStream {
-    pub fn has_tally(&self) -> bool {
-        self.rows.iter().any(|entry| entry.key == Key::Tally)
-    }
-
-    /// Creates a portion that contains a single row.
-    pub fn from_entry(stream: StreamKey, key: Key, state: Versioned) -> Self {
-        Self {
-            stream,
-            messages: Vec::new(),
-            rows: vec![SavedRow { key, state }],
-        }
-    }
-
-    /// Returns the size that counts toward [`SAVED_BYTES`], which exceeds the encoded size.
-    pub fn size(&self) -> usize {
-        let messages = self
-            .messages
-            .iter()
-            .map(|saved| ITEM_BYTES + saved.message.size() + saved.reactions.size());
-        ITEM_BYTES + self.stream.as_str().len() + messages.sum::<usize>() + self.row_bytes()
-    }
-
-    fn row_bytes(&self) -> usize {
-        let size = |entry: &SavedRow| size_of_row(&self.stream, &entry.key, &entry.state.value);
-        self.rows.iter().map(size).sum()
-    }
-}
-
-/// A backup's progress within a partition. Any owner can resume from it.
-///
-/// Rows are saved last. If messages are removed during a backup, their tombstone therefore follows
-/// them, and a restore removes them again.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Bookmark {
-    Start,
-    /// After this message.
-    Message(StreamKey, Position),
-    /// After all messages, and after this row if there is one.
-    Rows(Option<(StreamKey, Key)>),
-}
-
-/// A backup's progress within the cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Cursor {
-    /// A random ID that all parts of one backup share.
-    pub backup: u64,
-    pub partition: PartitionId,
-    pub place: Bookmark,
-}
-
-/// An owner's response to a [`Cursor`].
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Part {
-    pub streams: Vec<SavedStream>,
-    /// `None` at the end of the partition.
-    pub next: Option<Cursor>,
-    /// Whether an absent node may have more of this partition's data.
-    pub may_lack: bool,
-}
+/// A restore waits while the feed is more than 1/8 full, which leaves the rest to live traffic and
+/// to the images that passivate the restored rooms.
+const FEED_FRACTION: usize = 8;
+/// The [pressure](crate::Budget::pressure) at which a restore waits for passivations to free
+/// memory.
+const PRESSURE_MAX: u8 = 50;
 
 /// The streams in a partition that a backup has yet to visit. Replicas store streams unsorted, so
 /// without this cache each part would have to scan all of them.
@@ -136,26 +59,6 @@ pub struct Listing {
 pub struct ClockReading {
     pub monotonic_ms: Millis,
     pub unix_ms: u64,
-}
-
-/// The number of messages that a restore skipped, by reason.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Skipped {
-    /// Older than their stream's maximum age.
-    pub expired: u64,
-    /// Covered by a tombstone.
-    pub removed: u64,
-    /// Acknowledged, but the inbox has since received an unread message. An inbox has a single read
-    /// position, so an acknowledged message cannot follow an unread one.
-    pub overtaken: u64,
-}
-
-impl AddAssign for Skipped {
-    fn add_assign(&mut self, other: Self) {
-        self.expired += other.expired;
-        self.removed += other.removed;
-        self.overtaken += other.overtaken;
-    }
 }
 
 /// Classifies an inbox's unread messages outside the part being restored. This determines whether
@@ -202,6 +105,7 @@ pub fn save(
             last_entry = after;
             None
         }
+        Bookmark::Backlog(_) | Bookmark::Archived(..) => return (streams, None),
     };
     while let Some((key, mut after)) = next {
         bytes += ITEM_BYTES + key.as_str().len();
@@ -238,6 +142,7 @@ pub fn save(
                     })
                     .into_iter()
                     .collect(),
+                is_archived: false,
             });
         }
         if bytes >= SAVED_BYTES {
@@ -251,25 +156,17 @@ pub fn save(
     }
     // All messages are saved, so continue with the rows.
     *listing = Listing::default();
-    let closing_tally = |(room, _): (StreamKey, Key)| {
-        let state = members::closing_tally(replica, &room)?;
-        Some(SavedStream::from_entry(room, Key::Tally, state))
-    };
     let entries = replica.rows().after(last_entry.as_ref());
     for entry in entries.filter_map(|entry| members::saved(replica, entry)) {
         // The replica lacks the state from before an uncommitted change, so wait for the commit.
         if bytes >= SAVED_BYTES || members::must_wait_for(replica, &entry, committed) {
             return (streams, Some(Bookmark::Rows(last_entry)));
         }
-        let before = last_entry.replace((entry.stream.clone(), entry.key.clone()));
-        let ended = before.filter(|(stream, _)| *stream != entry.stream);
+        last_entry = Some((entry.stream.clone(), entry.key.clone()));
         let saved = SavedStream::from_entry(entry.stream, entry.key, entry.state);
-        for saved in ended.and_then(closing_tally).into_iter().chain([saved]) {
-            bytes += saved.size();
-            streams.push(saved);
-        }
+        bytes += saved.size();
+        streams.push(saved);
     }
-    streams.extend(last_entry.and_then(closing_tally));
     (streams, None)
 }
 
@@ -280,38 +177,213 @@ fn streams_after(replica: &Replica, after: Option<&StreamKey>) -> BinaryHeap<Rev
     later.cloned().map(Reverse).collect()
 }
 
-/// Restores a part, and returns counts of the messages that it omits. After an error, some streams
-/// may have been restored. Retrying is safe.
-pub fn restore(
+/// Checks that a partition can take a part now. `is_passivating` tells whether its shard has rooms
+/// that are about to leave memory.
+///
+/// # Errors
+///
+/// Returns [`Outcome::Busy`] until its rooms are active and the archive has caught up.
+pub(crate) fn admit(
     tx: &mut Transaction<'_>,
-    partition: PartitionId,
-    streams: Vec<SavedStream>,
-) -> Result<Skipped, Outcome> {
+    part: &RestorePart,
+    is_passivating: bool,
+) -> Result<(), Outcome> {
     let ctx = tx.ctx;
-    if streams
-        .iter()
-        .any(|saved| ctx.partition(&saved.stream) != partition)
-    {
+    let is_foreign = |saved: &SavedStream| ctx.partition(&saved.stream) != part.partition;
+    let lacks_archive = part.mode != RestoreMode::Restore && !ctx.has_archive();
+    if lacks_archive || part.streams.iter().any(is_foreign) {
         return Err(Outcome::Unreachable);
     }
+    if ctx.has_archive() && !tx.view().is_synced() {
+        return Err(Outcome::Busy);
+    }
+    if part.mode == RestoreMode::CheckImport {
+        return Ok(());
+    }
+    let budget = tx.replica().budget();
+    // The events of inboxes and plain rooms are dropped if the feed fills up for any reason.
+    let feed_bytes = match part.mode {
+        RestoreMode::Restore => budget.feed_usage().bytes,
+        _ => budget.feed_usage().backlog_bytes,
+    };
+    if ctx.has_archive() && feed_bytes > ctx.config.feed.bytes_max / FEED_FRACTION
+        || is_passivating && budget.cluster_pressure(ctx.now_ms()) >= PRESSURE_MAX
+    {
+        return Err(Outcome::Busy);
+    }
+    // Ask for all activations at once, so that one retry is enough.
+    let streams = part.streams.iter();
+    let inactive = streams.filter(|saved| tx.require_active(&saved.stream).is_err());
+    (inactive.count() == 0).then_some(()).ok_or(Outcome::Busy)
+}
+
+/// Applies an [admitted](admit) part, and returns counts of the messages that it omits. After an
+/// error, some streams may have been restored. Retrying is safe.
+pub(crate) fn restore(
+    tx: &mut Transaction<'_>,
+    part: RestorePart,
+    recollection: &Recollection,
+) -> Result<Skipped, Outcome> {
+    let has_archive = tx.ctx.has_archive();
+    if has_archive && archive_sync::expected(tx.view()) != Some(recollection.sequence) {
+        return Err(Outcome::Busy);
+    }
     let mut skipped = Skipped::default();
-    if streams.is_empty() {
-        return Ok(skipped);
+    if part.mode != RestoreMode::CheckImport && !part.streams.is_empty() {
+        feed::skip_archived_offsets(tx);
+        tx.filter = tx.filter.for_restore();
+        // Even a retry that adds nothing must wait for the first attempt to reach the disks.
+        tx.require_sync();
     }
-    feed::skip_archived_offsets(tx);
-    tx.filter = tx.filter.for_restore();
-    // Even a retry that adds nothing must wait for the first attempt to reach the disks.
-    tx.require_sync();
-    for saved in streams {
+    let nothing = Recalled::default();
+    let mut leaving = BTreeSet::new();
+    let mut grown = BTreeSet::new();
+    let result = part.streams.into_iter().try_for_each(|mut saved| {
         let stream = saved.stream.clone();
-        let is_conversation = saved.has_tally() || tx.replica().rows().is_conversation(&stream);
-        let age_max_ms = ctx.limits_as(&stream, is_conversation).age_max_ms;
-        let (operations, more) =
-            restore_operations(tx.replica(), saved, ctx.unix_ms(), age_max_ms, ctx.sent)?;
-        skipped += more;
-        tx.append_all(operations);
-        erasure::index_sender_tombstones(tx, &[stream]);
+        let recalled = recollection.streams.get(&stream).unwrap_or(&nothing);
+        // Passivation drops messages, whose mentions only the members that are there by then keep.
+        let may_leave = part.mode == RestoreMode::Import || saved.messages.is_empty();
+        match part.mode {
+            RestoreMode::CheckImport => import::check(tx, &saved, recalled)?,
+            RestoreMode::Import => skipped += import::import(tx, saved, recalled, &mut grown)?,
+            RestoreMode::Restore => {
+                if has_archive {
+                    skipped += omit_known(tx, &mut saved, recalled);
+                }
+                if saved.is_archived {
+                    skipped += bypass_memory(tx, &mut saved);
+                }
+                skipped += restore_portion(tx, saved)?;
+            }
+        }
+        if has_archive && may_leave && tx.replica().rows().is_conversation(&stream) {
+            leaving.insert(stream);
+        }
+        Ok(())
+    });
+    // Do this even after an error, because a retry skips the messages that were appended.
+    for room in &grown {
+        tx.append_all(import::mark_read_operations(tx.replica(), room));
     }
+    for room in leaving {
+        passivation::request(tx, room);
+    }
+    result.map(|()| skipped)
+}
+
+/// Removes from a portion what the archive has removed, or has already.
+fn omit_known(tx: &Transaction<'_>, saved: &mut SavedStream, recalled: &Recalled) -> Skipped {
+    let is_tombstone = |row: &SavedRow| matches!(row.state.value, Value::Removed | Value::Leaving);
+    let is_kept = |row: &SavedRow| is_tombstone(row) || !recalled.removes_row(row);
+    saved.rows.retain(is_kept);
+
+    let namesakes = Namesakes::find(tx, saved, recalled);
+    let tally = tx.replica().rows().tally(&saved.stream);
+    let mut skipped = Skipped::default();
+    for message in std::mem::take(&mut saved.messages) {
+        let Some(mut message) = recalled.unless_removed(message) else {
+            skipped.removed += 1;
+            continue;
+        };
+        // Only conversations are loaded from the archive. Other messages must return to memory.
+        let is_counted = tally.is_some_and(|tally| message.number <= tally.number);
+        if (saved.is_archived || is_counted) && namesakes.contains(&message) {
+            continue;
+        }
+        if namesakes.deletes(&message) {
+            message.message = message.message.deleted();
+            message.reactions = Reactions::NONE;
+        }
+        saved.messages.push(message);
+    }
+    skipped
+}
+
+/// Adds an [archived](SavedStream::is_archived) portion to the feed. Only the tombstones that may
+/// cover something in memory remain in the portion.
+fn bypass_memory(tx: &mut Transaction<'_>, saved: &mut SavedStream) -> Skipped {
+    let stream = &saved.stream;
+    let mut skipped = Skipped::default();
+    for saved in std::mem::take(&mut saved.messages) {
+        let position = tx.view().position(tx.replica().end() + 1);
+        let record = MessageRecord {
+            reactions: saved.reactions,
+            // The feed has the only copy, so it must not drop the event.
+            is_in_conversation: true,
+            ..MessageRecord::new(saved.message, position, saved.version)
+        };
+        events::append(tx, stream, EventKind::Message(record));
+        skipped.expired += u64::from(!tx.ctx.has_archive());
+    }
+
+    let rows = tx.replica().rows();
+    let has_data = tx.replica().stream(stream).is_some() || rows.of(stream, None).next().is_some();
+    let covers_nothing = |row: &mut SavedRow| match row.key {
+        Key::Member(_) | Key::Table(_) | Key::Tally => rows.get(stream, &row.key).is_none(),
+        // If the source still had these in memory, they appear again later.
+        Key::Sent | Key::Rooms => true,
+        _ => !has_data,
+    };
+    let unused: Vec<_> = saved.rows.extract_if(.., covers_nothing).collect();
+    for SavedRow { key, state } in unused {
+        let version = state.version;
+        let kind = match key {
+            Key::Messages | Key::MessagesFrom(_) | Key::Sent => EventKind::Removed { key, version },
+            _ => {
+                let row = Row {
+                    stream: stream.clone(),
+                    key,
+                    state,
+                    offset: tx.replica().end() + 1,
+                };
+                EventKind::Rows([row].into())
+            }
+        };
+        events::append(tx, stream, kind);
+    }
+    skipped
+}
+
+/// Restores a portion into memory.
+fn restore_portion(tx: &mut Transaction<'_>, saved: SavedStream) -> Result<Skipped, Outcome> {
+    let ctx = tx.ctx;
+    let stream = saved.stream.clone();
+    let is_conversation = saved.has_tally() || tx.replica().rows().is_conversation(&stream);
+    let limits = ctx.limits_as(&stream, is_conversation);
+    // The archive keeps the messages that are too old for memory, so they pass through it.
+    let age_max_ms = if ctx.has_archive() {
+        Millis::MAX
+    } else {
+        limits.age_max_ms
+    };
+    let versions: Vec<_> = saved.messages.iter().map(|saved| saved.version).collect();
+    let (mut operations, skipped) =
+        restore_operations(tx.replica(), saved, ctx.unix_ms(), age_max_ms, ctx.sent)?;
+    for operation in &mut operations {
+        if let Operation::Append {
+            key,
+            age_ms,
+            is_restored,
+            ..
+        } = operation
+            && ctx.has_archive()
+            && is_conversation
+            && *age_ms >= ctx.config.ids_ms
+        {
+            (*key, *is_restored) = (MessageKey::NONE, true);
+        }
+    }
+    tx.append_all(operations);
+    // The expired messages are the oldest ones.
+    if let Some((newest, _)) = versions.into_iter().zip(0..skipped.expired).max() {
+        tx.append_all(tally::note_dropped_operation(tx.replica(), &stream, newest));
+    }
+    let expired = tx.replica().stream(&stream).filter(|_| !is_conversation);
+    if let Some(through) = expired.and_then(|all| all.expired(ctx.now_ms(), &limits)) {
+        let drop = retention::drop_operation(tx.replica(), &stream, through, tx.committed());
+        tx.append_all(drop);
+    }
+    erasure::index_sender_tombstones(tx, &[stream]);
     Ok(skipped)
 }
 
@@ -337,6 +409,7 @@ pub fn restore_operations(
         stream,
         messages,
         rows,
+        ..
     } = saved;
     let keys: Vec<_> = messages
         .iter()
@@ -426,8 +499,7 @@ pub fn restore_operations(
         }
     }
     if acked > read {
-        let stream = stream.clone();
-        let through = acked;
+        let (stream, through) = (stream.clone(), acked);
         operations.push(Operation::Read { stream, through });
     }
     restore_rows(replica, &stream, rows, &mut operations);

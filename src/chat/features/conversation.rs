@@ -4,6 +4,7 @@ use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_replication::{Offset, Position};
 
 use crate::model::{Key, Membership, MembershipRecord, Version, membership, record};
+use crate::state::Replica;
 use crate::transaction::{MemberChange, View};
 
 /// The committed members of a room that this node serves. The room may have none.
@@ -34,6 +35,17 @@ impl<'a> Conversation<'a> {
             .map(|tombstone| tombstone.version)
     }
 
+    /// Returns whether the room is a conversation, with or without members.
+    pub fn exists(&self) -> bool {
+        let undo = &self.view.owner.undo;
+        if undo.has_replaced(&self.room, &Key::Tally) {
+            let tally = undo.committed(&self.room, &Key::Tally);
+            tally.is_some_and(|tally| !tally.value.is_tombstone())
+        } else {
+            self.view.replica.rows().is_conversation(&self.room)
+        }
+    }
+
     /// Returns the number of members.
     pub fn count(&self) -> usize {
         let committed = self.view.owner.undo.committed_members(&self.room);
@@ -55,11 +67,13 @@ impl<'a> Conversation<'a> {
         )
     }
 
-    /// Returns whether a tombstone shows that the user is not a member. A missing membership does
-    /// not prove that, because the owner may have lost it.
+    /// Returns whether the user is known not to be a member. A missing row does not prove that
+    /// while the owner [may have lost it](may_have_lost_members).
     pub fn is_removed(&self, user: &UserId) -> bool {
         let state = self.view.row(&self.room, &Key::Member(user.clone()));
-        (state.is_some() || self.erased().is_some()) && self.member(user).is_none()
+        let is_known =
+            state.is_some() || self.erased().is_some() || !may_have_lost_members(self.view.replica);
+        is_known && self.member(user).is_none()
     }
 
     /// Returns the position just before the first message that is newer than `version`, or the
@@ -121,4 +135,13 @@ impl<'a> Conversation<'a> {
             .member_log
             .between(&self.room, after, through.min(self.view.committed))
     }
+}
+
+/// Returns whether a session's membership can be missing from a replica only because it was lost.
+///
+/// That is so until the partition first deletes something without a trace, counting from its latest
+/// loss. From then on, a missing row may be an expired tombstone. It must then mean "not a member",
+/// or a session whose node has missed a removal would keep its access.
+pub fn may_have_lost_members(replica: &Replica) -> bool {
+    replica.expired().offset < replica.history().first_after_loss().max(1)
 }

@@ -3,8 +3,8 @@
 //! Erasing a room writes its "all members" and "all messages" tombstones, and erasing a user writes
 //! the "all rooms" tombstone in the user's inbox. The memberships and index entries that these
 //! cover end immediately, and are replaced by tombstones of their own in the background. None of
-//! the partition's tombstones expire in the meantime. A trigger deletes the stream's rows in every
-//! [`Table`](crate::Table).
+//! the partition's tombstones expire in the meantime. Triggers delete the stream's rows in every
+//! [`Table`](crate::Table), and the room's tally.
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
@@ -72,7 +72,7 @@ impl Command for EraseRoom {
 
     fn execute(self, tx: &mut Transaction<'_>) -> Result<u64, Outcome> {
         let room = StreamKey::Room(self.room.clone());
-        tx.require_sync();
+        tx.require_archived(&room);
         tx.follow_up(FollowUp::Unindex(self.room));
         if tx.is_retry() {
             return Ok(0);
@@ -83,7 +83,8 @@ impl Command for EraseRoom {
             .messages(&room)
             .take_while(|entry| entry.offset <= tx.committed())
             .count();
-        if messages + replica.rows().live(&room) == 0 && replica.rows().erased(&room).is_none() {
+        let frees_nothing = messages == 0 && !replica.rows().is_conversation(&room);
+        if frees_nothing && replica.rows().erased(&room).is_none() {
             replica
                 .budget()
                 .check_backend_fits(2 * size_of_member(room.as_str()))?;
@@ -133,10 +134,35 @@ impl Command for EraseUser {
             }
             write_tombstone(tx, &inbox, Key::Rooms, tx.next_version());
         }
-        tx.require_sync();
+        tx.require_archived(&inbox);
         let covered = room_index::covered(tx.replica(), Offset::MAX)
             .filter(|change| change.user == self.user);
         tx.follow_up(FollowUp::Expel(covered.collect()));
+        Ok(())
+    }
+}
+
+/// Succeeds once the archive has all of a stream's removals. This is the last step in removing a
+/// sender's messages.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ConfirmRemovals {
+    pub stream: StreamKey,
+}
+
+impl Rpc for ConfirmRemovals {
+    const NAME: &'static str = "confirm_removals";
+    type Reply = ();
+
+    fn stream(&self) -> Option<StreamKey> {
+        Some(self.stream.clone())
+    }
+}
+
+impl Command for ConfirmRemovals {
+    const MODE: Mode = Mode::Merge;
+
+    fn execute(self, tx: &mut Transaction<'_>) -> Result<(), Outcome> {
+        tx.require_archived(&self.stream);
         Ok(())
     }
 }
@@ -159,6 +185,29 @@ pub(super) fn erase_tables_trigger(tx: &Transaction<'_>, operation: &Operation) 
         .collect()
 }
 
+/// The trigger that deletes the tally of an erased room, so that it is no longer a conversation.
+pub(super) fn erase_tally_trigger(tx: &Transaction<'_>, operation: &Operation) -> Vec<Operation> {
+    let Operation::Put {
+        stream: room,
+        key: Key::Members,
+        state: erased,
+        ..
+    } = operation
+    else {
+        return Vec::new();
+    };
+    // A restore can bring the tombstone of an erasure after which the room was used again. It
+    // brings the newer members only afterward, so newer messages count as well.
+    let replica = tx.replica();
+    let rows = replica.rows().of(room, None).map(|(_, state, _)| state);
+    let rows = rows.filter(|state| !matches!(state.value, Value::Removed | Value::Leaving));
+    let messages = replica.streams().messages(room).map(|entry| entry.version);
+    let mut versions = rows.map(|state| state.version).chain(messages);
+    let is_covered =
+        replica.rows().is_conversation(room) && versions.all(|version| version <= erased.version);
+    Vec::from_iter(is_covered.then(|| Operation::put(room, Key::Tally, erased.clone())))
+}
+
 /// Writes the tombstone `key`, which removes messages from a stream. Returns their number and the
 /// tombstone's version.
 ///
@@ -175,7 +224,17 @@ pub fn remove_messages(
         TombstoneScope::Committed { id, .. } => id,
         TombstoneScope::UpTo(_) => None,
     };
-    tx.require_sync();
+    // The search for a sender's messages needs no activation, because its tombstone also filters
+    // every load.
+    if key == Key::Messages {
+        tx.require_active(stream)?;
+    }
+    // A search follows a sender tombstone, and must not wait for the database.
+    if key == Key::Sent {
+        tx.require_sync();
+    } else {
+        tx.require_archived(stream);
+    }
     tx.deduplicate(id, |tx| {
         let replica = tx.replica();
         let existing = replica.rows().get(stream, &key);

@@ -7,14 +7,18 @@
 //! whenever it leaves the replica (for a consumer, a snapshot chunk or a checkpoint), and
 //! permanently before the tombstones that cover it expire.
 
+use std::sync::Arc;
+
 use ringpost_base::error::MessageState;
 use ringpost_base::id::{StreamKey, UserId};
 use ringpost_replication::Offset;
 
+use crate::features::archived_rows;
 use crate::model::{
     ChangeKind, ChangeStep, Consumer, Entry, EventKind, FeedEvent, FeedFilter, Key, MessageRecord,
     Operation, Reported, Stream, Versioned, membership, record,
 };
+use crate::model::{Count, Sender};
 use crate::state::Replica;
 use crate::transaction::Transaction;
 
@@ -24,13 +28,48 @@ pub(super) fn report(tx: &Transaction<'_>, operation: &Operation) -> Option<Oper
     if filter == FeedFilter::default() {
         return None;
     }
-    let event = FeedEvent {
-        kind: event_of(tx.replica(), operation, filter)?,
-        stream: operation.stream()?.clone(),
-        at: tx.next_version(),
+    let stream = operation.stream()?;
+    let event = |kind| {
+        Arc::new(FeedEvent {
+            stream: stream.clone(),
+            at: tx.next_version(),
+            kind,
+        })
     };
-    let consumers = filter.consumers(&event);
-    (!consumers.is_empty()).then(|| Reported::new(operation.clone(), event, consumers).into())
+    let rows = filter
+        .serves(Consumer::Archive)
+        .then(|| archived_rows::reported_with(tx.replica(), operation));
+    let rows = rows.flatten();
+    let main = event_of(tx.replica(), operation, filter).map(event);
+    let consumers = main
+        .as_deref()
+        .map(|event| filter.consumers(event))
+        .unwrap_or_default();
+    let reported = match (main.filter(|_| !consumers.is_empty()), rows) {
+        (Some(main), rows) => Reported {
+            for_archive: rows.map(|rows| event(EventKind::Rows(rows))),
+            ..Reported::new(operation.clone(), main, consumers)
+        },
+        (None, rows) => Reported::new(
+            operation.clone(),
+            event(EventKind::Rows(rows?)),
+            vec![Consumer::Archive],
+        ),
+    };
+    Some(reported.into())
+}
+
+/// Appends an event that has no operation of its own, for the consumers that subscribe to it.
+pub(super) fn append(tx: &mut Transaction<'_>, stream: &StreamKey, kind: EventKind) {
+    let event = FeedEvent {
+        stream: stream.clone(),
+        at: tx.next_version(),
+        kind,
+    };
+    let consumers = tx.filter.consumers(&event);
+    if !consumers.is_empty() {
+        tx.append(&Reported::new(Operation::Barrier, event, consumers).into());
+    }
 }
 
 fn event_of(replica: &Replica, operation: &Operation, filter: FeedFilter) -> Option<EventKind> {
@@ -41,9 +80,12 @@ fn event_of(replica: &Replica, operation: &Operation, filter: FeedFilter) -> Opt
             message,
             version,
             reactions,
+            count,
             ..
         } => Some(EventKind::Message(MessageRecord {
             reactions: reactions.clone(),
+            count: *count,
+            is_in_conversation: replica.rows().tally(stream).is_some(),
             ..MessageRecord::new(message.clone(), replica.history().position(next), *version)
         })),
         // Reactions that the owner removes have no key. Only the removal that caused them is
@@ -58,7 +100,7 @@ fn event_of(replica: &Replica, operation: &Operation, filter: FeedFilter) -> Opt
             EventKind::Reacted(MessageRecord::new(change.clone(), position, *version))
         }),
         Operation::Compact { target, .. } if filter.serves(Consumer::Archive) => {
-            record_of_reactions(replica, replica.stream(stream)?.entry(*target)?)
+            record_of_reactions(replica, stream, replica.stream(stream)?.entry(*target)?)
                 .map(EventKind::Changed)
         }
         Operation::Change {
@@ -73,7 +115,7 @@ fn event_of(replica: &Replica, operation: &Operation, filter: FeedFilter) -> Opt
                 version: *version,
                 change: change.clone(),
             });
-            Some(EventKind::Changed(record_of(replica, &entry, next)))
+            Some(EventKind::Changed(record_of(replica, stream, &entry, next)))
         }
         Operation::Put { key, state, .. } => match key {
             Key::Messages | Key::MessagesFrom(_) | Key::Sent => Some(EventKind::Removed {
@@ -119,12 +161,16 @@ fn member_event(
 
 /// Returns the archive record for a message with uncompacted reactions. A record contains all
 /// reactions, so the archive receives one per compaction rather than one per reaction.
-fn record_of_reactions(replica: &Replica, entry: &Entry) -> Option<MessageRecord> {
+fn record_of_reactions(
+    replica: &Replica,
+    stream: &StreamKey,
+    entry: &Entry,
+) -> Option<MessageRecord> {
     let last = entry.reaction_steps().last();
     let last = last.filter(|_| !entry.is_deleted_as_of(Offset::MAX))?;
     Some(MessageRecord {
         cause: Some(last.change.clone()),
-        ..record_of(replica, entry, Offset::MAX)
+        ..record_of(replica, stream, entry, Offset::MAX)
     })
 }
 
@@ -143,7 +189,7 @@ pub(super) fn report_unfinished_trigger(
         return Vec::new();
     };
     let cancelled = |entry: &Entry| {
-        let mut record = record_of(replica, entry, Offset::MAX);
+        let mut record = record_of(replica, stream, entry, Offset::MAX);
         let cancelled = Some(MessageState::Cancelled);
         record.message = record.message.in_state(cancelled, record.message.body());
         record.revision = record.revision.max(record.version).next();
@@ -154,7 +200,9 @@ pub(super) fn report_unfinished_trigger(
         let event = FeedEvent {
             stream: stream.clone(),
             at: tx.next_version(),
-            kind: EventKind::Changed(record.or_else(|| record_of_reactions(replica, entry))?),
+            kind: EventKind::Changed(
+                record.or_else(|| record_of_reactions(replica, stream, entry))?,
+            ),
         };
         let consumers = filter.consumers(&event);
         (!consumers.is_empty()).then(|| Reported::new(Operation::Barrier, event, consumers).into())
@@ -162,8 +210,47 @@ pub(super) fn report_unfinished_trigger(
     dropped.filter_map(report).collect()
 }
 
+/// The trigger that reports a room's stored messages again when it becomes a conversation. Their
+/// first events were not part of the backlog, and may be dropped.
+pub(super) fn report_adopted_trigger(
+    tx: &Transaction<'_>,
+    operation: &Operation,
+) -> Vec<Operation> {
+    let replica = tx.replica();
+    let Operation::Put {
+        stream,
+        key: Key::Tally,
+        state,
+        ..
+    } = operation
+    else {
+        return Vec::new();
+    };
+    if !tx.ctx.has_archive() || state.value.is_tombstone() || replica.rows().tally(stream).is_some()
+    {
+        return Vec::new();
+    }
+    let report = |entry| {
+        let event = FeedEvent {
+            stream: stream.clone(),
+            at: tx.next_version(),
+            kind: EventKind::Message(MessageRecord {
+                is_in_conversation: true,
+                ..record_of(replica, stream, entry, Offset::MAX)
+            }),
+        };
+        Reported::new(Operation::Barrier, event, vec![Consumer::Archive]).into()
+    };
+    replica.streams().messages(stream).map(report).collect()
+}
+
 /// Returns a stored message as of offset `through`, positioned in the epoch that appended it.
-pub(crate) fn record_of(replica: &Replica, entry: &Entry, through: Offset) -> MessageRecord {
+pub(crate) fn record_of(
+    replica: &Replica,
+    stream: &StreamKey,
+    entry: &Entry,
+    through: Offset,
+) -> MessageRecord {
     let position = replica.history().operation(entry.offset);
     MessageRecord {
         message: entry.as_of(through),
@@ -172,6 +259,11 @@ pub(crate) fn record_of(replica: &Replica, entry: &Entry, through: Offset) -> Me
         revision: entry.version_as_of(through),
         reactions: entry.reactions_as_of(through),
         cause: None,
+        count: Count {
+            number: entry.number,
+            sender: Sender::Unchanged,
+        },
+        is_in_conversation: replica.rows().tally(stream).is_some(),
     }
 }
 

@@ -10,6 +10,7 @@ use crate::context::Context;
 use crate::features::feed_trim::{DroppedEvents, FeedTrim};
 use crate::features::{feed_trim, notices};
 use crate::model::{Consumer, FeedEvent, Operation};
+use crate::state::Replica;
 use crate::transaction::{Event, Transaction, View};
 
 /// How long an owner keeps events that it never sends: those for readers, and those for a consumer
@@ -28,7 +29,7 @@ pub fn waiting_events<'a>(
 ) -> Option<impl Iterator<Item = (Position, &'a Arc<FeedEvent>)> + use<'a>> {
     let View {
         replica, committed, ..
-    } = Some(view).filter(|view| view.is_accepting())?;
+    } = Some(view).filter(|view| may_send(*view, consumer))?;
     let lane = replica.feed().lane(consumer, stream)?;
     let gaps = replica
         .feed()
@@ -56,7 +57,7 @@ pub fn event(
     stream: &StreamKey,
     at: Position,
 ) -> Option<Arc<FeedEvent>> {
-    let event = stored_event(view, consumer, stream, at).filter(|_| view.is_accepting())?;
+    let event = stored_event(view, consumer, stream, at).filter(|_| may_send(view, consumer))?;
     let record = event.record();
     let erased = record.and_then(|record| view.replica.rows().erased_at(stream, record));
     if Some(at.offset).max(erased) > Some(view.committed) {
@@ -134,7 +135,7 @@ pub(crate) fn expire(tx: &mut Transaction<'_>) {
     for consumer in Consumer::ALL.into_iter().filter(is_unserved) {
         let can_expire = |event: &FeedEvent| {
             consumer == Consumer::Readers
-                || event.is_expendable()
+                || event.is_expendable(consumer)
                 || age_ms(event) >= ctx.config.absence_ms
         };
         for (stream, lane) in replica.feed().lanes(consumer) {
@@ -191,7 +192,7 @@ fn drop_events(
 /// that has lost its data never reuses an archived offset. Old and new messages appear on the same
 /// pages, and some clients identify a message only by its offset.
 pub fn skip_archived_offsets(tx: &mut Transaction<'_>) {
-    let by_clock = tx.ctx.unix_ms() * OFFSETS_PER_MS;
+    let by_clock = offset_by_clock(tx.ctx);
     // If the end is far below the clock, the partition has not skipped yet.
     if tx.filter.serves(Consumer::Archive)
         && tx.view().is_accepting()
@@ -199,4 +200,29 @@ pub fn skip_archived_offsets(tx: &mut Transaction<'_>) {
     {
         tx.append(&Operation::SkipTo(by_clock));
     }
+}
+
+/// Returns an offset that is higher than any that a partition can have reached before now.
+pub(super) fn offset_by_clock(ctx: &Context<'_>) -> Offset {
+    ctx.unix_ms() * OFFSETS_PER_MS
+}
+
+/// Returns whether the owner may send events to a consumer now.
+fn may_send(view: View<'_>, consumer: Consumer) -> bool {
+    view.is_accepting()
+        && (consumer != Consumer::Archive || view.is_synced() && !view.owner.is_archive_behind)
+}
+
+/// Returns the offset of a stream's last removal that has yet to reach the archive.
+pub(crate) fn last_unarchived_removal(replica: &Replica, stream: &StreamKey) -> Option<Offset> {
+    let lane = replica.feed().lane(Consumer::Archive, stream)?;
+    lane.iter()
+        .rfind(|(_, event)| event.is_removal())
+        .map(|(offset, _)| *offset)
+}
+
+/// Returns whether the archive has all of a stream's events up to `through`.
+pub(crate) fn is_archived(replica: &Replica, stream: &StreamKey, through: Offset) -> bool {
+    let lane = replica.feed().lane(Consumer::Archive, stream);
+    lane.is_none_or(|lane| lane.range(..=through).next().is_none())
 }

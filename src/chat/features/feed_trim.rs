@@ -114,7 +114,10 @@ impl FeedSurvey {
         for consumer in Consumer::ALL {
             for (_, lane) in replica.feed().lanes(consumer) {
                 let mut backlog = 0;
-                for (offset, event) in lane.iter().rev().filter(|(_, event)| event.is_expendable())
+                for (offset, event) in lane
+                    .iter()
+                    .rev()
+                    .filter(|(_, event)| event.is_expendable(consumer))
                 {
                     let bytes = event.size();
                     backlog += bytes;
@@ -224,7 +227,8 @@ pub fn trimmed_by(replica: &Replica, trim: &FeedTrim) -> Vec<(StreamKey, Vec<Off
         return Vec::new();
     }
     let offset_if_dropped = |(offset, event): (&Offset, &Arc<FeedEvent>)| {
-        (trim.offsets.binary_search(offset).is_ok() && event.is_expendable()).then_some(*offset)
+        (trim.offsets.binary_search(offset).is_ok() && event.is_expendable(trim.consumer))
+            .then_some(*offset)
     };
     let lanes = replica
         .feed()

@@ -13,6 +13,7 @@ use crate::context::Context;
 use crate::features::amendments;
 use crate::model::{Entry, Message, MessageName, Resume, Resumed, Stream, Version};
 use crate::state::{Lane, Replica};
+use crate::transaction::Residency;
 use crate::transaction::View;
 
 /// Who is reading a stream. The default is an unspecified user who can see all messages.
@@ -130,6 +131,9 @@ pub struct StreamHistory {
     /// The lowest offset after which the stream has nothing, in the epoch of `upto`.
     #[serde(deserialize_with = "safe_integer")]
     pub top: Offset,
+    /// When paging backward, whether the page starts with the first message only because the
+    /// conversation has dropped earlier ones.
+    pub is_truncated: bool,
 }
 
 // `remote = "Self"` derives inherent methods, which these impls wrap to validate across fields.
@@ -253,12 +257,35 @@ pub fn subscribe(
     let history = view.replica.history();
     let from = from
         .position()
-        .map_or(from, |at| Resume::After(history.with_epoch(at)));
+        .map_or(from, |at| Resume::After(view.resolve(key, at)));
     let is_ahead = |at| history.is_ahead(at, view.committed, view.status.is_fresh);
+    match view.residency(ctx, key) {
+        Residency::Active => {}
+        Residency::Passive(_) if is_reader && may_stay_subscribed(ctx, view, key, from) => {}
+        Residency::Activating => return Err(Outcome::Busy),
+        Residency::Passive(_) | Residency::Unsynced => return Err(Outcome::Unreachable),
+    }
     if ctx.is_cut_off || view.is_removing(key) || from.position().is_some_and(is_ahead) {
         return Err(ctx.rejection(ctx.partition(key)));
     }
     Ok(resume(view.replica, key, from, view.committed, is_reader))
+}
+
+/// Returns whether a room is passive, and has nothing to deliver to a reader that resumes `from` a
+/// position. Such a reader needs no activation.
+pub fn may_stay_subscribed(
+    ctx: &Context<'_>,
+    view: View<'_>,
+    key: &StreamKey,
+    from: Resume,
+) -> bool {
+    let history = view.replica.history();
+    let is_current = |top| {
+        from.position().is_some_and(|at| {
+            at.offset >= top && history.contains(at) && !history.has_loss_after(at)
+        })
+    };
+    matches!(view.residency(ctx, key), Residency::Passive(top) if is_current(top))
 }
 
 /// Returns the offset from which a client resumes. A client with an unknown position receives all
@@ -328,6 +355,7 @@ pub fn after(
         recovered: resumed.recovered.unwrap_or(true),
         upto: served.position(cursor),
         top: served.top(),
+        is_truncated: false,
         messages,
     })
 }
@@ -364,12 +392,16 @@ pub fn latest(
         is_full
     });
     messages.reverse();
+    let tally = view.replica.rows().tally(key);
+    let dropped = tally.map(|tally| tally.newest_dropped).unwrap_or_default();
+    let has_dropped = dropped > Version::default() && dropped >= viewer.visible_from;
     Ok(StreamHistory {
         position: next.map_or(Position::START, |entry| served.position(entry.offset)),
         recovered: before == wanted,
         messages,
         upto: served.position(end),
         top: served.top(),
+        is_truncated: has_dropped && next.is_none(),
     })
 }
 

@@ -97,8 +97,9 @@ pub fn check(room: &Conversation<'_>, user: &UserId, not_before: Version) -> Mem
 /// A user's membership, according to the room's owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberCheck {
-    /// The owner has neither a membership nor a tombstone for the user.
+    /// The owner has no row for the user, but may have lost it.
     Unknown,
+    /// The user is not a member, and may never have been one.
     Removed,
     Member {
         grant: MemberGrant,

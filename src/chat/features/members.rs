@@ -14,6 +14,7 @@ use ringpost_replication::Position;
 use serde::{Deserialize, Serialize};
 
 use crate::features::conversation::Conversation;
+use crate::features::conversation::may_have_lost_members;
 use crate::features::{room_index, tally};
 use crate::model::{
     Data, Details, Grant, Key, MEMBER_DATA_BYTES_MAX, MembershipRecord, Operation, Permissions,
@@ -79,6 +80,9 @@ impl Command for UpdateMembers {
             return Err(Outcome::WrongForm);
         }
         admit(tx, &room, &self.add, &self.remove, &self.grant)?;
+        if !self.add.is_empty() {
+            tx.check_backlog(&room, None)?;
+        }
 
         let version = tx.next_version().max(self.above.next());
         tx.append_all(
@@ -93,15 +97,15 @@ impl Command for UpdateMembers {
         tx.append_all(self.add.iter().map(add).collect::<Vec<_>>());
 
         if !self.remove.is_empty() {
-            tx.require_sync();
+            tx.require_archived(&room);
         }
         update_indexes(tx, &self.room, self.add.iter().chain(&self.remove));
         Ok(tx.replica().rows().live(&room) as u64)
     }
 }
 
-/// Removes an erased user from a room, unless the membership is newer than `through`. Either way,
-/// the user's index receives the result.
+/// Removes a user from a room because of a tombstone in the user's index, unless the membership is
+/// newer than `through`. Either way, the index receives the result.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Expel {
     pub room: RoomName,
@@ -144,7 +148,7 @@ impl Command for Expel {
             }
         };
         tx.append(&operation);
-        tx.require_sync();
+        tx.require_archived(&room);
         update_indexes(tx, &self.room, [&self.user]);
         Ok(())
     }
@@ -267,8 +271,7 @@ pub struct Member {
 }
 
 /// Returns whether a message's sender meets its condition, taking uncommitted changes into account.
-/// If the replica has neither a membership nor a tombstone, it may have lost the membership, so the
-/// message is allowed.
+/// The message is allowed if the replica [may have lost](may_have_lost_members) the membership.
 pub fn meets_condition(
     replica: &Replica,
     room: &StreamKey,
@@ -282,7 +285,8 @@ pub fn meets_condition(
     let erased = replica.rows().erased(room);
     match membership(state, erased) {
         Some(member) => member.permissions == Permissions::ReadWrite,
-        None => condition == SendCondition::NotReader || state.is_none() && erased.is_none(),
+        None if condition != SendCondition::Writer => true,
+        None => state.is_none() && erased.is_none() && may_have_lost_members(replica),
     }
 }
 

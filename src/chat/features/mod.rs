@@ -4,8 +4,11 @@
 //! [`Transaction`](crate::Transaction). It can declare [`Table`](crate::Table)s for its data and
 //! [`Command`](crate::Command)s for its requests. `room_data` is a small example of both.
 
+pub mod activation;
 pub mod amendments;
 pub mod archive_page;
+pub mod archive_sync;
+pub mod archived_rows;
 pub mod archived_targets;
 pub mod backup;
 pub mod conversation;
@@ -20,12 +23,16 @@ pub mod member_check;
 pub mod members;
 pub mod notice_timers;
 pub mod notices;
+mod offset_samples;
+pub mod passivation;
+pub mod passive_list;
 pub mod prefs;
 pub mod reactions;
 pub mod read_positions;
 pub mod retention;
 pub mod room_data;
 pub mod room_index;
+mod room_tombstones;
 pub mod send;
 pub mod summary;
 pub mod tally;
@@ -37,17 +44,22 @@ use crate::transaction::command::Handler;
 
 /// The commands of all features.
 pub const COMMANDS: &[Handler] = &[
+    Handler::of::<activation::ActivateRoom>(),
+    Handler::of::<erasure::ConfirmRemovals>(),
     Handler::of::<erasure::EraseRoom>(),
     Handler::of::<erasure::EraseUser>(),
     Handler::of::<member_check::CheckMember>(),
     Handler::of::<members::Expel>(),
     Handler::of::<members::ListMembers>(),
     Handler::of::<members::UpdateMembers>(),
+    Handler::of::<passivation::RequestPassivation>(),
+    Handler::of::<passive_list::ListUserRooms>(),
     Handler::of::<read_positions::MarkRead>(),
     Handler::of::<room_data::ReadRoomData>(),
     Handler::of::<room_index::ListIndex>(),
     Handler::of::<room_index::Release>(),
     Handler::of::<room_index::Reserve>(),
+    Handler::of::<room_index::Unindex>(),
     Handler::of::<room_index::WriteIndex>(),
     Handler::of::<summary::Summarize>(),
 ];
@@ -59,6 +71,12 @@ pub(crate) const TRIGGERS: &Triggers = &Triggers {
         events::report_unfinished_trigger,
         unread_counts::preserve_mentions_trigger,
     ],
-    after: &[tally::recount_trigger, erasure::erase_tables_trigger],
+    after: &[
+        tally::recount_trigger,
+        erasure::erase_tables_trigger,
+        erasure::erase_tally_trigger,
+        archived_rows::report_counts_trigger,
+        events::report_adopted_trigger,
+    ],
     report: events::report,
 };

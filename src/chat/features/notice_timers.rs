@@ -55,6 +55,11 @@ impl UnreadTimers {
         self.by_time.insert((timer.due_ms, stream.clone()));
     }
 
+    /// Returns whether a stream has a scan scheduled, which may produce a push notification.
+    pub fn is_set(&self, stream: &StreamKey) -> bool {
+        self.by_stream.contains_key(stream)
+    }
+
     pub fn is_due(&self, now: Millis) -> bool {
         self.by_time.first().is_some_and(|(due, _)| *due <= now)
     }

@@ -419,7 +419,7 @@ fn notice_operations(
     let mut events = Vec::<Operation>::new();
     let mut memberships = Vec::new();
     for (notice, (entry, readers)) in (replica.end() + 1..).zip(by_message.into_values()) {
-        let mut record = events::record_of(replica, entry, Offset::MAX);
+        let mut record = events::record_of(replica, key, entry, Offset::MAX);
         record.message = record.message.for_push(context.body_bytes_max);
         record.reactions = Reactions::NONE;
         let users = readers.iter().map(count).collect();

@@ -45,11 +45,14 @@ impl Command for MarkRead {
             .rows()
             .member(&room, &self.user)
             .ok_or(Outcome::NoMember)?;
-        let position = self.position.map(|at| replica.history().with_epoch(at));
+        let position = self.position.map(|at| tx.view().resolve(&room, at));
         let through = position
             .and_then(|at| read_at(replica, at, tx.committed()))
             .ok_or(Outcome::NotFound)?;
-        tx.append_all(read_operation(replica, &room, &self.user, through));
+        if let Some(operation) = read_operation(replica, &room, &self.user, through) {
+            tx.check_backlog(&room, Some(self.user.as_str()))?;
+            tx.append(&operation);
+        }
         Ok(0)
     }
 

@@ -7,13 +7,13 @@
 //! A conversation's last message does not keep its epoch from expiring. Only a partition with a
 //! tally retains epochs for `--conversation-age`.
 
-use std::collections::VecDeque;
-
 use ringpost_base::id::StreamKey;
 use ringpost_replication::{Millis, Offset, StateMachine as _};
 
 use crate::context::Context;
-use crate::features::tally;
+use crate::features::offset_samples::OffsetSamples;
+use crate::features::room_tombstones::{self, RoomTombstones};
+use crate::features::{archive_sync, tally};
 use crate::model::limits::LOW_WATERMARK_BYTES;
 use crate::model::{Operation, StreamLimits};
 use crate::state::{Replica, State};
@@ -41,6 +41,9 @@ pub struct RetentionPolicy {
     /// How long an empty stream keeps its own low watermark.
     pub low_watermarks_ms: Millis,
     pub tombstones_ms: Millis,
+    /// Whether conversations without members expire after `tombstones_ms`. With an archive, they
+    /// are passivated instead.
+    pub expires_conversations: bool,
     /// The time after which every stream's messages have expired. Epochs are kept this long.
     pub longest_ms: Millis,
     /// The shortest retention period, which determines the sweep interval.
@@ -56,9 +59,7 @@ impl RetentionPolicy {
         let config = ctx.config;
         let inbox_ms = config.inboxes.age_max_ms;
         let room_ms = config.rooms.age_max_ms;
-        let conversation_ms = replica
-            .rows()
-            .has_tallies()
+        let conversation_ms = (replica.rows().has_tallies() || !replica.stubs().is_empty())
             .then_some(config.conversations.age_max_ms);
         Self {
             ids_ms: config.ids_ms,
@@ -69,6 +70,7 @@ impl RetentionPolicy {
                 .min(conversation_ms.unwrap_or(Millis::MAX))
                 .min(config.absence_ms),
             tombstones_ms: config.absence_ms,
+            expires_conversations: !ctx.has_archive() && replica.sync_state().synced_at == 0,
             longest_ms: config
                 .age_max_ms(ctx.rules)
                 .max(conversation_ms.unwrap_or(0)),
@@ -92,6 +94,7 @@ pub struct Sweep {
 #[derive(Debug, Default)]
 pub struct Retention {
     ids: OffsetSamples,
+    room_tombstones: RoomTombstones,
     /// The time of this owner's last [`Operation::Age`], or of its first sweep.
     aged: Option<Millis>,
     /// The time of the next sweep, or 0 before the first one.
@@ -119,7 +122,12 @@ impl Retention {
             limits,
         );
         ctx.counters.expired.inc_by(sweep.expired as u64);
+        let was_synced = !archive_sync::is_needed(replica);
         tx.append_all(sweep.operations);
+        if was_synced {
+            archive_sync::reaffirm(tx);
+        }
+        self.room_tombstones.expire(tx, may_purge_tombstones);
     }
 
     /// Finds everything that has expired. `may_purge_tombstones` must be false while any replica
@@ -157,12 +165,15 @@ impl Retention {
         operations.extend(
             old_low_watermarks(replica, committed, policy).map(Operation::ExpireLowWatermarks),
         );
-        let tombstones = old_tombstones(replica, policy).filter(|_| may_purge_tombstones);
-        operations.extend(tombstones.map(Operation::ExpireTombstones));
-        operations.extend(tally::expire_tallies_operations(
-            replica,
-            replica.timeline().older_than(policy.tombstones_ms),
-        ));
+        if let Some(through) = old_tombstones(replica, policy).filter(|_| may_purge_tombstones) {
+            // These must precede the drops, which modify the tallies.
+            operations.splice(..0, room_tombstones::expire_operations(replica, through));
+            operations.push(Operation::ExpireTombstones(through));
+        }
+        let abandoned = replica.timeline().older_than(policy.tombstones_ms);
+        if let Some(through) = abandoned.filter(|_| policy.expires_conversations) {
+            operations.extend(tally::expire_operations(replica, through));
+        }
         operations.extend(old_epochs(replica, policy).map(Operation::ExpireEpochs));
         operations.extend(self.age(now, policy));
         Sweep {
@@ -234,24 +245,6 @@ fn old_epochs(replica: &Replica, policy: &RetentionPolicy) -> Option<Offset> {
         .chain([through])
         .min()
         .filter(|offset| *offset >= oldest)
-}
-
-/// Samples of when the owner reached an offset, for measuring short ages. Unlike the partition's
-/// [`Timeline`](crate::Timeline), they require no operations, and each new owner starts over.
-#[derive(Debug, Default)]
-struct OffsetSamples(VecDeque<(Millis, Offset)>);
-
-impl OffsetSamples {
-    /// Returns the last offset that has reached `age` since the previous call. Also samples `end`,
-    /// at most four times per `age`, which is precise enough.
-    fn older_than(&mut self, age: Millis, now: Millis, end: Offset) -> Option<Offset> {
-        let newest = self.0.back();
-        if newest.is_none_or(|(at, last)| *at + age / 4 <= now && *last < end) {
-            self.0.push_back((now, end));
-        }
-        let old = self.0.iter().take_while(|(at, _)| *at + age <= now).count();
-        self.0.drain(..old).next_back().map(|(_, offset)| offset)
-    }
 }
 
 /// Returns whether a replica has anything that can expire.

@@ -25,7 +25,7 @@ impl Table for RoomData {
     type Value = Data;
 }
 
-/// Returns a room's data. Fails with [`Outcome::NoMember`] if the room has no members.
+/// Returns a room's data. Fails with [`Outcome::NoMember`] if the room is not a conversation.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ReadRoomData {
     pub room: RoomName,
@@ -45,9 +45,7 @@ impl Command for ReadRoomData {
 
     fn execute(self, tx: &mut Transaction<'_>) -> Result<Data, Outcome> {
         let room = Conversation::new(tx.view(), &self.room);
-        (room.count() > 0)
-            .then(|| get(&room))
-            .ok_or(Outcome::NoMember)
+        room.exists().then(|| get(&room)).ok_or(Outcome::NoMember)
     }
 }
 
@@ -86,7 +84,7 @@ pub(super) fn patch_operation(
     room: &StreamKey,
     patch: &Message,
 ) -> Result<Option<Operation>, Outcome> {
-    if tx.replica().rows().live(room) == 0 {
+    if !tx.replica().rows().is_conversation(room) {
         return Err(Outcome::NoMember);
     }
     let before = tx.get::<RoomData>(room, &()).unwrap_or_default();

@@ -6,7 +6,9 @@
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_base::rpc::safe_integer;
 use ringpost_base::rpc::{Rpc, bounded_list, invalid};
+use ringpost_replication::Millis;
 use ringpost_replication::Offset;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -15,8 +17,12 @@ use crate::model::{
     size_of_member,
 };
 use crate::state::Replica;
+use crate::transaction::Event;
 use crate::transaction::command::Command;
 use crate::transaction::{FollowUp, Mode, Transaction, View};
+
+/// Minimum interval between a partition's requests for passivations, which take about this long.
+const SHED_INTERVAL_MS: Millis = 500;
 
 /// A user's room index. It is only a hint, so it includes uncommitted changes.
 #[derive(Debug, Clone, Copy)]
@@ -36,7 +42,7 @@ impl<'a> UserIndex<'a> {
         let erased = self.replica.rows().erased(&inbox);
         let entries = self.replica.rows().of(&inbox, Some(&Key::Rooms));
         entries.filter_map(move |(key, state, _)| match (key, &state.value) {
-            (Key::Room(room), Value::Indexed) if Some(state.version) > erased => {
+            (Key::Room(room), Value::Indexed(_)) if Some(state.version) > erased => {
                 Some((room, state.version))
             }
             _ => None,
@@ -157,10 +163,15 @@ impl Command for Reserve {
         let index = UserIndex::new(tx.replica(), &user);
         let version = index.version(&room);
         if !index.has(&room) {
-            if index.count() + tx.owner.reservations.count_others(&user, &room)
-                >= tx.ctx.config.user_rooms_max
-            {
+            let count = index.count() + tx.owner.reservations.count_others(&user, &room);
+            let rooms_max = tx.ctx.config.user_rooms_max;
+            if !tx.ctx.has_archive() && count >= rooms_max {
                 return Err(Outcome::TooMany);
+            }
+            // With an archive, the limit only starts passivations, and they need time to catch up.
+            if count >= 2 * rooms_max {
+                shed_surplus(tx, &user);
+                return Err(Outcome::Busy);
             }
             let fits = tx
                 .replica()
@@ -211,6 +222,13 @@ pub struct WriteIndex {
     pub permissions: Option<Permissions>,
     /// The version of the membership in its room.
     pub version: Version,
+    /// See [`Value::Indexed`].
+    #[serde(deserialize_with = "safe_integer")]
+    pub active_at: Offset,
+    /// Set if the membership is unchanged, and the room has just been activated. See
+    /// [`View::activation_version`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub activated: Option<Version>,
 }
 
 impl Rpc for WriteIndex {
@@ -231,6 +249,8 @@ impl Command for WriteIndex {
             room,
             permissions,
             version,
+            active_at,
+            activated,
         } = self;
         let change = IndexChange {
             room,
@@ -238,11 +258,87 @@ impl Command for WriteIndex {
             version,
             is_member: permissions.is_some(),
         };
-        tx.append_all(index_operation(tx.replica(), &change));
+        // The room may have lost a removal that the index still has. Otherwise, this write is merely
+        // late, and repeating the removal is harmless.
+        let entry = tx
+            .replica()
+            .rows()
+            .get(&(&change.user).into(), &Key::Room(change.room.clone()));
+        let removal = entry.filter(|entry| entry.value.is_tombstone() && entry.version > version);
+        if let Some(&Versioned { version, .. }) = removal.filter(|_| change.is_member) {
+            tx.follow_up(FollowUp::Expel(vec![IndexChange {
+                version,
+                is_member: false,
+                ..change
+            }]));
+            return Ok(());
+        }
+        tx.append_all(index_operation(tx.replica(), &change, active_at));
         if change.is_member {
+            shed_surplus(tx, &change.user);
             tx.owner.reservations.end(&change.user, &change.room);
         }
-        tx.follow_up(FollowUp::Announce(change, permissions));
+        tx.follow_up(FollowUp::Announce(change, permissions, activated));
+        Ok(())
+    }
+}
+
+/// If a user has more active rooms than `--max-rooms-per-user`, asks for the ones that have been
+/// active the longest to be passivated. It sheds an extra sixteenth, so that this happens rarely.
+fn shed_surplus(tx: &mut Transaction<'_>, user: &UserId) {
+    let now = tx.ctx.now_ms();
+    let rooms_max = tx.ctx.config.user_rooms_max;
+    let index = UserIndex::new(tx.replica(), user);
+    if !tx.ctx.has_archive() || index.count() <= rooms_max || now < tx.owner.shed_after_ms {
+        return;
+    }
+    let inbox = StreamKey::from(user);
+    let mut rooms: Vec<RoomName> = index.rooms().map(|(room, _)| room.clone()).collect();
+    rooms.sort_by_cached_key(|room| tx.replica().rows().offset(&inbox, &Key::Room(room.clone())));
+    rooms.truncate(rooms.len() - (rooms_max - rooms_max / 16));
+    tx.owner.shed_after_ms = now + SHED_INTERVAL_MS;
+    tx.emit(Event::Shed(rooms));
+}
+
+/// Deletes a passive room from a user's index, without notifying the user's sessions.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Unindex {
+    pub user: UserId,
+    pub room: RoomName,
+    /// The offset of the passivation. The entry stays if the room has been activated since.
+    #[serde(deserialize_with = "safe_integer")]
+    pub passivated_at: Offset,
+}
+
+impl Rpc for Unindex {
+    const NAME: &'static str = "unindex";
+    type Reply = ();
+
+    fn stream(&self) -> Option<StreamKey> {
+        Some((&self.user).into())
+    }
+}
+
+impl Command for Unindex {
+    const MODE: Mode = Mode::Merge;
+
+    fn execute(self, tx: &mut Transaction<'_>) -> Result<(), Outcome> {
+        let inbox = StreamKey::from(&self.user);
+        let entry = tx
+            .replica()
+            .rows()
+            .get(&inbox, &Key::Room(self.room.clone()));
+        let is_outdated = entry.is_some_and(|entry| matches!(entry.value, Value::Indexed(active_at) if active_at < self.passivated_at));
+        // The entry of an erased user must stay until the user has been expelled from the room.
+        if is_outdated && UserIndex::new(tx.replica(), &self.user).has(&self.room) {
+            if !tx.view().status.may_advance_horizon {
+                return Err(Outcome::Busy);
+            }
+            tx.append(&Operation::Unindex {
+                inbox,
+                room: self.room,
+            });
+        }
         Ok(())
     }
 }
@@ -357,9 +453,13 @@ pub fn clear_pending_operation(replica: &Replica, change: &IndexChange) -> Optio
 
 /// Returns the operation that writes a change to its user's index, unless the index already has it
 /// or a newer one.
-pub fn index_operation(replica: &Replica, change: &IndexChange) -> Option<Operation> {
+pub fn index_operation(
+    replica: &Replica,
+    change: &IndexChange,
+    active_at: Offset,
+) -> Option<Operation> {
     let value = if change.is_member {
-        Value::Indexed
+        Value::Indexed(active_at)
     } else {
         Value::Removed
     };
@@ -370,5 +470,13 @@ pub fn index_operation(replica: &Replica, change: &IndexChange) -> Option<Operat
         key,
         &Versioned { version, value },
         0,
+    )
+}
+
+/// Returns an offset at which the room of a change was active. See [`Value::Indexed`].
+pub fn active_at(replica: &Replica, change: &IndexChange) -> Offset {
+    replica.rows().offset(
+        &StreamKey::Room(change.room.clone()),
+        &Key::Member(change.user.clone()),
     )
 }

@@ -48,6 +48,9 @@ pub(crate) fn append(
     mut batch: Batch<'_>,
 ) -> Vec<(Offset, Outcome)> {
     let messages = std::mem::take(&mut batch.messages);
+    if let Err(outcome) = tx.require_active(batch.stream) {
+        return vec![(0, outcome); messages.len()];
+    }
     let accept = |message: Message| {
         let key = message.key(batch.stream);
         let version = tx.next_version();
@@ -118,6 +121,14 @@ fn admit(
     let is_next = batch
         .previous
         .is_none_or(|previous| replica.ids().get(&previous).is_some());
+    // An append has no event of its own, and a delete is a removal.
+    if tx.ctx.has_archive()
+        && !message.is_append()
+        && !message.deletes()
+        && replica.rows().tally(stream).is_some()
+    {
+        tx.check_backlog(stream, Some(message.from()))?;
+    }
     let user = || (!message.is_from_backend()).then(|| message.sender());
     let with_id = |operation: Option<Operation>| {
         let id = Operation::RememberId(key, user());

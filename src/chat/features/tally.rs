@@ -1,8 +1,9 @@
 //! Numbers a conversation's messages, and keeps its [`Tally`] up to date as they are dropped,
 //! deleted or removed.
 //!
-//! A room drops its tally along with its last member tombstone. If data loss removes the tally but
-//! leaves members, the new owner starts a new one.
+//! A room is a conversation for as long as it has a tally: from its first member until it is erased
+//! or, without an archive, [expires](expire_operations). If data loss removes the tally but leaves
+//! members, the new owner starts a new one.
 
 use std::sync::Arc;
 
@@ -144,6 +145,8 @@ pub(crate) fn first_tally(replica: &Replica, room: &StreamKey, newest: Version) 
         number: last_number(replica, room),
         offset: last.map_or(0, |entry| entry.offset),
         trail,
+        // The room may have been erased before, and a reader may have missed that.
+        members_changed: replica.expired().rooms,
         ..Tally::default()
     }
 }
@@ -164,6 +167,9 @@ pub fn start_tally_operation(
                 tally.number = tally.number.max(member.last_known());
             }
         }
+        // The archive keeps the higher version, so this one must beat the previous tombstone.
+        let tombstone = replica.rows().get(room, &Key::Tally);
+        let version = tombstone.map_or(version, |state| version.max(state.version.next()));
         let value = Value::Tally(Arc::new(tally));
         Operation::put(room, Key::Tally, Versioned { version, value })
     })
@@ -176,7 +182,7 @@ pub fn missing_tally_operations(replica: &Replica, clock: Version) -> Vec<Operat
     let rooms = replica
         .rows()
         .streams()
-        .filter(|key| replica.rows().is_conversation(key));
+        .filter(|key| key.is_room() && replica.rows().live(key) > 0);
     let version = replica.next_version(clock);
     rooms
         .filter_map(|room| start_tally_operation(replica, room, version))
@@ -185,7 +191,7 @@ pub fn missing_tally_operations(replica: &Replica, clock: Version) -> Vec<Operat
 
 /// Returns the milestone for the messages that precede `entry`. `newest` is an upper bound on their
 /// versions.
-fn milestone_before(entry: &Entry, newest: Version) -> Milestone {
+pub(super) fn milestone_before(entry: &Entry, newest: Version) -> Milestone {
     // A restored message gives weaker bounds. Its predecessors may be newer, and those that were
     // not restored got their numbers from this very operation.
     let is_restored = entry.is_restored();
@@ -196,25 +202,22 @@ fn milestone_before(entry: &Entry, newest: Version) -> Milestone {
     }
 }
 
-/// Returns the operations that delete the tallies and table rows of rooms that have neither members
-/// nor member tombstones. A tally that is waiting for restored members is deleted only if it has
-/// not changed since the offset `abandoned`.
-pub(crate) fn expire_tallies_operations(
+/// Returns the operations that end the conversations that have had no member, no new message and no
+/// new data since the offset `through`. They become plain rooms, and lose their table rows.
+pub(crate) fn expire_operations(
     replica: &Replica,
-    abandoned: Option<Offset>,
+    through: Offset,
 ) -> impl Iterator<Item = Operation> {
+    let rows = replica.rows();
     let is_expired = move |room: &&StreamKey| {
-        Some(replica.rows().offset(room, &Key::Tally)) <= abandoned
-            || !replica.rows().is_conversation(room)
+        last_offset(replica, room).max(rows.members_changed(room)) <= through
     };
-    // Delete the table rows first, because a room is only listed as idle while it has a tally.
-    replica.rows().idle().filter(is_expired).flat_map(|room| {
-        let tally = replica
-            .rows()
+    // Delete the tally last, so that the next owner finishes the job after a failover.
+    rows.memberless().filter(is_expired).flat_map(|room| {
+        let tally = rows
             .get(room, &Key::Tally)
             .map(|state| (&Key::Tally, state));
-        let rows = replica.rows().table_rows(room).chain(tally);
-        rows.map(|(key, state)| {
+        rows.table_rows(room).chain(tally).map(|(key, state)| {
             Operation::put(room, key.clone(), Versioned::removed(state.version))
         })
     })
@@ -222,7 +225,39 @@ pub(crate) fn expire_tallies_operations(
 
 /// The trigger that updates a room's tally after messages are dropped, removed or deleted.
 pub(super) fn recount_trigger(tx: &Transaction<'_>, operation: &Operation) -> Vec<Operation> {
+    if !tx.ctx.has_archive() {
+        let lost = dropped_from_conversation(tx.replica(), operation).count();
+        let counter = &tx.ctx.counters.conversation_messages_dropped;
+        counter.inc_by(lost as u64);
+    }
     Vec::from_iter(recount_operation(tx.replica(), operation))
+}
+
+/// Returns the messages that an operation drops from a conversation, except for deleted ones.
+fn dropped_from_conversation<'a>(
+    replica: &'a Replica,
+    operation: &'a Operation,
+) -> impl Iterator<Item = &'a Entry> {
+    let dropped = replica
+        .streams()
+        .dropped_by(operation, |stream| stream.pins_last);
+    let entries = dropped.into_iter().flat_map(|(_, entries)| entries);
+    entries.filter(|entry| !entry.is_deleted_as_of(Offset::MAX))
+}
+
+/// Returns a room's [`Tally::newest_dropped`] after an operation, if the operation changes it.
+fn newest_dropped(replica: &Replica, tally: &Tally, operation: &Operation) -> Option<Version> {
+    let after = match operation {
+        Operation::Put {
+            key: Key::Messages,
+            state,
+            ..
+        } if state.version >= tally.newest_dropped => Version::default(),
+        _ => dropped_from_conversation(replica, operation)
+            .map(|entry| entry.version)
+            .fold(tally.newest_dropped, Version::max),
+    };
+    (after != tally.newest_dropped).then_some(after)
 }
 
 /// Returns the tally update for an operation that drops, removes or deletes a room's messages. Call
@@ -255,7 +290,10 @@ pub fn recount_operation(replica: &Replica, operation: &Operation) -> Option<Ope
         }
         _ => true,
     };
-    let mut recount = Recount::default();
+    let mut recount = Recount {
+        newest_dropped: newest_dropped(replica, tally, operation),
+        ..Recount::default()
+    };
     let mut newest = Version::default();
     for entry in replica
         .streams()
@@ -303,6 +341,23 @@ pub fn recount_operation(replica: &Replica, operation: &Operation) -> Option<Ope
     }
     normalize_trail(&mut recount.dropped);
     (recount != Recount::default()).then(|| finish_recount(replica, room, recount))
+}
+
+/// Returns the operation that records that a conversation lacks a message with this version,
+/// because it was too old to restore.
+pub(super) fn note_dropped_operation(
+    replica: &Replica,
+    room: &StreamKey,
+    version: Version,
+) -> Option<Operation> {
+    let recount = Recount {
+        newest_dropped: Some(version),
+        ..Recount::default()
+    };
+    let cleared = replica.rows().get(room, &Key::Messages);
+    let is_new = version > replica.rows().tally(room)?.newest_dropped
+        && cleared.is_none_or(|tombstone| version > tombstone.version);
+    is_new.then(|| finish_recount(replica, room, recount))
 }
 
 /// Returns the operation that excludes the deleted message at `offset` from the count.

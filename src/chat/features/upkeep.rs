@@ -6,7 +6,7 @@ use ringpost_base::id::StreamKey;
 use ringpost_replication::{Millis, Offset};
 
 use crate::features::edits::STEP_BYTES_MAX;
-use crate::features::{edits, retention};
+use crate::features::{archive_sync, edits, retention};
 use crate::model::Operation;
 use crate::transaction::Transaction;
 
@@ -129,7 +129,17 @@ pub(crate) fn compact_urgent(tx: &mut Transaction<'_>) {
 }
 
 /// Appends compactions and timeouts, and returns the stream of each timeout.
-fn apply(tx: &mut Transaction<'_>, operations: Vec<Operation>) -> Vec<StreamKey> {
+fn apply(tx: &mut Transaction<'_>, mut operations: Vec<Operation>) -> Vec<StreamKey> {
+    // The archive may have the rest of an open message, which closing it now would overwrite. The
+    // activation that follows the sync closes it if necessary.
+    let replica = tx.replica();
+    if tx.ctx.has_archive() && archive_sync::has_lost_data(replica) {
+        operations.retain(|operation| {
+            !operation
+                .stream()
+                .is_some_and(|stream| replica.rows().is_conversation(stream))
+        });
+    }
     let timeouts = operations
         .iter()
         .filter(|operation| matches!(operation, Operation::Change { .. }));

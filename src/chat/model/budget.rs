@@ -8,13 +8,15 @@
 //! The last message of a conversation is also pinned, and counts toward its sender's quota until
 //! the next message replaces it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Add;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use ringpost_base::error::Outcome;
 use ringpost_base::util::lock::locked;
+use ringpost_replication::Millis;
 
 use crate::model::limits::{Author, ByAuthor, ID_BYTES, percent_of, shrink};
 use crate::model::reactions::Reaction;
@@ -43,6 +45,12 @@ const LOCKS: usize = 16;
 const STEPS: usize = 16;
 /// A survey scans all history, so it must be able to free at least 1/64 of a limit.
 pub(crate) const WORTHWHILE: usize = 64;
+
+/// The range of pinned memory, as percentages of the limit, over which [`Budget::pressure`] rises.
+/// It ends well below [`USERS_PERCENT`], because passivation takes a database transaction.
+const PRESSURE_PERCENT: [u8; 2] = [40, 70];
+/// How long a peer's pressure counts. Peers report it once per second.
+const PEER_PRESSURE_MS: Millis = 2500;
 
 /// A pool of memory with its own limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -113,6 +121,31 @@ pub struct FeedUsage {
     pub bytes: usize,
     /// The portion of `bytes` that may be dropped when the feed is full.
     pub expendable_bytes: usize,
+    /// The portion of `bytes` that is [backlog](crate::FeedEvent::is_backlog).
+    pub backlog_bytes: usize,
+}
+
+/// A room or user that is charged for a part of the backlog.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum BacklogShare {
+    Room(Author),
+    User(Author),
+}
+
+impl BacklogShare {
+    /// Returns the shares that a write to a room counts toward.
+    pub fn of(room: &str, user: Option<&str>) -> impl Iterator<Item = Self> + use<> {
+        let user = user.map(|user| Self::User(Author::user(user)));
+        user.into_iter().chain([Self::Room(Author::user(room))])
+    }
+
+    /// Returns the share's limit while the backlog has `free_bytes` left.
+    fn bytes_max(self, free_bytes: usize) -> usize {
+        match self {
+            Self::Room(_) => free_bytes / 2,
+            Self::User(_) => free_bytes / 8,
+        }
+    }
 }
 
 /// An account that is close enough to its limit to need eviction.
@@ -145,6 +178,15 @@ pub struct Budget {
     /// The portion of `pinned` that the feed uses. `expendable` is in turn a portion of this.
     feed: AtomicUsize,
     expendable: AtomicUsize,
+    /// The portion of `feed` that is backlog.
+    backlog: AtomicUsize,
+    /// Whether the backlog is more than half full. Until then, nobody pays for `backlog_shares`.
+    is_backlog_shared: AtomicBool,
+    /// The size of the pending events that each room and user has added since then. An entry is
+    /// removed with its last event, so the backlog's limit bounds their number.
+    backlog_shares: Mutex<BTreeMap<BacklogShare, usize>>,
+    /// The highest [pressure](Self::pressure) that a peer has reported, and when it expires.
+    peer_pressure: Mutex<(u8, Millis)>,
     users: [Mutex<Users>; LOCKS],
     waits: AtomicU64,
 }
@@ -167,6 +209,10 @@ impl Budget {
             anonymous: AtomicUsize::new(0),
             feed: AtomicUsize::new(0),
             expendable: AtomicUsize::new(0),
+            backlog: AtomicUsize::new(0),
+            is_backlog_shared: AtomicBool::new(false),
+            backlog_shares: Mutex::default(),
+            peer_pressure: Mutex::default(),
             users: Default::default(),
             waits: AtomicU64::new(0),
         }
@@ -184,7 +230,80 @@ impl Budget {
         FeedUsage {
             bytes: self.feed.load(Ordering::Relaxed),
             expendable_bytes: self.expendable.load(Ordering::Relaxed),
+            backlog_bytes: self.backlog.load(Ordering::Relaxed),
         }
+    }
+
+    /// Returns whether a write that counts toward `shares` may add to a backlog that is limited to
+    /// `bytes_max`.
+    ///
+    /// Once the backlog is half full, each user and room may use a fraction of the space that is
+    /// still free. The heaviest therefore stop first, and leave space for the others (Choudhury and
+    /// Hahne, *Dynamic Queue Length Thresholds for Shared-Memory Packet Switches*, 1998).
+    pub(crate) fn admits_backlog<I: Iterator<Item = BacklogShare>>(
+        &self,
+        bytes_max: usize,
+        shares: impl FnOnce() -> I,
+    ) -> bool {
+        let used = self.backlog.load(Ordering::Relaxed);
+        if used <= bytes_max / 2 {
+            if self.is_backlog_shared.load(Ordering::Relaxed) {
+                self.is_backlog_shared.store(false, Ordering::Relaxed);
+                locked(&self.backlog_shares).clear();
+            }
+            return true;
+        }
+        self.is_backlog_shared.store(true, Ordering::Relaxed);
+        let free_bytes = bytes_max.saturating_sub(used);
+        let all = locked(&self.backlog_shares);
+        shares().all(|share| all.get(&share).copied().unwrap_or(0) < share.bytes_max(free_bytes))
+    }
+
+    /// Replaces `before` bytes of backlog with `after` in each of `shares`.
+    pub(crate) fn charge_backlog<I: Iterator<Item = BacklogShare>>(
+        &self,
+        before: usize,
+        after: usize,
+        shares: impl FnOnce() -> I,
+    ) {
+        if !self.is_backlog_shared.load(Ordering::Relaxed) {
+            return;
+        }
+        let mut all = locked(&self.backlog_shares);
+        for share in shares() {
+            // An event from before the backlog was half full has never been charged.
+            let bytes = all.remove(&share).unwrap_or(0).saturating_sub(before) + after;
+            all.extend((bytes > 0).then_some((share, bytes)));
+        }
+    }
+
+    /// Returns how urgently this node needs rooms to be passivated, from 0 to 100. It rises
+    /// linearly while pinned data fills [`PRESSURE_PERCENT`] of the node's memory.
+    pub fn pressure(&self) -> u8 {
+        let [low, high] = PRESSURE_PERCENT.map(|percent| percent_of(self.bytes_max, percent));
+        let excess = self.usage().pinned.clamp(low, high) - low;
+        u8::try_from(excess / ((high - low) / 100).max(1))
+            .unwrap_or(u8::MAX)
+            .min(100)
+    }
+
+    /// Records a peer's [pressure](Self::pressure). The peer may replicate this node's partitions.
+    pub fn note_peer_pressure(&self, now: Millis, pressure: u8) {
+        let mut known = locked(&self.peer_pressure);
+        if pressure >= known.0 || now >= known.1 {
+            *known = (pressure.min(100), now + PEER_PRESSURE_MS);
+        }
+    }
+
+    /// Returns the highest [pressure](Self::pressure) of this node and its peers.
+    pub fn cluster_pressure(&self, now: Millis) -> u8 {
+        let (pressure, until) = *locked(&self.peer_pressure);
+        self.pressure().max(if now < until { pressure } else { 0 })
+    }
+
+    /// Returns whether pinned data fills more than half of an author's quota.
+    pub(crate) fn is_quota_half_full(&self, author: Author) -> bool {
+        author.has_account() && self.usage_of(author).pinned > self.user_bytes_max / 2
     }
 
     /// Returns the number of times that a message had to wait for eviction.
@@ -346,6 +465,10 @@ impl Budget {
         self.feed
             .fetch_add(after.bytes.wrapping_sub(before.bytes), Ordering::Relaxed);
         self.expendable.fetch_add(expendable, Ordering::Relaxed);
+        self.backlog.fetch_add(
+            after.backlog_bytes.wrapping_sub(before.backlog_bytes),
+            Ordering::Relaxed,
+        );
     }
 
     /// Replaces `before` with `after` in an author's account. Use [`Self::replace`] to update the

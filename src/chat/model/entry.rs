@@ -109,6 +109,7 @@ impl Entry {
 
     /// Returns whether this is the first message of a part restored from a backup. It may be older
     /// than its predecessors, and the original cluster may have had other messages in between.
+    /// Imported messages and those without a [recorded ID](crate::MessageKey::NONE) count as well.
     pub fn is_restored(&self) -> bool {
         self.rare.as_ref().is_some_and(|rare| rare.is_restored)
     }

@@ -6,13 +6,17 @@ use ringpost_base::config::WebhookEvent;
 use ringpost_base::id::{StreamKey, UserId};
 use serde::{Deserialize, Serialize};
 
+use super::budget::BacklogShare;
 use super::limits::{Author, EVENT_BYTES, name_heap_bytes};
 use super::member::Permissions;
 use super::message::Message;
-use super::reactions::Reactions;
 use super::row::{Key, MessageName};
 use super::version::Version;
-use ringpost_replication::{Millis, Offset, Position};
+use crate::model::archive::RoomImage;
+use crate::model::record::MessageRecord;
+use crate::model::row::Row;
+use crate::model::row::Value;
+use ringpost_replication::Position;
 
 /// A destination for feed events. Each consumer progresses independently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -71,104 +75,15 @@ impl FeedFilter {
 
     pub(crate) fn consumers(self, event: &FeedEvent) -> Vec<Consumer> {
         use WebhookEvent::{Changed, Message, Removed};
-        let name = event.name();
+        let Some(name) = event.name() else {
+            return Vec::from_iter(self.has_archive.then_some(Consumer::Archive));
+        };
         let is_archived = self.has_archive && matches!(name, Message | Changed | Removed);
         // The webhook receives individual reactions instead of the resulting message.
         let is_result = event.record().is_some_and(|record| record.cause.is_some());
         let webhook = (self.posts(name) && !is_result).then_some(Consumer::Webhook);
         let archive = is_archived.then_some(Consumer::Archive);
         webhook.into_iter().chain(archive).collect()
-    }
-}
-
-/// A self-contained copy of a message, as held by a feed event or the archive.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MessageRecord {
-    /// The message, with all changes through `revision` applied.
-    pub message: Message,
-    pub position: Position,
-    /// The version at which the message was accepted.
-    pub version: Version,
-    /// The version of its last change, or 0.
-    pub revision: Version,
-    /// The reactions as of `revision`.
-    pub reactions: Reactions,
-    /// The latest reaction, if the record exists only because reactions changed.
-    pub cause: Option<Message>,
-}
-
-/// Orders a stream's messages in the archive. Offsets alone are not enough, because they restart if
-/// the cluster loses its data.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SortKey {
-    pub version: Version,
-    pub offset: Offset,
-}
-
-impl MessageRecord {
-    /// Creates the record of an unchanged message.
-    pub fn new(message: Message, position: Position, version: Version) -> Self {
-        Self {
-            message,
-            position,
-            version,
-            revision: Version::default(),
-            reactions: Reactions::NONE,
-            cause: None,
-        }
-    }
-
-    /// Returns the message with its reactions as `reader` sees them.
-    pub fn shown(&self, reader: Option<&UserId>) -> Message {
-        self.message.clone().with_reactions(&self.reactions, reader)
-    }
-
-    /// Marks the message as deleted, and discards its content and reactions.
-    pub(crate) fn delete(&mut self) {
-        (self.message, self.reactions, self.cause) =
-            (self.message.deleted(), Reactions::NONE, None);
-    }
-
-    /// Removes the change that caused this record, without shifting its sender's charge to the
-    /// message's sender.
-    pub(crate) fn remove_cause(&mut self) {
-        if self.cause.take().is_some() {
-            self.message.set_from_backend();
-        }
-    }
-
-    /// Returns the message or change whose sender is charged for this record.
-    pub(crate) fn charged_message(&self) -> &Message {
-        self.cause.as_ref().unwrap_or(&self.message)
-    }
-
-    pub fn sort_key(&self) -> SortKey {
-        SortKey {
-            version: self.version,
-            offset: self.position.offset,
-        }
-    }
-
-    /// Returns whether two records from the same stream describe the same message. Their versions
-    /// can differ if the sender retried after a data loss. A difference of `dedupe_ms` or more
-    /// means that the sender reused the ID for a new message.
-    pub fn is_same(&self, other: &Self, dedupe_ms: Millis) -> bool {
-        let own = &self.message;
-        let theirs = &other.message;
-        (own.from(), own.id()) == (theirs.from(), theirs.id())
-            && self.version.is_within(dedupe_ms, other.version)
-    }
-
-    /// Copies the text and reactions from a newer record of the same message, and returns whether
-    /// `other` was newer. A deleted message stays deleted.
-    pub fn update(&mut self, other: &Self) -> bool {
-        let state = |record: &Self| (record.message.is_deleted(), record.revision);
-        let is_later = state(other) > state(self);
-        if is_later {
-            (self.message, self.revision) = (other.message.clone(), other.revision);
-            self.reactions = other.reactions.clone();
-        }
-        is_later
     }
 }
 
@@ -212,6 +127,10 @@ pub enum EventKind {
     Removed { key: Key, version: Version },
     /// Events were dropped without being delivered.
     Gap(Gap),
+    /// The state of some rows, for the archive. Each has the offset at which it took that state.
+    Rows(Arc<[Row]>),
+    /// A room that is about to be passivated, for the archive.
+    Saved(Arc<RoomImage>),
 }
 
 /// A user's number of unread messages in a stream.
@@ -257,9 +176,10 @@ pub struct Gap {
 }
 
 impl FeedEvent {
-    /// Returns the event's type, as named in the configuration and in webhook requests.
-    pub fn name(&self) -> WebhookEvent {
-        match self.kind {
+    /// Returns the event's type, as named in the configuration and in webhook requests. Returns
+    /// `None` for the events that only the archive receives.
+    pub fn name(&self) -> Option<WebhookEvent> {
+        Some(match self.kind {
             EventKind::Message(_) => WebhookEvent::Message,
             EventKind::Changed(_) => WebhookEvent::Changed,
             EventKind::Reacted(_) => WebhookEvent::Reacted,
@@ -268,7 +188,8 @@ impl FeedEvent {
             EventKind::Read { .. } => WebhookEvent::Read,
             EventKind::Removed { .. } => WebhookEvent::Removed,
             EventKind::Gap(_) => WebhookEvent::Gap,
-        }
+            EventKind::Rows(_) | EventKind::Saved(_) => return None,
+        })
     }
 
     /// Returns the message that the event is about.
@@ -365,17 +286,62 @@ impl FeedEvent {
         }
     }
 
-    /// Returns whether the event may be dropped under memory pressure. Deletes, removals and gaps
-    /// are never dropped.
-    pub fn is_expendable(&self) -> bool {
+    /// Returns whether the event is part of the *backlog*: the conversation data that has yet to
+    /// reach the archive. The backlog is bounded by rejecting writes, and never by dropping events.
+    pub fn is_backlog(&self, consumer: Consumer) -> bool {
+        consumer == Consumer::Archive
+            && match &self.kind {
+                EventKind::Rows(_) | EventKind::Saved(_) => true,
+                _ => self
+                    .record()
+                    .is_some_and(|record| record.is_in_conversation),
+            }
+    }
+
+    /// Returns the shares of the [backlog](Self::is_backlog) that the event counts toward.
+    pub(crate) fn backlog_shares(&self) -> impl Iterator<Item = BacklogShare> + use<> {
+        let user = match &self.kind {
+            EventKind::Rows(rows) => match &**rows {
+                [
+                    Row {
+                        key: Key::Member(user),
+                        ..
+                    },
+                ] => Some(user.as_str()),
+                _ => None,
+            },
+            _ => self.record().map(|record| record.charged_message().from()),
+        };
+        BacklogShare::of(self.stream.as_str(), user)
+    }
+
+    /// Returns whether the event removes messages or members, or deletes a message.
+    pub fn is_removal(&self) -> bool {
         match &self.kind {
+            EventKind::Removed { .. } => true,
+            EventKind::Changed(record) => record.message.is_deleted(),
+            EventKind::Rows(rows) => rows
+                .iter()
+                .any(|row| matches!(row.state.value, Value::Removed | Value::Leaving)),
+            _ => false,
+        }
+    }
+
+    /// Returns whether a consumer's event may be dropped under memory pressure. Deletes, removals,
+    /// gaps and the [backlog](Self::is_backlog) are never dropped.
+    pub fn is_expendable(&self, consumer: Consumer) -> bool {
+        match &self.kind {
+            _ if self.is_backlog(consumer) => false,
             EventKind::Message(_)
             | EventKind::Reacted(_)
             | EventKind::Unread { .. }
             | EventKind::Read { .. } => true,
             EventKind::Changed(record) => !record.message.is_deleted(),
             EventKind::Member { permissions, .. } => permissions.is_some(),
-            EventKind::Removed { .. } | EventKind::Gap(_) => false,
+            EventKind::Removed { .. }
+            | EventKind::Gap(_)
+            | EventKind::Rows(_)
+            | EventKind::Saved(_) => false,
         }
     }
 
@@ -387,7 +353,12 @@ impl FeedEvent {
                 + record.cause.as_ref().map_or(0, Message::size)
         });
         let users: usize = self.unread_by().iter().map(UnreadCount::size).sum();
-        EVENT_BYTES + self.stream.as_str().len() + text + users
+        let rows = match &self.kind {
+            EventKind::Rows(rows) => rows.iter().map(Row::size).sum(),
+            EventKind::Saved(image) => image.size(),
+            _ => 0,
+        };
+        EVENT_BYTES + self.stream.as_str().len() + text + users + rows
     }
 
     /// Returns a copy in which the message is deleted.

@@ -11,6 +11,7 @@ use crate::model::data::{Data, Prefs};
 use crate::model::limits::DETAILS_BYTES;
 use crate::model::number_set::NumberSet;
 use crate::model::tally::Number;
+use crate::model::tally::{Count, Sender};
 use crate::model::version::Version;
 
 /// A member's permissions: `rw` to read and send, or `r` for read-only access.
@@ -49,6 +50,9 @@ pub enum SendCondition {
     Always,
     /// The sender must not be a member with [`Permissions::Read`].
     NotReader,
+    /// Like [`Self::NotReader`], from a session that knows of no membership. The room may be
+    /// passive, but is more likely a plain room, so the owner needs no confirmation to check this.
+    NotKnownReader,
     /// The sender must be a member with [`Permissions::ReadWrite`]. The owner rejects only senders
     /// that it knows do not qualify, so passing the check does not prove membership.
     Writer,
@@ -99,6 +103,22 @@ pub struct MembershipRecord {
 }
 
 impl MembershipRecord {
+    /// Applies the effect of the member's own message at offset `at`.
+    pub(crate) fn count_own(&mut self, at: Offset, count: Count) {
+        match count.sender {
+            Sender::Unchanged => {}
+            Sender::CaughtUp => {
+                (self.read, self.count, self.has_read) = (at, count.number, true);
+                self.details = self.details.between(count.number, Number::MAX);
+            }
+            Sender::Behind => {
+                self.details = self
+                    .details
+                    .with(|details| details.own.insert(count.number));
+            }
+        }
+    }
+
     /// Returns the highest sequence number that the record refers to.
     pub(crate) fn last_known(&self) -> Number {
         let sets = [&self.details.own, &self.details.mentioned];

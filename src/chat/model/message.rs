@@ -498,6 +498,10 @@ impl fmt::Debug for Message {
 pub struct MessageKey(pub [u8; 16]);
 
 impl MessageKey {
+    /// The key of a restored message that is too old to be retried. It is not recorded, because the
+    /// IDs of a large restore would fill the memory for a whole deduplication window.
+    pub const NONE: Self = Self([0; 16]);
+
     pub fn new(stream: &StreamKey, from: &str, id: &str) -> Self {
         Self(digest(stream, &[from, id]))
     }
@@ -518,7 +522,7 @@ pub(crate) fn stream_hash(stream: &StreamKey) -> StreamHash {
 }
 
 /// Returns the first `N` bytes of the SHA-256 hash of `stream` and `texts`.
-fn digest<const N: usize>(stream: &StreamKey, texts: &[&str]) -> [u8; N] {
+pub(crate) fn digest<const N: usize>(stream: &StreamKey, texts: &[&str]) -> [u8; N] {
     let mut hash = Context::new(&SHA256);
     hash.update(&[u8::from(stream.is_room())]);
     for text in std::iter::once(&stream.as_str()).chain(texts) {
@@ -546,6 +550,16 @@ mod tests {
         assert_eq!(parts, ("Zoë", "m1", "\"é\""));
         assert_eq!(message.sender(), from);
         assert_eq!([parts.0, parts.1, parts.2].concat().len(), message.size());
+    }
+
+    #[test]
+    fn a_deleted_message_shows_no_reactions() {
+        let json = r#"{"+1":{"count":1,"users":["bob"]}}"#;
+        let reactions = Reactions::from_json(json, |_| Some(Version(1))).unwrap();
+        let message = Message::new(&UserId::new("ann").unwrap(), "m1", "1", 7, false);
+        assert_ne!(message.clone().with_reactions(&reactions, None), message);
+        let deleted = message.deleted();
+        assert_eq!(deleted.clone().with_reactions(&reactions, None), deleted);
     }
 
     #[test]

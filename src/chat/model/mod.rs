@@ -2,6 +2,7 @@
 //!
 //! Nothing here depends on the state of a whole partition.
 
+pub(crate) mod archive;
 pub(crate) mod budget;
 pub(crate) mod data;
 pub(crate) mod entry;
@@ -17,8 +18,10 @@ pub(crate) mod operation;
 pub(crate) mod part;
 pub(crate) mod preview;
 pub(crate) mod reactions;
+pub(crate) mod record;
 pub(crate) mod resume;
 pub(crate) mod revision;
+pub(crate) mod room_list;
 pub(crate) mod row;
 pub(crate) mod stream;
 pub mod table;
@@ -26,12 +29,15 @@ pub(crate) mod tally;
 pub(crate) mod timeline;
 pub(crate) mod version;
 
+pub use self::archive::{
+    Activation, ArchivedRoom, Checkpoint, ListRow, Outline, RoomHash, RoomImage, Sequence, Stub,
+    SyncState,
+};
 pub use self::budget::{Account, Budget, FeedUsage, Shortage, Usage};
 pub use self::data::{Alerts, Data, MEMBER_DATA_BYTES_MAX, Prefs, PrefsPatch, ROOM_DATA_BYTES_MAX};
 pub use self::entry::{Arrival, Entry};
 pub use self::feed_event::{
-    Consumer, EventKind, FeedAccount, FeedEvent, FeedFilter, Gap, MessageRecord, SortKey,
-    UnreadCount,
+    Consumer, EventKind, FeedAccount, FeedEvent, FeedFilter, Gap, UnreadCount,
 };
 pub use self::limits::{LimitRules, StreamLimits, WhenFull, percent_of};
 pub use self::member::{
@@ -48,8 +54,10 @@ pub use self::operation::{Operation, Reported};
 pub use self::reactions::{
     REACTION_NAME_BYTES_MAX, Reaction, ReactionSummary, Reactions, Stamp, is_reaction_name,
 };
+pub use self::record::{MessageRecord, SortKey};
 pub use self::resume::{OFFSET_END, PageQuery, Resume, Resumed, is_epoch};
 pub use self::revision::{ChangeStep, Compacted, Ending, ReactionLog, Revision};
+pub use self::room_list::{ArchivedList, ListKey, ListQuery, ListSelection, ListedRoom};
 pub use self::row::{
     Key, MessageName, Row, TableKey, Value, Versioned, membership, record, size_of_member,
     size_of_row,

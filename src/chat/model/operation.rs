@@ -5,9 +5,11 @@
 
 use std::sync::Arc;
 
+use ringpost_base::id::RoomName;
 use ringpost_base::id::{StreamKey, UserId};
 use ringpost_replication::{Millis, Offset};
 
+use crate::model::archive::{Activation, Sequence, Stub};
 use crate::model::feed_event::{Consumer, FeedEvent};
 use crate::model::message::{Message, MessageKey};
 use crate::model::reactions::Reactions;
@@ -84,6 +86,9 @@ pub enum Operation {
     ExpireLowWatermarks(Offset),
     /// Expires the tombstones that were written at or before this offset.
     ExpireTombstones(Offset),
+    /// Like [`Self::ExpireTombstones`], but only for rooms and room index entries. The offset is
+    /// that of the last such tombstone.
+    ExpireRoomTombstones(Offset),
     /// Expires the epochs that ended at or before this offset.
     ExpireEpochs(Offset),
     /// Advances the [`Timeline`](crate::Timeline).
@@ -106,6 +111,27 @@ pub enum Operation {
     Notified(StreamKey),
     /// A no-op that advances the log to this offset, or by one if the log is already there.
     SkipTo(Offset),
+    /// Like [`Self::Settle`], for events that the archive has stored in the transaction `sequence`.
+    Archived {
+        stream: StreamKey,
+        offsets: Vec<Offset>,
+        sequence: Sequence,
+    },
+    /// Starts a new generation in the archive, and replaces all stubs. Rooms that have one of the
+    /// new stubs leave memory, so the horizon advances if there are any.
+    Sync {
+        sequence: Sequence,
+        /// Sorted by hash.
+        stubs: Vec<Stub>,
+    },
+    /// Records that the partition needs a [`Self::Sync`] before it uses the archive again.
+    Unsync,
+    /// Replaces a room with a stub, and advances the horizon. See [`Stub::top`].
+    Passivate { room: StreamKey, top: Offset },
+    /// Replaces a room's stub with its state from the archive.
+    Activate(Arc<Activation>),
+    /// Deletes a passive room from a user's index without a tombstone, and advances the horizon.
+    Unindex { inbox: StreamKey, room: RoomName },
 }
 
 /// See [`Operation::Reported`].
@@ -118,6 +144,8 @@ pub struct Reported {
     pub consumers: Vec<Consumer>,
     /// The deduplication key, if the event is a change to an archived message.
     pub key: Option<MessageKey>,
+    /// A second event, for the archive alone. If it is set, `consumers` does not list the archive.
+    pub for_archive: Option<Arc<FeedEvent>>,
 }
 
 impl Reported {
@@ -132,6 +160,7 @@ impl Reported {
             event: event.into(),
             consumers,
             key: None,
+            for_archive: None,
         }
     }
 }
@@ -162,6 +191,7 @@ impl Operation {
             | Self::Put { stream, .. }
             | Self::Recount { stream, .. }
             | Self::Evict { stream, .. } => Some(stream),
+            Self::Activate(activation) => Some(&activation.room),
             Self::Reported(reported) => Some(&reported.event.stream),
             _ => None,
         }
@@ -191,8 +221,16 @@ impl ringpost_replication::Operation for Operation {
                 ..
             } => stream.as_str().len() + message.size() + reactions.size(),
             Self::Change { stream, change, .. } => stream.as_str().len() + change.size(),
-            Self::Reported(reported) => reported.operation.size().max(reported.event.size()),
+            Self::Reported(reported) => {
+                reported.operation.size().max(reported.event.size())
+                    + reported.for_archive.as_deref().map_or(0, FeedEvent::size)
+            }
+            Self::Sync { stubs, .. } => size_of_val(stubs.as_slice()),
+            Self::Activate(activation) => activation.size(),
             Self::Evict { stream, offsets }
+            | Self::Archived {
+                stream, offsets, ..
+            }
             | Self::Settle {
                 stream, offsets, ..
             } => stream.as_str().len() + size_of_val(offsets.as_slice()),
@@ -240,12 +278,17 @@ impl ringpost_replication::Operation for Operation {
             // Read positions change often, and overwrite nothing that must be erased from disk.
             Self::Put { state, .. } => !matches!(
                 state.value,
-                Value::Member(_) | Value::Tally(_) | Value::Indexed
+                Value::Member(_) | Value::Tally(_) | Value::Indexed(_)
             ),
             Self::Drop { .. }
             | Self::Compact { .. }
             | Self::Evict { .. }
             | Self::Settle { .. }
+            | Self::Archived { .. }
+            | Self::Sync { .. }
+            | Self::Passivate { .. }
+            | Self::Unindex { .. }
+            | Self::ExpireRoomTombstones(_)
             | Self::ExpireTombstones(_) => true,
             Self::Append { .. }
             | Self::Change { .. }
@@ -258,6 +301,8 @@ impl ringpost_replication::Operation for Operation {
             | Self::Age { .. }
             | Self::Reported(_)
             | Self::Notified(_)
+            | Self::Unsync
+            | Self::Activate(_)
             | Self::SkipTo(_)
             | Self::Barrier => false,
         }

@@ -200,7 +200,7 @@ impl Reactions {
 
     /// Returns a copy without the reactions that match `should_remove`.
     #[must_use]
-    pub(crate) fn without(&self, should_remove: impl Fn(&Reaction<'_>) -> bool) -> Self {
+    pub fn without(&self, should_remove: impl Fn(&Reaction<'_>) -> bool) -> Self {
         if !self.iter().any(|reaction| should_remove(&reaction)) {
             return self.clone();
         }

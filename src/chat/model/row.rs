@@ -6,9 +6,9 @@
 //!
 //! Removing a row or a set of messages leaves a *tombstone*, which is itself a row. A lagging
 //! replica receives only the rows that changed, so a tombstone is the only way for it to discover a
-//! removal. Tombstones are therefore kept for `--max-absence`, and a replica that missed one that
-//! has since expired is reset. The exception is a deleted message's tombstone, which expires with
-//! the delete's ID.
+//! removal. Tombstones are therefore kept for up to `--max-absence`, and a replica that missed one
+//! that has since expired is reset. Those [about a room](Key::is_about_room) expire much earlier
+//! while no node is absent, and a deleted message's tombstone expires with the delete's ID.
 //!
 //! A removal succeeds once its tombstone is committed and on disk on `--min-copies` nodes. If it
 //! has an `Idempotency-Key`, its ID is stored after its tombstones, so that any later owner
@@ -166,6 +166,16 @@ impl Key {
         }
     }
 
+    /// Returns whether this key's tombstone in `stream` records a removal from one room, other than
+    /// the delete of a single message.
+    pub(crate) fn is_about_room(&self, stream: &StreamKey) -> bool {
+        match self {
+            Self::Room(_) => true,
+            Self::Message(_) | Self::Restore(_) => false,
+            _ => stream.is_room(),
+        }
+    }
+
     /// Returns whether this is a membership or a room index entry. These can be very numerous, so
     /// they have their own size estimate.
     pub(crate) fn is_named(&self) -> bool {
@@ -201,8 +211,9 @@ pub enum Value {
     /// A value of [`Key::Member`] for a removal that the user's room index has yet to confirm. It
     /// becomes a tombstone once the index does.
     Leaving,
-    /// The value of [`Key::Room`].
-    Indexed,
+    /// The value of [`Key::Room`]. It holds an offset in the room's partition at which the room
+    /// was active, or 0 without an archive. Only a later passivation may delete the entry.
+    Indexed(Offset),
     /// A tombstone. A value with a higher version replaces it.
     Removed,
 }
@@ -218,7 +229,7 @@ impl Value {
             Self::Tally(tally) => tally.size(),
             Self::Encoded(bytes) => bytes.len(),
             Self::Member(record) => record.details.size(),
-            Self::Leaving | Self::Indexed | Self::Removed => 0,
+            Self::Leaving | Self::Indexed(_) | Self::Removed => 0,
         }
     }
 }

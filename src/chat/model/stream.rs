@@ -560,7 +560,7 @@ impl Stream {
 
     /// Returns the offset of the last message that has reached the maximum age.
     pub(crate) fn expired(&self, now: Millis, limits: &StreamLimits) -> Option<Offset> {
-        let is_old = |entry: &&Entry| entry.at_ms + limits.age_max_ms <= now;
+        let is_old = |entry: &&Entry| entry.at_ms.saturating_add(limits.age_max_ms) <= now;
         let last = self.entries.iter().take_while(is_old).last();
         last.map(|entry| entry.offset)
     }

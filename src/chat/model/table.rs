@@ -44,8 +44,8 @@ pub enum Scope {
     /// In a user's inbox. Rows count toward the user's memory quota, and are deleted when the user
     /// is erased. Use this scope for all personal data.
     User,
-    /// In a room that has members. Rows count toward the node's memory limit, and are deleted when
-    /// the room is erased or after its last member has left.
+    /// In a conversation. Rows count toward the node's memory limit, and are deleted when the room
+    /// is erased or the conversation expires.
     Room,
 }
 

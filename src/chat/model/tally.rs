@@ -58,8 +58,9 @@ pub struct Milestone {
     pub newest: Version,
 }
 
-/// The row that counts a conversation's messages. It keeps the version at which it was created, so
-/// two replicas with the same version agree on the numbers throughout their common history.
+/// The row that makes a room a conversation, and counts its messages. It keeps the version at which
+/// it was created, so two replicas with the same version agree on the numbers throughout their
+/// common history.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tally {
     /// The last sequence number assigned.
@@ -72,9 +73,12 @@ pub struct Tally {
     /// increasingly sparse before that. They let the owner convert a read position to a number
     /// after its message is gone.
     pub trail: Vec<Milestone>,
-    /// Whether a restore has added messages but not yet the members. The room already has the
-    /// limits of a conversation.
-    pub awaits_members: bool,
+    /// A lower bound on [`Rows::members_changed`](crate::Rows::members_changed) that outlives the
+    /// tombstones from which that is derived.
+    pub members_changed: Offset,
+    /// The highest version of the messages that age limits, size limits or eviction have dropped.
+    /// It is 0 if there are none, or if a removal of all messages has covered them since.
+    pub newest_dropped: Version,
 }
 
 /// An update to a tally after messages were dropped or deleted. Applying it does not require the
@@ -87,6 +91,8 @@ pub struct Recount {
     pub uncounted: Vec<Run>,
     /// Runs that end before this number are treated as no longer stored.
     pub stored_from: Number,
+    /// The new [`Tally::newest_dropped`], if it changes.
+    pub newest_dropped: Option<Version>,
 }
 
 impl Recount {
@@ -156,6 +162,7 @@ impl Tally {
             self.trail.extend(&recount.dropped);
             normalize_trail(&mut self.trail);
         }
+        self.newest_dropped = recount.newest_dropped.unwrap_or(self.newest_dropped);
         self.uncounted.extend(&recount.uncounted);
         join(&mut self.uncounted);
         let unstored = self
@@ -226,9 +233,9 @@ mod tests {
     fn uncount(tally: &mut Tally, numbers: impl Iterator<Item = Number>, stored_from: Number) {
         let runs = numbers.map(|first| Run { first, last: first });
         tally.recount(&Recount {
-            dropped: Vec::new(),
             uncounted: runs.collect(),
             stored_from,
+            ..Recount::default()
         });
     }
 

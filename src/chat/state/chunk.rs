@@ -4,6 +4,7 @@ use ringpost_base::id::StreamKey;
 use ringpost_replication::{Millis, Offset};
 
 use crate::model::{Entry, MessageKey, Row, StreamHash, Timeline, Version};
+use crate::model::{Stub, SyncState};
 use crate::state::feed::{FeedEntry, FeedOffsets};
 
 /// The state of a [`Stream`](crate::Stream) with some or all of its messages. See that type for the
@@ -67,6 +68,9 @@ pub struct SnapshotMeta {
     pub timeline: Timeline,
     /// The pending feed events. The receiver removes all others.
     pub feed: FeedOffsets,
+    /// Sorted by hash.
+    pub stubs: Vec<Stub>,
+    pub sync: SyncState,
 }
 
 /// A bounded part of a replica, for a backfill or a checkpoint.
@@ -93,7 +97,9 @@ impl ringpost_replication::Chunk for Chunk {
     fn size(&self) -> usize {
         let meta = self.meta.as_ref().map_or(0, |meta| {
             let events: usize = meta.feed.iter().map(Vec::len).sum();
-            8 * (meta.streams.len() + events) + 16 * meta.low_watermarks.len()
+            8 * (meta.streams.len() + events)
+                + 16 * meta.low_watermarks.len()
+                + size_of_val(meta.stubs.as_slice())
         });
         let streams = self.streams.iter().map(StreamState::size);
         meta + Self::ID_BYTES * self.ids.len()
@@ -120,4 +126,6 @@ pub struct ExpiryState {
     pub offset: Offset,
     /// All IDs and delete tombstones written at or before this offset have expired.
     pub ids: Offset,
+    /// The offset of the last expired tombstone of a room or a room index entry, or 0.
+    pub rooms: Offset,
 }

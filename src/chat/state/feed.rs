@@ -54,7 +54,12 @@ fn replace(
 ) {
     let usage = |event: &FeedEvent| FeedUsage {
         bytes: event.size(),
-        expendable_bytes: if event.is_expendable() {
+        backlog_bytes: if event.is_backlog(consumer) {
+            event.size()
+        } else {
+            0
+        },
+        expendable_bytes: if event.is_expendable(consumer) {
             event.size()
         } else {
             0
@@ -64,12 +69,18 @@ fn replace(
     // acknowledges, and deletes, which are never dropped. A sender who accumulates too many has
     // further messages rejected.
     let charge = |event: &FeedEvent| {
-        let is_charged = consumer == Consumer::Readers || !event.is_expendable();
+        let is_charged = consumer == Consumer::Readers || event.is_removal();
         let record = event.record().filter(|_| is_charged)?;
         Some((record.charged_message().author, Usage::pinned(event.size())))
     };
     let [old, new] = [before, after].map(|event| event.map(usage).unwrap_or_default());
     budget.replace_feed(old, new);
+    if let Some(event) = before.filter(|_| old.backlog_bytes > 0) {
+        budget.charge_backlog(old.backlog_bytes, 0, || event.backlog_shares());
+    }
+    if let Some(event) = after.filter(|_| new.backlog_bytes > 0) {
+        budget.charge_backlog(0, new.backlog_bytes, || event.backlog_shares());
+    }
     if let Some((author, usage)) = after.and_then(charge) {
         budget.charge(author, Usage::NONE, usage);
     }

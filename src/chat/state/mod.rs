@@ -1,6 +1,6 @@
 //! The replicated state of a partition, and how it applies operations.
 //!
-//! [`State`] consists of four tables. Each keeps its own indexes and memory accounting, and can be
+//! [`State`] consists of five tables. Each keeps its own indexes and memory accounting, and can be
 //! modified only from this module:
 //!
 //! | Table | Contents |
@@ -9,6 +9,7 @@
 //! | [`Rows`] | Versioned key-value data: members, tombstones and every [`Table`](crate::Table) |
 //! | [`Ids`] | The IDs of recent requests, for deduplication |
 //! | [`Feed`] | The events that are waiting for the backend |
+//! | [`Stubs`] | The rooms that only the archive has |
 
 pub(crate) mod chunk;
 pub(crate) mod feed;
@@ -17,6 +18,7 @@ pub(crate) mod rows;
 mod snapshot;
 mod stream_map;
 pub(crate) mod streams;
+mod stubs;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
@@ -32,8 +34,10 @@ pub use self::feed::{Feed, FeedEntry, FeedOffsets, Lane};
 pub use self::ids::Ids;
 pub use self::rows::Rows;
 pub use self::streams::Streams;
+pub use self::stubs::{STUB_BYTES, Stubs};
 use crate::model::limits::Author;
 use crate::model::message::stream_hash;
+use crate::model::{Activation, RoomHash, Stub, SyncState};
 use crate::model::{
     Budget, ChangeStep, Consumer, Entry, Key, Message, MessageKey, MessageName, Operation,
     Reactions, Reported, Row, Stream, Timeline, Version, Versioned,
@@ -50,6 +54,8 @@ pub struct State {
     rows: Rows,
     ids: Ids,
     feed: Feed,
+    stubs: Stubs,
+    sync: SyncState,
     expired: ExpiryState,
     /// The highest version of any message or row so far.
     clock: Version,
@@ -72,6 +78,14 @@ impl State {
 
     pub fn feed(&self) -> &Feed {
         &self.feed
+    }
+
+    pub fn stubs(&self) -> &Stubs {
+        &self.stubs
+    }
+
+    pub fn sync_state(&self) -> SyncState {
+        self.sync
     }
 
     pub fn timeline(&self) -> &Timeline {
@@ -153,7 +167,14 @@ impl State {
     ) -> Option<Offset> {
         self.ids.get(key).or_else(|| {
             let stream = self.stream(stream).filter(|_| !message.is_change())?;
-            stream.find_through(self.expired.ids, message.from(), message.id())
+            // A message may have been restored without its ID, or loaded without it if it is from
+            // before the last sync.
+            let without_ids = if stream.entries.front().is_some_and(Entry::is_restored) {
+                Offset::MAX
+            } else {
+                self.expired.ids.max(self.sync.synced_at)
+            };
+            stream.find_through(without_ids, message.from(), message.id())
         })
     }
 
@@ -189,6 +210,8 @@ impl State {
             expired: self.expired,
             timeline: self.timeline.clone(),
             feed: self.feed.offsets(),
+            stubs: self.stubs.all().to_vec(),
+            sync: self.sync,
         };
         meta.streams.sort_unstable();
         meta.low_watermarks.sort_unstable();
@@ -212,32 +235,76 @@ impl State {
         })
     }
 
-    /// Returns one stream's messages and rows, which [`StateMachine::install`] loads back. This
-    /// covers the data of every feature, but not IDs or feed events, which expire on their own.
-    /// `end` is the offset of the last operation.
-    pub fn save_stream(&self, now: Millis, end: Offset, key: &StreamKey) -> Chunk {
-        let messages = self.stream(key).map(|stream| {
-            let entries = stream.after(0).cloned().collect();
-            self.streams.part_of(now, end, key, 0, end, entries)
-        });
-        let rows = self.rows.of(key, None).map(|(name, state, offset)| Row {
-            stream: key.clone(),
-            key: name.clone(),
-            state: state.clone(),
-            offset,
-        });
-        Chunk {
-            streams: Vec::from_iter(messages),
-            rows: rows.collect(),
-            ..Chunk::default()
+    /// Returns the offset of the last operation that changed a stream's messages or rows.
+    pub fn last_change(&self, key: &StreamKey) -> Offset {
+        let rows = self.rows.of(key, None).map(|(.., offset)| offset);
+        rows.chain(self.stream(key).map(|stream| stream.last))
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Drops a room's messages and rows without a trace. Its IDs and feed events stay.
+    fn unload(&mut self, room: &StreamKey) {
+        self.streams.unload(room);
+        self.rows.drop_stream(room);
+    }
+
+    /// Replaces all stubs, and unloads the rooms that have one.
+    fn replace_stubs(&mut self, stubs: &[Stub]) {
+        self.stubs.replace(stubs);
+        let is_passive = |key: &&StreamKey| self.stubs.top(key).is_some();
+        let passive: Vec<_> = self
+            .streams_with_data()
+            .filter(is_passive)
+            .cloned()
+            .collect();
+        if !passive.is_empty() {
+            // Pending events may contain text that only these rooms' tombstones hide.
+            self.redact_feed();
+        }
+        for room in passive {
+            self.unload(&room);
         }
     }
 
-    /// Drops everything that [`Self::save_stream`] returns, and releases its memory. Only the
-    /// stream's low watermark remains.
-    pub fn drop_stream(&mut self, key: &StreamKey) {
-        self.streams.remove(key, 0, Offset::MAX, |_| true);
-        self.rows.drop_stream(key);
+    /// Applies [`Operation::Activate`]. All rows and entries count as changed at the offset `at`,
+    /// so that a backfill delivers them to a replica that has missed the operation.
+    fn activate(&mut self, now: Millis, at: Offset, activation: &Activation) {
+        let room = &activation.room;
+        self.unload(room);
+        self.stubs.remove(room);
+        for (key, state) in &activation.rows {
+            self.set_row(Row {
+                stream: room.clone(),
+                key: key.clone(),
+                state: state.clone(),
+                offset: at,
+            });
+        }
+        let mut entries = activation.entries.clone();
+        for entry in &mut entries {
+            entry.set_rewritten_at(at);
+            self.clock = self
+                .clock
+                .max(entry.version)
+                .max(entry.version_as_of(Offset::MAX));
+        }
+        let stream = StreamState {
+            key: room.clone(),
+            now_ms: activation.unix_ms,
+            read: at,
+            low_watermark: activation.low_watermark,
+            complete_after: activation.complete_after,
+            last: at,
+            has_dropped: activation.has_dropped,
+            notice: 0,
+            entries,
+            unchanged: Vec::new(),
+            after: 0,
+            through: at,
+        };
+        self.streams
+            .install(now, stream, self.rows.is_conversation(room));
     }
 
     /// Marks a room's messages up to `through` as delivered, and returns whether that changed
@@ -252,6 +319,13 @@ impl State {
                 consumer,
                 offset,
                 event: Arc::clone(&reported.event),
+            });
+        }
+        if let Some(event) = &reported.for_archive {
+            self.feed.insert(FeedEntry {
+                consumer: Consumer::Archive,
+                offset,
+                event: Arc::clone(event),
             });
         }
         if let Some((key, record)) = reported.key.zip(reported.event.record()) {
@@ -308,30 +382,34 @@ impl State {
     fn set_row(&mut self, row: Row) {
         // Messages that a tombstone spares get the next version, so the clock must include it.
         self.clock = self.clock.max(row.state.version.next());
-        let is_about_members = matches!(row.key, Key::Tally | Key::Members | Key::Member(_));
-        let room = is_about_members.then(|| row.stream.clone());
+        let room = (row.key == Key::Tally).then(|| row.stream.clone());
         self.rows.set(row);
         if let Some(room) = room {
-            self.update_pins_last(&room);
+            self.streams
+                .set_pins_last(&room, self.rows.is_conversation(&room));
         }
-    }
-
-    fn update_pins_last(&mut self, room: &StreamKey) {
-        self.streams
-            .set_pins_last(room, self.rows.is_conversation(room));
     }
 
     /// Removes the tombstones that were written at or before `through`.
     fn expire_tombstones(&mut self, through: Offset) {
+        self.drop_tombstones(through, |_, _| true);
+        self.expired.through = self.expired.through.max(through);
+    }
+
+    /// Like [`Self::expire_tombstones`], but only for rooms and room index entries.
+    fn expire_room_tombstones(&mut self, through: Offset) {
+        self.drop_tombstones(through, Key::is_about_room);
+        self.expired.rooms = self.expired.rooms.max(through);
+    }
+
+    fn drop_tombstones(&mut self, through: Offset, is_selected: fn(&Key, &StreamKey) -> bool) {
         // Pending events may still contain text that only these tombstones hide.
         self.redact_feed();
         for stream in self.rows.with_tombstones().cloned().collect::<Vec<_>>() {
-            self.rows
-                .remove_tombstones(&stream, |_, _, offset| offset <= through);
-            // In a replica with a gap, expiring a tombstone may uncover members.
-            self.update_pins_last(&stream);
+            self.rows.remove_tombstones(&stream, |key, _, offset| {
+                offset <= through && is_selected(key, &stream)
+            });
         }
-        self.expired.through = self.expired.through.max(through);
     }
 
     /// Removes the tombstones of messages that were deleted at or before `through`. A replica that
@@ -387,6 +465,8 @@ impl StateMachine for State {
             rows: Rows::new(budget),
             ids: Ids::new(budget),
             feed: Feed::new(budget),
+            stubs: Stubs::new(budget),
+            sync: SyncState::default(),
             expired: ExpiryState::default(),
             clock: Version::default(),
             timeline: Timeline::default(),
@@ -399,6 +479,7 @@ impl StateMachine for State {
             && self.ids.is_empty()
             && self.rows.is_empty()
             && self.feed.is_empty()
+            && self.stubs.is_empty()
     }
 
     #[expect(clippy::too_many_lines, reason = "one match arm per operation")]
@@ -423,7 +504,9 @@ impl StateMachine for State {
                 reactions,
             } => {
                 let at_ms = now.saturating_sub(*age_ms);
-                self.ids.insert(*key, at, message.author);
+                if *key != MessageKey::NONE {
+                    self.ids.insert(*key, at, message.author);
+                }
                 self.rows.apply_count(stream, at, message, *count);
                 let mut entry = Entry::new(at, at_ms, message.clone(), *version, *is_restored);
                 entry.number = count.number;
@@ -501,7 +584,10 @@ impl StateMachine for State {
                     self.expired.offset = self.expired.offset.max(last);
                 }
             }
-
+            Operation::ExpireRoomTombstones(last) => {
+                self.expire_room_tombstones(*last);
+                self.expired.offset = self.expired.offset.max(*last);
+            }
             Operation::Age { by_ms, longest_ms } => self.timeline.advance(*by_ms, *longest_ms, at),
             Operation::Settle {
                 consumer,
@@ -516,6 +602,35 @@ impl StateMachine for State {
             Operation::Notified(inbox) => self
                 .streams
                 .change(inbox, at, |stream, _| stream.notice = at),
+            Operation::Archived {
+                stream,
+                offsets,
+                sequence,
+            } => {
+                self.feed.remove(Consumer::Archive, stream, offsets);
+                self.sync.sequence = self.sync.sequence.max(*sequence);
+            }
+            Operation::Sync { sequence, stubs } => {
+                (self.sync.sequence, self.sync.synced_at) = (*sequence, at);
+                self.replace_stubs(stubs);
+                if !stubs.is_empty() {
+                    self.set_horizon(at);
+                }
+            }
+            Operation::Unsync => self.sync.unsynced_at = at,
+            Operation::Passivate { room, top } => {
+                self.unload(room);
+                self.stubs.insert(Stub {
+                    room: RoomHash::of(room),
+                    top: *top,
+                });
+                self.set_horizon(at);
+            }
+            Operation::Activate(activation) => self.activate(now, at, activation),
+            Operation::Unindex { inbox, room } => {
+                self.rows.drop_index_entry(inbox, room);
+                self.set_horizon(at);
+            }
             Operation::ExpireEpochs(_)
             | Operation::Barrier
             | Operation::SkipTo(_)
@@ -555,6 +670,8 @@ impl StateMachine for State {
         let Some(meta) = self.add_content(now, chunk) else {
             return;
         };
+        self.sync = meta.sync;
+        self.stubs.replace(&meta.stubs);
         self.streams.retain(&meta.streams);
         self.streams.add_low_watermarks(&meta);
         self.feed.retain(&meta.feed);
@@ -562,6 +679,7 @@ impl StateMachine for State {
         self.timeline = meta.timeline;
         if meta.expired != self.expired {
             self.expire_tombstones(meta.expired.through);
+            self.expire_room_tombstones(meta.expired.rooms);
             self.ids.expire(meta.expired.ids);
             self.expire_deletes(meta.expired.ids);
             self.expired = meta.expired;
@@ -576,6 +694,10 @@ impl StateMachine for State {
         if let Some(meta) = self.add_content(now, part) {
             self.streams.add_low_watermarks(&meta);
             self.clock = meta.clock;
+            self.sync = meta.sync;
+            for stub in meta.stubs.iter().copied() {
+                self.stubs.insert(stub);
+            }
             self.expired = meta.expired;
             self.timeline = meta.timeline;
         }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use ringpost_base::id::RoomName;
 use ringpost_base::id::{StreamKey, UserId};
 use ringpost_base::util::paged_map::PagedMap;
 use ringpost_replication::Offset;
@@ -16,7 +17,7 @@ use ringpost_replication::Offset;
 use crate::model::limits::{Author, DETAILS_BYTES, GROUP_BYTES, UNSETTLED_BYTES};
 use crate::model::{
     Budget, Count, FeedEvent, Key, Membership, MembershipRecord, Message, MessageName,
-    MessageRecord, Number, Reactions, Recount, Row, Sender, TableKey, Tally, Usage, Value, Version,
+    MessageRecord, Reactions, Recount, Row, Sender, TableKey, Tally, Usage, Value, Version,
     Versioned, membership, record, size_of_row,
 };
 
@@ -63,7 +64,7 @@ impl Group {
 /// Returns whether a row is an active membership or room index entry. `erased` is the version of
 /// the stream's erasure tombstone.
 fn is_live(state: &Versioned, erased: Option<Version>) -> bool {
-    matches!(state.value, Value::Member(_) | Value::Indexed) && Some(state.version) > erased
+    matches!(state.value, Value::Member(_) | Value::Indexed(_)) && Some(state.version) > erased
 }
 
 /// Returns whether a row is a membership change that the user's room index has yet to confirm.
@@ -79,7 +80,7 @@ fn is_pending(state: &Versioned) -> bool {
 fn is_covered(state: &Versioned, erased: Option<Version>) -> bool {
     matches!(
         state.value,
-        Value::Member(_) | Value::Leaving | Value::Indexed
+        Value::Member(_) | Value::Leaving | Value::Indexed(_)
     ) && Some(state.version) <= erased
 }
 
@@ -103,8 +104,8 @@ pub struct Rows {
     /// The first covered key in each stream that has covered rows. The others are found on demand,
     /// so erasing a large room does not need a list of its members.
     covering: BTreeMap<StreamKey, Key>,
-    /// Rooms that have a tally, but no members or member tombstones.
-    idle: BTreeSet<StreamKey>,
+    /// Rooms that have a tally, but no members.
+    memberless: BTreeSet<StreamKey>,
     /// Number of rooms that have a tally.
     tallies: usize,
     budget: Arc<Budget>,
@@ -119,7 +120,7 @@ impl Rows {
             tombstone_offsets: BTreeMap::new(),
             pending: BTreeSet::new(),
             covering: BTreeMap::new(),
-            idle: BTreeSet::new(),
+            memberless: BTreeSet::new(),
             tallies: 0,
             budget: Arc::clone(budget),
         }
@@ -131,6 +132,20 @@ impl Rows {
 
     pub fn tombstone_count(&self) -> usize {
         self.tombstone_count
+    }
+
+    /// Returns the number of rooms that have a tally.
+    pub fn tally_count(&self) -> usize {
+        self.tallies
+    }
+
+    /// Returns the rooms that have a tally, sorted.
+    pub fn with_tallies(&self) -> impl Iterator<Item = &StreamKey> {
+        let groups = self
+            .groups
+            .iter()
+            .filter(|(key, group)| key.is_room() && group.has_tally());
+        groups.map(|(room, _)| room)
     }
 
     /// Returns whether any room has a tally.
@@ -158,6 +173,12 @@ impl Rows {
     /// Returns the number of members in a room, or of rooms in an inbox's room index.
     pub fn live(&self, stream: &StreamKey) -> usize {
         self.groups.get(stream).map_or(0, |group| group.live)
+    }
+
+    /// Returns whether a room has [pending](Self::pending) or [covered](Self::covered) rows.
+    pub fn is_repairing(&self, room: &StreamKey) -> bool {
+        let mut pending = self.pending.range((room.clone(), Key::Messages)..);
+        pending.next().is_some_and(|(stream, _)| stream == room) || self.covering.contains_key(room)
     }
 
     /// Returns the version of a stream's [`Key::Members`] or [`Key::Rooms`] tombstone.
@@ -201,9 +222,9 @@ impl Rows {
         covered.map(|(key, _)| key)
     }
 
-    /// Returns the rooms that have a tally, but no members or member tombstones.
-    pub fn idle(&self) -> impl Iterator<Item = &StreamKey> {
-        self.idle.iter()
+    /// Returns the conversations that have no members.
+    pub fn memberless(&self) -> impl Iterator<Item = &StreamKey> {
+        self.memberless.iter()
     }
 
     /// Returns the streams that have rows, sorted.
@@ -270,6 +291,8 @@ impl Rows {
         }
         if matches!(key, Key::Member(_) | Key::Members | Key::Table(_)) {
             group.members_changed = group.members_changed.max(offset);
+        } else if let Value::Tally(tally) = &state.value {
+            group.members_changed = group.members_changed.max(tally.members_changed);
         }
         // The new state is counted above. Now subtract the state that it replaces.
         match group.entries.insert(key.clone(), (state, offset)) {
@@ -290,7 +313,7 @@ impl Rows {
         if matches!(key, Key::Members | Key::Rooms) {
             return self.recount(&stream);
         }
-        self.update_idle(&stream);
+        self.update_memberless(&stream);
         // Keep `covering` at the first covered key.
         let first = self.covering.get(&stream);
         if is_covered && first.is_none_or(|first| key < *first) {
@@ -328,14 +351,15 @@ impl Rows {
             debug_assert!(group.live <= group.named);
         }
         self.find_covered(stream, None);
+        self.update_memberless(stream);
     }
 
-    fn update_idle(&mut self, stream: &StreamKey) {
+    fn update_memberless(&mut self, stream: &StreamKey) {
         let group = self.groups.get(stream);
-        if group.is_some_and(|group| group.named == 0 && group.has_tally()) {
-            self.idle.insert(stream.clone());
+        if group.is_some_and(|group| group.live == 0 && group.has_tally()) {
+            self.memberless.insert(stream.clone());
         } else {
-            self.idle.remove(stream);
+            self.memberless.remove(stream);
         }
     }
 
@@ -360,14 +384,7 @@ impl Rows {
             && let Value::Member(record) = &mut state.value
         {
             self.bytes -= record.details.size();
-            if count.sender == Sender::CaughtUp {
-                (record.read, record.count, record.has_read) = (at, count.number, true);
-                record.details = record.details.between(count.number, Number::MAX);
-            } else {
-                record.details = record
-                    .details
-                    .with(|details| details.own.insert(count.number));
-            }
+            record.count_own(at, count);
             self.bytes += record.details.size();
             *offset = at;
         }
@@ -455,7 +472,6 @@ impl Rows {
         if is_uncovered {
             self.recount(stream);
         }
-        self.update_idle(stream);
     }
 
     /// Returns whether a tombstone in `stream` removes a message with this version.
@@ -502,10 +518,9 @@ impl Rows {
         }
     }
 
-    /// Returns whether a stream is a room to which the conversation limits apply.
+    /// Returns whether a stream is a conversation, which is a room that has a tally.
     pub fn is_conversation(&self, key: &StreamKey) -> bool {
-        let awaits_members = || self.tally(key).is_some_and(|tally| tally.awaits_members);
-        key.is_room() && (self.live(key) > 0 || awaits_members())
+        key.is_room() && self.tally(key).is_some()
     }
 
     /// Returns a membership, which may not be committed yet.
@@ -707,6 +722,22 @@ impl Rows {
         });
     }
 
+    /// Drops a room from a user's index, without leaving a tombstone.
+    pub(super) fn drop_index_entry(&mut self, inbox: &StreamKey, room: &RoomName) {
+        let key = Key::Room(room.clone());
+        if let Some((state, offset)) = self.slot(inbox, &key) {
+            // Going through a tombstone keeps the counters and indexes in one place.
+            let state = Versioned::removed(state.version);
+            self.set(Row {
+                stream: inbox.clone(),
+                key: key.clone(),
+                state,
+                offset: *offset,
+            });
+            self.remove_tombstones(inbox, |other, _, _| *other == key);
+        }
+    }
+
     /// Drops all of a stream's rows, without leaving tombstones.
     pub(super) fn drop_stream(&mut self, stream: &StreamKey) {
         let Some(group) = self.groups.remove(stream) else {
@@ -727,7 +758,7 @@ impl Rows {
         self.tombstone_count -= group.tombstone_count;
         self.tallies -= usize::from(group.has_tally());
         self.covering.remove(stream);
-        self.idle.remove(stream);
+        self.memberless.remove(stream);
     }
 
     /// Runs `change`, and updates the node's memory usage.

@@ -243,6 +243,8 @@ pub(super) fn checkpoint(state: &State, now: Millis, end: Offset, bytes_max: usi
             expired: state.expired,
             timeline: state.timeline.clone(),
             feed: FeedOffsets::default(),
+            stubs: Vec::new(),
+            sync: state.sync,
         }),
         ..Chunk::default()
     };
@@ -282,6 +284,14 @@ pub(super) fn checkpoint(state: &State, now: Millis, end: Offset, bytes_max: usi
     for low_watermark in state.streams.low_watermarks() {
         let meta = builder.part_for(0).meta.get_or_insert_default();
         meta.low_watermarks.push(low_watermark);
+    }
+    for stub in state.stubs.all() {
+        builder
+            .part_for(0)
+            .meta
+            .get_or_insert_default()
+            .stubs
+            .push(*stub);
     }
     for id in state.ids.iter() {
         builder.part_for(0).ids.push(id);

@@ -461,6 +461,12 @@ impl Streams {
         }
     }
 
+    /// Removes a stream without keeping its low watermark.
+    pub(super) fn unload(&mut self, key: &StreamKey) {
+        self.remove_stream(key);
+        self.take_low_watermark(key);
+    }
+
     /// Releases the memory charged for a stream and its messages.
     fn release(&self, key: &StreamKey, stream: &Stream) {
         self.budget.replace(stream.usage(key), Usage::NONE);

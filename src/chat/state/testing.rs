@@ -8,7 +8,9 @@ use crate::state::chunk::StreamState;
 
 /// Returns a stream with all its messages, or `None` if it has none.
 pub fn state_of(replica: &Replica, now: Millis, key: &StreamKey) -> Option<StreamState> {
-    replica.save_stream(now, replica.end(), key).streams.pop()
+    let end = replica.end();
+    let entries = replica.stream(key)?.after(0).cloned().collect();
+    Some(replica.streams().part_of(now, end, key, 0, end, entries))
 }
 
 /// Returns a second replica with the same state, which is charged to the same budget.

@@ -1,3 +1,4 @@
+mod archive;
 mod changes;
 mod feed;
 mod last_messages;
@@ -28,7 +29,7 @@ use crate::testing::duplicate;
 use crate::{
     Bookmark, Budget, Command, Count, FeedConfig, Grant, History, Key, LimitRules, Operation,
     PartitionConfig, Position, Process, ReplicaMessage, Resume, SavedStream, SendCondition,
-    SenderTombstone, SenderTombstones, StreamLimits, Version, Versioned, WhenFull,
+    SenderTombstone, SenderTombstones, Sequence, StreamLimits, Version, Versioned, WhenFull,
 };
 
 const LIMITS: StreamLimits = StreamLimits {
@@ -119,6 +120,7 @@ impl World {
             budget: Arc::new(Budget::new(1 << 20, 100)),
             config: PartitionConfig {
                 feed: FeedConfig::default(),
+                passivate_after_ms: 900_000,
                 replication: ringpost_replication::Config {
                     min_copies: MinCopies::Fixed(1),
                     repair_after_ms: Some(0),
@@ -312,9 +314,38 @@ impl TestStore {
     }
 
     fn restore(&mut self, ctx: &Context<'_>, partition: PartitionId, streams: Vec<SavedStream>) {
-        let restore = |tx: &mut Transaction<'_>| backup::restore(tx, partition, streams);
-        self.transact(ctx, partition, Mode::Merge, restore, |_| None);
+        let part = backup::RestorePart {
+            partition,
+            mode: backup::RestoreMode::Restore,
+            streams,
+        };
+        let replica = self.partitions.of(partition).replica();
+        let recollection = Recollection {
+            sequence: replica
+                .map(|replica| replica.sync_state().sequence)
+                .unwrap_or_default(),
+            ..Recollection::default()
+        };
+        self.restore_part(ctx, part, &recollection, |_| None);
         assert_eq!(self.settled().1, [Outcome::Done]);
+    }
+
+    /// Syncs all partitions with an empty archive.
+    fn sync_all(&mut self, ctx: &Context<'_>) {
+        let fence = archive_sync::Fence {
+            sequence: Sequence {
+                generation: 1,
+                writes: 0,
+            },
+            ..archive_sync::Fence::default()
+        };
+        for partition in self.served_partitions().collect::<Vec<_>>() {
+            let sync = |tx: &mut Transaction<'_>| {
+                let ticket = archive_sync::begin(tx.view()).unwrap();
+                archive_sync::finish(tx, ticket, &fence);
+            };
+            self.write(ctx, partition, sync).unwrap();
+        }
     }
 
     /// Repeats the work with which a new owner starts serving a stream's partition.
@@ -449,6 +480,7 @@ fn sender_tombstone_removes_only_earlier_messages_despite_clock_skew() {
 fn save(store: &mut TestStore, world: &World) -> Result<bool, Outcome> {
     let cursor = Cursor {
         backup: 1,
+        content: crate::Content::Memory,
         partition: PartitionId(0),
         place: Bookmark::Start,
     };

@@ -50,6 +50,7 @@ pub trait Command: Rpc {
 pub struct Handler {
     pub rpc: RpcType,
     pub mode: Mode,
+
     execute: fn(&Call, &mut Transaction<'_>) -> Result<Reply, Outcome>,
 }
 
@@ -72,6 +73,9 @@ fn execute<C: Command>(call: &Call, tx: &mut Transaction<'_>) -> Result<Reply, O
         tx.emit(Event::InvalidCall(call.clone()));
         Outcome::WrongForm
     })?;
+    if let Some(stream) = &call.stream {
+        tx.require_active(stream)?;
+    }
     let before = tx.replica().end();
     let reply = tx.deduplicate(command.id(), |tx| command.execute(tx))?;
     let has_written = tx.replica().end() > before;
@@ -95,6 +99,14 @@ pub struct Reply {
 }
 
 impl Reply {
+    /// Creates the reply of a write that has no result, and is not a command.
+    pub(crate) fn unit(follow_up: FollowUp) -> Self {
+        Self {
+            finish: Box::new(|_| Payload::new(())),
+            follow_up: Some(follow_up),
+        }
+    }
+
     /// Returns the command's [`Rpc::Reply`], and the work that must precede sending it. `copies` is
     /// the number of replicas that took part in the commit.
     pub fn finish(self, copies: u8) -> (Payload, Option<FollowUp>) {

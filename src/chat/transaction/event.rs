@@ -1,10 +1,12 @@
 //! The work that a [`Transaction`](crate::Transaction) can request from the rest of the node.
 
+use crate::model::ListQuery;
 use crate::model::PageQuery;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::rpc::Call;
+use ringpost_replication::Offset;
 
-use crate::model::{Consumer, IndexChange, MessageKey, MessageName, Permissions};
+use crate::model::{Consumer, IndexChange, MessageKey, MessageName, Permissions, Version};
 use crate::sender_tombstones::SenderTombstone;
 
 /// An action for the router, regardless of whether the transaction commits.
@@ -23,6 +25,12 @@ pub enum Event {
     /// Find a message in the archive, and pass the result to
     /// [`Store::complete_lookup`](crate::Store::complete_lookup).
     LookUp(Box<Lookup>),
+    /// Activate a room, because a request that needs it has been rejected as `Busy`.
+    Activate(RoomName),
+    /// Delete a passive room from its members' indexes. The offset is that of the passivation.
+    Passivated(RoomName, Vec<UserId>, Offset),
+    /// Ask the owners of these rooms to passivate them, because a member has too many.
+    Shed(Vec<RoomName>),
     /// Report a command that could not be decoded.
     InvalidCall(Call),
 }
@@ -49,8 +57,11 @@ pub enum FollowUp {
     Unindex(RoomName),
     /// Remove an erased user from these rooms. The outcome is unknown unless all succeed.
     Expel(Vec<IndexChange>),
-    /// Tell the user's sessions about a change to the user's index.
-    Announce(IndexChange, Option<Permissions>),
+    /// Tell the user's sessions about a change to the user's index. The version is set if the
+    /// change is the room's activation.
+    Announce(IndexChange, Option<Permissions>, Option<Version>),
     /// Reply with this page instead. Read it from memory, and from the archive if necessary.
     ReadArchive(Box<PageQuery>),
+    /// Reply with the result of this query instead.
+    ListArchive(Box<ListQuery>),
 }

@@ -106,6 +106,18 @@ impl MemberLog {
         {
             self.record_put(now, replica, stream, key, state);
         }
+        if let Operation::Activate(activation) = operation {
+            // Readers stay subscribed to a passive room, and their cursors may be very old.
+            let from = activation.members_changed.unwrap_or_else(|| {
+                self.from = replica.end() + 1;
+                self.from
+            });
+            self.rooms.remove(&activation.room);
+            if self.rooms.len() < CHANGES_MAX {
+                self.rooms
+                    .insert(activation.room.clone(), ActiveRoom { from, last_ms: now });
+            }
+        }
     }
 
     fn record_put(

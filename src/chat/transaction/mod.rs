@@ -9,6 +9,7 @@ pub(crate) mod event;
 pub(crate) mod member_log;
 pub(crate) mod owner_state;
 mod reservations;
+pub(crate) mod room_use;
 mod undo;
 pub(crate) mod view;
 
@@ -20,8 +21,9 @@ use ringpost_replication::{Log, Offset};
 
 pub use self::event::{Event, FollowUp, Lookup};
 pub use self::member_log::{MemberChange, MemberChangeKind};
-pub use self::view::View;
+pub use self::view::{Residency, View};
 use crate::context::Context;
+use crate::model::budget::BacklogShare;
 use crate::model::limits::Author;
 use crate::model::table::VALUE_BYTES_LIMIT;
 use crate::model::{
@@ -82,6 +84,8 @@ pub struct Transaction<'a> {
     events: &'a mut VecDeque<Event>,
     is_retry: bool,
     needs_sync: bool,
+    /// The stream whose removals must reach the archive before the reply.
+    pub(crate) removed_from: Option<StreamKey>,
     follow_up: Option<FollowUp>,
 }
 
@@ -104,6 +108,7 @@ impl<'a> Transaction<'a> {
             events,
             is_retry: false,
             needs_sync: false,
+            removed_from: None,
             follow_up: None,
         }
     }
@@ -154,7 +159,7 @@ impl<'a> Transaction<'a> {
     ///
     /// - [`Outcome::DataTooLarge`] if the key or value is too large.
     /// - [`Outcome::TooMany`] if the stream already has [`Table::ROWS_MAX`] other rows.
-    /// - [`Outcome::NoMember`] if the stream is a room without members.
+    /// - [`Outcome::NoMember`] if the stream is a room, but not a conversation.
     /// - [`Outcome::NotAllowed`] if the stream is the inbox of an anonymous client.
     /// - [`Outcome::OverNodeShare`] or [`Outcome::NodeFull`] if the user or node is out of memory.
     pub fn put<T: Table>(
@@ -211,8 +216,8 @@ impl<'a> Transaction<'a> {
             // Nobody would ever erase an anonymous client.
             StreamKey::Inbox(user) if user.is_reserved() => return Err(Outcome::NotAllowed),
             StreamKey::Inbox(user) => Author::user(user.as_str()),
-            // Without members, nothing would ever delete the row.
-            StreamKey::Room(_) if rows.live(stream) == 0 => return Err(Outcome::NoMember),
+            // In a plain room, nothing would ever delete the row.
+            StreamKey::Room(_) if !rows.is_conversation(stream) => return Err(Outcome::NoMember),
             StreamKey::Room(_) => Author::BACKEND,
         };
         let value = table::encode::<T>(value);
@@ -230,6 +235,9 @@ impl<'a> Transaction<'a> {
         // filled the quota.
         if T::SCOPE == Scope::Room || before.is_none_or(|before| before.size() < value.size()) {
             self.replica().budget().check_fits((author, bytes))?;
+        }
+        if T::SCOPE == Scope::Room {
+            self.check_backlog(stream, None)?;
         }
 
         let version = self.next_version();
@@ -318,6 +326,45 @@ impl<'a> Transaction<'a> {
     /// Removals need this, because a crash must not resurrect removed data.
     pub fn require_sync(&mut self) {
         self.needs_sync = true;
+    }
+
+    /// Like [`Self::require_sync`], but also waits until the archive has a stream's removals, so
+    /// that they survive the loss of all nodes.
+    pub fn require_archived(&mut self, stream: &StreamKey) {
+        self.require_sync();
+        self.removed_from = Some(stream.clone());
+    }
+
+    /// Checks that a stream's state is in memory.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Outcome::Busy`], and starts activating the room.
+    pub fn require_active(&mut self, stream: &StreamKey) -> Result<(), Outcome> {
+        match (stream, self.view().residency(self.ctx, stream)) {
+            (StreamKey::Inbox(_), _) | (_, Residency::Active) => Ok(()),
+            (StreamKey::Room(room), _) => {
+                self.emit(Event::Activate(room.clone()));
+                Err(Outcome::Busy)
+            }
+        }
+    }
+
+    /// Checks that the archive's backlog has space for a write by `user`, if any. Call this
+    /// before every write to a conversation, except for a removal.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Outcome::Busy`] until the archive catches up.
+    pub fn check_backlog(&self, room: &StreamKey, user: Option<&str>) -> Result<(), Outcome> {
+        let budget = self.replica().budget();
+        let bytes_max = self.ctx.config.feed.bytes_max;
+        let shares = || BacklogShare::of(room.as_str(), user);
+        if !self.ctx.has_archive() || budget.admits_backlog(bytes_max, shares) {
+            return Ok(());
+        }
+        self.ctx.counters.archive_backlog_waits.inc();
+        Err(Outcome::Busy)
     }
 
     /// Sets the work to do between the commit and the reply.

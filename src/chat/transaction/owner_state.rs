@@ -3,10 +3,13 @@
 use std::collections::VecDeque;
 
 use ringpost_base::id::StreamKey;
+use ringpost_replication::Millis;
 use ringpost_replication::Offset;
 
+use crate::model::Version;
 use crate::transaction::member_log::MemberLog;
 use crate::transaction::reservations::Reservations;
+use crate::transaction::room_use::RoomUse;
 use crate::transaction::undo::UndoLog;
 
 /// A request to compact the message at `target` once the operation at `offset` has committed.
@@ -27,6 +30,15 @@ pub(crate) struct OwnerState {
     pub urgent: VecDeque<UrgentCompaction>,
     /// The partition's readers have yet to be told to subscribe again.
     pub is_new: bool,
+    /// The rooms whose activation may be uncommitted, with its offset and the replica's clock.
+    pub activating: Vec<(Offset, StreamKey, Version)>,
+    /// The archive has lost some of this partition's transactions, so it must not be written to.
+    pub is_archive_behind: bool,
+    pub room_use: RoomUse,
+    /// A room has been marked as wanted since the last sweep.
+    pub wants_sweep: bool,
+    /// When this partition's users may next ask for rooms to be passivated.
+    pub shed_after_ms: Millis,
 }
 
 impl OwnerState {
@@ -38,6 +50,11 @@ impl OwnerState {
             reservations: Reservations::default(),
             urgent: VecDeque::new(),
             is_new: true,
+            activating: Vec::new(),
+            is_archive_behind: false,
+            room_use: RoomUse::new(),
+            wants_sweep: false,
+            shed_after_ms: 0,
         }
     }
 }

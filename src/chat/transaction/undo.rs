@@ -91,6 +91,12 @@ impl UndoLog {
         }
     }
 
+    /// Returns whether an uncommitted operation has replaced a row.
+    pub fn has_replaced(&self, room: &StreamKey, key: &Key) -> bool {
+        let mut replaced = self.replaced.iter();
+        replaced.any(|replaced| replaced.key == *key && replaced.stream == *room)
+    }
+
     /// Returns the committed state of a row that an uncommitted operation has changed, or `None` if
     /// the row did not exist.
     pub fn committed(&self, room: &StreamKey, key: &Key) -> Option<&Versioned> {

@@ -4,7 +4,8 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::StreamKey;
 use ringpost_replication::{EpochId, Offset, Position};
 
-use crate::model::{Key, RowKey as _, Table, TableKey, Versioned, table};
+use crate::context::Context;
+use crate::model::{Key, RowKey as _, Table, TableKey, Version, Versioned, table};
 use crate::state::Replica;
 use crate::transaction::owner_state::OwnerState;
 
@@ -15,6 +16,21 @@ pub(crate) struct Status {
     pub accepting: Result<usize, Outcome>,
     /// See [`ringpost_replication::Partition::is_fresh`].
     pub is_fresh: bool,
+    /// See [`ringpost_replication::Partition::may_advance_horizon`].
+    pub may_advance_horizon: bool,
+}
+
+/// Where a room's state is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Residency {
+    /// Whatever state the room has is in memory. This is always true of an inbox.
+    Active,
+    /// Only the archive has the room. Contains its [`Stub::top`](crate::Stub::top).
+    Passive(Offset),
+    /// The room has been loaded, but the activation has yet to commit.
+    Activating,
+    /// The archive may have a newer state, because the partition has not been synced with it.
+    Unsynced,
 }
 
 /// A partition that this node serves.
@@ -43,6 +59,7 @@ impl<'a> View<'a> {
         let status = Status {
             accepting: Ok(1),
             is_fresh: true,
+            may_advance_horizon: true,
         };
         Self {
             replica,
@@ -57,6 +74,27 @@ impl<'a> View<'a> {
         self.replica.history().position(offset)
     }
 
+    /// Converts a client's position in a stream into one that the history can look up.
+    ///
+    /// A room list shows a passive room's positions in the epoch of its passivation, which may have
+    /// expired years ago. They stay valid, because a conversation keeps its own low watermark.
+    pub fn resolve(self, stream: &StreamKey, at: Position) -> Position {
+        let history = self.replica.history();
+        let at = history.with_epoch(at);
+        if self.is_synced() && self.replica.rows().tally(stream).is_some() {
+            history.without_expiry(at)
+        } else {
+            at
+        }
+    }
+
+    /// If the operation at `offset` is a recent activation, returns a version that separates the
+    /// state that it has loaded from all later changes.
+    pub fn activation_version(self, offset: Offset) -> Option<Version> {
+        let mut activations = self.owner.activating.iter();
+        activations.find_map(|(at, _, version)| (*at == offset).then_some(*version))
+    }
+
     /// Returns the owner's epoch.
     pub fn epoch(self) -> EpochId {
         self.position(0).epoch
@@ -65,6 +103,44 @@ impl<'a> View<'a> {
     /// Returns whether the owner is accepting requests, rather than stalled or handing off.
     pub fn is_accepting(self) -> bool {
         self.status.accepting.is_ok()
+    }
+
+    /// Returns whether the partition knows everything that the archive has of it, as of a committed
+    /// sync. Losing data invalidates that.
+    pub fn is_synced(self) -> bool {
+        let sync = self.replica.sync_state();
+        (sync.unsynced_at + 1..=self.committed).contains(&sync.synced_at)
+            && sync.synced_at >= self.replica.history().first_after_loss()
+    }
+
+    /// Returns whether the archive is known to have lost some of this partition's transactions.
+    pub fn is_archive_behind(self) -> bool {
+        self.owner.is_archive_behind
+    }
+
+    /// Returns where a stream's state is. Requests may use the stream only if it is
+    /// [`Residency::Active`], because otherwise it looks empty.
+    pub fn residency(self, ctx: &Context<'_>, stream: &StreamKey) -> Residency {
+        let stubs = self.replica.stubs();
+        // Only an active room has a tally, and looking for that is cheaper than hashing its name.
+        let stub = || {
+            (!stubs.is_empty() && self.replica.rows().tally(stream).is_none())
+                .then(|| stubs.top(stream))?
+        };
+        let is_activating = |(offset, room, _): &(Offset, StreamKey, Version)| {
+            *offset > self.committed && room == stream
+        };
+        if !stream.is_room() {
+            Residency::Active
+        } else if let Some(top) = stub() {
+            Residency::Passive(top)
+        } else if ctx.has_archive() && !self.is_synced() {
+            Residency::Unsynced
+        } else if self.owner.activating.iter().any(is_activating) {
+            Residency::Activating
+        } else {
+            Residency::Active
+        }
     }
 
     /// Returns whether an uncommitted removal has already taken messages out of a stream. A failover

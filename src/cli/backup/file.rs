@@ -16,15 +16,15 @@ use ringpost_protocol::wire::{Wire as _, WireError};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 const MAGIC: &[u8; 16] = b"Ringpost backup\n";
-/// The format version that this build reads and writes.
-const FORMAT: u32 = 1;
+/// The format version that this build writes. It also reads the earlier ones.
+const FORMAT: u32 = 2;
 
 /// An error reading a backup file. Only [`Self::Io`] is worth retrying.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
     #[error("it is not a backup file")]
     NotABackup,
-    #[error("it uses format {0}, but this version of Ringpost reads format {FORMAT}")]
+    #[error("it uses format {0}, but this version of Ringpost reads formats 1 to {FORMAT}")]
     Format(u32),
     #[error("it is incomplete: the record at byte {0} is truncated")]
     Truncated(u64),
@@ -52,7 +52,7 @@ pub struct Totals {
 }
 
 impl Totals {
-    fn count(&mut self, block: &Block) {
+    pub fn count(&mut self, block: &Block) {
         self.blocks += 1;
         for saved in &block.0 {
             self.messages += saved.messages.len() as u64;
@@ -168,7 +168,7 @@ impl<R: Read> Reader<R> {
         };
         reader.totals.bytes = MAGIC.len() as u64;
         reader.header = match reader.record()? {
-            Kind::Header(header) if header.format == FORMAT => header,
+            Kind::Header(header) if (1..=FORMAT).contains(&header.format) => header,
             Kind::Header(header) => return Err(FileError::Format(header.format)),
             Kind::Block(_) | Kind::End(_) => return Err(FileError::NotABackup),
         };
@@ -298,11 +298,11 @@ mod tests {
         let mut writer = Writer::begin(Vec::new(), 0, 0).unwrap();
         (writer.to, writer.checksum) = (Vec::new(), 0);
         let header = BackupHeader {
-            format: 2,
+            format: 3,
             ..BackupHeader::default()
         };
         writer.write(Kind::Header(header)).unwrap();
         file.extend(writer.to);
-        assert!(matches!(read(&file), Err(FileError::Format(2))));
+        assert!(matches!(read(&file), Err(FileError::Format(3))));
     }
 }

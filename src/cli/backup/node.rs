@@ -5,11 +5,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::Request;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
-use ringpost::client::{Error, Target, http};
+use ringpost::client::{Error, Target, http, percent_encode};
+use ringpost::id::UserId;
 use ringpost_protocol::api::backup::{
     BLOCK_BYTES_MAX, BackupPage, MEDIA_TYPE, RestoreReply, RestoreRequest,
 };
 use ringpost_protocol::wire::{Wire as _, WireError};
+use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::cli::address::explain;
@@ -65,19 +67,17 @@ impl Node {
         })
     }
 
-    /// Fetches the backup page that follows the cursor `after`.
+    /// Fetches the backup page that follows the cursor `after`. `query` selects the content.
     ///
     /// Unless `allow_incomplete` is set, this waits for absent nodes that may hold more data, and
     /// fails if a restore is in progress.
     pub async fn page(
         &mut self,
+        query: &str,
         after: Option<&str>,
         allow_incomplete: bool,
     ) -> Result<BackupPage, CallError> {
-        let query = after
-            .map(|cursor| format!("?after={cursor}"))
-            .unwrap_or_default();
-        let path = format!("/v1/backup{query}");
+        let path = with_cursor(&format!("/v1/backup?{query}"), after);
         let node = self.target.clone();
         let decode_body = |body: &[u8]| match BackupPage::decode(body) {
             // Retrying would not help: the earlier pages may already contain partially restored
@@ -96,6 +96,42 @@ impl Node {
                 ))))
             }
             page => page.map_err(|error| invalid_response(&node, error)),
+        };
+        self.call("GET", &path, Bytes::new(), decode_body).await
+    }
+
+    /// Fetches a page of a user's room list. Returns the names, and the next page's cursor.
+    pub async fn rooms_of(
+        &mut self,
+        user: &UserId,
+        after: Option<&str>,
+    ) -> Result<(Vec<String>, Option<String>), CallError> {
+        #[derive(Deserialize)]
+        struct Page {
+            rooms: Vec<Room>,
+            next: Option<String>,
+            #[serde(default)]
+            partial: bool,
+            #[serde(default)]
+            unavailable: Vec<String>,
+        }
+        #[derive(Deserialize)]
+        struct Room {
+            room: String,
+        }
+        let user = percent_encode(user.as_str());
+        let path = with_cursor(&format!("/v1/users/{user}/rooms?limit=1000"), after);
+        let node = self.target.clone();
+        let decode_body = |body: &[u8]| match serde_json::from_slice::<Page>(body) {
+            Ok(page) if page.partial => Err(AttemptError::Temporary(Failure::from(
+                "the user's room list is incomplete".to_owned(),
+            ))),
+            Ok(page) => {
+                let names = page.rooms.into_iter().map(|listed| listed.room);
+                // These are missing from all pages. Exporting them waits for their owners.
+                Ok((names.chain(page.unavailable).collect(), page.next))
+            }
+            Err(_) => Err(invalid_response(&node, WireError::Invalid("room list"))),
         };
         self.call("GET", &path, Bytes::new(), decode_body).await
     }
@@ -166,6 +202,13 @@ impl Node {
             }
             _ => AttemptError::Final(CallError::Other(failure)),
         }
+    }
+}
+
+fn with_cursor(path: &str, after: Option<&str>) -> String {
+    match after {
+        Some(cursor) => format!("{path}&after={}", percent_encode(cursor)),
+        None => path.to_owned(),
     }
 }
 

@@ -24,15 +24,17 @@ impl Progress {
         }
     }
 
-    /// Prints a progress line. Lines other than the first and the last are limited to one per
-    /// second.
+    /// Prints a progress line, without the percentage while that is 0 and may be unknown. Lines
+    /// other than the first and the last are limited to one per second.
     pub fn show(&mut self, percent: u64, totals: Totals) {
         if percent == 100 || self.last_shown_at.is_none_or(|at| at.elapsed() >= INTERVAL) {
             self.last_shown_at = Some(Instant::now());
-            print_stderr(
-                "",
-                &format!("{percent:>3}% {}: {}", self.verb, summary(totals)),
-            );
+            let percent = match percent {
+                0 => String::new(),
+                _ => format!("{percent}%"),
+            };
+            let line = format!("{percent:>4} {}: {}", self.verb, summary(totals));
+            print_stderr("", &line);
         }
     }
 }

@@ -96,7 +96,8 @@ fn verify(mut file: &File) -> Result<(Totals, Vec<SavedStream>), FileError> {
     let mut progress = Progress::new("verified");
     let mut tombstones = Vec::new();
     while let Some(block) = reader.next_block()? {
-        for SavedStream { stream, rows, .. } in block.0 {
+        let in_memory = block.0.into_iter().filter(|saved| !saved.is_archived);
+        for SavedStream { stream, rows, .. } in in_memory {
             let sent = rows.into_iter().filter(|entry| entry.key == Key::Sent);
             tombstones.extend(
                 sent.map(|entry| SavedStream::from_entry(stream.clone(), entry.key, entry.state)),

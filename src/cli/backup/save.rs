@@ -45,8 +45,15 @@ async fn save(args: &BackupArgs) -> CommandResult {
     let mut progress = Progress::new("saved");
     let mut after = None;
     let mut may_lack = false;
+    let query = if args.without_archive {
+        "archive=false"
+    } else {
+        "archive=true"
+    };
     loop {
-        let page = node.page(after.as_deref(), args.allow_incomplete).await;
+        let page = node
+            .page(query, after.as_deref(), args.allow_incomplete)
+            .await;
         let page = page.map_err(|error| format!("{error}; no backup was written"))?;
         may_lack |= page.may_lack || page.is_restoring;
         writer.add(page.block).map_err(write_error)?;

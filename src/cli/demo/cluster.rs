@@ -4,6 +4,7 @@
 //! sockets close, and its peers are not notified.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ pub const CLUSTER: &str = "demo-7";
 pub const NODES_MAX: u16 = 8;
 /// Time limit for a drain. Redirected clients are given five seconds to move.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
+/// Short enough that a visitor's conversations leave memory and return while the demo runs.
+const PASSIVATE_AFTER: Duration = Duration::from_secs(30);
 
 /// A node's lifecycle state, as shown in the UI.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -69,12 +72,17 @@ pub enum ClusterError {
 pub struct Cluster(pub Vec<Machine>);
 
 impl Cluster {
-    /// Starts the cluster. If another process takes a port first, tries the next port range.
-    pub async fn start(nodes: u8, origins: &[Origin]) -> Result<Self, ClusterError> {
+    /// Starts the cluster, whose nodes share the SQLite file `archive`. If another process takes a
+    /// port first, tries the next port range.
+    pub async fn start(
+        nodes: u8,
+        origins: &[Origin],
+        archive: &Path,
+    ) -> Result<Self, ClusterError> {
         let mut last_error = ClusterError::NoPorts;
         for base in base_ports().filter(|base| is_range_free(*base)) {
-            let machines = (1..=NODES_MAX).map(|number| Machine::new(base, number, origins));
-            let cluster = Self(machines.collect());
+            let machine = |number| Machine::new(base, number, origins, archive);
+            let cluster = Self((1..=NODES_MAX).map(machine).collect());
             if let Err(error) = cluster.add().await {
                 last_error = error;
                 continue;
@@ -147,7 +155,7 @@ impl Cluster {
 }
 
 impl Machine {
-    fn new(base: u16, number: u16, origins: &[Origin]) -> Self {
+    fn new(base: u16, number: u16, origins: &[Origin], archive: &Path) -> Self {
         let id = NodeId::new(&format!("n{number}")).expect("the ID is valid");
         let mut config = Config::new(id);
         CLUSTER.clone_into(&mut config.cluster);
@@ -156,6 +164,9 @@ impl Machine {
         config.insecure_users = true;
         config.allowed_origins = origins.iter().map(Origin::to_string).collect();
         config.drain_timeout = DRAIN_TIMEOUT;
+        config.archive.enabled = true;
+        config.archive.sqlite_file = Some(archive.to_owned());
+        config.archive.passivate_after = PASSIVATE_AFTER;
         // Repair immediately: a visitor who kills a node expects to see new replicas, and may soon
         // kill another.
         config.repair_after = Some(Duration::ZERO);

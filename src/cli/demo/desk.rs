@@ -17,8 +17,8 @@ pub const ASSISTANT: &str = "assistant";
 pub const ASSISTED_ROOM: &str = "ticket:44";
 /// The ID prefix of seeded messages.
 pub const SCRIPTED_PREFIX: &str = "start-";
-/// How often to check that the conversations still exist.
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Delay before a conversation is created again after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The initial contents of a conversation.
 struct Conversation {
@@ -97,30 +97,22 @@ const CONVERSATIONS: &[Conversation] = &[
     },
 ];
 
-/// Creates the conversations, and recreates them whenever they disappear. Demo nodes have no data
-/// directories, so killing all of them loses everything. Runs until the process exits.
+/// Creates the conversations. The archive keeps them, even if all nodes are killed.
 pub async fn run(api: Api) {
-    let mut unfinished = [false; CONVERSATIONS.len()];
-    loop {
-        for (conversation, is_unfinished) in CONVERSATIONS.iter().zip(&mut unfinished) {
-            if let Err(rejection) = conversation.ensure_exists(&api, is_unfinished).await {
-                let room = conversation.room;
-                tracing::warn!(room, refusal = %rejection, "failed to create a conversation");
-            }
+    for conversation in CONVERSATIONS {
+        // A step fails if all nodes were killed before the previous one had been archived.
+        while let Err(rejection) = conversation.create(&api).await {
+            let room = conversation.room;
+            tracing::warn!(room, refusal = %rejection, "failed to create a conversation");
+            sleep(RETRY_DELAY).await;
         }
-        sleep(CHECK_INTERVAL).await;
     }
 }
 
 impl Conversation {
-    /// Creates the conversation if it is missing, or if an earlier attempt left it unfinished.
-    /// Every step is idempotent.
-    async fn ensure_exists(&self, api: &Api, is_unfinished: &mut bool) -> Result<(), Rejection> {
+    /// Creates the conversation. Every step is idempotent.
+    async fn create(&self, api: &Api) -> Result<(), Rejection> {
         let members = format!("/v1/rooms/{}/members", self.room);
-        if !*is_unfinished && api.get(&members).await?["count"] != 0 {
-            return Ok(());
-        }
-        *is_unfinished = true;
         let to = json!({"room": self.room});
         for (number, (from, text)) in self.messages.iter().enumerate() {
             // A backend cannot mark messages as read for a member. Instead, add each member just
@@ -163,7 +155,6 @@ impl Conversation {
             let prefs = format!("{members}/{member}/prefs");
             api.patch(&prefs, &json!({"alerts": "mentions"})).await?;
         }
-        *is_unfinished = false;
         Ok(())
     }
 }

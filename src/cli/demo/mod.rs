@@ -10,8 +10,10 @@ mod desk;
 mod page;
 mod recovery;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::{fs, io};
 
 use tokio::net::TcpListener;
 use tracing_subscriber::filter::LevelFilter;
@@ -45,7 +47,9 @@ pub async fn run(args: DemoArgs) -> CommandResult {
     let listener = TcpListener::bind(address).await.map_err(bind_error)?;
     let address = listener.local_addr().map_err(bind_error)?;
     let origins = page::origins(address);
-    let cluster = Cluster::start(args.nodes, &origins)
+    let directory = TempDirectory::create()
+        .map_err(|error| format!("cannot create a temporary directory for the archive: {error}"))?;
+    let cluster = Cluster::start(args.nodes, &origins, &directory.0.join("archive.sqlite"))
         .await
         .map_err(|error| error.to_string())?;
     let nodes = cluster.machines().map(|machine| {
@@ -68,6 +72,25 @@ pub async fn run(args: DemoArgs) -> CommandResult {
     // The nodes exit with the process. Draining is pointless, as no node would be left to take
     // over.
     Ok(ExitCode::SUCCESS)
+}
+
+/// A directory that is deleted on drop.
+struct TempDirectory(PathBuf);
+
+impl TempDirectory {
+    fn create() -> io::Result<Self> {
+        let name = format!("ringpost-demo-{:016x}", rand::random::<u64>());
+        let path = std::env::temp_dir().join(name);
+        fs::create_dir(&path)?;
+        Ok(Self(path))
+    }
+}
+
+impl Drop for TempDirectory {
+    fn drop(&mut self) {
+        // The system cleans up whatever is left.
+        _ = fs::remove_dir_all(&self.0);
+    }
 }
 
 #[cfg(test)]

@@ -42,7 +42,9 @@ pub fn user(user: &Value) -> String {
             ["room", "rights", "unread"].map(|field| cell(&conversation[field]));
         [room, permissions, unread, time(&conversation["last"]["ts"])]
     });
-    let is_partial = !page["next"].is_null() || !page["unavailable"].is_null();
+    let is_partial = ["next", "unavailable", "partial"]
+        .iter()
+        .any(|field| !page[field].is_null());
     let title = if is_partial {
         "Conversations (partial list)"
     } else {

@@ -88,8 +88,8 @@ struct Listing {
     after: Option<String>,
     /// The ID of the in-flight request, if any.
     pending_id: Option<String>,
-    /// Whether an earlier page reported unavailable rooms or a room without a `start`. If so, the
-    /// list must be fetched again.
+    /// Whether an earlier page was partial, or reported unavailable rooms or a room without a
+    /// `start`. If so, the list must be fetched again.
     is_partial: bool,
 }
 
@@ -518,7 +518,7 @@ impl CatchUp {
         };
         if let Some(page) = page {
             next.after = page.next;
-            next.is_partial |= !page.unavailable.is_empty();
+            next.is_partial |= page.partial || !page.unavailable.is_empty();
             for room in page.rooms {
                 self.memberships.insert(room.room.clone(), true);
                 // A missing `start` means that the session is not subscribed to the room yet.

@@ -6,10 +6,13 @@ use std::time::Duration;
 
 use ringpost_base::error::{ErrorCode, Outcome, Rejection};
 use ringpost_base::id::{RoomName, UserId};
+use ringpost_chat::Offset;
 use ringpost_chat::features::erasure::{EraseRoom, EraseUser};
 use ringpost_chat::features::members::{ListMembers, MemberPage, MembersQuery, UpdateMembers};
+use ringpost_chat::features::passivation::RequestPassivation;
 use ringpost_chat::features::read_positions::MarkRead;
 use ringpost_chat::features::room_data::ReadRoomData;
+use ringpost_chat::features::room_index::Unindex;
 use ringpost_chat::features::room_index::{Release, Reserve};
 use ringpost_chat::features::summary::{Summarize, Summary};
 use ringpost_chat::{Command, Data, Grant, MessageKey, Position, Prefs, Version};
@@ -23,9 +26,9 @@ use crate::subsystem::{Caller, Context};
 /// Timeout for a round whose caller can tolerate missing results.
 pub(super) const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-const NOT_CONFIRMED: &str = "too few nodes confirmed the change in time; it may still have been applied, so retry the request";
+const NOT_CONFIRMED: &str = "too few nodes confirmed the change in time, or the archive is unavailable; it may still have been applied, so retry the request";
 
-const NO_RESPONSE: &str = "the room's node did not respond";
+const NO_RESPONSE: &str = "the room's node, or the archive, did not respond";
 
 /// Receives a workflow's result.
 pub type Done<T> = Caller<Result<T, Rejection>>;
@@ -220,7 +223,7 @@ pub fn list_members(
 pub fn read_data(room: RoomName, done: Done<Data>) -> Workflow {
     run(
         ReadRoomData { room },
-        |_, outcome| read_rejected(outcome, "the room has no members"),
+        |_, outcome| read_rejected(outcome, "the room is not a conversation"),
         done,
     )
 }
@@ -261,6 +264,31 @@ pub fn mark_read(
         _ => unreachable_error("the room's owner did not respond, or too few of its replicas did"),
     };
     run_for(Some(requester), deny, command, reject, done)
+}
+
+/// Deletes a passive room from its members' indexes. An entry that this leaves behind activates the
+/// room at its user's next login, and is deleted when the room is passivated again.
+pub fn unindex(room: RoomName, members: Vec<UserId>, passivated_at: Offset) -> Workflow {
+    Workflow::new(move |ctx| {
+        let commands = members.into_iter().map(|user| Unindex {
+            user,
+            room: room.clone(),
+            passivated_at,
+        });
+        Some(Round::all(commands, ctx.deadline(), |_, _| None))
+    })
+}
+
+/// Asks the owners of these rooms to passivate them.
+pub fn request_passivation(rooms: Vec<RoomName>) -> Workflow {
+    Workflow::new(move |ctx| {
+        let commands = rooms.into_iter().map(|room| RequestPassivation { room });
+        Some(Round::all(
+            commands,
+            deadline_within(ctx, SHORT_TIMEOUT),
+            |_, _| None,
+        ))
+    })
 }
 
 /// Returns the deadline for a round starting now, capped at `time`.

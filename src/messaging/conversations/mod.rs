@@ -9,6 +9,7 @@
 //!
 //! - [`Conversations`], one per node, sends the rounds, and `rounds` retries their commands.
 //! - [`calls`] and [`lists`] define the workflows, and [`requests`] starts them for clients.
+//! - [`passive`] activates the rooms that a session needs.
 //! - [`owner`] executes commands on their owner.
 //! - `repair` finds changes that never reached an index.
 //!
@@ -47,6 +48,7 @@
 pub mod calls;
 pub mod lists;
 pub mod owner;
+pub mod passive;
 mod repair;
 pub mod requests;
 

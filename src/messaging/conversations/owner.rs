@@ -7,14 +7,17 @@
 use std::time::Duration;
 
 use ringpost_base::error::Outcome;
+use ringpost_base::id::RoomName;
 use ringpost_base::rpc::{Call, Payload};
+use ringpost_chat::features::activation::LoadTicket;
 use ringpost_chat::features::members::{ENTRIES_MAX, Expel};
 use ringpost_chat::features::room_index;
 use ringpost_chat::features::room_index::{UserIndex, WriteIndex};
 use ringpost_chat::{
     ArchivePage, Conversation, Coverage, FollowUp, Handler, IndexChange, Mode, Permissions, Reply,
-    Store,
+    Store, Version,
 };
+use ringpost_chat::{ArchivedRoom, ListQuery};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_protocol::link::{Announcement, ReplyBody};
 
@@ -46,6 +49,8 @@ pub enum Next<C> {
     Announce(Announcement, C),
     /// Complete this page from the archive if necessary, then respond with it.
     ReadArchive(Box<ArchivePage>, Coverage, C),
+    /// Run this query in the archive, then respond with the result.
+    ListArchive(Box<ListQuery>, C),
 }
 
 /// Committed changes to send to other owners, and the command that is waiting for them to arrive.
@@ -84,11 +89,15 @@ impl Changes {
             // If the membership has changed again since, announce only the lowest permissions.
             let member = member.filter(|member| member.version == change.version);
             let permissions = member.map_or(Permissions::Read, |member| member.permissions);
+            let view = view.filter(|_| ctx.has_archive());
+            let active_at = view.map_or(0, |view| room_index::active_at(view.replica, change));
             WriteIndex {
                 user: change.user.clone(),
                 room: change.room.clone(),
                 permissions: change.is_member.then_some(permissions),
                 version: change.version,
+                active_at,
+                activated: view.and_then(|view| view.activation_version(active_at)),
             }
         };
         Self {
@@ -159,6 +168,23 @@ pub fn start<W, C>(
     Ok(())
 }
 
+/// Activates a room that has been loaded from the archive. `reply_to` receives a response once the
+/// room is in its members' indexes. See [`start`] for `waiter`.
+pub fn activate<W, C>(
+    ctx: &Context<'_>,
+    store: &mut Store<W>,
+    room: &RoomName,
+    ticket: LoadTicket,
+    archived: ArchivedRoom,
+    reply_to: C,
+    waiter: impl FnOnce(Pending<C>) -> W,
+) {
+    store.activate(ctx, room, ticket, archived, |result| {
+        let state = State::Committing(result);
+        waiter(Pending { state, reply_to })
+    });
+}
+
 /// Continues a command after the replicas have responded or failed to.
 pub fn resume<W, C>(
     ctx: &Context<'_>,
@@ -223,8 +249,9 @@ fn finish<W, C>(
                 Err(outcome) => Next::Respond(reply_to, outcome.into()),
             };
         }
-        Some(FollowUp::Announce(change, permissions)) => {
-            return match announcement(ctx, store, change, permissions) {
+        Some(FollowUp::ListArchive(query)) => return Next::ListArchive(query, reply_to),
+        Some(FollowUp::Announce(change, permissions, activated)) => {
+            return match announcement(ctx, store, change, permissions, activated) {
                 Ok(announcement) => Next::Announce(announcement, reply_to),
                 Err(outcome) => Next::Respond(reply_to, outcome.into()),
             };
@@ -257,6 +284,7 @@ fn announcement<W>(
     store: &Store<W>,
     change: IndexChange,
     permissions: Option<Permissions>,
+    activated: Option<Version>,
 ) -> Result<Announcement, Outcome> {
     let view = store.view_of(ctx, &(&change.user).into())?;
     let index = UserIndex::new(view.replica, &change.user);
@@ -267,6 +295,7 @@ fn announcement<W>(
         .unwrap_or(Permissions::Read);
     let permissions = index.has(&change.room).then_some(permissions);
     Ok(Announcement {
+        activated: activated.filter(|_| change.version == version),
         user: change.user,
         room: change.room,
         permissions,

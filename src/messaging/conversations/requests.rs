@@ -22,14 +22,27 @@ const PRESENCE_MEMBERS_MAX: u32 = 100;
 
 /// Reserves CPU budget for [`rooms`], and returns the delay until the request may run. A session
 /// makes no other reservation while it waits, so the delay is bounded by the user's session count.
-pub fn book_rooms(session: &impl SessionHandle, selection: &RoomSelection) -> Duration {
-    let wait = session.book(estimate_list(session, selection), Duration::MAX);
+///
+/// `active_max` is the most active rooms that a user can have. Only those cost a request to their
+/// owner, but a session also keeps listening to its rooms after their passivation.
+pub fn book_rooms(
+    session: &impl SessionHandle,
+    selection: &RoomSelection,
+    active_max: usize,
+) -> Duration {
+    let estimate = estimate_list(session, selection, active_max);
+    let wait = session.book(estimate, Duration::MAX);
     wait.unwrap_or_default()
 }
 
-/// Builds the workflow that lists a client's rooms.
-pub fn rooms<S: SessionHandle>(session: &Arc<S>, id: &str, selection: RoomSelection) -> Workflow {
-    let estimate = estimate_list(&**session, &selection);
+/// Builds the workflow that lists a client's rooms. See [`book_rooms`] for `active_max`.
+pub fn rooms<S: SessionHandle>(
+    session: &Arc<S>,
+    id: &str,
+    selection: RoomSelection,
+    active_max: usize,
+) -> Workflow {
+    let estimate = estimate_list(&**session, &selection, active_max);
     let request = OpenRequest::begin(session, id, estimate);
     let respond = move |page: Result<Conversations, Rejection>| {
         let mut page = match page {
@@ -37,7 +50,8 @@ pub fn rooms<S: SessionHandle>(session: &Arc<S>, id: &str, selection: RoomSelect
             Err(rejection) => return request.fail(rejection),
         };
         for conversation in &mut page.rooms {
-            conversation.start = request.session.member_start(&conversation.room);
+            let start = request.session.member_start(&conversation.room);
+            conversation.start = start.or(conversation.start);
         }
         let id = request.id.clone();
         request.respond(Reply::Rooms { id, page });
@@ -144,9 +158,15 @@ fn requester(session: &impl SessionHandle) -> Requester {
 }
 
 /// Estimates the cost of a room list from the number of rooms involved.
-fn estimate_list(session: &impl SessionHandle, selection: &RoomSelection) -> u32 {
+fn estimate_list(
+    session: &impl SessionHandle,
+    selection: &RoomSelection,
+    active_max: usize,
+) -> u32 {
     work::room_list_cost(match selection {
-        RoomSelection::Page(_) => session.subscriptions(Subscriptions::member_room_count),
+        RoomSelection::Page(_) => {
+            active_max.min(session.subscriptions(Subscriptions::member_room_count))
+        }
         RoomSelection::Named(rooms) => rooms.len(),
     })
 }

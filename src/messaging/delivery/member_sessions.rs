@@ -19,6 +19,10 @@
 //! [`CHECK_TIME`]. A client therefore receives every message sent after its `welcome`, or after the
 //! request that added its user has returned. If a room's owner responds later than that, the
 //! listener starts at the first message that is newer than both the session and the membership.
+//!
+//! A passive room is not in the index. Its activation is announced like a new membership, but the
+//! client is not notified. A listener outlasts its room's passivation, so this happens at most once
+//! per session and room.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,6 +55,9 @@ const CLOCK_SKEW_MS: u64 = 1000;
 /// Maximum number of rooms that a session enters inline on the thread serving clients, which takes
 /// a few milliseconds. Sessions with more rooms are deferred to the tick.
 const INLINE_ROOMS_MAX: usize = 1000;
+/// Maximum delay before a session that has registered again looks for passive rooms that it has
+/// missed, in milliseconds. A failover affects many sessions, and each lookup queries the archive.
+const MISSED_DELAY_MAX_MS: u64 = 60_000;
 
 /// Room discovery in progress for the sessions of one shard's users.
 #[derive(Debug)]
@@ -58,7 +65,7 @@ pub struct MemberSessions<S, C> {
     /// Bounded because each wait belongs to a handshake or a peer's request.
     waits: Gathers<Wait<S, C>>,
     /// Suspended index reads, keyed by when they resume. None waits longer than
-    /// `--handshake-timeout`.
+    /// `--handshake-timeout` or [`MISSED_DELAY_MAX_MS`].
     paused: BTreeMap<Duration, Vec<Paused<S>>>,
     listeners: Arc<MemberListeners>,
     effects: Effects<Effect<S, C>>,
@@ -77,6 +84,12 @@ enum Paused<S> {
     Retry(IndexRead<S>),
     /// The index has been read, but the user's CPU budget must first cover earlier work.
     Enter(IndexRead<S>),
+    /// See [`Effect::FindMissed`]. A registration with another nonce schedules its own.
+    FindMissed {
+        session: Arc<S>,
+        nonce: u64,
+        since_ms: u64,
+    },
 }
 
 /// The state of one session's read of its user's room index.
@@ -102,6 +115,10 @@ pub enum Effect<S, C> {
     /// The session has been admitted, and may now be announced to others.
     SessionStarted(Arc<S>),
     Hints(Hints<S>),
+    /// The session was out of touch with its user's owner. If a room was activated and passivated
+    /// again in that time, neither an announcement nor the index reveals it. Activate the rooms
+    /// that have messages from after the session's start, given in ms since the Unix epoch.
+    FindMissed(Arc<S>, u64),
 }
 
 /// An operation that is awaiting its response.
@@ -122,6 +139,8 @@ pub struct Hints<S> {
     pub rooms: Vec<RoomName>,
     pub hint: Hint,
     wait: Option<GatherId>,
+    /// The user has no other rooms. With an archive, that is never certain.
+    completes_rooms: bool,
 }
 
 /// A reason to check a session's membership with the room's owner.
@@ -131,6 +150,8 @@ pub struct Hint {
     /// with `history`.
     pub not_before: Version,
     pub source: HintSource,
+    /// The room has been activated. The membership is not new, and room lists have included it.
+    pub is_activation: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -149,7 +170,7 @@ impl<S: SessionHandle> Hints<S> {
 
     /// Records that every room has received the hint. Returns the continuation to resume now.
     pub fn finish(self) -> Option<Pending<S>> {
-        if matches!(self.hint.source, HintSource::Index) {
+        if self.completes_rooms {
             self.session.mark_index_read();
         }
         self.part()
@@ -185,10 +206,21 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
             welcome,
             has_rooms,
         } = registered;
+        if ctx.has_archive() && welcome.is_none() && has_rooms.is_some() {
+            let spread_ms = ctx.config.passivate_after_ms.clamp(1, MISSED_DELAY_MAX_MS);
+            let delay = Duration::from_millis(session.id().0 % spread_ms);
+            let session = Arc::clone(&session);
+            let find = Paused::FindMissed {
+                session,
+                nonce,
+                since_ms,
+            };
+            self.pause(ctx.now + delay, find);
+        }
         // The user has no rooms, or the owner cannot tell yet. Either way, there is no index to
         // read.
         if has_rooms != Some(true) {
-            if has_rooms.is_some() {
+            if has_rooms.is_some() && !ctx.has_archive() {
                 session.mark_index_read();
             }
             if welcome.is_some_and(|welcome| session.welcome(welcome)) {
@@ -236,12 +268,15 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         for (session, since_ms) in
             inboxes.with_stored_messages(&StreamKey::from(&announcement.user))
         {
+            // The allowance for clock skew must not replay what an activation has loaded.
+            let loaded = announcement.activated.unwrap_or_default();
             let hint = Hint {
-                not_before: not_before_with_skew(since_ms),
+                not_before: loaded.clamp(not_before_with_skew(since_ms), Version::at_ms(since_ms)),
                 source: HintSource::Change(announcement.permissions, announcement.version),
+                is_activation: announcement.activated.is_some(),
             };
             let rooms = vec![announcement.room.clone()];
-            self.emit_hints(Arc::clone(session), rooms, hint, Some(wait));
+            self.emit_hints(ctx, Arc::clone(session), rooms, hint, Some(wait));
         }
         self.end_part(Some(wait));
     }
@@ -285,6 +320,15 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
                 match paused {
                     Paused::Retry(read) => self.request_index(ctx, inboxes, read),
                     Paused::Enter(read) => self.enter(ctx, read),
+                    Paused::FindMissed {
+                        session,
+                        nonce,
+                        since_ms,
+                    } => {
+                        if inboxes.registration(&session) == Some(nonce) {
+                            self.effects.push(Effect::FindMissed(session, since_ms));
+                        }
+                    }
                 }
             }
         }
@@ -359,14 +403,16 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
             let hint = Hint {
                 not_before: read.not_before,
                 source: HintSource::Index,
+                is_activation: false,
             };
-            self.emit_hints(session, read.rooms, hint, read.welcome);
+            self.emit_hints(ctx, session, read.rooms, hint, read.welcome);
         }
         self.end_part(read.welcome);
     }
 
     fn emit_hints(
         &mut self,
+        ctx: &Context<'_>,
         session: Arc<S>,
         rooms: Vec<RoomName>,
         hint: Hint,
@@ -381,6 +427,7 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
             rooms,
             hint,
             wait,
+            completes_rooms: matches!(hint.source, HintSource::Index) && !ctx.has_archive(),
         }));
     }
 

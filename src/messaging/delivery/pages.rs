@@ -100,7 +100,9 @@ impl ReadHistory {
         } else {
             history::latest(view, &self.key, self.at, count, PAGE_BYTES, viewer)
         };
-        page.map(HistoryReply::Stream)
+        let mut page = page?;
+        page.is_truncated &= !ctx.has_archive();
+        Ok(HistoryReply::Stream(page))
     }
 
     /// Returns the oldest version that is visible to the reader, or breaks with the current
@@ -111,8 +113,7 @@ impl ReadHistory {
         };
         let room = Conversation::new(view, room);
         let known = room.member(&reader.user).map(MemberGrant::from);
-        // If we have neither a membership nor a tombstone, we may have lost the record. We then
-        // trust the reader's grant instead of treating it as stale.
+        // If we may have lost the membership, we trust the reader's grant.
         let has_record = known.is_some() || room.is_removed(&reader.user);
         if has_record && reader.grant.is_some() && reader.grant != known {
             return ControlFlow::Break(member_check::check(

@@ -98,7 +98,8 @@ struct Listener<H, J> {
 /// When a session discovered one of its user's rooms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Found {
-    /// Before `welcome`, so every room list that the client requests includes the room.
+    /// Before `welcome` or through an activation, so every room list that the client has requested
+    /// includes the room.
     AtStart,
     /// After `welcome`, so the client may have received a room list without it.
     Later,

@@ -982,7 +982,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         let terms = Terms {
             not_before: hint.not_before,
             is_muted: is_muted(ctx, &**session, name),
-            found: if session.is_welcomed() {
+            found: if session.is_welcomed() && !hint.is_activation {
                 Found::Later
             } else {
                 Found::AtStart

@@ -127,7 +127,12 @@ impl Progress {
         // history and no messages were lost. `missed` is `None` if we cannot.
         let is_continuous =
             served.replica.history().contains(at) && resumed.recovered == Some(true);
-        let missed = if is_continuous {
+        // An erased room leaves no trace once its tombstones have expired.
+        let replica = served.replica;
+        let may_have_been_erased = at.offset < replica.expired().rooms
+            && !replica.rows().is_conversation(key)
+            && replica.stubs().top(key).is_none();
+        let missed = if is_continuous && !may_have_been_erased {
             member_events(members, at.offset, served.committed)
         } else {
             None
@@ -274,6 +279,9 @@ impl Subscriber {
         let low_watermark = served.replica.streams().last_dropped(key);
         progress.is_outdated |=
             cursor < low_watermark.min(served.committed) && progress.low_watermark < low_watermark;
+        // It is also outdated if it has yet to learn of a removal whose tombstone has expired.
+        progress.is_outdated |=
+            (cursor + 1..=served.replica.expired().rooms).contains(&progress.last_removal);
         // Collect the messages after the cursor, up to offset `upto`. `ahead` lists those that were
         // changed later, and so contain text from a later offset.
         let mut versions = Vec::new();

@@ -28,6 +28,7 @@ use ringpost_base::id::{NodeId, SessionId, StreamKey, UserId};
 use ringpost_base::util::map::{Map, Set};
 use ringpost_chat::features::history;
 use ringpost_chat::{Conversation, Position, Store};
+use ringpost_chat::{Offset, Residency};
 use ringpost_protocol::api::user::{InboxReport, UserReport, UserSession};
 use ringpost_protocol::link::{Announcement, Registration, ReplaceSession, ReplyBody, Request};
 use ringpost_replication::Partition;
@@ -440,9 +441,17 @@ impl<C> Subscribers<C> {
             return;
         };
         let members = Conversation::of(served.view, key);
+        // A sync can unload a room whose readers are behind. They wait for its activation, because
+        // until then the room looks empty.
+        let passive_top = match served.residency(ctx, key) {
+            Residency::Passive(top) => top,
+            _ => 0,
+        };
         let mut lowest_cursor = None;
         for subscriber in self.by_key.get_mut(key).into_iter().flatten() {
-            let Some(progress) = &mut subscriber.progress else {
+            let progress = subscriber.progress.as_mut();
+            let Some(progress) = progress.filter(|progress| progress.cursor() >= passive_top)
+            else {
                 continue;
             };
             if let Some(members) = &members {
@@ -570,6 +579,16 @@ impl<C> Subscribers<C> {
     /// Returns whether a room has no subscribers and is not waiting for any to re-register.
     pub fn is_deserted(&self, room: &StreamKey) -> bool {
         !self.has_subscribers(room) && !self.grace_periods.contains_key(room)
+    }
+
+    /// Returns whether all of a room's readers have received everything up to `offset`.
+    pub fn is_delivered(&self, room: &StreamKey, offset: Offset) -> bool {
+        let mut readers = self
+            .of(room)
+            .iter()
+            .filter_map(|subscriber| subscriber.progress.as_ref());
+        !self.grace_periods.contains_key(room)
+            && readers.all(|progress| progress.cursor() >= offset && !progress.is_in_flight())
     }
 
     /// Returns the distinct peers that have subscribers to a stream.

@@ -11,7 +11,7 @@ use ringpost_chat::{
 };
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::link::{
-    Delivery, MemberDelta, Registration, ReplaceSession, ReplyBody, Request,
+    Announcement, Delivery, MemberDelta, Registration, ReplaceSession, ReplyBody, Request,
 };
 
 use super::member_sessions::{CHECK_TIME, Hint, HintSource};
@@ -465,6 +465,72 @@ fn welcome_waits_for_membership_checks_until_timeout() {
     }
 }
 
+/// Accepts a session's registration, for a user without active rooms.
+fn accept_registration(
+    node: &TestNode,
+    inboxes: &mut Inboxes<TestSession>,
+    members: &mut MemberSessions<TestSession, ()>,
+    request: PeerRequest<inboxes::Pending>,
+) {
+    let response = registered_at(0, false);
+    inboxes.resume(&node.ctx(), &request.then.unwrap(), &response);
+    let Some(inboxes::Effect::Registered(registered)) = inboxes.next_effect() else {
+        panic!("expected the session to be registered");
+    };
+    members.registered(&node.ctx(), inboxes, registered);
+    while members.next_effect().is_some() {}
+}
+
+#[test]
+fn activation_replays_only_what_was_sent_after_the_session_started() {
+    let node = TestNode::among(&["n1", "n2"]).with_archive();
+    let (mut inboxes, session, request) = open_session(&node);
+    let mut members = MemberSessions::new(Arc::default());
+    accept_registration(&node, &mut inboxes, &mut members, request);
+    let after_start = |ms| Version::at_ms(node.ctx().unix_ms().saturating_add_signed(ms));
+    // The owner's clock may be behind, so a version from before the session can still be new.
+    for (activated, not_before) in [(5000, 0), (-300, -300), (-5000, -1000)] {
+        let announcement = Announcement {
+            user: session.user().clone(),
+            room: node.room_at("n2"),
+            permissions: Some(Permissions::ReadWrite),
+            version: Version(1),
+            activated: Some(after_start(activated)),
+        };
+        members.handle_announcement(&node.ctx(), &inboxes, &announcement, ());
+        let Some(member_sessions::Effect::Hints(hints)) = members.next_effect() else {
+            panic!("expected a hint for the room");
+        };
+        assert!(hints.hint.is_activation);
+        assert_eq!(hints.hint.not_before, after_start(not_before));
+    }
+}
+
+#[test]
+fn only_a_session_that_registers_again_looks_for_missed_rooms() {
+    let mut node = TestNode::among(&["n1", "n2"]).with_archive();
+    let (mut inboxes, _session, request) = open_session(&node);
+    let mut members = MemberSessions::new(Arc::default());
+    accept_registration(&node, &mut inboxes, &mut members, request);
+    assert!(members.is_idle());
+
+    // The second registration supersedes the first one's lookup.
+    for _ in 0..2 {
+        inboxes.resync_with(&node.ctx(), &node_id("n2"));
+        let Some(inboxes::Effect::Request(request)) = inboxes.next_effect() else {
+            panic!("expected the session to register again");
+        };
+        accept_registration(&node, &mut inboxes, &mut members, request);
+    }
+    node.now += Duration::from_secs(60);
+    members.tick(&node.ctx(), &inboxes);
+    let effects: Vec<_> = std::iter::from_fn(|| members.next_effect()).collect();
+    assert!(matches!(
+        effects[..],
+        [member_sessions::Effect::FindMissed(..)]
+    ));
+}
+
 // ---- Rooms --------------------------------------------------------------------------------------
 
 /// An uninhabited ticket type, since these tests only use member listeners.
@@ -506,6 +572,7 @@ impl Member {
         let hint = Hint {
             not_before: Version::default(),
             source: HintSource::Index,
+            is_activation: false,
         };
         rooms.handle_hint(&node.ctx(), &session, &room, hint, Some('w'));
         let Some(rooms::Effect::Request(request)) = rooms.next_effect(&node.ctx()) else {

@@ -144,7 +144,7 @@ impl<C> Transients<C> {
                 .partitions()
                 .of(ctx.partition(to))
                 .served();
-            envelope.condition != SendCondition::Always
+            needs_confirmation(envelope.condition)
                 || served.is_some_and(|(replica, _)| replica.rows().members_changed(to) > 0)
                 || self.unconfirmed.contains_key(to)
         };
@@ -373,7 +373,7 @@ impl<C> Transients<C> {
 
     /// Reports an outcome to the sender. If no sender is waiting, the owner reports failures as
     /// [`Effect::Failed`].
-    fn finish(&mut self, envelope: &Envelope, sender: Option<C>, outcome: Outcome) {
+    pub fn finish(&mut self, envelope: &Envelope, sender: Option<C>, outcome: Outcome) {
         match (sender, &envelope.payload) {
             (Some(sender), _) => self.effects.push(Effect::Respond(sender, outcome)),
             (None, Contents::Messages(messages))
@@ -384,6 +384,12 @@ impl<C> Transients<C> {
             (None, _) => {}
         }
     }
+}
+
+/// Returns whether a condition may be checked only against a member list that is known to be
+/// current.
+fn needs_confirmation(condition: SendCondition) -> bool {
+    matches!(condition, SendCondition::NotReader | SendCondition::Writer)
 }
 
 /// Checks an envelope's send condition against the member list. Returns the outcome to reject it
@@ -399,9 +405,13 @@ fn sender_rejection<C>(
     };
     let to = &envelope.to;
     let served = streams.partitions().of(ctx.partition(to)).served();
-    let Some((replica, _)) = served.filter(|_| is_confirmed) else {
-        // We have no member list that we can trust, so only unconditional messages may pass.
-        return (envelope.condition != SendCondition::Always).then_some(Outcome::Unreachable);
+    let needs_confirmation = needs_confirmation(envelope.condition);
+    let is_trusted = is_confirmed || envelope.condition == SendCondition::NotKnownReader;
+    // The room may have been passivated while the envelope was waiting.
+    let served = served.filter(|(replica, _)| is_trusted && replica.stubs().top(to).is_none());
+    let Some((replica, _)) = served else {
+        // We have no member list that we can trust, so only messages that need none may pass.
+        return needs_confirmation.then_some(Outcome::Unreachable);
     };
     let is_allowed =
         members::meets_condition(replica, to, || messages.from.clone(), envelope.condition);

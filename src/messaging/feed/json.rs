@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use ring::digest::{SHA256, digest};
+use ringpost_base::config::WebhookEvent;
 use ringpost_base::id::{NodeId, StreamKey};
 use ringpost_base::util::json::{self, AsText, Verbatim};
 use ringpost_chat::{
@@ -43,9 +44,10 @@ pub fn event_id(event: &FeedEvent, dedupe_ms: Millis) -> String {
             [version.0, event.only_stream().is_some().into()],
         ),
         EventKind::Gap(gap) => (None, [event.at.0, gap.count]),
+        EventKind::Rows(_) | EventKind::Saved(_) => (None, [event.at.0, 0]),
     };
     let identity = (
-        event.name().as_str(),
+        event.name().map_or("", WebhookEvent::as_str),
         event.stream.full_name(),
         message,
         user,
@@ -201,6 +203,9 @@ fn details(event: &FeedEvent) -> Details<'_> {
             from: event.removed_sender(),
             version: version.0,
         },
+        EventKind::Rows(_) | EventKind::Saved(_) => {
+            unreachable!("only the archive receives this event")
+        }
         EventKind::Gap(gap) => Details::Gap {
             count: gap.count,
             until: gap.until.unix_ms(),
@@ -218,7 +223,7 @@ pub fn feed_body(node: &NodeId, events: &[Arc<FeedEvent>], dedupe_ms: Millis) ->
         events: Vec<EventJson<'a>>,
     }
     let events = events.iter().map(|event| EventJson {
-        r#type: event.name().as_str(),
+        r#type: event.name().map_or("", WebhookEvent::as_str),
         id: event_id(event, dedupe_ms),
         ts: match &event.kind {
             EventKind::Message(record) => record.message.ts_ms,

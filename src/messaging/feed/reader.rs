@@ -33,6 +33,7 @@ use std::time::Instant;
 
 use ringpost_base::id::{StreamKey, UserId};
 use ringpost_base::util::map::Map;
+use ringpost_chat::Offset;
 use ringpost_chat::features::feed;
 use ringpost_chat::{Consumer, Context, EventKind, FeedEvent, Position, Store, Transaction};
 
@@ -328,6 +329,11 @@ impl Reader {
         });
     }
 
+    /// Returns the offset of each event in the last batch.
+    pub fn offsets(&self) -> impl Iterator<Item = Offset> {
+        self.in_flight.iter().map(|event| event.at.offset)
+    }
+
     /// Handles the consumer's response to the last batch, and removes the events that need no
     /// further attempt from the feed.
     ///
@@ -339,6 +345,27 @@ impl Reader {
         response: Response,
         health: &mut Health,
         random: u32,
+    ) -> Settled {
+        let consumer = self.consumer;
+        self.settle_with(
+            now,
+            shards,
+            response,
+            health,
+            random,
+            |tx, stream, offsets| feed::settle(tx, consumer, stream, offsets),
+        )
+    }
+
+    /// Like [`Self::settle`], but calls `acknowledge` to remove each stream's accepted events.
+    pub fn settle_with(
+        &mut self,
+        now: Instant,
+        shards: &impl Shards,
+        response: Response,
+        health: &mut Health,
+        random: u32,
+        acknowledge: impl Fn(&mut Transaction<'_>, &StreamKey, Vec<Offset>),
     ) -> Settled {
         let settled = self.queue.settle(now, response, health, random);
         let batch = std::mem::take(&mut self.in_flight);
@@ -357,7 +384,7 @@ impl Reader {
                     // Remove each event whose last outstanding part was in this batch.
                     let finished = run.iter().filter(|part| done.finish(part));
                     let offsets = finished.map(|part| part.at.offset).collect();
-                    feed::settle(tx, self.consumer, stream, offsets);
+                    acknowledge(tx, stream, offsets);
                 } else {
                     // The queue has given up on these parts. Record a gap for each.
                     for rejected in run {

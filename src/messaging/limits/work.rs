@@ -33,6 +33,8 @@ pub const PAGE_US: u32 = 150;
 pub const LOOKUP_US: u32 = 200;
 /// Reading one page of the archive from the database.
 pub const ARCHIVE_US: u32 = 1000;
+/// Loading a passive room from the database, replicating it, and passivating it again later.
+pub const ACTIVATION_US: u32 = 2000;
 
 /// Estimates the cost of a message of the given size after it leaves its sender's connection.
 pub fn message_cost(bytes: usize) -> u32 {

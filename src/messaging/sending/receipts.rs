@@ -114,7 +114,7 @@ fn stored_error_text(outcome: Outcome, code: ErrorCode) -> &'static str {
              or the cluster may have lost one"
         }
         Outcome::NotAllowed => "you are not a member of this room, or have read-only access",
-        Outcome::NoMember => "the room has no members, or the user is not one of them",
+        Outcome::NoMember => "the room is not a conversation, or the user is not a member",
         Outcome::DataTooLarge => {
             "room data is limited to 8 KiB in total, and settings to 1 KiB; nothing was changed"
         }

@@ -70,8 +70,8 @@ pub struct SubscriptionCount {
 pub struct Subscriptions {
     /// Rooms that the session has joined or is joining.
     rooms: Set<RoomName>,
-    /// Rooms that the session listens to because its user is a member. Bounded by the size of the
-    /// user's room index. An entry changes only while the room's shard is locked.
+    /// Rooms that the session listens to because its user is a member. Bounded by
+    /// `--max-member-listeners`. An entry changes only while the room's shard is locked.
     memberships: Map<RoomName, Membership>,
     /// Allocated on first use to save memory.
     conversations: Option<Box<Conversations>>,
@@ -118,7 +118,7 @@ struct Conversations {
     /// Number of rooms joined with [`Basis::Conversation`].
     count: usize,
     /// Resume positions that the client supplied when it connected, at most `--max-rooms-per-user`.
-    /// Each is kept until it is used, or its room turns out not to be in the user's room index.
+    /// Each is kept until it is used, or its user turns out not to be a member of its room.
     positions: Map<RoomName, Resume>,
 }
 

@@ -68,6 +68,7 @@ pub fn view_of(me: &str, names: &[&str]) -> Arc<View> {
 pub fn partition_config() -> PartitionConfig {
     PartitionConfig {
         feed: FeedConfig::default(),
+        passivate_after_ms: 900_000,
         replication: ringpost_replication::Config {
             min_copies: MinCopies::Fixed(1),
             repair_after_ms: Some(0),
@@ -138,6 +139,12 @@ impl TestNode {
             map_state,
             view,
         }
+    }
+
+    #[must_use]
+    pub fn with_archive(mut self) -> Self {
+        self.config.feed.filter = ringpost_chat::FeedFilter::new(&[], true);
+        self
     }
 
     pub fn ctx(&self) -> Context<'_> {

@@ -45,13 +45,21 @@ pub enum RestoreStep {
     Block { number: u64, block: Block },
     /// Completes the restore, which consisted of `blocks` blocks.
     Finish { blocks: u64 },
+    /// Checks that each room is empty or has the given message, which is the first of an import.
+    /// Like [`Self::Import`], it is independent of all other steps.
+    CheckImport(Block),
+    /// Imports conversations into a cluster that need not be empty.
+    Import(Block),
 }
 
 /// The response to a [`RestoreRequest`].
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RestoreReply {
     /// The number of blocks restored so far, which is also the next block's number.
     pub blocks: u64,
     /// The data that this step skipped.
     pub skipped: Skipped,
+    /// The rooms that an import has rejected: the index of the offending portion in the block, and
+    /// the reason.
+    pub rejected: Vec<(u32, String)>,
 }

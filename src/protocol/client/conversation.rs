@@ -12,7 +12,7 @@ pub use ringpost_chat::features::members::{
     ENTRIES_MAX, LIST_BYTES, Member, MemberPage, MembersQuery,
 };
 pub use ringpost_chat::features::summary::Recency;
-use ringpost_chat::{Data, MEMBER_DATA_BYTES_MAX, Permissions, Position, Prefs, Version};
+use ringpost_chat::{Data, ListKey, MEMBER_DATA_BYTES_MAX, Permissions, Position, Prefs, Version};
 use utoipa::ToSchema;
 
 use super::json::schemas;
@@ -153,6 +153,28 @@ impl RoomCursor {
     }
 }
 
+impl From<ListKey> for RoomCursor {
+    fn from(key: ListKey) -> Self {
+        let recency = Recency {
+            ts_ms: key.recency_ms,
+            version: key.recency_version,
+        };
+        Self::new(key.room, recency)
+    }
+}
+
+impl From<RoomCursor> for ListKey {
+    fn from(RoomCursor { last, room }: RoomCursor) -> Self {
+        // A client can forge a cursor, and peers reject numbers of more than 53 bits.
+        let safe = |number: u64| number.min((1 << 53) - 1);
+        Self {
+            recency_ms: safe(last.0.ts_ms),
+            recency_version: Version(safe(last.0.version.0)),
+            room,
+        }
+    }
+}
+
 impl fmt::Display for RoomCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Recency { ts_ms, version } = self.last.0;
@@ -187,7 +209,7 @@ impl Default for RoomsQuery {
 /// The part of a room list that a request selects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RoomSelection {
-    /// One page. Sorting and counting requires querying the owners of all of the user's rooms.
+    /// One page. Sorting and counting requires querying the owners of the user's active rooms.
     Page(RoomsQuery),
     /// Up to [`NAMED_ROOMS_MAX`] distinct rooms. Only their owners are queried.
     Named(Vec<RoomName>),
@@ -242,6 +264,9 @@ pub struct Conversations {
     /// The rooms whose owners did not respond, sorted by name. They are excluded from all pages and
     /// from `unread`.
     pub unavailable: Vec<RoomName>,
+    /// Whether passive rooms may be missing from all pages and from `unread`, because the archive
+    /// is unavailable.
+    pub is_partial: bool,
 }
 
 impl Conversations {

@@ -105,6 +105,7 @@ impl Page {
             // The owner's response extends up to the next message, or to the end of the stream if
             // there is none.
             newer: self.around.is_some() && history.upto.offset < history.top,
+            truncated: history.is_truncated && !more,
         }
     }
 }
@@ -128,6 +129,9 @@ pub struct Messages {
     pub more: bool,
     /// For a page [around](Page::around) a message, whether there are newer messages.
     pub newer: bool,
+    /// Whether this is a conversation's oldest page only because earlier messages were dropped.
+    /// Never set with an archive.
+    pub truncated: bool,
 }
 
 impl From<&ArchivePage> for Messages {
@@ -150,6 +154,7 @@ impl From<&ArchivePage> for Messages {
             recovered: (!page.is_known).then_some(false),
             more,
             newer,
+            truncated: false,
         }
     }
 }

@@ -16,7 +16,7 @@ mod tail;
 pub use self::activity::{Activity, ActivityKind, Observation, truncate};
 pub use self::recent::{RecentActivity, keep_latest};
 pub use self::report::{
-    ClientDetails, ClientInfo, Inspection, RoomRanking, RoomState, RoomSummary, SessionDetails,
-    SubjectReport,
+    ClientDetails, ClientInfo, Inspection, RoomRange, RoomRanking, RoomState, RoomSummary,
+    RoomsInRange, SessionDetails, SubjectReport,
 };
 pub use self::tail::{TAILS_MAX, TailBatch, TailCursor, TailRequest, Tails};

@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::net::SocketAddr;
 
-use ringpost_base::id::StreamKey;
+use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_base::rpc::{Rpc, safe_integer};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -26,6 +26,12 @@ pub enum Inspection {
         prefix: String,
         /// The maximum number of rooms.
         limit: u16,
+        /// The zero-based index of the part.
+        part: u8,
+    },
+    /// Like [`Self::Rooms`], but requests the [`RoomsInRange`].
+    RoomsByName {
+        range: RoomRange,
         /// The zero-based index of the part.
         part: u8,
     },
@@ -115,6 +121,9 @@ pub struct RoomSummary {
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct RoomState {
     pub owner: String,
+    /// Set if only the archive has the room. Its members and messages are then not counted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub passive: bool,
     pub members: usize,
     /// The number of messages in memory.
     pub stored: usize,
@@ -123,6 +132,34 @@ pub struct RoomState {
     /// The time of the last stored message, in milliseconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_at: Option<u64>,
+}
+
+/// Selects the first rooms in name order that match both `prefix` and `after`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoomRange {
+    pub prefix: String,
+    /// The last room on the previous page.
+    pub after: Option<RoomName>,
+    /// The maximum number of rooms.
+    pub limit: u16,
+}
+
+impl RoomRange {
+    /// Returns whether a room matches, regardless of the limit.
+    pub fn contains(&self, room: &RoomName) -> bool {
+        room.as_str().starts_with(&self.prefix) && Some(room) > self.after.as_ref()
+    }
+}
+
+/// The rooms in a [`RoomRange`] that a node owns and has in memory.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct RoomsInRange {
+    /// Sorted by name.
+    pub rooms: Vec<RoomSummary>,
+    /// The partitions that were searched.
+    pub partitions: Vec<usize>,
+    /// Whether the node has another part to report.
+    pub more: bool,
 }
 
 /// The busiest rooms in a set of rooms.

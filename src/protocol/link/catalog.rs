@@ -2,6 +2,7 @@
 
 use ringpost_base::rpc::RpcType;
 
+use super::MemoryPressure;
 use super::cluster::{GetOwners, ReadClock, Routing, UnderReplicated};
 use super::commands::RunCommands;
 use super::listeners::Announcement;
@@ -26,6 +27,7 @@ pub const RPCS: &[RpcType] = &[
     RpcType::of::<ListClients>(),
     RpcType::of::<ListRooms>(),
     RpcType::of::<ListUsers>(),
+    RpcType::of::<MemoryPressure>(),
     RpcType::of::<ReadClock>(),
     RpcType::of::<Reindex>(),
     RpcType::of::<RelayCommand>(),

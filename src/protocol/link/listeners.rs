@@ -35,6 +35,10 @@ pub struct Announcement {
     pub permissions: Option<Permissions>,
     /// The version of the change in the room.
     pub version: Version,
+    /// Set if the membership is unchanged, and the room has just been activated. Everything that
+    /// happens in the room from then on has a higher version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub activated: Option<Version>,
 }
 
 impl Rpc for Announcement {

@@ -8,8 +8,8 @@ use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, User
 use ringpost_base::rpc::{Call, Payload, Rpc};
 use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::{
-    Cursor, Message, MessageKey, Offset, Part, Position, ReplicaMessage, Resume, SavedStream,
-    SendCondition, SenderTombstone, Skipped,
+    Cursor, Message, MessageKey, Offset, Part, Position, ReplicaMessage, RestorePart, Resume,
+    SavedStream, SendCondition, SenderTombstone, Skipped,
 };
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::{Member, View};
@@ -265,7 +265,7 @@ pub enum Request {
     /// Asks a partition's owner for the next part of a backup.
     Save(Cursor),
     /// Asks a partition's owner to restore parts of its streams.
-    Restore(PartitionId, Vec<SavedStream>),
+    Restore(RestorePart),
     /// A typed RPC. Every request that is not on a hot or bulk path is one.
     Call(Call),
 }
@@ -314,7 +314,8 @@ impl Request {
     /// or about the receiver itself.
     pub fn partition(&self, view: &View) -> Option<PartitionId> {
         let name = match self {
-            Self::Replica(partition, _) | Self::Restore(partition, _) => return Some(*partition),
+            Self::Replica(partition, _) => return Some(*partition),
+            Self::Restore(part) => return Some(part.partition),
             Self::Save(cursor) => return Some(cursor.partition),
             Self::Envelope(envelope) => envelope.to.as_str(),
             Self::Append(append) => append.to.as_str(),
@@ -343,7 +344,7 @@ impl Request {
                 append.messages.iter().map(size).sum::<usize>() + NAME * append.failed.len()
             }
             Self::Call(call) => call.request.to_bytes().len(),
-            Self::Restore(_, streams) => streams.iter().map(SavedStream::size).sum(),
+            Self::Restore(part) => part.streams.iter().map(SavedStream::size).sum(),
             Self::Replica(_, message) => message.size(),
             Self::Deliver(delivery) => {
                 let messages: usize = delivery

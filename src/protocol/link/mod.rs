@@ -45,7 +45,7 @@ pub use self::messages::{
 pub use self::presence::{CheckOnline, ListAnnouncedUsers, ListClients, ListUsers, Online, Watch};
 pub use self::sessions::{RelayCommand, ReplaceSession};
 pub use self::storage::{
-    Compact, Compaction, Evict, Reindex, Remove, RemoveMessages, Removed, TrimFeed,
+    Compact, Compaction, Evict, MemoryPressure, Reindex, Remove, RemoveMessages, Removed, TrimFeed,
 };
 use ringpost_base::error::Outcome;
 

@@ -75,6 +75,20 @@ impl Rpc for Evict {
     }
 }
 
+/// Reports the sender's [memory pressure](ringpost_chat::Budget::pressure). Only owners can
+/// passivate the rooms that fill the sender's replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemoryPressure(pub u8);
+
+impl Rpc for MemoryPressure {
+    const NAME: &'static str = "memory_pressure";
+    type Reply = ();
+
+    fn stream(&self) -> Option<StreamKey> {
+        None
+    }
+}
+
 /// Asks a partition's owner to drop feed events because the sender's feed exceeds its memory limit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrimFeed(pub FeedTrim);

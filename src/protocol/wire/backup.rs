@@ -1,9 +1,13 @@
 //! Conversions for `backup.proto`: backup contents and restore requests.
 
-use ringpost_chat::{Bookmark, Cursor, Part, SavedMessage, SavedRow, SavedStream, Skipped};
+use ringpost_chat::{
+    Bookmark, Content, Cursor, Part, RestoreMode, SavedMessage, SavedRow, SavedStream, Section,
+    Skipped, SortKey,
+};
 
 use super::field::{ensure, number, optional, required};
-use super::proto::{backup_cursor, restore_request};
+use super::proto::backup_cursor::last_archived;
+use super::proto::{backup_cursor, restore_reply, restore_request};
 use super::{Wire, WireError, proto};
 use crate::api::backup::{BackupPage, Block, RestoreReply, RestoreRequest, RestoreStep};
 
@@ -59,6 +63,7 @@ impl Wire for SavedStream {
             stream: Some(self.stream.into_proto()),
             messages: self.messages.into_proto(),
             rows: self.rows.into_proto(),
+            is_archived: self.is_archived,
         }
     }
 
@@ -67,7 +72,10 @@ impl Wire for SavedStream {
             stream: required(proto.stream)?,
             messages: Vec::from_proto(proto.messages)?,
             rows: Vec::from_proto(proto.rows)?,
+            is_archived: proto.is_archived,
         };
+        let has_live_rows = saved.rows.iter().any(|row| !row.state.value.is_tombstone());
+        ensure(!(saved.is_archived && has_live_rows), "archived row")?;
         let mut acks = saved.messages.iter().map(|message| message.is_acked);
         // Acknowledgments are cumulative, so acknowledged messages precede all others.
         let is_in_order = acks.clone().is_sorted_by(|one, next| one >= next);
@@ -91,11 +99,79 @@ impl Wire for Block {
     }
 }
 
+impl Wire for Content {
+    type Proto = i32;
+
+    fn into_proto(self) -> i32 {
+        i32::from(match self {
+            Self::Memory => backup_cursor::Content::Unspecified,
+            Self::All => backup_cursor::Content::All,
+            Self::Conversations => backup_cursor::Content::Conversations,
+        })
+    }
+
+    fn from_proto(proto: i32) -> Result<Self, WireError> {
+        let mut all = [Self::Memory, Self::All, Self::Conversations].into_iter();
+        all.find(|content| content.into_proto() == proto)
+            .ok_or(WireError::UnknownKind("content"))
+    }
+}
+
+impl Wire for RestoreMode {
+    type Proto = i32;
+
+    fn into_proto(self) -> i32 {
+        i32::from(match self {
+            Self::Restore => proto::RestoreMode::Unspecified,
+            Self::CheckImport => proto::RestoreMode::CheckImport,
+            Self::Import => proto::RestoreMode::Import,
+        })
+    }
+
+    fn from_proto(proto: i32) -> Result<Self, WireError> {
+        let mut all = [Self::Restore, Self::CheckImport, Self::Import].into_iter();
+        all.find(|mode| mode.into_proto() == proto)
+            .ok_or(WireError::UnknownKind("restore mode"))
+    }
+}
+
+impl Wire for Section {
+    type Proto = last_archived::Section;
+
+    fn into_proto(self) -> Self::Proto {
+        use last_archived::{Messages, Rows, Section as Kind, Tombstones};
+        match self {
+            Self::Messages(SortKey { version, offset }) => Kind::Messages(Messages {
+                version: version.into_proto(),
+                offset,
+            }),
+            Self::Rows(key) => Kind::Rows(Rows {
+                key: key.map(Wire::into_proto),
+            }),
+            Self::Tombstones(member) => Kind::Tombstones(Tombstones {
+                member: member.map(Wire::into_proto),
+            }),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        use last_archived::Section as Kind;
+        Ok(match proto {
+            Kind::Messages(last) => Self::Messages(SortKey {
+                version: Wire::from_proto(last.version)?,
+                offset: number(last.offset)?,
+            }),
+            Kind::Rows(last) => Self::Rows(optional(last.key)?),
+            Kind::Tombstones(last) => Self::Tombstones(optional(last.member)?),
+        })
+    }
+}
+
 impl Wire for Cursor {
     type Proto = proto::BackupCursor;
 
     fn into_proto(self) -> Self::Proto {
-        use backup_cursor::{After, LastEntry, LastMessage};
+        use backup_cursor::{After, LastArchived, LastEntry, LastMessage};
         let after = match self.place {
             Bookmark::Start => None,
             Bookmark::Message(stream, position) => Some(After::Message(LastMessage {
@@ -107,9 +183,15 @@ impl Wire for Cursor {
                 stream: Some(stream.into_proto()),
                 key: Some(key.into_proto()),
             })),
+            Bookmark::Backlog(through) => Some(After::Backlog(through)),
+            Bookmark::Archived(stream, section) => Some(After::Archived(LastArchived {
+                stream: Some(stream.into_proto()),
+                section: Some(section.into_proto()),
+            })),
         };
         proto::BackupCursor {
             backup: self.backup,
+            content: self.content.into_proto(),
             partition: self.partition.into_proto(),
             after,
         }
@@ -126,9 +208,14 @@ impl Wire for Cursor {
             Some(After::Entry(last)) => {
                 Bookmark::Rows(Some((required(last.stream)?, required(last.key)?)))
             }
+            Some(After::Backlog(through)) => Bookmark::Backlog(number(through)?),
+            Some(After::Archived(last)) => {
+                Bookmark::Archived(required(last.stream)?, required(last.section)?)
+            }
         };
         Ok(Self {
             backup: proto.backup,
+            content: Wire::from_proto(proto.content)?,
             partition: Wire::from_proto(proto.partition)?,
             place,
         })
@@ -197,6 +284,8 @@ impl Wire for RestoreRequest {
                 block: Some(block.into_proto()),
             }),
             RestoreStep::Finish { blocks } => Step::Finish(blocks),
+            RestoreStep::CheckImport(block) => Step::CheckImport(block.into_proto()),
+            RestoreStep::Import(block) => Step::Import(block.into_proto()),
         };
         proto::RestoreRequest {
             backup: self.backup,
@@ -215,6 +304,8 @@ impl Wire for RestoreRequest {
             Step::Finish(blocks) => RestoreStep::Finish {
                 blocks: number(blocks)?,
             },
+            Step::CheckImport(block) => RestoreStep::CheckImport(Wire::from_proto(block)?),
+            Step::Import(block) => RestoreStep::Import(Wire::from_proto(block)?),
         };
         let backup = proto.backup;
         Ok(Self { backup, step })
@@ -225,14 +316,18 @@ impl Wire for RestoreReply {
     type Proto = proto::RestoreReply;
 
     fn into_proto(self) -> Self::Proto {
+        let rejected = |(index, reason)| restore_reply::Rejected { index, reason };
         proto::RestoreReply {
+            rejected: self.rejected.into_iter().map(rejected).collect(),
             blocks: self.blocks,
             skipped: Some(self.skipped.into_proto()),
         }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let rejected = proto.rejected.into_iter();
         Ok(Self {
+            rejected: rejected.map(|one| (one.index, one.reason)).collect(),
             blocks: number(proto.blocks)?,
             skipped: required(proto.skipped)?,
         })

@@ -1,5 +1,6 @@
 //! Test fixtures that cover every kind of request, reply and journal change.
 
+mod archive;
 mod commands;
 mod feed;
 pub mod map;
@@ -10,14 +11,14 @@ use ringpost_base::rpc::{Payload, SafeInteger};
 use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::features::room_data::RoomData;
 use ringpost_chat::{
-    AgePoint, Alerts, Bookmark, ChangeKind, Chunk, Compacted, Count, Cursor, Data, Entry, Epoch,
-    EpochId, Eviction, ExpiryState, FeedOffsets, History, JournalRecord, Key, MemberChange,
+    AgePoint, Alerts, Bookmark, ChangeKind, Chunk, Compacted, Content, Count, Cursor, Data, Entry,
+    Epoch, EpochId, Eviction, ExpiryState, FeedOffsets, History, JournalRecord, Key, MemberChange,
     MemberChangeKind, MemberDetails, MembershipRecord, Mentions, Message, MessageChange,
     MessageKey, MessageName, MessageState, Meta, Milestone, NumberSet, Offset, Operation, Part,
     Permissions, Position, Prefs, Process, Reaction, Reactions, Recount, ReplicaChange,
-    ReplicaMessage, Resume, Row, Run, SavedMessage, SavedStream, SendCondition, SenderTombstone,
-    Skipped, SnapshotMeta, Stamp, StreamHash, StreamHistory, StreamState, TableKey, Tally,
-    Timeline, Value, Version, Versioned, table,
+    ReplicaMessage, RestoreMode, RestorePart, Resume, Row, Run, SavedMessage, SavedStream,
+    SendCondition, SenderTombstone, Skipped, SnapshotMeta, Stamp, StreamHash, StreamHistory,
+    StreamState, TableKey, Tally, Timeline, Value, Version, Versioned, table,
 };
 use ringpost_cluster::map::MapId;
 use ringpost_cluster::ring::{Digest, PartitionId};
@@ -36,7 +37,7 @@ use crate::client::presence::{
 };
 use crate::client::room::RosterPage;
 use crate::client::{Recipient, Shared, StoredMessage, TransientMessages};
-use crate::inspect::{Inspection, TailRequest};
+use crate::inspect::{Inspection, RoomRange, TailRequest};
 use crate::link::{
     Announcement, Append, CheckOnline, ClientReport, Compact, Compaction, Contents, Delivery,
     Envelope, Evict, GetOwners, ListAnnouncedUsers, ListClients, ListUsers, MemberDelta,
@@ -140,11 +141,13 @@ pub fn requests() -> Vec<(&'static str, Request)> {
     all.extend(removals());
     all.extend([None, Some(3)].map(|number| ("compact", Request::call(Compact(number)))));
     all.extend(commands::requests());
+    all.extend(commands::archive_requests());
     all.push(("clock", Request::call(ReadClock)));
     all.push(("reindex", Request::call(Reindex(vec![PartitionId(300)]))));
     all.extend(backups());
     all.extend(messages_with_meta());
     all.extend(feed::requests());
+    all.extend(archive::requests());
     all.extend(inspections().map(|inspection| ("inspect", Request::call(inspection))));
     all
 }
@@ -185,6 +188,7 @@ fn messages_with_meta() -> [(&'static str, Request); 2] {
 fn cursor(place: Bookmark) -> Cursor {
     Cursor {
         backup: u64::MAX,
+        content: Content::Memory,
         partition: PartitionId(300),
         place,
     }
@@ -207,6 +211,13 @@ pub fn saved_stream() -> SavedStream {
 
 fn backups() -> Vec<(&'static str, Request)> {
     let save = |place| Request::Save(cursor(place));
+    let restore = |mode, saved| {
+        Request::Restore(RestorePart {
+            partition: PartitionId(300),
+            mode,
+            streams: vec![saved],
+        })
+    };
     let entry = Some((inbox("bob"), Key::Messages));
     vec![
         ("save", save(Bookmark::Start)),
@@ -215,10 +226,7 @@ fn backups() -> Vec<(&'static str, Request)> {
             save(Bookmark::Message(inbox("bob"), Position::START)),
         ),
         ("save entries", save(Bookmark::Rows(entry))),
-        (
-            "restore",
-            Request::Restore(PartitionId(300), vec![saved_stream()]),
-        ),
+        ("restore", restore(RestoreMode::Restore, saved_stream())),
     ]
 }
 
@@ -239,7 +247,7 @@ fn backup_replies() -> [(&'static str, ReplyBody); 2] {
     ]
 }
 
-fn inspections() -> [Inspection; 7] {
+fn inspections() -> [Inspection; 8] {
     [
         Inspection::Subject(inbox("bob")),
         Inspection::Rooms {
@@ -256,6 +264,14 @@ fn inspections() -> [Inspection; 7] {
         Inspection::Settings,
         Inspection::SetLogFilter("debug".to_owned()),
         Inspection::Leave,
+        Inspection::RoomsByName {
+            range: RoomRange {
+                prefix: "lob".to_owned(),
+                after: RoomName::new("lobby").ok(),
+                limit: 300,
+            },
+            part: 1,
+        },
     ]
 }
 
@@ -523,6 +539,7 @@ fn listener_requests() -> Vec<(&'static str, Request)> {
             room: lobby(),
             permissions,
             version: VERSION,
+            activated: None,
         })
     };
     vec![
@@ -833,6 +850,7 @@ pub fn history() -> StreamHistory {
             .collect(),
         upto: position(20),
         top: 20,
+        is_truncated: false,
     }
 }
 
@@ -970,6 +988,7 @@ pub fn meta() -> SnapshotMeta {
             through: 3,
             offset: 5,
             ids: 7,
+            rooms: 4,
         },
         timeline: Timeline(vec![
             AgePoint {
@@ -981,6 +1000,7 @@ pub fn meta() -> SnapshotMeta {
                 offset: 19,
             },
         ]),
+        ..SnapshotMeta::default()
     }
 }
 
@@ -1077,6 +1097,7 @@ pub fn replicas() -> Vec<Request> {
         Operation::ExpireLowWatermarks(20),
         Operation::Barrier,
         Operation::ExpireTombstones(20),
+        Operation::ExpireRoomTombstones(20),
         Operation::ExpireEpochs(20),
         Operation::Age {
             by_ms: 600_000,
@@ -1107,7 +1128,8 @@ fn member_operations() -> Vec<Operation> {
         offset: 19,
         uncounted: uncounted.clone(),
         trail: trail.clone(),
-        awaits_members: true,
+        members_changed: 4,
+        newest_dropped: VERSION,
     };
     let member = MembershipRecord {
         permissions: Permissions::Read,
@@ -1146,7 +1168,7 @@ fn member_operations() -> Vec<Operation> {
         (Key::Member(user("alice")), Value::Member(member)),
         (Key::Member(user("alice")), Value::Leaving),
         (Key::Rooms, Value::Removed),
-        (Key::Room(room), Value::Indexed),
+        (Key::Room(room), Value::Indexed(300)),
     ];
     let mut operations = Vec::from(entries.map(put));
     operations.push(Operation::Append {
@@ -1166,6 +1188,7 @@ fn member_operations() -> Vec<Operation> {
         dropped: trail,
         uncounted,
         stored_from: 5,
+        newest_dropped: Some(VERSION),
     };
     operations.push(Operation::Recount { stream, recount });
     operations

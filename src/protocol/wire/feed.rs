@@ -6,6 +6,7 @@ use ringpost_chat::{
     Consumer, EventKind, FeedEntry, FeedEvent, Gap, Key, Message, MessageRecord, Operation,
     Permissions, Reported, UnreadCount,
 };
+use ringpost_chat::{Count, Sender};
 
 use super::changes::read_change_message;
 use super::field::{ensure, number, optional, required};
@@ -29,6 +30,11 @@ pub(super) fn write_feed_change(operation: &Operation) -> Option<Box<proto::Feed
         event: Some(event),
         consumers: reported.consumers.clone().into_proto(),
         key: reported.key.map(Wire::into_proto),
+        for_archive: reported
+            .for_archive
+            .as_deref()
+            .cloned()
+            .map(Wire::into_proto),
     }))
 }
 
@@ -46,6 +52,7 @@ pub(super) fn read_feed_change(
         event: Arc::new(read_event(event, appended)?),
         consumers: Vec::from_proto(proto.consumers)?,
         key: optional(proto.key)?,
+        for_archive: optional(proto.for_archive)?.map(Arc::new),
         operation,
     };
     Ok(reported.into())
@@ -80,6 +87,9 @@ impl Wire for MessageRecord {
             version: self.version.into_proto(),
             revision: self.revision.into_proto(),
             reactions: self.reactions.into_proto(),
+            number: self.count.number,
+            is_caught_up: write_sender(self.count.sender),
+            is_in_conversation: self.is_in_conversation,
             cause: self.cause.map(|cause| Box::new(cause.into_proto())),
         }
     }
@@ -103,6 +113,11 @@ fn read_record(
         version: Wire::from_proto(proto.version)?,
         revision: Wire::from_proto(proto.revision)?,
         reactions: Wire::from_proto(proto.reactions)?,
+        count: Count {
+            number: number(proto.number)?,
+            sender: read_sender(proto.is_caught_up),
+        },
+        is_in_conversation: proto.is_in_conversation,
         cause: proto
             .cause
             .map(|cause| read_change_message(Some(*cause)))
@@ -159,6 +174,10 @@ impl Wire for FeedEvent {
                 key: Some(key.into_proto()),
                 version: version.into_proto(),
             }),
+            EventKind::Rows(rows) => Kind::Rows(feed_event::Rows {
+                rows: rows.to_vec().into_proto(),
+            }),
+            EventKind::Saved(image) => Kind::Saved(Arc::unwrap_or_clone(image).into_proto()),
             EventKind::Gap(gap) => Kind::Gap(feed_event::Gap {
                 count: gap.count,
                 until: gap.until.into_proto(),
@@ -212,6 +231,8 @@ fn read_event(proto: proto::FeedEvent, appended: Option<&Message>) -> Result<Fee
             ensure(is_removal, "removal key")?;
             EventKind::Removed { key, version }
         }
+        Kind::Rows(rows) => EventKind::Rows(Vec::from_proto(rows.rows)?.into()),
+        Kind::Saved(image) => EventKind::Saved(Arc::new(Wire::from_proto(image)?)),
         Kind::Gap(gap) => EventKind::Gap(Gap {
             count: number(gap.count)?,
             until: Wire::from_proto(gap.until)?,
@@ -244,5 +265,18 @@ impl Wire for FeedEntry {
             offset: number(proto.offset)?,
             event: Arc::new(required(proto.event)?),
         })
+    }
+}
+
+/// Converts a message's effect on its sender to the field `is_caught_up`.
+pub(super) fn write_sender(sender: Sender) -> Option<bool> {
+    (sender != Sender::Unchanged).then_some(sender == Sender::CaughtUp)
+}
+
+pub(super) fn read_sender(is_caught_up: Option<bool>) -> Sender {
+    match is_caught_up {
+        None => Sender::Unchanged,
+        Some(true) => Sender::CaughtUp,
+        Some(false) => Sender::Behind,
     }
 }

@@ -5,7 +5,9 @@ use ringpost_base::error::{MessageState, Outcome};
 use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::rpc::{Call, Payload};
 use ringpost_base::util::trace::TraceContext;
-use ringpost_chat::{Message, Offset, Resume, SendCondition, SenderTombstone, validate_meta};
+use ringpost_chat::{
+    Message, Offset, RestorePart, Resume, SendCondition, SenderTombstone, validate_meta,
+};
 use ringpost_cluster::ring::PartitionId;
 
 use super::field::{ensure, number, optional, required, text};
@@ -154,9 +156,10 @@ impl Wire for Request {
                 })
             }
             Self::Save(cursor) => Kind::Save(cursor.into_proto()),
-            Self::Restore(partition, streams) => Kind::Restore(request::Restore {
-                partition: partition.into_proto(),
-                streams: streams.into_proto(),
+            Self::Restore(part) => Kind::Restore(request::Restore {
+                partition: part.partition.into_proto(),
+                mode: part.mode.into_proto(),
+                streams: part.streams.into_proto(),
             }),
             Self::Call(call) => Kind::Call(proto::Call {
                 name: call.name.into_owned(),
@@ -208,10 +211,11 @@ impl Wire for Request {
                 Self::SenderTombstones(Vec::from_proto(sent.tombstones)?)
             }
             Kind::Save(cursor) => Self::Save(Wire::from_proto(cursor)?),
-            Kind::Restore(restore) => Self::Restore(
-                Wire::from_proto(restore.partition)?,
-                Vec::from_proto(restore.streams)?,
-            ),
+            Kind::Restore(restore) => Self::Restore(RestorePart {
+                partition: Wire::from_proto(restore.partition)?,
+                mode: Wire::from_proto(restore.mode)?,
+                streams: Vec::from_proto(restore.streams)?,
+            }),
             Kind::Call(call) => Self::Call(Call {
                 name: call.name.into(),
                 stream: optional(call.stream)?,
@@ -379,6 +383,7 @@ impl Wire for SendCondition {
         i32::from(match self {
             Self::Always => proto::SendCondition::Always,
             Self::NotReader => proto::SendCondition::NotReader,
+            Self::NotKnownReader => proto::SendCondition::NotKnownReader,
             Self::Writer => proto::SendCondition::Writer,
         })
     }
@@ -387,6 +392,7 @@ impl Wire for SendCondition {
         match proto::SendCondition::try_from(proto) {
             Ok(proto::SendCondition::Always) => Ok(Self::Always),
             Ok(proto::SendCondition::NotReader) => Ok(Self::NotReader),
+            Ok(proto::SendCondition::NotKnownReader) => Ok(Self::NotKnownReader),
             Ok(proto::SendCondition::Writer) => Ok(Self::Writer),
             Err(_) => Err(WireError::UnknownKind("condition")),
         }

@@ -93,7 +93,7 @@ impl Wire for Versioned {
             Value::Member(record) => versioned::Value::Member(record.into_proto()),
             Value::Encoded(bytes) => versioned::Value::Encoded(Bytes::from_owner(bytes)),
             Value::Leaving => versioned::Value::Leaving(proto::Empty {}),
-            Value::Indexed => versioned::Value::Indexed(proto::Empty {}),
+            Value::Indexed(active_at) => versioned::Value::Indexed(active_at),
             Value::Removed => versioned::Value::Removed(proto::Empty {}),
         };
         proto::Versioned {
@@ -112,7 +112,7 @@ impl Wire for Versioned {
             versioned::Value::Member(record) => Value::Member(Wire::from_proto(record)?),
             versioned::Value::Data(data) => table::encode::<RoomData>(Wire::from_proto(data)?),
             versioned::Value::Leaving(_) => Value::Leaving,
-            versioned::Value::Indexed(_) => Value::Indexed,
+            versioned::Value::Indexed(active_at) => Value::Indexed(number(active_at)?),
             versioned::Value::Removed(_) | versioned::Value::Deleted(_) => Value::Removed,
         };
         let version = Version::from_proto(proto.version)?;
@@ -251,7 +251,8 @@ impl Wire for Tally {
             offset: self.offset,
             uncounted: self.uncounted.into_proto(),
             trail: self.trail.into_proto(),
-            awaits_members: self.awaits_members,
+            members_changed: self.members_changed,
+            newest_dropped: self.newest_dropped.into_proto(),
         }
     }
 
@@ -261,7 +262,8 @@ impl Wire for Tally {
             offset: number(proto.offset)?,
             uncounted: Vec::from_proto(proto.uncounted)?,
             trail: Vec::from_proto(proto.trail)?,
-            awaits_members: proto.awaits_members,
+            members_changed: number(proto.members_changed)?,
+            newest_dropped: Wire::from_proto(proto.newest_dropped)?,
         };
         let runs = &tally.uncounted;
         let trail = &tally.trail;

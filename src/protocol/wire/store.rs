@@ -4,17 +4,20 @@ use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
 use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_chat::SyncState;
 use ringpost_chat::{
     AgePoint, Chunk, Count, Entry, Epoch, EpochId, ExpiryState, History, Mentions, Message,
     MessageFields, MessageKey, Meta, Offset, OpenTimeout, Operation, Position, Process, Recount,
-    Sender, SnapshotMeta, StreamHash, StreamState, Timeline,
+    SnapshotMeta, StreamHash, StreamState, Timeline,
 };
 use ringpost_replication::{ReplicaExtent, ResumePoint, RetainedOperation};
 
+use super::archive::read_stubs;
 use super::changes::{
     read_change, read_change_message, read_revision, write_change, write_revision,
 };
 use super::feed::{read_feed_change, write_feed_change};
+use super::feed::{read_sender, write_sender};
 use super::field::{ensure, list, number, optional, required, text};
 use super::proto::{chunk, operation, snapshot_meta, stream_key};
 use super::{Wire, WireError, proto};
@@ -343,14 +346,14 @@ impl Wire for Operation {
                 age_ms,
                 is_restored,
                 number: count.number,
-                is_caught_up: (count.sender != Sender::Unchanged)
-                    .then_some(count.sender == Sender::CaughtUp),
+                is_caught_up: write_sender(count.sender),
             }),
             Self::Recount { stream, recount } => operation::Kind::Recount(operation::Recount {
                 stream: Some(stream.into_proto()),
                 dropped: recount.dropped.into_proto(),
                 uncounted: recount.uncounted.into_proto(),
                 stored_from: recount.stored_from,
+                newest_dropped: recount.newest_dropped.map(Wire::into_proto),
             }),
             Self::Change {
                 stream,
@@ -406,6 +409,7 @@ impl Wire for Operation {
                 state: Some(state.into_proto()),
                 through,
             }),
+            Self::ExpireRoomTombstones(last) => operation::Kind::ExpireRoomTombstones(last),
             Self::ExpireTombstones(through) => operation::Kind::ExpireTombstones(through),
             Self::ExpireEpochs(through) => operation::Kind::ExpireEpochs(through),
             Self::Age { by_ms, longest_ms } => {
@@ -421,6 +425,31 @@ impl Wire for Operation {
                 offsets,
             }),
             Self::Notified(inbox) => operation::Kind::Notified(inbox.into_proto()),
+            Self::Archived {
+                stream,
+                offsets,
+                sequence,
+            } => operation::Kind::Archived(operation::Archived {
+                stream: Some(stream.into_proto()),
+                offsets,
+                sequence: Some(sequence.into_proto()),
+            }),
+            Self::Sync { sequence, stubs } => operation::Kind::Sync(operation::Sync {
+                sequence: Some(sequence.into_proto()),
+                stubs: stubs.into_proto(),
+            }),
+            Self::Unsync => operation::Kind::Unsync(proto::Empty {}),
+            Self::Passivate { room, top } => operation::Kind::Passivate(operation::Passivate {
+                room: Some(room.into_proto()),
+                top,
+            }),
+            Self::Activate(activation) => {
+                operation::Kind::Activate(Arc::unwrap_or_clone(activation).into_proto())
+            }
+            Self::Unindex { inbox, room } => operation::Kind::Unindex(operation::Unindex {
+                inbox: Some(inbox.into_proto()),
+                room: room.into_proto(),
+            }),
             Self::Barrier | Self::Reported(_) => operation::Kind::Barrier(proto::Empty {}),
         };
         proto::Operation {
@@ -429,6 +458,7 @@ impl Wire for Operation {
         }
     }
 
+    #[expect(clippy::too_many_lines, reason = "one match arm per operation")]
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let plain = match proto.kind.ok_or(WireError::UnknownKind("operation"))? {
             operation::Kind::Append(append) => Self::Append {
@@ -441,11 +471,7 @@ impl Wire for Operation {
                 reactions: Wire::from_proto(append.reactions)?,
                 count: Count {
                     number: number(append.number)?,
-                    sender: match append.is_caught_up {
-                        None => Sender::Unchanged,
-                        Some(true) => Sender::CaughtUp,
-                        Some(false) => Sender::Behind,
-                    },
+                    sender: read_sender(append.is_caught_up),
                 },
             },
             operation::Kind::Settle(settle) => Self::Settle {
@@ -460,6 +486,7 @@ impl Wire for Operation {
                     dropped: Vec::from_proto(recount.dropped)?,
                     uncounted: Vec::from_proto(recount.uncounted)?,
                     stored_from: number(recount.stored_from)?,
+                    newest_dropped: optional(recount.newest_dropped)?,
                 },
             },
             operation::Kind::Change(change) => Self::Change {
@@ -501,11 +528,35 @@ impl Wire for Operation {
                 state: required(put.state)?,
                 through: number(put.through)?,
             },
+            operation::Kind::ExpireRoomTombstones(last) => {
+                Self::ExpireRoomTombstones(number(last)?)
+            }
             operation::Kind::ExpireTombstones(through) => Self::ExpireTombstones(number(through)?),
             operation::Kind::ExpireEpochs(through) => Self::ExpireEpochs(number(through)?),
             operation::Kind::Age(age) => Self::Age {
                 by_ms: number(age.by_ms)?,
                 longest_ms: number(age.longest_ms)?,
+            },
+            operation::Kind::Archived(archived) => Self::Archived {
+                stream: required(archived.stream)?,
+                offsets: list(archived.offsets, number)?,
+                sequence: required(archived.sequence)?,
+            },
+            operation::Kind::Sync(sync) => Self::Sync {
+                sequence: required(sync.sequence)?,
+                stubs: read_stubs(sync.stubs)?,
+            },
+            operation::Kind::Unsync(_) => Self::Unsync,
+            operation::Kind::Passivate(passivate) => Self::Passivate {
+                room: required(passivate.room)?,
+                top: number(passivate.top)?,
+            },
+            operation::Kind::Activate(activate) => {
+                Self::Activate(Arc::new(Wire::from_proto(activate)?))
+            }
+            operation::Kind::Unindex(unindex) => Self::Unindex {
+                inbox: required(unindex.inbox)?,
+                room: Wire::from_proto(unindex.room)?,
             },
             operation::Kind::Barrier(_) => Self::Barrier,
         };
@@ -657,6 +708,10 @@ impl Wire for SnapshotMeta {
             clock: self.clock.into_proto(),
             expired: Some(self.expired.into_proto()),
             timeline: self.timeline.into_proto(),
+            stubs: self.stubs.into_proto(),
+            sequence: Some(self.sync.sequence.into_proto()),
+            synced_at: self.sync.synced_at,
+            unsynced_at: self.sync.unsynced_at,
         }
     }
 
@@ -683,6 +738,12 @@ impl Wire for SnapshotMeta {
             clock: Wire::from_proto(proto.clock)?,
             expired: required(proto.expired)?,
             timeline: Wire::from_proto(proto.timeline)?,
+            stubs: read_stubs(proto.stubs)?,
+            sync: SyncState {
+                sequence: required(proto.sequence)?,
+                synced_at: number(proto.synced_at)?,
+                unsynced_at: number(proto.unsynced_at)?,
+            },
         })
     }
 }
@@ -695,6 +756,7 @@ impl Wire for ExpiryState {
             through: self.through,
             offset: self.offset,
             ids: self.ids,
+            rooms: self.rooms,
         }
     }
 
@@ -703,6 +765,7 @@ impl Wire for ExpiryState {
             through: number(proto.through)?,
             offset: number(proto.offset)?,
             ids: number(proto.ids)?,
+            rooms: number(proto.rooms)?,
         })
     }
 }

@@ -43,7 +43,12 @@ impl Admin {
         router.counters().expose(&mut exposition);
         router.timings.expose(&mut exposition);
         self.gauges.expose(&mut exposition);
-        read_node(router, &self.readiness).expose(&mut exposition);
+        let archive = self.service.archive.as_ref();
+        let readings = NodeReadings {
+            archive_partitions_behind: archive.map_or(0, |archive| archive.partitions_behind()),
+            ..read_node(router, &self.readiness)
+        };
+        readings.expose(&mut exposition);
         read_process(router.generation().0, open_fds).expose(&mut exposition);
         exposition
     }
@@ -82,12 +87,15 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
         streams_held: streams.held,
         streams_owned: streams.owned,
         removal_marks: streams.tombstones,
+        conversations_active: streams.active_conversations,
+        conversations_passive: streams.passive_conversations,
         inbox_bytes: router.stats().memory().total(),
         inbox_limit_bytes: router.config.streams.node_bytes_max,
         promised_bytes: router.stats().memory().pinned,
         feed_bytes: router.stats().feed_bytes(),
         feed_lag_seconds: router.feed_lag(Consumer::Webhook).unwrap_or_default(),
         archive_lag_seconds: router.feed_lag(Consumer::Archive).unwrap_or_default(),
+        archive_partitions_behind: 0,
         eviction_waits: router.stats().eviction_waits(),
         streams_under_replicated: router.under_replicated(),
         messages_pending: router.stats().pending_sends(),

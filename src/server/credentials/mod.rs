@@ -91,7 +91,7 @@ impl Trust {
 }
 
 fn access(config: &Config, files: &mut Files) -> Loaded<Access> {
-    let is_open = config.insecure_users;
+    let is_open = config.insecure_users || config.insecure_optional_tokens;
     let clients_may_broadcast = config.clients_may_broadcast;
     let has_backend = config.access.url.is_some();
     let has_anonymous = config.users.anonymous;

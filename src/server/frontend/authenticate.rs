@@ -127,7 +127,9 @@ impl Admitted {
     /// Only the first credential present is tried, with no fallback if it is rejected.
     async fn identify(&self, credentials: Credentials<'_>) -> Result<Authenticated, AuthError> {
         let router = &self.server.router;
-        let Some(tokens) = &self.server.tokens else {
+        let is_trusted = self.server.config.insecure_optional_tokens
+            && credentials.ticket.or(credentials.token).is_none();
+        let Some(tokens) = self.server.tokens.as_ref().filter(|_| !is_trusted) else {
             let user = match credentials.user {
                 Some(user) if user.is_reserved() => return Err(TokenError::Reserved.into()),
                 Some(user) => user.clone(),

@@ -512,7 +512,7 @@ impl Room {
     /// Returns the room's application data, such as its title.
     ///
     /// # Errors
-    /// Returns [`ErrorCode::NotFound`] if the room has no members, or any error listed for
+    /// Returns [`ErrorCode::NotFound`] if the room is not a conversation, or any error listed for
     /// [`Self::memberships`].
     pub async fn data(&self) -> Result<Data, Rejection> {
         let data = self.handle.service.room_data(&self.name);
@@ -526,7 +526,7 @@ impl Room {
     /// Each key in `patch` replaces the existing value, and a `null` value removes the key.
     ///
     /// # Errors
-    /// - [`ErrorCode::NotFound`] if the room has no members.
+    /// - [`ErrorCode::NotFound`] if the room is not a conversation.
     /// - [`ErrorCode::TooLarge`] if the data would exceed 8 KiB.
     /// - Any error that sending a message can produce.
     pub async fn patch_data(&self, patch: &Data) -> Result<Data, Rejection> {

@@ -32,6 +32,14 @@ pub enum StartError {
         /// A human-readable description of the problem.
         reason: String,
     },
+    /// The archive's SQLite database cannot be used.
+    #[error("cannot use {} (--sqlite-file): {reason}", .path.display())]
+    Sqlite {
+        /// The path of the database.
+        path: PathBuf,
+        /// A human-readable description of the problem.
+        reason: String,
+    },
     /// The node's threads could not be spawned.
     #[error("cannot start the node's threads: {0}")]
     Threads(io::Error),

@@ -29,6 +29,7 @@ use futures_util::future::{FutureExt as _, OptionFuture};
 use ringpost_base::config::{Config, ConfigError};
 use ringpost_base::error::RunError;
 use ringpost_base::id::{Generation, NodeId};
+use ringpost_base::util::lock::locked;
 use ringpost_chat::Consumer;
 use ringpost_cluster::map::{MapState, Record};
 use ringpost_cluster::membership::{Identity, Input, Membership};
@@ -252,8 +253,7 @@ impl Node {
             router.cluster.bootstrap();
         }
         let key_fetchers = KeyFetcher::all(&config, &trust);
-        let gate = PeerGate::new(&config, trust.peers, Arc::clone(&router), parts.relay.key());
-        let gate = Arc::new(gate);
+        let gate = Arc::new(parts.peer_gate(&config, trust.peers));
         let readiness = Arc::clone(&parts.readiness);
         let driver = GossipDriver::new(
             membership,
@@ -297,8 +297,9 @@ impl Node {
         let _guard = node.control.handle.enter();
         node.spawn_background(trust.files);
         node.spawn_key_fetchers(key_fetchers);
+        node.spawn_archive();
         #[cfg(feature = "postgres")]
-        node.spawn_postgres(trust.postgres);
+        node.spawn_outbox();
         node.spawn_journal(journal_writer);
         node.drive_router(Arc::clone(&gate), driver.views.subscribe());
         node.serve_peers(peers, gate, driver);
@@ -336,7 +337,11 @@ impl Node {
             service: Arc::clone(&parts.service),
             inspector: Inspector::new(Arc::clone(&parts.router)),
             map: Box::new(self.map.clone()),
-            backups: BackupService::new(Arc::clone(&parts.router), Arc::clone(&parts.readiness)),
+            backups: BackupService::new(
+                Arc::clone(&parts.router),
+                Arc::clone(&parts.readiness),
+                parts.archive.clone(),
+            ),
             readiness: Arc::clone(&parts.readiness),
             gauges: Arc::clone(&parts.gauges),
             api_keys,
@@ -414,34 +419,24 @@ impl Node {
         }
     }
 
-    /// Spawns the PostgreSQL archive and outbox tasks, if enabled, on the current runtime.
+    /// Spawns the archive's task, if it is enabled, on the current runtime.
+    fn spawn_archive(&self) {
+        let requests = locked(&self.parts.archive_requests).take();
+        if let Some((archive, requests)) = self.parts.archive.clone().zip(requests) {
+            self.tasks
+                .spawn_essential("archive", async move { archive.run(requests).await });
+        }
+    }
+
+    /// Spawns the outbox's task, if it is enabled, on the current runtime.
     #[cfg(feature = "postgres")]
-    fn spawn_postgres(&self, login: Option<Arc<Reloadable<credentials::PostgresLogin>>>) {
-        use crate::backend::postgres::{Archive, Database, OutboxRelay};
-        use crate::storage::archive::ArchiveFile;
-        use ringpost_base::util::lock::locked;
-        let Some(login) = login else { return };
+    fn spawn_outbox(&self) {
         let router = &self.parts.router;
-        let database = Arc::new(Database::new(login, Arc::clone(router)));
-        if let Some(requests) = locked(&self.parts.archive_requests).take() {
-            let saved = router.config.node.data_dir.clone().map(|directory| {
-                Arc::new(ArchiveFile::new(directory, Arc::clone(router.counters()))) as _
-            });
-            let database = Arc::clone(&database);
-            let router = Arc::clone(router);
-            self.tasks.spawn_essential("archive", async move {
-                // The archive identifies writers by generation, and gossip may still raise this
-                // node's generation while it joins.
-                while !router.cluster.has_joined() {
-                    tokio::time::sleep(TICK).await;
-                }
-                Archive::new(database, router).run(requests, saved).await;
-            });
-        }
-        if !router.config.node.postgres.outbox {
+        let is_enabled = router.config.node.postgres.outbox;
+        let Some(database) = self.parts.postgres.clone().filter(|_| is_enabled) else {
             return;
-        }
-        let relay = OutboxRelay::new(
+        };
+        let relay = crate::backend::postgres::OutboxRelay::new(
             database,
             Arc::clone(router),
             Arc::clone(&self.parts.service),
@@ -689,7 +684,7 @@ impl Node {
     async fn hand_off_and_stop(&self) {
         let config = &self.parts.router.config.node;
         let timeout = config.drain_timeout;
-        let has_events = config.webhook.url.is_some() || config.postgres.archive;
+        let has_events = config.webhook.url.is_some() || config.archive.enabled;
         let events_timeout = if has_events {
             FINAL_EVENTS_TIMEOUT.min(timeout / 4)
         } else {

@@ -15,11 +15,16 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::error::StartError;
+use crate::archive::sqlite::SqliteStore;
+use crate::archive::{Archive, ArchiveStore};
 use crate::backend::access::AccessBackend;
+#[cfg(feature = "postgres")]
+use crate::backend::postgres;
 use crate::backend::webhook::Webhooks;
-use crate::credentials::{ServerTls, TokenKeys, Trust};
+use crate::credentials::{PeerTls, ServerTls, TokenKeys, Trust};
 use crate::frontend;
 use crate::handler::{Handle, NodeHandler};
+use crate::peer::PeerGate;
 use crate::router::{ArchiveRequest, Hooks, Router, RouterConfig};
 use crate::runtime::clock::SystemClock;
 use crate::runtime::tasks::Tasks;
@@ -42,10 +47,14 @@ pub(super) struct Parts {
     pub relay: Arc<CommandRelay>,
     /// The router's requests to the archive. `None` if `--archive` is not set, or once the archive
     /// task has taken the receiver.
-    #[cfg_attr(not(feature = "postgres"), expect(dead_code))]
     pub archive_requests: Mutex<Option<mpsc::Receiver<ArchiveRequest>>>,
 
     // Components that call the router.
+    /// `None` unless `--archive` is set.
+    pub archive: Option<Arc<Archive>>,
+    /// `None` unless `--postgres-url-file` is set.
+    #[cfg(feature = "postgres")]
+    pub postgres: Option<Arc<postgres::Database>>,
     pub permissions: Arc<Permissions>,
     pub orders: Arc<SessionCommands>,
     pub service: Arc<BackendService>,
@@ -75,7 +84,7 @@ impl Parts {
             events: webhooks.clone().map(|webhooks| webhooks as _),
             commands: Some(Arc::clone(&relay) as _),
         });
-        let (router, archive_requests) = if config.postgres.archive {
+        let (router, archive_requests) = if config.archive.enabled {
             let (router, requests) = router.with_archive();
             (router, Some(requests))
         } else {
@@ -83,7 +92,34 @@ impl Parts {
         };
         let (router, journal_writer) =
             storage::open(router, config).map_err(StartError::from_storage)?;
+        if let Some(path) = config.data_dir.clone()
+            && !config.archive.enabled
+            && router.stats().has_passive_rooms()
+        {
+            let reason = "some of its conversations are passive, so they exist only in the \
+                archive; start the node with --archive and the same database as before"
+                .to_owned();
+            return Err(StartError::DataDir { path, reason });
+        }
+
+        let store = open_sqlite(config)?;
+        #[cfg(feature = "postgres")]
+        let postgres = trust
+            .postgres
+            .clone()
+            .map(|login| Arc::new(postgres::Database::new(login, Arc::clone(&router))));
+        #[cfg(feature = "postgres")]
+        let store = store.or_else(|| {
+            let database = postgres.clone().filter(|_| config.archive.enabled)?;
+            Some(Arc::new(postgres::PostgresStore::new(database)))
+        });
+        let archive = store.map(|store| Arc::new(Archive::new(Arc::clone(&router), store)));
+        let service = BackendService::new(Arc::clone(&router)).with_archive(archive.clone());
         let parts = Self {
+            archive,
+            #[cfg(feature = "postgres")]
+            postgres,
+            service: Arc::new(service),
             gauges,
             webhooks,
             relay,
@@ -110,7 +146,18 @@ impl Parts {
             access_backend,
             relay: Arc::new(CommandRelay::new(queue_bytes_max)),
             archive_requests: Mutex::default(),
+            archive: None,
+            #[cfg(feature = "postgres")]
+            postgres: None,
         }
+    }
+
+    /// Creates the gate that decides which peers this node may talk to.
+    pub fn peer_gate(&self, config: &Config, tls: Option<Arc<PeerTls>>) -> PeerGate {
+        let router = Arc::clone(&self.router);
+        let store = self.archive.as_ref().map(|archive| archive.store());
+        let archive_file = store.map(ArchiveStore::file_id);
+        PeerGate::new(config, tls, router, self.relay.key(), archive_file)
     }
 
     /// Returns an application [`Handle`] that works until `tasks` is stopped.
@@ -164,6 +211,20 @@ impl Parts {
             started: Instant::now(),
             tasks: tasks.clone(),
             config,
+        }
+    }
+}
+
+/// Opens the archive's SQLite database, if the node uses one. The data directory must exist.
+fn open_sqlite(config: &Config) -> Result<Option<Arc<dyn ArchiveStore>>, StartError> {
+    let Some(path) = config.sqlite_file() else {
+        return Ok(None);
+    };
+    match SqliteStore::open(&path) {
+        Ok(store) => Ok(Some(Arc::new(store))),
+        Err(error) => {
+            let reason = error.to_string();
+            Err(StartError::Sqlite { path, reason })
         }
     }
 }

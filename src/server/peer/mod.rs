@@ -87,6 +87,9 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) struct PeerGate {
     cluster: String,
     partitions: Partitions,
+    /// See [`ArchiveStore::file_id`](crate::archive::ArchiveStore::file_id). `None` without an
+    /// archive.
+    archive_file: Option<u64>,
     tls: Option<Arc<PeerTls>>,
     networks: Vec<IpNet>,
     router: Arc<Router>,
@@ -108,10 +111,12 @@ impl PeerGate {
         tls: Option<Arc<PeerTls>>,
         router: Arc<Router>,
         session_key: [u8; 32],
+        archive_file: Option<u64>,
     ) -> Self {
         Self {
             cluster: config.cluster.clone(),
             partitions: Partitions::configured(config),
+            archive_file,
             tls,
             networks: config.peer_networks(),
             router,
@@ -135,14 +140,15 @@ impl PeerGate {
             node: self.router.me().as_str().to_owned(),
             generation: self.router.generation().0,
             partitions: self.partitions.count().into(),
+            archive_file: self.archive_file,
         }
     }
 
     /// Verifies a caller and returns its identity.
     ///
     /// The caller is rejected if its certificate does not match its node ID, if its cluster,
-    /// protocol version or partition count differs from this node's, or if the `author` of its
-    /// message is another node.
+    /// protocol version, partition count or archive differs from this node's, or if the `author` of
+    /// its message is another node.
     fn check(
         &self,
         info: &PeerInfo,
@@ -171,6 +177,15 @@ impl PeerGate {
             let theirs = caller.partitions;
             let reason = format!("node {node} has {theirs} partitions, but expected {partitions}");
             Status::failed_precondition(reason)
+        } else if let Some((theirs, ours)) = caller.archive_file.zip(self.archive_file)
+            && theirs != ours
+        {
+            Status::failed_precondition(
+                "the two nodes have different archives, but a cluster needs one database: on one \
+                 machine, give all nodes the same --sqlite-file; otherwise move to PostgreSQL with \
+                 `ringpost backup`, and `ringpost restore` into a new cluster with \
+                 --postgres-url-file",
+            )
         } else if let Some(author) = author.filter(|author| author.as_str() != caller.node) {
             Status::permission_denied(format!("node {node} is impersonating node {author:?}"))
         } else {
@@ -201,6 +216,16 @@ impl PeerGate {
             .is_some_and(|member| {
                 member.generation == generation && member.state != MemberState::Down
             });
+        // Such a node would omit passive rooms from lists, and confirm removals that are not archived.
+        // Current members are exempt, so that a rolling restart can turn the archive on.
+        let lacks_archive = self.archive_file.is_some() && peer.archive_file.is_none();
+        if lacks_archive && !is_member && self.router.stats().has_passive_rooms() {
+            let reason = format!(
+                "node {node} has no archive, but this cluster has passive conversations; start it with --archive and the cluster's database"
+            );
+            self.reject(address, &reason);
+            return Err(Status::failed_precondition(reason));
+        }
         let contact = Contact {
             node: &node,
             address,

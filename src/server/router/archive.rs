@@ -1,8 +1,10 @@
 //! Requests from partition owners to the archive. A separate task queries the database, so no lock
 //! is held while they run.
 
+use ringpost_base::id::RoomName;
 use ringpost_base::id::UserId;
-use ringpost_chat::{ArchivePage, Coverage, Lookup};
+use ringpost_chat::ListQuery;
+use ringpost_chat::{ArchivePage, Coverage, Cursor, Lookup, RestorePart};
 
 use super::continuation::Continuation;
 
@@ -27,4 +29,23 @@ pub enum ArchiveRequest {
     /// Looks up the message that a change targets. The result goes to
     /// [`Router::complete_lookup`](super::Router::complete_lookup).
     Lookup(Box<Lookup>),
+    /// Lists a user's passive rooms. `reply_to` must be resumed with the reply to
+    /// [`ListUserRooms`](ringpost_chat::features::passive_list::ListUserRooms).
+    List {
+        query: Box<ListQuery>,
+        reply_to: Continuation,
+    },
+    /// Reads the part of a backup at a [`Bookmark::Archived`](ringpost_chat::Bookmark::Archived).
+    /// `reply_to` must be resumed with it.
+    Save {
+        cursor: Box<Cursor>,
+        reply_to: Continuation,
+    },
+    /// Compares a part with the archive, and passes it to [`restore`](super::ArchivePort::restore).
+    Restore {
+        part: RestorePart,
+        reply_to: Continuation,
+    },
+    /// Makes a room active. It must end with [`end_activation`](super::ArchivePort::end_activation).
+    Activate(RoomName),
 }

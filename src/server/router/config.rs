@@ -10,6 +10,8 @@ use ringpost_messaging::auth::access::Access;
 use ringpost_messaging::auth::login::TicketKey;
 use ringpost_messaging::delivery::FAN_OUT_WORK;
 
+use crate::runtime::clock::MESSAGE_AGE_MAX;
+
 /// Router settings. Some of them are not exposed in the node configuration, and exist so that
 /// simulations can vary them.
 #[derive(Debug, Clone)]
@@ -33,6 +35,12 @@ const ROOM_UNDELIVERED_MAX: usize = 8192;
 const ROOM_UNDELIVERED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 impl RouterConfig {
+    /// Returns whether the cluster has an archive, so that rooms can be passive.
+    pub(crate) fn has_archive(&self) -> bool {
+        let filter = &self.streams.feed.filter;
+        filter.serves(ringpost_chat::Consumer::Archive)
+    }
+
     /// Derives the router settings from a node's configuration and access rules.
     pub fn new(config: &Config, access: Arc<ArcSwap<Access>>) -> Self {
         let inbox = &config.inbox;
@@ -66,7 +74,7 @@ impl RouterConfig {
             conversations: StreamLimits {
                 read_max: room.conversation_messages_max,
                 read_bytes_max: room.conversation_bytes_max,
-                age_max_ms: millis(room.conversation_age),
+                age_max_ms: millis(room.conversation_age.min(MESSAGE_AGE_MAX)),
                 ..rooms
             },
             room_members_max: room.members_max,
@@ -78,8 +86,9 @@ impl RouterConfig {
             message_bytes_max: config.limits.message_bytes_max,
             open_bytes_max: config.limits.open_bytes_max,
             shares: inbox.shares,
+            passivate_after_ms: millis(config.archive.passivate_after),
             feed: FeedConfig {
-                filter: FeedFilter::new(events, config.postgres.archive),
+                filter: FeedFilter::new(events, config.archive.enabled),
                 bytes_max: percent_of(inbox.node_bytes_max, webhook.feed_share),
                 unread_after_ms: millis(webhook.unread_after),
             },

@@ -75,6 +75,7 @@ use ringpost_protocol::client::{
     TransientMessages,
 };
 use ringpost_protocol::inspect::{ActivityKind, Inspection, Observation};
+use ringpost_protocol::link::MemoryPressure;
 use ringpost_protocol::link::commands::RunCommands;
 use ringpost_protocol::link::{
     CheckOnline, Compact, Compaction, Contents, Envelope, Evict, GetOwners, Online, PeerId,
@@ -106,6 +107,7 @@ use super::senders::{
 };
 use super::session::{Session, SessionConfig, SessionServices};
 use super::sessions::Sessions;
+use super::shard::NodeLimits;
 use super::shard::{Job, Output, Shard, in_shard};
 use super::shards::{LockedShard, Shards};
 use super::slots::Slots;
@@ -121,6 +123,8 @@ pub const TICK: Duration = Duration::from_millis(50);
 /// Number of ticks between counts of under-replicated streams. While partitions are moving,
 /// counting takes longer than the rest of the tick.
 const REPORT_TICKS: u32 = 4;
+/// Number of ticks between reports of memory pressure, while there is any.
+const PRESSURE_TICKS: u32 = 20;
 /// Number of ticks between cleanups of the readers and listeners that a node registered while it
 /// was considered down. If the node is in fact up, it registers them again when it reconnects.
 const DOWN_NODE_TICKS: u32 = 40;
@@ -164,7 +168,8 @@ pub struct Router {
     pub(crate) removals: Removals,
     pub(crate) observer: Arc<Observer>,
     pub(crate) inspections: Inspections,
-    memory: Memory,
+    pub(super) memory: Memory,
+
     receipts: ReceiptSender,
 
     // Outputs to the rest of the node.
@@ -176,6 +181,8 @@ pub struct Router {
     archive: Option<mpsc::Sender<ArchiveRequest>>,
     /// Wakes the event feed's consumers on every tick while events are pending.
     pub(super) feed_has_events: Notify,
+    /// Wakes the archive when this node starts serving partitions.
+    pub(super) partitions_opened: Notify,
     gap_warnings: Mutex<LogThrottle>,
     feed_warnings: Mutex<LogThrottle>,
     call_warnings: Mutex<LogThrottle>,
@@ -214,23 +221,19 @@ impl Router {
             streams.node_bytes_max,
             streams.shares.node_percent,
         ));
-        let catch_up_budget = Arc::default();
-        let member_listeners = Arc::default();
+        let limits = NodeLimits {
+            memory: Arc::clone(&budget),
+            fan_out_work: config.fan_out_work,
+            catch_up: Arc::default(),
+            member_listeners: Arc::default(),
+        };
         let count = Shards::MAX.min(partitions.count().into());
         let shard = |index| {
             let process = Process::new(&id, generation);
             let streams = Store::new(PartitionSet::new(
                 process, index, count, &budget, partitions,
             ));
-            Shard::new(
-                index,
-                me.clone(),
-                clock.clone(),
-                streams,
-                config.fan_out_work,
-                &catch_up_budget,
-                &member_listeners,
-            )
+            Shard::new(index, me.clone(), clock.clone(), streams, &limits)
         };
         let services = SessionServices {
             observer: Arc::clone(&observer),
@@ -249,8 +252,8 @@ impl Router {
             conversations: Mutex::default(),
             queries: Mutex::default(),
             held: Mutex::new(HeldMessages::new(node.limits.peer_window)),
-            member_listeners,
-            catch_up_budget,
+            member_listeners: limits.member_listeners,
+            catch_up_budget: limits.catch_up,
             catch_up_queue: Mutex::default(),
             fan_out_queue: FanOutQueue::default(),
             transfers: Mutex::new(Transfers::new(node.repair_rate)),
@@ -282,6 +285,7 @@ impl Router {
             journal: None,
             archive: None,
             feed_has_events: Notify::new(),
+            partitions_opened: Notify::new(),
             gap_warnings: Mutex::default(),
             feed_warnings: Mutex::default(),
             call_warnings: Mutex::default(),
@@ -359,7 +363,7 @@ impl Router {
         self.cluster.topology()
     }
 
-    pub(crate) fn counters(&self) -> &Arc<Counters> {
+    pub fn counters(&self) -> &Arc<Counters> {
         &self.counters
     }
 
@@ -1416,6 +1420,12 @@ impl Router {
                 self.with_partition(eviction.partition, |shard, ctx| shard.evict(ctx, &eviction));
                 Ok(())
             }),
+            MemoryPressure::NAME => respond_to(call, |MemoryPressure(pressure)| {
+                self.memory
+                    .budget
+                    .note_peer_pressure(millis(self.since_start()), pressure);
+                Ok(())
+            }),
             TrimFeed::NAME => respond_to(call, |TrimFeed(trim)| {
                 self.with_partition(trim.partition, |shard, ctx| {
                     _ = shard
@@ -1721,6 +1731,11 @@ impl Router {
         self.slots.expire(now, || topology.reaches_all_owners());
         self.observer.tick();
         self.tick_replicas(&topology, millis(now));
+        let pressure = self.memory.budget.pressure();
+        if self.archive.is_some() && pressure > 0 && ticks.is_multiple_of(PRESSURE_TICKS) {
+            self.cluster
+                .notify_all_peers(&Request::call(MemoryPressure(pressure)));
+        }
         if ticks.is_multiple_of(REPORT_TICKS) {
             self.cluster
                 .report_shortfall(topology.view.ring.digest, self.shortfall());
@@ -2012,12 +2027,16 @@ impl Router {
         self.with_partition(self.partition_of(key), work)
     }
 
-    fn with_room<R>(&self, room: &RoomName, work: impl FnOnce(&mut Shard, &Context<'_>) -> R) -> R {
+    pub(super) fn with_room<R>(
+        &self,
+        room: &RoomName,
+        work: impl FnOnce(&mut Shard, &Context<'_>) -> R,
+    ) -> R {
         let partition = self.topology().view.partition(room.as_str());
         self.with_partition(partition, work)
     }
 
-    fn with_partition<R>(
+    pub(super) fn with_partition<R>(
         &self,
         partition: PartitionId,
         work: impl FnOnce(&mut Shard, &Context<'_>) -> R,
@@ -2058,7 +2077,7 @@ impl Router {
         result
     }
 
-    fn with_context<R>(&self, work: impl FnOnce(&Context<'_>, &Topology) -> R) -> R {
+    pub(super) fn with_context<R>(&self, work: impl FnOnce(&Context<'_>, &Topology) -> R) -> R {
         let topology = self.topology();
         let access = self.config.access.load();
         let now = self.since_start();
@@ -2171,31 +2190,13 @@ impl Router {
                             "dropping feed events: they exceed --max-feed-share, or their consumer is not accepting them");
                     }
                 }
-                // We cannot wait under the lock. If the archive's queue has no space, a lookup
-                // fails with `Busy`, and a page is answered without querying the archive.
-                Output::Archive(request) => match (
-                    self.archive
-                        .as_ref()
-                        .and_then(|queue| queue.try_reserve().ok()),
-                    request,
-                ) {
-                    (Some(permit), request) => permit.send(request),
-                    (None, ArchiveRequest::Lookup(lookup)) => shard
-                        .streams
-                        .complete_lookup(lookup.change, Err(Outcome::Busy)),
-                    (
-                        None,
-                        ArchiveRequest::Page {
-                            page,
-                            coverage,
-                            reply_to,
-                            ..
-                        },
-                    ) => {
-                        let result = pages::archive_answer(&page, coverage);
-                        shard.respond(ctx, reply_to, Response::of::<ReadHistory>(result));
+                // We cannot wait for space in the queue under the lock.
+                Output::Archive(request) => {
+                    match self.archive.as_ref().map(mpsc::Sender::try_reserve) {
+                        Some(Ok(permit)) => permit.send(request),
+                        _ => shard.handle_without_archive(ctx, request),
                     }
-                },
+                }
                 Output::WantsChunk(from, partition, priority) => {
                     locked(&self.transfers).want(from, partition, priority);
                 }
@@ -2228,7 +2229,9 @@ impl Router {
                     conversations.propagate(ctx, *changes);
                 });
             }
+            Job::Workflow(workflow) => self.run_workflow(workflow, None),
             Job::Opened(partitions) => self.with_conversations(None, |conversations, ctx| {
+                self.partitions_opened.notify_one();
                 for (partition, follows_loss) in partitions {
                     conversations.opened(ctx, partition, follows_loss);
                 }

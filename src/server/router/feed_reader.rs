@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use ringpost_base::id::StreamKey;
 use ringpost_chat::{Consumer, Context, FeedEvent, Store};
+use ringpost_chat::{Offset, Transaction};
 use ringpost_messaging::feed::reader::{Reader, Shards};
 use ringpost_messaging::feed::{Health, QueueConfig, Response, Settled};
 
@@ -93,5 +94,28 @@ impl FeedReader {
         let now = self.shards.router.now();
         self.reader
             .settle(now, &self.shards, response, health, random)
+    }
+
+    /// Returns the offset of each event in the last batch.
+    pub fn offsets(&self) -> impl Iterator<Item = Offset> {
+        self.reader.offsets()
+    }
+
+    /// Like [`Self::settle`] for an accepted batch, but calls `acknowledge` to remove each stream's
+    /// events.
+    pub fn accept_with(
+        &mut self,
+        health: &mut Health,
+        acknowledge: impl Fn(&mut Transaction<'_>, &StreamKey, Vec<Offset>),
+    ) -> Settled {
+        let now = self.shards.router.now();
+        self.reader.settle_with(
+            now,
+            &self.shards,
+            Response::Accepted,
+            health,
+            0,
+            acknowledge,
+        )
     }
 }

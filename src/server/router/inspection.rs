@@ -1,16 +1,18 @@
 //! Serves this node's part of an operator's inspection request.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_base::metrics::history::History;
 use ringpost_base::util::json::to_vec;
 use ringpost_base::util::lock::locked;
+use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::View;
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::inspect::{
-    ClientDetails, Inspection, RoomRanking, RoomState, RoomSummary, SessionDetails, SubjectReport,
+    ClientDetails, Inspection, RoomRange, RoomRanking, RoomState, RoomSummary, RoomsInRange,
+    SessionDetails, SubjectReport,
 };
 use tokio::sync::watch;
 
@@ -66,6 +68,9 @@ impl Inspections {
                 ranking.keep_busiest(limit);
                 to_vec(&ranking)
             }
+            Inspection::RoomsByName { range, part } => {
+                to_vec(&self.rooms_in_range(shards, view, &range, part.into()))
+            }
             Inspection::Tail(request) => to_vec(&self.observer.poll_tail(request)),
             Inspection::Stats(since_ms) => to_vec(&locked(&self.samples).report(since_ms)),
             Inspection::Settings => to_vec(&controls.map(|controls| controls.settings())),
@@ -101,30 +106,17 @@ impl Inspections {
         report
     }
 
-    /// Lists the rooms in shard `part` that this node owns and that have messages, members or
-    /// present users.
+    /// Lists the rooms in shard `part` that this node owns.
     fn owned_rooms(&self, shards: &Shards, view: &View, prefix: &str, part: usize) -> RoomRanking {
         if part >= shards.count() {
             return RoomRanking::default();
         }
         let shard = shards.lock(part);
         let unix_ms = self.clock.unix_ms();
-        let stored = shard
-            .streams
-            .streams_with_data()
-            .filter_map(|stream| match stream {
-                StreamKey::Room(room) => Some(room),
-                StreamKey::Inbox(_) => None,
-            });
-        let names = stored.chain(shard.presence.held_rooms());
-        let names: HashSet<_> = names
-            .filter(|room| room.as_str().starts_with(prefix))
-            .collect();
-        let rooms = names
+        let names = listed_rooms(&shard, |room| room.as_str().starts_with(prefix));
+        let rooms: Vec<_> = names
             .into_iter()
-            .filter_map(|room| room_summary(&shard, view, room, unix_ms));
-        let rooms: Vec<_> = rooms
-            .filter(|room| room.users > 0 || room.state.members + room.state.stored > 0)
+            .filter_map(|room| room_summary(&shard, view, room, unix_ms))
             .collect();
         RoomRanking {
             total: rooms.len(),
@@ -132,6 +124,47 @@ impl Inspections {
             more: part + 1 < shards.count(),
         }
     }
+
+    /// Like [`Self::owned_rooms`], but in name order.
+    fn rooms_in_range(
+        &self,
+        shards: &Shards,
+        view: &View,
+        range: &RoomRange,
+        part: usize,
+    ) -> RoomsInRange {
+        if part >= shards.count() {
+            return RoomsInRange::default();
+        }
+        let shard = shards.lock(part);
+        let unix_ms = self.clock.unix_ms();
+        let names = listed_rooms(&shard, |room| range.contains(room)).into_iter();
+        let rooms = names.filter_map(|room| room_summary(&shard, view, room, unix_ms));
+        let served = shard.streams.served_partitions();
+        RoomsInRange {
+            rooms: rooms.take(range.limit.into()).collect(),
+            partitions: served.map(PartitionId::get).collect(),
+            more: part + 1 < shards.count(),
+        }
+    }
+}
+
+/// Returns a shard's matching conversations, and its other matching rooms that have messages or
+/// present users.
+fn listed_rooms(shard: &Shard, matches: impl Fn(&RoomName) -> bool) -> BTreeSet<&RoomName> {
+    let partitions = shard.streams.partitions();
+    let served = partitions.ids().filter_map(|id| partitions.of(id).served());
+    let stored = served.flat_map(|(replica, _)| {
+        let with_messages = replica.streams().iter().map(|(stream, _)| stream);
+        with_messages.chain(replica.rows().with_tallies())
+    });
+    let stored = stored.filter_map(|stream| match stream {
+        StreamKey::Room(room) => Some(room),
+        StreamKey::Inbox(_) => None,
+    });
+    let held = shard.presence.held_rooms();
+    let present = held.filter(|room| shard.presence.user_count(room) > 0);
+    stored.chain(present).filter(|room| matches(room)).collect()
 }
 
 fn session_details(view: &View, session: &Session, since: u64) -> Option<SessionDetails> {
@@ -173,6 +206,7 @@ fn room_summary(shard: &Shard, view: &View, room: &RoomName, unix_ms: u64) -> Op
         users: shard.presence.user_count(room),
         state: RoomState {
             owner: view.me.to_string(),
+            passive: copy.stubs().top(&key).is_some(),
             members: copy.rows().live(&key),
             stored: count_since(0),
             per_minute: count_since(unix_ms.saturating_sub(MINUTE_MS)),

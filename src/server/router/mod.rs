@@ -27,6 +27,7 @@
 //! process pause are rejected as well (`pause`).
 
 mod archive;
+mod archive_port;
 mod backlog;
 mod cluster;
 mod command_reply;
@@ -47,6 +48,7 @@ mod observer;
 mod outbox;
 mod owner_sync;
 mod pace;
+mod parking;
 mod pause;
 mod peer_link;
 mod proposals;
@@ -66,8 +68,10 @@ mod topology;
 mod user_work;
 
 pub use self::archive::ArchiveRequest;
+pub use self::archive_port::ArchivePort;
 pub(crate) use self::command_reply::CommandReply;
 pub use self::config::RouterConfig;
+pub(crate) use self::continuation::Continuation;
 pub use self::dispatch::{Router, TICK};
 pub use self::feed_reader::FeedReader;
 pub use self::hooks::ProcessControls;

@@ -33,14 +33,21 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost_base::rpc::{Call, DecodeError, Rpc};
 use ringpost_base::util::span;
-use ringpost_chat::features::{backup, read_positions};
+use ringpost_chat::features::activation::LoadTicket;
+use ringpost_chat::features::backup::recall::Recollection;
+use ringpost_chat::features::passive_list::{ListUserRooms, UserRooms};
+use ringpost_chat::features::read_positions;
+use ringpost_chat::{ArchivedRoom, Bookmark, Budget, Cursor, RestorePart};
 use ringpost_chat::{
-    Consumer, Coverage, Event, Eviction, Mode, Offset, Process, ReplicaMessage, SenderTombstone,
-    State, Store, Transaction,
+    Consumer, Coverage, Event, Eviction, Offset, Process, ReplicaMessage, SenderTombstone, State,
+    Store,
 };
 use ringpost_cluster::map::EntryChange;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_messaging::conversations::calls;
 use ringpost_messaging::conversations::owner::{self, Propagation};
+use ringpost_messaging::conversations::passive;
+use ringpost_messaging::conversations::workflow::Workflow;
 use ringpost_messaging::delivery::member_sessions::{self, Hints};
 use ringpost_messaging::delivery::pages::{ReadHistory, archive_answer};
 use ringpost_messaging::delivery::rooms::{self, NewConversation};
@@ -52,6 +59,7 @@ use ringpost_messaging::delivery::{
 use ringpost_messaging::feed::{InboxWatch, Payload};
 use ringpost_messaging::limits::cpu::CpuCounter;
 use ringpost_messaging::limits::user_work::UserBudgets;
+use ringpost_messaging::limits::work;
 use ringpost_messaging::presence::{self, Confirmed, Presence};
 use ringpost_messaging::sending::{self, Receipts, Sending};
 use ringpost_messaging::subsystem::{
@@ -69,6 +77,7 @@ use ringpost_replication::{ChunkPriority, Registered};
 use super::archive::ArchiveRequest;
 use super::continuation::{Continuation, ShardWaiter, Waiter};
 use super::join::JoinTicket;
+use super::parking::{Admission, Input, Parking};
 use super::replies::respond_to;
 use super::senders::{Path, Sender};
 use super::session::Session;
@@ -89,6 +98,9 @@ pub(crate) struct Shard {
     transients: Transients<Continuation>,
     pub(super) presence: Presence<Session>,
     pub(super) user_budgets: UserBudgets,
+    parking: Parking,
+    /// The node's memory budget.
+    budget: Arc<Budget>,
     /// Sender tombstones that this shard's partitions added to the node's index. The next tick
     /// broadcasts them.
     pub(super) new_sender_tombstones: Vec<SenderTombstone>,
@@ -98,6 +110,15 @@ pub(crate) struct Shard {
     /// Number of ticks that this shard has run.
     #[cfg(test)]
     pub(super) ticks: u128,
+}
+
+/// The limits that all of a node's shards share.
+#[derive(Debug)]
+pub(super) struct NodeLimits {
+    pub memory: Arc<Budget>,
+    pub fan_out_work: usize,
+    pub catch_up: Arc<CatchUpBudget>,
+    pub member_listeners: Arc<MemberListeners>,
 }
 
 /// An operation in flight to a replica.
@@ -169,6 +190,7 @@ pub(super) enum Job {
     Propagate(Box<Propagation<Continuation>>),
     /// Partitions that this node has started serving, each with a flag for whether it lost data.
     Opened(Vec<(PartitionId, bool)>),
+    Workflow(Workflow),
 }
 
 /// How long a replication message may stay in a link's queue. The replication protocol has its own
@@ -182,12 +204,10 @@ impl Shard {
         me: PeerId,
         clock: NodeClock,
         streams: Store<Continuation>,
-        fan_out_work: usize,
-        catch_up_budget: &Arc<CatchUpBudget>,
-        member_listeners: &Arc<MemberListeners>,
+        limits: &NodeLimits,
     ) -> Self {
-        let budget = Arc::clone(catch_up_budget);
-        let listeners = Arc::clone(member_listeners);
+        let budget = Arc::clone(&limits.catch_up);
+        let listeners = Arc::clone(&limits.member_listeners);
         Self {
             index,
             clock,
@@ -195,11 +215,13 @@ impl Shard {
             sending: Sending::default(),
             subscribers: Subscribers::new(me.node.clone()),
             inboxes: Inboxes::new(me.generation),
-            rooms: Rooms::new(me.generation, fan_out_work, budget, listeners),
-            member_sessions: MemberSessions::new(Arc::clone(member_listeners)),
+            rooms: Rooms::new(me.generation, limits.fan_out_work, budget, listeners),
+            member_sessions: MemberSessions::new(Arc::clone(&limits.member_listeners)),
             transients: Transients::default(),
             presence: Presence::default(),
             user_budgets: UserBudgets::default(),
+            parking: Parking::default(),
+            budget: Arc::clone(&limits.memory),
             new_sender_tombstones: Vec::new(),
             timed_append: None,
             outputs: Effects::default(),
@@ -219,9 +241,128 @@ impl Shard {
         request: Request,
         then: Continuation,
     ) {
+        if ctx.has_archive() {
+            return self.admit(ctx, Input::Request(from.clone(), request), then);
+        }
         self.charge(then.account.clone(), |shard| {
             shard.dispatch(ctx, from, request, then);
         });
+    }
+
+    /// Handles an input, unless it has to wait for its room to be activated.
+    fn admit(&mut self, ctx: &Context<'_>, input: Input, then: Continuation) {
+        if let Some(earlier) = self.parking.take_superseded(&input) {
+            self.respond(ctx, earlier, Outcome::Busy.into());
+        }
+        let admission = if ctx.has_archive() {
+            self.parking.admit(ctx, &mut self.streams, &input)
+        } else {
+            Admission::Proceed
+        };
+        match admission {
+            Admission::Proceed => self.proceed(ctx, input, then),
+            Admission::Park(room) if self.parking.has_space(&room) => {
+                if let Some(account) = then.account()
+                    && !self.parking.is_activating(&room)
+                {
+                    account.add(Duration::from_micros(work::ACTIVATION_US.into()));
+                }
+                self.request_activation(&room);
+                self.parking.park(room, input, then);
+            }
+            Admission::Park(_) => self.reject(ctx, input, then, Outcome::Busy),
+        }
+    }
+
+    fn proceed(&mut self, ctx: &Context<'_>, input: Input, then: Continuation) {
+        self.charge(then.account.clone(), |shard| match input {
+            Input::Request(from, request) => shard.dispatch(ctx, &from, request, then),
+            Input::Command(call, not_after_ms) => {
+                shard.start_command(ctx, call, not_after_ms, then);
+            }
+            Input::LocalQuery(call) => {
+                let handler =
+                    ringpost_messaging::command(&call.name).expect("the call is a command");
+                let next = owner::query_unconfirmed(ctx, &mut shard.streams, &handler, &call, then);
+                shard.finish_command(ctx, next);
+            }
+        });
+    }
+
+    /// Fails an input whose room is not active.
+    fn reject(&mut self, ctx: &Context<'_>, input: Input, then: Continuation, outcome: Outcome) {
+        match input {
+            // The reader still receives transient messages, and registers again for the rest.
+            Input::Request(_, Request::Register(_)) => self.proceed(ctx, input, then),
+            Input::Request(_, Request::Envelope(envelope)) => {
+                self.transients
+                    .finish(&envelope, then.if_awaited(), outcome);
+            }
+            _ => self.respond(ctx, then, outcome.into()),
+        }
+    }
+
+    /// Asks the archive to activate a room, unless it is already doing so.
+    pub(super) fn request_activation(&mut self, room: &RoomName) {
+        if self.parking.begin(room) {
+            self.outputs
+                .push(Output::Archive(ArchiveRequest::Activate(room.clone())));
+        }
+    }
+
+    /// Activates a room that the archive has loaded. See [`owner::activate`].
+    pub(super) fn activate(
+        &mut self,
+        ctx: &Context<'_>,
+        room: &RoomName,
+        ticket: LoadTicket,
+        archived: ArchivedRoom,
+        then: Continuation,
+    ) {
+        let waiter = |pending| in_shard(self.index, ShardWaiter::Command(Box::new(pending)));
+        owner::activate(ctx, &mut self.streams, room, ticket, archived, then, waiter);
+    }
+
+    /// Ends an [`ArchiveRequest::Activate`], and handles or fails the inputs that waited for it.
+    pub(super) fn end_activation(
+        &mut self,
+        ctx: &Context<'_>,
+        room: &RoomName,
+        result: Result<(), Outcome>,
+    ) {
+        for (input, then) in self.parking.end(room) {
+            match result {
+                Ok(()) => self.admit(ctx, input, then),
+                Err(outcome) => self.reject(ctx, input, then, outcome),
+            }
+        }
+    }
+
+    /// Completes a request for which the archive's queue has no space. Pages and lists are served
+    /// from memory, and everything else fails with `Busy`.
+    pub(super) fn handle_without_archive(&mut self, ctx: &Context<'_>, request: ArchiveRequest) {
+        match request {
+            ArchiveRequest::Activate(room) => self.end_activation(ctx, &room, Err(Outcome::Busy)),
+            ArchiveRequest::Lookup(lookup) => self
+                .streams
+                .complete_lookup(lookup.change, Err(Outcome::Busy)),
+            ArchiveRequest::Save { reply_to, .. } | ArchiveRequest::Restore { reply_to, .. } => {
+                self.respond(ctx, reply_to, Outcome::Busy.into());
+            }
+            ArchiveRequest::List { query, reply_to } => {
+                let rooms = UserRooms::without_archive(*query);
+                self.respond(ctx, reply_to, Response::of::<ListUserRooms>(Ok(rooms)));
+            }
+            ArchiveRequest::Page {
+                page,
+                coverage,
+                reply_to,
+                ..
+            } => {
+                let result = archive_answer(&page, coverage);
+                self.respond(ctx, reply_to, Response::of::<ReadHistory>(result));
+            }
+        }
     }
 
     /// Runs `work` and charges its CPU time to `account`.
@@ -282,22 +423,48 @@ impl Shard {
                     .handle_presence(ctx, &key, count, who.as_ref());
             }
             Request::Call(call) => return self.serve_call(ctx, node, call, then),
-            Request::Save(cursor) => {
-                let part = streams.save(ctx, &cursor);
-                response = part.map(|part| ReplyBody::Saved(Box::new(part))).into();
+            Request::Save(cursor) => return self.save(ctx, cursor, then),
+            Request::Restore(part) if ctx.has_archive() => {
+                if let Err(outcome) = streams.admit_restore(ctx, &part) {
+                    return self.respond(ctx, then, outcome.into());
+                }
+                let reply_to = then;
+                let request = ArchiveRequest::Restore { part, reply_to };
+                return self.outputs.push(Output::Archive(request));
             }
-            Request::Restore(partition, saved) => {
-                let restore = |tx: &mut Transaction<'_>| backup::restore(tx, partition, saved);
-                let waiter = |skipped: Result<_, _>| {
-                    let waiter =
-                        ShardWaiter::Restore(Box::new((skipped.unwrap_or_default(), then)));
-                    in_shard(self.index, waiter)
-                };
-                return streams.transact(ctx, partition, Mode::Merge, restore, waiter);
+            Request::Restore(part) => {
+                return self.restore(ctx, part, &Recollection::default(), then);
             }
             other => unreachable!("the router handles this request: {other:?}"),
         }
         self.respond(ctx, then, response);
+    }
+
+    /// Responds with the part of a backup at a cursor.
+    fn save(&mut self, ctx: &Context<'_>, cursor: Cursor, reply_to: Continuation) {
+        if matches!(cursor.place, Bookmark::Archived(..)) && !ctx.is_waiting(cursor.partition) {
+            let cursor = Box::new(cursor);
+            let request = ArchiveRequest::Save { cursor, reply_to };
+            return self.outputs.push(Output::Archive(request));
+        }
+        let part = self.streams.save(ctx, &cursor);
+        let response = part.map(|part| ReplyBody::Saved(Box::new(part)));
+        self.respond(ctx, reply_to, response.into());
+    }
+
+    /// Restores or imports a part, and responds once it is on the replicas' disks.
+    pub(super) fn restore(
+        &mut self,
+        ctx: &Context<'_>,
+        part: RestorePart,
+        recollection: &Recollection,
+        then: Continuation,
+    ) {
+        let waiter = |skipped: Result<_, _>| {
+            let waiter = ShardWaiter::Restore(Box::new((skipped.unwrap_or_default(), then)));
+            in_shard(self.index, waiter)
+        };
+        self.streams.restore_part(ctx, part, recollection, waiter);
     }
 
     /// Handles a peer's replication messages for a partition, acknowledging many operations at a
@@ -569,9 +736,7 @@ impl Shard {
         not_after_ms: u64,
         then: Continuation,
     ) {
-        self.charge(then.account.clone(), |shard| {
-            shard.start_command(ctx, call, not_after_ms, then);
-        });
+        self.admit(ctx, Input::Command(call, not_after_ms), then);
     }
 
     fn start_command(
@@ -677,6 +842,10 @@ impl Shard {
         self.presence.tick(ctx, &self.subscribers, changed_users);
         self.drain_effects(ctx);
         self.rooms.retry_listeners(ctx);
+        let pressure = self.budget.cluster_pressure(ctx.now_ms());
+        self.streams.passivate(ctx, pressure, |room, offset| {
+            ctx.may_serve(room) && self.subscribers.is_delivered(room, offset)
+        });
         self.user_budgets.expire(ctx.now);
     }
 
@@ -803,6 +972,9 @@ impl Shard {
                 self.outputs.push(Output::Connected(session));
             }
             Effect::Hints(hints) => self.defer(Job::Hints(self.index, hints)),
+            Effect::FindMissed(session, since_ms) => {
+                self.defer(Job::Workflow(passive::activate_missed(session, since_ms)));
+            }
         }
     }
 
@@ -812,10 +984,7 @@ impl Shard {
             Effect::Request(request) => self.request(ctx, request.map(ShardWaiter::Rooms)),
             Effect::Read(call, awaited) => {
                 let then = in_shard(self.index, ShardWaiter::Rooms(awaited));
-                let handler =
-                    ringpost_messaging::command(&call.name).expect("the call is a command");
-                let next = owner::query_unconfirmed(ctx, &mut self.streams, &handler, &call, then);
-                self.finish_command(ctx, next);
+                self.admit(ctx, Input::LocalQuery(call), then);
             }
             Effect::Respond(to, response) => self.respond(ctx, to, response),
             Effect::MembershipApplied(to) => self.defer(Job::Resume(to, Outcome::Done.into())),
@@ -878,6 +1047,9 @@ impl Shard {
             Next::Announce(announcement, then) => {
                 self.subscribers.announce(ctx, &announcement, then);
             }
+            Next::ListArchive(query, reply_to) => self
+                .outputs
+                .push(Output::Archive(ArchiveRequest::List { query, reply_to })),
             Next::ReadArchive(page, Coverage::Complete, to) => {
                 let reply = archive_answer(&page, Coverage::Complete);
                 self.respond(ctx, to, Response::of::<ReadHistory>(reply));
@@ -914,6 +1086,11 @@ impl Shard {
             Event::LookUp(lookup) => self
                 .outputs
                 .push(Output::Archive(ArchiveRequest::Lookup(lookup))),
+            Event::Activate(room) => self.request_activation(&room),
+            Event::Passivated(room, members, offset) => {
+                self.defer(Job::Workflow(calls::unindex(room, members, offset)));
+            }
+            Event::Shed(rooms) => self.defer(Job::Workflow(calls::request_passivation(rooms))),
             Event::InvalidCall(call) => self.outputs.push(Output::InvalidCall(call)),
         }
     }
@@ -942,7 +1119,15 @@ impl Shard {
                 };
                 self.respond(ctx, to, Response { outcome, body });
             }
-            Effect::Committed(key) => self.subscribers.deliver(ctx, &mut self.streams, &key),
+            Effect::Committed(key) => {
+                self.subscribers.deliver(ctx, &mut self.streams, &key);
+                // This may have been an activation. Inputs that must wait longer are parked again.
+                if let StreamKey::Room(room) = &key {
+                    for (input, then) in self.parking.take(room) {
+                        self.admit(ctx, input, then);
+                    }
+                }
+            }
             Effect::WantsChunk(from, partition, priority) => self
                 .outputs
                 .push(Output::WantsChunk(from, partition, priority)),

@@ -79,6 +79,11 @@ impl Stats<'_> {
         self.sum(|shard| shard.streams.streams_with_data().count())
     }
 
+    /// Returns whether any of this node's replicas has a room that exists only in the archive.
+    pub(crate) fn has_passive_rooms(&self) -> bool {
+        self.sum(|shard| shard.streams.count_stubs()) > 0
+    }
+
     /// Returns the memory used by this node's replicas.
     pub fn memory(&self) -> Usage {
         self.budget.usage()

@@ -15,6 +15,10 @@ use ringpost_messaging::limits::cpu::CpuCounter;
 
 use super::cpu_time;
 
+/// An age that no message reaches. Longer retention periods are equivalent to it. It must be less
+/// than the time since the Unix epoch, because the journal records when a node's clock read zero.
+pub(crate) const MESSAGE_AGE_MAX: Duration = Duration::from_secs(50 * 365 * 24 * 3600);
+
 thread_local! {
     /// Total CPU time of this thread's completed measurements. An enclosing measurement subtracts
     /// whatever was added while it ran.
@@ -76,7 +80,7 @@ pub(crate) struct NodeClock {
 }
 
 impl NodeClock {
-    const START_OFFSET: Duration = Duration::from_secs(100 * 24 * 3600);
+    const START_OFFSET: Duration = MESSAGE_AGE_MAX;
 
     /// Creates a clock for a node that is starting now.
     pub fn start(source: Arc<dyn Clock>) -> Self {
@@ -102,7 +106,7 @@ impl NodeClock {
         self.now().saturating_duration_since(then)
     }
 
-    /// Returns the timestamp to pass to the pure state machines: the node's uptime plus 100 days.
+    /// Returns the timestamp to pass to the pure state machines: the node's uptime plus 50 years.
     /// The offset exceeds the age of any message, so subtracting an age cannot underflow.
     pub fn since_start(&self) -> Duration {
         Self::START_OFFSET + self.since(self.started)

@@ -7,6 +7,5 @@ pub mod log_queue;
 pub(crate) mod log_throttle;
 pub mod random;
 #[cfg(feature = "postgres")]
-pub(crate) mod saved;
 pub(crate) mod supervisor;
 pub(crate) mod tasks;

@@ -17,6 +17,7 @@ use ringpost_base::error::{ErrorCode, Outcome, Rejection};
 use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost_base::rpc::{Rpc, SafeInteger};
 use ringpost_base::util::trace::TraceContext;
+use ringpost_chat::features::erasure::ConfirmRemovals;
 use ringpost_chat::{Key, MessageKey, SenderTombstone, Version};
 use ringpost_messaging::delivery::pages::ReadHistory;
 use ringpost_messaging::limits::overload;
@@ -33,6 +34,7 @@ use ringpost_protocol::inspect::Observation;
 use ringpost_protocol::link::{Compact, ListUsers, ReadClock, Remove, RemoveMessages, Removed};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
+use crate::archive::Archive;
 use crate::router::{BackendReceipt, DELAY_MAX, PendingReceipt, Router};
 
 /// Memory budget per node for backend messages that are awaiting a receipt. Messages beyond it fail
@@ -60,6 +62,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(crate) struct BackendService {
     pub(super) router: Arc<Router>,
+    /// `None` unless `--archive` is set.
+    pub archive: Option<Arc<Archive>>,
     /// Remaining capacity for membership operations, in users.
     pub(super) member_calls: Arc<Semaphore>,
     /// Remaining budget for messages awaiting a receipt, in bytes.
@@ -76,10 +80,16 @@ impl BackendService {
         let paced = Semaphore::new(PACED_BYTES_MAX);
         Self {
             router,
+            archive: None,
             member_calls: Arc::new(Semaphore::new(MEMBER_CALLS_MAX)),
             capacity,
             paced,
         }
+    }
+
+    /// Sets the archive, which the operations that span all rooms read and write directly.
+    pub fn with_archive(self, archive: Option<Arc<Archive>>) -> Self {
+        Self { archive, ..self }
     }
 
     /// Checks one request's messages, each paired with its sender, with the load shedder. If the
@@ -411,8 +421,8 @@ impl BackendService {
         removal: &Removal,
         id: Option<MessageKey>,
     ) -> Result<u64, ErrorCode> {
-        // A removal has two phases: we commit a tombstone at one owner, and then, when removing a
-        // sender's messages, have every node search its streams for them.
+        // A removal commits a tombstone at one owner. When removing a sender's messages, we then
+        // have every node search its streams for them, and wait for the archive last.
         //
         // With an `id`, a retry must not remove messages sent since the original request. The
         // searched streams cannot tell the two apart, so both remove messages only up to the
@@ -479,10 +489,23 @@ impl BackendService {
             // missed some.
             let is_same_view = Arc::ptr_eq(&self.router.topology(), &topology);
             if is_done && is_same_view && !self.router.cluster.is_cut_off() {
-                return Ok(removed);
+                break;
             }
             self.back_off(deadline, ErrorCode::Unknown).await?;
         }
+        // Phase 3: only the archive's copy of the tombstone covers passive rooms for good.
+        while self.router.config.has_archive() {
+            let owner = self.router.topology().owner(stream.as_str());
+            let stream = stream.clone();
+            let confirmed =
+                self.router
+                    .call(&owner, ConfirmRemovals { stream }, self.router.deadline());
+            if confirmed.await.is_ok() {
+                break;
+            }
+            self.back_off(deadline, ErrorCode::Unknown).await?;
+        }
+        Ok(removed)
     }
 
     /// Returns a version that is ahead of every live node's wall clock. Waits only briefly for

@@ -4,25 +4,27 @@
 //! fetched from each partition's owner. A restore sends the file's *blocks* back along the same
 //! path, and the owners apply them as ordinary operations.
 //!
+//! With an archive, a backup first visits the database's streams by name, and then the partitions.
+//! An export visits only the conversations, and an import takes the path of a restore.
+//!
 //! The coordinating node keeps no state between requests. A backup's position is in its cursor,
 //! which any owner can interpret, so a backup survives a failover. A restore records its progress
 //! in the cluster as a row, and advances it only once a block is on its replicas' disks.
 
 use std::collections::BTreeMap;
-use std::iter::successors;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures_util::future::try_join_all;
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use ringpost_base::error::{ErrorCode, Outcome};
 use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_base::rpc::{self, Payload};
 use ringpost_chat::{
-    Bookmark, Cursor, Key, Message, Part, SAVED_BYTES, SavedRow, SavedStream, Skipped, Value,
-    Version, Versioned,
+    Bookmark, Content, Cursor, Key, Message, Part, RestoreMode, RestorePart, SAVED_BYTES, SavedRow,
+    SavedStream, Section, Skipped, Value, Version, Versioned,
 };
 use ringpost_cluster::ring::PartitionId;
 use ringpost_protocol::api::Fault;
@@ -34,19 +36,26 @@ use ringpost_protocol::wire::Wire as _;
 use tokio::sync::oneshot;
 
 use super::readiness::{NotReady, Readiness};
+use crate::archive::ownership::Standing;
+use crate::archive::store::PartitionStatus;
+use crate::archive::{Archive, ArchiveError};
 use crate::router::Router;
 
 /// Target size of a backup page.
 const PAGE_BYTES: usize = 1024 * 1024;
 /// Time limit for filling a page, so that the caller sees regular progress.
 const PAGE_TIME: Duration = Duration::from_secs(1);
-/// Maximum number of partitions to read ahead while partitions are small. Sequential round trips
-/// for thousands of partitions would otherwise dominate the backup time.
+/// Maximum number of partitions or archived streams to read ahead while they are small. Sequential
+/// round trips for thousands of them would otherwise dominate the backup time.
 const READ_AHEAD_MAX: usize = 31;
 /// Delay before retrying a request to an owner.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The delay between the attempts to restore a part grows to this multiple of [`RETRY_DELAY`].
+const RETRY_DELAYS_MAX: u32 = 4;
 /// Maximum number of partitions to restore concurrently, which lets owners batch their disk writes.
 const CONCURRENT_RESTORES_MAX: usize = 512;
+/// Maximum number of streams per part. With an archive, each one takes a query.
+const PART_STREAMS_MAX: usize = 64;
 
 /// The room whose rows record restore progress. Any messages in it are treated like those in other
 /// rooms.
@@ -67,6 +76,11 @@ pub(crate) enum BackupError {
     /// The block may be partially restored. A retry may succeed.
     #[error("partition {0} has no responsive owner, or too few replicas")]
     Unavailable(u16),
+    /// The block may be partially restored. A retry may succeed.
+    #[error("the archive cannot be used: {0}")]
+    Archive(String),
+    #[error("import and export need an archive; start the nodes with --archive")]
+    NoArchive,
     /// A retry succeeds once the nodes return with their data.
     #[error(
         "nodes that may have the only copies of some messages are absent or have lost their data: \
@@ -93,16 +107,33 @@ impl From<BackupError> for Fault {
         use BackupError as Error;
         let message = error.to_string();
         match error {
-            Error::InvalidCursor | Error::InvalidBody => Self::new(ErrorCode::BadRequest, message),
-            Error::NotReady(_) | Error::Unavailable(_) | Error::NodesMissing => {
-                Self::new(ErrorCode::Unreachable, message)
+            Error::InvalidCursor | Error::InvalidBody | Error::NoArchive => {
+                Self::new(ErrorCode::BadRequest, message)
             }
+            Error::NotReady(_)
+            | Error::Unavailable(_)
+            | Error::Archive(_)
+            | Error::NodesMissing => Self::new(ErrorCode::Unreachable, message),
             Error::Full => Self::new(ErrorCode::InboxFull, message),
             Error::NotEmpty | Error::Finished | Error::OtherRestore | Error::OutOfOrder => {
                 Self::with_status(409, ErrorCode::NotAllowed, message)
             }
         }
     }
+}
+
+impl From<ArchiveError> for BackupError {
+    fn from(error: ArchiveError) -> Self {
+        Self::Archive(error.to_string())
+    }
+}
+
+/// What a backup or an export reads.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Selection {
+    pub content: Content,
+    /// The only room to export.
+    pub room: Option<RoomName>,
 }
 
 /// The progress of restoring one backup.
@@ -118,22 +149,158 @@ enum Progress {
 pub(crate) struct BackupService {
     router: Arc<Router>,
     readiness: Arc<Readiness>,
+    archive: Option<Arc<Archive>>,
 }
 
 impl BackupService {
     /// Creates the service on top of `router`.
-    pub fn new(router: Arc<Router>, readiness: Arc<Readiness>) -> Self {
-        Self { router, readiness }
+    pub fn new(
+        router: Arc<Router>,
+        readiness: Arc<Readiness>,
+        archive: Option<Arc<Archive>>,
+    ) -> Self {
+        Self {
+            router,
+            readiness,
+            archive,
+        }
     }
 
     /// Returns the backup page that follows the cursor `after`, or the first page if there is no
     /// cursor.
-    pub async fn page(&self, after: Option<&str>) -> Result<BackupPage, BackupError> {
+    pub async fn page(
+        &self,
+        selection: &Selection,
+        after: Option<&str>,
+    ) -> Result<BackupPage, BackupError> {
         // Check both before and after, since a restore may start or finish while the page is read.
         let was_restoring = after.is_none() && self.is_restoring().await?;
-        let mut page = self.read_page(after).await?;
+        let cursor = match after {
+            None => self.begin(selection).await?,
+            Some(text) => Some(decode_cursor(text)?),
+        };
+        let mut page = self.read_page(cursor, selection.room.is_some()).await?;
         page.is_restoring = was_restoring || self.is_restoring().await?;
         Ok(page)
+    }
+
+    /// Returns a backup's first cursor, or `None` if there is nothing to read.
+    async fn begin(&self, selection: &Selection) -> Result<Option<Cursor>, BackupError> {
+        let mut start = first_cursor(selection.content);
+        if self.archive.is_none() && start.content == Content::All {
+            start.content = Content::Memory;
+        }
+        if start.content == Content::Memory {
+            return Ok(Some(start));
+        }
+        if let Some(room) = &selection.room {
+            let cursor = self.cursor_at(&start, StreamKey::Room(room.clone()));
+            self.await_backlog([cursor.partition]).await?;
+            return Ok(Some(cursor));
+        }
+        self.await_backlog(self.partitions(0)).await?;
+        Ok(self.streams_after(&start, None, 1).await?.pop())
+    }
+
+    /// Returns the partitions from the one numbered `first` on.
+    fn partitions(&self, first: u16) -> impl Iterator<Item = PartitionId> + use<> {
+        (first..self.router.topology().view.partitions.count()).map(PartitionId)
+    }
+
+    /// Returns the cursors at the start of the partitions from the one numbered `first` on.
+    fn partitions_from(&self, cursor: &Cursor, first: u16) -> impl Iterator<Item = Cursor> {
+        self.partitions(first).map(|partition| Cursor {
+            partition,
+            place: Bookmark::Start,
+            ..*cursor
+        })
+    }
+
+    /// Returns the archive, if this node has no reason to distrust it.
+    fn archive(&self) -> Result<&Archive, BackupError> {
+        let archive = self.archive.as_deref().ok_or(BackupError::NoArchive)?;
+        let reason = if matches!(archive.standing(), Standing::Foreign(_)) {
+            "it belongs to another cluster; see `ringpost archive`"
+        } else if !archive.is_available() {
+            "the database is unavailable; see the node's log"
+        } else if archive.partitions_behind() > 0 {
+            "the database has lost writes; see `ringpost archive`"
+        } else {
+            return Ok(archive);
+        };
+        Err(BackupError::Archive(reason.to_owned()))
+    }
+
+    /// Waits until the archive has everything that these partitions have accepted so far.
+    async fn await_backlog(
+        &self,
+        partitions: impl IntoIterator<Item = PartitionId>,
+    ) -> Result<(), BackupError> {
+        self.archive()?;
+        let deadline = self.router.deadline();
+        let wait = |partition| async move {
+            let mut cursor = Cursor {
+                partition,
+                place: Bookmark::Backlog(0),
+                ..first_cursor(Content::All)
+            };
+            while let Some(next) = self.fetch_part(&cursor).await?.next {
+                cursor = next;
+                self.archive()?;
+                self.back_off(deadline, partition).await.map_err(|_| {
+                    let reason = "it has yet to store the latest changes".to_owned();
+                    BackupError::Archive(reason)
+                })?;
+            }
+            Ok(())
+        };
+        stream::iter(partitions)
+            .map(wait)
+            .buffer_unordered(CONCURRENT_RESTORES_MAX)
+            .try_collect()
+            .await
+    }
+
+    /// Returns the cursor at the start of an archived stream.
+    fn cursor_at(&self, cursor: &Cursor, stream: StreamKey) -> Cursor {
+        Cursor {
+            partition: self.router.topology().view.partition(stream.as_str()),
+            place: Bookmark::Archived(stream, Section::first(cursor.content)),
+            ..*cursor
+        }
+    }
+
+    /// Returns up to `limit` cursors, at the start of the next archived streams, and then of the
+    /// partitions unless the backup ends with the archive.
+    async fn streams_after(
+        &self,
+        cursor: &Cursor,
+        after: Option<&StreamKey>,
+        limit: usize,
+    ) -> Result<Vec<Cursor>, BackupError> {
+        let archive = self.archive()?;
+        let streams = if cursor.content == Content::Conversations {
+            let after = after.and_then(|room| RoomName::new(room.as_str()).ok());
+            let rooms = archive.store().rooms(after.as_ref(), limit).await?;
+            rooms.into_iter().map(StreamKey::Room).collect()
+        } else {
+            archive.streams(after, limit).await?
+        };
+        let cursor_at = |stream| self.cursor_at(cursor, stream);
+        let memory = self.partitions_from(cursor, 0);
+        let memory = memory.filter(|_| cursor.content == Content::All);
+        let all = streams.into_iter().map(cursor_at).chain(memory);
+        Ok(all.take(limit).collect())
+    }
+
+    /// Returns up to `limit` cursors, at the start of the archived streams or partitions that
+    /// follow the one that `cursor` is in. It returns none only at the end of the backup.
+    async fn following(&self, cursor: &Cursor, limit: usize) -> Result<Vec<Cursor>, BackupError> {
+        let Bookmark::Archived(stream, _) = &cursor.place else {
+            let later = self.partitions_from(cursor, cursor.partition.0 + 1);
+            return Ok(later.take(limit).collect());
+        };
+        self.streams_after(cursor, Some(stream), limit).await
     }
 
     /// Returns `true` if a restore has started but not finished.
@@ -147,53 +314,38 @@ impl BackupService {
         }
     }
 
-    async fn read_page(&self, after: Option<&str>) -> Result<BackupPage, BackupError> {
-        let partitions = u32::from(self.router.topology().view.partitions.count());
-        let cursor = match after {
-            None => Some(Cursor {
-                backup: rand::random(),
-                partition: PartitionId(0),
-                place: Bookmark::Start,
-            }),
-            Some(text) => URL_SAFE_NO_PAD
-                .decode(text)
-                .ok()
-                // The last page's `next` is empty. It would decode successfully and restart the
-                // backup.
-                .filter(|bytes| !bytes.is_empty())
-                .and_then(|bytes| Cursor::decode(&bytes).ok()),
-        };
-        let mut next = Some(cursor.ok_or(BackupError::InvalidCursor)?);
+    /// Reads a page from the cursor `next` on. With `is_only_stream`, the backup ends with the
+    /// cursor's stream.
+    async fn read_page(
+        &self,
+        mut next: Option<Cursor>,
+        is_only_stream: bool,
+    ) -> Result<BackupPage, BackupError> {
         let mut page = BackupPage::default();
         let mut bytes = 0;
         let page_deadline = self.router.now() + PAGE_TIME;
         // Each round fetches the part at the cursor, plus the first parts of the next `read_ahead`
-        // partitions. We double `read_ahead` while the partitions turn out to be small.
+        // partitions or streams. We double `read_ahead` while they turn out to be small.
         let mut read_ahead = 0;
         while let Some(first) =
             next.take_if(|_| bytes < PAGE_BYTES && self.router.now() < page_deadline)
         {
-            let following = |cursor: &Cursor| {
-                let partition = PartitionId(cursor.partition.0 + 1);
-                (u32::from(partition.0) < partitions).then_some(Cursor {
-                    backup: cursor.backup,
-                    partition,
-                    place: Bookmark::Start,
-                })
-            };
-            let cursors: Vec<_> = successors(Some(first), following)
-                .take(1 + read_ahead)
-                .collect();
-            let parts = try_join_all(cursors.iter().map(|cursor| self.fetch_part(cursor))).await?;
+            let mut following = Vec::new();
+            if !is_only_stream {
+                following = self.following(&first, read_ahead + 1).await?;
+            }
+            let cursors = std::iter::once(&first).chain(following.iter().take(read_ahead));
+            let fetches: Vec<_> = cursors.map(|cursor| self.fetch_part(cursor)).collect();
+            let parts = try_join_all(fetches).await?;
             read_ahead = (2 * read_ahead + 1).min(READ_AHEAD_MAX);
-            for (cursor, mut part) in cursors.iter().zip(parts) {
+            for (index, mut part) in parts.into_iter().enumerate() {
                 part.streams
                     .retain(|saved| progress_entries(saved).next().is_none());
                 let size = part.streams.iter().map(SavedStream::size).sum::<usize>();
                 bytes += size;
                 page.block.0.append(&mut part.streams);
                 page.may_lack |= part.may_lack;
-                next = part.next.clone().or_else(|| following(cursor));
+                next = part.next.clone().or_else(|| following.get(index).cloned());
                 if part.next.is_some() || bytes >= PAGE_BYTES {
                     // Discard the parts that were read ahead. They are fetched again later.
                     read_ahead = 0;
@@ -207,8 +359,11 @@ impl BackupService {
         // absent.
         let has_no_peers = self.router.topology().view.members.len() <= 1;
         page.may_lack |= has_no_peers && self.readiness.is_alone_despite_seeds();
-        page.percent = next.as_ref().map_or(100, |cursor| {
-            100 * u32::from(cursor.partition.0) / partitions
+        let partitions = u32::from(self.router.topology().view.partitions.count());
+        page.percent = next.as_ref().map_or(100, |cursor| match cursor.place {
+            // Counting the archive's streams would take too long.
+            Bookmark::Archived(..) => 0,
+            _ => 100 * u32::from(cursor.partition.0) / partitions,
         });
         page.next = next.map(|cursor| URL_SAFE_NO_PAD.encode(cursor.encode_to_vec()));
         Ok(page)
@@ -228,6 +383,9 @@ impl BackupService {
             if let Ok((Outcome::Done, ReplyBody::Saved(part))) = response {
                 return Ok(*part);
             }
+            if matches!(cursor.place, Bookmark::Backlog(_) | Bookmark::Archived(..)) {
+                self.archive()?;
+            }
             self.back_off(deadline, cursor.partition).await?;
         }
     }
@@ -245,6 +403,13 @@ impl BackupService {
     /// Executes one step of a restore.
     pub async fn restore(&self, request: RestoreRequest) -> Result<RestoreReply, BackupError> {
         let RestoreRequest { backup, step } = request;
+        let step = match step {
+            RestoreStep::CheckImport(block) => {
+                return self.import(RestoreMode::CheckImport, block).await;
+            }
+            RestoreStep::Import(block) => return self.import(RestoreMode::Import, block).await,
+            step => step,
+        };
         let progress = self.progress(backup).await?;
         let mut skipped = Skipped::default();
         self.check_ready()?;
@@ -271,24 +436,41 @@ impl BackupService {
             (_, Progress::Finished) => return Err(BackupError::Finished),
             (_, Progress::NotStarted | Progress::Blocks(_)) => return Err(BackupError::OutOfOrder),
         };
-        Ok(RestoreReply { blocks, skipped })
+        Ok(RestoreReply {
+            blocks,
+            skipped,
+            rejected: Vec::new(),
+        })
     }
 
+    /// Checks that the cluster has stored nothing. The archive may have an earlier cluster's data,
+    /// and some of those conversations may be active.
     async fn check_empty(&self) -> Result<(), BackupError> {
-        let mut after = None;
-        loop {
-            let page = self.read_page(after.as_deref()).await?;
+        let mut content = Content::Memory;
+        if self.archive.is_some() {
+            content = Content::All;
+            self.await_backlog(self.partitions(0)).await?;
+            // By now, every partition that an earlier cluster has used is in a later generation.
+            let is_own = |status: &PartitionStatus| {
+                status.sequence.generation == 1 && status.sequence.writes > 0
+            };
+            let survey = self.archive()?.store().survey().await?;
+            if survey.partitions.iter().any(is_own) {
+                return Err(BackupError::NotEmpty);
+            }
+        }
+        let mut next = Some(first_cursor(content));
+        while next.is_some() {
+            let page = self.read_page(next, false).await?;
             if !page.block.0.is_empty() {
                 return Err(BackupError::NotEmpty);
             }
             if page.may_lack {
                 return Err(BackupError::NodesMissing);
             }
-            let Some(next) = page.next else {
-                return Ok(());
-            };
-            after = Some(next);
+            next = page.next.as_deref().map(decode_cursor).transpose()?;
         }
+        Ok(())
     }
 
     /// Reads the restore progress for `backup`. Fails if the restore of another backup is
@@ -298,6 +480,7 @@ impl BackupService {
         let before = (progress_room(), Key::Sent);
         let mut next = Some(Cursor {
             backup,
+            content: Content::Memory,
             partition: self.router.topology().view.partition(PROGRESS_ROOM),
             place: Bookmark::Rows(Some(before)),
         });
@@ -342,68 +525,149 @@ impl BackupService {
 
     /// Restores a block. Partitions are restored concurrently, and each partition's parts in order.
     async fn restore_block(&self, block: Block) -> Result<Skipped, BackupError> {
+        check_bodies(&block)?;
         let view = Arc::clone(&self.router.topology().view);
         let mut by_partition: BTreeMap<PartitionId, Vec<SavedStream>> = BTreeMap::new();
         for saved in block.0 {
-            if !saved
-                .messages
-                .iter()
-                .all(|stored| is_well_formed(&stored.message))
-            {
-                return Err(BackupError::InvalidBody);
-            }
             let partition = view.partition(saved.stream.as_str());
             by_partition.entry(partition).or_default().push(saved);
         }
         let mut restores = stream::iter(by_partition)
-            .map(|(id, streams)| self.restore_partition(id, streams))
+            .map(|(id, streams)| self.restore_partition(id, RestoreMode::Restore, streams))
             .buffer_unordered(CONCURRENT_RESTORES_MAX);
         let mut skipped = Skipped::default();
         while let Some(restored) = restores.next().await {
-            skipped += restored?;
+            skipped += restored?.map_err(|_| BackupError::InvalidBody)?;
         }
         Ok(skipped)
     }
 
+    /// Imports or checks a block. Each room has its own parts, so that a rejection identifies it.
+    async fn import(&self, mode: RestoreMode, block: Block) -> Result<RestoreReply, BackupError> {
+        self.archive()?;
+        check_bodies(&block)?;
+        let limits = &self.router.config.node.limits;
+        let bytes_max = limits.message_bytes_max.max(limits.open_bytes_max);
+        let mut reply = RestoreReply::default();
+        let mut by_room: BTreeMap<StreamKey, Vec<_>> = BTreeMap::new();
+        let age_max = self.router.config.node.archive.age_max;
+        let oldest_ms = age_max.map_or(0, |age| {
+            self.router
+                .unix_ms()
+                .saturating_sub(ringpost_base::config::millis(age))
+        });
+        for (index, mut saved) in (0..).zip(block.0) {
+            // The archive would delete these, and a second run would take them for new messages.
+            let count = saved.messages.len();
+            saved.messages.retain(|one| one.message.ts_ms >= oldest_ms);
+            reply.skipped.expired += (count - saved.messages.len()) as u64;
+            let mut sizes = saved.messages.iter().map(|one| one.message.content_len());
+            if sizes.any(|bytes| bytes > bytes_max) {
+                let reason =
+                    format!("the message exceeds the cluster's limit of {bytes_max} bytes");
+                reply.rejected.push((index, reason));
+            }
+            let room = by_room.entry(saved.stream.clone()).or_default();
+            room.push((index, saved));
+        }
+        if !reply.rejected.is_empty() {
+            return Ok(reply);
+        }
+
+        let import = |(room, portions): (StreamKey, Vec<(u32, SavedStream)>)| async move {
+            let mut with_messages = portions.iter().filter(|(_, it)| !it.messages.is_empty());
+            let index = with_messages.next().unwrap_or(&portions[0]).0;
+            let streams = portions.into_iter().map(|(_, saved)| saved).collect();
+            let partition = self.router.topology().view.partition(room.as_str());
+            let result = self.restore_partition(partition, mode, streams).await;
+            (index, room, result)
+        };
+        let mut imports = stream::iter(by_room)
+            .map(import)
+            .buffer_unordered(CONCURRENT_RESTORES_MAX);
+        while let Some((index, room, result)) = imports.next().await {
+            let reason = match result? {
+                Ok(skipped) => {
+                    reply.skipped += skipped;
+                    continue;
+                }
+                Err(Outcome::NotAllowed) => "already has other messages",
+                Err(Outcome::TooMany) => "has more members than --max-room-members allows",
+                Err(_) => "has a row that cannot be imported",
+            };
+            let reason = format!("the room {:?} {reason}", room.as_str());
+            reply.rejected.push((index, reason));
+        }
+        reply.rejected.sort();
+        Ok(reply)
+    }
+
+    /// Sends portions to their owner in order, until it rejects one for good.
     async fn restore_partition(
         &self,
         partition: PartitionId,
+        mode: RestoreMode,
         streams: Vec<SavedStream>,
-    ) -> Result<Skipped, BackupError> {
-        let mut rest = &streams[..];
+    ) -> Result<Result<Skipped, Outcome>, BackupError> {
+        let mut rest = streams.into_iter().peekable();
         let mut skipped = Skipped::default();
-        while !rest.is_empty() {
-            let mut bytes = 0;
-            // Take streams until the part reaches `SAVED_BYTES`. We test the size before adding
-            // each stream, so a part always contains at least one.
-            let has_space = |saved: &&SavedStream| {
-                let before = bytes;
-                bytes += saved.size();
-                before < SAVED_BYTES
+        while rest.peek().is_some() {
+            let mut part = RestorePart {
+                partition,
+                mode,
+                streams: Vec::new(),
             };
-            let part;
-            (part, rest) = rest.split_at(rest.iter().take_while(has_space).count());
-            skipped += self.restore_part(partition, part).await?;
+            let (mut bytes, mut count) = (0, 0);
+            while bytes < SAVED_BYTES
+                && count < PART_STREAMS_MAX
+                && let Some(saved) = rest.next()
+            {
+                let last = part.streams.last();
+                count += usize::from(last.is_none_or(|last| last.stream != saved.stream));
+                bytes += saved.size();
+                part.streams.push(saved);
+            }
+            match self.restore_part(&part).await? {
+                Ok(in_part) => skipped += in_part,
+                rejected => return Ok(rejected),
+            }
         }
-        Ok(skipped)
+        Ok(Ok(skipped))
     }
 
     /// Sends a part to the partition's current owner, retrying until the request timeout.
     async fn restore_part(
         &self,
-        partition: PartitionId,
-        part: &[SavedStream],
-    ) -> Result<Skipped, BackupError> {
+        part: &RestorePart,
+    ) -> Result<Result<Skipped, Outcome>, BackupError> {
         let deadline = self.router.deadline();
+        let mut delays = 1;
         loop {
             tokio::task::yield_now().await;
             self.check_ready()?;
-            let request = Request::Restore(partition, part.to_vec());
-            match self.request_from_owner(partition, request, deadline).await {
-                Ok((Outcome::Done, ReplyBody::Restored(skipped))) => return Ok(skipped),
-                Ok((Outcome::NodeFull, _)) => return Err(BackupError::Full),
-                _ => self.back_off(deadline, partition).await?,
+            let request = Request::Restore(part.clone());
+            let response = self.request_from_owner(part.partition, request, deadline);
+            let outcome = match response.await {
+                Ok((Outcome::Done, ReplyBody::Restored(skipped))) => return Ok(Ok(skipped)),
+                Ok((outcome, _)) => outcome,
+                Err(_) => Outcome::Unknown,
+            };
+            match outcome {
+                Outcome::NotAllowed | Outcome::TooMany | Outcome::WrongForm => {
+                    return Ok(Err(outcome));
+                }
+                Outcome::NodeFull if self.archive.is_none() => return Err(BackupError::Full),
+                _ if self.archive.is_some() => _ = self.archive()?,
+                _ => {}
             }
+            // Hundreds of parts may be waiting for the archive, or for passivations to free memory.
+            for _ in 0..delays {
+                match self.back_off(deadline, part.partition).await {
+                    Err(_) if outcome == Outcome::NodeFull => return Err(BackupError::Full),
+                    result => result?,
+                }
+            }
+            delays = RETRY_DELAYS_MAX.min(delays + 1);
         }
     }
 
@@ -439,6 +703,29 @@ impl BackupService {
         tokio::time::sleep(RETRY_DELAY).await;
         Ok(())
     }
+}
+
+fn first_cursor(content: Content) -> Cursor {
+    Cursor {
+        backup: rand::random(),
+        content,
+        partition: PartitionId(0),
+        place: Bookmark::Start,
+    }
+}
+
+fn decode_cursor(text: &str) -> Result<Cursor, BackupError> {
+    let bytes = URL_SAFE_NO_PAD.decode(text).ok();
+    // The last page's `next` is empty. It would decode successfully and restart the backup.
+    let bytes = bytes.filter(|bytes| !bytes.is_empty());
+    let cursor = bytes.and_then(|bytes| Cursor::decode(&bytes).ok());
+    cursor.ok_or(BackupError::InvalidCursor)
+}
+
+fn check_bodies(block: &Block) -> Result<(), BackupError> {
+    let mut messages = block.0.iter().flat_map(|saved| &saved.messages);
+    let is_valid = messages.all(|saved| is_well_formed(&saved.message));
+    is_valid.then_some(()).ok_or(BackupError::InvalidBody)
 }
 
 /// Returns `true` if a message's body, info fields and tags are valid JSON. They are embedded

@@ -65,7 +65,7 @@ pub(crate) struct Inspector {
     /// dashboard.
     subject_surveys: Semaphore,
     /// Listing rooms scans every stream in the cluster, so each node runs one listing at a time.
-    room_lists: Semaphore,
+    pub(super) room_lists: Semaphore,
 }
 
 /// A tail that this node is serving. It expires on all nodes a few seconds after its last poll.
@@ -238,7 +238,7 @@ impl Inspector {
 
     /// Queries one node. Returns `None` if it does not respond in time, or if the response is not a
     /// `T`.
-    async fn query_node<T: DeserializeOwned>(
+    pub(super) async fn query_node<T: DeserializeOwned>(
         &self,
         node: &NodeId,
         inspection: Inspection,

@@ -2,7 +2,9 @@
 //!
 //! The router does the work. This module limits how much of it is in progress at once.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
@@ -23,6 +25,8 @@ use super::backend::BackendService;
 const LARGE_CALL_WEIGHT: usize = ENTRIES_MAX as usize / 4;
 /// The fixed capacity charged to every operation, on top of its users.
 const BASE_WEIGHT: usize = 8;
+/// How long erasing a user waits for the memberships before it starts to remove the messages.
+const MEMBERSHIPS_WAIT: Duration = Duration::from_millis(500);
 
 impl BackendService {
     /// Adds and removes members, and returns the new member count. See [`calls::update_members`].
@@ -147,20 +151,47 @@ impl BackendService {
         user: &UserId,
         key: Option<&IdempotencyKey>,
     ) -> Result<u64, Rejection> {
-        let id = |part| key.map(|key| key.id(&user.into(), part));
-        let workflow = |done| calls::erase_user(user.clone(), id("erase memberships"), done);
-        self.call(LARGE_CALL_WEIGHT, workflow).await?;
+        let id = key.map(|key| key.id(&user.into(), "erase memberships"));
+        let workflow = |done| calls::erase_user(user.clone(), id, done);
+        let mut memberships = pin!(self.call(LARGE_CALL_WEIGHT, workflow));
         let mut removed = 0;
-        for (removal, part) in [
-            (Removal::AllIn(user.into()), "erase inbox"),
-            (Removal::SentBy(user.clone()), "erase sent"),
-        ] {
-            let message =
-                "a node did not respond; the memberships were removed, but messages may remain";
-            let result = self.remove_with_id(&removal, id(part)).await;
-            removed += result.map_err(|code| Rejection::new(code, message))?;
+        match tokio::time::timeout(MEMBERSHIPS_WAIT, &mut memberships).await {
+            Ok(result) => result?,
+            // The memberships may be waiting for the archive, which must not keep the messages
+            // readable. The second pass below removes what the user has sent in the meantime.
+            Err(_) if self.router.config.has_archive() => {
+                let early =
+                    self.erase_messages(user, key, ["erase inbox early", "erase sent early"]);
+                let (result, early) = tokio::join!(memberships, early);
+                result?;
+                removed = early?;
+            }
+            Err(_) => memberships.await?,
         }
-        Ok(removed)
+        Ok(removed
+            + self
+                .erase_messages(user, key, ["erase inbox", "erase sent"])
+                .await?)
+    }
+
+    /// Removes a user's inbox and sent messages. `parts` distinguish the two removals under `key`.
+    async fn erase_messages(
+        &self,
+        user: &UserId,
+        key: Option<&IdempotencyKey>,
+        parts: [&str; 2],
+    ) -> Result<u64, Rejection> {
+        let [inbox_id, sent_id] = parts.map(|part| key.map(|key| key.id(&user.into(), part)));
+        let inbox = Removal::AllIn(user.into());
+        let sent = Removal::SentBy(user.clone());
+        let (inbox, sent) = tokio::join!(
+            self.remove_with_id(&inbox, inbox_id),
+            self.remove_with_id(&sent, sent_id)
+        );
+        let message =
+            "a node did not respond; the memberships were removed, but messages may remain";
+        let rejection = |code| Rejection::new(code, message);
+        Ok(inbox.map_err(rejection)? + sent.map_err(rejection)?)
     }
 
     /// Waits up to `--request-timeout` for capacity, starts an operation, and waits for its result.

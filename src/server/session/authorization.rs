@@ -1,12 +1,14 @@
 //! Decides whether a client may perform an action, based on its token, the node's access rules and,
 //! where those defer to it, the backend.
 //!
-//! Authorization has up to three steps:
+//! Authorization has up to four steps:
 //!
 //! 1. `check` evaluates the token, the rules and the membership that this node knows of, without
 //!    waiting. It either allows the action or returns a `Denial`, which is not final yet.
-//! 2. If the rules defer to the backend, `resolve` makes the authorization callback.
-//! 3. If the action is rejected but a membership would have allowed it, our knowledge may be stale,
+//! 2. If a membership would overturn the denial, the room may be passive. We activate it, which
+//!    tells the session of any membership, and repeat the check.
+//! 3. If the rules defer to the backend, `resolve` makes the authorization callback.
+//! 4. If the action is rejected but a membership would have allowed it, our knowledge may be stale,
 //!    so `resolve` asks the room's owner. Unless the owner agrees, we return a retryable error
 //!    instead.
 //!
@@ -22,16 +24,19 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use ringpost_base::error::{ErrorCode, Rejection};
+use ringpost_base::id::RoomName;
 use ringpost_chat::{Permissions, SendCondition};
 use ringpost_messaging::auth::access::{
     Access, AccessVerdict, Action, Basis, Callback, Change, Decision, Lease, Subject,
 };
-use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_messaging::conversations::passive;
+use ringpost_messaging::subsystem::{Caller, SessionHandle as _};
 use ringpost_protocol::client::{JoinRoom, Reply};
-use tokio::time::Instant;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
 
 use super::context::{Backend, CALLBACKS_PER_USER_MAX};
-use super::membership::{AssumedMembership, OWNER_TIMEOUT};
+use super::membership::{ACTIVATION_TIMEOUT, AssumedMembership, OWNER_TIMEOUT};
 use super::state::ClientSession;
 use crate::router::MemberStatus;
 
@@ -82,9 +87,49 @@ impl ClientSession<'_> {
     /// Checks a send. If the permission depends on a membership, returns the condition for the
     /// room's owner to verify.
     pub(super) fn check_send(&mut self, action: Action<'_>) -> Result<SendCondition, Denial> {
+        let may_be_passive = action.room().is_some() && self.may_have_passive_rooms();
         self.check(Basis::Request, action, |access, decision, status| {
-            access.send_condition(decision, status.grant().is_some())
+            access.send_condition(decision, status.grant().is_some(), may_be_passive)
         })
+    }
+
+    fn may_have_passive_rooms(&self) -> bool {
+        self.router().config.has_archive() && self.session.has_inbox()
+    }
+
+    /// Activates the rooms in which a membership that the session does not know of would overturn a
+    /// denial. Returns whether to check again, or `None` if the session is revoked in the meantime.
+    pub(super) async fn activate_rooms(&mut self, denials: &[&Denial]) -> Option<bool> {
+        if !self.may_have_passive_rooms() || self.usage.now < self.usage.skip_owner_checks_until {
+            return Some(false);
+        }
+        let mut rooms: Vec<RoomName> = Vec::new();
+        for Denial { reason, assumed } in denials {
+            let assumed = assumed.as_deref();
+            let Some(assumed) = assumed.filter(|assumed| assumed.permissions.is_none()) else {
+                continue;
+            };
+            // A backend may allow every message to a plain room, so ask its owner only once. A
+            // rejection needs the owner anyway.
+            let activated = &mut self.usage.activated;
+            if matches!(reason, Reason::Rejected(_))
+                || activated.get_or_insert_default().insert(&assumed.room)
+            {
+                rooms.push(assumed.room.clone());
+            }
+        }
+        if rooms.is_empty() {
+            return Some(false);
+        }
+        let (done, finished) = oneshot::channel();
+        let workflow = passive::activate(rooms, Caller::new(move |()| _ = done.send(())));
+        self.router()
+            .run_workflow(workflow, Some(self.session.cpu()));
+        let finished = timeout(ACTIVATION_TIMEOUT, finished);
+        if self.wait_unless_revoked(finished).await?.is_err() {
+            self.usage.skip_owner_checks_until = self.usage.now + 2 * OWNER_TIMEOUT;
+        }
+        Some(true)
     }
 
     /// Checks a lasting action, such as a join. If only a membership allows it, returns a lease so
@@ -99,6 +144,13 @@ impl ClientSession<'_> {
                 .depends_on_membership()
                 .then(|| Lease::new(Basis::Membership, None))
         })
+    }
+
+    fn check_all(&mut self, actions: &[RequestedAction<'_>]) -> Vec<Result<Option<Lease>, Denial>> {
+        let check = |requested: &RequestedAction<'_>| {
+            self.check_for_lease(requested.basis, requested.action)
+        };
+        actions.iter().map(check).collect()
     }
 
     /// Checks an action against the token, the rules and the user's membership. If they allow it,
@@ -154,7 +206,9 @@ impl ClientSession<'_> {
         // can confirm it with the room's owner.
         let assumed = action
             .room()
-            .filter(|_| self.session.has_inbox() && differs(Permissions::ReadWrite))
+            .filter(|_| {
+                self.session.has_inbox() && (is_undecided || differs(Permissions::ReadWrite))
+            })
             .cloned()
             .map(|room| Box::new(AssumedMembership { room, permissions }));
         Err(Denial { reason, assumed })
@@ -223,10 +277,12 @@ impl ClientSession<'_> {
         let mut is_unanswered = false;
         for chunk in actions.chunks(CALLBACKS_PER_USER_MAX) {
             self.yield_if_due().await;
-            let checks: Vec<_> = chunk
-                .iter()
-                .map(|requested| self.check_for_lease(requested.basis, requested.action))
-                .collect();
+            let mut checks = self.check_all(chunk);
+            let denials = checks.iter().filter_map(|check| check.as_ref().err());
+            let denials: Vec<_> = denials.collect();
+            if self.activate_rooms(&denials).await? {
+                checks = self.check_all(chunk);
+            }
             if checks.iter().all(Result::is_ok) {
                 all.extend(checks.into_iter().flatten().map(Ok));
                 continue;

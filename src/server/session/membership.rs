@@ -1,13 +1,18 @@
-//! Confirms rejections that a membership would overturn.
+//! Handles denials that a membership would overturn.
 //!
 //! A session learns of memberships asynchronously, and not at all during a network partition.
 //! Clients do not retry after `not_allowed`, so the room's owner and its replicas must confirm such
 //! a rejection first.
+//!
+//! Nor does a session know its user's passive rooms. With an archive, it therefore starts by
+//! activating the room, which tells it of any membership, and then checks the action again.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, UserId};
+use ringpost_base::util::map::secret_hash;
 use ringpost_chat::features::member_check::{CheckMember, MemberCheck};
 use ringpost_chat::{Permissions, Version};
 use tokio::time::{sleep, timeout};
@@ -16,6 +21,30 @@ use crate::router::{Router, TICK};
 
 /// Maximum time to wait for a room's owner. The session's later requests are blocked meanwhile.
 pub(super) const OWNER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum time to wait for rooms to be activated, during which later requests are blocked too.
+pub(super) const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Number of rooms that [`ActivatedRooms`] remembers.
+const ACTIVATED_MAX: usize = 256;
+
+/// The rooms that a session has recently activated. It would have been told of a membership there
+/// by now, so it need not ask their owners again before each authorization callback.
+#[derive(Debug, Default)]
+pub(super) struct ActivatedRooms(VecDeque<u64>);
+
+impl ActivatedRooms {
+    /// Records a room, forgetting the oldest one if necessary. Returns whether it is new.
+    pub fn insert(&mut self, room: &RoomName) -> bool {
+        let hash = secret_hash(room);
+        if self.0.contains(&hash) {
+            return false;
+        }
+        if self.0.len() >= ACTIVATED_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back(hash);
+        true
+    }
+}
 
 /// The membership that a session assumed when it checked an action.
 #[derive(Debug)]

@@ -324,9 +324,21 @@ impl ClientSession<'_> {
     async fn decide(
         &mut self,
         send: &mut SendRequest<'_>,
-        denial: Option<Denial>,
+        mut denial: Option<Denial>,
         moderation: Option<Callback>,
     ) -> Option<Decision> {
+        if let (Some(first), Some(StreamKey::Room(room))) = (&denial, send.to.key())
+            && self.activate_rooms(&[first]).await?
+        {
+            let is_subscriber = self.session.has_independent_access(room);
+            let checked = self.check_send(Action::SendToRoom {
+                room,
+                is_subscriber,
+            });
+            denial = checked
+                .map(|condition| send.meta.condition = condition)
+                .err();
+        }
         if let Some(denial) = denial
             && let Err(rejection) = self.resolve_denial(denial).await?
         {
@@ -784,7 +796,13 @@ impl ClientSession<'_> {
 
     /// Lists the user's conversations, once the user's CPU budget allows it.
     async fn rooms(&mut self, id: &str, selection: RoomSelection) {
-        let wait = conversations::book_rooms(&**self.session, &selection);
+        // With an archive, the limit only starts passivations, and holds at twice its value.
+        let active_max = if self.router().config.has_archive() {
+            self.context.config.room.per_user_max.saturating_mul(2)
+        } else {
+            usize::MAX
+        };
+        let wait = conversations::book_rooms(&**self.session, &selection, active_max);
         if wait >= PAUSE_MIN {
             self.router().counters().reads_put_off.inc();
             let turn = tokio::time::sleep(wait);
@@ -792,7 +810,12 @@ impl ClientSession<'_> {
                 return;
             }
         }
-        self.run_workflow(conversations::rooms(self.session, id, selection));
+        self.run_workflow(conversations::rooms(
+            self.session,
+            id,
+            selection,
+            active_max,
+        ));
     }
 
     /// Reads a page of history from a room or from the user's own inbox, which needs no permission.

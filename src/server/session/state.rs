@@ -31,6 +31,7 @@ use tracing::Span;
 
 use super::context::SessionContext;
 use super::hooks::Hooks;
+use super::membership::ActivatedRooms;
 use super::permissions::TOKEN_CHECK_MAX;
 use crate::router::{Batches, Router, Session, Slot};
 
@@ -131,6 +132,8 @@ pub(super) struct Usage {
     /// Until this time, rejections that need confirmation from a room's owner are reported as
     /// retryable instead.
     pub skip_owner_checks_until: Duration,
+    /// Boxed to keep idle sessions small.
+    pub activated: Option<Box<ActivatedRooms>>,
     /// Whether a message in this read was shed.
     pub has_shed: bool,
     /// Boxed to keep idle sessions small.

@@ -178,7 +178,7 @@ impl ClientSession<'_> {
         if matches!(request, Request::Send(send) if self.shed(send)) {
             return false;
         }
-        if self.context.config.postgres.archive && may_look_up(request) {
+        if self.context.config.archive.enabled && may_look_up(request) {
             self.add_estimate(work::LOOKUP_US);
         }
         true

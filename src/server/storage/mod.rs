@@ -12,10 +12,9 @@
 //! - `data_dir` handles permissions, locking and free space.
 //! - `map_files` stores the Raft log, cluster ID and directory tokens, and `reserve` holds back
 //!   disk space for them.
-//! - `keys` caches identity providers' keys, and `archive` stores the archive writers' counts.
+//! - `keys` caches identity providers' keys.
 
 #[cfg(feature = "postgres")]
-pub(crate) mod archive;
 mod data_dir;
 mod disk;
 mod error;

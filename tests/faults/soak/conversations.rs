@@ -37,9 +37,14 @@ const PACE: Duration = Duration::from_millis(500);
 const RATE_PER_DRIVER: usize = 20;
 /// Size of the pool from which a driver picks members. Each user is in as many pools.
 const POOL_SIZE: usize = 6;
-/// `--max-rooms-per-user`: three times what a user needs, so that leaked room list entries soon
-/// cause rejections.
+/// `--max-rooms-per-user`: three times what a user needs, so that only leaked room list entries
+/// can reach it.
 pub const ROOMS_PER_USER: usize = 3 * POOL_SIZE;
+/// `--passivate-after`. It exceeds [`PACE`], so a room is passivated only while its driver pauses.
+pub const PASSIVATE_AFTER: Duration = Duration::from_secs(1);
+/// Probability that a driver pauses before an action, and the length of the pause.
+const PAUSE_CHANCE: f64 = 0.02;
+const PAUSE: Duration = Duration::from_secs(3);
 /// Range of the number of actions in a room's lifetime.
 const LIFETIME: std::ops::Range<Step> = 20..400;
 /// Number of actions between audits.
@@ -446,6 +451,9 @@ impl Driver {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut lifetime = self.rng.range(LIFETIME);
         while !self.context.stop.is_cancelled() {
+            if self.rng.chance(PAUSE_CHANCE) {
+                sleep(PAUSE).await;
+            }
             ticks.tick().await;
             let is_known = self.act().await;
             let step = self.room().step;

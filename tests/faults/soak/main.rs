@@ -25,7 +25,8 @@
 //! - [`conversations`]: another 100 users, whose tokens grant no permissions, perform 200 actions
 //!   per second in 100 conversations. Members are added and removed, and they send, read, edit and
 //!   delete messages. A backend streams responses, some of which are canceled or abandoned. Each
-//!   room is erased after 10 to 200 s and replaced.
+//!   room is erased after 10 to 200 s and replaced. Rooms occasionally pause for long enough to be
+//!   passivated.
 //! - [`faults`]: every two minutes, a node is killed, restarted or partitioned. After SIGTERM, it
 //!   restarts immediately. Otherwise it returns once the other two hold all replicas. One node is
 //!   only ever partitioned, never restarted.
@@ -34,7 +35,7 @@
 //! checked as they expire or, for a conversation, before its room is erased.
 //!
 //! The nodes use the default settings, except for [`Settings::repair_after`],
-//! [`Settings::max_absence`] and [`ROOMS_PER_USER`].
+//! [`Settings::max_absence`], [`PASSIVATE_AFTER`] and [`ROOMS_PER_USER`].
 //!
 //! # Failure conditions
 //!
@@ -80,7 +81,7 @@ use ringpost_testkit::postgres::Postgres;
 use ringpost_testkit::{Cluster, Rng, TIMEOUT, env_or, scaled, within};
 
 use self::archive::{Expiry, RoomReader};
-use self::conversations::{Conversations, ROOMS_PER_USER};
+use self::conversations::{Conversations, PASSIVATE_AFTER, ROOMS_PER_USER};
 use self::erasures::Eraser;
 use self::faults::Fault;
 use self::load::Load;
@@ -149,6 +150,7 @@ fn start_cluster(settings: &Settings) -> Option<(Cluster, Network, Postgres, Web
         node.env.extend([
             ("RINGPOST_MAX_ABSENCE", seconds(settings.max_absence())),
             ("RINGPOST_REPAIR_AFTER", seconds(settings.repair_after())),
+            ("RINGPOST_PASSIVATE_AFTER", seconds(PASSIVATE_AFTER)),
             ("RINGPOST_MAX_ROOMS_PER_USER", ROOMS_PER_USER.to_string()),
         ]);
     }

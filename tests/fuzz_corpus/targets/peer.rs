@@ -267,7 +267,7 @@ impl Node {
             }
             ClientRequest::Rooms { id, selection } => self
                 .router
-                .run_workflow(requests::rooms(session, &id, selection), None),
+                .run_workflow(requests::rooms(session, &id, selection, usize::MAX), None),
             ClientRequest::Members { id, room, query } => self
                 .router
                 .run_workflow(requests::members(session, &id, room, query), None),

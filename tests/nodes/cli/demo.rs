@@ -23,6 +23,8 @@ fn command(line: &str) -> Command {
     command
         .args(line.split_whitespace())
         .env_remove("RUST_LOG")
+        // A demo that is killed leaves its archive behind.
+        .env("TMPDIR", env!("CARGO_TARGET_TMPDIR"))
         .stdin(Stdio::null());
     command
 }
@@ -265,7 +267,7 @@ fn an_added_node_joins_and_seeds_later_nodes() {
 }
 
 #[test]
-fn conversations_are_recreated_after_all_data_is_lost() {
+fn conversations_survive_the_loss_of_all_nodes() {
     let demo = Demo::start(1);
     let admin = demo.nodes()[0]["admin"].as_str().unwrap().to_owned();
     let admin: SocketAddr = admin.strip_prefix("http://").unwrap().parse().unwrap();
@@ -276,6 +278,12 @@ fn conversations_are_recreated_after_all_data_is_lost() {
         });
     };
     wait_for_the_desk();
+    wait_until(TIMEOUT, "the last step has been archived", || {
+        let list = get(admin, "/v1/rooms/ticket:44/messages").unwrap().json();
+        let metrics = get(admin, "/metrics").unwrap().text();
+        list["messages"][1]["reactions"].is_object()
+            && metrics.contains("\nringpost_archive_lag_seconds 0\n")
+    });
     // Hold the second node's port. Otherwise, the whole range would be free while n1 is down, and a
     // concurrent demo could take it.
     let _taken = std::net::TcpListener::bind((admin.ip(), admin.port() + 1)).unwrap();

@@ -159,6 +159,9 @@ fn with_pids(sandbox: &Sandbox, started: &[String], mut step: Step) -> Step {
 
 /// Returns the IDs of the nodes that a command starts.
 fn ids_started(command: &str) -> Vec<String> {
+    if command.starts_with("ringpost dev") {
+        return vec!["n1".to_owned()];
+    }
     let lines = command
         .lines()
         .filter(|line| line.starts_with("ringpost serve"));
@@ -259,7 +262,7 @@ fn protocol_reference_commands_work() {
 
 #[test]
 fn client_guide_commands_work() {
-    run_with_three_nodes("docs/guides/clients.md");
+    run_standalone("docs/guides/clients.md");
 }
 
 #[test]
@@ -321,12 +324,12 @@ fn api_reference_commands_work() {
 
 #[test]
 fn conversations_guide_commands_work() {
-    run_with_three_nodes("docs/guides/conversations.md");
+    run_standalone("docs/guides/conversations.md");
 }
 
 #[test]
 fn centrifugo_client_guide_commands_work() {
-    run_with_three_nodes("docs/guides/centrifugo-clients.md");
+    run_standalone("docs/guides/centrifugo-clients.md");
 }
 
 #[test]

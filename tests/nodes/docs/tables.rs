@@ -11,8 +11,9 @@ use ringpost_testkit::node::built_binary;
 
 use super::markdown::{documents, read};
 
-const COMMANDS: [&str; 19] = [
+const COMMANDS: [&str; 21] = [
     "serve",
+    "dev",
     "demo",
     "backup",
     "restore",
@@ -20,6 +21,7 @@ const COMMANDS: [&str; 19] = [
     "status",
     "bootstrap",
     "remove",
+    "archive",
     "user",
     "room",
     "rooms",
@@ -180,9 +182,7 @@ fn every_documented_metric_and_table_exists() {
         + &include_str!("../../../Cargo.toml").replace('-', "_")
         + include_str!("../../../src/server/backend/postgres/schema.rs")
         + include_str!("../../../src/server/backend/postgres/migrations/1_outbox.sql")
-        + include_str!("../../../src/server/backend/postgres/migrations/2_archive.sql")
-        + include_str!("../../../src/server/backend/postgres/migrations/3_checks.sql")
-        + include_str!("../../../src/server/backend/postgres/migrations/4_reactions.sql");
+        + include_str!("../../../src/server/backend/postgres/migrations/2_archive.sql");
     let names: BTreeSet<&str> = known
         .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
         .collect();

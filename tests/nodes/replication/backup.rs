@@ -19,21 +19,21 @@ use serde_json::{Value, json};
 
 /// The exit code and output of a finished command.
 #[derive(Debug)]
-struct Finished {
+pub(super) struct Finished {
     code: Option<i32>,
-    stdout: String,
-    stderr: String,
+    pub stdout: String,
+    pub stderr: String,
 }
 
 impl Finished {
     #[track_caller]
-    fn succeeded(self) -> Self {
+    pub fn succeeded(self) -> Self {
         assert_eq!(self.code, Some(0), "{self:?}");
         self
     }
 
     #[track_caller]
-    fn failed_with(&self, needle: &str) {
+    pub fn failed_with(&self, needle: &str) {
         assert!(
             self.code == Some(1) && self.stderr.contains(needle),
             "{self:?}"
@@ -49,7 +49,7 @@ fn command(name: &str, node: &Node, file: &Path) -> Command {
     command
 }
 
-fn run(command: &mut Command) -> Finished {
+pub(super) fn run(command: &mut Command) -> Finished {
     let output = command.output().expect("the binary starts");
     Finished {
         code: output.status.code(),
@@ -576,6 +576,7 @@ fn a_block_is_rejected_for_invalid_json_or_without_a_quorum() {
             stream,
             messages,
             rows,
+            is_archived: false,
         }]);
         RestoreStep::Block { number: 0, block }
     };

@@ -77,11 +77,14 @@ fn includes(found: &Value, recorded: &Value, ignored: &[&str]) -> bool {
 
 #[test]
 fn each_releases_backup_can_be_restored() {
-    for release in RELEASES {
+    for (release, has_archive) in RELEASES.map(|it| [(it, false), (it, true)]).concat() {
         let recording = Recording::load(release);
-        let Some(cluster) = recording.reserve_node() else {
+        let Some(mut cluster) = recording.reserve_node() else {
             return;
         };
+        if has_archive {
+            cluster = cluster.with_disks("100ms").with(&["--archive"]);
+        }
         let cluster = cluster.started();
         let node = &cluster.nodes[0];
         let url = format!("http://{}", node.admin);

@@ -40,6 +40,7 @@ export function report(since, end = NOW) {
     ...{ at, span_ms: 5_000, sessions: 200 + (at - NOW) / 5_000, members_alive: 10, cpu_ms: 100 },
     ...{ received: 50, delivered: 100, forwarded: 20, latency: { 0: 25, 1: 25 }, refusals: { offline: 5, too_large: 1 } },
     ...{ stored_bytes: 2 ** 28, limit_bytes: 2 ** 30, resident_bytes: 2 ** 29, webhook_lag_ms: 1_500, archive_lag_ms: 0 },
+    ...{ active_conversations: 3, passive_conversations: 40 },
   }));
   return { version: "1.0.0", latency_bounds: [0.001, 0.011], samples: samples.filter(({ at }) => at > since), alerts: [] };
 }

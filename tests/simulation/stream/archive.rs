@@ -1,19 +1,27 @@
-//! Serves reads from the simulated archive, which is built from the event feed: lookups of messages
-//! that a stream has dropped, and history pages.
+//! Checks what the archive holds at the end of a run, and gives other checks access to passive
+//! rooms.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use ringpost::error::Outcome;
-use ringpost::id::StreamKey;
-use ringpost_chat::features::events;
+use ringpost::id::{RoomName, StreamKey};
+use ringpost_chat::features::activation;
 use ringpost_chat::{
-    ArchivePage, Consumer, Coverage, MessageName, MessageRecord, PageQuery, SenderTombstones,
-    Served, Version,
+    ArchivePage, Budget, Consumer, Coverage, Key, MessageName, MessageRecord, Operation, PageQuery,
+    Replica, SenderTombstones, Served, Version,
 };
-use ringpost_server::router::ArchiveRequest;
+use ringpost_server::archive::store::Side;
+use ringpost_server::runtime::clock::Clock as _;
 
-use super::world::{Pid, World};
+use super::exemptions::Exemption;
+use super::feed::CONSUMERS;
+use super::ledger::{Sent, Target};
+use super::scenario::{MEMORY_AMPLE, MS, SECOND};
+use super::world::World;
+
+/// Maximum time that the passivations in progress may take in the absence of faults.
+const PASSIVATION_MAX: u64 = 2 * SECOND;
 
 fn latest(stream: &StreamKey, count: usize) -> PageQuery {
     PageQuery {
@@ -115,42 +123,128 @@ fn read_pages(
 }
 
 impl World {
-    /// Serves a node's pending lookups for messages that a client wants to change.
-    pub fn serve_lookups(&mut self, pid: Pid) {
-        let archive = &self.backends[Consumer::Archive as usize];
-        let Some(process) = &mut self.machines[pid.machine].process else {
-            return;
-        };
-        while let Ok(request) = process.archive_requests.try_recv() {
-            let ArchiveRequest::Lookup(lookup) = request else {
-                panic!("no simulated client requests the latest messages");
-            };
-            let stream = &lookup.stream;
-            let id = lookup.target.id();
-            let unarchived = process.router.read_served(stream, |served, _| {
-                // Include uncommitted messages, as a real node does.
-                let mut records = events::unarchived(served.replica, stream, u64::MAX);
-                records.find(|record| record.message.id() == id).cloned()
-            });
-            let row = archive
-                .streams
-                .get(stream)
-                .and_then(|archived| archived.messages.get(id));
-            let target = match unarchived {
-                Err(_) => Err(Outcome::Busy),
-                Ok(Some(record)) => Ok(record),
-                Ok(None) if !self.calm && self.now < archive.down_until => {
-                    Err(Outcome::Unreachable)
-                }
-                Ok(None) => row.cloned().ok_or(Outcome::NotFound),
-            };
-            if target.is_ok() {
-                self.chat.record_amendment(stream, id);
+    /// Calls `inspect` with the owner's replica or, if the stream is a passive room, with the one
+    /// that an activation would produce. Returns `None` if the stream has no owner.
+    pub fn inspect_stream<R>(
+        &self,
+        stream: &StreamKey,
+        inspect: impl FnOnce(&Replica) -> R,
+    ) -> Option<R> {
+        self.served(stream, |_, replica, _| match stream {
+            StreamKey::Room(room) if replica.stubs().top(stream).is_some() => {
+                inspect(&self.load_room(room, replica))
             }
-            process
-                .router
-                .complete_lookup(stream, lookup.change, target);
+            _ => inspect(replica),
+        })
+    }
+
+    /// Returns a replica that has the same history as `owner`, but contains only what an activation
+    /// would load of a room.
+    pub fn load_room(&self, room: &RoomName, owner: &Replica) -> Replica {
+        let archived = self.database.sqlite().load(&[], room);
+        let now = self.clock.unix_ms();
+        let activation = activation::rebuild(
+            &SenderTombstones::default(),
+            now,
+            &StreamKey::Room(room.clone()),
+            archived.expect("SQLite works"),
+            owner.end() + 1,
+        );
+        let mut replica = Replica::new(&Arc::new(Budget::new(MEMORY_AMPLE, 100)));
+        replica.set_extent(owner.extent().clone());
+        replica.apply(now, &Operation::Activate(Arc::new(activation)));
+        replica
+    }
+
+    /// Returns all messages that the database serves for a stream.
+    pub fn archived_messages(&self, stream: Target) -> Vec<MessageRecord> {
+        let query = latest(&stream.key(), 100_000);
+        let page = self.database.sqlite().page(&[], &query, Side::Before(None));
+        page.expect("SQLite works").0
+    }
+
+    /// Runs until no event or operation is in flight. Rooms are passivated even in a quiet cluster.
+    pub fn await_passivations(&mut self) {
+        let deadline = self.now + PASSIVATION_MAX;
+        let is_busy = |world: &Self| {
+            let has_events = world.processes().any(|process| {
+                let mut consumers = CONSUMERS.into_iter();
+                consumers.any(|consumer| process.router.feed_lag(consumer).is_some())
+            });
+            has_events || world.replica_difference().is_some()
+        };
+        while self.scenario.passivate_after.is_some()
+            && self.ledger.violation.is_none()
+            && self.now < deadline
+            && is_busy(self)
+        {
+            self.run_until(self.now + 20 * MS);
         }
+    }
+
+    /// Derives the archive's state as a feed consumer from the batches that it has committed.
+    pub fn collect_archived_events(&mut self) {
+        let streams = &mut self.backends[Consumer::Archive as usize].streams;
+        for batch in self.database.batches() {
+            for write in &batch.messages {
+                let stream = streams.entry(write.stream.clone()).or_default();
+                stream.store(&write.record);
+            }
+            for removal in &batch.removals {
+                let (stream, key) = match (removal.stream.clone(), removal.sender.clone()) {
+                    (Some(stream), None) => (stream, Key::Messages),
+                    (Some(stream), Some(sender)) => (stream, Key::MessagesFrom(sender)),
+                    (None, Some(sender)) => (StreamKey::Inbox(sender), Key::Sent),
+                    (None, None) => panic!("a removal of everything"),
+                };
+                let removals = &mut streams.entry(stream).or_default().removals;
+                let version = removals.entry(key).or_default();
+                *version = removal.version.max(*version);
+            }
+        }
+    }
+
+    /// Checks that the database serves every accepted message, and none that has been removed.
+    pub fn check_archive(&mut self) {
+        if !self.scenario.has_feed {
+            return;
+        }
+        let checked = if self.scenario.conversations > 0 {
+            (0..self.scenario.conversations).try_for_each(|room| self.check_archived_room(room))
+        } else {
+            let mut streams = self.scenario.streams();
+            streams.try_for_each(|stream| self.check_archived_stream(stream))
+        };
+        if let Err(violation) = checked {
+            self.ledger.fail(format!("in the database, {violation}"));
+        }
+    }
+
+    fn check_archived_stream(&mut self, stream: Target) -> Result<(), String> {
+        let records = self.archived_messages(stream);
+        let archived: BTreeSet<_> = records.iter().map(|record| record.message.id()).collect();
+        for number in 0..self.ledger.messages.len() {
+            let message = &self.ledger.messages[number];
+            let Sent { created_at, .. } = *message;
+            if message.to != stream || !message.accepted {
+                continue;
+            }
+            let id = message.id.clone();
+            if !archived.contains(id.as_str()) {
+                if !message.removable
+                    && !self.is_event_lost(Consumer::Archive, stream, created_at)
+                    && !self.is_in_gap(Consumer::Archive as usize, stream, created_at)
+                {
+                    return Err(format!("{id} is missing"));
+                }
+            } else if let Some((tombstone, removed_at)) = self.confirmed_removal_of(number)
+                && !self.is_event_lost(Consumer::Archive, tombstone, removed_at)
+                && !self.exempt_if_lost(Exemption::StoredAgainAfterLoss, stream, created_at)
+            {
+                return Err(format!("{id} is served after its removal at {removed_at}"));
+            }
+        }
+        Ok(())
     }
 
     /// Checks that small pages and pages around a message agree with a single large page, and that

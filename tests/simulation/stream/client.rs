@@ -333,7 +333,7 @@ impl World {
         } else {
             self.visit_rooms(client);
         }
-        if self.quiet || behavior.uses_centrifugo {
+        if self.quiet || behavior.uses_centrifugo || self.is_lull() {
             return;
         }
         // Dense runs stay short by leaving transient messages to the other workloads.

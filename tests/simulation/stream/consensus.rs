@@ -224,8 +224,20 @@ impl World {
 
     /// Returns whether a loss of the stream's partition was declared at or after `since`.
     pub fn is_lost_since(&self, stream: Target, since: u64) -> bool {
-        let last = self.losses(stream).last();
-        last.is_some_and(|loss| loss.decided_at >= since)
+        self.lost_at(stream) >= Some(since)
+    }
+
+    /// Returns when the last loss that may affect a stream was declared.
+    pub fn lost_at(&self, stream: Target) -> Option<u64> {
+        let last = self.losses(stream).last().map(|loss| loss.decided_at);
+        last.max(self.conversation_loss(stream))
+    }
+
+    /// Returns the last accepted loss of archived data, if the stream is a conversation. No other
+    /// stream is ever loaded from the archive.
+    pub fn conversation_loss(&self, stream: Target) -> Option<u64> {
+        let is_conversation = self.scenario.conversations > 0 && matches!(stream, Target::Room(_));
+        self.archive_loss(stream).filter(|_| is_conversation)
     }
 
     /// Returns the number of losses that a stream had suffered by `epoch`. Epochs with the same

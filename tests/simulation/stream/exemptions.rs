@@ -1,9 +1,10 @@
 //! Exemptions: the documented situations in which a check accepts behavior that it would otherwise
 //! report as a violation.
 //!
-//! Pauses, network partitions and failovers never exempt anything about stored data. Only a loss
-//! declared by the map does, and only for that partition and for requests that started before the
-//! loss. Every use is counted and printed, so it is noticeable when an exemption becomes common.
+//! Pauses, network partitions and failovers never exempt anything about stored data. Nor do
+//! passivation and the database's failures. Only a loss does, whether the map declares it or an
+//! operator accepts it, and only for that partition and for requests that started before the loss.
+//! Every use is counted and printed, so it is noticeable when an exemption becomes common.
 //!
 //! A node is *cut off* while it cannot communicate with at least one other running node.
 
@@ -124,13 +125,19 @@ impl World {
 
     /// Returns whether a node is allowed to report a gap in a stream after the given position.
     pub fn may_have_gap(&mut self, stream: Target, after: Position) -> bool {
-        let is_lost = self.losses_until(stream, after.epoch) < self.losses(stream).len();
+        // A loss of archived data does not start an epoch.
+        let is_lost = self.losses_until(stream, after.epoch) < self.losses(stream).len()
+            || self.conversation_loss(stream).is_some();
+        // The sync that follows a loss reloads the room, in the epoch that the loss has started.
+        let is_reloaded = self.scenario.has_feed
+            && !self.losses(stream).is_empty()
+            && self.low_watermark(stream) > after.offset;
         let may_drop = self.may_drop_history(stream)
             || self.has_removal(stream)
             || self.chat.has_erasure(stream);
         let has_dropped = may_drop && self.low_watermark(stream) > after.offset;
         self.exempt(Exemption::GapAfterDrop, has_dropped)
-            || self.exempt(Exemption::GapAfterLoss, is_lost)
+            || self.exempt(Exemption::GapAfterLoss, is_lost || is_reloaded)
     }
 
     /// Returns whether a stream may drop history because of its limits or memory pressure.

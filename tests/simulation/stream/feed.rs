@@ -1,5 +1,5 @@
-//! Simulated consumers of the event feed, and the checks on what they receive. The consumers are
-//! often unavailable, and their responses are sometimes lost.
+//! The simulated webhook, and the checks on what it and the archive receive from the event feed.
+//! The webhook is often unavailable, and its responses are sometimes lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,7 +47,7 @@ pub fn config(scenario: &Scenario) -> FeedConfig {
     }
 }
 
-/// A node's delivery state for one consumer.
+/// A node's delivery state for the webhook.
 pub struct Sender {
     reader: FeedReader,
     health: Health,
@@ -56,9 +56,9 @@ pub struct Sender {
 }
 
 impl Sender {
-    pub fn new(router: &Arc<Router>, consumer: Consumer) -> Self {
+    pub fn new(router: &Arc<Router>) -> Self {
         Self {
-            reader: FeedReader::new(Arc::clone(router), consumer, 0, 1, QUEUE),
+            reader: FeedReader::new(Arc::clone(router), Consumer::Webhook, 0, 1, QUEUE),
             health: Health::default(),
             pending_response: None,
         }
@@ -79,33 +79,38 @@ pub struct ConsumedStream {
     /// reaction is set.
     reactions: BTreeMap<(String, String, UserId), (Version, bool)>,
     /// The version of each tombstone.
-    removals: BTreeMap<Key, Version>,
+    pub removals: BTreeMap<Key, Version>,
 }
 
 /// A feed consumer: the webhook or the archive.
 #[derive(Default)]
 pub struct Backend {
     pub streams: BTreeMap<StreamKey, ConsumedStream>,
-    gaps: Vec<Arc<FeedEvent>>,
-    pub down_until: u64,
+    /// Each gap's end, and the full name of its stream unless it affects several.
+    pub gaps: Vec<(Option<String>, Version)>,
+    down_until: u64,
 }
 
 impl ConsumedStream {
+    /// Stores a message's state, and returns whether the message is new.
+    pub fn store(&mut self, record: &MessageRecord) -> bool {
+        let mut merged = record.clone();
+        let earlier = self.messages.get(record.message.id());
+        if let Some(earlier) = earlier {
+            merged.update(earlier);
+        }
+        let id = record.message.id().to_owned();
+        self.messages.insert(id, merged).is_none()
+    }
+
     /// Applies an event. If it is a new message that arrived out of order, returns the timestamp of
     /// the later message that preceded it.
     fn apply(&mut self, event: &FeedEvent) -> Option<Version> {
         match &event.kind {
             EventKind::Message(record) | EventKind::Changed(record) => {
-                if let Some(known) = self.messages.get_mut(record.message.id()) {
-                    let earlier = std::mem::replace(known, record.clone());
-                    known.update(&earlier);
-                } else {
-                    self.messages
-                        .insert(record.message.id().to_owned(), record.clone());
-                    if let EventKind::Message(_) = event.kind {
-                        let last = std::mem::replace(&mut self.last, event.at);
-                        return (last > event.at).then_some(last);
-                    }
+                if self.store(record) && matches!(event.kind, EventKind::Message(_)) {
+                    let last = std::mem::replace(&mut self.last, event.at);
+                    return (last > event.at).then_some(last);
                 }
             }
             EventKind::Member {
@@ -135,6 +140,7 @@ impl ConsumedStream {
                 *known = (*version, is_on).max(*known);
             }
             EventKind::Read { .. } | EventKind::Gap(_) => {}
+            EventKind::Rows(_) | EventKind::Saved(_) => panic!("the webhook received {event:?}"),
         }
         None
     }
@@ -142,6 +148,7 @@ impl ConsumedStream {
     /// Compares this state with the owner's final replica, and describes the first difference.
     fn first_difference(
         &self,
+        backend: &Backend,
         consumer: Consumer,
         key: &StreamKey,
         replica: &Replica,
@@ -154,7 +161,9 @@ impl ConsumedStream {
                 (record.message.state(), record.message.body()) == (stored.state(), stored.body())
                     && record.message.mentions() == stored.mentions()
                     && record.message.is_silent() == stored.is_silent()
-                    && (consumer == Consumer::Webhook || record.reactions == reactions)
+                    // The database keeps only the oldest version of each user's reactions.
+                    && (consumer == Consumer::Webhook
+                        || record.reactions.to_json() == reactions.to_json())
             };
             if !received.is_some_and(|received| entry.is_open() || is_same(received)) {
                 return Some(format!("has {received:?} for {entry:?}"));
@@ -165,7 +174,13 @@ impl ConsumedStream {
                 .reactions
                 .iter()
                 .filter(|((target, _, user), (version, is_on))| {
-                    let removal = self.removals.get(&Key::MessagesFrom(user.clone()));
+                    // A passive room reports no removal of its own, but the user's inbox does.
+                    let inbox = backend.streams.get(&user.into());
+                    let everywhere = inbox.and_then(|inbox| inbox.removals.get(&Key::Sent));
+                    let removal = self
+                        .removals
+                        .get(&Key::MessagesFrom(user.clone()))
+                        .max(everywhere);
                     *is_on && target == stored.id() && removal < Some(version)
                 });
             let reacted: BTreeSet<_> = reacted
@@ -239,39 +254,36 @@ impl ConsumedStream {
 }
 
 impl World {
-    /// Passes the consumers' responses to a node, and the node's next batches to the consumers.
+    /// Passes the webhook's responses to a node, and the node's next batches to the webhook.
     pub fn send_feed(&mut self, pid: Pid) {
-        for consumer in CONSUMERS.map(|consumer| consumer as usize) {
-            let has_faults = self.scenario.has_feed && !self.calm;
-            if has_faults && self.rng.random_ratio(1, 800) {
-                self.backends[consumer].down_until =
-                    self.now + self.rng.random_range(0..20 * SECOND);
-            }
-            let response = match has_faults {
-                true if self.now < self.backends[consumer].down_until => Response::Unreachable,
-                true if self.rng.random_ratio(1, 30) => Response::Retry(Duration::ZERO),
-                _ => Response::Accepted,
+        let consumer = Consumer::Webhook as usize;
+        let has_faults = self.scenario.has_feed && !self.calm;
+        if has_faults && self.rng.random_ratio(1, 800) {
+            self.backends[consumer].down_until = self.now + self.rng.random_range(0..20 * SECOND);
+        }
+        let response = match has_faults {
+            true if self.now < self.backends[consumer].down_until => Response::Unreachable,
+            true if self.rng.random_ratio(1, 30) => Response::Retry(Duration::ZERO),
+            _ => Response::Accepted,
+        };
+        // Without faults, the webhook responds quickly enough for several batches per tick.
+        for _ in 0..if has_faults { 1 } else { 10 } {
+            let Some(process) = self.process_mut(pid) else {
+                return;
             };
-            // Without faults, a consumer responds quickly enough for several batches per tick.
-            for _ in 0..if has_faults { 1 } else { 10 } {
-                let Some(process) = self.process_mut(pid) else {
-                    return;
-                };
-                let sender = &mut process.senders[consumer];
-                if let Some(pending_response) = sender.pending_response.take() {
-                    sender
-                        .reader
-                        .settle(pending_response, &mut sender.health, u32::MAX / 2);
-                }
-                let Some(events) = sender.reader.try_batch() else {
-                    break;
-                };
-                sender.pending_response = Some(response);
-                for event in events.iter().filter(|_| response != Response::Unreachable) {
-                    self.trace
-                        .log(format_args!("{pid:?} sends consumer {consumer} {event:?}"));
-                    self.consume(consumer, event);
-                }
+            let sender = &mut process.webhook;
+            if let Some(pending_response) = sender.pending_response.take() {
+                sender
+                    .reader
+                    .settle(pending_response, &mut sender.health, u32::MAX / 2);
+            }
+            let Some(events) = sender.reader.try_batch() else {
+                break;
+            };
+            sender.pending_response = Some(response);
+            for event in events.iter().filter(|_| response != Response::Unreachable) {
+                self.trace.log(format_args!("{pid:?} posts {event:?}"));
+                self.consume(consumer, event);
             }
         }
     }
@@ -288,8 +300,9 @@ impl World {
             }
         }
         let backend = &mut self.backends[consumer];
-        if let EventKind::Gap(_) = event.kind {
-            backend.gaps.push(Arc::clone(event));
+        if let EventKind::Gap(gap) = &event.kind {
+            let stream = event.only_stream().map(StreamKey::full_name);
+            backend.gaps.push((stream, gap.until));
             if self.scenario.memory >= MEMORY_AMPLE {
                 self.ledger.fail(format!("unnecessary gap: {event:?}"));
             }
@@ -316,12 +329,18 @@ impl World {
 
     /// Returns whether a consumer was notified of a gap in a stream that extends past `since`.
     pub fn is_in_gap(&mut self, consumer: usize, stream: Target, since: u64) -> bool {
-        let key = stream.key();
-        let covers = self.backends[consumer].gaps.iter().any(|event| {
-            matches!(&event.kind, EventKind::Gap(gap) if self.time_of(gap.until) + 2000 >= since)
-                && event.only_stream().is_none_or(|only| *only == key)
+        let name = stream.key().full_name();
+        let covers = self.backends[consumer].gaps.iter().any(|(only, until)| {
+            self.time_of(*until) + 2000 >= since && only.as_ref().is_none_or(|only| *only == name)
         });
         self.exempt(Exemption::EventInGap, covers)
+    }
+
+    /// Returns whether a loss may have kept an event from `since` or later from a consumer.
+    pub fn is_event_lost(&mut self, consumer: Consumer, stream: Target, since: u64) -> bool {
+        let is_accepted = consumer == Consumer::Archive && self.archive_loss(stream) >= Some(since);
+        self.exempt(Exemption::EventLost, is_accepted)
+            || self.exempt_if_lost(Exemption::EventLost, stream, since)
     }
 
     /// Checks that both consumers received every accepted message and agree with the owners.
@@ -343,6 +362,7 @@ impl World {
                     .fail(format!("{:?} still has events", process.pid));
             }
         }
+        self.collect_archived_events();
         for consumer in CONSUMERS {
             if let Some(violation) = self
                 .missing_message(consumer)
@@ -368,7 +388,7 @@ impl World {
                 self.chat.checks.events += 1;
                 continue;
             }
-            if !self.exempt_if_lost(Exemption::EventLost, stream, since)
+            if !self.is_event_lost(consumer, stream, since)
                 && !self.is_in_gap(consumer as usize, stream, since)
             {
                 return Some(format!("is missing {id} of {stream:?}"));
@@ -384,17 +404,27 @@ impl World {
             let key = stream.key();
             let received = self.backends[consumer as usize].streams.get(&key);
             let received = received.unwrap_or(&empty);
-            let compared = self.served(&key, |_, replica, _| {
+            let compared = self.inspect_stream(&key, |replica| {
                 (
                     received.missing_removal(&key, replica),
-                    received.first_difference(consumer, &key, replica),
+                    received.first_difference(
+                        &self.backends[consumer as usize],
+                        consumer,
+                        &key,
+                        replica,
+                    ),
                 )
             });
             let (removal, other) = compared.unwrap_or_default();
             let other = other.filter(|_| {
-                !self.exempt_if_lost(Exemption::EventLost, stream, 0)
+                !self.is_event_lost(consumer, stream, 0)
                     && !self.is_in_gap(consumer as usize, stream, 0)
             });
+            // The archive can restore a tombstone whose event for the webhook has been lost.
+            let may_be_restored =
+                consumer == Consumer::Webhook && self.scenario.conversations > 0 && key.is_room();
+            let removal =
+                removal.filter(|_| !may_be_restored || !self.is_event_lost(consumer, stream, 0));
             if let Some(violation) = removal.or(other) {
                 return Some(format!("in {stream:?} {violation}"));
             }

@@ -1,8 +1,9 @@
 //! Deterministic simulation of whole clusters and their clients, on one thread and from one seed.
 //!
 //! Most of a node is the production code: handshakes, tokens, sessions in both client protocols,
-//! the router, partitions, and the decisions about the partition map. So is the Rust client's state
-//! machine. Sockets, links, disks, clocks, gossip and Raft are simulated.
+//! the router, partitions, the archive with its SQLite backend, and the decisions about the
+//! partition map. So is the Rust client's state machine. Sockets, links, disks, clocks, gossip,
+//! Raft and the database's failures are simulated.
 //!
 //! Each run checks that:
 //!
@@ -12,14 +13,16 @@
 //! - All nodes agree once the faults have ended.
 //!
 //! A second workload checks `conversations` against a model, and the `dense_chats` test applies the
-//! same checks to short, busy runs. Odd seeds also enable the event `feed`. Every exception to
-//! these checks is listed in `exemptions`, and the tests print how often each was used.
+//! same checks to short, busy runs. Odd seeds also enable the event `feed` and the archive, and
+//! most of those passivate conversations within seconds. Every exception to these checks is listed
+//! in `exemptions`, and the tests print how often each was used.
 //!
 //! # Terms
 //!
 //! A *machine* runs a series of node processes. An *app* runs on a user's device, and talks to the
-//! nodes through a client *library*. A *loss* is an unclean recovery declared by the partition map.
-//! A run becomes *calm* when faults end, and then *quiet* when clients stop sending.
+//! nodes through a client *library*. A *loss* is an unclean recovery declared by the partition map,
+//! or an operator's `ringpost archive --accept-loss`. A run becomes *calm* when faults end, and
+//! then *quiet* when clients stop sending.
 //!
 //! # Modules
 //!
@@ -30,8 +33,9 @@
 //! - `client`, `rooms`, `transient`, `permissions` and `conversations` drive the apps and check
 //!   what they receive.
 //! - `observer` and `order` check what nodes send, before a library can mask an error.
-//! - `removals`, `feed` and `archive` simulate backends.
-//! - `ledger`, `replicas` and `final_checks` record all messages and check the final state.
+//! - `removals` and `feed` simulate backends, and `database` and `store` the archive's database.
+//! - `ledger`, `replicas`, `archive` and `final_checks` record all messages and check the final
+//!   state.
 //! - `regressions` and `backfill` contain hand-written scenarios.
 //!
 //! # Running
@@ -53,6 +57,7 @@ mod clock;
 mod connection;
 mod consensus;
 mod conversations;
+mod database;
 mod disks;
 mod exemptions;
 mod faults;
@@ -74,6 +79,7 @@ mod run;
 mod rust_client;
 mod scenario;
 mod socket;
+mod store;
 mod tasks;
 mod trace;
 mod transient;
@@ -165,6 +171,9 @@ fn simulate(workload: Workload) {
             exact_data,
             reacted,
             notified,
+            passivations,
+            activations,
+            archived,
             ..
         } = sum.checks;
         let rarer = [
@@ -173,6 +182,9 @@ fn simulate(workload: Workload) {
             exact_data,
             reacted,
             notified,
+            passivations,
+            activations,
+            archived,
         ];
         assert!(!is_typical || rarer.iter().all(|checks| *checks >= count / 2));
     }

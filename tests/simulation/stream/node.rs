@@ -13,9 +13,9 @@ use ringpost_cluster::map::MapState;
 use ringpost_messaging::auth::login::TicketKey;
 use ringpost_partition_simulation::consensus::registration;
 use ringpost_server::ClientSide;
-use ringpost_server::router::{ArchiveRequest, PeerLink, Router, RouterConfig, TICK};
-use tokio::sync::mpsc;
+use ringpost_server::router::{PeerLink, Router, RouterConfig, TICK};
 
+use super::database::Driver;
 use super::disks::Disk;
 use super::feed;
 use super::gossip::{Known, Record, machine_of, node_id};
@@ -46,9 +46,9 @@ pub struct Process {
     pub client_side: ClientSide,
     pub tasks: Tasks,
     pub journal: Option<Arc<Journal>>,
-    /// Indexed by feed consumer.
-    pub senders: [feed::Sender; 2],
-    pub archive_requests: mpsc::Receiver<ArchiveRequest>,
+    pub webhook: feed::Sender,
+    /// `None` if the scenario has no archive.
+    pub driver: Option<Driver>,
     /// Whether a disk write is scheduled.
     pub is_syncing: bool,
     pub known: Known,
@@ -147,7 +147,8 @@ fn config(scenario: &Scenario, pid: Pid) -> RouterConfig {
             read_max: scenario.inbox_max,
             ..LIMITS
         },
-        user_rooms_max: settings.room.per_user_max,
+        user_rooms_max: scenario.user_rooms_max,
+        passivate_after_ms: scenario.passivate_after.unwrap_or(3600 * SECOND) / MS,
         request_timeout: settings.limits.request_timeout,
         ids_ms: 600_000,
         absence_ms: 30 * 24 * 3_600_000,
@@ -200,14 +201,17 @@ impl World {
         let (router, archive_requests) = router.with_archive();
         let router = Arc::new(router);
         let client_side = tasks.run(|| ClientSide::start(Arc::clone(&router)));
+        let start_driver =
+            || Driver::start(&tasks, &router, archive_requests, self.trace.is_verbose());
+        let driver = self.scenario.has_feed.then(start_driver);
         self.machines[number].process = Some(Process {
             pid,
-            senders: feed::CONSUMERS.map(|consumer| feed::Sender::new(&router, consumer)),
+            webhook: feed::Sender::new(&router),
             router,
             client_side: client_side.expect("the secret can be read"),
             tasks,
             journal,
-            archive_requests,
+            driver,
             is_syncing: false,
             known,
             map_state: MapState::default(),
@@ -326,7 +330,6 @@ impl World {
             process.router.tick();
         }
         self.send_feed(pid);
-        self.serve_lookups(pid);
         let late = self.rng.random_range(0..5 * MS);
         let tick = u64::try_from(TICK.as_micros()).unwrap_or(u64::MAX);
         self.after(tick + late, Event::Tick(pid));
@@ -355,6 +358,7 @@ impl World {
             self.touch(pid);
         }
         self.serve_clients(pid);
+        self.send_queries(pid);
         self.record_orders(pid);
         self.begin_sync(pid);
         self.submit_proposals(pid);
@@ -395,6 +399,8 @@ impl World {
         let Some(process) = self.machines[pid.machine].process.take() else {
             return;
         };
+        self.chat.checks.count_moves(&process.router);
+        self.database.node_stopped_at = self.now;
         self.consensus.log.stop(&node_id(pid.machine));
         self.trace.log(format_args!("{pid:?} stops"));
         let streams = 0..self.streams.len();

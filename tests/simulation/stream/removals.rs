@@ -7,6 +7,7 @@ use std::sync::Arc;
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use ringpost::error::Outcome;
+use ringpost_chat::features::erasure::ConfirmRemovals;
 use ringpost_chat::{Key, SenderTombstone, Version};
 use ringpost_protocol::link::{Remove, RemoveMessages, ReplyBody, Request};
 use tokio::sync::oneshot::Receiver;
@@ -56,6 +57,8 @@ pub struct Removal {
     covered: BTreeSet<usize>,
     /// The tombstone's version, once it is sufficiently replicated.
     version: Option<Version>,
+    /// Whether all nodes have searched for the user's messages.
+    has_searched: bool,
     /// The replies that the current step is waiting for.
     replies: Vec<Receiver<(Outcome, ReplyBody)>>,
     /// The cluster membership when the current search started.
@@ -90,6 +93,7 @@ impl World {
             started_at: self.now,
             covered: covered.map(|(number, _)| number).collect(),
             version: None,
+            has_searched: false,
             replies: Vec::new(),
             members: Known::new(),
             confirmed_at: None,
@@ -123,15 +127,22 @@ impl World {
         }
         for mut reply in removal.replies.drain(..) {
             let reply = reply.try_recv().ok();
+            if removal.has_searched {
+                is_done &= reply.is_some_and(|(outcome, _)| outcome == Outcome::Done);
+                continue;
+            }
             match reply.and_then(|(_, body)| body.decode::<RemoveMessages>()) {
                 Some(removed) if removed.outcome == Outcome::Done => version = removed.version,
                 _ => is_done = false,
             }
         }
         if is_done {
-            let has_searched = removal.version.is_some() && removal.members == members;
+            let is_archived = removal.has_searched;
+            removal.has_searched |= removal.version.is_some() && removal.members == members;
             removal.version.get_or_insert(version);
-            if has_searched || matches!(removal.scope, Scope::AllIn(_)) {
+
+            let is_complete = removal.has_searched && (is_archived || !self.scenario.has_feed);
+            if is_complete || matches!(removal.scope, Scope::AllIn(_)) {
                 removal.confirmed_at = Some(self.now);
                 return self
                     .trace
@@ -146,7 +157,8 @@ impl World {
     }
 
     /// Asks the owner to write the tombstone or, once it is written, asks all members to search for
-    /// the user's messages. Returns `None` if one of these nodes is unreachable.
+    /// the user's messages, and then the owner to wait for the archive. Returns `None` if one of
+    /// these nodes is unreachable.
     fn send_removal_requests(
         &mut self,
         index: usize,
@@ -156,11 +168,12 @@ impl World {
             scope,
             via,
             version,
+            has_searched,
             ..
         } = self.removals[index];
         let (stream, key) = scope.tombstone();
         let (nodes, mark): (Vec<usize>, Option<SenderTombstone>) = match (scope, version) {
-            (Scope::SentBy(user), Some(version)) => {
+            (Scope::SentBy(user), Some(version)) if !has_searched => {
                 let live = members.iter().filter(|(_, record)| !record.down);
                 let mark = SenderTombstone {
                     sender: user_id(user),
@@ -192,10 +205,16 @@ impl World {
                     id: None,
                 },
             };
-            let request = Request::call(RemoveMessages {
-                remove,
-                not_after_ms: u64::MAX,
-            });
+            let request = if has_searched {
+                Request::call(ConfirmRemovals {
+                    stream: stream.key(),
+                })
+            } else {
+                Request::call(RemoveMessages {
+                    remove,
+                    not_after_ms: u64::MAX,
+                })
+            };
             // The deadline does not apply to a node's requests to itself.
             replies.push(router.request_and_wait(router.me(), request, std::time::Instant::now()));
             self.touch(pid);
@@ -226,6 +245,15 @@ impl World {
             span
         };
         by_user.map(fact_of).collect()
+    }
+
+    /// Returns the last confirmed removal of a message: its tombstone's stream, and its start.
+    pub fn confirmed_removal_of(&self, number: usize) -> Option<(Target, u64)> {
+        let covers = |removal: &&Removal| {
+            removal.confirmed_at.is_some() && removal.covered.contains(&number)
+        };
+        let removal = self.removals.iter().rfind(covers)?;
+        Some((removal.scope.tombstone().0, removal.started_at))
     }
 
     /// Checks that no owner serves a message covered by a confirmed removal.

@@ -5,8 +5,14 @@ use ringpost_testkit::difference::difference;
 use super::world::World;
 
 impl World {
-    /// Compares every follower's replica with the owner's, for all partitions.
     pub fn check_replicas_are_equal(&mut self) {
+        if let Some(violation) = self.replica_difference() {
+            self.ledger.fail(violation);
+        }
+    }
+
+    /// Compares every follower's replica with the owner's, and describes the first difference.
+    pub fn replica_difference(&self) -> Option<String> {
         let nodes: Vec<_> = self
             .pids()
             .into_iter()
@@ -31,8 +37,6 @@ impl World {
                 });
             }
         }
-        if let Some(violation) = violation {
-            self.ledger.fail(violation);
-        }
+        violation
     }
 }

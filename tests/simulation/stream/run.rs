@@ -54,8 +54,11 @@ impl Run {
 /// # Errors
 /// Returns a description of the first violation, with its scenario and a command to reproduce it.
 pub fn run(workload: Workload, seed: u64, verbose: bool) -> Result<Run, String> {
-    let mut scenario = Scenario::random(workload, &mut StdRng::seed_from_u64(seed));
-    scenario.has_feed = seed % 2 == 1;
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut scenario = Scenario::random(workload, &mut rng);
+    if seed % 2 == 1 {
+        scenario.use_feed(&mut rng);
+    }
     if seed.is_multiple_of(3) {
         scenario.bandwidth = BANDWIDTH_MODEST;
     }
@@ -120,7 +123,9 @@ pub fn finish(mut world: World) -> Result<Run, String> {
             world.check_received();
             world.check_transients(world.now - DELIVERY_MAX);
             world.check_conversations(world.now - SECOND);
+            world.await_passivations();
             world.check_feed();
+            world.check_archive();
             world.check_archive_pages();
             world.check_replicas_are_equal();
             world.check_memory();
@@ -134,6 +139,9 @@ pub fn finish(mut world: World) -> Result<Run, String> {
         if let Some(violation) = world.ledger.violation {
             return Err(format!("at {} ms: {violation}", world.now / 1000));
         }
+    }
+    for process in world.machines.iter().flat_map(|machine| &machine.process) {
+        world.chat.checks.count_moves(&process.router);
     }
     let accepted = world.ledger.messages.iter().filter(|m| m.accepted);
     let (sent, confirmed) = world.chat.messages();

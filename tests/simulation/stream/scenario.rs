@@ -198,6 +198,12 @@ pub struct Scenario {
     pub has_disks: bool,
     /// Whether nodes are configured with a webhook and an archive.
     pub has_feed: bool,
+    /// Whether failovers of the archive's database lose transactions.
+    pub has_rollbacks: bool,
+    /// The value of `--passivate-after`, if it is short enough to passivate rooms during a run.
+    pub passivate_after: Option<u64>,
+    /// The value of `--max-rooms-per-user`.
+    pub user_rooms_max: usize,
     /// Maximum number of messages in a room.
     pub room_max: usize,
     /// Each node's memory limit for replicas, in bytes.
@@ -301,6 +307,13 @@ impl fmt::Display for Scenario {
             self.large_bytes,
             self.bandwidth
         )?;
+        if self.has_feed {
+            write!(
+                f,
+                ", an archive with rollbacks: {}, passivate-after: {:?}, {} rooms per user",
+                self.has_rollbacks, self.passivate_after, self.user_rooms_max
+            )?;
+        }
         for (at, fault) in &self.faults {
             write!(f, "\n    {:>6} ms: {fault}", at / MS)?;
         }
@@ -339,6 +352,9 @@ impl Scenario {
             is_dense,
             has_disks: rng.random_bool(0.4),
             has_feed: false,
+            has_rollbacks: false,
+            passivate_after: None,
+            user_rooms_max: 2000,
             room_max: 10_000,
             memory: MEMORY_AMPLE,
             large_one_in: 50,
@@ -402,14 +418,7 @@ impl Scenario {
             };
             scenario.faults.push((at * SECOND, flood));
         }
-        while rng.random_bool(0.3) {
-            let at = rng.random_range(2 * SECOND..end);
-            let machine = rng.random_range(0..machines);
-            let time = rng.random_range(0..end - at);
-            scenario
-                .faults
-                .push((at, Fault::Unstable { machine, time }));
-        }
+        scenario.destabilize(rng);
         scenario.faults.sort_by_key(|(at, _)| *at);
         scenario.faults.retain(|(at, _)| *at < end);
         scenario
@@ -446,6 +455,33 @@ impl Scenario {
                 self.faults
                     .push((rng.random_range(2 * SECOND..self.end), Fault::Removal));
             }
+        }
+    }
+
+    /// Makes any number of nodes report themselves as unstable for a while.
+    fn destabilize(&mut self, rng: &mut StdRng) {
+        while rng.random_bool(0.3) {
+            let at = rng.random_range(2 * SECOND..self.end);
+            let machine = rng.random_range(0..self.machines);
+            let time = rng.random_range(0..self.end - at);
+            self.faults.push((at, Fault::Unstable { machine, time }));
+        }
+    }
+
+    /// Adds a webhook and an archive. Most conversations are then passivated whenever possible.
+    pub fn use_feed(&mut self, rng: &mut StdRng) {
+        self.has_feed = true;
+        self.has_rollbacks = rng.random_bool(0.4);
+        if self.conversations == 0 || rng.random_bool(0.15) {
+            return;
+        }
+        let longest = if rng.random() { 300 * MS } else { 2 * SECOND };
+        self.passivate_after = Some(rng.random_range(50 * MS..longest));
+        if rng.random_bool(0.25) {
+            self.user_rooms_max = rng.random_range(1..=2);
+        }
+        if !self.has_large_bodies() && rng.random_bool(0.1) {
+            self.memory = rng.random_range(100_000..200_000);
         }
     }
 

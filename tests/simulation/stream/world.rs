@@ -16,6 +16,7 @@ use super::clock::VirtualClock;
 use super::connection::Connection;
 use super::consensus::Consensus;
 use super::conversations::Chat;
+use super::database::{Database, DatabaseEvent};
 use super::exemptions::ExemptionCounts;
 use super::feed::Backend;
 use super::gossip::{Record, Rings};
@@ -57,6 +58,7 @@ pub enum Event {
     RecordCutOffNodes,
     StepConsensus,
     Backend,
+    Database(DatabaseEvent),
     // Events on one node.
     Tick(Pid),
     Flush(Pid),
@@ -141,10 +143,11 @@ pub struct World {
     pub chat: Chat,
     /// Indexed by feed consumer.
     pub backends: [Backend; 2],
+    pub database: Database,
     pub removals: Vec<Removal>,
     /// The observed message order, by stream and by number of preceding losses.
     pub orders: BTreeMap<(Target, usize), Order>,
-    /// Each stream's low watermark at the time a node last stopped.
+    /// Each stream's low watermark as of the last time that a node stopped or a room was saved.
     pub low_watermarks: BTreeMap<Target, Offset>,
     /// When each node was last unable to communicate with some other running node.
     pub cut_off_at: BTreeMap<Pid, u64>,
@@ -187,6 +190,7 @@ impl World {
             transients: Transients::default(),
             chat: Chat::default(),
             backends: Default::default(),
+            database: Database::default(),
             removals: Vec::new(),
             orders: BTreeMap::new(),
             low_watermarks: BTreeMap::new(),
@@ -208,6 +212,9 @@ impl World {
         world.after(SECOND, Event::CheckRemoved);
         world.after(SECOND, Event::RecordCutOffNodes);
         world.after(0, Event::StepConsensus);
+        if world.scenario.has_feed {
+            world.after(0, Event::Database(DatabaseEvent::Step));
+        }
         world.make_clients();
         world.make_conversations();
         world
@@ -272,6 +279,7 @@ impl World {
             }
             Event::StepConsensus => self.step_consensus(),
             Event::Backend => self.run_backends(),
+            Event::Database(event) => self.handle_database_event(event),
             Event::Sync(pid) => self.sync(pid),
             Event::Tick(pid) => self.tick(pid),
             Event::Flush(pid) => self.flush(pid),
@@ -341,6 +349,7 @@ impl World {
             | Event::RecordCutOffNodes
             | Event::StepConsensus
             | Event::Backend
+            | Event::Database(_)
             | Event::PingTimeout(_)
             | Event::Wake(_)
             | Event::Timer(_)

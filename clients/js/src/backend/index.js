@@ -51,6 +51,7 @@ export function createBackend(options) {
     cluster: call("GET", "/v1/cluster"),
     bootstrap: call("POST", "/v1/cluster/bootstrap"),
     removeNode: call("DELETE", "/v1/cluster/members/{member}"),
+    acceptArchiveLoss: call("POST", "/v1/cluster/archive/accept-loss"),
     compact: call("POST", "/v1/compact"),
     backup: call("GET", "/v1/backup", { read: bytes }),
     restore: call("POST", "/v1/restore", {

@@ -51,7 +51,7 @@ const PAGE_MS = 1_000;
 const PAGE_BYTES = 64 * 1024;
 /** Maximum number of rooms that one request can fetch by name. */
 const NAMED_MAX = 100;
-/** Backoff bounds for unavailable rooms. */
+/** Backoff bounds for unavailable rooms and partial lists. */
 const RETRY_MIN_MS = 200;
 const RETRY_MAX_MS = 5_000;
 /**
@@ -114,9 +114,14 @@ export class List extends View {
   #backoff = createBackoff(RETRY_MIN_MS, RETRY_MIN_MS, RETRY_MAX_MS);
   /**
    * The request for the next page, if there is one.
-   * @type {{limit: number, after: string} | undefined}
+   * @type {{limit: number, after?: string} | undefined}
    */
   #nextPage;
+  /** When to request `#nextPage`. */
+  #nextPageAt = 0;
+  /** A page of the current pass was partial, so another pass must follow. */
+  #isPartial = false;
+  #passBackoff = createBackoff(RETRY_MIN_MS, RETRY_MIN_MS, RETRY_MAX_MS);
   /**
    * Previously known rooms that have not appeared in the current pass over the pages yet.
    * @type {Set<string>}
@@ -202,14 +207,15 @@ export class List extends View {
     this.#nonMemberRooms.clear();
     this.#refreshAt.clear();
     this.#unconfirmed = new Set([...this.#rows.keys(), ...this.unavailable]);
+    this.#isPartial = false;
     this.#addPage(page);
     // A single page is a consistent snapshot of the whole list, so missing rooms are really gone.
-    if (!page.next) for (const room of this.#unconfirmed) this.#remove(room);
+    if (!this.#nextPage) for (const room of this.#unconfirmed) this.#remove(room);
     this.#checkComplete();
   }
 
   extensionAt() {
-    let first = this.#nextPage ? 0 : Infinity;
+    let first = this.#nextPage ? this.#nextPageAt : Infinity;
     for (const at of this.#refreshAt.values()) first = Math.min(first, at);
     return first;
   }
@@ -219,7 +225,8 @@ export class List extends View {
    * @returns {import("./view.js").Job}
    */
   *extension() {
-    const page = this.#nextPage && (yield* this.#fetchPage(this.#nextPage));
+    const request = this.#nextPageAt <= this.host.now() ? this.#nextPage : undefined;
+    const page = request && (yield* this.#fetchPage(request));
     const due = [...this.#refreshAt].filter(([, at]) => at <= this.host.now());
     const only = due.slice(0, NAMED_MAX).map(([room]) => room);
     const named = only.length ? yield { type: "rooms", only } : undefined;
@@ -252,18 +259,33 @@ export class List extends View {
     const { next: after, limit, unread } = page;
     this.#add(page);
     this.#nextPage = after ? { limit, after } : undefined;
+    this.#nextPageAt = 0;
     this.#unreadAhead = after ? Math.max(unread - (this.unread() - this.#unreadAhead), 0) : 0;
+    this.#isPartial ||= !!page.partial;
+    if (after) return;
+    if (this.#isPartial) {
+      // The node's archive is unavailable. Keep the rooms that the list lacks, and start over.
+      this.#isPartial = false;
+      this.#nextPage = { limit: PAGE_ROOMS_MIN };
+      this.#nextPageAt = this.host.now() + this.#passBackoff.next(this.host.random());
+      return;
+    }
+    this.#passBackoff.reset();
     // A room can be missing from every page because the user left it, but also because it moved to
     // the front while paging. Fetch it by name to find out.
-    if (!after) for (const room of this.#unconfirmed) this.#refreshAt.set(room, 0);
+    for (const room of this.#unconfirmed) this.#refreshAt.set(room, 0);
   }
 
   /**
    * @param {RoomList} reply
    * @param {string[]} [named] the rooms that were requested by name
    */
-  #add({ rooms, unavailable = [] }, named = []) {
+  #add({ rooms, unavailable = [], partial }, named = []) {
     const found = new Set([...rooms.map(({ room }) => room), ...unavailable]);
+    // A partial reply does not prove that the user has left a room.
+    const omitted = partial ? named.filter((room) => !found.has(room) && this.#rows.has(room)) : [];
+    for (const room of omitted) found.add(room);
+    unavailable = [...unavailable, ...omitted];
     for (const room of named) if (!found.has(room)) this.#remove(room);
     for (const room of found) this.#settle(room);
     for (const { top, start, last, ...fields } of rooms) {

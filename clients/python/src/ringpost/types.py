@@ -33,11 +33,18 @@ Alerts: TypeAlias = Literal["all", "mentions", "none"]
 """Which of a room's unread messages count toward the total and trigger the `unread` event."""
 
 
+class ArchiveLoss(TypedDict):
+    """The result of accepting the archive's loss."""
+
+    partitions: int
+    """The number of partitions that the database was behind on."""
+
+
 class Bootstrap(TypedDict):
     """The status of a bootstrap."""
 
     cluster_id: NotRequired[str]
-    """The cluster ID. Absent until the cluster exists."""
+    """The cluster ID. Absent until the cluster exists and, with `from_archive`, owns the archive."""
 
 
 class Closed(TypedDict):
@@ -56,6 +63,30 @@ class ClusterBootstrap(TypedDict):
     """The seed addresses that have not responded."""
     missing_members: int
     """How many more nodes `--min-members` requires."""
+
+
+class ClusterArchiveOwner(TypedDict):
+    """The cluster that the database belongs to. Absent unless `state` is `other_cluster`."""
+
+    name: str
+    """The cluster's name."""
+    cluster_id: NotRequired[str]
+    """The cluster's ID. Absent if its name differs from this cluster's, which rules out a takeover."""
+    durable: bool
+    """Whether the cluster has data directories. If not, it loses the archive a few seconds after it has stopped."""
+
+
+class ClusterArchive(TypedDict):
+    """The state of the archive. Absent if this node has none."""
+
+    database: Literal["postgresql", "sqlite"]
+    """The kind of database."""
+    state: Literal["ok", "starting", "unavailable", "other_cluster"]
+    """`ok` if this node can use the database. `starting` until it has first tried. `unavailable` if the last attempt failed. `other_cluster` if the database belongs to another cluster."""
+    owner: NotRequired[ClusterArchiveOwner]
+    """The cluster that the database belongs to. Absent unless `state` is `other_cluster`."""
+    partitions_behind: int
+    """The number of partitions in the cluster whose writes the database has lost. Their passive conversations and archived history are unavailable."""
 
 
 class ClusterConflict(TypedDict):
@@ -377,6 +408,10 @@ class Sample(TypedDict):
     """Always 0 on platforms other than Linux."""
     webhook_lag_ms: int
     archive_lag_ms: int
+    active_conversations: int
+    """The number of conversations that the node owns and has in memory."""
+    passive_conversations: int
+    """The number of conversations that the node owns and that only the archive has."""
 
 
 class Session(TypedDict):
@@ -475,6 +510,8 @@ class UserRooms(TypedDict):
     """Pass this as `after` to fetch the next page. Omitted on the last page."""
     unavailable: NotRequired[list[str]]
     """Rooms whose nodes are down or did not respond within 5 seconds. They are excluded from all pages and from `unread`. Omitted if empty."""
+    partial: NotRequired[bool]
+    """True if the archive is unavailable, so that passive rooms may be missing from all pages and from `unread`. Omitted otherwise."""
 
 
 class ToUser(TypedDict):
@@ -545,6 +582,8 @@ class GetMessagesParametersQuery(TypedDict):
 
 class ListRoomsParametersQuery(TypedDict):
     prefix: NotRequired[str]
+    order: NotRequired[Literal["busiest", "name"]]
+    after: NotRequired[str]
     limit: NotRequired[int]
 
 
@@ -552,6 +591,8 @@ class ListRoomsResponseRoom(TypedDict):
     """A summary of a room, as reported by its owner."""
 
     owner: str
+    passive: NotRequired[bool]
+    """Set if only the archive has the room. Its members and messages are then not counted."""
     members: int
     stored: int
     """The number of messages in memory."""
@@ -566,9 +607,13 @@ class ListRoomsResponseRoom(TypedDict):
 
 class ListRoomsResponse(TypedDict):
     rooms: list[ListRoomsResponseRoom]
-    """The rooms, busiest first."""
-    total: int
-    """The total number of rooms that match the prefix."""
+    """The rooms, in the requested order."""
+    total: NotRequired[int]
+    """The total number of rooms that match the prefix. Absent with `order=name`."""
+    next: NotRequired[str]
+    """With `order=name`, the value of `after` for the next page. Absent on the last page."""
+    partial: NotRequired[bool]
+    """With `order=name`, set if rooms may be missing because a partition or the archive is unavailable. Request the same page again."""
     missing: Missing
     """The nodes whose rooms are missing from the list."""
 
@@ -594,6 +639,13 @@ class GetRoomMessagesParametersQuery(TypedDict):
 
 class BackupParametersQuery(TypedDict):
     after: NotRequired[str]
+    archive: NotRequired[bool]
+    export: NotRequired[bool]
+    room: NotRequired[Name]
+
+
+class BootstrapParametersQuery(TypedDict):
+    from_archive: NotRequired[bool]
 
 
 class RemoveNodeParametersQuery(TypedDict):
@@ -695,6 +747,8 @@ class Cluster(TypedDict):
     """The last 64 data losses that operators accepted, oldest first. Absent if there are none."""
     partitions: Partitions
     """The health of the cluster's partitions."""
+    archive: NotRequired[ClusterArchive]
+    """The state of the archive. Absent if this node has none."""
     members: list[Member]
     """The nodes that this node knows about, including itself."""
     failed_seeds: NotRequired[list[FailedSeed]]
@@ -716,6 +770,8 @@ class History(TypedDict):
     """Whether there are older messages or, with `since`, newer ones."""
     newer: NotRequired[bool]
     """For a page around a message, whether there are newer messages."""
+    truncated: NotRequired[bool]
+    """Set on a conversation's oldest page if earlier messages were dropped because of an age or size limit, or to free memory. Never set with an archive."""
     top: HistoryTop
     """The messages include all changes up to this position, and none after it."""
 
@@ -757,6 +813,8 @@ class Room(TypedDict):
     next: NotRequired[str]
     """Pass this as `after` to fetch the next page. Omitted on the last page."""
     owner: NotRequired[str]
+    passive: NotRequired[bool]
+    """Set if only the archive has the room. Its members and messages are then not counted."""
     members: NotRequired[int]
     stored: NotRequired[int]
     """The number of messages in memory."""

@@ -381,3 +381,47 @@ fn options_without_effect_are_rejected() {
         config.webhook.retry_for = 25 * DAY;
     });
 }
+
+#[test]
+fn the_archive_needs_exactly_one_database() {
+    assert_rejected("archive", "--data-dir or --sqlite-file", |config| {
+        config.archive.enabled = true;
+    });
+    let mut config = config();
+    config.data_dir = Some("data".into());
+    assert_eq!(config.sqlite_file(), None);
+    config.archive.enabled = true;
+    assert_eq!(config.sqlite_file(), Some("data/archive.sqlite".into()));
+    assert!(config.check().is_ok());
+    (config.data_dir, config.archive.sqlite_file) = (None, Some("shared".into()));
+    assert_eq!(config.sqlite_file(), Some("shared".into()));
+    assert!(config.check().is_ok());
+    config.postgres.url_file = Some("url".into());
+    assert_eq!(config.sqlite_file(), None);
+    assert!(config.check().is_err());
+}
+
+#[test]
+fn archive_settings_need_the_archive() {
+    assert_rejected("sqlite-file", "without --archive", |config| {
+        config.archive.sqlite_file = Some("file".into());
+    });
+    assert_rejected("archive-age", "without --archive", |config| {
+        config.archive.age_max = Some(DAY);
+    });
+    assert_rejected("passivate-after", "without --archive", |config| {
+        config.archive.passivate_after = DAY;
+    });
+}
+
+#[test]
+fn optional_tokens_need_keys_and_a_loopback_address() {
+    assert_rejected("insecure-optional-tokens", "--jwt-keys", |config| {
+        config.insecure_optional_tokens = true;
+    });
+    assert_rejected("listen", "loopback", |config| {
+        (config.insecure_users, config.insecure_optional_tokens) = (false, true);
+        config.users.jwt_secrets = vec!["secret".into()];
+        config.listen = address("10.0.0.1:7001");
+    });
+}

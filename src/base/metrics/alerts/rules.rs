@@ -317,8 +317,22 @@ rules! {
              events from the busiest senders are dropped.";
         RingpostArchiveLags: warning after 2 min of Above("ringpost_archive_lag_seconds", 60.0),
             "The archive is behind: an event on {node} has waited {duration}",
-            "The database is unreachable or too slow. Once the backlog reaches --max-feed-share, \
-             events from the busiest senders are dropped.";
+            "The database is unreachable or too slow. As the backlog nears --max-feed-share, \
+             writes to conversations fail, starting with the busiest senders.";
+        RingpostArchiveLostWrites: critical after 2 min
+            of Above("ringpost_archive_partitions_behind", 0.0),
+            "The archive has lost writes of {value} partitions, as seen by {node}",
+            "The database was rolled back. Passive conversations in these partitions are \
+             unavailable until the right database returns or an operator accepts the loss.";
+        RingpostActivationsFailing: critical after 3 min
+            of Increased("ringpost_activations_failed_total", 2),
+            "{node} cannot load passive conversations",
+            "The database is unreachable or too slow, or the node is out of memory. Requests to \
+             these conversations are failing.";
+        RingpostHistoryDropped: warning after 0 min
+            of Increased("ringpost_conversation_messages_dropped_total", 10),
+            "Conversations on {node} are losing their oldest messages",
+            "They have reached an age or size limit, or memory is low, and there is no archive.";
         RingpostFeedGap: warning after 0 min of Increased("ringpost_feed_dropped_total", 10),
             "{node} has dropped events from the event feed",
             "The webhook or the archive will never receive these events.";

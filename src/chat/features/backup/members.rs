@@ -4,9 +4,8 @@
 //! restore derives the read position from it. Users' room indexes are not saved. Instead,
 //! memberships are restored as pending, which makes the owner index them again.
 //!
-//! A room's members follow its messages in a backup. Until they arrive, [`Tally::awaits_members`]
-//! applies conversation limits to the room. Because the members may be removed before the backup
-//! reaches them, each room ends with an empty tally that clears the flag regardless.
+//! A room's rows follow its messages in a backup, so the messages come with an empty tally that
+//! makes the room a conversation.
 
 use std::sync::Arc;
 
@@ -45,8 +44,7 @@ fn restored(own: Option<&Versioned>, saved: &Versioned) -> Versioned {
     Versioned::member(unread, version)
 }
 
-/// Returns a row with its offsets cleared, or `None` if backups omit it. A saved tally records
-/// whether members follow it.
+/// Returns a row with its offsets cleared, or `None` if backups omit it.
 pub(super) fn saved(replica: &Replica, mut entry: Row) -> Option<Row> {
     match (&entry.key, &mut entry.state.value) {
         (Key::Room(_), _) | (Key::Tally, Value::Removed) => return None,
@@ -60,35 +58,18 @@ pub(super) fn saved(replica: &Replica, mut entry: Row) -> Option<Row> {
         }
         (_, Value::Tally(tally)) => {
             let tally = Arc::make_mut(tally);
-            (tally.offset, tally.trail) = (0, Vec::new());
-            tally.awaits_members = replica.rows().is_conversation(&entry.stream);
+            (tally.offset, tally.members_changed, tally.trail) = (0, 0, Vec::new());
         }
         _ => {}
     }
     Some(entry)
 }
 
-/// Returns the empty tally that accompanies a conversation's messages to signal that members
-/// follow. Without it, a restore would trim them to the limits of a room without members.
+/// Returns the empty tally that accompanies a conversation's messages. Without it, a restore would
+/// trim them to the limits of a plain room.
 pub(super) fn opening_tally(replica: &Replica, room: &StreamKey) -> Option<Versioned> {
-    let state = replica.rows().get(room, &Key::Tally);
-    let version = state
-        .filter(|_| replica.rows().is_conversation(room))?
-        .version;
-    let tally = Tally {
-        awaits_members: true,
-        ..Tally::default()
-    };
-    Some(state_of(version, tally))
-}
-
-/// Returns the empty tally that follows a room's last row to signal that no more members follow.
-pub(super) fn closing_tally(replica: &Replica, room: &StreamKey) -> Option<Versioned> {
-    let (_, state) = replica
-        .rows()
-        .tally(room)
-        .zip(replica.rows().get(room, &Key::Tally))?;
-    Some(state_of(state.version, Tally::default()))
+    let state = replica.rows().get(room, &Key::Tally)?;
+    (!state.value.is_tombstone()).then(|| state_of(state.version, Tally::default()))
 }
 
 /// Returns whether a backup must wait for this row to commit. It does not wait for a tally or a
@@ -116,9 +97,19 @@ pub(super) fn restore_tally_operation(
         .rows()
         .tally(room)
         .zip(replica.rows().get(room, &Key::Tally));
+    // The conversation has ended since the backup. Any newer member starts a tally of its own.
+    let tombstone = replica.rows().get(room, &Key::Tally);
+    let ended = tombstone.map(|state| state.version);
+    if own.is_none() && Some(saved.version) <= ended.max(replica.rows().erased(room)) {
+        return None;
+    }
     let version = own.map_or(saved.version, |(_, state)| state.version);
     let first = tally::first_tally(replica, room, replica.clock());
     let mut tally = own.map_or(&first, |(tally, _)| tally).clone();
+    if own.is_none() {
+        // A conversation that is still without members must not expire immediately.
+        tally.members_changed = replica.end() + 1;
+    }
     if saved_tally.number > tally.number {
         (tally.number, tally.offset) = (saved_tally.number, replica.end() + 1);
     }
@@ -127,6 +118,8 @@ pub(super) fn restore_tally_operation(
         .uncounted
         .iter()
         .filter(|_| version == saved.version);
+    let cleared = replica.rows().get(room, &Key::Messages);
+    let is_cleared = cleared.is_some_and(|state| state.version >= saved_tally.newest_dropped);
     tally.recount(&Recount {
         uncounted: uncounted.copied().collect(),
         dropped: if tally.trail.is_empty() {
@@ -135,8 +128,9 @@ pub(super) fn restore_tally_operation(
             Vec::new()
         },
         stored_from: 0,
+        newest_dropped: Some(tally.newest_dropped.max(saved_tally.newest_dropped))
+            .filter(|_| !is_cleared),
     });
-    tally.awaits_members = saved_tally.awaits_members && replica.rows().live(room) == 0;
     let is_new = own.is_none_or(|(own, _)| *own != tally);
     is_new.then(|| Operation::put(room, Key::Tally, state_of(version, tally)))
 }

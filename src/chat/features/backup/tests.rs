@@ -4,7 +4,7 @@ use ringpost_base::id::{RoomName, UserId};
 
 use super::*;
 use crate::features::history;
-use crate::{Budget, Count, EpochId, Resume, SenderTombstone};
+use crate::{Budget, Count, EpochId, Message, Position, Resume, SenderTombstone, Versioned};
 
 const HOUR_MS: Millis = 3_600_000;
 /// The node that saves, and the one that restores a minute later. Their own clocks have nothing in

@@ -270,6 +270,7 @@ fn tombstones_delete_restored_text_in_any_order() {
     node.send(&room(), &[open("m", r#""secret""#)]);
     let cursor = Cursor {
         backup: 1,
+        content: crate::Content::Memory,
         partition: node.partition(),
         place: Bookmark::Start,
     };
@@ -460,6 +461,7 @@ fn restore_keeps_later_messages_read_when_an_old_open_message_has_ended() {
 fn restored(chat: &mut Chat) -> Chat {
     let cursor = Cursor {
         backup: 1,
+        content: crate::Content::Memory,
         partition: chat.0.partition(),
         place: Bookmark::Start,
     };
@@ -582,6 +584,7 @@ fn with_reused_id() -> Node {
         number: version,
     };
     let part = SavedStream {
+        is_archived: false,
         stream: room(),
         messages: [(1, r#""first secret""#), (2, r#""second secret""#)]
             .map(saved)

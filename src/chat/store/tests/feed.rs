@@ -54,7 +54,8 @@ impl Node {
         };
         config.conversations = config.rooms;
         (config.feed.filter, config.feed.unread_after_ms) = (FeedFilter::new(events, true), 10_000);
-        let store = world.store();
+        let mut store = world.store();
+        store.sync_all(&world.context());
         let mut node = Self {
             world,
             store,
@@ -131,8 +132,23 @@ impl Node {
                 add: add.to_vec(),
                 ..empty_update(name())
             };
-            self.store.call(&self.world.context(), update).unwrap();
+            let before = self.replica(&room()).end();
+            let ctx = self.world.context();
+            self.store.call(&ctx, update).unwrap();
+            // Archive the memberships, which would otherwise fill the backlog.
+            self.store.write_to(&ctx, &room(), |tx| {
+                let lane = tx.replica().feed().lane(Archive, &room()).unwrap();
+                let offsets = lane.range(before + 1..).map(|(at, _)| *at).collect();
+                feed::settle(tx, Archive, &room(), offsets);
+            });
         }
+    }
+
+    /// Removes messages from the room, without waiting for the archive.
+    fn remove(&mut self, key: Key) {
+        self.store.write_to(&self.world.context(), &room(), |tx| {
+            erasure::remove_messages(tx, &room(), key, TombstoneScope::ALL).unwrap();
+        });
     }
 
     fn take(&mut self, consumer: Consumer, key: &StreamKey, count: usize) -> Vec<Arc<FeedEvent>> {
@@ -167,12 +183,12 @@ impl Node {
             (_, Some(message)) => {
                 format!(
                     "{} {} {}",
-                    event.name().as_str(),
+                    event.name().unwrap().as_str(),
                     message.id(),
                     message.body()
                 )
             }
-            _ => event.name().as_str().to_owned(),
+            _ => event.name().unwrap().as_str().to_owned(),
         };
         self.take(Webhook, key, usize::MAX)
             .into_iter()
@@ -448,8 +464,7 @@ fn trimming_leaves_one_leading_gap_and_preserves_removals() {
     node.change(Delete, "a", "null");
     node.trim();
     node.send(&room(), "b");
-    node.store
-        .remove(&node.world.context(), &room(), Key::Messages);
+    node.remove(Key::Messages);
     node.trim();
     node.send(&room(), "c");
     assert_eq!(
@@ -680,7 +695,7 @@ proptest! {
             }
         }
         // This archive never applies the removal.
-        node.store.remove(&node.world.context(), &room(), Key::MessagesFrom(user("eve")));
+        node.remove(Key::MessagesFrom(user("eve")));
         let mut before = None;
         let mut found = Vec::new();
         for (turn, (count, meanwhile, new)) in reads.into_iter().enumerate() {

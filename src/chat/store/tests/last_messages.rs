@@ -301,7 +301,7 @@ fn last_messages_in_2000_conversations_use_little_of_the_default_quota() {
 }
 
 #[test]
-fn the_last_message_is_pinned_while_its_room_has_members() {
+fn the_last_message_is_pinned_while_its_room_is_a_conversation() {
     let mut node = Node::new();
     let history = |node: &Node| node.world.budget.usage().history / 8000;
     node.send("ann", 99, 8000);
@@ -315,7 +315,7 @@ fn the_last_message_is_pinned_while_its_room_has_members() {
         ..empty_update(room(99))
     };
     node.store.call(&ctx, update).unwrap();
-    assert_eq!(history(&node), 2);
+    assert_eq!(history(&node), 1);
     node.add_member(99);
     let budget = &node.world.budget;
     let (author, _) = Message::new(&UserId::new("ann").unwrap(), "1", "1", 0, false).charge();

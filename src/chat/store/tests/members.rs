@@ -1,5 +1,7 @@
 //! Single-node tests for memberships, unread counts and room indexes.
 
+mod retention;
+
 use ringpost_replication::Log;
 
 use super::*;
@@ -129,6 +131,8 @@ impl Node {
             room: change.room,
             permissions: change.is_member.then(Permissions::default),
             version: change.version,
+            active_at: 0,
+            activated: None,
         };
         self.store.call(&self.world.context(), command).unwrap();
     }
@@ -189,6 +193,7 @@ impl ManualOwner {
     const STATUS: Status = Status {
         accepting: Ok(1),
         is_fresh: true,
+        may_advance_horizon: true,
     };
 
     fn new(replica: &Replica) -> Self {
@@ -406,6 +411,7 @@ fn restore_recovers_counts_and_old_messages_and_marks_members_pending() {
     let place = Bookmark::Start;
     let cursor = Cursor {
         backup: 1,
+        content: crate::Content::Memory,
         partition,
         place,
     };
@@ -452,75 +458,6 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes() {
         (2 * size_of::<(Key, Version, Value, Offset)>() * 11 / 10..=250).contains(&each),
         "{each}"
     );
-}
-
-#[test]
-fn a_room_is_restored_as_a_conversation_only_if_members_remain() {
-    for (removed, left) in [(&["ann"][..], 3), (&["ann", "bob"], 0)] {
-        let mut old = Node::new();
-        old.update(&["ann", "bob"], &[]).unwrap();
-        old.send(&stream(), "carl", 3);
-        old.update(&[], removed).unwrap();
-        let cursor = Cursor {
-            backup: 1,
-            partition: old.partition(),
-            place: Bookmark::Start,
-        };
-        let part = old.store.save(&old.world.context(), &cursor).unwrap();
-        let mut new = Node::new();
-        // That is beyond the age of other rooms.
-        new.wait(30);
-        for saved in part.streams {
-            new.store
-                .restore(&new.world.context(), cursor.partition, vec![saved]);
-            new.wait(3);
-        }
-        assert_eq!(new.replica().streams().messages(&stream()).count(), left);
-        assert_eq!(new.replica().rows().is_conversation(&stream()), left > 0);
-    }
-}
-
-#[test]
-fn a_restored_room_is_not_a_conversation_if_its_members_were_removed() {
-    let save = |node: &mut Node| {
-        let cursor = Cursor {
-            backup: 1,
-            partition: node.partition(),
-            place: Bookmark::Start,
-        };
-        let part = node.store.save(&node.world.context(), &cursor);
-        part.unwrap().streams
-    };
-    let is_conversation_after = |streams: Vec<SavedStream>| {
-        let mut new = Node::new();
-        let partition = new.partition();
-        new.store.restore(&new.world.context(), partition, streams);
-        new.replica().rows().is_conversation(&stream())
-    };
-    let mut old = Node::new();
-    old.update(&["ann"], &[]).unwrap();
-    old.send(&stream(), "bob", 3);
-    let before = save(&mut old);
-    assert!(is_conversation_after(before.clone()));
-    old.update(&[], &["ann"]).unwrap();
-    let after = save(&mut old);
-
-    // The member is removed between the part with the tally and the next one.
-    let member = 2;
-    assert_eq!(after[member].rows[0].key, Key::Member(user("ann")));
-    assert!(!is_conversation_after(
-        [&before[..member], &after[member..]].concat()
-    ));
-
-    // The room is erased before the restore is repeated.
-    let tombstone = Versioned {
-        version: after[member].rows[0].state.version,
-        value: Value::Removed,
-    };
-    let erased = vec![SavedStream::from_entry(stream(), Key::Members, tombstone)];
-    assert!(!is_conversation_after(
-        [before.clone(), erased, before].concat()
-    ));
 }
 
 #[test]

@@ -88,6 +88,11 @@ impl Node {
         outcomes[0]
     }
 
+    fn enable_archive(&mut self) {
+        self.world.config.feed.filter = FeedFilter::new(&[], true);
+        self.store.sync_all(&self.world.context());
+    }
+
     fn accept(&mut self, to: &StreamKey, message: Message) {
         assert_eq!(self.send(to, message), Outcome::Done);
     }
@@ -95,14 +100,8 @@ impl Node {
     /// Sends a change of a message that only the archive has.
     fn amend(&mut self, to: &StreamKey, change: Message) -> Outcome {
         assert_eq!(self.send(to, change.clone()), Outcome::Busy);
-        let target = MessageRecord {
-            cause: None,
-            reactions: crate::Reactions::default(),
-            message: Message::new(&user("eve"), change.change().unwrap().target, "1", 0, false),
-            position: Position::START,
-            version: Version(1),
-            revision: Version::default(),
-        };
+        let message = Message::new(&user("eve"), change.change().unwrap().target, "1", 0, false);
+        let target = MessageRecord::new(message, Position::START, Version(1));
         self.store.complete_lookup(change.key(to), Ok(target));
         let outcome = self.send(to, change);
         let lane = self.replica(to).feed().lane(Consumer::Archive, to);
@@ -192,7 +191,7 @@ fn a_flood_of_deletes_keeps_the_tally_bounded() {
 fn changes_to_archived_messages_count_toward_the_quota_until_removed() {
     for (kind, body) in [(Delete, "null".to_owned()), (Edit, text(5000))] {
         let mut node = Node::new(Budget::new(1_000_000, 10));
-        node.world.config.feed.filter = FeedFilter::new(&[], true);
+        node.enable_archive();
         let lobby = room("lobby");
         let changes = (0..2000).map(|id| change(kind, &id.to_string(), &body));
         let mut outcomes = changes.map(|change| node.amend(&lobby, change));
@@ -239,7 +238,7 @@ fn deleting_backend_messages_counts_toward_the_users_quota() {
 #[test]
 fn limits_the_amendments_per_user_in_a_stream() {
     let mut node = Node::new(Budget::default());
-    node.world.config.feed.filter = FeedFilter::new(&[], true);
+    node.enable_archive();
     let lobby = room("lobby");
     for id in 0..128 {
         let outcome = node.amend(&lobby, change(Edit, &id.to_string(), "2"));

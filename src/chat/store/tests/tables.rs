@@ -8,13 +8,9 @@ use serde::{Deserialize, Serialize};
 use self::cluster::Cluster;
 use super::*;
 use crate::features::erasure::{EraseRoom, EraseUser};
-use crate::features::room_data::RoomData;
 use crate::features::room_index;
-use crate::model::limits::{Author, ID_BYTES, LOW_WATERMARK_BYTES};
-use crate::{
-    COMMANDS, ChangeKind, Data, MessageChange, Meta, Scope, Table, TableKey, Usage, size_of_row,
-    table,
-};
+use crate::model::limits::Author;
+use crate::{COMMANDS, Scope, Table, TableKey, Usage, size_of_row, table};
 
 /// A user's private notes, by title.
 struct Notes;
@@ -238,6 +234,7 @@ impl Node {
         let ctx = self.world.context();
         let cursor = Cursor {
             backup: 1,
+            content: crate::Content::Memory,
             partition: ctx.partition(stream),
             place: Bookmark::Start,
         };
@@ -631,72 +628,4 @@ fn a_deposed_owner_does_not_acknowledge_a_write_that_changes_nothing() {
         panic!("the command must run, and have one outcome");
     };
     assert_eq!(*outcome, Outcome::Busy);
-}
-
-#[test]
-fn a_conversation_can_be_saved_dropped_and_installed_again() {
-    let mut node = Node::new();
-    node.add_members(&["ann", "bob", "cy"]);
-    node.call(UpdateMembers {
-        remove: vec![user("cy")],
-        ..empty_update(name())
-    })
-    .unwrap();
-    node.set_topic("t").unwrap();
-    let ctx = node.world.context();
-    let data = Data::parse(r#"{"title":"a"}"#).unwrap();
-    node.store
-        .write_to(&ctx, &room(), |tx| tx.put::<RoomData>(&room(), &(), data))
-        .unwrap();
-    for (from, id) in [("ann", "1"), ("bob", "2"), ("ann", "3")] {
-        let message = Message::new(&user(from), id, "1", 0, false);
-        assert_eq!(
-            node.store.append(&ctx, &room(), vec![message]),
-            [Outcome::Done]
-        );
-    }
-    let meta = Meta {
-        change: Some(MessageChange::new(ChangeKind::Delete, "1")),
-        ..Meta::default()
-    };
-    let delete = Message::joined("ann", "d", meta, "null", 0, false);
-    assert_eq!(
-        node.store.append(&ctx, &room(), vec![delete]),
-        [Outcome::Done]
-    );
-
-    let partition = ctx.partition(&room());
-    let observe = |store: &TestStore| {
-        let view = store.view(&ctx, partition).unwrap();
-        let budget = view.replica.budget();
-        (
-            view.replica
-                .save_stream(ctx.now_ms(), view.committed, &room()),
-            ["ann", "bob", "cy"].map(|user| store.summary(&ctx, &name(), user)),
-            room_index::pending(view.replica, view.committed).collect::<Vec<_>>(),
-            view.replica.rows().tombstone_count(),
-            [
-                budget.usage(),
-                budget.usage_of(Author::user("ann")),
-                budget.usage_of(Author::user("bob")),
-            ],
-        )
-    };
-    let before = observe(&node.store);
-    let saved = before.0.clone();
-    assert_eq!(saved.streams[0].entries.len(), 3);
-    assert_eq!(before.1[1].as_ref().map(|summary| summary.unread), Some(1));
-
-    let state = node.store.partitions.local_state_mut(partition).unwrap();
-    state.drop_stream(&room());
-    assert!(state.stream(&room()).is_none() && state.rows().is_empty());
-    assert!(!state.rows().needs_repair() && !state.rows().has_tallies());
-    let ids = state.ids().iter().count();
-    assert_eq!(
-        state.budget().usage(),
-        Usage::pinned(ids * ID_BYTES + LOW_WATERMARK_BYTES)
-    );
-
-    state.install(ctx.now_ms(), saved);
-    assert_eq!(observe(&node.store), before);
 }

@@ -242,6 +242,18 @@ fn room_list_is_paginated_and_refetched_while_rooms_are_unavailable() {
 }
 
 #[test]
+fn partial_room_list_is_refetched_and_its_missing_rooms_keep_their_positions() {
+    let mut member = Member::new();
+    member.reconnect();
+    for _ in 0..3 {
+        member.reply_with_room_list(json!({"rooms": [], "partial": true}));
+        member.script.advance(SECOND);
+    }
+    member.reply_with_room_list(json!({"rooms": [listed("r", 0, 5)]}));
+    member.expect_history_since(4);
+}
+
+#[test]
 fn expired_or_rejected_history_is_reported_as_a_gap() {
     let mut member = Member::new();
     member.reconnect();

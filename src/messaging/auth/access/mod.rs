@@ -170,6 +170,13 @@ impl Access {
         self.decide_by_rules(subject, Action::Join(room)).source == Source::Nobody
     }
 
+    /// Returns whether any room could be closed to `user`, or have its history turned off.
+    pub fn may_hide_history(&self, user: &UserId) -> bool {
+        let hides =
+            |rule: &RoomRule| rule.join == Source::Nobody || rule.history == Some(Source::Nobody);
+        (!self.is_open || user.is_anonymous()) && self.rules.room.iter().any(hides)
+    }
+
     /// Returns whether a rule hides the room's presence from everyone, including its members.
     pub fn hides_users(&self, subject: &Subject<'_>, room: &RoomName) -> bool {
         let may_hide = |rule: &RoomRule| rule.presence.unwrap_or(rule.join) == Source::Nobody;
@@ -329,12 +336,20 @@ impl Access {
     /// Our view of the membership may be stale. If the verdict relies on it, the owner therefore
     /// checks the membership again.
     ///
-    /// `is_member` indicates whether the decision took a membership into account.
-    pub fn send_condition(&self, decision: &Decision<'_>, is_member: bool) -> SendCondition {
+    /// `is_member` indicates whether the decision took a membership into account. `may_be_passive`
+    /// means that the user may have a membership that the session has not been told about.
+    pub fn send_condition(
+        &self,
+        decision: &Decision<'_>,
+        is_member: bool,
+        may_be_passive: bool,
+    ) -> SendCondition {
         if decision.depends_on_membership() {
             SendCondition::Writer
         } else if is_member && self.rejects_readers(decision) {
             SendCondition::NotReader
+        } else if may_be_passive && self.rejects_readers(decision) {
+            SendCondition::NotKnownReader
         } else {
             SendCondition::Always
         }

@@ -15,9 +15,9 @@
 //! the owner a *check*. The response either resumes the listener from that position or removes it.
 //! This is the only way into or out of a membership, and it neither loses nor duplicates messages.
 //!
-//! An owner that has neither a membership nor a tombstone for the user may have lost the record, so
-//! that response does not end the member's subscription. A listener that was never confirmed
-//! becomes *dormant* instead, and receives nothing until it is next put in doubt.
+//! An owner that may have lost the membership responds with `Unknown`, which does not end the
+//! member's subscription. A listener that was never confirmed becomes *dormant* instead, and
+//! receives nothing until it is next put in doubt.
 
 use ringpost_base::id::{SessionId, UserId};
 use ringpost_chat::features::member_check::{MemberCheck, MemberGrant};

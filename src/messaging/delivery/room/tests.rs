@@ -81,6 +81,7 @@ fn page(upto: Position, is_empty: bool) -> StreamHistory {
         messages: messages.into_iter().filter(|_| !is_empty).collect(),
         upto,
         top: upto.offset,
+        is_truncated: false,
     }
 }
 

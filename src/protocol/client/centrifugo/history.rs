@@ -131,6 +131,7 @@ mod tests {
                     recovered: None,
                     more: true,
                     newer: false,
+                    truncated: false,
                 };
                 reader.add(&page).unwrap();
             }

@@ -87,6 +87,10 @@ pub struct RoomList<'a> {
     /// pages and from `unread`. Omitted if empty.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     unavailable: Vec<&'a str>,
+    /// True if the archive is unavailable, so that passive rooms may be missing from all pages and
+    /// from `unread`. Omitted otherwise.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    partial: bool,
 }
 
 impl<'a> From<&'a Conversations> for RoomList<'a> {
@@ -96,6 +100,7 @@ impl<'a> From<&'a Conversations> for RoomList<'a> {
             rooms: page.rooms.iter().map(RoomObject).collect(),
             next: page.next.as_ref().map(AsText),
             unavailable: page.unavailable.iter().map(RoomName::as_str).collect(),
+            partial: page.is_partial,
         }
     }
 }

@@ -573,6 +573,11 @@ pub struct History<'a> {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     newer: bool,
+    /// Set on a conversation's oldest page if earlier messages were dropped because of an age or
+    /// size limit, or to free memory. Never set with an archive.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    truncated: bool,
     /// The messages include all changes up to this position, and none after it.
     #[schema(inline)]
     top: PositionFields,
@@ -590,6 +595,7 @@ impl<'a> History<'a> {
                 .collect(),
             more: page.more,
             newer: page.newer,
+            truncated: page.truncated,
             top: page.top.into(),
         }
     }

@@ -834,6 +834,7 @@ fn encodes_other_replies_in_the_documented_format() {
         recovered: Some(true),
         more: false,
         newer: false,
+        truncated: false,
     };
     assert_texts([
         (

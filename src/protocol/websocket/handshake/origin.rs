@@ -53,26 +53,27 @@ impl fmt::Display for Origin {
 }
 
 /// An entry in `--allowed-origins`. This is either an exact origin, or a wildcard such as
-/// `https://*.example.com` that matches subdomains at any depth.
+/// `https://*.example.com` that matches subdomains at any depth. The port can also be `*`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct AllowedOrigin {
-    /// The origin, without any `*.` prefix.
+    /// The origin, without any `*.` prefix or `:*` suffix.
     origin: Origin,
     subdomains: bool,
+    any_port: bool,
 }
 
 impl AllowedOrigin {
     fn matches(&self, origin: &Origin) -> bool {
-        if !self.subdomains {
-            return self.origin == *origin;
-        }
-        let prefix = origin
-            .host
-            .strip_suffix(&*self.origin.host)
-            .and_then(|labels| labels.strip_suffix('.'));
-        self.origin.scheme == origin.scheme
-            && self.origin.port == origin.port
-            && prefix.is_some_and(|labels| !labels.is_empty())
+        let is_host_allowed = if self.subdomains {
+            let prefix = origin.host.strip_suffix(&*self.origin.host);
+            let labels = prefix.and_then(|prefix| prefix.strip_suffix('.'));
+            labels.is_some_and(|labels| !labels.is_empty())
+        } else {
+            self.origin.host == origin.host
+        };
+        is_host_allowed
+            && self.origin.scheme == origin.scheme
+            && (self.any_port || self.origin.port == origin.port)
     }
 }
 
@@ -83,6 +84,9 @@ impl FromStr for AllowedOrigin {
     /// with unrelated owners.
     fn from_str(text: &str) -> Result<Self, InvalidOrigin> {
         let subdomains = text.contains("://*.");
+        let any_port = text.ends_with(":*");
+        // The colon stays, so that an entry with two ports is invalid.
+        let text = &text[..text.len() - usize::from(any_port)];
         let origin: Origin = text.replacen("://*.", "://", 1).parse()?;
         let host = &*origin.host;
         let (prefix, last_label) = host.rsplit_once('.').unwrap_or(("", host));
@@ -92,7 +96,11 @@ impl FromStr for AllowedOrigin {
         if subdomains && !is_domain && host != "localhost" {
             return Err(InvalidOrigin);
         }
-        Ok(Self { origin, subdomains })
+        Ok(Self {
+            origin,
+            subdomains,
+            any_port,
+        })
     }
 }
 

@@ -1,17 +1,23 @@
 //! Test fixtures for the commands of the chat crate, and for the batch that carries them.
 
+use ringpost_base::id::StreamKey;
 use ringpost_base::rpc;
 use ringpost_base::rpc::{Call, Rpc};
-use ringpost_chat::Grant;
-use ringpost_chat::features::erasure::{EraseRoom, EraseUser};
+use ringpost_chat::features::activation::ActivateRoom;
+use ringpost_chat::features::erasure::{ConfirmRemovals, EraseRoom, EraseUser};
 use ringpost_chat::features::member_check::{ChangedData, CheckMember, MemberCheck, MemberGrant};
 use ringpost_chat::features::members::{
     Expel, ListMembers, Member, MemberPage, MembersQuery, UpdateMembers,
 };
+use ringpost_chat::features::passivation::RequestPassivation;
+use ringpost_chat::features::passive_list::{ListUserRooms, UserRooms};
 use ringpost_chat::features::read_positions::MarkRead;
 use ringpost_chat::features::room_data::ReadRoomData;
-use ringpost_chat::features::room_index::{IndexPage, ListIndex, Release, Reserve, WriteIndex};
+use ringpost_chat::features::room_index::{
+    IndexPage, ListIndex, Release, Reserve, Unindex, WriteIndex,
+};
 use ringpost_chat::features::summary::{Recency, Summarize, Summary};
+use ringpost_chat::{Grant, ListKey, ListSelection};
 
 use super::*;
 use crate::link::commands::RunCommands;
@@ -26,6 +32,34 @@ fn request<R: Rpc>(request: R) -> (&'static str, Request) {
 
 fn reply<R: Rpc>(reply: R::Reply) -> (&'static str, ReplyBody) {
     (R::NAME, ReplyBody::of::<R>(reply))
+}
+
+fn list_key() -> ListKey {
+    ListKey {
+        recency_ms: 1_732_350_000_123,
+        recency_version: VERSION,
+        room: lobby(),
+    }
+}
+
+fn summary() -> Summary {
+    Summary {
+        permissions: Permissions::ReadWrite,
+        unread: 300,
+        mentions: 2,
+        data: data(),
+        prefs: prefs(),
+        data_bytes: 18,
+        read: position(4),
+        top: position(21),
+        since: VERSION,
+        recency: Some(Recency {
+            ts_ms: 1_732_350_000_123,
+            version: VERSION,
+        }),
+        last_bytes: 300,
+        last: Some((position(20), message())),
+    }
 }
 
 pub fn requests() -> Vec<(&'static str, Request)> {
@@ -99,16 +133,45 @@ pub fn requests() -> Vec<(&'static str, Request)> {
             user: user("bob"),
             room: lobby(),
         }),
+        request(ListIndex {
+            user: user("bob"),
+            after: Some(lobby()),
+            limit: 300,
+        }),
         request(WriteIndex {
             user: user("bob"),
             room: lobby(),
             permissions: Some(Permissions::ReadWrite),
             version: VERSION,
+            active_at: 300,
+            activated: Some(VERSION),
         }),
-        request(ListIndex {
+    ]
+}
+
+/// Returns the commands that only a cluster with an archive uses.
+pub fn archive_requests() -> Vec<(&'static str, Request)> {
+    vec![
+        request(Unindex {
             user: user("bob"),
-            after: Some(lobby()),
-            limit: 300,
+            room: lobby(),
+            passivated_at: 300,
+        }),
+        request(RequestPassivation { room: lobby() }),
+        request(ActivateRoom { room: lobby() }),
+        request(ConfirmRemovals {
+            stream: StreamKey::Room(lobby()),
+        }),
+        request(ListUserRooms {
+            user: user("bob"),
+            selection: ListSelection::Page {
+                after: Some(list_key()),
+                limit: 300,
+            },
+        }),
+        request(ListUserRooms {
+            user: user("bob"),
+            selection: ListSelection::Named(vec![lobby()]),
         }),
     ]
 }
@@ -123,6 +186,7 @@ pub fn replies() -> Vec<(&'static str, ReplyBody)> {
         ]),
         reply::<EraseRoom>(300),
         reply::<EraseUser>(()),
+        reply::<ConfirmRemovals>(()),
         reply::<UpdateMembers>(300),
         reply::<Expel>(()),
         reply::<MarkRead>(2),
@@ -152,22 +216,13 @@ pub fn replies() -> Vec<(&'static str, ReplyBody)> {
                 prefs: Some(prefs()),
             },
         }),
-        reply::<Summarize>(Summary {
-            permissions,
-            unread: 300,
-            mentions: 2,
-            data: data(),
-            prefs: prefs(),
-            data_bytes: 18,
-            read,
-            top: position(21),
-            since: VERSION,
-            recency: Some(Recency {
-                ts_ms: 1_732_350_000_123,
-                version: VERSION,
-            }),
-            last_bytes: 300,
-            last: Some((position(20), message())),
+        reply::<Summarize>(summary()),
+        reply::<ListUserRooms>(UserRooms {
+            active: vec![lobby()],
+            passive: vec![(lobby(), summary())],
+            end: Some(list_key()),
+            passive_unread: 300,
+            is_partial: true,
         }),
         reply::<ReadRoomData>(data()),
         reply::<Reserve>(VERSION),

@@ -15,6 +15,11 @@ fn record() -> MessageRecord {
         position: position(18),
         version: VERSION,
         revision: Version(5),
+        count: Count {
+            number: 7,
+            sender: ringpost_chat::Sender::CaughtUp,
+        },
+        is_in_conversation: true,
     }
 }
 
@@ -152,5 +157,6 @@ pub fn page() -> ReplyBody {
         recovered: Some(false),
         more: true,
         newer: true,
+        truncated: false,
     }))
 }

@@ -10,6 +10,7 @@ use ringpost_cluster::ring::view::{DiskState, MemberState};
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use super::archive::ArchiveStatus;
 use super::extract::AdminState;
 use crate::admin::response::json;
 use crate::router::Topology;
@@ -58,6 +59,10 @@ struct Cluster<'a> {
     accepted_losses: Vec<AcceptedLoss<'a>>,
     /// The health of the cluster's partitions.
     partitions: Partitions<'a>,
+    /// The state of the archive. Absent if this node has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(inline)]
+    archive: Option<ArchiveStatus>,
     /// The nodes that this node knows about, including itself.
     members: Vec<Member<'a>>,
     /// Seeds that this node cannot reach. Absent if there are none.
@@ -317,6 +322,7 @@ pub(super) async fn cluster(State(admin): AdminState) -> Response {
         majority: router.cluster.has_majority(),
         absent: absent.map(NodeId::as_str).collect(),
         partitions: Partitions::new(&topology),
+        archive: ArchiveStatus::of(&admin),
         members: members.collect(),
         failed_seeds,
         warnings: warnings.collect(),

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::extract::State;
-use axum::response::Response;
 use ringpost_base::error::ErrorCode;
 use ringpost_base::id::NodeId;
 use ringpost_base::util::json::to_vec;
@@ -16,6 +15,7 @@ use ringpost_protocol::inspect::Inspection;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use super::archive;
 use super::cluster::cluster_id;
 use super::extract::{AdminState, NodePath, Query};
 use crate::admin::Admin;
@@ -42,9 +42,18 @@ pub(crate) trait MapWriter: Send + Sync {
 /// The status of a bootstrap.
 #[derive(Serialize, ToSchema)]
 struct Bootstrap {
-    /// The cluster ID. Absent until the cluster exists.
+    /// The cluster ID. Absent until the cluster exists and, with `from_archive`, owns the archive.
     #[serde(skip_serializing_if = "Option::is_none")]
     cluster_id: Option<String>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct BootstrapQuery {
+    /// Also take over the archive from the cluster that it belongs to, even if this node's cluster
+    /// already exists. If the other cluster is still running, its rooms stop storing messages.
+    #[param(value_type = Option<bool>)]
+    from_archive: Option<Flag>,
 }
 
 /// Bootstrap a cluster
@@ -57,20 +66,34 @@ struct Bootstrap {
 #[utoipa::path(
     post,
     path = "/v1/cluster/bootstrap",
+    params(BootstrapQuery),
     responses(
         (status = 200, body = Bootstrap, description = "The node belongs to a cluster."),
         (status = 202, body = Bootstrap, description = "The bootstrap has not finished yet."),
+        (status = 409,
+            description = "`not_allowed`: `from_archive` is set, and this node has no archive, or \
+                           the archive belongs to a cluster with another name."),
     ),
 )]
-pub(super) async fn bootstrap(State(admin): AdminState) -> Response {
+pub(super) async fn bootstrap(
+    State(admin): AdminState,
+    Query(query): Query<BootstrapQuery>,
+) -> HandlerResult {
+    let is_from_archive = query.from_archive == Some(Flag(true));
+    let archive = is_from_archive.then(|| archive::required(&admin));
+    let archive = archive.transpose()?;
     let current = || cluster_id(&admin.router.topology());
     if current().is_none() {
         admin.map.bootstrap();
         wait_until(Instant::now() + WAIT_MAX, || current().is_some()).await;
     }
-    let cluster_id = current();
+    let is_complete = match archive {
+        Some(archive) => archive::take_over(archive).await?,
+        None => true,
+    };
+    let cluster_id = current().filter(|_| is_complete);
     let status = if cluster_id.is_some() { 200 } else { 202 };
-    encoded_json(status, to_vec(&Bootstrap { cluster_id }))
+    Ok(encoded_json(status, to_vec(&Bootstrap { cluster_id })))
 }
 
 /// Builds the report for `node`. If `accepts_loss` is set and a running node has missing data

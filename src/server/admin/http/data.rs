@@ -31,7 +31,7 @@ struct RoomData<'a> {
     params(RoomPath),
     responses(
         (status = 200, body = RoomData, description = "The room's data."),
-        (status = 404, description = "`not_found`: the room has no members."),
+        (status = 404, description = "`not_found`: the room is not a conversation."),
         (status = 429,
             description = "`rate_limited`: the node is handling too many membership requests."),
         (status = 503, description = "`unreachable`: the owner did not respond in time."),
@@ -63,7 +63,7 @@ pub(super) async fn get_room_data(
     request_body = Data,
     responses(
         (status = 200, body = RoomData, description = "The room's complete data after the update."),
-        (status = 404, description = "`not_found`: the room has no members."),
+        (status = 404, description = "`not_found`: the room is not a conversation."),
         (status = 413,
             description = "`too_large`: the data would exceed 8 KiB. Nothing was changed."),
         (status = 415, description = "`bad_request`: the `Content-Type` is not JSON."),

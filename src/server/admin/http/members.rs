@@ -1,4 +1,4 @@
-//! Endpoints for room membership. A room that has members is a conversation.
+//! Endpoints for room membership. Its first member makes a room a conversation.
 
 use axum::extract::{Request, State};
 use ringpost_protocol::api::bad;

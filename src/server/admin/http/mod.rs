@@ -8,6 +8,7 @@
 //! `docs/reference/http-endpoints.md` and the client libraries, so run `just generate` after
 //! changing them.
 
+mod archive;
 mod backup;
 mod cluster;
 mod cluster_changes;
@@ -78,6 +79,7 @@ fn endpoints() -> Vec<UtoipaMethodRouter<Arc<Admin>>> {
         routes!(cluster::cluster),
         routes!(cluster_changes::bootstrap),
         routes!(cluster_changes::remove_node),
+        routes!(archive::accept_loss),
         routes!(inspection::tail),
         routes!(inspection::get_stats),
         routes!(inspection::get_config),

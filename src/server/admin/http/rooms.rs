@@ -1,11 +1,12 @@
 //! Endpoints that list, retrieve and erase rooms.
 
 use axum::extract::State;
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::StreamKey;
 use ringpost_protocol::api::query::{Flag, Limit, UserPageQuery};
 use ringpost_protocol::client::checked_room;
 use ringpost_protocol::client::json::objects::Roster;
-use ringpost_protocol::inspect::{Activity, RoomState, RoomSummary};
+use ringpost_protocol::inspect::{Activity, RoomRange, RoomState, RoomSummary};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -13,56 +14,107 @@ use super::extract::{AdminState, IdempotencyHeader, Query, RoomPath};
 use super::inspection::Missing;
 use super::messages::Removed;
 use crate::admin::response::{HandlerResult, json};
-use crate::service::Survey;
+use crate::service::{Survey, list_rooms_by_name};
+
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum RoomOrder {
+    Busiest,
+    Name,
+}
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(super) struct RankingQuery {
+pub(super) struct ListQuery {
     /// Return only rooms whose names start with this prefix.
     #[param(max_length = 256, pattern = r"^[^\x00-\x1f\x7f-\x9f]*$")]
     prefix: Option<String>,
+    /// `busiest`, the default, returns a single page of the rooms in memory. `name` pages through
+    /// all rooms, including those that only the archive has, in the byte order of their names.
+    #[param(inline)]
+    order: Option<RoomOrder>,
+    /// A pagination cursor for `order=name`. Pass the `next` value from the previous page.
+    #[param(
+        min_length = 1,
+        max_length = 256,
+        pattern = r"^[^\x00-\x1f\x7f-\x9f]*$"
+    )]
+    after: Option<String>,
     /// The maximum number of rooms to return.
     #[param(value_type = Option<u32>, minimum = 1, maximum = 1000, default = 100)]
     limit: Option<Limit<1, 1000>>,
 }
 
 #[derive(Serialize, ToSchema)]
-struct Ranking {
-    /// The rooms, busiest first.
+struct RoomPage {
+    /// The rooms, in the requested order.
     #[schema(inline)]
     rooms: Vec<RoomSummary>,
-    /// The total number of rooms that match the prefix.
-    total: usize,
+    /// The total number of rooms that match the prefix. Absent with `order=name`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    total: Option<usize>,
+    /// With `order=name`, the value of `after` for the next page. Absent on the last page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next: Option<String>,
+    /// With `order=name`, set if rooms may be missing because a partition or the archive is
+    /// unavailable. Request the same page again.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    partial: bool,
     /// The nodes whose rooms are missing from the list.
     missing: Missing,
 }
 
 /// List rooms
 ///
-/// Returns the rooms in the cluster, busiest first. This scans every stream in the cluster, so
-/// request it at most once per minute.
+/// Returns the cluster's busiest rooms, or a page of all rooms in name order. Each request scans
+/// every stream in memory, so poll at most once per minute, and use large pages.
 #[utoipa::path(
     get,
     path = "/v1/rooms",
     operation_id = "listRooms",
-    params(RankingQuery),
+    params(ListQuery),
     responses(
-        (status = 200, body = inline(Ranking), description = "The busiest rooms."),
+        (status = 200, body = inline(RoomPage), description = "A page of rooms."),
     ),
 )]
 pub(super) async fn list_rooms(
     State(admin): AdminState,
-    Query(query): Query<RankingQuery>,
+    Query(query): Query<ListQuery>,
 ) -> HandlerResult {
     let prefix = query.prefix.unwrap_or_default();
     if !prefix.is_empty() {
         checked_room(&prefix)?;
     }
     let limit = u16::try_from(query.limit.map_or(100, Limit::get)).unwrap_or(u16::MAX);
+    let after = query.after.as_deref().map(checked_room).transpose()?;
+    if query.order == Some(RoomOrder::Name) {
+        let range = RoomRange {
+            prefix,
+            after,
+            limit,
+        };
+        let archive = admin.service.archive.as_deref();
+        let page = list_rooms_by_name(&admin.router, &admin.inspector, archive, range).await;
+        let last = page.rooms.last().filter(|_| page.more);
+        return Ok(json(&RoomPage {
+            next: last.map(|last| last.room.clone()),
+            rooms: page.rooms,
+            total: None,
+            partial: page.is_partial,
+            missing: Missing(page.missing),
+        }));
+    }
+    if after.is_some() {
+        let message = "`after` requires `order=name`";
+        return Err(Rejection::new(ErrorCode::BadRequest, message).into());
+    }
     let Survey { found, missing } = admin.inspector.rooms(&prefix, limit).await;
-    Ok(json(&Ranking {
+    Ok(json(&RoomPage {
         rooms: found.rooms,
-        total: found.total,
+        total: Some(found.total),
+        next: None,
+        partial: false,
         missing: Missing(missing),
     }))
 }

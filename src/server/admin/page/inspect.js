@@ -98,8 +98,12 @@ export async function userView(user, signal) {
     ["Owner", nodeName(owner)],
     ["Next owner", nodeName(successors[0])],
   ]);
-  const { rooms = [], next, unavailable = [] } = conversations ?? {};
-  const notes = [next && `latest ${rooms.length}`, unavailable.length && `unavailable: ${unavailable.join(", ")}`];
+  const { rooms = [], next, unavailable = [], partial } = conversations ?? {};
+  const notes = [
+    next && `latest ${rooms.length}`,
+    unavailable.length && `unavailable: ${unavailable.join(", ")}`,
+    partial && "the archive is unavailable",
+  ];
   const details = [
     panel("Sessions", "", table(sessions, SESSION_COLUMNS)),
     panel("Recent rejections and disconnects", "", eventTable(recent)),

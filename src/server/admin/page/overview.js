@@ -27,6 +27,7 @@ const charts = {
   latency: new Chart("Latency", "send to receipt", duration, 10, 0.1),
   rejections: new Chart("Rejections", "by error code", rate, 1),
   memory: new Chart("Memory", "stored messages, % of budget", (it) => `${Number((100 * it).toFixed(1))}%`, 1),
+  conversations: new Chart("Conversations", "in memory, and only in the archive", (it) => (it < 1e5 ? count(it) : compact(it)), 4),
   feed: new Chart("Feed lag", "age of oldest pending event", duration, 1000),
 };
 byId("charts").append(...Object.values(charts).map(({ element }) => element));
@@ -158,6 +159,10 @@ function drawCharts(members, stats) {
   charts.memory.draw(end, [
     line("cluster", BLUE, (step) => sum(step, (it) => it.stored_bytes) / sum(step, (it) => it.limit_bytes)),
     line("fullest node", AMBER, (step) => Math.max(...step.map((it) => it.stored_bytes / it.limit_bytes))),
+  ]);
+  charts.conversations.draw(end, [
+    line("active", BLUE, (step) => sum(step, (it) => it.active_conversations)),
+    line("passive", GREEN, (step) => sum(step, (it) => it.passive_conversations)),
   ]);
   charts.feed.draw(end, [
     line("webhook", BLUE, (step) => Math.max(...step.map((it) => it.webhook_lag_ms))),

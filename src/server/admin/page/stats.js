@@ -8,6 +8,7 @@
  *   cpu_ms: number, latency: Record<number, number>, refusals: Record<string, number>,
  *   sessions: number, members_alive: number, stored_bytes: number, limit_bytes: number,
  *   resident_bytes: number, webhook_lag_ms: number, archive_lag_ms: number,
+ *   active_conversations: number, passive_conversations: number,
  * }} Sample
  * @typedef {{
  *   name?: string, severity: string, firing?: boolean, summary: string, description?: string,

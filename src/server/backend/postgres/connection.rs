@@ -4,7 +4,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use futures_util::future::join3;
+use futures_util::future::{join_all, join3};
 use ringpost_base::tls::certificate_reason;
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::error::SqlState;
@@ -14,6 +14,7 @@ use tokio_postgres::{Client, NoTls, Row, Socket};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::archive::columns::InvalidRow;
 use crate::credentials::PostgresLogin;
 
 /// Client-side timeout for connecting and for each statement. It is longer than the server-side
@@ -24,7 +25,12 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 /// prepared statement, which would outlive the transaction.
 pub(super) type Parameters<'a> = [(&'a (dyn ToSql + Sync), Type)];
 
-/// Returns the SQL that begins a transaction and applies its settings:
+/// Begins a transaction in which each statement sees what was committed before it started.
+pub(super) const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
+/// Begins a transaction in which all statements see the same data.
+const BEGIN_SNAPSHOT: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
+
+/// Returns the SQL that applies a transaction's settings:
 ///
 /// - Each statement times out after `statement_timeout`.
 /// - The server aborts the transaction of a node that is paused or cut off, which releases its
@@ -32,9 +38,9 @@ pub(super) type Parameters<'a> = [(&'a (dyn ToSql + Sync), Type)];
 /// - Sequential scans are disabled, because the statistics of a queue table are usually wrong and
 ///   would mislead the planner.
 /// - A row security policy that would hide rows raises an error instead.
-pub(super) fn begin(statement_timeout: Duration) -> String {
+pub(super) fn settings(statement_timeout: Duration) -> String {
     format!(
-        "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = {};
+        "SET LOCAL statement_timeout = {};
         SET LOCAL idle_in_transaction_session_timeout = '10s'; SET LOCAL tcp_user_timeout = '10s';
         SET LOCAL enable_seqscan = off; SET LOCAL jit = off; SET LOCAL row_security = off",
         statement_timeout.as_millis()
@@ -56,8 +62,8 @@ pub(super) enum DatabaseError {
     Timeout,
     #[error("its encoding is {0}, but messages require UTF8")]
     Encoding(String),
-    #[error("an archive row is invalid; was it edited by hand?")]
-    InvalidRow,
+    #[error(transparent)]
+    InvalidRow(#[from] InvalidRow),
     #[error("the server is a standby")]
     Standby,
     #[error("the search_path contains no existing schema that this user can access")]
@@ -98,6 +104,11 @@ impl DatabaseError {
         };
         let is_in_class = |state: &SqlState| CLASSES.contains(&state.code().get(..2).unwrap_or(""));
         error.code().is_some_and(is_in_class) && !self.is_missing_partition()
+    }
+
+    /// Returns true if a ring partition's sequence is not the expected one.
+    pub fn is_mismatch(&self) -> bool {
+        matches!(self, Self::Driver(error) if error.code().map(SqlState::code) == Some("RP003"))
     }
 
     /// Returns true if the statement exceeded `lock_timeout`.
@@ -200,19 +211,19 @@ impl Session {
 /// A connection to this cluster's tables, for use by one caller at a time. It closes on drop.
 pub(super) struct Connection {
     session: Session,
-    /// SQL that begins a transaction, and fails if the tables do not belong to this cluster.
-    begin: String,
+    /// SQL that sets up a transaction, and fails if the tables do not belong to this cluster.
+    setup: String,
     /// An extra statement that must succeed at the start of every transaction. Empty if there is
     /// none.
     pub condition: String,
 }
 
 impl Connection {
-    /// Wraps a session that has no open transaction. `begin` is the SQL that starts each one.
-    pub fn new(session: Session, begin: String) -> Self {
+    /// Wraps a session that has no open transaction. `setup` runs at the start of each one.
+    pub fn new(session: Session, setup: String) -> Self {
         Self {
             session,
-            begin,
+            setup,
             condition: String::new(),
         }
     }
@@ -228,18 +239,41 @@ impl Connection {
         statement: &str,
         parameters: &Parameters<'_>,
     ) -> Result<Vec<Row>, DatabaseError> {
-        // The driver sends each request when it is first polled, so all three are pipelined into
-        // one round trip and a paused node never holds a lock. If `begin` fails, the server skips
-        // the statement, and `COMMIT` rolls back.
-        let (begun, rows, committed) = join3(
-            self.session
-                .execute(&format!("{}; {}", self.begin, self.condition)),
-            self.session.query(statement, parameters),
+        let [rows] = self.transaction(BEGIN, [statement], parameters).await?;
+        Ok(rows)
+    }
+
+    /// Executes queries that must see the same data, and returns the rows of each. They all receive
+    /// the same parameters, and need not use them.
+    pub async fn snapshot<const N: usize>(
+        &self,
+        queries: [&str; N],
+        parameters: &Parameters<'_>,
+    ) -> Result<[Vec<Row>; N], DatabaseError> {
+        self.transaction(BEGIN_SNAPSHOT, queries, parameters).await
+    }
+
+    async fn transaction<const N: usize>(
+        &self,
+        begin: &str,
+        statements: [&str; N],
+        parameters: &Parameters<'_>,
+    ) -> Result<[Vec<Row>; N], DatabaseError> {
+        // The driver sends each request when it is first polled, so they are all pipelined into one
+        // round trip, and a paused node never holds a lock. After an error, the server skips the
+        // remaining statements, and `COMMIT` rolls back.
+        let begin = format!("{begin}; {}; {}", self.setup, self.condition);
+        let (started, results, committed) = join3(
+            self.session.execute(&begin),
+            join_all(statements.map(|statement| self.session.query(statement, parameters))),
             self.session.execute("COMMIT"),
         )
         .await;
-        let rows = begun.and(rows)?;
-        committed.map(|()| rows)
+        started?;
+        let rows: Vec<_> = results.into_iter().collect::<Result<_, _>>()?;
+        committed?;
+        let mut rows = rows.into_iter();
+        Ok(std::array::from_fn(|_| rows.next().unwrap_or_default()))
     }
 }
 

@@ -13,7 +13,7 @@ mod outbox;
 mod pool;
 mod schema;
 
-pub(crate) use self::archive::Archive;
+pub(crate) use self::archive::PostgresStore;
 pub(crate) use self::outbox::OutboxRelay;
 pub(crate) use self::schema::Database;
 use ringpost_base::id::{Generation, NodeId};

@@ -7,18 +7,16 @@ use ringpost_base::util::lock::locked;
 use tokio::time::Instant;
 use tokio_postgres::types::Type;
 
-use super::connection::{Connection, DatabaseError, Session, begin, literal};
+use super::connection::{BEGIN, Connection, DatabaseError, Session, literal, settings};
 use super::failures::FailureReporter;
 use crate::credentials::{PostgresLogin, Reloadable};
 use crate::router::Router;
 
 /// Each migration runs once per schema, in this order. A released migration never changes, and a
 /// new one must stay compatible with nodes running the previous release.
-const MIGRATIONS: [&str; 4] = [
+const MIGRATIONS: [&str; 2] = [
     include_str!("migrations/1_outbox.sql"),
     include_str!("migrations/2_archive.sql"),
-    include_str!("migrations/3_checks.sql"),
-    include_str!("migrations/4_reactions.sql"),
 ];
 
 /// The advisory lock that ensures only one node migrates at a time.
@@ -56,6 +54,12 @@ pub(crate) struct Database {
     failures: FailureReporter,
 }
 
+impl std::fmt::Debug for Database {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Database").finish_non_exhaustive()
+    }
+}
+
 impl Database {
     /// Creates the handle without connecting.
     pub fn new(login: Arc<Reloadable<PostgresLogin>>, router: Arc<Router>) -> Self {
@@ -75,7 +79,8 @@ impl Database {
         statement_timeout: Duration,
     ) -> Result<Connection, DatabaseError> {
         let session = Session::open(&self.login.load_full()).await?;
-        session.execute(&begin(MIGRATION_TIMEOUT)).await?;
+        let begin = format!("{BEGIN}; {}", settings(MIGRATION_TIMEOUT));
+        session.execute(&begin).await?;
         if session.value("SELECT pg_is_in_recovery()").await? {
             return Err(DatabaseError::Standby);
         }
@@ -88,12 +93,12 @@ impl Database {
         if locked(&self.schema).replace(schema.clone()).as_ref() != Some(&schema) {
             tracing::info!(node = %self.router.me(), %schema, "using the tables in PostgreSQL");
         }
-        let begin = begin(statement_timeout);
+        let settings = settings(statement_timeout);
         let cluster = literal(self.cluster());
-        let begin = format!(
-            "{begin}; {set_search_path}; SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}; SELECT ringpost_check({cluster})"
+        let setup = format!(
+            "{settings}; {set_search_path}; SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}; SELECT ringpost_check({cluster})"
         );
-        Ok(Connection::new(session, begin))
+        Ok(Connection::new(session, setup))
     }
 
     fn cluster(&self) -> &str {

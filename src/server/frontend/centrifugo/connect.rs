@@ -1,13 +1,15 @@
 //! Handles `connect`, the first command on every connection, which authenticates the client.
 //!
 //! 1. Check that the first command is a `connect` of acceptable size.
-//! 2. Authenticate the client, and wait for a login *slot*, which limits concurrent logins.
+//! 2. Authenticate the client, activate its passive conversations, and wait for a login *slot*,
+//!    which limits concurrent logins.
 //! 3. Collect the rooms listed in the token, and the positions in the command's `subs` field, which
 //!    maps each channel to where the client left off.
 //! 4. Return the session's configuration and a `Client`, which sends the reply later.
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use ringpost_base::config::Config;
@@ -17,10 +19,13 @@ use ringpost_chat::Resume;
 use ringpost_messaging::auth::login::{
     LoginDetails, LoginHeaders, OptionError, Principal, TokenError,
 };
+use ringpost_messaging::conversations::passive;
+use ringpost_messaging::subsystem::Caller;
 use ringpost_protocol::client::JoinRoom;
 use ringpost_protocol::client::centrifugo::proto::{Command, ConnectRequest, SubscribeRequest};
 use ringpost_protocol::client::centrifugo::{channel_name, parse_channel};
 use ringpost_protocol::websocket::frame::FrameLimits;
+use tokio::sync::oneshot;
 
 use super::client::{Client, NewClient};
 use super::format::Format;
@@ -37,7 +42,11 @@ use crate::frontend::authenticate::{AuthError, Authenticated, Credentials};
 use crate::frontend::driver::NewSession;
 use crate::frontend::login::{FirstMessageError, Login};
 use crate::frontend::unfinished::{EVICTED, UnfinishedRequest};
-use crate::router::{Recovery, SessionConfig};
+use crate::router::{Recovery, Router, SessionConfig};
+
+/// Maximum time that a login waits for its passive conversations. The client is subscribed to any
+/// that take longer as soon as they are active.
+const ACTIVATION_WAIT: Duration = Duration::from_secs(1);
 
 /// Details from the HTTP request, kept until the client sends `connect`.
 pub(super) struct Handshake {
@@ -107,6 +116,7 @@ impl Login for Handshake {
         };
         let login = async {
             let authenticated = admitted.authenticate(credentials).await?;
+            activate_conversations(&server.router, &connect, &authenticated.principal.user).await;
             let slot = admitted
                 .take_slot(&authenticated.principal.user)
                 .await
@@ -252,6 +262,21 @@ impl Handshake {
         tracing::debug!(code, reason, "rejected a connection");
         self.format.close(Some(code), reason)
     }
+}
+
+/// Activates the user's most recent conversations, and those that the client has a position in. The
+/// session then finds them in the user's room index, and is subscribed to them like to any other.
+async fn activate_conversations(router: &Router, connect: &ConnectRequest, user: &UserId) {
+    if !router.config.has_archive() || user.is_anonymous() {
+        return;
+    }
+    let positions =
+        conversation_positions(connect, user, &[], router.config.node.room.per_user_max);
+    let named = positions.into_iter().map(|(room, _)| room).collect();
+    let (done, finished) = oneshot::channel();
+    let done = Caller::new(move |()| _ = done.send(()));
+    router.run_workflow(passive::activate_recent(user.clone(), named, done), None);
+    _ = tokio::time::timeout(ACTIVATION_WAIT, finished).await;
 }
 
 /// Returns the limits for the message that contains `connect`. The extra allowance over `others` is

@@ -127,7 +127,7 @@ fn a_page_of_history_is_charged() {
 #[test]
 fn a_room_list_is_charged() {
     assert_is_charged(|node, user, room| {
-        let call = requests::rooms(user, "q", RoomSelection::Named(vec![room]));
+        let call = requests::rooms(user, "q", RoomSelection::Named(vec![room]), usize::MAX);
         node.run_workflow(call, Some(user.cpu()));
     });
 }

@@ -152,6 +152,8 @@ impl Chat {
             room: change.room.clone(),
             permissions: change.is_member.then_some(Permissions::ReadWrite),
             version: change.version,
+            active_at: 0,
+            activated: None,
         };
         execute(&self.pair.nodes[0], write);
     }
@@ -185,6 +187,7 @@ impl Chat {
             room: self.room.clone(),
             permissions: Some(Permissions::ReadWrite),
             version: change.version,
+            activated: None,
         };
         owner.with_shard(&inbox, |shard, ctx| {
             shard.subscribers.announce(ctx, &announcement, done.into());
@@ -817,6 +820,7 @@ fn check_revokes_a_join_based_on_an_ended_membership() {
         room: chat.room.clone(),
         permissions: Some(Permissions::Read),
         version: ringpost_chat::Version::default(),
+        activated: None,
     };
     request_self(&node, Request::call(announcement));
     let join = Join::list("j".into(), vec![JoinRoom::new(chat.room.clone(), None)]);
@@ -912,6 +916,7 @@ fn rule_change_during_room_discovery_applies_to_the_session() {
     let hint = Hint {
         not_before: Version::default(),
         source: HintSource::Change(Some(Permissions::ReadWrite), change.version),
+        is_activation: false,
     };
     chat.pair.nodes[1].with_shard(&chat.key(), |shard, ctx| {
         shard
@@ -1203,7 +1208,7 @@ fn sessions_enter_their_rooms_within_the_cpu_budget_before_the_welcome() {
         }
     }
     // A full room list is queued behind the sessions that are still waiting.
-    assert!(book_rooms(&*sessions[0], &RoomsQuery::default().into()) > 5 * SECOND);
+    assert!(book_rooms(&*sessions[0], &RoomsQuery::default().into(), usize::MAX) > 5 * SECOND);
     assert_eq!(node.counters().member_waits_expired.get(), 0);
 }
 

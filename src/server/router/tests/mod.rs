@@ -13,6 +13,7 @@ mod lost_nodes;
 mod members;
 mod moves;
 mod new_owner;
+mod parking;
 mod pause;
 mod recovery;
 mod removal;

@@ -403,6 +403,7 @@ fn failed_fetch_is_retried_on_the_next_tick_only() {
         messages: Vec::new(),
         upto: position_at(5),
         top: 5,
+        is_truncated: false,
     };
     router.link_reply(
         link,

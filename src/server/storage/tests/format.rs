@@ -128,11 +128,13 @@ fn populate_directory(directory: &TempDir) -> Node {
 /// Returns a replica's entire content as one chunk.
 fn to_chunk(log: &Replica) -> Chunk {
     let keys = log.streams().changed_after(0);
+    let end = log.end();
+    let state_of = |key| {
+        let entries = log.streams().messages(key).cloned().collect();
+        log.streams().part_of(NOW, end, key, 0, end, entries)
+    };
     Chunk {
-        streams: keys
-            .iter()
-            .flat_map(|key| log.save_stream(NOW, log.end(), key).streams)
-            .collect(),
+        streams: keys.iter().map(state_of).collect(),
         rows: log.rows().after(None).collect(),
         feed: log.feed_entries(0, None).collect(),
         ids: log.ids().first(usize::MAX, |_| true),

@@ -8,6 +8,7 @@ mod data;
 mod durability;
 mod library;
 mod membership;
+mod passive;
 mod reactions;
 mod room_list;
 mod sessions;

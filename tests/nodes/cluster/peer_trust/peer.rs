@@ -174,6 +174,7 @@ impl Caller {
             generation: 1,
             partitions: partitions().count().into(),
             identity: None,
+            archive_file: None,
         })
     }
 

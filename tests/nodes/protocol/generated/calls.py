@@ -131,6 +131,7 @@ for name in "get_stats", "get_config", "healthz", "readyz", "metrics", "compact"
     call(name)
 assert call("bootstrap").cluster_id == call("cluster").cluster_id
 assert call("remove_node", "n9").state == "gone"
+call("accept_archive_loss", status=409)
 call("set_log_filter", body=models.SetLogFilterBody(filter_="info"))
 assert call("backup").payload.read()
 # A tail never ends, and a restore needs the protocol of `ringpost restore`, so only their error

@@ -30,6 +30,7 @@ fn caller(cluster: &str, node: &str) -> proto::Caller {
         generation: 1,
         partitions: partitions().count().into(),
         identity: None,
+        archive_file: None,
     }
 }
 

@@ -5,11 +5,11 @@ use std::ops::Range;
 use ringpost_testkit::client::outcome;
 use ringpost_testkit::issuer::{Issuer, KeyFile, now};
 use ringpost_testkit::node::run;
-use ringpost_testkit::postgres::{Postgres, wait_archived, with_archive};
+use ringpost_testkit::postgres::{Postgres, wait_archive_state, wait_archived, with_archive};
 use ringpost_testkit::{Client, Cluster, Signal, TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
-use super::connect;
+use super::{connect, remove, try_remove};
 use crate::chat::conversations::around::{
     around, assert_all_pages, assert_large_messages_are_passed, outline,
 };
@@ -113,7 +113,10 @@ fn page_around_a_message_spans_the_archive_the_feed_and_memory() {
     let mut ann = connect(&cluster, "ann");
     assert_eq!(change(&mut ann, "delete", "d", "1"), "accepted");
     assert_eq!(around(&mut ann, 1, 1)["messages"][0]["state"], "deleted");
-    // The lock keeps the rows from being deleted, but readers must no longer see them.
+    sql.run("COMMIT");
+    wait_archived(&cluster);
+    // The locks keep the rows from being deleted, but readers must no longer see them.
+    sql.run("BEGIN; SELECT FROM ringpost_messages FOR UPDATE");
     cluster.nodes[0].call_admin("DELETE", "/v1/users/ann/sent", "");
     assert_eq!(outcome(&around(&mut ann, 2, 5)), "not_found");
 }
@@ -137,6 +140,7 @@ fn history_and_positions_survive_restarting_a_diskless_cluster() {
     cluster.nodes[0].signal(Signal::Terminate);
     cluster.nodes[0].wait_exit(6 * TIMEOUT);
     cluster.nodes[0].start();
+    wait_archive_state(&cluster, "ok");
     post(&cluster, 20..40);
     let mut bob = connect(&cluster, "bob");
     assert_eq!(bodies(&history(&mut bob, 3)), (0..40).collect::<Value>());
@@ -167,6 +171,7 @@ fn history_after_a_restore_includes_messages_newer_than_the_backup() {
     cluster.nodes[0].signal(Signal::Kill);
     cluster.nodes[0].start();
     cluster.wait_settled(6 * TIMEOUT);
+    wait_archive_state(&cluster, "ok");
     assert!(run(&["restore", "--node", &url, "--from", &file]).1);
     post(&cluster, 7..8);
     assert_eq!(
@@ -233,7 +238,7 @@ fn permissions_and_hidden_history_apply_to_the_archive() {
 }
 
 #[test]
-fn erasing_a_user_or_room_deletes_rows_even_after_a_database_outage() {
+fn erasing_a_user_or_room_succeeds_only_after_a_database_outage_and_deletes_rows() {
     let Some((cluster, database)) = small_cluster(2, &[]) else {
         return;
     };
@@ -254,10 +259,11 @@ fn erasing_a_user_or_room_deletes_rows_even_after_a_database_outage() {
     wait_archived(&cluster);
     database.crash();
     node.post_numbered(&json!({"room": "late"}), 0..10);
-    node.call_admin("DELETE", "/v1/users/ann", "");
-    node.call_admin("DELETE", "/v1/rooms/gone", "");
-    node.post_numbered(&json!({"room": "gone"}), 0..1);
+    assert!(!try_remove(node, "/v1/rooms/gone"));
     database.start();
+    remove(node, "/v1/users/ann");
+    remove(node, "/v1/rooms/gone");
+    node.post_numbered(&json!({"room": "gone"}), 0..1);
     let counts = "SELECT stream, sender, count(*) FROM ringpost_messages GROUP BY 1, 2 ORDER BY 1";
     wait_archived(&cluster);
     database
@@ -290,7 +296,7 @@ fn database_outage_only_makes_old_history_unavailable() {
         "accepted",
         "the message is still in the feed"
     );
-    node.wait_for_log("PostgreSQL cannot be used for the archive");
+    node.wait_for_log("the database cannot be used for the archive");
     assert!(node.metric("ringpost_archive_unanswered_total") >= 3);
     database.start();
     database.session().wait_for(

@@ -1,11 +1,11 @@
 //! Database changes underneath a running node: table ownership, schemas, privileges and dropped
 //! tables.
 
-use ringpost_testkit::postgres::{Postgres, Psql, relay_of, with_url};
+use ringpost_testkit::postgres::{Postgres, Psql, relay_of, wait_archive_state, with_url};
 use ringpost_testkit::{Cluster, Signal, TIMEOUT, wait_until};
 use serde_json::json;
 
-use super::{connect, message};
+use super::{connect, message, try_remove};
 
 const RECONNECT: &str = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE application_name = 'ringpost'";
 const IDS: &str = "SELECT string_agg(id, ' ' ORDER BY version) FROM public.ringpost_messages";
@@ -23,6 +23,7 @@ fn started() -> Option<(Cluster, Postgres, Psql)> {
     );
     let cluster = with_url(cluster, &url).started();
     relay_of(&cluster);
+    wait_archive_state(&cluster, "ok");
     Some((cluster, database, sql))
 }
 
@@ -45,7 +46,8 @@ fn node_from_another_cluster_leaves_the_tables_alone_and_logs_why() {
     sql.insert(message("bob", "waits"));
     let staging = Cluster::reserve(1).with(&["--archive", "--cluster=staging"]);
     let staging = database.as_outbox_of(staging, "disable").started();
-    staging.nodes[0].call_admin("DELETE", "/v1/users/bob", "");
+    assert!(!try_remove(&staging.nodes[0], "/v1/users/bob"));
+    wait_archive_state(&staging, "other_cluster");
     wait_errors(&staging, 8);
     staging.nodes[0].wait_for_log("each cluster needs its own schema");
     assert_eq!(
@@ -186,17 +188,18 @@ fn migration_backs_off_from_a_lock_and_retries() {
     };
     database.start();
     let mut sql = database.session();
-    let mut dump = database.session();
+    let mut other = database.session();
     sql.run(include_str!(
         "../../../../src/server/backend/postgres/migrations/1_outbox.sql"
     ));
     sql.run("CREATE TABLE ringpost_migrations (version integer PRIMARY KEY); INSERT INTO ringpost_migrations VALUES (1)");
-    dump.run("BEGIN; LOCK ringpost_outbox IN ACCESS SHARE MODE");
+    // The next migration creates this table, so it has to wait for the outcome.
+    other.run("BEGIN; CREATE TABLE ringpost_gaps ()");
     let cluster = database.as_outbox_of(cluster, "disable").started();
     cluster.nodes[0].wait_for_log("the tables need a migration");
     sql.run("SET lock_timeout = '3s'");
     sql.insert(message("bob", "meanwhile"));
-    dump.run("COMMIT");
+    other.run("ROLLBACK");
     relay_of(&cluster);
     sql.wait_sent();
 }

@@ -5,7 +5,9 @@ use std::fs;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, generate_simple_self_signed,
 };
-use ringpost_testkit::postgres::{PASSWORD, Postgres, Psql, relay_of, with_url};
+use ringpost_testkit::postgres::{
+    PASSWORD, Postgres, Psql, relay_of, wait_archive_state, with_url,
+};
 use ringpost_testkit::{Cluster, Signal};
 use serde_json::json;
 
@@ -102,6 +104,7 @@ fn archive_and_outbox_leave_no_state_in_a_pooled_session() {
     let baseline = application.run(STATE);
     let mut cluster = with_url(cluster, &format!("{url}?sslmode=disable")).started();
     let relay = relay_of(&cluster);
+    wait_archive_state(&cluster, "ok");
     let send = |application: &mut Psql, numbers: std::ops::Range<u8>| {
         for number in numbers {
             let to = json!({"room": "r"});

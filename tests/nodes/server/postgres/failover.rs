@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use ringpost_testkit::node::run;
 use ringpost_testkit::postgres::{wait_archived, with_archive};
 use ringpost_testkit::{Cluster, Signal, TIMEOUT, wait_until};
 use serde_json::json;
@@ -14,6 +15,37 @@ fn post(cluster: &Cluster, numbers: Range<u64>) {
         cluster.nodes[0].post_numbered(&json!({"room": format!("r{room}")}), numbers.clone());
     }
     wait_archived(cluster);
+}
+
+/// Checks that the only node waits for an operator, and accepts the loss.
+#[track_caller]
+fn accept_loss(cluster: &Cluster, room: &str) {
+    let node = &cluster.nodes[0];
+    let url = format!("http://{}", node.admin);
+    node.wait_for_log("ringpost archive --accept-loss");
+    for command in ["status", "archive"] {
+        wait_until(TIMEOUT, "the partitions are reported", || {
+            run(&[command, "--node", &url]).0.contains("\nbehind ")
+        });
+        let output = run(&[command, "--node", &url]).0;
+        let safe = output.find("\nhelp ").expect("a safe action");
+        assert!(output[safe..].contains("--accept-loss"), "{output}");
+    }
+    // Only the archive can tell that a message does not exist.
+    let history = format!("/v1/rooms/{room}/messages?around_from=ann&around_id=unknown");
+    assert_eq!(node.get_admin(&history).status, 503);
+
+    let (output, is_ok) = run(&["archive", "--accept-loss", "--node", &url]);
+    assert!(is_ok && output.starts_with("accepted"), "{output}");
+    wait_until(3 * TIMEOUT, "the archive is usable again", || {
+        let archive = &node.get_admin("/v1/cluster").json()["archive"];
+        // A node that has just started reports its partitions as it opens them.
+        let is_behind = archive["partitions_behind"] != 0;
+        if is_behind {
+            run(&["archive", "--accept-loss", "--node", &url]);
+        }
+        !is_behind && node.get_admin(&history).status == 404
+    });
 }
 
 #[test]
@@ -45,7 +77,7 @@ fn idle_nodes_replay_writes_lost_in_a_failover() {
     sql.wait_for(ROWS, &expected);
     assert_eq!(sql.run("SELECT count(*) FROM ringpost_gaps"), ["0"]);
     for node in &cluster.nodes {
-        node.wait_for_log("PostgreSQL was rolled back");
+        node.wait_for_log("the database was rolled back");
         assert!(node.metric("ringpost_archive_setbacks_total") > 0);
     }
     wait_until(TIMEOUT, "the archive is readable again", || {
@@ -54,7 +86,7 @@ fn idle_nodes_replay_writes_lost_in_a_failover() {
 }
 
 #[test]
-fn writes_lost_while_their_writer_is_down_become_a_gap_and_erasures_hold() {
+fn writes_lost_while_their_writer_is_down_wait_for_an_operator_and_erasures_hold() {
     let Some((mut cluster, database)) = with_archive(Cluster::reserve(1).with_disks("always"))
     else {
         return;
@@ -65,32 +97,21 @@ fn writes_lost_while_their_writer_is_down_become_a_gap_and_erasures_hold() {
     database.take_base_backup();
     cluster.nodes[0].call_admin("DELETE", "/v1/users/leaver", "");
     post(&cluster, 0..2);
-    let written = database
-        .session()
-        .run("SELECT events FROM ringpost_writers");
-    let file = cluster
-        .directory
-        .join(format!("{}/archive", cluster.nodes[0].id));
-    wait_until(TIMEOUT, "the event count is persisted", || {
-        let content = std::fs::read(&file).unwrap_or_default();
-        String::from_utf8_lossy(&content).contains(&format!(r#""events":{},"#, written[0]))
-    });
-    cluster.nodes[0].signal(Signal::Kill);
+    cluster.nodes[0].signal(Signal::Terminate);
+    cluster.nodes[0].wait_exit(6 * TIMEOUT);
     database.restore_base_backup();
     database.promote();
     cluster.nodes[0].start();
-    let mut sql = database.session();
-    let gaps = "SELECT count + 1, stream, first_ts < last_ts FROM ringpost_gaps";
-    sql.wait_for(gaps, &[&format!("{}||t", written[0])]);
-    sql.wait_for(
-        "SELECT count(*) FROM ringpost_messages WHERE sender = 'leaver'",
-        &["0"],
+    cluster.nodes[0].wait_ready();
+    accept_loss(&cluster, "r1");
+    database.session().wait_for(
+        "SELECT sender, count(*) FROM ringpost_messages GROUP BY 1",
+        &[&format!("ann|{}", 2 * ROOMS)],
     );
-    cluster.nodes[0].wait_for_log("no node can rewrite");
 }
 
 #[test]
-fn writes_evicted_from_a_live_writer_become_a_gap() {
+fn writes_evicted_from_a_live_writer_wait_for_an_operator() {
     let Some((cluster, database)) = with_archive(Cluster::reserve(1)) else {
         return;
     };
@@ -108,7 +129,7 @@ fn writes_evicted_from_a_live_writer_become_a_gap() {
     wait_archived(&cluster);
     database.restore_base_backup();
     database.promote();
-    let gaps = "SELECT count + (SELECT count(*) FROM ringpost_messages), stream, first_ts <= last_ts FROM ringpost_gaps";
-    database.session().wait_for(gaps, &["600||t"]);
-    cluster.nodes[0].wait_for_log("no node can rewrite");
+    accept_loss(&cluster, "r");
+    let last = "SELECT count(*) FROM ringpost_messages WHERE id = '59-9'";
+    database.session().wait_for(last, &["1"]);
 }

@@ -7,10 +7,11 @@ mod failover;
 mod faults;
 mod outbox;
 mod partitions;
+mod passivation;
 mod reactions;
 mod survival;
 
-use ringpost_testkit::{Client, Cluster};
+use ringpost_testkit::{Client, Cluster, Node, TIMEOUT, http, wait_until};
 use serde_json::{Value, json};
 
 use crate::docs::markdown::read;
@@ -22,6 +23,20 @@ fn message(user: &str, id: &str) -> Value {
 
 fn connect(cluster: &Cluster, user: &str) -> Client {
     Client::welcomed(&cluster.nodes[0].url(user)).0
+}
+
+/// Requests a removal once, and returns whether it has succeeded.
+fn try_remove(node: &Node, target: &str) -> bool {
+    let response = http::call(node.admin, ("DELETE", target), &[], b"");
+    response.is_ok_and(|response| response.status == 200)
+}
+
+/// Retries a removal until it succeeds.
+#[track_caller]
+fn remove(node: &Node, target: &str) {
+    wait_until(6 * TIMEOUT, "the removal succeeds", || {
+        try_remove(node, target)
+    });
 }
 
 /// Returns the code block marked `file=NAME` in a documentation page.

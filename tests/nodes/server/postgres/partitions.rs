@@ -19,14 +19,17 @@ fn post(cluster: &Cluster, sender: &str) {
     cluster.nodes[0].call_admin("POST", "/v1/send", &list.to_string());
 }
 
-/// Partitions an archive that holds `events` events, and waits until the node has rewritten them to
-/// the new table. Archive reads fail with `unreachable` during that rewrite.
-pub(super) fn partition(cluster: &Cluster, sql: &mut Psql, events: u64) {
+/// Partitions the archive, and waits until the node has rewritten its messages to the new table.
+pub(super) fn partition(cluster: &Cluster, sql: &mut Psql) {
+    let before = sql.run("SELECT txid_current()").remove(0);
     run_documented(sql, "partition.sql");
-    wait_until(TIMEOUT, "the node has seen the new table", || {
-        cluster.nodes[0].metric("ringpost_archive_setbacks_total") == 1
-            && sql.run("SELECT events FROM ringpost_writers") == [(2 * events).to_string()]
-    });
+    let older =
+        format!("SELECT count(*) FROM ringpost_messages WHERE xmin::text::bigint < {before}");
+    sql.wait_for(&older, &["0"]);
+    assert_eq!(
+        cluster.nodes[0].metric("ringpost_archive_setbacks_total"),
+        1
+    );
 }
 
 /// Ends the `messages_before` partition at the current version. Returns a statement that creates
@@ -46,14 +49,14 @@ fn partition_from_now(sql: &mut Psql) -> String {
 }
 
 #[test]
-fn erasure_and_expiry_delete_only_their_own_rows_across_partitions() {
+fn erasure_deletes_only_its_own_rows_across_partitions() {
     let Some((cluster, database)) = with_archive(Cluster::reserve(1)) else {
         return;
     };
     let mut sql = database.session();
     post(&cluster, "old");
     wait_archived(&cluster);
-    partition(&cluster, &mut sql, 10);
+    partition(&cluster, &mut sql);
     for _ in 0..2 {
         run_documented(&mut sql, "next-year.sql");
     }
@@ -72,12 +75,6 @@ fn erasure_and_expiry_delete_only_their_own_rows_across_partitions() {
     );
     cluster.nodes[0].call_admin("DELETE", "/v1/users/leaver", "");
     sql.wait_for(COUNTS, &["new|10", "old|10"]);
-    // Again, make the `ctid`s collide with those of rows that must survive.
-    sql.run("VACUUM FULL ringpost_messages");
-    sql.run("UPDATE ringpost_messages SET ts = ts - interval '3 years' WHERE sender = 'old'");
-    sql.run("VACUUM FULL ringpost_messages");
-    run_documented(&mut sql, "expire.sql");
-    assert_eq!(sql.run(COUNTS), ["new|10"]);
     assert_eq!(sql.run("SELECT count(*) FROM ringpost_gaps"), ["0"]);
 }
 
@@ -91,7 +88,7 @@ fn messages_wait_for_a_missing_partition_but_not_for_a_dropped_one() {
     post(&cluster, "old");
     post(&cluster, "leaver");
     wait_archived(&cluster);
-    partition(&cluster, &mut sql, 20);
+    partition(&cluster, &mut sql);
     let create = partition_from_now(&mut sql);
     post(&cluster, "new");
     wait_until(3 * TIMEOUT, "the rows are rejected repeatedly", || {

@@ -128,7 +128,7 @@ fn erasing_a_user_removes_their_reactions_from_a_partitioned_table() {
     post(&cluster, 0..9);
     wait_archived(&cluster);
     let mut sql = database.session();
-    partition(&cluster, &mut sql, 9);
+    partition(&cluster, &mut sql);
     for (user, target, name) in [
         ("dan", 0, "z"),
         ("bob", 0, "z"),
@@ -149,7 +149,8 @@ fn erasing_a_user_removes_their_reactions_from_a_partitioned_table() {
     );
     // Save the rows that a lagging node would write later.
     sql.run(
-        "CREATE TABLE late AS SELECT stream, sender, id, body, 0 AS ts, epoch, \"offset\", version, revision, key, reactions, reactors
+        "CREATE TABLE late AS SELECT stream, sender, id, body, 0 AS ts_ms, epoch, \"offset\", version, revision, key,
+            number, is_from_backend, reactions, reactors::text
          FROM ringpost_messages WHERE stream = 'room:r'",
     );
     cluster.nodes[0].call_admin("DELETE", "/v1/users/bob", "");
@@ -163,7 +164,7 @@ fn erasing_a_user_removes_their_reactions_from_a_partitioned_table() {
         &["t"],
     );
     sql.wait_for(ALL, &[REMAINING]);
-    sql.run("SELECT ringpost_archive(json_agg(late), '[]', '[]', 1) FROM late");
+    sql.run("SELECT ringpost_write_messages(json_agg(late), 1) FROM late");
     assert_eq!(sql.run(ALL), [REMAINING]);
 
     // The erasure only covers earlier reactions.

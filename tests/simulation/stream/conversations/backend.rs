@@ -60,6 +60,8 @@ impl World {
         }
         // Add most members early in the run.
         let chance = if self.now < 3 * SECOND { 0.4 } else { 0.06 };
+        self.schedule_lull();
+        let chance = if self.is_lull() { 0.006 } else { chance };
         // A membership change makes apps reload their room lists, which would mask missed updates.
         let has_stopped = self.quiet || self.scenario.is_dense && self.calm;
         if !has_stopped && self.rng.random_bool(chance) {
@@ -74,7 +76,9 @@ impl World {
         let users = self.scenario.users;
         let room = self.rng.random_range(0..rooms);
         let user = self.rng.random_range(0..users);
-        let change = match self.rng.random_range(0..100) {
+        // Removals and erasures are the hardest calls for a passive room.
+        let kinds = if self.is_lull() { 6 } else { 100 };
+        let change = match self.rng.random_range(0..kinds) {
             0 => {
                 return (
                     Kind::EraseRoom(room),

@@ -15,7 +15,7 @@ use crate::ledger::{Target, user_id};
 use crate::run::CALM;
 use crate::world::World;
 
-/// A room's contents on its owner.
+/// A room's contents on its owner or, while it is passive, in the archive.
 struct Stored {
     texts: BTreeMap<usize, Text>,
     members: BTreeSet<usize>,
@@ -100,7 +100,7 @@ impl World {
             .for_each(|(number, message)| {
                 log(&(number, message.user, message.sent, message.deletion()));
             });
-        self.served(&room.key, |_, replica, _| {
+        self.inspect_stream(&room.key, |replica| {
             let member = replica.rows().get(&room.key, &Key::Member(user_id(user)));
             log(&(replica.rows().tally(&room.key), member));
             for entry in replica.streams().messages(&room.key) {
@@ -134,7 +134,7 @@ impl World {
                 members: members.collect(),
             })
         };
-        let stored = self.served(&key, |_, replica, _| read(replica));
+        let stored = self.inspect_stream(&key, read);
         stored.unwrap_or_else(|| Err("no owner".to_owned()))
     }
 
@@ -149,17 +149,8 @@ impl World {
                 ));
             }
         }
+        self.check_members(number, &stored.members)?;
         let room = &self.chat.rooms[number];
-        for user in 0..self.scenario.users {
-            let membership = room.membership(user, now, now, loss);
-            let is_member = stored.members.contains(&user);
-            if is_member && !membership.may_be_member || !is_member && membership.is_member {
-                return Err(format!(
-                    "u{user} is a member: {is_member}, after {:?}",
-                    room.calls.get(&user)
-                ));
-            }
-        }
         let has_dropped = room.may_drop && self.low_watermark(Target::Room(number)) > 0;
         // A room drops its oldest messages first. An open message's age counts from when it was
         // closed, so it can outlast messages that were sent after it.
@@ -175,6 +166,27 @@ impl World {
         missing.map_or(Ok(()), |message| {
             Err(format!("this message is not stored: {message:?}"))
         })
+    }
+
+    /// Checks a room's current members against the backends' calls.
+    pub(super) fn check_members(
+        &self,
+        room: usize,
+        members: &BTreeSet<usize>,
+    ) -> Result<(), String> {
+        let loss = self.last_loss(Target::Room(room));
+        let room = &self.chat.rooms[room];
+        for user in 0..self.scenario.users {
+            let membership = room.membership(user, self.now, self.now, loss);
+            let is_member = members.contains(&user);
+            if is_member && !membership.may_be_member || !is_member && membership.is_member {
+                return Err(format!(
+                    "u{user} is a member: {is_member}, after {:?}",
+                    room.calls.get(&user)
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Checks a client's last room list, and that it has no pending writes.

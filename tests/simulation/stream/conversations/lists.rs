@@ -45,9 +45,16 @@ impl World {
             return self.fail_connection(id, "a room list with a wrong total or order", list);
         }
         let unavailable = list["unavailable"].as_array().into_iter().flatten();
-        let unavailable: Vec<usize> = unavailable
+        let mut unavailable: Vec<usize> = unavailable
             .filter_map(|name| number_in(text_of(name), "r"))
             .collect();
+        let is_partial = list["partial"] == true;
+        if is_partial && !self.scenario.has_feed {
+            return self.fail_connection(id, "a partial list without an archive", list);
+        } else if is_partial {
+            let rooms = 0..self.chat.rooms.len();
+            unavailable.extend(rooms.filter(|room| entry_for(list, *room).is_none()));
+        }
         for room in (0..self.chat.rooms.len()).filter(|room| !unavailable.contains(room)) {
             let entry = entry_for(list, room);
             let loss = self.last_loss(Target::Room(room));
@@ -63,7 +70,7 @@ impl World {
                 );
             }
         }
-        if unavailable.is_empty() {
+        if unavailable.is_empty() && !is_partial {
             self.chat.devices[client].list = Some((list.clone(), requested_at));
         }
     }

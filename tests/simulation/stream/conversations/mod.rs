@@ -8,18 +8,20 @@
 //! - `model`, `text` and `fields` model one conversation: its members and unread counts, the
 //!   possible contents of each message, and its reactions, data and preferences.
 //! - `backend`, `writer`, `patcher` and `viewer` are the actors: backends, and apps that write,
-//!   react and read.
-//! - `lists`, `values` and `final_checks` check room lists, field values, and the state at the end
-//!   of a run.
+//!   react and read. `lulls` pauses them, so that rooms are passivated.
+//! - `lists`, `values`, `final_checks` and `archived` check room lists, field values, and the final
+//!   state of the owners and the database.
 //!
 //! Not covered: the read-only permission `r`, a Rust client `join` that relies on membership, clock
 //! skew, the 60 s timeout of open messages, data size limits, reactions from more than 20 users,
-//! and erasing a user who has sent messages.
+//! erasing a user who has sent messages, and the messages that a passivation drops from memory.
 
+mod archived;
 mod backend;
 mod fields;
 mod final_checks;
 mod lists;
+mod lulls;
 mod model;
 mod patcher;
 mod span;
@@ -33,7 +35,7 @@ use std::collections::BTreeMap;
 use rand::RngExt as _;
 use ringpost::client::machine::RequestKind;
 use ringpost::client::{Position, SendError};
-use ringpost::id::StreamKey;
+use ringpost_server::router::Router;
 use serde_json::{Value, json};
 
 use self::backend::Call;
@@ -58,21 +60,12 @@ pub struct Chat {
     data_call: Option<DataCall>,
     /// Indexed by client.
     devices: Vec<Device>,
+    /// When the latest lull ends.
+    lull_until: u64,
     pub checks: Checks,
 }
 
 impl Chat {
-    /// Records that an archive lookup found a message, so it may be changed even though its room
-    /// has dropped it.
-    pub fn record_amendment(&mut self, room: &StreamKey, id: &str) {
-        let room = self
-            .rooms
-            .iter_mut()
-            .find(|conversation| conversation.key == *room)
-            .expect("a conversation");
-        room.amended.insert(id[1..].parse().expect("a number"));
-    }
-
     /// Returns whether a backend has started to erase this stream.
     pub fn has_erasure(&self, stream: Target) -> bool {
         let key = stream.key();
@@ -133,9 +126,22 @@ pub struct Checks {
     pub notified: u64,
     /// Accepted messages found at a feed consumer.
     pub events: u64,
+    /// Messages in the database that were compared with the model.
+    pub archived: u64,
+    pub passivations: u64,
+    pub activations: u64,
+    /// Failovers of the database that lost its latest transactions.
+    pub rollbacks: u64,
+    pub accepted_losses: u64,
 }
 
 impl Checks {
+    /// Adds a node's passivations and activations, once it has stopped or the run has ended.
+    pub fn count_moves(&mut self, router: &Router) {
+        self.passivations += router.counters().passivations.get();
+        self.activations += router.counters().activations.get();
+    }
+
     pub fn add(&mut self, other: Self) {
         self.counts += other.counts;
         self.exact_counts += other.exact_counts;
@@ -146,6 +152,11 @@ impl Checks {
         self.reacted += other.reacted;
         self.notified += other.notified;
         self.events += other.events;
+        self.archived += other.archived;
+        self.passivations += other.passivations;
+        self.activations += other.activations;
+        self.rollbacks += other.rollbacks;
+        self.accepted_losses += other.accepted_losses;
     }
 }
 
@@ -196,7 +207,7 @@ impl World {
     }
 
     fn last_loss(&self, stream: Target) -> LastLoss {
-        LastLoss(self.losses(stream).last().map(|loss| loss.decided_at))
+        LastLoss(self.lost_at(stream))
     }
 
     /// Runs an app's next conversation actions. Apps that use a Centrifugo SDK only receive.
@@ -223,6 +234,9 @@ impl World {
             if self.permission(client, room).may_read() && !has_joined && !is_joining {
                 self.join(client, room, Some(&Position::new("0", 0)));
             }
+        }
+        if self.is_lull() {
+            return self.act_in_lull(client);
         }
         if self.quiet || self.scenario.is_dense && self.calm {
             return;

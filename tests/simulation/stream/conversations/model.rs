@@ -147,6 +147,11 @@ impl Conversation {
                 );
             }
         }
+        let amendments = replica.feed().amendments(&self.key).into_iter().flatten();
+        for record in amendments.filter_map(|(_, event)| event.record()) {
+            self.amended
+                .insert(record.message.id()[1..].parse().expect("a number"));
+        }
         let entries = replica
             .stream(&self.key)
             .into_iter()
@@ -228,6 +233,25 @@ impl Conversation {
             }
         }
         membership
+    }
+
+    /// Returns whether the room has certainly been a conversation ever since `from`, and whether it
+    /// may have been one. It is one from its first member until it is erased.
+    pub fn is_conversation(&self, from: u64, loss: LastLoss) -> (bool, bool) {
+        let calls = self.calls.values().flatten();
+        let mut additions =
+            calls.filter_map(|(change, span)| (*change != Change::Remove).then_some(span));
+        let is_certain = additions.clone().any(|addition| {
+            let is_earlier = |erasure: &Span| erasure.ended_at < addition.started_at;
+            addition.is_in_effect(from, loss) && self.erasures.iter().all(is_earlier)
+        });
+        let is_possible = additions.any(|addition| {
+            let undoes = |erasure: &Span| {
+                erasure.is_in_effect(from, loss) && addition.ended_at <= erasure.started_at
+            };
+            !self.erasures.iter().any(undoes)
+        });
+        (is_certain, is_possible)
     }
 
     /// Returns whether the message was definitely hidden in all of the user's memberships.

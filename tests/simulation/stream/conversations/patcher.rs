@@ -314,13 +314,14 @@ impl World {
         let room = self.rng.random_range(0..self.chat.rooms.len());
         if let Some(&(room, number)) = self.pending_patches(None).first() {
             self.send_data(via, room, number);
-        } else if !self.calm && self.rng.random_bool(0.05) {
+        } else if !self.calm && !self.is_lull() && self.rng.random_bool(0.05) {
             let values = self.choose_data(self.chat.rooms[room].patches.all.len(), |key| {
                 Field::RoomData { key }
             });
             let number = self.chat.rooms[room].patches.begin(None, values, self.now);
             self.send_data(via, room, number);
         } else if !self.quiet
+            && !self.is_lull()
             && self.rng.random_bool(0.01)
             && let Some(number) = self.choose_confirmed(room, None)
         {
@@ -359,8 +360,7 @@ impl World {
         let Patch {
             is_pending, span, ..
         } = room.patches.all[patch];
-        let mut memberships = (0..self.scenario.users)
-            .map(|user| room.membership(user, span.started_at, self.now, loss));
+        let (is_conversation, may_be_conversation) = room.is_conversation(span.started_at, loss);
         let is_allowed = match receipt {
             _ if !is_pending => return,
             Receipt::Failed {
@@ -370,12 +370,12 @@ impl World {
             Receipt::Failed {
                 code: ErrorCode::NotFound,
                 ..
-            } => !memberships.any(|membership| membership.is_member),
+            } => !is_conversation,
             Receipt::Failed {
                 code: ErrorCode::InboxFull,
                 ..
             } => room.may_drop,
-            Receipt::Accepted { .. } => memberships.any(|membership| membership.may_be_member),
+            Receipt::Accepted { .. } => may_be_conversation,
             Receipt::Failed { .. } | Receipt::Sent => false,
         };
         room.patches.all[patch].settle(self.now, matches!(receipt, Receipt::Accepted { .. }));

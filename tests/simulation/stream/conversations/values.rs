@@ -306,9 +306,7 @@ impl World {
             }
             (fields, members)
         };
-        let (fields, members) = self
-            .served(&key, |_, replica, _| read(replica))
-            .ok_or("no owner")?;
+        let (fields, members) = self.inspect_stream(&key, read).ok_or("no owner")?;
         self.check_fields(room, self.now, &fields)?;
         for (user, data) in members {
             self.check_member_data(room, user, self.now, &data)?;

@@ -291,6 +291,8 @@ impl World {
             if reported != own
                 && !self.exempt(Exemption::ErasedInArchive, is_erased && is_dropped)
                 && !self.exempt(Exemption::MissedLost, saw_gap && is_lost)
+// Only the archive had this message's reactions, and an operator has accepted their loss.
+&& !self.exempt(Exemption::StateLost, is_dropped && self.archive_loss(Target::Room(room)) >= Some(started_at))
                 && !self.exempt(Exemption::MissedDropped, saw_gap && is_dropped)
                 && !self.is_amended_in_gap(room, number)
             {

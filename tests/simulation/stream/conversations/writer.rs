@@ -21,6 +21,10 @@ use crate::run::CALM;
 use crate::scenario::MEMORY_AMPLE;
 use crate::world::World;
 
+/// Maximum number of messages in a room that may be passivated. Even with large bodies, they all
+/// fit into the window that a passivation keeps.
+const PASSIVE_MESSAGES_MAX: usize = 180;
+
 /// A request that stores a message or changes one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Write {
@@ -81,7 +85,9 @@ impl World {
         }
         let room = self.rng.random_range(0..self.chat.rooms.len());
         let is_in = self.chat.devices[client].views.contains_key(&room);
-        let sends = self.scenario.erasable_user() != Some(self.clients[client].user);
+        let sends = self.scenario.erasable_user() != Some(self.clients[client].user)
+            && (self.scenario.passivate_after.is_none()
+                || self.chat.rooms[room].messages.len() < PASSIVE_MESSAGES_MAX);
         if sends && self.rng.random_bool(if is_in { 0.3 } else { 0.1 }) {
             self.send_message(client, room);
         }
@@ -123,6 +129,24 @@ impl World {
         }
     }
 
+    /// Makes a client finish its open messages. The first client, which may write to every room,
+    /// also cancels those of others.
+    pub(super) fn close_open_messages(&mut self, client: usize, room: usize) {
+        for number in 0..self.chat.rooms[room].messages.len() {
+            let message = &mut self.chat.rooms[room].messages[number];
+            if message.client == client && message.is_idle() && message.is_growing() {
+                self.revise(client, room, number, Revision::Finish);
+            } else if client == 0
+                && message.sent.is_confirmed
+                && message.cancel.is_none()
+                && !message.has_ended(self.now, LastLoss(None))
+            {
+                message.cancel = Some(Span::begin(self.now));
+                self.begin_write(client, room, number, Part::Cancel);
+            }
+        }
+    }
+
     fn first_body(&self, message: usize) -> String {
         let is_large = (message + 1).is_multiple_of(self.scenario.large_one_in);
         let padding_bytes = if is_large {
@@ -137,7 +161,9 @@ impl World {
     pub(super) fn send_message(&mut self, client: usize, room: usize) {
         let message = self.chat.rooms[room].messages.len();
         let first_word = Text::new("", &self.first_body(message)).body;
-        let is_open = self.rng.random_bool(0.3);
+        // An open message keeps its room active.
+        let open_chance = self.scenario.passivate_after.map_or(0.3, |_| 0.1);
+        let is_open = self.rng.random_bool(open_chance);
         let mentions = self.choose_mentions();
         self.chat.rooms[room].messages.push(Message {
             first_word,

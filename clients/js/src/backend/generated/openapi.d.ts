@@ -149,7 +149,7 @@ export interface paths {
         };
         /**
          * List rooms
-         * @description Returns the rooms in the cluster, busiest first. This scans every stream in the cluster, so request it at most once per minute.
+         * @description Returns the cluster's busiest rooms, or a page of all rooms in name order. Each request scans every stream in memory, so poll at most once per minute, and use large pages.
          */
         get: operations["listRooms"];
         put?: never;
@@ -335,7 +335,7 @@ export interface paths {
         };
         /**
          * Read a backup page
-         * @description Returns one page of a backup of everything the cluster stores. `ringpost backup` calls this endpoint until it has read every page.
+         * @description Returns one page of a backup of everything the cluster stores. `ringpost backup` and `ringpost export` call this endpoint until they have read every page. Pass the same parameters for each page, except for `after`.
          *
          *     The protobuf messages are defined in `proto/ringpost/backup/v1/backup.proto`.
          */
@@ -359,7 +359,7 @@ export interface paths {
         put?: never;
         /**
          * Run a restore step
-         * @description Runs one step of restoring a backup into an empty cluster. `ringpost restore` calls this endpoint. Every step is safe to retry.
+         * @description Runs one step of restoring a backup into an empty cluster, or of importing conversations. `ringpost restore` and `ringpost import` call this endpoint. Every step is safe to retry.
          *
          *     The protobuf messages are defined in `proto/ringpost/backup/v1/backup.proto`.
          */
@@ -429,6 +429,26 @@ export interface paths {
          *     The request waits for up to 2 seconds. Retry it until it returns 200.
          */
         delete: operations["removeNode"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/cluster/archive/accept-loss": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Accept the archive's loss
+         * @description Continues with a database that has lost writes which no node can repeat, for example after it was restored from a backup. The nodes write what they have in memory. All other changes in the lost period stay lost, including removals. It has no effect if no partition is behind.
+         */
+        post: operations["acceptArchiveLoss"];
+        delete?: never;
         options?: never;
         head?: never;
         patch?: never;
@@ -643,9 +663,17 @@ export interface components {
          * @enum {string}
          */
         Alerts: "all" | "mentions" | "none";
+        /** @description The result of accepting the archive's loss. */
+        ArchiveLoss: {
+            /**
+             * Format: int64
+             * @description The number of partitions that the database was behind on.
+             */
+            partitions: number;
+        };
         /** @description The status of a bootstrap. */
         Bootstrap: {
-            /** @description The cluster ID. Absent until the cluster exists. */
+            /** @description The cluster ID. Absent until the cluster exists and, with `from_archive`, owns the archive. */
             cluster_id?: string;
         };
         /** @description The result of disconnecting a user. */
@@ -698,6 +726,30 @@ export interface components {
             accepted_losses?: components["schemas"]["AcceptedLoss"][];
             /** @description The health of the cluster's partitions. */
             partitions: components["schemas"]["Partitions"];
+            /** @description The state of the archive. Absent if this node has none. */
+            archive?: {
+                /**
+                 * @description The kind of database.
+                 * @enum {string}
+                 */
+                database: "postgresql" | "sqlite";
+                /**
+                 * @description `ok` if this node can use the database. `starting` until it has first tried. `unavailable` if the last attempt failed. `other_cluster` if the database belongs to another cluster.
+                 * @enum {string}
+                 */
+                state: "ok" | "starting" | "unavailable" | "other_cluster";
+                /** @description The cluster that the database belongs to. Absent unless `state` is `other_cluster`. */
+                owner?: {
+                    /** @description The cluster's name. */
+                    name: string;
+                    /** @description The cluster's ID. Absent if its name differs from this cluster's, which rules out a takeover. */
+                    cluster_id?: string;
+                    /** @description Whether the cluster has data directories. If not, it loses the archive a few seconds after it has stopped. */
+                    durable: boolean;
+                };
+                /** @description The number of partitions in the cluster whose writes the database has lost. Their passive conversations and archived history are unavailable. */
+                partitions_behind: number;
+            };
             /** @description The nodes that this node knows about, including itself. */
             members: components["schemas"]["Member"][];
             /** @description Seeds that this node cannot reach. Absent if there are none. */
@@ -782,6 +834,8 @@ export interface components {
             more: boolean;
             /** @description For a page around a message, whether there are newer messages. */
             newer?: boolean;
+            /** @description Set on a conversation's oldest page if earlier messages were dropped because of an age or size limit, or to free memory. Never set with an archive. */
+            truncated?: boolean;
             /** @description The messages include all changes up to this position, and none after it. */
             top: {
                 epoch: string;
@@ -1081,6 +1135,8 @@ export interface components {
             /** @description Pass this as `after` to fetch the next page. Omitted on the last page. */
             next?: string;
             owner?: string;
+            /** @description Set if only the archive has the room. Its members and messages are then not counted. */
+            passive?: boolean;
             members?: number;
             /** @description The number of messages in memory. */
             stored?: number;
@@ -1181,6 +1237,16 @@ export interface components {
             webhook_lag_ms: number;
             /** Format: int64 */
             archive_lag_ms: number;
+            /**
+             * Format: int64
+             * @description The number of conversations that the node owns and has in memory.
+             */
+            active_conversations: number;
+            /**
+             * Format: int64
+             * @description The number of conversations that the node owns and that only the archive has.
+             */
+            passive_conversations: number;
         };
         /** @description One client connection. `address`, `user_agent`, `protocol`, `rooms`, `room_count` and `queued_bytes` are only present with `details`, and only if the session's node responded. */
         Session: {
@@ -1337,6 +1403,8 @@ export interface components {
             next?: string;
             /** @description Rooms whose nodes are down or did not respond within 5 seconds. They are excluded from all pages and from `unread`. Omitted if empty. */
             unavailable?: string[];
+            /** @description True if the archive is unavailable, so that passive rooms may be missing from all pages and from `unread`. Omitted otherwise. */
+            partial?: boolean;
         };
     };
     responses: never;
@@ -2000,6 +2068,10 @@ export interface operations {
             query?: {
                 /** @description Return only rooms whose names start with this prefix. */
                 prefix?: string;
+                /** @description `busiest`, the default, returns a single page of the rooms in memory. `name` pages through all rooms, including those that only the archive has, in the byte order of their names. */
+                order?: "busiest" | "name";
+                /** @description A pagination cursor for `order=name`. Pass the `next` value from the previous page. */
+                after?: string;
                 /** @description The maximum number of rooms to return. */
                 limit?: number;
             };
@@ -2009,16 +2081,18 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The busiest rooms. */
+            /** @description A page of rooms. */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
                     "application/json": {
-                        /** @description The rooms, busiest first. */
+                        /** @description The rooms, in the requested order. */
                         rooms: {
                             owner: string;
+                            /** @description Set if only the archive has the room. Its members and messages are then not counted. */
+                            passive?: boolean;
                             members: number;
                             /** @description The number of messages in memory. */
                             stored: number;
@@ -2036,8 +2110,12 @@ export interface operations {
                              */
                             users: number;
                         }[];
-                        /** @description The total number of rooms that match the prefix. */
-                        total: number;
+                        /** @description The total number of rooms that match the prefix. Absent with `order=name`. */
+                        total?: number;
+                        /** @description With `order=name`, the value of `after` for the next page. Absent on the last page. */
+                        next?: string;
+                        /** @description With `order=name`, set if rooms may be missing because a partition or the archive is unavailable. Request the same page again. */
+                        partial?: boolean;
                         /** @description The nodes whose rooms are missing from the list. */
                         missing: components["schemas"]["Missing"];
                     };
@@ -2785,7 +2863,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_found`: the room has no members. */
+            /** @description `not_found`: the room is not a conversation. */
             404: {
                 headers: {
                     [name: string]: unknown;
@@ -2869,7 +2947,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_found`: the room has no members. */
+            /** @description `not_found`: the room is not a conversation. */
             404: {
                 headers: {
                     [name: string]: unknown;
@@ -3154,6 +3232,12 @@ export interface operations {
             query?: {
                 /** @description A pagination cursor. Pass the `next` value from the previous page. */
                 after?: string;
+                /** @description Include the archive, if the cluster has one. */
+                archive?: boolean;
+                /** @description Read only the conversations, each with its members before its messages. This needs an archive, and the result is not a backup. */
+                export?: boolean;
+                /** @description Export only this room. Requires `export`. */
+                room?: components["schemas"]["Name"];
             };
             header?: never;
             path?: never;
@@ -3197,7 +3281,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: this node is starting, draining or unhealthy, or an owner did not respond. Retry the request. Also returned if this node has not joined a cluster. */
+            /** @description `unreachable`: this node is starting, draining or unhealthy, an owner did not respond, or the archive is unavailable. Retry the request. Also returned if this node has not joined a cluster. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -3231,7 +3315,7 @@ export interface operations {
                     "application/x-protobuf": string;
                 };
             };
-            /** @description `bad_request`: the `Content-Type` is wrong, or the body cannot be decoded. Also returned if a parameter or the body is invalid or unexpected. */
+            /** @description `bad_request`: the `Content-Type` is wrong, the body cannot be decoded, or an import has no archive. Also returned if a parameter or the body is invalid or unexpected. */
             400: {
                 headers: {
                     [name: string]: unknown;
@@ -3276,7 +3360,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unreachable`: this node is not ready, or an owner did not respond. Retry the request. Also returned if this node has not joined a cluster, or was paused before the request ran. */
+            /** @description `unreachable`: this node is not ready, an owner did not respond, or the archive is unavailable. Retry the request. Also returned if this node has not joined a cluster, or was paused before the request ran. */
             503: {
                 headers: {
                     [name: string]: unknown;
@@ -3354,7 +3438,10 @@ export interface operations {
     };
     bootstrap: {
         parameters: {
-            query?: never;
+            query?: {
+                /** @description Also take over the archive from the cluster that it belongs to, even if this node's cluster already exists. If the other cluster is still running, its rooms stop storing messages. */
+                from_archive?: boolean;
+            };
             header?: never;
             path?: never;
             cookie?: never;
@@ -3399,6 +3486,15 @@ export interface operations {
             };
             /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
             403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Fault"];
+                };
+            };
+            /** @description `not_allowed`: `from_archive` is set, and this node has no archive, or the archive belongs to a cluster with another name. */
+            409: {
                 headers: {
                     [name: string]: unknown;
                 };
@@ -3518,6 +3614,80 @@ export interface operations {
                 };
             };
             /** @description `unknown`: the member did not respond, and is not known to be down. Retry the request. Also returned if this node was paused during the request. */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Fault"];
+                };
+            };
+        };
+    };
+    acceptArchiveLoss: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The partitions will resume shortly. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ArchiveLoss"];
+                };
+            };
+            /** @description `bad_request`: a parameter or the body is invalid or unexpected. */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Fault"];
+                };
+            };
+            /** @description `not_allowed`: the API key is missing or invalid. */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Fault"];
+                };
+            };
+            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Fault"];
+                };
+            };
+            /** @description `not_allowed`: this node has no archive. */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Fault"];
+                };
+            };
+            /** @description `unreachable`: the database is unavailable, or belongs to another cluster. Also returned if this node has not joined a cluster, or was paused before the request ran. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Fault"];
+                };
+            };
+            /** @description `unknown`: this node was paused during the request. */
             504: {
                 headers: {
                     [name: string]: unknown;

@@ -209,7 +209,7 @@ class AsyncBackend:
         return await self._json(types.History, Call("GET", path("rooms", room, "messages"), query))
 
     async def get_room_data(self, room: str) -> types.RoomData:
-        """Returns a room's data. Fails with `not_found` if the room has no members."""
+        """Returns a room's data. Fails with `not_found` if the room is not a conversation."""
         return await self._json(types.RoomData, Call("GET", path("rooms", room, "data")))
 
     async def patch_room_data(
@@ -269,16 +269,20 @@ class AsyncBackend:
         """Returns one node's view of the cluster."""
         return await self._json(types.Cluster, Call("GET", path("cluster")))
 
-    async def bootstrap(self) -> types.Bootstrap:
+    async def bootstrap(self, **query: Unpack[types.BootstrapParametersQuery]) -> types.Bootstrap:
         """Bootstraps a new cluster without waiting for missing seeds.
 
         Retry until `cluster_id` is set.
         """
-        return await self._json(types.Bootstrap, Call("POST", path("cluster", "bootstrap")))
+        return await self._json(types.Bootstrap, Call("POST", path("cluster", "bootstrap"), query))
 
     async def remove_node(self, member: str, **query: Unpack[types.RemoveNodeParametersQuery]) -> types.NodeRemoval:
         """Removes a node from the cluster. Call it again until `state` is `gone`."""
         return await self._json(types.NodeRemoval, Call("DELETE", path("cluster", "members", member), query))
+
+    async def accept_archive_loss(self) -> types.ArchiveLoss:
+        """Continues with an archive whose database has lost writes that no node can repeat."""
+        return await self._json(types.ArchiveLoss, Call("POST", path("cluster", "archive", "accept-loss")))
 
     async def compact(self) -> types.Compacted:
         """Erases removed data from every node's disk.

@@ -208,7 +208,7 @@ class Backend:
         return self._json(types.History, Call("GET", path("rooms", room, "messages"), query))
 
     def get_room_data(self, room: str) -> types.RoomData:
-        """Returns a room's data. Fails with `not_found` if the room has no members."""
+        """Returns a room's data. Fails with `not_found` if the room is not a conversation."""
         return self._json(types.RoomData, Call("GET", path("rooms", room, "data")))
 
     def patch_room_data(self, room: str, data: types.Data, *, idempotency_key: str | None = None) -> types.RoomData:
@@ -266,16 +266,20 @@ class Backend:
         """Returns one node's view of the cluster."""
         return self._json(types.Cluster, Call("GET", path("cluster")))
 
-    def bootstrap(self) -> types.Bootstrap:
+    def bootstrap(self, **query: Unpack[types.BootstrapParametersQuery]) -> types.Bootstrap:
         """Bootstraps a new cluster without waiting for missing seeds.
 
         Retry until `cluster_id` is set.
         """
-        return self._json(types.Bootstrap, Call("POST", path("cluster", "bootstrap")))
+        return self._json(types.Bootstrap, Call("POST", path("cluster", "bootstrap"), query))
 
     def remove_node(self, member: str, **query: Unpack[types.RemoveNodeParametersQuery]) -> types.NodeRemoval:
         """Removes a node from the cluster. Call it again until `state` is `gone`."""
         return self._json(types.NodeRemoval, Call("DELETE", path("cluster", "members", member), query))
+
+    def accept_archive_loss(self) -> types.ArchiveLoss:
+        """Continues with an archive whose database has lost writes that no node can repeat."""
+        return self._json(types.ArchiveLoss, Call("POST", path("cluster", "archive", "accept-loss")))
 
     def compact(self) -> types.Compacted:
         """Erases removed data from every node's disk.

@@ -130,7 +130,7 @@ fn read_events_are_charged_to_the_reader() {
         let reader = user(if number == 0 { "bob" } else { "eve" });
         let ctx = node.world.context();
         node.store.mark_read(&ctx, &name(), &reader, at).unwrap();
-        node.archive(1);
+        node.archive(usize::MAX);
     }
     node.trim_to(FEED_QUOTA);
     let events = node.take(Webhook, &room(), 2);
@@ -180,8 +180,8 @@ fn an_unread_event_for_many_members_stores_its_text_once() {
     let mut node = large(&[WebhookEvent::Unread], 100);
     add_members(&mut node, 1000);
     node.append(&room(), message("eve", "m", 60_000));
-    node.archive(1);
     node.advance(10);
+    node.archive(usize::MAX);
     assert!(node.world.budget.feed_usage().bytes < FEED_QUOTA);
     let events = node.take(Webhook, &room(), 9);
     let users = events.iter().map(|event| match &event.kind {
@@ -258,6 +258,7 @@ fn a_large_room_is_notified_at_a_bounded_rate() {
     for second in 0..22 {
         node.send(&room(), &second.to_string());
         node.advance(1);
+        node.archive(usize::MAX);
         notices += node.take_webhooks(&room()).len();
     }
     assert!((3000..=22 * 500).contains(&notices), "{notices}");
@@ -277,6 +278,7 @@ fn scan_time(members: usize, messages: usize) -> Duration {
         if number % 2 == 1 || number >= messages / 2 {
             node.change(Delete, &number.to_string(), "null");
         }
+        node.archive(usize::MAX);
     }
     let through = node.send(&room(), "last").offset;
     let overdue = Overdue {

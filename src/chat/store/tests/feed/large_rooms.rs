@@ -151,7 +151,7 @@ fn a_room_that_shrinks_notifies_everyone_again() {
         ..empty_update(name())
     };
     let ctx = node.world.context();
-    let removed = node.store.call(&ctx, update);
+    let removed = node.store.write_to(&ctx, &room(), |tx| update.execute(tx));
     removed.unwrap();
     assert_eq!(pushes(&mut node).len(), 999);
 }

@@ -92,6 +92,22 @@ fn wildcard_matches_only_subdomains() {
 }
 
 #[test]
+fn a_wildcard_port_matches_any_port_of_the_same_host() {
+    let list = ["http://localhost:*", "http://[::1]:*"];
+    for origin in [
+        "http://localhost",
+        "http://localhost:5173",
+        "http://[::1]:80",
+    ] {
+        assert!(allowed_by_list(&list, origin), "{origin}");
+    }
+    for origin in ["https://localhost:1", "http://localhost.example:1"] {
+        assert!(!allowed_by_list(&list, origin), "{origin}");
+    }
+    assert!("http://localhost:1:*".parse::<AllowedOrigin>().is_err());
+}
+
+#[test]
 fn trailing_dot_is_a_different_origin() {
     assert!(!allowed_by_list(
         &["https://example.com"],

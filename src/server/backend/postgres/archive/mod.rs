@@ -1,317 +1,358 @@
-//! The archive: writes the feed into the table `ringpost_messages`, and reads what the streams no longer have.
+//! [`PostgresStore`], the archive in PostgreSQL.
 //!
-//! Each node does both for the partitions that it owns. `store` decides what a page has and what a change does.
+//! `migrations/2_archive.sql` has the tables, and the functions that apply a batch. Every call
+//! except a purge takes one round trip.
 
-mod count_monitor;
-mod permits;
-mod rows;
-mod tables;
-mod write_log;
-mod writer;
+mod backup;
+mod batch;
+mod messages;
+mod partitions;
+mod purge;
+mod rooms;
+#[cfg(test)]
+mod tests;
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::fmt::Write as _;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{StreamKey, UserId};
-use ringpost_chat::features::events;
-use ringpost_chat::{ArchivePage, Coverage, MessageName, MessageRecord, Offset};
-use ringpost_messaging::delivery::pages::{ReadHistory, archive_answer};
-use ringpost_messaging::limits::work;
-use ringpost_messaging::subsystem::Response;
-use tokio::sync::{Notify, mpsc};
-use tokio::time::timeout;
+use async_trait::async_trait;
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_base::util::lock::locked;
+use ringpost_chat::features::archive_sync::Fence;
+use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
+use ringpost_chat::{
+    ArchivedList, ArchivedRoom, Key, ListQuery, MessageName, MessageRecord, Offset, PageQuery,
+    Position, Sequence, Version,
+};
+use ringpost_cluster::ring::PartitionId;
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
 
-use self::permits::{PermitError, Permits};
-use self::tables::Side;
-use super::connection::DatabaseError;
-use super::failures::FailureReporter;
-use super::pool::{Pool, PooledConnection};
-use super::process_name;
+use super::connection::{Connection, DatabaseError};
+use super::pool::Pool;
 use super::schema::Database;
-use crate::router::{ArchiveRequest, Router};
-use crate::runtime::saved::Saved;
+use crate::archive::batch::Batch;
+use crate::archive::columns::{from_bigint, to_bigint};
+use crate::archive::ownership::{Claim, Owner};
+use crate::archive::store::{Expected, Side, Survey, Written};
+use crate::archive::{ArchiveError, ArchiveResult, ArchiveStore, READ_CONNECTIONS, READ_TIMEOUT};
 
-/// Maximum number of sessions for pages and lookups.
-const READ_SESSIONS: usize = 4;
-/// Maximum number of requests that are under way, or wait for a session.
-const REQUESTS_MAX: usize = 1024;
-/// Maximum time for a batch, or for a part of a removal.
+/// One connection each for the feed, the purge and the ownership check.
+const WRITE_CONNECTIONS: usize = 3;
+/// Timeout for a batch, or for one step of a purge.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time for which a page or a lookup waits for its permit.
-const PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of events that a lookup searches before it knows that the database is there. A feed is long only while that is away.
-const RECENT_EVENTS: usize = 10_000;
-/// Maximum time for a page or a lookup after it has its permit.
-const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval at which a node looks for removals that another one has left unfinished.
-const PURGE_INTERVAL: Duration = Duration::from_secs(5);
-/// An expected count that no database reaches, so that all reads fail.
-const INCOMPLETE: u64 = u64::MAX;
 
-/// Why a page or a lookup has no result. A repeat may succeed.
-#[derive(Debug, thiserror::Error)]
-enum ReadError {
-    #[error(transparent)]
-    Database(#[from] DatabaseError),
-    #[error("this node no longer serves the stream")]
-    NotServed(Outcome),
-    #[error("the user has too many requests in flight")]
-    TooMany,
-    #[error("the user's earlier requests took too long")]
-    UserBacklog,
-}
+type DatabaseResult<T> = Result<T, DatabaseError>;
 
-impl From<Outcome> for ReadError {
-    fn from(outcome: Outcome) -> Self {
-        Self::NotServed(outcome)
-    }
-}
-
-/// A node's use of the archive.
-pub(crate) struct Archive {
-    router: Arc<Router>,
-    /// The name of this process in `ringpost_writers`.
-    name: String,
-    /// The count of this process's events below which the archive is not read: a page would lack messages, or show deleted
-    /// ones. [`INCOMPLETE`] while the node writes events again.
-    expected_count: AtomicU64,
-    /// One session for the feed and one for removals, which readers cannot take.
+/// An [`ArchiveStore`] in PostgreSQL.
+pub(crate) struct PostgresStore {
+    /// Readers have their own pool, so that they cannot hold up the feed.
     writers: Pool,
     readers: Pool,
-    /// Requests wait here and not in the pool. Otherwise one could get a session just before its time ends, and would then have
-    /// to close that session.
-    read_permits: Permits,
-    /// Notified when a removal was written.
-    removed: Notify,
-    failures: FailureReporter,
+    cluster: Mutex<Option<u64>>,
 }
 
-impl Archive {
-    /// Creates the archive without a connection.
-    pub fn new(database: Arc<Database>, router: Arc<Router>) -> Self {
+impl PostgresStore {
+    /// Creates the store without connecting.
+    pub fn new(database: Arc<Database>) -> Self {
         Self {
-            name: process_name(router.me(), router.generation()),
-            expected_count: AtomicU64::new(0),
-            failures: FailureReporter::new(&router),
-            router,
-            writers: Pool::new(Arc::clone(&database), 2, WRITE_TIMEOUT),
-            readers: Pool::new(database, READ_SESSIONS, READ_TIMEOUT),
-            read_permits: Permits::new(READ_SESSIONS),
-            removed: Notify::new(),
+            writers: Pool::new(Arc::clone(&database), WRITE_CONNECTIONS, WRITE_TIMEOUT),
+            readers: Pool::new(database, READ_CONNECTIONS, READ_TIMEOUT),
+            cluster: Mutex::default(),
         }
     }
 
-    /// Writes the feed, deletes removed rows, and answers requests. `saved` is a file in the data directory. Never returns.
-    pub async fn run(
-        self,
-        requests: mpsc::Receiver<ArchiveRequest>,
-        saved: Option<Arc<dyn Saved>>,
-    ) {
-        tokio::join!(
-            writer::run(&self, saved),
-            self.purge_loop(),
-            self.serve_requests(requests)
-        );
+    /// Returns the statement that checks the archive's owner and the sequences.
+    fn precondition(&self, expected: Expected<'_>) -> String {
+        let cluster = *locked(&self.cluster);
+        let cluster = cluster.map_or("NULL".to_owned(), |id| format!("'{}'", id.cast_signed()));
+        let mut statement = format!("SELECT ringpost_expect_owner({cluster})");
+        for (PartitionId(partition), Sequence { generation, writes }) in expected {
+            let (generation, writes) = (to_bigint(*generation), to_bigint(*writes));
+            _ = write!(
+                statement,
+                ", ringpost_expect_sequence({partition}, {generation}, {writes})"
+            );
+        }
+        statement
     }
 
-    fn report(&self, reason: &DatabaseError) {
-        let message = if reason.is_missing_partition() {
-            "ringpost_messages has no partition for a message; waiting for one, unless the \
-             message is older than all partitions"
-        } else if reason.is_data_error() {
-            "PostgreSQL rejected an archive row; the message will be dropped if this persists"
-        } else {
-            "PostgreSQL cannot be used for the archive; messages are still delivered, and will be \
-             archived later"
+    async fn read<T>(
+        &self,
+        expected: Expected<'_>,
+        run: impl AsyncFnOnce(&Connection) -> DatabaseResult<T>,
+    ) -> ArchiveResult<T> {
+        Ok(with_connection(&self.readers, self.precondition(expected), run).await?)
+    }
+
+    /// Runs transactions on a writer's connection, without the lock that writers take.
+    async fn unlocked<T>(
+        &self,
+        run: impl AsyncFnOnce(&Connection) -> DatabaseResult<T>,
+    ) -> DatabaseResult<T> {
+        with_connection(&self.writers, self.precondition(&[]), run).await
+    }
+
+    /// Runs transactions that each take the writers' lock first.
+    async fn locked<T>(
+        &self,
+        run: impl AsyncFnOnce(&Connection) -> DatabaseResult<T>,
+    ) -> ArchiveResult<T> {
+        let precondition = format!("SELECT ringpost_lock(); {}", self.precondition(&[]));
+        Ok(with_connection(&self.writers, precondition, run).await?)
+    }
+}
+
+async fn with_connection<T>(
+    pool: &Pool,
+    precondition: String,
+    run: impl AsyncFnOnce(&Connection) -> DatabaseResult<T>,
+) -> DatabaseResult<T> {
+    let connection = pool.get_if(precondition).await?;
+    let result = run(&connection).await;
+    // After any other error, a new connection may reach a better server or repair the schema.
+    let is_about_data = |error: &DatabaseError| {
+        error.is_mismatch() || error.is_missing_partition() || error.is_data_error()
+    };
+    if result.as_ref().err().is_none_or(is_about_data) {
+        connection.release();
+    }
+    result
+}
+
+impl From<DatabaseError> for ArchiveError {
+    fn from(error: DatabaseError) -> Self {
+        if error.is_mismatch() {
+            return Self::Mismatch;
+        }
+        Self::Unavailable {
+            kind: error.kind(),
+            reason: error.to_string(),
+        }
+    }
+}
+
+/// Reads a column that holds an offset, version, time or count.
+fn number(row: &Row, column: &str) -> DatabaseResult<u64> {
+    Ok(from_bigint(row.try_get(column)?)?)
+}
+
+#[async_trait]
+impl ArchiveStore for PostgresStore {
+    fn file_id(&self) -> u64 {
+        0
+    }
+
+    fn set_cluster(&self, id: u64) {
+        *locked(&self.cluster) = Some(id);
+    }
+
+    async fn owner(&self) -> ArchiveResult<Option<Owner>> {
+        // `abs` handles the server's clock being set back.
+        let statement = "
+            SELECT id, name, is_durable,
+                (abs(extract(epoch FROM clock_timestamp() - claimed_at)) * 1000)::bigint AS age_ms
+            FROM ringpost_cluster WHERE id IS NOT NULL";
+        let owner = |row: &Row| -> DatabaseResult<Owner> {
+            let claim = Claim {
+                id: row.try_get::<_, i64>("id")?.cast_unsigned(),
+                name: row.try_get("name")?,
+                is_durable: row.try_get("is_durable")?,
+            };
+            let age = Duration::from_millis(number(row, "age_ms")?);
+            Ok(Owner { claim, age })
         };
-        self.failures.report(message, reason);
+        match self.writers.query(statement, &[]).await {
+            Ok(rows) => Ok(rows.first().map(owner).transpose()?),
+            // A connection never touches the tables of a cluster with another name.
+            Err(DatabaseError::OtherCluster { owner, .. }) => Ok(Some(Owner {
+                claim: Claim {
+                    id: 0,
+                    name: owner,
+                    is_durable: true,
+                },
+                age: Duration::ZERO,
+            })),
+            Err(error) => Err(error.into()),
+        }
     }
 
-    /// Waits for a connection that reads only an archive which has all that this node has written.
-    async fn reader(&self) -> Result<PooledConnection, DatabaseError> {
-        let count = self.expected_count.load(Ordering::Acquire);
-        self.readers
-            .get_if(tables::expecting(&self.name, count))
+    async fn claim(&self, previous: Option<u64>, claim: &Claim) -> ArchiveResult<bool> {
+        // The name was stored along with the tables, and every transaction has checked it.
+        let statement = "
+            UPDATE ringpost_cluster SET id = $2, is_durable = $3, claimed_at = clock_timestamp()
+            WHERE id IS NOT DISTINCT FROM $1 OR id = $2 RETURNING 1";
+        let (previous, id) = (previous.map(u64::cast_signed), claim.id.cast_signed());
+        let rows = self
+            .writers
+            .query(
+                statement,
+                &[
+                    (&previous, Type::INT8),
+                    (&id, Type::INT8),
+                    (&claim.is_durable, Type::BOOL),
+                ],
+            )
+            .await?;
+        Ok(!rows.is_empty())
+    }
+
+    async fn write(&self, batch: &Batch) -> ArchiveResult<Written> {
+        let written = self.unlocked(async |connection| batch::write(connection, batch).await);
+        written.await.map_err(|error| {
+            if error.is_missing_partition() {
+                ArchiveError::Blocked(format!(
+                    "ringpost_messages has no partition for a message: {error}"
+                ))
+            } else if error.is_data_error() {
+                ArchiveError::Rejected(error.to_string())
+            } else {
+                error.into()
+            }
+        })
+    }
+
+    async fn fence(&self, partitions: Expected<'_>) -> ArchiveResult<Vec<Option<Fence>>> {
+        self.locked(async |connection| partitions::fence(connection, partitions).await)
             .await
     }
 
-    /// Each round also shows whether the database can be written.
-    async fn purge_loop(&self) {
-        loop {
-            // A login may take longer than a page has, and would then be broken off each time.
-            self.readers.close_old();
-            self.readers.open_one().await;
-            if let Err(error) = self.purge().await {
-                self.report(&error);
-            }
-            self.writers.close_old();
-            _ = timeout(PURGE_INTERVAL, self.removed.notified()).await;
-        }
+    async fn survey(&self) -> ArchiveResult<Survey> {
+        Ok(self.unlocked(partitions::survey).await?)
     }
 
-    async fn purge(&self) -> Result<(), DatabaseError> {
-        let database = self.writers.get().await?;
-        while tables::purge(&database).await? {}
-        tables::delete_old_tombstones(&database, self.router.sender_tombstones_ms()).await?;
-        tables::delete_old_writers(&database).await?;
-        database.release();
-        Ok(())
-    }
-
-    async fn serve_requests(&self, mut requests: mpsc::Receiver<ArchiveRequest>) {
-        let mut in_flight = FuturesUnordered::new();
-        loop {
-            tokio::select! {
-                Some(request) = requests.recv(), if in_flight.len() < REQUESTS_MAX => in_flight.push(self.handle_request(request)),
-                Some(()) = in_flight.next() => {}
-                else => return,
-            }
-        }
-    }
-
-    async fn handle_request(&self, request: ArchiveRequest) {
-        match request {
-            ArchiveRequest::Page {
-                mut page,
-                coverage,
-                user,
-                reply_to,
-            } => {
-                let without_archive = archive_answer(&page, coverage);
-                let account = reply_to.account().cloned().unwrap_or_default();
-                account.add(Duration::from_micros(work::ARCHIVE_US.into()));
-                let read = {
-                    let read =
-                        std::pin::pin!(self.with_limits(user.as_ref(), self.complete(&mut page)));
-                    self.router.clock().charge_polls(&account, read).await
-                };
-                let response = match read {
-                    Ok(()) => archive_answer(&page, Coverage::Complete),
-                    Err(ReadError::Database(_) | ReadError::TooMany | ReadError::UserBacklog) => {
-                        without_archive
-                    }
-                    Err(ReadError::NotServed(outcome)) => Err(outcome),
-                };
-                self.router
-                    .resume(reply_to, Response::of::<ReadHistory>(response));
-            }
-            ArchiveRequest::Lookup(lookup) => {
-                let found = self.find(&lookup.stream, &lookup.target);
-                let target = match self.with_limits(lookup.user.as_ref(), found).await {
-                    Ok(found) => found.ok_or(Outcome::NotFound),
-                    Err(ReadError::Database(_) | ReadError::UserBacklog) => {
-                        Err(Outcome::Unreachable)
-                    }
-                    Err(ReadError::NotServed(_) | ReadError::TooMany) => Err(Outcome::Busy),
-                };
-                self.router
-                    .complete_lookup(&lookup.stream, lookup.change, target);
-            }
-        }
-    }
-
-    /// Runs a read with a permit of its user and within its limits of time, and reports a failure of the database.
-    async fn with_limits<T>(
+    async fn set_behind(
         &self,
-        user: Option<&UserId>,
-        read: impl Future<Output = Result<T, ReadError>>,
-    ) -> Result<T, ReadError> {
-        let timed_out = || Err(DatabaseError::Timeout.into());
-        let result = match self.read_permits.acquire(user, PERMIT_TIMEOUT).await {
-            Ok(_permit) => timeout(READ_TIMEOUT, read)
-                .await
-                .unwrap_or_else(|_| timed_out()),
-            Err(PermitError::TimedOut) => timed_out(),
-            Err(PermitError::TooMany) => Err(ReadError::TooMany),
-            Err(PermitError::UserBacklog) => Err(ReadError::UserBacklog),
-        };
-        // A user who sends too many requests must not be able to raise the alert about the database.
-        if let Err(ReadError::TooMany | ReadError::UserBacklog) = &result {
-            self.router.counters().archive_over_share.inc();
-        }
-        if let Err(ReadError::Database(error)) = &result {
-            self.router.counters().archive_unanswered.inc();
-            self.report(error);
-        }
-        result
+        partitions: &[(PartitionId, Option<Sequence>)],
+    ) -> ArchiveResult<()> {
+        self.locked(async |connection| partitions::set_behind(connection, partitions).await)
+            .await
     }
 
-    async fn complete(&self, page: &mut ArchivePage) -> Result<(), ReadError> {
-        if let Some(name) = page.unresolved_target() {
-            let Some(target) = self.find(&page.query.stream, name).await? else {
-                return Ok(());
-            };
-            page.set_target(&target);
-        }
-        // First, so that a long feed is not searched while the database is away.
-        let database = self.reader().await?;
-        let router = &self.router;
-        let stream = page.query.stream.clone();
-        if page.search_offset().is_some() {
-            router.read_served(&stream, |served, _| page.search_feed(served))?;
-        }
-        // Nearly always the position is that of a message.
-        for reach in [0, Offset::MAX] {
-            if let Some(first) = page.search_offset() {
-                let last = first.saturating_add(reach);
-                for (at, record) in tables::near(&database, &stream, first, last).await? {
-                    page.offer(at, &record);
-                }
-            }
-        }
-        router.read_served(&stream, |served, sent| {
-            page.read_stream(served);
-            page.read_feed(served, sent);
-        })?;
-        while let Some(key) = page.rows_after() {
-            let (rows, more) = tables::page(&database, &page.query, Side::After(key)).await?;
-            if router.read_served(&stream, |served, sent| {
-                page.read_later_rows(served, sent, &rows, more)
-            })? {
-                break;
-            }
-        }
-        loop {
-            let side = Side::Before(page.rows_before());
-            let (rows, more) = tables::page(&database, &page.query, side).await?;
-            if router.read_served(&stream, |served, sent| {
-                page.read_rows(served, sent, &rows, more)
-            })? {
-                database.release();
-                return Ok(());
-            }
-        }
+    async fn accept_loss(&self) -> ArchiveResult<u64> {
+        self.locked(partitions::accept_loss).await
     }
 
-    /// Returns the last message with this name that the feed or the archive has.
+    async fn load(&self, expected: Expected<'_>, room: &RoomName) -> ArchiveResult<ArchivedRoom> {
+        self.read(expected, async |connection| {
+            rooms::load(connection, room).await
+        })
+        .await
+    }
+
+    async fn list(&self, expected: Expected<'_>, query: &ListQuery) -> ArchiveResult<ArchivedList> {
+        self.read(expected, async |connection| {
+            rooms::list(connection, query).await
+        })
+        .await
+    }
+
+    async fn rooms(&self, after: Option<&RoomName>, limit: usize) -> ArchiveResult<Vec<RoomName>> {
+        self.read(&[], async |connection| {
+            rooms::names(connection, after, limit).await
+        })
+        .await
+    }
+
+    async fn page(
+        &self,
+        expected: Expected<'_>,
+        query: &PageQuery,
+        side: Side,
+    ) -> ArchiveResult<(Vec<MessageRecord>, bool)> {
+        self.read(expected, async |connection| {
+            messages::page(connection, query, side).await
+        })
+        .await
+    }
+
+    async fn near(
+        &self,
+        expected: Expected<'_>,
+        stream: &StreamKey,
+        first: Offset,
+        last: Offset,
+    ) -> ArchiveResult<Vec<(Position, MessageRecord)>> {
+        self.read(expected, async |connection| {
+            messages::near(connection, stream, first, last).await
+        })
+        .await
+    }
+
     async fn find(
         &self,
+        expected: Expected<'_>,
         stream: &StreamKey,
-        target: &MessageName,
-    ) -> Result<Option<MessageRecord>, ReadError> {
-        let in_feed = |events_max| {
-            self.router.read_served(stream, |served, _| {
-                // An amendment follows all earlier operations, so it has to build on those that are not committed, too.
-                let mut records =
-                    events::unarchived(served.replica, stream, Offset::MAX).take(events_max);
-                records
-                    .find(|record| target.matches(&record.message))
-                    .cloned()
-            })
-        };
-        if let Some(recent) = in_feed(RECENT_EVENTS)? {
-            return Ok(Some(recent));
-        }
-        let database = self.reader().await?;
-        let found = match in_feed(usize::MAX)? {
-            None => tables::find(&database, stream, target).await?,
-            found => found,
-        };
-        database.release();
-        Ok(found)
+        name: &MessageName,
+    ) -> ArchiveResult<Option<MessageRecord>> {
+        self.read(expected, async |connection| {
+            messages::find(connection, stream, name).await
+        })
+        .await
+    }
+
+    async fn streams(
+        &self,
+        expected: Expected<'_>,
+        after: Option<&StreamKey>,
+        limit: usize,
+    ) -> ArchiveResult<Vec<StreamKey>> {
+        self.read(expected, async |connection| {
+            backup::streams(connection, after, limit).await
+        })
+        .await
+    }
+
+    async fn tombstones(
+        &self,
+        expected: Expected<'_>,
+        stream: &StreamKey,
+        after: Option<&UserId>,
+        limit: usize,
+    ) -> ArchiveResult<Vec<(Key, Version)>> {
+        self.read(expected, async |connection| {
+            backup::tombstones(connection, stream, after, limit).await
+        })
+        .await
+    }
+
+    async fn recall(
+        &self,
+        expected: Expected<'_>,
+        queries: &[RecallQuery],
+    ) -> ArchiveResult<Vec<Recalled>> {
+        self.read(expected, async |connection| {
+            backup::recall(connection, queries).await
+        })
+        .await
+    }
+
+    async fn stale_rooms(
+        &self,
+        partitions: &[PartitionId],
+        limit: usize,
+    ) -> ArchiveResult<Vec<RoomName>> {
+        let stale =
+            self.unlocked(async |connection| rooms::stale(connection, partitions, limit).await);
+        Ok(stale.await?)
+    }
+
+    async fn set_stale(&self, rooms: &[RoomName], is_stale: bool) -> ArchiveResult<()> {
+        self.locked(async |connection| rooms::set_stale(connection, rooms, is_stale).await)
+            .await
+    }
+
+    async fn purge(&self, oldest: Option<Version>) -> ArchiveResult<bool> {
+        // This runs every few seconds, so it also maintains the pools. A reader's timeout may be
+        // too short for a login, which would then be aborted every time.
+        self.writers.close_old();
+        self.readers.close_old();
+        self.readers.open_one().await;
+
+        let work = self.unlocked(async |connection| purge::find(connection, oldest).await);
+        let work = work.await?;
+        self.locked(async |connection| work.run(connection).await)
+            .await
     }
 }

@@ -1,22 +1,40 @@
--- Backends insert here. The sequence has no cache, so a row has a higher id than all that were committed before its insert.
+-- Functions are created with OR REPLACE, because they remain if an operator drops all tables.
+
+-- The cluster that owns the tables in this schema.
+CREATE TABLE ringpost_cluster (
+    name text NOT NULL,
+    -- The archive's owner. These are NULL until a cluster uses the archive.
+    id bigint,
+    is_durable boolean,
+    claimed_at timestamptz,
+    is_only_row boolean PRIMARY KEY DEFAULT true CHECK (is_only_row)
+);
+
+-- Runs at the start of every transaction, because a pooler may give each one a different session,
+-- even on a different server.
+CREATE OR REPLACE FUNCTION ringpost_check(cluster text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    owner text := (SELECT name FROM ringpost_cluster);
+BEGIN
+    IF pg_is_in_recovery() THEN
+        RAISE 'the server is a standby' USING ERRCODE = 'RP001';
+    ELSIF owner IS DISTINCT FROM cluster THEN
+        RAISE 'the tables belong to the cluster "%", and this node to "%"', owner, cluster
+            USING ERRCODE = 'RP002';
+    END IF;
+END
+$$;
+
+-- Backends insert here. The sequence has no cache, so a row has a higher ID than all rows that were
+-- committed before it was inserted.
 CREATE TABLE ringpost_outbox (
     id bigint GENERATED ALWAYS AS IDENTITY (CACHE 1) PRIMARY KEY,
     message text NOT NULL,
     created_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
 
--- The function is still there if an operator has dropped the tables to begin anew.
-CREATE OR REPLACE FUNCTION ringpost_outbox_notify() RETURNS trigger LANGUAGE plpgsql AS $$
-BEGIN
-    NOTIFY ringpost_outbox;
-    RETURN NULL;
-END
-$$;
-
-CREATE TRIGGER ringpost_outbox_notify AFTER INSERT ON ringpost_outbox
-    FOR EACH STATEMENT EXECUTE FUNCTION ringpost_outbox_notify();
-
--- Messages that could not be sent at once, each for one recipient. Only the first one of a stream is tried.
+-- Messages that could not be sent immediately, one per recipient. Only the first one in each stream
+-- is retried.
 CREATE TABLE ringpost_outbox_waiting (
     id bigint GENERATED ALWAYS AS IDENTITY (CACHE 1) PRIMARY KEY,
     outbox_id bigint NOT NULL,
@@ -40,4 +58,11 @@ CREATE TABLE ringpost_outbox_failed (
     code text NOT NULL,
     reason text NOT NULL,
     failed_at timestamptz NOT NULL DEFAULT now()
+);
+
+-- The lease of the process that relays the outbox.
+CREATE TABLE ringpost_relay (
+    holder text NOT NULL,
+    renewed_at timestamptz NOT NULL,
+    is_only_row boolean PRIMARY KEY DEFAULT true CHECK (is_only_row)
 );

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio_postgres::types::Type;
 
-use crate::backend::postgres::connection::DatabaseError;
+use crate::backend::postgres::connection::{DatabaseError, Parameters};
 use crate::backend::postgres::pool::Pool;
 
 /// How often the relay renews the lease, and other nodes try to acquire it.
@@ -22,15 +22,23 @@ const IS_FREE: &str =
 /// SQL condition: process `$1` holds the lease.
 pub(super) const IS_HELD: &str = "EXISTS (SELECT FROM ringpost_relay WHERE holder = $1)";
 
-/// Acquires or renews the lease. Returns false if another process holds it.
-pub(super) async fn acquire(database: &Pool, holder: &str) -> Result<bool, DatabaseError> {
+/// Acquires or renews the lease. Returns false if another process holds it, or if `cluster` is set
+/// and the archive belongs to a different one: a displaced cluster must not take the new one's rows.
+pub(super) async fn acquire(
+    database: &Pool,
+    holder: &str,
+    cluster: Option<u64>,
+) -> Result<bool, DatabaseError> {
     // The first check saves each waiting node a write. Only the second runs under the row lock.
     let statement = format!(
         "INSERT INTO ringpost_relay AS lease (holder, renewed_at)
         SELECT $1, clock_timestamp() WHERE NOT EXISTS (SELECT FROM ringpost_relay lease WHERE NOT {IS_FREE})
+            AND NOT EXISTS (SELECT FROM ringpost_cluster WHERE id <> $2)
         ON CONFLICT (is_only_row) DO UPDATE SET holder = $1, renewed_at = clock_timestamp() WHERE {IS_FREE} RETURNING 1"
     );
-    let taken = database.query(&statement, &[(&holder, Type::TEXT)]).await?;
+    let cluster = cluster.map(u64::cast_signed);
+    let parameters: &Parameters<'_> = &[(&holder, Type::TEXT), (&cluster, Type::INT8)];
+    let taken = database.query(&statement, parameters).await?;
     Ok(!taken.is_empty())
 }
 

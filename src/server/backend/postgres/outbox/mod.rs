@@ -160,7 +160,9 @@ impl OutboxRelay {
     }
 
     async fn acquire_lease(&self) -> Result<bool, DatabaseError> {
-        Ok(self.is_ready() && lease::acquire(&self.database, &self.name).await?)
+        let has_archive = self.router.config.node.archive.enabled;
+        let cluster = has_archive.then(|| self.router.topology().map_state.map.cluster);
+        Ok(self.is_ready() && lease::acquire(&self.database, &self.name, cluster).await?)
     }
 
     async fn renew_lease(&self, term: &Term) -> Result<(), DatabaseError> {

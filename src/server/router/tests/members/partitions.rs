@@ -1,6 +1,7 @@
 //! Memberships and user lists during and after a network partition.
 
 use ringpost_chat::SendCondition;
+use ringpost_chat::features::erasure::EraseRoom;
 use ringpost_cluster::map::fixture;
 
 use super::*;
@@ -185,6 +186,46 @@ fn member_is_notified_of_missed_member_events() {
             .collect();
         assert_eq!(errors.len(), 1, "{frames:?}");
         assert!(errors[0]["code"] == "unknown" && errors[0]["room"].is_null());
+    }
+}
+
+#[test]
+fn session_that_missed_its_removal_loses_access_after_the_tombstone_has_expired() {
+    for is_erased in [false, true] {
+        for recover in [reconnect, replace_owner] {
+            let mut chat = Chat::of(Pair::of(1 << 20, |mut node| {
+                node.config.streams.ids_ms = 4000;
+                node
+            }));
+            // Without any messages, nothing but the members can reveal the removal.
+            let added = chat.update_members(&adding(&chat.user, Permissions::ReadWrite));
+            chat.write_index(&added);
+            chat.pair.run(SECOND);
+            let session = chat.connect();
+            chat.pair.run(SECOND);
+            assert_ne!(session.member_status(&chat.room), MemberStatus::NoMember);
+
+            chat.pair.drops =
+                |request| matches!(request, Request::Deliver(_)) || request.is::<Announcement>();
+            let owner = Arc::clone(&chat.pair.nodes[0]);
+            if is_erased {
+                let room = chat.room.clone();
+                execute(&owner, EraseRoom { room, id: None });
+            } else {
+                chat.remove();
+            }
+            for has_tombstones in [true, false] {
+                let is_reached = (0..30).any(|_| {
+                    chat.pair.run(SECOND);
+                    (owner.stats().stream_counts().tombstones > 0) == has_tombstones
+                });
+                assert!(is_reached);
+            }
+
+            recover(&mut chat.pair);
+            chat.pair.run(5 * SECOND);
+            assert_eq!(session.member_status(&chat.room), MemberStatus::NoMember);
+        }
     }
 }
 

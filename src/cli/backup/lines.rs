@@ -1,0 +1,354 @@
+//! The lines of an import or export, and their conversion to and from the contents of a backup.
+//! `docs/reference/cli.md` describes the format.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use ringpost::id::{RoomName, UserId};
+use ringpost_chat::features::room_data::RoomData;
+use ringpost_chat::{
+    Alerts, Data, Key, MEMBER_DATA_BYTES_MAX, MemberDetails, MembershipRecord, Mentions,
+    MessageFields, MessageState, Meta, Permissions, Prefs, ROOM_DATA_BYTES_MAX, Reactions,
+    SavedMessage, SavedRow, Value, Version, Versioned, table,
+};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
+
+/// How far a timestamp may be ahead of the clock, to allow for skew.
+const FUTURE_MS_MAX: u64 = 60_000;
+
+/// What a line adds to its room.
+#[derive(Debug)]
+pub enum Item {
+    Rows(Vec<SavedRow>),
+    Message(SavedMessage),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Kind {
+    Room,
+    Member,
+    Message,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RoomLine<'a> {
+    r#type: Kind,
+    room: Cow<'a, str>,
+    #[serde(borrow, skip_serializing_if = "Option::is_none")]
+    data: Option<&'a RawValue>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct MemberLine<'a> {
+    r#type: Kind,
+    room: Cow<'a, str>,
+    user: Cow<'a, str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rights: Option<Permissions>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    read: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    history: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    added_ts: Option<u64>,
+    #[serde(borrow, skip_serializing_if = "Option::is_none")]
+    data: Option<&'a RawValue>,
+    #[serde(borrow, skip_serializing_if = "Option::is_none")]
+    prefs: Option<PrefsField<'a>>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PrefsField<'a> {
+    #[serde(default)]
+    alerts: Alerts,
+    #[serde(borrow, skip_serializing_if = "Option::is_none")]
+    data: Option<&'a RawValue>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct MessageLine<'a> {
+    r#type: Kind,
+    room: Cow<'a, str>,
+    from: Cow<'a, str>,
+    id: Cow<'a, str>,
+    ts: u64,
+    #[serde(borrow, deserialize_with = "required")]
+    body: &'a RawValue,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    state: Option<Cow<'a, str>>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    silent: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    mentions: Vec<Cow<'a, str>>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    tags: BTreeMap<String, String>,
+    #[serde(borrow, skip_serializing_if = "Option::is_none")]
+    reactions: Option<&'a RawValue>,
+}
+
+/// Makes serde report a missing raw value by its field's name.
+fn required<'de, D: Deserializer<'de>>(field: D) -> Result<&'de RawValue, D::Error> {
+    Deserialize::deserialize(field)
+}
+
+// ---- Reading ------------------------------------------------------------------------------------
+
+/// Parses a line. `now_ms` is the time in ms since the Unix epoch. An error says what is wrong.
+pub fn parse(line: &str, now_ms: u64) -> Result<(RoomName, Item), String> {
+    // A tagged enum could not borrow the raw values.
+    #[derive(Deserialize)]
+    struct Head {
+        r#type: Kind,
+        room: String,
+    }
+    let head: Head = from_json(line)?;
+    let room = RoomName::new(&head.room).map_err(|error| format!("invalid `room`: {error}"))?;
+    let item = match head.r#type {
+        Kind::Room => Item::Rows(from_json::<RoomLine<'_>>(line)?.rows()?),
+        Kind::Member => Item::Rows(vec![from_json::<MemberLine<'_>>(line)?.row(now_ms)?]),
+        Kind::Message => Item::Message(from_json::<MessageLine<'_>>(line)?.message(now_ms)?),
+    };
+    Ok((room, item))
+}
+
+fn from_json<'a, T: Deserialize<'a>>(line: &'a str) -> Result<T, String> {
+    // serde's line number is always 1, which would contradict the caller's.
+    let describe = |error: serde_json::Error| error.to_string().replace(" line 1 ", " ");
+    serde_json::from_str(line).map_err(describe)
+}
+
+fn parse_data(json: Option<&RawValue>, bytes_max: usize) -> Result<Data, String> {
+    let data = json.map_or(Some(Data::default()), |json| Data::parse(json.get()));
+    data.filter(|data| data.size() <= bytes_max)
+        .ok_or_else(|| format!("`data` must be an object of at most {bytes_max} bytes"))
+}
+
+fn parse_time(name: &str, ms: u64, now_ms: u64) -> Result<Version, String> {
+    if ms > now_ms + FUTURE_MS_MAX {
+        return Err(format!(
+            "`{name}` is in the future; it must be in milliseconds since the Unix epoch"
+        ));
+    }
+    Ok(Version::at_ms(ms.min(now_ms)))
+}
+
+impl RoomLine<'_> {
+    fn rows(&self) -> Result<Vec<SavedRow>, String> {
+        let row = |key, value| {
+            let version = Version::default();
+            let state = Versioned { version, value };
+            SavedRow { key, state }
+        };
+        let mut rows = vec![row(Key::Tally, Value::Tally(Arc::default()))];
+        let data = parse_data(self.data, ROOM_DATA_BYTES_MAX)?;
+        if data != Data::default() {
+            let key = table::key_of::<RoomData>(&());
+            rows.push(row(key, table::encode::<RoomData>(data)));
+        }
+        Ok(rows)
+    }
+}
+
+impl MemberLine<'_> {
+    fn row(&self, now_ms: u64) -> Result<SavedRow, String> {
+        let user = UserId::new(&self.user).map_err(|error| format!("invalid `user`: {error}"))?;
+        if user.is_reserved() {
+            return Err(format!("the reserved ID {user} cannot be a member"));
+        }
+        let mut details = MemberDetails {
+            data: parse_data(self.data, MEMBER_DATA_BYTES_MAX)?,
+            ..MemberDetails::default()
+        };
+        if let Some(PrefsField { alerts, data }) = self.prefs {
+            let data = parse_data(data, MEMBER_DATA_BYTES_MAX)?;
+            (details.prefs, details.prefs_version) = (Prefs { alerts, data }, Version(1));
+        }
+        let member = MembershipRecord {
+            permissions: self.rights.unwrap_or_default(),
+            hides_history: self.history == Some(false),
+            since: parse_time("added_ts", self.added_ts.unwrap_or(now_ms), now_ms)?,
+            read: 0,
+            count: 0,
+            has_read: self.read.is_some(),
+            is_pending: true,
+            notice: 0,
+            details: details.into(),
+        };
+        let version = parse_time("read", self.read.unwrap_or(0), now_ms)?;
+        Ok(SavedRow {
+            key: Key::Member(user),
+            state: Versioned::member(member, version),
+        })
+    }
+}
+
+impl MessageLine<'_> {
+    fn message(&self, now_ms: u64) -> Result<SavedMessage, String> {
+        let version = parse_time("ts", self.ts, now_ms)?;
+        let state = self.state.as_deref().map(|name| {
+            let mut all = MessageState::ALL.into_iter();
+            match all.find(|state| state.as_str() == name) {
+                // Its sender is not connected to this cluster.
+                Some(MessageState::Open) => Ok(MessageState::TimedOut),
+                state => state.ok_or("invalid `state`"),
+            }
+        });
+        if self.mentions.iter().any(|user| UserId::new(user).is_err()) {
+            return Err("invalid `mentions`".to_owned());
+        }
+        let mentions = self.mentions.join("\n");
+        let tags = (!self.tags.is_empty()).then(|| to_json(&self.tags));
+        let fields = MessageFields {
+            sender: &self.from,
+            id: &self.id,
+            meta: Meta {
+                state: state.transpose()?,
+                is_silent: self.silent,
+                mentions: (!mentions.is_empty()).then_some(Mentions(&mentions)),
+                tags: tags.as_deref().unwrap_or_default(),
+                ..Meta::default()
+            },
+            body: self.body.get(),
+            ts_ms: self.ts,
+            notify: false,
+            is_from_backend: true,
+        };
+        let mut message = fields
+            .validate()
+            .map_err(|what| format!("invalid {what}"))?;
+        let mut reactions = Reactions::default();
+        if message.is_deleted() {
+            message = message.deleted();
+        } else if let Some(json) = self.reactions {
+            let parsed = Reactions::from_json(json.get(), |_| Some(version));
+            reactions = parsed.ok_or("invalid `reactions`")?;
+        }
+        Ok(SavedMessage {
+            message,
+            version,
+            accepted_ms: self.ts,
+            is_acked: false,
+            number: 0,
+            reactions,
+        })
+    }
+}
+
+// ---- Writing ------------------------------------------------------------------------------------
+
+fn to_json(value: &impl Serialize) -> String {
+    let json = serde_json::to_string(value).expect("a line serializes to JSON");
+    // A raw value may span several lines. JSON has line breaks only between tokens.
+    json.replace(['\n', '\r'], " ")
+}
+
+fn raw(json: &str) -> &RawValue {
+    serde_json::from_str(json).unwrap_or(RawValue::NULL)
+}
+
+fn raw_data(data: &Data) -> Option<&RawValue> {
+    (data.size() > 0).then(|| raw(data.as_str()))
+}
+
+pub fn room_line(room: &str, data: &Data) -> String {
+    to_json(&RoomLine {
+        r#type: Kind::Room,
+        room: room.into(),
+        data: raw_data(data),
+    })
+}
+
+/// `read` is the timestamp of the last message that the member has read, unless that is all of
+/// them.
+pub fn member_line(
+    room: &str,
+    user: &UserId,
+    member: &MembershipRecord,
+    read: Option<u64>,
+    is_room_empty: bool,
+) -> String {
+    let prefs = &member.details.prefs;
+    to_json(&MemberLine {
+        r#type: Kind::Member,
+        room: room.into(),
+        user: user.as_str().into(),
+        rights: Some(member.permissions).filter(|own| *own != Permissions::default()),
+        read,
+        history: member.hides_history.then_some(false),
+        // An empty room sorts by this time in the member's room list.
+        added_ts: (member.hides_history || is_room_empty).then(|| member.since.unix_ms()),
+        data: raw_data(&member.details.data),
+        prefs: (*prefs != Prefs::default()).then(|| PrefsField {
+            alerts: prefs.alerts,
+            data: raw_data(&prefs.data),
+        }),
+    })
+}
+
+pub fn message_line(room: &str, saved: &SavedMessage) -> String {
+    let message = &saved.message;
+    let (meta, body) = message.meta_and_body();
+    let mentions = meta.mentions.into_iter().flat_map(Mentions::users);
+    let reactions = saved.reactions.to_json();
+    to_json(&MessageLine {
+        r#type: Kind::Message,
+        room: room.into(),
+        from: message.from().into(),
+        id: message.id().into(),
+        ts: message.ts_ms,
+        body: raw(body),
+        state: meta.state.map(|state| state.as_str().into()),
+        silent: meta.is_silent,
+        mentions: mentions.map(Cow::from).collect(),
+        tags: serde_json::from_str(meta.tags).unwrap_or_default(),
+        reactions: (!reactions.is_empty()).then(|| raw(&reactions)),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW_MS: u64 = 1_700_000_000_000;
+
+    #[test]
+    fn a_message_line_round_trips_with_its_body_unchanged() {
+        let line = r#"{"type":"message","room":"r","from":"ann","id":"m","ts":5,"body":{"b":1.0,"a":"\n"},"state":"edited","silent":true,"mentions":["bob"],"tags":{"a":"b"},"reactions":{"+1":{"count":1,"users":["bob"]}}}"#;
+        let Ok((_, Item::Message(saved))) = parse(line, NOW_MS) else {
+            panic!("not a message");
+        };
+        assert_eq!(message_line("r", &saved), line);
+    }
+
+    #[test]
+    fn errors_name_what_is_wrong() {
+        let message = |rest| format!(r#"{{"type":"message","room":"r","from":"a",{rest}}}"#);
+        for (line, needle) in [
+            ("nonsense".to_owned(), "expected"),
+            (r#"{"type":"thread","room":"r"}"#.to_owned(), "`thread`"),
+            (r#"{"type":"room","room":""}"#.to_owned(), "`room`"),
+            (
+                r#"{"type":"room","room":"r","data":1}"#.to_owned(),
+                "`data`",
+            ),
+            (message(r#""id":"m","ts":1"#), "`body`"),
+            (message(r#""id":"","ts":1,"body":1"#), "message id"),
+            (
+                message(r#""id":"m","ts":1550000000000000,"body":1"#),
+                "future",
+            ),
+            (message(r#""id":"m","ts":1,"body":1,"text":1"#), "`text`"),
+        ] {
+            let error = parse(&line, NOW_MS).unwrap_err();
+            assert!(error.contains(needle), "{line}: {error}");
+            assert!(!error.contains("line"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,589 @@
+//! Backups, restores, imports and exports of clusters that have an archive.
+
+use std::fmt::Write as _;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use ringpost_testkit::backend::{add_members, message, older_page, send};
+use ringpost_testkit::node::built_binary;
+use ringpost_testkit::postgres::{wait_archive_state, wait_archived};
+use ringpost_testkit::{Client, Cluster, Node, Position, Signal, TIMEOUT, scaled, wait_until};
+use serde_json::{Value, json};
+
+use super::backup::{Finished, run};
+
+/// A time in 2019, in ms since the Unix epoch.
+const LONG_AGO: u64 = 1_550_000_000_000;
+
+/// Gives the nodes a shared SQLite archive.
+fn with_sqlite(cluster: Cluster, args: &[&str]) -> Cluster {
+    let file = cluster.directory.join("archive.db").display().to_string();
+    let cluster = cluster.with(&["--archive", "--sqlite-file", &file]);
+    let cluster = cluster.with(args).started();
+    wait_archive_state(&cluster, "ok");
+    cluster
+}
+
+fn start(nodes: usize, args: &[&str]) -> Cluster {
+    with_sqlite(Cluster::reserve(nodes), args)
+}
+
+fn ringpost(node: &Node, args: &[&str]) -> Finished {
+    let mut command = Command::new(built_binary());
+    command
+        .args(args)
+        .arg(format!("--node=http://{}", node.admin));
+    if !args.contains(&"--timeout") {
+        command.arg(format!("--timeout={}s", scaled(6 * TIMEOUT).as_secs()));
+    }
+    run(&mut command)
+}
+
+fn text(path: &Path) -> &str {
+    path.to_str().expect("the path is UTF-8")
+}
+
+#[track_caller]
+fn backup(cluster: &Cluster) -> PathBuf {
+    let file = cluster.directory.join("backup");
+    ringpost(&cluster.nodes[0], &["backup", "--to", text(&file)]).succeeded();
+    file
+}
+
+fn restore(cluster: &Cluster, file: &Path) -> Finished {
+    ringpost(&cluster.nodes[0], &["restore", "--from", text(file)])
+}
+
+fn import(cluster: &Cluster, lines: &str) -> Finished {
+    let file = cluster.directory.join("import.jsonl");
+    fs::write(&file, lines).expect("the file can be written");
+    ringpost(&cluster.nodes[0], &["import", text(&file)])
+}
+
+#[track_caller]
+fn export(cluster: &Cluster, args: &[&str]) -> String {
+    let exported = ringpost(&cluster.nodes[0], &[&["export"], args].concat());
+    exported.succeeded().stdout
+}
+
+fn json_lines(lines: &[Value]) -> String {
+    lines.iter().fold(String::new(), |mut all, line| {
+        writeln!(all, "{line}").expect("writing to a string cannot fail");
+        all
+    })
+}
+
+fn member_line(room: &str, user: &str) -> Value {
+    json!({"type": "member", "room": room, "user": user})
+}
+
+fn message_line(room: &str, from: &str, id: &str, ts: u64) -> Value {
+    json!({"type": "message", "room": room, "from": from, "id": id, "ts": ts, "body": id})
+}
+
+#[track_caller]
+fn call(node: &Node, method: &str, target: &str, body: &Value) -> Value {
+    let body = Some(body).filter(|body| !body.is_null());
+    let body = body.map(Value::to_string).unwrap_or_default();
+    node.call_admin(method, &format!("/v1/{target}"), &body)
+}
+
+#[track_caller]
+fn get(node: &Node, target: &str) -> Value {
+    call(node, "GET", target, &Value::Null)
+}
+
+fn total(cluster: &Cluster, metric: &str) -> u64 {
+    cluster.running().map(|node| node.metric(metric)).sum()
+}
+
+#[track_caller]
+fn wait_passive(cluster: &Cluster) {
+    wait_until(6 * TIMEOUT, "no conversation is active", || {
+        total(cluster, "ringpost_conversations_active") == 0
+    });
+}
+
+/// Returns these fields of each entry of a list.
+fn table(list: &Value, fields: &[&str]) -> Value {
+    let row = |entry: &Value| -> Value { fields.iter().map(|name| entry[name].clone()).collect() };
+    list.as_array().expect("a list").iter().map(row).collect()
+}
+
+/// Returns all messages of `rooms/NAME` or `users/NAME`, oldest first.
+fn history(node: &Node, stream: &str) -> Vec<Value> {
+    let mut all = Vec::new();
+    let mut before = Some(String::new());
+    while let Some(query) = before {
+        let page = get(node, &format!("{stream}/messages?limit=300{query}"));
+        all.splice(..0, page["messages"].as_array().expect("a list").clone());
+        before = older_page(&page);
+    }
+    all
+}
+
+fn ids(node: &Node, stream: &str) -> Value {
+    let all = history(node, stream);
+    all.iter().map(|message| message["id"].clone()).collect()
+}
+
+fn members(node: &Node, room: &str) -> Value {
+    let page = get(node, &format!("rooms/{room}/members"));
+    table(&page["members"], &["user"])
+}
+
+/// Returns a user's room list, without positions.
+fn list(node: &Node, user: &str) -> Value {
+    let mut rooms = get(node, &format!("users/{user}/rooms?limit=1000"))["rooms"].take();
+    for room in rooms.as_array_mut().expect("a list") {
+        room["last"] = room["last"]["id"].take();
+    }
+    let fields = ["room", "unread", "mentions", "rights", "data", "last"];
+    table(&rooms, &fields)
+}
+
+/// Returns a conversation's messages, and its members with the number of messages before their read
+/// positions.
+fn content(node: &Node, room: &str) -> Value {
+    let messages = history(node, &format!("rooms/{room}"));
+    let mut members = get(node, &format!("rooms/{room}/members"))["members"].take();
+    for member in members.as_array_mut().expect("a list") {
+        let read = Position::of(&member["read"]).offset;
+        let is_read = |message: &&Value| Position::of(message).offset <= read;
+        member["read"] = messages.iter().filter(is_read).count().into();
+    }
+    let fields = ["from", "id", "ts", "body", "state", "reactions", "mentions"];
+    json!([
+        table(&messages.into(), &fields),
+        table(&members, &["user", "rights", "data", "read"]),
+    ])
+}
+
+fn say(node: &Node, room: &str, from: &str, ids: &[&str]) {
+    let messages: Vec<_> = ids.iter().map(|id| message(from, room, id, id)).collect();
+    send(node, &messages);
+}
+
+/// Sends a message or a change.
+fn post(node: &Node, room: &str, from: &str, mut request: Value) {
+    (request["from"], request["to"]) = (from.into(), json!({"room": room}));
+    send(node, &[request]);
+}
+
+fn mark_read(node: &Node, room: &str, user: &str, id: &str) {
+    let all = history(node, &format!("rooms/{room}"));
+    let message = all.iter().find(|message| message["id"] == id);
+    let Position { epoch, offset } = Position::of(message.expect("the message exists"));
+    let request =
+        json!({"type": "read", "id": "r", "room": room, "epoch": epoch, "offset": offset});
+    let (mut client, _) = Client::welcomed(&format!("{}&redirect=never", node.url(user)));
+    let receipt = client.request(&request);
+    assert_eq!(receipt["status"], "accepted", "{receipt}");
+}
+
+fn open_ticket(node: &Node, room: &str) {
+    add_members(node, room, &["ann".into(), "bob".into()]);
+    let title = json!({"title": room});
+    call(node, "PATCH", &format!("rooms/{room}/data"), &title);
+    say(node, room, "ann", &["question"]);
+    say(node, room, "bob", &["answer", "more"]);
+}
+
+/// The conversations that [`fill`] creates.
+const ROOMS: [&str; 4] = ["ticket", "long", "changed", "empty"];
+
+fn fill(node: &Node) {
+    open_ticket(node, "ticket");
+    let reader = json!({"rights": "r", "data": {"role": "auditor"}});
+    call(node, "PUT", "rooms/ticket/members/cy", &reader);
+    call(node, "PUT", "rooms/empty/members/ann", &Value::Null);
+
+    // It spans several parts, and Bob's read position is before the messages that a load returns.
+    add_members(node, "long", &["ann".into(), "bob".into()]);
+    let long = (0..600).map(|n| message("bot", "long", &format!("m{n}"), &"x".repeat(300)));
+    send(node, &long.collect::<Vec<_>>());
+    mark_read(node, "long", "bob", "m299");
+    say(node, "long", "bob", &["own"]);
+
+    open_ticket(node, "changed");
+    for request in [
+        json!({"type": "edit", "id": "e", "target": "answer", "body": "better"}),
+        json!({"type": "delete", "id": "d", "target": "more"}),
+        json!({"type": "react", "id": "r", "author": "ann", "target": "question", "name": "+"}),
+        json!({"id": "ping", "body": {"a": [1]}, "mentions": ["ann"]}),
+    ] {
+        post(node, "changed", "bob", request);
+    }
+}
+
+fn lists(node: &Node) -> Value {
+    ["ann", "bob", "cy"].map(|user| list(node, user)).into()
+}
+
+fn contents(node: &Node) -> Value {
+    ROOMS.map(|room| content(node, room)).into()
+}
+
+#[test]
+fn a_backup_includes_passive_rooms_and_archived_history_and_activates_nothing() {
+    let short = ["--passivate-after=300ms", "--room-age=1s"];
+    let old = start(2, &short);
+    let node = &old.nodes[0];
+    fill(node);
+    say(node, "lobby", "ann", &["a", "b"]);
+    // Its first numbers are from before it was a conversation.
+    say(node, "promoted", "bot", &["a", "b", "c"]);
+    let inbox = |id| json!({"from": "shop", "to": {"user": "dee"}, "id": id, "body": 1});
+    send(node, &["read", "unread"].map(inbox));
+    let (mut dee, _) = Client::welcomed(&format!("{}&redirect=never", node.url("dee")));
+    let received = dee.expect_messages(&["read", "unread"]);
+    dee.ack(&received[0]);
+    wait_until(3 * TIMEOUT, "the plain rooms have left memory", || {
+        get(node, "users/dee")["inbox"]["waiting"] == 1
+            && total(&old, "ringpost_conversations_active") == 0
+            && get(node, "rooms/promoted/messages?since=0:0")["messages"] == json!([])
+    });
+    call(node, "PUT", "rooms/promoted/members/bob", &Value::Null);
+    say(node, "promoted", "bot", &["d"]);
+    let before = (contents(node), lists(node));
+    wait_passive(&old);
+
+    let activations = total(&old, "ringpost_activations_total");
+    let file = backup(&old);
+    let small = old.directory.join("small");
+    let args = ["backup", "--without-archive", "--to", text(&small)];
+    let saved = ringpost(node, &args).succeeded();
+    assert!(saved.stdout.contains(": 2 messages, 0 tomb"), "{saved:?}");
+    assert_eq!(total(&old, "ringpost_activations_total"), activations);
+    restore(&old, &file).failed_with("the cluster is not empty");
+
+    // The restored rooms leave memory long before `--passivate-after`.
+    let new = start(3, &[]);
+    let node = &new.nodes[2];
+    restore(&new, &file).succeeded();
+    wait_passive(&new);
+    assert_eq!(lists(node), before.1);
+    assert_eq!(contents(node), before.0);
+    assert_eq!(ids(node, "rooms/lobby"), json!(["a", "b"]));
+    assert_eq!(ids(node, "rooms/promoted"), json!(["a", "b", "c", "d"]));
+    assert_eq!(ids(node, "users/dee"), json!(["read", "unread"]));
+    let (mut dee, _) = Client::welcomed(&format!("{}&redirect=never", node.url("dee")));
+    dee.expect_messages(&["unread"]);
+    dee.assert_quiet_and_alive();
+    let retry = call(node, "POST", "send", &message("bob", "ticket", "more", ""));
+    assert_eq!(retry["duplicate"], true, "{retry}");
+}
+
+#[test]
+fn a_backup_has_every_earlier_message_although_rooms_come_and_go() {
+    const COUNT: u64 = 24;
+    let old = start(2, &["--passivate-after=250ms"]);
+    let node = &old.nodes[1];
+    for room in 0..COUNT {
+        add_members(node, &format!("r{room}"), &["ann".into()]);
+    }
+    let (sent, is_done) = (AtomicU64::new(0), AtomicBool::new(false));
+    let (before, file) = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            // Each room is passivated before its next turn.
+            for n in (0..).take_while(|_| !is_done.load(Ordering::SeqCst)) {
+                say(node, &format!("r{}", n % COUNT), "bot", &[&format!("m{n}")]);
+                sent.store(n + 1, Ordering::SeqCst);
+                std::thread::sleep(std::time::Duration::from_millis(30));
+            }
+        });
+        let backed_up = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            wait_until(6 * TIMEOUT, "rooms are being activated", || {
+                total(&old, "ringpost_activations_total") > 2 * COUNT
+            });
+            (sent.load(Ordering::SeqCst), backup(&old))
+        }));
+        is_done.store(true, Ordering::SeqCst);
+        backed_up.expect("the backup succeeds")
+    });
+
+    let new = start(1, &[]);
+    restore(&new, &file).succeeded();
+    for room in 0..COUNT {
+        let found = ids(&new.nodes[0], &format!("rooms/r{room}"));
+        let found = found.as_array().expect("a list");
+        let all = (room..).step_by(24);
+        let expected: Vec<_> = all
+            .take(found.len())
+            .map(|n| json!(format!("m{n}")))
+            .collect();
+        assert_eq!(*found, expected);
+        assert!(room + COUNT * found.len() as u64 >= before, "r{room}");
+        assert_eq!(
+            members(&new.nodes[0], &format!("r{room}")),
+            json!([["ann"]])
+        );
+    }
+}
+
+/// Removes something in each way from the tickets `a` to `c`.
+fn remove_things(cluster: &Cluster) {
+    let node = &cluster.nodes[0];
+    call(node, "DELETE", "rooms/a/members/ann", &Value::Null);
+    // These push Ann's tombstone out of what an activation loads.
+    let others: Vec<_> = (0..1000).map(|n| format!("u{n}")).collect();
+    call(node, "PATCH", "rooms/a/members", &json!({"remove": others}));
+    let delete = json!({"type": "delete", "id": "d", "target": "answer"});
+    post(node, "a", "bob", delete);
+    call(node, "DELETE", "rooms/b", &Value::Null);
+    call(node, "DELETE", "users/eve", &Value::Null);
+    wait_archived(cluster);
+    wait_passive(cluster);
+}
+
+#[track_caller]
+fn assert_removed(node: &Node) {
+    let bodies = |room| table(&history(node, room).into(), &["body"]);
+    assert_eq!(members(node, "a"), json!([["bob"]]));
+    assert_eq!(bodies("rooms/a"), json!([["question"], [null], ["more"]]));
+    assert_eq!(
+        (members(node, "b"), bodies("rooms/b")),
+        (json!([]), json!([]))
+    );
+    assert_eq!(members(node, "c"), json!([["ann"], ["bob"]]));
+    assert_eq!(ids(node, "rooms/c"), json!(["question", "answer", "more"]));
+    assert_eq!(list(node, "eve"), json!([]));
+}
+
+#[test]
+fn tombstones_that_only_the_database_has_filter_restores_and_imports() {
+    let mut cluster = start(1, &["--passivate-after=300ms"]);
+    let node = &cluster.nodes[0];
+    for room in ["a", "b", "c"] {
+        open_ticket(node, room);
+    }
+    call(node, "PUT", "rooms/c/members/eve", &Value::Null);
+    say(node, "c", "eve", &["secret"]);
+    let (file, exported) = (backup(&cluster), export(&cluster, &[]));
+    remove_things(&cluster);
+
+    // The node has no disk, so a new cluster takes over the archive.
+    cluster.nodes[0].signal(Signal::Kill);
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_ready();
+    wait_archive_state(&cluster, "ok");
+    let restored = restore(&cluster, &file).succeeded();
+    assert!(
+        restored.stdout.contains("skipped 4 messages"),
+        "{restored:?}"
+    );
+    assert_removed(&cluster.nodes[0]);
+    import(&cluster, &exported).succeeded();
+    assert_removed(&cluster.nodes[0]);
+
+    // A backup carries the tombstones to another database.
+    let new = start(1, &[]);
+    restore(&new, &backup(&cluster)).succeeded();
+    wait_passive(&new);
+    import(&new, &exported).succeeded();
+    assert_removed(&new.nodes[0]);
+}
+
+#[test]
+fn an_import_and_a_restore_may_be_much_larger_than_memory() {
+    const BUDGET: [&str; 4] = [
+        "--max-node-inbox-bytes=2000000",
+        "--max-inbox-bytes=200000",
+        "--max-message-bytes=8000",
+        "--max-open-message-bytes=8000",
+    ];
+    // In memory, each room would take about 4 KB that cannot be evicted.
+    let title = "t".repeat(1000);
+    let mut lines = Vec::new();
+    for n in 0..1000 {
+        let room = format!("t{n:04}");
+        lines.push(json!({"type": "room", "room": room, "data": {"title": title}}));
+        lines.push(member_line(&room, &format!("u{}", n % 50)));
+        for id in ["a", "b"] {
+            lines.push(message_line(&room, "ann", id, LONG_AGO + n));
+            lines.last_mut().expect("a line")["body"] = title.as_str().into();
+        }
+    }
+    let old = start(1, &BUDGET);
+    import(&old, &json_lines(&lines)).succeeded();
+    let new = start(1, &BUDGET);
+    restore(&new, &backup(&old)).succeeded();
+    wait_passive(&new);
+    let exported = export(&new, &[]);
+    let parse = |line| serde_json::from_str::<Value>(line).expect("valid JSON");
+    assert!(exported.lines().map(parse).eq(lines));
+    assert_eq!(list(&new.nodes[0], "u7").as_array().map(Vec::len), Some(20));
+}
+
+#[test]
+fn an_import_keeps_ids_times_order_and_read_positions_and_can_be_repeated() {
+    let cluster = Cluster::reserve(2);
+    let secret = cluster.directory.join("secret");
+    fs::write(&secret, "0123456789abcdef0123456789abcdef").expect("the file can be written");
+    // Nothing listens there, so a webhook event would stay in the feed.
+    let webhook = [
+        "--webhook-url=http://127.0.0.1:1/",
+        "--webhook-events=message,member,read,unread",
+        "--webhook-secret-file",
+        text(&secret),
+    ];
+    let cluster = with_sqlite(cluster, &webhook);
+    let node = &cluster.nodes[1];
+    let reader =
+        |user, read: u64| json!({"type": "member", "room": "t1", "user": user, "read": read});
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    let now = ringpost::config::millis(now.expect("the clock is set"));
+    let lines = json_lines(&[
+        json!({"type": "room", "room": "t1", "data": {"title": "Late parcel"}}),
+        member_line("t1", "ann"),
+        reader("bob", LONG_AGO + 10),
+        message_line("t1", "ann", "m1", LONG_AGO),
+        message_line("t2", "bot", "recent", now),
+        message_line("t1", "ann", "m2", LONG_AGO + 20),
+        reader("cy", LONG_AGO + 20),
+        message_line("t1", "bob", "same time", LONG_AGO + 20),
+        message_line("t1", "ann", "earlier", LONG_AGO + 15),
+        message_line("t1", "ann", "m2", LONG_AGO + 20),
+        member_line("t2", "ann"),
+    ]);
+    for _ in 0..2 {
+        let imported = import(&cluster, &lines).succeeded();
+        assert!(imported.stderr.contains("100% imported"), "{imported:?}");
+        wait_passive(&cluster);
+        wait_archived(&cluster);
+        assert_eq!(total(&cluster, "ringpost_feed_bytes"), 0);
+        let counts = |user| {
+            table(
+                &get(node, &format!("users/{user}/rooms"))["rooms"],
+                &["unread"],
+            )
+        };
+        assert_eq!(list(node, "ann")[1][4], json!({"title": "Late parcel"}));
+        assert_eq!(
+            ["ann", "bob", "cy"].map(counts),
+            [json!([[0], [0]]), json!([[2]]), json!([[2]])]
+        );
+        assert_eq!(
+            table(&history(node, "rooms/t1").into(), &["id", "ts"]),
+            json!([
+                ["m1", LONG_AGO],
+                ["m2", LONG_AGO + 20],
+                ["same time", LONG_AGO + 20],
+                ["earlier", LONG_AGO + 15],
+            ])
+        );
+    }
+    let retry = call(node, "POST", "send", &message("bot", "t2", "recent", ""));
+    assert_eq!(retry["duplicate"], true, "{retry}");
+    say(node, "t1", "bob", &["new"]);
+    import(&cluster, &lines).succeeded();
+    assert_eq!(list(node, "ann")[0][1], 1);
+    assert_eq!(history(node, "rooms/t1").len(), 5);
+}
+
+#[test]
+fn a_bad_line_or_an_occupied_room_is_reported_before_anything_is_imported() {
+    let cluster = start(1, &[]);
+    let node = &cluster.nodes[0];
+    open_ticket(node, "live");
+    let first = json_lines(&[message_line("old", "ann", "m", LONG_AGO)]);
+    import(&cluster, &first).succeeded();
+    let fresh = message_line("fresh", "ann", "m", LONG_AGO);
+    for room in ["live", "old"] {
+        let other = message_line(room, "eve", "other", LONG_AGO);
+        let lines = json_lines(&[fresh.clone(), member_line(room, "eve"), other]);
+        let error = format!("line 3: the room \"{room}\" already has other messages");
+        import(&cluster, &lines).failed_with(&error);
+    }
+    let failed = import(&cluster, &format!("{fresh}\n\n{{\"type\":\"room\"}}\nx"));
+    for needle in ["line 3: missing field `room`", "line 4:", "nothing was"] {
+        failed.failed_with(needle);
+    }
+    assert_eq!(ids(node, "rooms/fresh"), json!([]));
+    assert_eq!(list(node, "eve"), json!([]));
+
+    // An import cannot continue a room that has been used since.
+    say(node, "old", "ann", &["new"]);
+    let longer = first + &json_lines(&[message_line("old", "ann", "m2", LONG_AGO)]);
+    import(&cluster, &longer).failed_with("already has other messages");
+
+    let plain = Cluster::of(1, &[]);
+    import(&plain, &longer).failed_with("--archive");
+    ringpost(&plain.nodes[0], &["export"]).failed_with("--archive");
+}
+
+#[test]
+fn an_export_can_be_imported_and_selects_a_room_or_a_user() {
+    let old = start(1, &["--passivate-after=300ms"]);
+    fill(&old.nodes[0]);
+    say(&old.nodes[0], "lobby", "ann", &["plain"]);
+    let before = (lists(&old.nodes[0]), contents(&old.nodes[0]));
+    let exported = export(&old, &[]);
+    wait_passive(&old);
+    assert_eq!(export(&old, &[]), exported);
+    let ticket = export(&old, &["--room", "ticket"]);
+    assert!(ticket.lines().count() == 7 && exported.ends_with(&ticket));
+    assert_eq!(export(&old, &["--user", "cy"]), ticket);
+    assert_eq!(export(&old, &["--user", "ann"]), exported);
+    assert_eq!(export(&old, &["--room", "missing"]), "");
+
+    let new = start(2, &[]);
+    import(&new, &exported).succeeded();
+    wait_passive(&new);
+    assert_eq!(lists(&new.nodes[0]), before.0);
+    assert_eq!(contents(&new.nodes[0]), before.1);
+    assert_eq!(export(&new, &[]), exported);
+}
+
+#[cfg(feature = "postgres")]
+#[test]
+fn a_backup_moves_sqlite_to_postgres_and_fails_without_the_database() {
+    let Some((new, database)) = ringpost_testkit::postgres::with_archive(Cluster::reserve(2))
+    else {
+        return;
+    };
+    let old = start(1, &[]);
+    fill(&old.nodes[0]);
+    let before = (lists(&old.nodes[0]), contents(&old.nodes[0]));
+    restore(&new, &backup(&old)).succeeded();
+    wait_passive(&new);
+    assert_eq!((lists(&new.nodes[1]), contents(&new.nodes[1])), before);
+    assert_eq!(export(&new, &[]), export(&old, &[]));
+    let file = backup(&new);
+    let intact = fs::read(&file).expect("the file exists");
+
+    database.crash();
+    let args = ["backup", "--timeout", "5s", "--to", text(&file)];
+    ringpost(&new.nodes[0], &args).failed_with("the archive cannot be used");
+    assert!(fs::read(&file).expect("the file exists") == intact);
+    let args = ["backup", "--without-archive", "--to", text(&file)];
+    ringpost(&new.nodes[0], &args).succeeded();
+}
+
+#[test]
+fn an_import_skips_expired_messages_and_cannot_outrun_an_erasure() {
+    let cluster = start(1, &["--archive-age=30d", "--passivate-after=300ms"]);
+    let node = &cluster.nodes[0];
+    let now = std::time::UNIX_EPOCH.elapsed().expect("the clock is set");
+    let now_ms = ringpost::config::millis(now);
+    let lines = json_lines(&[
+        member_line("t", "ann"),
+        message_line("t", "ann", "expired", 1000),
+        message_line("t", "ann", "recent", now_ms - 1000),
+        message_line("t", "eve", "future", now_ms + 50_000),
+    ]);
+    for _ in 0..2 {
+        let output = import(&cluster, &lines).succeeded().stdout;
+        assert!(
+            output.contains("skipped 1 lines that are older"),
+            "{output}"
+        );
+        assert_eq!(ids(node, "rooms/t"), json!(["recent", "future"]));
+    }
+    wait_passive(&cluster);
+    call(node, "DELETE", "users/eve", &Value::Null);
+    assert_eq!(ids(node, "rooms/t"), json!(["recent"]));
+}

@@ -1,0 +1,230 @@
+//! Passive conversations in PostgreSQL: behind a pooler, across a failover, and as the only copy.
+
+use std::fs;
+
+use ringpost_testkit::node::run;
+use ringpost_testkit::postgres::{
+    Postgres, wait_archive_state, wait_archived, with_archive, with_url,
+};
+use ringpost_testkit::{Cluster, Node, Signal, TIMEOUT, http, wait_until, within};
+use serde_json::{Value, json};
+
+use super::connect;
+
+/// Enough rooms for every node to own some.
+const ROOMS: u64 = 8;
+const EAGER: &str = "--passivate-after=300ms";
+
+/// Creates a conversation in which `bob` has `count` unread messages from `ann`.
+fn create(node: &Node, room: &str, count: u64) {
+    for (user, options) in [("ann", "{}"), ("bob", r#"{"rights":"r"}"#)] {
+        node.call_admin("PUT", &format!("/v1/rooms/{room}/members/{user}"), options);
+    }
+    let title = json!({"title": format!("Title of {room}")});
+    node.call_admin(
+        "PATCH",
+        &format!("/v1/rooms/{room}/data"),
+        &title.to_string(),
+    );
+    node.post_numbered(&json!({"room": room}), 0..count);
+}
+
+fn create_all(node: &Node) {
+    for number in 0..ROOMS {
+        create(node, &format!("t{number}"), number + 1);
+    }
+}
+
+#[track_caller]
+fn wait_passive(cluster: &Cluster) {
+    wait_until(6 * TIMEOUT, "all conversations are passive", || {
+        let mut nodes = cluster.running();
+        nodes.all(|node| node.metric("ringpost_conversations_active") == 0)
+    });
+}
+
+/// Returns what a backend can see of `bob`'s conversations, or `None` while any is unavailable.
+fn observe(node: &Node) -> Option<Value> {
+    let get = |target: &str| {
+        let response = node.get_admin(target);
+        (response.status == 200).then(|| response.json())
+    };
+    let list = get("/v1/users/bob/rooms").filter(|list| list["partial"] != true)?;
+    let mut rooms = Vec::new();
+    for listed in list["rooms"].as_array()? {
+        let name = listed["room"].as_str()?;
+        rooms.push(json!({
+            "room": name,
+            "unread": listed["unread"],
+            "data": listed["data"],
+            "last": listed["last"]["body"],
+            "members": get(&format!("/v1/rooms/{name}/members"))?["members"],
+            "messages": get(&format!("/v1/rooms/{name}/messages"))?["messages"],
+        }));
+    }
+    let mut all = rooms.into();
+    remove_epochs(&mut all);
+    Some(all)
+}
+
+/// Offsets survive the loss of a cluster, but the new one has its own epochs.
+fn remove_epochs(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(remove_epochs),
+        Value::Object(fields) => {
+            fields.remove("epoch");
+            fields.values_mut().for_each(remove_epochs);
+        }
+        _ => {}
+    }
+}
+
+/// Returns the result of [`observe`], after checking that it is not vacuous.
+#[track_caller]
+fn baseline(node: &Node, rooms: u64) -> Value {
+    let all = observe(node).expect("the conversations are available");
+    assert_eq!(all.as_array().map(Vec::len), rooms.try_into().ok(), "{all}");
+    for room in all.as_array().expect("a list") {
+        let count = room["messages"].as_array().map(Vec::len);
+        assert_eq!(room["unread"], json!(count), "{room}");
+        assert!(room["data"]["title"].is_string(), "{room}");
+        assert!(room["members"].to_string().contains("bob"), "{room}");
+    }
+    all
+}
+
+#[track_caller]
+fn wait_equal(node: &Node, expected: &Value) {
+    let mut found = None;
+    within(6 * TIMEOUT, || {
+        found = observe(node);
+        found.as_ref() == Some(expected)
+    });
+    assert_eq!(found.as_ref(), Some(expected));
+}
+
+#[test]
+fn conversations_are_passivated_and_activated_through_a_pooler() {
+    let cluster = Cluster::reserve(2).with(&["--archive", EAGER]);
+    let Some(database) = Postgres::for_cluster(&cluster) else {
+        return;
+    };
+    database.start();
+    let Some((_pooler, url)) = database.pooler() else {
+        return;
+    };
+    let cluster = with_url(cluster, &format!("{url}?sslmode=disable")).started();
+    wait_archive_state(&cluster, "ok");
+    let node = &cluster.nodes[0];
+    create_all(node);
+    let before = baseline(node, ROOMS);
+    wait_passive(&cluster);
+    assert_eq!(observe(&cluster.nodes[1]), Some(before));
+
+    let mut sql = database.session();
+    let members = "SELECT member, permissions FROM ringpost_members WHERE room = 't1' ORDER BY 1";
+    assert_eq!(sql.run(members), ["ann|rw", "bob|r"]);
+    let title = "SELECT data::json ->> 'title' FROM ringpost_rooms WHERE room = 't1'";
+    assert_eq!(sql.run(title), ["Title of t1"]);
+
+    let mut bob = connect(&cluster, "bob");
+    wait_passive(&cluster);
+    node.post_numbered(&json!({"room": "t1"}), 50..51);
+    bob.expect_messages(&["50"]);
+    for node in &cluster.nodes {
+        assert_eq!(node.metric("ringpost_postgres_errors_total"), 0);
+    }
+}
+
+#[test]
+fn passive_conversations_and_removals_survive_a_failover_to_a_lagging_standby() {
+    let Some((cluster, database)) = with_archive(Cluster::reserve(3).with(&[EAGER])) else {
+        return;
+    };
+    let node = &cluster.nodes[0];
+    create_all(node);
+    node.call_admin("PUT", "/v1/rooms/t0/members/eve", "{}");
+    wait_passive(&cluster);
+    database.take_base_backup();
+
+    node.call_admin("DELETE", "/v1/rooms/t0/members/eve", "");
+    node.post_numbered(&json!({"room": "t1"}), 10..13);
+    create(node, "new", 2);
+    let before = baseline(node, ROOMS + 1);
+    wait_passive(&cluster);
+    database.restore_base_backup();
+    assert_eq!(node.get_admin("/v1/rooms/t0/members").status, 503);
+
+    database.promote();
+    wait_until(6 * TIMEOUT, "the room is available", || {
+        let members = node.get_admin("/v1/rooms/t0/members");
+        assert!(!members.text().contains("\"eve\""), "{}", members.text());
+        members.status == 200
+    });
+    wait_equal(node, &before);
+}
+
+#[test]
+fn a_new_cluster_serves_every_conversation_after_all_nodes_and_disks_are_lost() {
+    // Rooms stay active unless a member has more than four, so both kinds are lost.
+    let cluster = Cluster::reserve(3).with_disks("100ms");
+    let Some((mut cluster, database)) = with_archive(cluster.with(&["--max-rooms-per-user=4"]))
+    else {
+        return;
+    };
+    create_all(&cluster.nodes[0]);
+    let before = baseline(&cluster.nodes[0], ROOMS);
+    let kinds = "SELECT count(DISTINCT checkpoint IS NULL) FROM ringpost_rooms";
+    database.session().wait_for(kinds, &["2"]);
+    wait_archived(&cluster);
+    cluster.signal(&cluster.all(), Signal::Kill);
+    for index in cluster.all() {
+        fs::remove_dir_all(cluster.data_dir(index)).expect("the directory exists");
+    }
+
+    let cluster = cluster.started();
+    let node = &cluster.nodes[0];
+    wait_archive_state(&cluster, "other_cluster");
+    assert_eq!(node.get_admin("/v1/rooms/t0/members").status, 503);
+    let url = format!("http://{}", node.admin);
+    assert!(run(&["bootstrap", "--from-archive", "--node", &url]).1);
+    for node in &cluster.nodes {
+        wait_equal(node, &before);
+    }
+    node.post_numbered(&json!({"room": "t0"}), 1..2);
+    let list = node.call_admin("GET", "/v1/users/bob/rooms", "");
+    let first = &list["rooms"][0];
+    assert_eq!(json!([first["room"], first["unread"]]), json!(["t0", 2]));
+}
+
+#[test]
+fn erasing_a_user_takes_effect_during_an_outage_but_succeeds_only_afterward() {
+    let cluster = Cluster::reserve(2).with(&["--request-timeout=3s"]);
+    let Some((cluster, database)) = with_archive(cluster) else {
+        return;
+    };
+    let node = &cluster.nodes[0];
+    create(node, "t0", 2);
+    wait_archived(&cluster);
+    let room = |part: &str| node.get_admin(&format!("/v1/rooms/t0/{part}")).text();
+    let list = || node.get_admin("/v1/users/bob/rooms").json();
+    assert!(room("members").contains("\"ann\""));
+    assert_eq!(list()["rooms"][0]["unread"], 2);
+
+    database.crash();
+    let erase = || {
+        let response = http::call(node.admin, ("DELETE", "/v1/users/ann"), &[], b"");
+        response.expect("the node responds").status
+    };
+    assert_eq!(erase(), 503);
+    let members = room("members");
+    assert!(
+        members.contains("\"bob\"") && !members.contains("\"ann\""),
+        "{members}"
+    );
+    assert_eq!(list()["rooms"][0]["unread"], 0);
+
+    database.start();
+    wait_until(6 * TIMEOUT, "the erasure succeeds", || erase() == 200);
+    assert!(!room("messages").contains("\"ann\""));
+}

@@ -1,0 +1,74 @@
+//! `GET /v1/rooms?order=name`, which pages through all rooms.
+
+use ringpost_testkit::{Cluster, Node, Signal, TIMEOUT, wait_until};
+use serde_json::{Value, json};
+
+/// Follows `next` until the last page, and returns the rooms of all pages.
+#[track_caller]
+fn all_rooms(node: &Node, query: &str) -> Vec<Value> {
+    let mut rooms = Vec::new();
+    let mut after = String::new();
+    loop {
+        let target = format!("/v1/rooms?order=name&limit=4{query}{after}");
+        let page = node.get_admin(&target).json();
+        assert!(page["partial"].is_null(), "{page}");
+        rooms.extend(page["rooms"].as_array().expect("a page").iter().cloned());
+        match page["next"].as_str() {
+            Some(next) => after = format!("&after={next}"),
+            None => return rooms,
+        }
+    }
+}
+
+fn names(rooms: &[Value]) -> Vec<&str> {
+    let names = rooms.iter().map(|room| room["room"].as_str());
+    names.map(|name| name.expect("a name")).collect()
+}
+
+fn add_member(node: &Node, room: &str) {
+    node.call_admin("PUT", &format!("/v1/rooms/{room}/members/ann"), "{}");
+}
+
+#[test]
+fn pages_contain_every_room_once_or_say_that_they_are_partial() {
+    let mut cluster = Cluster::of(2, &[]);
+    let node = &cluster.nodes[0];
+    let mut rooms: Vec<_> = (10..21).map(|number| format!("t{number}")).collect();
+    for room in rooms.iter().map(String::as_str).chain(["erased"]) {
+        add_member(node, room);
+    }
+    node.call_admin("DELETE", "/v1/rooms/erased", "");
+    node.call_admin("DELETE", "/v1/rooms/t10/members/ann", "");
+    node.post_numbered(&json!({"room": "weather"}), 0..1);
+    assert_eq!(names(&all_rooms(node, "&prefix=t")), rooms);
+    rooms.push("weather".to_owned());
+    assert_eq!(names(&all_rooms(node, "")), rooms);
+    assert_eq!(node.get_admin("/v1/rooms?after=t10").status, 400);
+
+    cluster.nodes[1].signal(Signal::Kill);
+    let page = cluster.nodes[0].get_admin("/v1/rooms?order=name").json();
+    assert_eq!(page["partial"], true, "{page}");
+}
+
+#[test]
+fn passive_conversations_are_listed_and_counted() {
+    let flags = ["--archive", "--passivate-after", "300ms"];
+    let cluster = Cluster::reserve(1).with_disks("100ms");
+    let cluster = cluster.with(&flags).started();
+    let node = &cluster.nodes[0];
+    let rooms = ["a", "b", "t", "t1", "t2", "t3", "t4", "t5", "u"];
+    for room in rooms {
+        add_member(node, room);
+    }
+    node.call_admin("DELETE", "/v1/rooms/t1/members/ann", "");
+    wait_until(4 * TIMEOUT, "all conversations are passive", || {
+        node.metric("ringpost_conversations_passive") == 9
+    });
+    assert_eq!(node.metric("ringpost_conversations_active"), 0);
+
+    let listed = all_rooms(node, "");
+    assert_eq!(names(&listed), rooms);
+    assert!(listed.iter().all(|room| room["passive"] == true));
+    assert_eq!(names(&all_rooms(node, "&prefix=t")), rooms[2..8]);
+    assert_eq!(node.metric("ringpost_activations_total"), 0);
+}
