@@ -1,4 +1,5 @@
-# A three-node cluster on one machine. Generate the secrets as described in README.md, then run:
+# A three-node cluster on one machine, with its archive in PostgreSQL. Generate the secrets as
+# described in README.md, then run:
 #   docker compose -f deploy/compose.yaml up --build
 name: ringpost
 
@@ -7,6 +8,9 @@ x-node: &node
   # n1 builds the image locally. Never pull it: a registry image with this name is not ours.
   pull_policy: never
   restart: unless-stopped
+  # Keeps the database up while the nodes drain. They need not wait for it to be ready, because they
+  # retry until they can connect.
+  depends_on: [postgres]
   # Allows for RINGPOST_DRAIN_TIMEOUT plus up to 10 s for the final disk write.
   stop_grace_period: 45s
   # Checks readiness, so `up --wait` returns once the node's replicas are in sync. Docker does not
@@ -40,10 +44,9 @@ x-settings: &settings
   RINGPOST_MIN_MEMBERS: "3"
   RINGPOST_DRAIN_TIMEOUT: 30s
   RINGPOST_LOG_FORMAT: json
-  # Unset unless postgres.env provides values.
-  RINGPOST_POSTGRES_URL_FILE:
-  RINGPOST_ARCHIVE:
-  RINGPOST_OUTBOX:
+  # Keep conversations in PostgreSQL, and only the active ones in memory.
+  RINGPOST_ARCHIVE: "true"
+  RINGPOST_POSTGRES_URL_FILE: /run/secrets/postgres_url
 
 # Jobs run only on demand: docker compose -f deploy/compose.yaml run --rm backup
 x-job: &job
@@ -94,18 +97,14 @@ services:
       RINGPOST_ADVERTISE_PEER: n3:7101
     ports: ["127.0.0.1:7003:7001", "127.0.0.1:7203:7201"]
     volumes: ["n3:/var/lib/ringpost"]
-  # The database for the archive and the outbox. Nodes connect once it is up, so they do not need to
-  # wait for it. To enable it:
-  #   docker compose -f deploy/compose.yaml --env-file deploy/postgres.env up --build
+  # The archive. Its volume holds the only copy of passive conversations.
   postgres:
     image: postgres:17
-    profiles: [postgres]
     restart: unless-stopped
     environment:
       POSTGRES_USER: ringpost
       POSTGRES_PASSWORD_FILE: /run/secrets/postgres_password
     secrets: [postgres_password]
-    ports: ["127.0.0.1:5432:5432"]
     volumes: ["postgres:/var/lib/postgresql/data"]
   backup:
     <<: *job

@@ -72,14 +72,18 @@ adminTlsSecret: ""
 # An external PostgreSQL database for the archive and the outbox. The chart does not install one.
 # See docs/guides/postgres.md.
 postgres:
-  # The name of an existing Secret. If empty, no database is used.
+  # The name of an existing Secret. If empty, no database is used, so every conversation stays in
+  # memory and its history is limited by age and size.
   secret: ""
   # The Secret key that holds the URL (postgres://user:password@host/name?sslmode=require). Changes
   # apply to new database connections.
   urlKey: url
   # The Secret key that holds the TLS root certificates. If empty, the image's are used.
   caKey: ""
+  # Keep all conversations in the database, and only the active ones in memory. Tune this with
+  # `passivate_after` and `archive_age` under `settings`.
   archive: true
+  # Send the messages that backends insert into the `ringpost_outbox` table.
   outbox: false
 
 # Access rules for clients. Set them with --set-file access=access.toml. Nodes pick up changes
@@ -140,7 +144,8 @@ backup:
     daily: "17 3 * * *"
   # The schedule whose file the restore job reads.
   restoreFrom: daily
-  # The volume size. Allow for one file per schedule, plus one that is being written.
+  # The volume size. Allow for one file per schedule, plus one that is being written. Each file
+  # includes the archive.
   size: 8Gi
   # The StorageClass. If empty, the cluster's default is used. Choose one that survives a zone
   # failure.

@@ -202,6 +202,9 @@ the scale-down job removes it, which itself needs a quorum. Any pod may be one o
 {{- end }}
 {{- $_ := set $settings $key $value }}
 {{- end }}
+{{- if and $settings.archive (not $settings.postgres_url_file) (gt (int .Values.nodes) 1) }}
+{{- fail "settings.archive: pods cannot share an SQLite database; set postgres.secret instead" }}
+{{- end }}
 {{- range $key, $value := $settings }}
 {{- /* Helm parses numbers as floats and would render 1000000 as 1e+06. */}}
 {{- if and (kindIs "float64" $value) (eq $value (floor $value)) }}

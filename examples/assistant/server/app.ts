@@ -1,4 +1,4 @@
-// The backend's HTTP routes. There is no database, because Ringpost stores the chats.
+// The backend's HTTP routes. It needs no database, because Ringpost stores the chats.
 
 import type { LanguageModel } from "ai";
 import { Hono } from "hono";

@@ -1,4 +1,4 @@
-//! Tests for the Docker Compose file, which runs three nodes on one machine.
+//! Tests for the Docker Compose file, which runs three nodes and PostgreSQL on one machine.
 
 use std::collections::BTreeSet;
 
@@ -26,9 +26,8 @@ fn list(value: &Value) -> Vec<String> {
         .collect()
 }
 
-/// Returns a node's effective settings. `env_file` supplies the variables that the Compose file
-/// declares without a value.
-fn settings_of(node: &str, env_file: &str) -> toml::Table {
+/// Returns a node's effective settings.
+fn settings_of(node: &str) -> toml::Table {
     let compose = compose();
     let directory = Directory::new();
     let service = &compose["services"][node];
@@ -42,40 +41,48 @@ fn settings_of(node: &str, env_file: &str) -> toml::Table {
     }
     let mut variables = image::variables();
     let environment = service["environment"].as_mapping().unwrap();
-    variables.extend(environment.iter().filter_map(|(key, value)| {
-        let key = key.as_str().unwrap();
-        let given = env_file
-            .lines()
-            .find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
-        let value = value.as_str().or(given)?;
-        Some((
-            key.to_owned(),
+    variables.extend(environment.iter().map(|(key, value)| {
+        let value = value.as_str().unwrap();
+        (
+            key.as_str().unwrap().to_owned(),
             value.replace("/run/secrets", directory.path()),
-        ))
+        )
     }));
     check_config(&["serve"], &variables)
 }
 
 #[test]
-#[cfg(feature = "postgres")]
-fn the_postgres_profile_enables_the_archive_and_outbox() {
-    let file = read("deploy/postgres.env");
-    assert!(file.contains("\nCOMPOSE_PROFILES=postgres\n"));
+#[cfg_attr(
+    not(feature = "postgres"),
+    ignore = "the nodes need PostgreSQL support"
+)]
+fn every_node_archives_to_the_postgres_service() {
+    let compose = compose();
+    let postgres = &compose["services"]["postgres"];
+    assert!(postgres["profiles"].is_null(), "a plain `up` starts it");
     assert_eq!(
-        list(&compose()["services"]["postgres"]["profiles"]),
-        ["postgres"]
+        list(&postgres["volumes"]),
+        ["postgres:/var/lib/postgresql/data"]
     );
-    for key in ["archive", "outbox"] {
-        assert_eq!(settings_of("n2", &file)[key].as_bool(), Some(true));
+    for node in ["n1", "n2", "n3"] {
+        assert_eq!(list(&compose["services"][node]["depends_on"]), ["postgres"]);
+        let settings = settings_of(node);
+        assert_eq!(settings["archive"].as_bool(), Some(true));
+        assert!(settings.contains_key("postgres_url_file"), "{node}");
     }
 }
 
 #[test]
+#[cfg_attr(
+    not(feature = "postgres"),
+    ignore = "the nodes need PostgreSQL support"
+)]
 fn each_node_has_a_valid_configuration_and_time_to_drain() {
     let compose = compose();
     let secrets = compose["secrets"].as_mapping().unwrap();
     let services = compose["services"].as_mapping().unwrap();
-    let is_node = |(_, service): &(&Value, &Value)| service["profiles"].is_null();
+    let is_node =
+        |(_, service): &(&Value, &Value)| service["environment"]["RINGPOST_ID"].is_string();
     let services: Vec<_> = services.iter().filter(is_node).collect();
     assert_eq!(services.len(), 3);
     let mut zones = BTreeSet::new();
@@ -86,7 +93,7 @@ fn each_node_has_a_valid_configuration_and_time_to_drain() {
         for secret in list(&service["secrets"]) {
             assert!(secrets.contains_key(secret.as_str()), "{secret}");
         }
-        let settings = settings_of(name, "");
+        let settings = settings_of(name);
         assert_auth_required(&settings);
         assert_eq!(settings["id"].as_str(), Some(name));
         zones.insert(settings["zone"].as_str().unwrap().to_owned());

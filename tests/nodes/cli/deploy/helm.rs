@@ -192,6 +192,7 @@ fn invalid_values_are_rejected() {
         ("tokens=public-key", "set publicKey or existingSecret"),
         ("settings.drain_timeout=10m", "use drainSeconds"),
         ("settings.zone=a", "use zones.source"),
+        ("settings.archive=true", "set postgres.secret"),
         (
             "backup.enabled=true,backup.restoreFrom=hourly",
             "has no hourly",
