@@ -124,6 +124,10 @@ bench:
 conversations *parts:
     cargo bench --locked --profile checked --bench conversations -- {{parts}}
 
+# Benchmarks a million conversations in PostgreSQL and SQLite. The parts are `capacity` and `cpu`.
+history *parts:
+    cargo bench --locked --profile checked --bench history -- {{parts}}
+
 # Benchmarks restarts, scaling, overload and traffic spikes, with a quarter core per node.
 operations *scenarios:
     cargo bench --locked --profile checked --bench operations -- {{scenarios}}
