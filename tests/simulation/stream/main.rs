@@ -182,11 +182,16 @@ fn simulate(workload: Workload) {
             exact_data,
             reacted,
             notified,
-            passivations,
-            activations,
             archived,
         ];
         assert!(!is_typical || rarer.iter().all(|checks| *checks >= count / 2));
+        // A dense run is so short and busy that its rooms are rarely idle.
+        let seeds_per_activation = if workload == Workload::DenseConversations {
+            8
+        } else {
+            2
+        };
+        assert!(!is_typical || passivations.min(activations) >= count / seeds_per_activation);
     }
     println!("exemptions: {:#?}", sum.exemptions);
     assert!(failed.is_empty(), "failed seeds (of {count}): {failed:?}");
