@@ -6,6 +6,5 @@ mod cpu_time;
 pub mod log_queue;
 pub(crate) mod log_throttle;
 pub mod random;
-#[cfg(feature = "postgres")]
 pub(crate) mod supervisor;
 pub(crate) mod tasks;

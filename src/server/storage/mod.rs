@@ -14,7 +14,6 @@
 //!   disk space for them.
 //! - `keys` caches identity providers' keys.
 
-#[cfg(feature = "postgres")]
 mod data_dir;
 mod disk;
 mod error;
