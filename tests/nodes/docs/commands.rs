@@ -159,7 +159,7 @@ fn with_pids(sandbox: &Sandbox, started: &[String], mut step: Step) -> Step {
 
 /// Returns the IDs of the nodes that a command starts.
 fn ids_started(command: &str) -> Vec<String> {
-    if command.starts_with("ringpost dev") {
+    if command.starts_with("ringpost dev &") {
         return vec!["n1".to_owned()];
     }
     let lines = command
@@ -333,9 +333,16 @@ fn centrifugo_client_guide_commands_work() {
 }
 
 #[test]
+fn migration_guide_commands_work() {
+    let cluster = Cluster::reserve(3);
+    let file = cluster.directory.join("archive.db").display().to_string();
+    let cluster = cluster.with(&["--archive", "--sqlite-file", &file]);
+    run(&["docs/guides/migrating.md"], cluster.started());
+}
+
+#[test]
 fn commands_in_other_pages_work() {
     for name in [
-        "docs/guides/migrating.md",
         "docs/reference/configuration.md",
         "docs/reference/access-rules.md",
         "docs/guides/rust-library.md",
