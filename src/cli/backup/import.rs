@@ -60,11 +60,11 @@ pub async fn import(args: ImportArgs) -> CommandResult {
     })?;
     print(&format!("imported {name}: {}", summary(totals)));
     for (count, reason) in [
-        (import.skipped.removed, "whose data was erased"),
-        (import.skipped.expired, "that are older than --archive-age"),
+        (import.skipped.removed, "erased"),
+        (import.skipped.expired, "older than --archive-age"),
     ] {
         if count > 0 {
-            print(&format!("skipped {count} lines {reason}"));
+            print(&format!("skipped {count} of those: {reason}"));
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -578,7 +578,7 @@ fn an_import_skips_expired_messages_and_cannot_outrun_an_erasure() {
     for _ in 0..2 {
         let output = import(&cluster, &lines).succeeded().stdout;
         assert!(
-            output.contains("skipped 1 lines that are older"),
+            output.contains("skipped 1 of those: older than"),
             "{output}"
         );
         assert_eq!(ids(node, "rooms/t"), json!(["recent", "future"]));
