@@ -109,7 +109,8 @@ impl<'a> Context<'a> {
         self.limits_as(key, false)
     }
 
-    /// Like [`Self::limits`], for a room that may be a conversation. Only the history limits differ.
+    /// Like [`Self::limits`], for a room that may be a conversation. Only the history limits
+    /// differ.
     pub fn limits_as(&self, key: &StreamKey, is_conversation: bool) -> StreamLimits {
         let config = self.config;
         let defaults = if is_conversation {

@@ -299,8 +299,8 @@ impl<T> Store<T> {
         Ok(part)
     }
 
-    /// Checks that [`Self::restore_part`] would accept a part now, so that querying the archive for it
-    /// is worthwhile. See [`backup::admit`] for the errors.
+    /// Checks that [`Self::restore_part`] would accept a part now, so that querying the archive for
+    /// it is worthwhile. See [`backup::admit`] for the errors.
     pub fn admit_restore(&mut self, ctx: &Context<'_>, part: &RestorePart) -> Result<(), Outcome> {
         let is_passivating = !self.passivating.is_empty();
         let admit = |tx: &mut Transaction<'_>| backup::admit(tx, part, is_passivating);

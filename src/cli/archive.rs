@@ -1,4 +1,5 @@
-//! `ringpost archive`: shows the state of the archive, or accepts that its database has lost writes.
+//! `ringpost archive`: shows the state of the archive, or accepts that its database has lost
+//! writes.
 
 use std::process::ExitCode;
 

@@ -284,8 +284,8 @@ pub struct BootstrapArgs {
     #[command(flatten)]
     pub query: AdminQuery,
 
-    /// Serve the conversations in the archive, after the previous cluster's nodes were lost. If that
-    /// cluster is still running, its rooms stop storing messages
+    /// Serve the conversations in the archive, after the previous cluster's nodes were lost. If
+    /// that cluster is still running, its rooms stop storing messages
     #[arg(long)]
     pub from_archive: bool,
 }

@@ -200,11 +200,17 @@ impl Passivation {
         } in archived
         {
             let replica = tx.replica();
-            let is_unchanged = replica.last_change(&room) == idle.last_change && replica.feed().amendments(&room).is_none()
-                && tx.owner.room_use.get(&room).is_some_and(|now| now.since_ms == idle.since_ms)
-                // After a sync, the database may be one that never received the image.
-                && replica.sync_state().sequence.generation == generation;
+            // After a sync, the database may be one that never received the image.
+            let is_stored = replica.sync_state().sequence.generation == generation;
+            let is_unchanged = replica.last_change(&room) == idle.last_change
+                && replica.feed().amendments(&room).is_none()
+                && tx
+                    .owner
+                    .room_use
+                    .get(&room)
+                    .is_some_and(|now| now.since_ms == idle.since_ms);
             if let StreamKey::Room(name) = &room
+                && is_stored
                 && is_unchanged
                 && may_passivate(tx.view(), &room, is_quiet)
             {

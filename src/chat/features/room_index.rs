@@ -258,8 +258,8 @@ impl Command for WriteIndex {
             version,
             is_member: permissions.is_some(),
         };
-        // The room may have lost a removal that the index still has. Otherwise, this write is merely
-        // late, and repeating the removal is harmless.
+        // The room may have lost a removal that the index still has. Otherwise, this write is
+        // merely late, and repeating the removal is harmless.
         let entry = tx
             .replica()
             .rows()
@@ -328,7 +328,10 @@ impl Command for Unindex {
             .replica()
             .rows()
             .get(&inbox, &Key::Room(self.room.clone()));
-        let is_outdated = entry.is_some_and(|entry| matches!(entry.value, Value::Indexed(active_at) if active_at < self.passivated_at));
+        let is_outdated = entry.is_some_and(|entry| match entry.value {
+            Value::Indexed(active_at) => active_at < self.passivated_at,
+            _ => false,
+        });
         // The entry of an erased user must stay until the user has been expelled from the room.
         if is_outdated && UserIndex::new(tx.replica(), &self.user).has(&self.room) {
             if !tx.view().status.may_advance_horizon {

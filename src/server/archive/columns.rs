@@ -1,7 +1,7 @@
 //! Converts messages and rows to and from the column values that every database stores.
 //!
-//! An operator may have edited a table, and clients receive these texts byte for byte, so everything
-//! that is read is validated.
+//! An operator may have edited a table, and clients receive these texts byte for byte, so
+//! everything that is read is validated.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};

@@ -1,5 +1,5 @@
-//! Serves the owners' requests: history pages, lookups of old messages, room lists, activations, and
-//! the reads of backups and restores.
+//! Serves the owners' requests: history pages, lookups of old messages, room lists, activations,
+//! and the reads of backups and restores.
 
 use std::collections::BTreeSet;
 use std::collections::VecDeque;
@@ -90,8 +90,8 @@ pub(super) struct Reader<'a> {
     permits: Permits,
     /// Limits backups and restores to half of the permits.
     bulk: Semaphore,
-    /// The parts that are waiting for a permit from `bulk`. Each has a request in flight, so there are
-    /// at most [`REQUESTS_MAX`].
+    /// The parts that are waiting for a permit from `bulk`. Each has a request in flight, so there
+    /// are at most [`REQUESTS_MAX`].
     restores: Mutex<VecDeque<(RestorePart, Continuation)>>,
 }
 
@@ -112,7 +112,9 @@ impl<'a> Reader<'a> {
             tokio::select! {
                 biased;
                 Some(()) = in_flight.next() => {}
-                Some(request) = requests.recv(), if in_flight.len() < REQUESTS_MAX => in_flight.push(self.handle(request)),
+                Some(request) = requests.recv(), if in_flight.len() < REQUESTS_MAX => {
+                    in_flight.push(self.handle(request));
+                }
                 else => return,
             }
         }
@@ -298,7 +300,10 @@ impl<'a> Reader<'a> {
         let archived = self.shared.store.load(&expected, room).await?;
         // The erasure of a member is archived by that user's partition, not by the room's.
         let behind = locked(&self.shared.behind);
-        let may_be_erased = |key: &Key| matches!(key, Key::Member(user) if behind.contains(&self.partition_of(user.as_str())));
+        let may_be_erased = |key: &Key| match key {
+            Key::Member(user) => behind.contains(&self.partition_of(user.as_str())),
+            _ => false,
+        };
         if !behind.is_empty() && archived.rows.iter().any(|row| may_be_erased(&row.key)) {
             return Err(ArchiveError::Mismatch.into());
         }

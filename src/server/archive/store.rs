@@ -213,8 +213,9 @@ pub trait ArchiveStore: Send + Sync {
         limit: usize,
     ) -> ArchiveResult<Vec<(Key, Version)>>;
 
-    /// Returns, for each query, what a restore must know about a stream's messages and users. Unlike
-    /// a load, it finds tombstones and messages of any age. An inbox's tombstones include [`Key::Rooms`].
+    /// Returns, for each query, what a restore must know about a stream's messages and users.
+    /// Unlike a load, it finds tombstones and messages of any age. An inbox's tombstones include
+    /// [`Key::Rooms`].
     async fn recall(
         &self,
         expected: Expected<'_>,
@@ -237,7 +238,7 @@ pub trait ArchiveStore: Send + Sync {
     ///
     /// It deletes the messages and reactions that removals cover, and the messages below the
     /// version `oldest`. A conversation that loses a message in its checkpoint's window, or has a
-    /// member whose user was erased, becomes stale and loses its list rows. It keeps its checkpoint.
-    /// Removals themselves are never deleted.
+    /// member whose user was erased, becomes stale and loses its list rows. It keeps its
+    /// checkpoint. Removals themselves are never deleted.
     async fn purge(&self, oldest: Option<Version>) -> ArchiveResult<bool>;
 }

@@ -216,8 +216,8 @@ impl PeerGate {
             .is_some_and(|member| {
                 member.generation == generation && member.state != MemberState::Down
             });
-        // Such a node would omit passive rooms from lists, and confirm removals that are not archived.
-        // Current members are exempt, so that a rolling restart can turn the archive on.
+        // Such a node would omit passive rooms from lists, and confirm removals that are not
+        // archived. Current members are exempt, so that a rolling restart can turn the archive on.
         let lacks_archive = self.archive_file.is_some() && peer.archive_file.is_none();
         if lacks_archive && !is_member && self.router.stats().has_passive_rooms() {
             let reason = format!(

@@ -46,6 +46,7 @@ pub enum ArchiveRequest {
         part: RestorePart,
         reply_to: Continuation,
     },
-    /// Makes a room active. It must end with [`end_activation`](super::ArchivePort::end_activation).
+    /// Makes a room active. It must end with
+    /// [`end_activation`](super::ArchivePort::end_activation).
     Activate(RoomName),
 }

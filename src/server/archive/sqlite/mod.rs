@@ -137,8 +137,8 @@ impl SqliteStore {
     }
 }
 
-/// Returns a file's inode number, or `None` if it does not exist. Other platforms do not let an open
-/// file be deleted.
+/// Returns a file's inode number, or `None` if it does not exist. Other platforms do not let an
+/// open file be deleted.
 fn inode(path: &Path) -> Option<u64> {
     let metadata = std::fs::metadata(path).ok();
     #[cfg(unix)]

@@ -286,13 +286,14 @@ impl World {
             self.chat.checks.reacted += 1;
             let is_lost = self.is_lost_since(Target::Room(room), started_at);
             let is_dropped = self.chat.rooms[room].amended.contains(&number);
+            // Only the archive has the reactions to a dropped message.
+            let is_archive_lost = self.archive_loss(Target::Room(room)) >= Some(started_at);
             let is_erased =
                 has_erasable && reported + 1 == own && !self.erasures_of_sent(erasable).is_empty();
             if reported != own
                 && !self.exempt(Exemption::ErasedInArchive, is_erased && is_dropped)
                 && !self.exempt(Exemption::MissedLost, saw_gap && is_lost)
-// Only the archive had this message's reactions, and an operator has accepted their loss.
-&& !self.exempt(Exemption::StateLost, is_dropped && self.archive_loss(Target::Room(room)) >= Some(started_at))
+                && !self.exempt(Exemption::StateLost, is_dropped && is_archive_lost)
                 && !self.exempt(Exemption::MissedDropped, saw_gap && is_dropped)
                 && !self.is_amended_in_gap(room, number)
             {

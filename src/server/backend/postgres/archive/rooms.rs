@@ -16,8 +16,8 @@ use crate::archive::store::{
 };
 use crate::backend::postgres::connection::{Connection, Parameters};
 
-/// Makes the following queries read their pages in index order. The planner would otherwise sort all
-/// rows of a user or room that its statistics consider small.
+/// Makes the following queries read their pages in index order. The planner would otherwise sort
+/// all rows of a user or room that its statistics consider small.
 const AVOID_SORTS: &str = "SET LOCAL enable_sort = off";
 
 pub(super) fn room_name(name: &str) -> Result<RoomName, InvalidRow> {

@@ -23,7 +23,8 @@ const IS_FREE: &str =
 pub(super) const IS_HELD: &str = "EXISTS (SELECT FROM ringpost_relay WHERE holder = $1)";
 
 /// Acquires or renews the lease. Returns false if another process holds it, or if `cluster` is set
-/// and the archive belongs to a different one: a displaced cluster must not take the new one's rows.
+/// and the archive belongs to a different one: a displaced cluster must not take the new one's
+/// rows.
 pub(super) async fn acquire(
     database: &Pool,
     holder: &str,
