@@ -14,7 +14,7 @@ use ringpost_replication::{EpochId, Millis, Offset};
 use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
-use crate::features::{edits, events, passivation, room_index, tally};
+use crate::features::{edits, events, passivation, reactions, room_index, tally};
 use crate::model::revision::{Compacted, Ending};
 use crate::model::tally::{Milestone, Recount, Run, Tally};
 use crate::model::{
@@ -108,6 +108,7 @@ pub fn finish(
         return Err(Outcome::Busy);
     }
     let at = tx.replica().end() + 1;
+    let outlines = checkpoint_of(&archived).unwrap_or_default().messages;
     let activation = rebuild(tx.ctx.sent, tx.ctx.unix_ms(), &room, archived, at);
     // Only the rows and the last message are pinned. Eviction makes space for the rest.
     let evictable = activation
@@ -135,6 +136,9 @@ pub fn finish(
     // The archive has only the beginning of an open message, so appending would leave a hole.
     for open in activation.entries.iter().filter(|entry| entry.is_open()) {
         tx.append(&edits::time_out_operation(open, &room, tx.next_version()));
+    }
+    for outline in &outlines {
+        reactions::announce_erased(tx, &room, outline);
     }
     let committed = tx.committed();
     tx.owner
@@ -193,15 +197,15 @@ pub fn rebuild(
     archived: ArchivedRoom,
     at: Offset,
 ) -> Activation {
+    let checkpoint = checkpoint_of(&archived);
     let ArchivedRoom {
         rows,
         erased_users,
-        checkpoint,
         mut messages,
         is_truncated,
+        ..
     } = archived;
     let mut rows: BTreeMap<Key, Row> = rows.into_iter().map(|row| (row.key.clone(), row)).collect();
-    let checkpoint = checkpoint.and_then(|bytes| rpc::decode::<Checkpoint>(&bytes).ok());
 
     // The database may not have this node's latest sender tombstones yet.
     messages.retain(|record| {
@@ -259,6 +263,10 @@ pub fn rebuild(
     activation
 }
 
+fn checkpoint_of(archived: &ArchivedRoom) -> Option<Checkpoint> {
+    rpc::decode(archived.checkpoint.as_ref()?).ok()
+}
+
 fn tally_in(rows: &mut BTreeMap<Key, Row>) -> Option<&mut Tally> {
     match &mut rows.get_mut(&Key::Tally)?.state.value {
         Value::Tally(tally) => Some(Arc::make_mut(tally)),
@@ -287,7 +295,7 @@ fn restore_checkpoint(
     messages: &[MessageRecord],
     is_truncated: bool,
 ) {
-    let at = std::mem::replace(&mut activation.low_watermark, checkpoint.low_watermark);
+    activation.low_watermark = checkpoint.low_watermark;
     activation.complete_after = checkpoint.complete_after;
     activation.has_dropped = checkpoint.has_dropped;
     activation.members_changed = Some(checkpoint.members_changed);
@@ -307,13 +315,9 @@ fn restore_checkpoint(
     for outline in &checkpoint.messages {
         let Outline { offset, number, .. } = *outline;
         if let Ok(index) = messages.binary_search_by_key(&offset, |record| record.position.offset) {
-            let record = &messages[index];
-            // No change tells readers that an erased user's reactions are gone, so report a gap.
-            if record.reactions.iter().count() < outline.reactions {
-                activation.low_watermark = at;
-                activation.has_dropped = true;
-            }
-            activation.entries.push(outlined_entry(record, outline));
+            activation
+                .entries
+                .push(outlined_entry(&messages[index], outline));
             continue;
         }
         let changes = [

@@ -314,6 +314,7 @@ fn image_of(view: View<'_>, room: &StreamKey) -> RoomImage {
 fn outline_of(entry: &Entry) -> Outline {
     let compacted = entry.revision().map(|revision| &revision.compacted);
     let edited = compacted.filter(|compacted| compacted.version.0 > 0);
+    let reactions = entry.reactions().iter();
     Outline {
         offset: entry.offset,
         number: entry.number,
@@ -321,7 +322,9 @@ fn outline_of(entry: &Entry) -> Outline {
         edited: edited.map(|last| (last.offset, last.version, last.id.to_string())),
         ended: entry.ending().map(|ending| (ending.offset, ending.version)),
         reacted: entry.reaction_log().map(|log| (log.offset, log.version)),
-        reactions: entry.reactions().iter().count(),
+        reactions: reactions
+            .map(|reaction| (reaction.name.to_owned(), reaction.user.clone()))
+            .collect(),
     }
 }
 

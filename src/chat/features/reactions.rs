@@ -19,7 +19,8 @@ use ringpost_replication::Offset;
 use crate::model::limits::{Author, ID_BYTES};
 use crate::model::meta::NO_ID;
 use crate::model::{
-    ChangeKind, Entry, Key, Message, MessageChange, Meta, Operation, Reaction, Stream, Version,
+    ChangeKind, Entry, Key, Message, MessageChange, Meta, Operation, Outline, Reaction, Reactions,
+    Stamp, Stream, Version,
 };
 use crate::state::Replica;
 use crate::transaction::Transaction;
@@ -87,25 +88,83 @@ pub(super) fn unreact_trigger(tx: &Transaction<'_>, operation: &Operation) -> Ve
         .filter(|entry| !entry.is_deleted_as_of(Offset::MAX))
     {
         let all = entry.reactions();
-        let mut after = entry.last_change();
-        for reaction in all
+        let covered = all
             .of(user)
-            .filter(|own| own.stamp.version <= tombstone.version)
-        {
-            let change = unreaction(entry, reaction, version);
-            let Ok(Some(change)) = change.counted(all, entry.offset, entry.version) else {
-                continue;
-            };
-            operations.push(Operation::Change {
-                stream: stream.clone(),
-                key: None,
-                target: entry.offset,
-                after,
-                change,
-                version,
-            });
-            after = replica.end() + operations.len() as Offset;
-        }
+            .filter(|own| own.stamp.version <= tombstone.version);
+        let end = replica.end() + operations.len() as Offset;
+        operations.extend(unreact_operations(
+            stream,
+            entry,
+            all.clone(),
+            covered,
+            end,
+            version,
+        ));
+    }
+    operations
+}
+
+/// Appends a removal for each reaction that a message has lost while its room was passive. Readers
+/// thus receive the same changes as if the user had been erased while the room was active.
+pub(super) fn announce_erased(tx: &mut Transaction<'_>, room: &StreamKey, outline: &Outline) {
+    let stream = tx.replica().stream(room);
+    let Some(entry) = stream.and_then(|stream| stream.entry(outline.offset)) else {
+        return;
+    };
+    let version = tx.next_version();
+    let stamp = Stamp {
+        version,
+        is_from_backend: true,
+    };
+    let saved = outline.reactions.iter();
+    let saved = saved.map(|(name, user)| Reaction { name, user, stamp });
+    let is_erased = |old: &Reaction<'_>| {
+        let mut kept = entry.reactions().of(old.user);
+        kept.all(|reaction| reaction.name != old.name)
+    };
+    let erased: Vec<_> = saved.clone().filter(is_erased).collect();
+    if erased.is_empty() {
+        return;
+    }
+    let operations = unreact_operations(
+        room,
+        entry,
+        saved.collect(),
+        erased,
+        tx.replica().end(),
+        version,
+    );
+    tx.append_all(operations);
+    tx.compact_soon(room, outline.offset);
+}
+
+/// Returns the operations that take the reactions `removed` from a message that has `all`. They
+/// must directly follow the offset `end`.
+fn unreact_operations<'a>(
+    stream: &StreamKey,
+    entry: &Entry,
+    mut all: Reactions,
+    removed: impl IntoIterator<Item = Reaction<'a>>,
+    end: Offset,
+    version: Version,
+) -> Vec<Operation> {
+    let mut operations = Vec::new();
+    let mut after = entry.last_change();
+    for reaction in removed {
+        let change = unreaction(entry, reaction, version);
+        let Ok(Some(change)) = change.counted(&all, entry.offset, entry.version) else {
+            continue;
+        };
+        all.remove(reaction.name, reaction.user);
+        operations.push(Operation::Change {
+            stream: stream.clone(),
+            key: None,
+            target: entry.offset,
+            after,
+            change,
+            version,
+        });
+        after = end + operations.len() as Offset;
     }
     operations
 }

@@ -115,8 +115,9 @@ pub struct Outline {
     pub edited: Option<(Offset, Version, String)>,
     pub ended: Option<(Offset, Version)>,
     pub reacted: Option<(Offset, Version)>,
-    /// The number of reactions. If an activation finds fewer, a user has been erased.
-    pub reactions: usize,
+    /// The name and user of each reaction. An activation tells readers about those that an erasure
+    /// has since removed from the archived message.
+    pub reactions: Vec<(String, UserId)>,
 }
 
 /// A room as read from the archive. It is empty if the archive has no such conversation.

@@ -237,8 +237,8 @@ pub trait ArchiveStore: Send + Sync {
     /// was none to do.
     ///
     /// It deletes the messages and reactions that removals cover, and the messages below the
-    /// version `oldest`. A conversation that loses a message in its checkpoint's window, or has a
-    /// member whose user was erased, becomes stale and loses its list rows. It keeps its
-    /// checkpoint. Removals themselves are never deleted.
+    /// version `oldest`. A conversation that loses a message or reaction in its checkpoint's
+    /// window, or has a member whose user was erased, becomes stale and loses its list rows. It
+    /// keeps its checkpoint. Removals themselves are never deleted.
     async fn purge(&self, oldest: Option<Version>) -> ArchiveResult<bool>;
 }

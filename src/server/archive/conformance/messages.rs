@@ -14,7 +14,7 @@ use crate::archive::batch::{Batch, GapRow};
 use crate::archive::store::Side;
 
 /// Returns one reaction for each user, with its version.
-fn reactions(all: &[(&str, u64)]) -> Reactions {
+pub fn reactions(all: &[(&str, u64)]) -> Reactions {
     let users: Vec<_> = all.iter().map(|(name, _)| user(name)).collect();
     let reactions = users.iter().zip(all).map(|(user, (_, version))| Reaction {
         name: "👍",

@@ -71,6 +71,7 @@ cases! {
         a_load_is_limited_but_includes_the_last_numbered_message,
         a_load_returns_only_the_newest_member_tombstones,
         purging_a_message_in_the_window_makes_a_room_stale,
+        purging_a_reaction_in_the_window_makes_a_room_stale,
         erasing_a_user_reaches_passive_rooms,
         stale_rooms_are_selected_by_partition,
         batches_give_the_same_data_in_any_order,

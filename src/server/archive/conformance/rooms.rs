@@ -8,6 +8,7 @@ use super::fixtures::{
     name, numbered, offsets, purge, removal, removed_member, row, rows, save, sorted, stale, tally,
     touch, user, write,
 };
+use super::messages::reactions;
 use crate::archive::batch::Batch;
 use crate::archive::store::{LOAD_BYTES_MAX, LOAD_MESSAGES_MAX, LOAD_TOMBSTONES_MAX};
 
@@ -199,6 +200,18 @@ pub async fn purging_a_message_in_the_window_makes_a_room_stale(store: Store<'_>
     assert_eq!(listed(&list), ["outside"]);
     assert_eq!(sorted(&list.unlisted), ["expired", "inside"]);
     assert_eq!(load(store, "inside").await.checkpoint, Some(checkpoint(10)));
+}
+
+pub async fn purging_a_reaction_in_the_window_makes_a_room_stale(store: Store<'_>) {
+    for (room, window_start) in [("inside", 1), ("outside", 2)] {
+        let mut records = numbered(1..=2);
+        records[0].reactions = reactions(&[("bob", 3)]);
+        let saved = save(room, 10, window_start, vec![list_row("ann", 1)]);
+        write(store, [messages(room, records), saved]).await;
+    }
+    write(store, [removal(None, Some("bob"), 9)]).await;
+    purge(store, None).await;
+    assert_eq!(stale(store).await, [name("inside")]);
 }
 
 pub async fn erasing_a_user_reaches_passive_rooms(store: Store<'_>) {

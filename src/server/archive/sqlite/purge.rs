@@ -56,6 +56,8 @@ fn purge_removals(sql: Sql<'_>) -> ArchiveResult<bool> {
         }
         for serial in &reacted {
             messages::purge_reactions(sql, *serial)?;
+            let query = "SELECT stream, offset FROM messages WHERE serial = ?1";
+            invalidate_windows(sql, &sql.all(query, [serial], |row| Ok(row.try_into()?))?)?;
         }
         changed += deleted + reacted.len() * (MESSAGES_MAX / REWRITES_MAX);
         if changed >= MESSAGES_MAX {
@@ -77,8 +79,15 @@ fn delete_messages(sql: Sql<'_>, condition: &str, params: impl Params) -> Archiv
          RETURNING stream, offset"
     );
     let deleted: Vec<(String, i64)> = sql.all(&statement, params, |row| Ok(row.try_into()?))?;
+    invalidate_windows(sql, &deleted)?;
+    Ok(deleted.len())
+}
+
+/// Invalidates the rooms whose checkpoints describe any of these messages, which are given by their
+/// streams and offsets.
+fn invalidate_windows(sql: Sql<'_>, messages: &[(String, i64)]) -> ArchiveResult<()> {
     let mut highest = BTreeMap::new();
-    for (stream, offset) in &deleted {
+    for (stream, offset) in messages {
         if let Some(room) = stream.strip_prefix("room:") {
             let known = highest.entry(room).or_insert(offset);
             *known = offset.max(*known);
@@ -90,7 +99,7 @@ fn delete_messages(sql: Sql<'_>, condition: &str, params: impl Params) -> Archiv
             invalidate(sql, room)?;
         }
     }
-    Ok(deleted.len())
+    Ok(())
 }
 
 fn purge_erased_users(sql: Sql<'_>) -> ArchiveResult<bool> {
@@ -131,7 +140,7 @@ fn purge_erased_users(sql: Sql<'_>) -> ArchiveResult<bool> {
     Ok(!pending.is_empty())
 }
 
-/// Has a room activated again, because its list rows are no longer correct.
+/// Has a room activated again, because its checkpoint or list rows are no longer correct.
 fn invalidate(sql: Sql<'_>, room: &str) -> ArchiveResult<()> {
     rooms::set_stale(sql, room, true)?;
     rooms::unlist(sql, room)

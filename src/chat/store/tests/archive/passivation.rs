@@ -258,17 +258,6 @@ fn an_erased_user_leaves_no_membership_message_or_reaction() {
     assert_eq!(owner.texts(), ["1 \"text\""]);
     let last = owner.replica().streams().last_message(&room(), Offset::MAX);
     assert!(last.unwrap().reactions().is_empty());
-    // No change reports the lost reaction, so even a live reader must see a gap.
-    let activated_at = owner
-        .replica()
-        .streams()
-        .last_message(&room(), Offset::MAX)
-        .unwrap()
-        .rewritten_at();
-    assert_eq!(
-        owner.replica().streams().last_dropped(&room()),
-        activated_at
-    );
     assert_eq!([owner.unread("bob"), owner.unread("cy")], [None, Some(1)]);
 
     // The erasure does not cover a later membership.
@@ -276,6 +265,26 @@ fn an_erased_user_leaves_no_membership_message_or_reaction() {
     owner.passivate();
     owner.activate();
     assert_eq!(owner.unread("bob"), Some(0));
+}
+
+#[test]
+fn an_activation_tells_readers_about_erased_reactions() {
+    let mut owner = Owner::new();
+    owner.update_members(&["cy", "dan"], &[]);
+    owner.send(message("ann", "1"));
+    let reactions = ["bob", "cy", "dan"].map(|user| change(user, React, "1", "\"+1\""));
+    let [.., last] = reactions.map(|reaction| owner.send(reaction));
+    owner.passivate();
+    owner.add_sender_tombstone("bob");
+    owner.add_sender_tombstone("dan");
+    owner.activate();
+
+    let entry = owner.replica().streams().last_message(&room(), Offset::MAX);
+    let steps = entry.unwrap().reaction_steps().iter();
+    let removals = steps.map(|step| (step.change.from(), step.change.change().unwrap().count));
+    assert_eq!(removals.collect::<Vec<_>>(), [("bob", 2), ("dan", 1)]);
+    let (recovered, changes) = owner.resume(last);
+    assert_eq!((recovered, changes.len()), (true, 1));
 }
 
 #[test]

@@ -21,6 +21,14 @@ const TOMBSTONES_MAX: usize = 100;
 /// Selects the messages below the version `$1`. Only their first versions are indexed.
 const EXPIRED: &str = "first_version < $1 AND version < $1 ORDER BY first_version";
 
+/// Invalidates the rooms whose checkpoints describe any of the messages in `changed`, which has the
+/// columns `stream` and `last_offset`. Returns no row if `changed` is empty.
+const INVALIDATE: &str = "SELECT ringpost_invalidate(ARRAY(
+        SELECT substr(stream, 6) FROM changed WHERE starts_with(stream, 'room:') GROUP BY stream
+        HAVING max(last_offset) >= (
+            SELECT window_start FROM ringpost_rooms WHERE room = substr(stream, 6))))
+    WHERE EXISTS (SELECT FROM changed)";
+
 /// The cleanup that is due.
 #[derive(Default)]
 pub(super) struct Work {
@@ -84,16 +92,12 @@ async fn delete(
     // Rows are selected by primary key, because a `ctid` is not unique in a partitioned table.
     // Those that an operator has locked are left for later.
     let statement = format!(
-        "WITH deleted AS (
+        "WITH changed AS (
             DELETE FROM ringpost_messages m WHERE (sender, key, first_version) IN (
                 SELECT sender, key, first_version FROM ringpost_messages WHERE {condition}
                 LIMIT {MESSAGES_MAX} FOR UPDATE SKIP LOCKED)
             RETURNING stream, {OFFSET} AS last_offset)
-        SELECT ringpost_invalidate(ARRAY(
-            SELECT substr(stream, 6) FROM deleted WHERE starts_with(stream, 'room:') GROUP BY stream
-            HAVING max(last_offset) >= (
-                SELECT window_start FROM ringpost_rooms WHERE room = substr(stream, 6))))
-        WHERE EXISTS (SELECT FROM deleted)"
+        {INVALIDATE}"
     );
     Ok(!connection.query(&statement, parameters).await?.is_empty())
 }
@@ -114,19 +118,19 @@ async fn purge_removal(
         AND (reactors -> $2) <= to_jsonb($3)";
     let unreact = format!(
         "WITH changed AS (
-            UPDATE ringpost_messages SET reactions = ringpost_without(reactions, ARRAY[$2]),
+            UPDATE ringpost_messages m SET reactions = ringpost_without(reactions, ARRAY[$2]),
                 reactors = nullif(reactors - $2, '{{}}')
             WHERE (sender, key, first_version) IN (
                 SELECT sender, key, first_version FROM ringpost_messages WHERE {reacted}
                 LIMIT {REACTED_MAX} FOR UPDATE SKIP LOCKED)
-            RETURNING 1),
+            RETURNING stream, {OFFSET} AS last_offset),
         done AS (
             UPDATE ringpost_removals SET done_at = now()
             WHERE (stream, sender, version) = ($1, $2, $3)
                 AND NOT EXISTS (SELECT FROM ringpost_messages WHERE {covered})
                 AND NOT EXISTS (SELECT FROM ringpost_messages WHERE {reacted})
             RETURNING 1)
-        SELECT FROM changed UNION ALL SELECT FROM done LIMIT 1"
+        {INVALIDATE} UNION ALL SELECT true FROM done"
     );
     let parameters: &Parameters<'_> = &[
         (&stream, Type::TEXT),
