@@ -278,8 +278,8 @@ fn a_passive_membership_grants_its_permissions() {
     chat.wait_passive();
 
     let mut ann = chat.connect("ann");
-    let list = send_request(&mut ann, json!({"type": "rooms", "only": ["read"]}));
-    let last = &list["rooms"][0]["last"];
+    let reply = send_request(&mut ann, json!({"type": "rooms", "only": ["read"]}));
+    let last = &reply["rooms"][0]["last"];
     let read =
         json!({"type": "read", "room": "read", "epoch": last["epoch"], "offset": last["offset"]});
     let requests = [
