@@ -93,7 +93,13 @@ fn a_returning_node_does_not_resurrect_removed_messages() {
     // The request blocks until the paused node's partitions have failed over.
     let response = call(&cluster.nodes[0], "DELETE", "/v1/users/spammer/sent", "");
     assert_eq!(response.status, 200, "{response:?}");
-    assert_eq!(response.json()["removed"], 3);
+    // A node that takes over a partition applies the tombstone by itself, so `removed` may not
+    // count all three messages.
+    for user in &users {
+        let target = format!("/v1/users/{user}/messages");
+        let inbox = call(&cluster.nodes[0], "GET", &target, "");
+        assert_eq!(inbox.json()["messages"], json!([]), "{inbox:?}");
+    }
     cluster.nodes[2].signal(Signal::Continue);
     cluster.wait_settled(3 * TIMEOUT);
     for (owner, user) in users.iter().enumerate() {
