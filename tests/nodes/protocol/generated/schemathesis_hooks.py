@@ -14,6 +14,7 @@ INEXPRESSIBLE = [
     r"longer than 256 bytes|1 to 64 bytes|may have at most \d+ bytes|limited to 8 KiB in total",
     # Rules that relate several query parameters.
     r"`before` excludes `since`|`around_from` and `around_id` |specify either `user` or `room`",
+    r"`room` requires `export`|`after` requires `order=name`",
     # Rules that compare two fields.
     r"is in both `add` and `remove`|at most 1000 (users|messages) in one request",
     # Values that only the cluster can supply: cursors and node IDs.
