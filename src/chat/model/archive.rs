@@ -13,7 +13,7 @@ use crate::model::version::Version;
 
 /// Counts the archive's transactions for one partition. Both the database and the partition store
 /// it, so comparing the two reveals which one has lost data.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Sequence {
     /// A fencing token, incremented by each sync. It is 0 before the first one.
     pub generation: u64,
@@ -52,7 +52,7 @@ pub struct Stub {
 }
 
 /// The state that the archive stores for a room that is about to be passivated. It has no message
-/// text, so an erasure never needs to rewrite it.
+/// text, but its checkpoint lists the reactions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RoomImage {
     /// All of the room's rows. A member that the archive has in addition has been removed.

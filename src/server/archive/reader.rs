@@ -471,7 +471,15 @@ impl<'a> Reader<'a> {
     }
 
     async fn list(&self, query: ListQuery) -> UserRooms {
-        let mut expected = self.expected(&(&query.user).into());
+        let inbox = StreamKey::from(&query.user);
+        let unindexed = self
+            .shared
+            .port
+            .read_stream(&inbox, |ctx, view| Ok(view.unindexed_sequences(ctx)));
+        let Ok(mut expected) = unindexed else {
+            return UserRooms::without_archive(query);
+        };
+        expected.extend(self.expected(&inbox));
         expected.extend_from_slice(locked(&self.shared.witness).recent());
         let mut behind = self.suspect_partitions();
         let list = async { Ok(self.shared.store.list(&expected, &query).await?) };
@@ -483,7 +491,6 @@ impl<'a> Reader<'a> {
         let is_partial = !behind.is_empty() || list.unlisted.len() >= UNLISTED_MAX;
         // An index entry or its tombstone means that the room has been activated. Its list row is
         // deleted only once the change has been archived.
-        let inbox = StreamKey::from(&query.user);
         let indexed = self.shared.port.read_stream(&inbox, |_, view| {
             let has_entry = |room: &&RoomName| {
                 view.replica

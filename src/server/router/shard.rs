@@ -1087,8 +1087,9 @@ impl Shard {
                 .outputs
                 .push(Output::Archive(ArchiveRequest::Lookup(lookup))),
             Event::Activate(room) => self.request_activation(&room),
-            Event::Passivated(room, members, offset) => {
-                self.defer(Job::Workflow(calls::unindex(room, members, offset)));
+            Event::Passivated(room, members, offset, sequence) => {
+                let unindex = calls::unindex(room, members, offset, sequence);
+                self.defer(Job::Workflow(unindex));
             }
             Event::Shed(rooms) => self.defer(Job::Workflow(calls::request_passivation(rooms))),
             Event::InvalidCall(call) => self.outputs.push(Output::InvalidCall(call)),

@@ -20,10 +20,11 @@ fn write_index(owner: &Owner) -> WriteIndex {
 /// Returns the command for bob's index, if the owner has announced a passivation.
 fn take_unindex(owner: &mut Owner) -> Option<Unindex> {
     owner.events.drain(..).find_map(|event| match event {
-        Event::Passivated(room, _, passivated_at) => Some(Unindex {
+        Event::Passivated(room, _, passivated_at, sequence) => Some(Unindex {
             user: user("bob"),
             room,
             passivated_at,
+            sequence,
         }),
         _ => None,
     })
