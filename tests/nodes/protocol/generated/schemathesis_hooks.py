@@ -15,6 +15,8 @@ INEXPRESSIBLE = [
     # Rules that relate several query parameters.
     r"`before` excludes `since`|`around_from` and `around_id` |specify either `user` or `room`",
     r"`room` requires `export`|`after` requires `order=name`",
+    # Rules that depend on the node's flags.
+    r"import and export need an archive",
     # Rules that compare two fields.
     r"is in both `add` and `remove`|at most 1000 (users|messages) in one request",
     # Values that only the cluster can supply: cursors and node IDs.
