@@ -197,6 +197,16 @@ impl Ownership {
 
     /// Stops storing in this node's rooms, whose changes could never be archived.
     fn yield_to(&self, shared: &Shared, other: &Claim) {
+        shared.set_available(false);
+        let mut synced = Vec::new();
+        shared
+            .port
+            .read_all(|partition, view| synced.extend(view.is_synced().then_some(partition)));
+        for partition in synced {
+            shared.port.write(partition, archive_sync::displace);
+        }
+
+        // Report this last, so that a node that reports it accepts no more messages.
         let router = shared.router();
         let Claim { id, name, .. } = other;
         let standing = Standing::Foreign(other.clone());
@@ -211,14 +221,6 @@ impl Ownership {
                     "the archive belongs to cluster {id:016x}, which has no disks; rooms cannot \
                      store messages until it has stopped for {LEASE:?}");
             }
-        }
-        shared.set_available(false);
-        let mut synced = Vec::new();
-        shared
-            .port
-            .read_all(|partition, view| synced.extend(view.is_synced().then_some(partition)));
-        for partition in synced {
-            shared.port.write(partition, archive_sync::displace);
         }
     }
 }
