@@ -14,7 +14,7 @@ INEXPRESSIBLE = [
     r"longer than 256 bytes|1 to 64 bytes|may have at most \d+ bytes|limited to 8 KiB in total",
     # Rules that relate several query parameters.
     r"`before` excludes `since`|`around_from` and `around_id` |specify either `user` or `room`",
-    r"`room` requires `export`|`after` requires `order=name`",
+    r"`room` requires `export`|`export` needs the archive|`after` requires `order=name`",
     # Rules that depend on the node's flags.
     r"import and export need an archive",
     # Rules that compare two fields.
