@@ -180,10 +180,11 @@ impl Postgres {
         with_url(cluster, &format!("{}?sslmode={sslmode}", self.url()))
     }
 
-    /// Opens a session with a 60 s statement timeout.
+    /// Opens a session with a 60 s statement timeout. It never loses a deadlock with a node, even
+    /// if the machine is too slow for the node's lock timeout to come first.
     pub fn session(&self) -> Psql {
         let mut session = self.session_at(&self.url());
-        session.run("SET statement_timeout = '60s'");
+        session.run("SET statement_timeout = '60s'; SET deadlock_timeout = '60s'");
         session
     }
 

@@ -20,6 +20,10 @@ use crate::credentials::PostgresLogin;
 /// Client-side timeout for connecting and for each statement. It is longer than the server-side
 /// timeouts, which produce more informative errors.
 const TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a statement may wait for a table or row lock. This is below the default
+/// `deadlock_timeout`, so that if an operator's multi-table statement deadlocks with one of our
+/// transactions, ours is the one that is aborted.
+const LOCK_TIMEOUT_MS: u32 = 750;
 
 /// Statement parameters with explicit types. Supplying the types lets the driver avoid a named
 /// prepared statement, which would outlive the transaction.
@@ -32,7 +36,7 @@ const BEGIN_SNAPSHOT: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
 
 /// Returns the SQL that applies a transaction's settings:
 ///
-/// - Each statement times out after `statement_timeout`.
+/// - Each statement times out after `statement_timeout`, or sooner if it is waiting for a lock.
 /// - The server aborts the transaction of a node that is paused or cut off, which releases its
 ///   locks.
 /// - Sequential scans are disabled, because the statistics of a queue table are usually wrong and
@@ -40,7 +44,7 @@ const BEGIN_SNAPSHOT: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
 /// - A row security policy that would hide rows raises an error instead.
 pub(super) fn settings(statement_timeout: Duration) -> String {
     format!(
-        "SET LOCAL statement_timeout = {};
+        "SET LOCAL statement_timeout = {}; SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS};
         SET LOCAL idle_in_transaction_session_timeout = '10s'; SET LOCAL tcp_user_timeout = '10s';
         SET LOCAL enable_seqscan = off; SET LOCAL jit = off; SET LOCAL row_security = off",
         statement_timeout.as_millis()

@@ -28,10 +28,6 @@ const MIGRATION_TIMEOUT: Duration = Duration::from_secs(10);
 const MIGRATION_LOCK_TIMEOUT_MS: u32 = 100;
 /// After a migration fails to get a lock, none of this node's connections retries it for this long.
 const MIGRATION_BACKOFF: Duration = Duration::from_secs(5);
-/// How long a statement may wait for a table or row lock. This is below the default
-/// `deadlock_timeout`, so that if an operator's multi-table statement deadlocks with one of our
-/// transactions, ours is the one that is aborted.
-const LOCK_TIMEOUT_MS: u32 = 750;
 
 /// Lists the schemas that contain any cluster's tables: first the one this node is already using
 /// (`$1`), then those in `search_path` order, then the rest.
@@ -95,9 +91,7 @@ impl Database {
         }
         let settings = settings(statement_timeout);
         let cluster = literal(self.cluster());
-        let setup = format!(
-            "{settings}; {set_search_path}; SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}; SELECT ringpost_check({cluster})"
-        );
+        let setup = format!("{settings}; {set_search_path}; SELECT ringpost_check({cluster})");
         Ok(Connection::new(session, setup))
     }
 
@@ -171,7 +165,9 @@ impl Database {
         if self.is_claimed(session, schema).await? && version(session).await? >= MIGRATIONS.len() {
             return Ok(());
         }
-        let lock = format!("SELECT pg_advisory_xact_lock({MIGRATION_LOCK})");
+        // Another node's migrations may take longer than the usual wait for a lock.
+        let lock =
+            format!("SET LOCAL lock_timeout = 0; SELECT pg_advisory_xact_lock({MIGRATION_LOCK})");
         session.execute(&lock).await?;
         // Check again, because another node may have taken the lock first.
         let is_claimed = self.is_claimed(session, schema).await?;

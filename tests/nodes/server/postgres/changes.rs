@@ -181,6 +181,22 @@ fn rewrites_recent_messages_to_dropped_or_replaced_tables() {
 }
 
 #[test]
+fn connecting_node_gives_way_to_an_operator_who_locks_several_tables() {
+    const WAITING: &str = "SELECT count(*) > 0 FROM pg_locks WHERE NOT granted AND relation = 'ringpost_migrations'::regclass";
+    let Some((cluster, _database, mut sql)) = started() else {
+        return;
+    };
+    // Only a new connection reads this table, and it does so after reading `ringpost_cluster`.
+    sql.run("BEGIN; LOCK ringpost_migrations");
+    sql.run(RECONNECT);
+    sql.wait_for(WAITING, &["t"]);
+    cluster.nodes[0].wait_for_log("canceling statement due to lock timeout");
+    sql.run("LOCK ringpost_cluster; COMMIT");
+    sql.insert(message("bob", "later"));
+    sql.wait_for(IDS, &["later"]);
+}
+
+#[test]
 fn migration_backs_off_from_a_lock_and_retries() {
     let cluster = Cluster::reserve(1);
     let Some(database) = Postgres::for_cluster(&cluster) else {
