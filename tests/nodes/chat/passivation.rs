@@ -85,7 +85,7 @@ fn stable(mut value: Value) -> Value {
     value
 }
 
-/// Returns the room lists of ann and bob. This activates nothing.
+/// Returns the room lists of ann and bob.
 fn lists(node: &Node) -> Value {
     let list = |user| stable(get(node, &format!("users/{user}/rooms")));
     json!([list("ann"), list("bob")])
@@ -133,10 +133,15 @@ fn clients_see_no_difference_and_lists_activate_nothing() {
     let before = (content(node, "a"), lists(node));
     assert_eq!(before.1[0]["unread"], 4);
 
-    wait_passive(&cluster);
+    // A room leaves the indexes shortly after its passivation. Until then, a list activates it.
+    let mut activations = 0;
+    wait_until(scaled(TIMEOUT), "the lists activate nothing", || {
+        activations = node.metric("ringpost_activations_total");
+        wait_passive(&cluster);
+        assert_eq!(lists(node), before.1);
+        node.metric("ringpost_activations_total") == activations
+    });
     assert_eq!(node.metric("ringpost_conversations_passive"), 2);
-    let activations = node.metric("ringpost_activations_total");
-    assert_eq!(lists(node), before.1);
     let list = connect(node, "ann").request(&json!({"type": "rooms", "id": "q"}));
     assert_eq!(pluck(&list["rooms"], "room"), json!(["b", "a"]));
     assert_eq!(node.metric("ringpost_activations_total"), activations);

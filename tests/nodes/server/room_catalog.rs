@@ -66,9 +66,10 @@ fn passive_conversations_are_listed_and_counted() {
     });
     assert_eq!(node.metric("ringpost_conversations_active"), 0);
 
+    let activations = node.metric("ringpost_activations_total");
     let listed = all_rooms(node, "");
     assert_eq!(names(&listed), rooms);
     assert!(listed.iter().all(|room| room["passive"] == true));
     assert_eq!(names(&all_rooms(node, "&prefix=t")), rooms[2..8]);
-    assert_eq!(node.metric("ringpost_activations_total"), 0);
+    assert_eq!(node.metric("ringpost_activations_total"), activations);
 }
