@@ -206,7 +206,7 @@ impl Ownership {
             shared.port.write(partition, archive_sync::displace);
         }
 
-        // Report this last, so that a node that reports it accepts no more messages.
+        // Report this last, so that whoever sees the report finds those partitions stopped.
         let router = shared.router();
         let Claim { id, name, .. } = other;
         let standing = Standing::Foreign(other.clone());
