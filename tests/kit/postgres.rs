@@ -241,8 +241,12 @@ impl Psql {
     /// Waits until a statement returns exactly `rows`.
     #[track_caller]
     pub fn wait_for(&mut self, statement: &str, rows: &[&str]) {
-        super::wait::within(6 * TIMEOUT, || self.run(statement) == rows);
-        assert_eq!(self.run(statement), rows);
+        let mut found = Vec::new();
+        super::wait::within(6 * TIMEOUT, || {
+            found = self.run(statement);
+            found == rows
+        });
+        assert_eq!(found, rows);
     }
 
     /// Inserts a row into the outbox.

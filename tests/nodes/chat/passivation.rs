@@ -1,8 +1,9 @@
 //! Passivation and activation, with the archive in SQLite.
 
 use std::fs;
+use std::time::{Duration, Instant};
 
-use ringpost_testkit::{Client, Cluster, Node, Signal, TIMEOUT, scaled, wait_until};
+use ringpost_testkit::{Client, Cluster, Node, Signal, TIMEOUT, holds_for, scaled, wait_until};
 use serde_json::{Value, json};
 
 const ARCHIVE: [&str; 3] = ["--archive", "--passivate-after", "300ms"];
@@ -133,11 +134,16 @@ fn clients_see_no_difference_and_lists_activate_nothing() {
     let before = (content(node, "a"), lists(node));
     assert_eq!(before.1[0]["unread"], 4);
 
-    // A room leaves the indexes shortly after its passivation. Until then, a list activates it.
-    let mut activations = 0;
+    // A room leaves the indexes shortly after its passivation. Until then, a list activates it,
+    // so each attempt waits longer than the last.
+    let (mut activations, mut backoff) = (0, Duration::from_millis(50));
     wait_until(scaled(TIMEOUT), "the lists activate nothing", || {
         activations = node.metric("ringpost_activations_total");
         wait_passive(&cluster);
+        backoff *= 2;
+        holds_for(backoff, "the rooms stay passive", || {
+            node.metric("ringpost_conversations_active") == 0
+        });
         assert_eq!(lists(node), before.1);
         node.metric("ringpost_activations_total") == activations
     });
@@ -170,12 +176,17 @@ fn online_members_receive_the_write_that_activates_their_room() {
     receive(&mut ann, "stored");
     let last = receive(&mut bob, "stored");
 
-    wait_passive(&cluster);
-    let mut late = connect(node, "bob");
-    let typing = json!({"type": "send", "id": "typing", "to": {"room": "r"}, "qos": 0, "body": 1});
-    ann.send_json(&typing);
-    receive(&mut bob, "typing");
-    receive(&mut late, "typing");
+    // A transient message waits only a second for new sessions to listen.
+    let prompt = (0..20).find_map(|attempt| {
+        wait_passive(&cluster);
+        let late = connect(node, "bob");
+        let (id, start) = (format!("typing{attempt}"), Instant::now());
+        ann.send_json(&json!({"type": "send", "id": id, "to": {"room": "r"}, "qos": 0, "body": 1}));
+        receive(&mut bob, &id);
+        (start.elapsed() < Duration::from_secs(1)).then_some((late, id))
+    });
+    let (mut late, id) = prompt.expect("an activation takes less than a second");
+    receive(&mut late, &id);
 
     wait_passive(&cluster);
     let since = json!({"epoch": last["epoch"], "offset": last["offset"]});

@@ -454,7 +454,9 @@ fn an_import_keeps_ids_times_order_and_read_positions_and_can_be_repeated() {
         assert!(imported.stderr.contains("100% imported"), "{imported:?}");
         wait_passive(&cluster);
         wait_archived(&cluster);
-        assert_eq!(total(&cluster, "ringpost_feed_bytes"), 0);
+        wait_until(scaled(TIMEOUT), "all replicas have an empty feed", || {
+            total(&cluster, "ringpost_feed_bytes") == 0
+        });
         let counts = |user| {
             table(
                 &get(node, &format!("users/{user}/rooms"))["rooms"],

@@ -37,6 +37,17 @@ fn send(node: &Node, id: &str) -> String {
     outcome(&client.reply_to(id, 3 * TIMEOUT))
 }
 
+/// Sends a message with retries, because the partitions sync with the archive after a takeover.
+#[track_caller]
+fn send_after_takeover(node: &Node, id: &str) {
+    let mut result = String::new();
+    wait_until(6 * TIMEOUT, "the room is reachable", || {
+        result = send(node, id);
+        result != "unreachable"
+    });
+    assert_eq!(result, "accepted");
+}
+
 fn history(node: &Node) -> Vec<String> {
     let page = node.call_admin("GET", "/v1/rooms/r/messages", "");
     let messages = page["messages"].as_array().expect("a list").iter();
@@ -73,14 +84,14 @@ fn a_cluster_with_disks_is_displaced_only_by_an_operator_and_keeps_its_data() {
     assert!(status[safe..].contains("--from-archive"), "{status}");
 
     assert!(command(new, &["bootstrap", "--from-archive"]).1);
-    assert_eq!(send(new, "second"), "accepted");
+    send_after_takeover(new, "second");
     wait_archived(&cluster);
     wait_state(old, "other_cluster");
     assert_eq!(send(old, "displaced"), "unreachable");
 
     // Taking the archive back merges the two histories.
     assert!(command(old, &["bootstrap", "--from-archive"]).1);
-    assert_eq!(send(old, "third"), "accepted");
+    send_after_takeover(old, "third");
     assert_eq!(history(old), ["first", "second", "third"]);
 }
 
@@ -89,6 +100,9 @@ fn a_cluster_without_disks_is_replaced_once_it_has_stopped() {
     let mut cluster = start_rivals(separate(Cluster::reserve(2)));
     cluster.nodes[0].signal(Signal::Kill);
     wait_state(&cluster.nodes[1], "ok");
+    wait_until(6 * TIMEOUT, "the room is reachable", || {
+        cluster.nodes[1].get_admin("/v1/rooms/r/messages").status != 503
+    });
     assert_eq!(history(&cluster.nodes[1]), ["first"]);
 }
 

@@ -106,6 +106,17 @@ impl Chat {
     }
 }
 
+/// Repeats a request until its reply is not a retryable error, which a slow activation causes.
+#[track_caller]
+fn final_reply(client: &mut Client, request: &Value) -> Value {
+    let mut reply = Value::Null;
+    wait_until(3 * TIMEOUT, "the reply is final", || {
+        reply = client.request(request);
+        reply["error"]["retry"] != true
+    });
+    reply
+}
+
 /// Returns a token that grants nothing.
 fn bare_token(issuer: &Issuer, user: &str) -> String {
     issuer.sign(&json!({"sub": user, "exp": now() + 600}))
@@ -297,14 +308,16 @@ fn a_passive_membership_grants_its_permissions() {
     ];
     for (number, (mut request, expected)) in requests.into_iter().enumerate() {
         request["id"] = number.to_string().into();
-        assert_eq!(outcome(&ann.request(&request)), expected, "{request}");
+        let reply = final_reply(&mut ann, &request);
+        assert_eq!(outcome(&reply), expected, "{request}");
     }
     for (room, ids) in [("history", ["old"]), ("late", ["shown"])] {
-        let request = json!({"type": "history", "stream": format!("room:{room}")});
-        let page = send_request(&mut ann, request);
+        let request = json!({"type": "history", "id": "h", "stream": format!("room:{room}")});
+        let page = final_reply(&mut ann, &request);
         assert_eq!(pluck(&page["messages"], "id"), json!(ids), "{page}");
     }
-    let presence = send_request(&mut ann, json!({"type": "presence", "room": "presence"}));
+    let request = json!({"type": "presence", "id": "p", "room": "presence"});
+    let presence = final_reply(&mut ann, &request);
     assert_eq!(presence["type"], "presence", "{presence}");
 
     // The subscription depends on the membership.
@@ -326,7 +339,8 @@ fn a_passive_membership_bars_a_reader_from_an_open_room() {
         ("transient", 0, "not_allowed"),
         ("plain", 0, "sent"),
     ] {
-        assert_eq!(outcome(&ann.request(&message(room, room, qos))), expected);
+        let reply = final_reply(&mut ann, &message(room, room, qos));
+        assert_eq!(outcome(&reply), expected);
     }
 }
 
@@ -382,14 +396,14 @@ fn a_centrifugo_client_recovers_a_message_that_was_passivated_while_it_was_away(
     let mut position = list["rooms"][0]["top"].clone();
     position["recover"] = true.into();
     chat.send("a", "missed");
-    chat.wait_passive();
 
-    let (mut ann, subs) = chat.connect_centrifugo(&json!({"a": position}));
-    // A room that takes more than a second is pushed later.
-    let received = subs.get("a").cloned().unwrap_or_else(|| {
-        assert!(ann.next_push("a").get("subscribe").is_some());
-        ann.next_push("a")
+    // The reply omits a room that takes more than a second to activate.
+    let prompt = (0..20).find_map(|_| {
+        chat.wait_passive();
+        let (ann, subs) = chat.connect_centrifugo(&json!({"a": position}));
+        Some((ann, subs.get("a")?.clone()))
     });
+    let (mut ann, received) = prompt.expect("a reply includes the room");
     assert!(received.to_string().contains("missed"), "{received}");
 
     chat.wait_passive();

@@ -42,6 +42,7 @@ fn node_from_another_cluster_leaves_the_tables_alone_and_logs_why() {
     };
     sql.insert(message("bob", "kept"));
     sql.wait_for(IDS, &["kept"]);
+    sql.wait_sent();
     production.nodes[0].signal(Signal::Kill);
     sql.insert(message("bob", "waits"));
     let staging = Cluster::reserve(1).with(&["--archive", "--cluster=staging"]);

@@ -49,7 +49,10 @@ fn observe(node: &Node) -> Option<Value> {
         let response = node.get_admin(target);
         (response.status == 200).then(|| response.json())
     };
-    let list = get("/v1/users/bob/rooms").filter(|list| list["partial"] != true)?;
+    let is_complete = |list: &Value| {
+        list["partial"] != true && list["unavailable"].as_array().is_none_or(Vec::is_empty)
+    };
+    let list = get("/v1/users/bob/rooms").filter(is_complete)?;
     let mut rooms = Vec::new();
     for listed in list["rooms"].as_array()? {
         let name = listed["room"].as_str()?;
@@ -79,10 +82,21 @@ fn remove_epochs(value: &mut Value) {
     }
 }
 
+/// Returns the first complete result of [`observe`].
+#[track_caller]
+fn wait_observed(node: &Node) -> Value {
+    let mut found = None;
+    within(6 * TIMEOUT, || {
+        found = observe(node);
+        found.is_some()
+    });
+    found.expect("the conversations are available")
+}
+
 /// Returns the result of [`observe`], after checking that it is not vacuous.
 #[track_caller]
 fn baseline(node: &Node, rooms: u64) -> Value {
-    let all = observe(node).expect("the conversations are available");
+    let all = wait_observed(node);
     assert_eq!(all.as_array().map(Vec::len), rooms.try_into().ok(), "{all}");
     for room in all.as_array().expect("a list") {
         let count = room["messages"].as_array().map(Vec::len);
@@ -119,7 +133,7 @@ fn conversations_are_passivated_and_activated_through_a_pooler() {
     create_all(node);
     let before = baseline(node, ROOMS);
     wait_passive(&cluster);
-    assert_eq!(observe(&cluster.nodes[1]), Some(before));
+    assert_eq!(wait_observed(&cluster.nodes[1]), before);
 
     let mut sql = database.session();
     let members = "SELECT member, permissions FROM ringpost_members WHERE room = 't1' ORDER BY 1";
@@ -173,10 +187,19 @@ fn a_new_cluster_serves_every_conversation_after_all_nodes_and_disks_are_lost() 
         return;
     };
     create_all(&cluster.nodes[0]);
+    // Reading a room would cancel a passivation that has only been requested.
+    let mut sql = database.session();
+    sql.wait_for("SELECT count(checkpoint) > 0 FROM ringpost_rooms", &["t"]);
     let before = baseline(&cluster.nodes[0], ROOMS);
-    let kinds = "SELECT count(DISTINCT checkpoint IS NULL) FROM ringpost_rooms";
-    database.session().wait_for(kinds, &["2"]);
-    wait_archived(&cluster);
+    // Those reads may have displaced all other rooms, and only a change deletes a checkpoint.
+    wait_until(6 * TIMEOUT, "only some rooms have a checkpoint", || {
+        for title in ["Changed", "Title of t7"] {
+            let patch = json!({"title": title}).to_string();
+            cluster.nodes[0].call_admin("PATCH", "/v1/rooms/t7/data", &patch);
+        }
+        wait_archived(&cluster);
+        sql.run("SELECT count(DISTINCT checkpoint IS NULL) FROM ringpost_rooms") == ["2"]
+    });
     cluster.signal(&cluster.all(), Signal::Kill);
     for index in cluster.all() {
         fs::remove_dir_all(cluster.data_dir(index)).expect("the directory exists");
