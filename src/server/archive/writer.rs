@@ -218,15 +218,19 @@ impl Writer<'_> {
             let Advance {
                 partition, from, ..
             } = *advance;
-            self.log.add(
-                router.unix_ms(),
-                Link {
+            // If the partition has moved meanwhile, the link may span its next owner's
+            // transactions, and a rewrite would skip them. That owner writes these events again.
+            let port = &self.shared.port;
+            let recorded = port.read(partition, |view| Some(view.replica.sync_state().sequence));
+            if recorded == Some(from) {
+                let link = Link {
                     partition,
                     from,
                     to,
                     events,
-                },
-            );
+                };
+                self.log.add(router.unix_ms(), link);
+            }
             sequences.insert(partition, to);
         }
         *locked(&self.shared.last_write) = sequences
