@@ -106,17 +106,6 @@ impl Chat {
     }
 }
 
-/// Repeats a request until its reply is not a retryable error, which a slow activation causes.
-#[track_caller]
-fn final_reply(client: &mut Client, request: &Value) -> Value {
-    let mut reply = Value::Null;
-    wait_until(3 * TIMEOUT, "the reply is final", || {
-        reply = client.request(request);
-        reply["error"]["retry"] != true
-    });
-    reply
-}
-
 /// Returns a token that grants nothing.
 fn bare_token(issuer: &Issuer, user: &str) -> String {
     issuer.sign(&json!({"sub": user, "exp": now() + 600}))
@@ -308,16 +297,14 @@ fn a_passive_membership_grants_its_permissions() {
     ];
     for (number, (mut request, expected)) in requests.into_iter().enumerate() {
         request["id"] = number.to_string().into();
-        let reply = final_reply(&mut ann, &request);
-        assert_eq!(outcome(&reply), expected, "{request}");
+        assert_eq!(outcome(&ann.request(&request)), expected, "{request}");
     }
     for (room, ids) in [("history", ["old"]), ("late", ["shown"])] {
-        let request = json!({"type": "history", "id": "h", "stream": format!("room:{room}")});
-        let page = final_reply(&mut ann, &request);
+        let request = json!({"type": "history", "stream": format!("room:{room}")});
+        let page = send_request(&mut ann, request);
         assert_eq!(pluck(&page["messages"], "id"), json!(ids), "{page}");
     }
-    let request = json!({"type": "presence", "id": "p", "room": "presence"});
-    let presence = final_reply(&mut ann, &request);
+    let presence = send_request(&mut ann, json!({"type": "presence", "room": "presence"}));
     assert_eq!(presence["type"], "presence", "{presence}");
 
     // The subscription depends on the membership.
@@ -339,8 +326,7 @@ fn a_passive_membership_bars_a_reader_from_an_open_room() {
         ("transient", 0, "not_allowed"),
         ("plain", 0, "sent"),
     ] {
-        let reply = final_reply(&mut ann, &message(room, room, qos));
-        assert_eq!(outcome(&reply), expected);
+        assert_eq!(outcome(&ann.request(&message(room, room, qos))), expected);
     }
 }
 
