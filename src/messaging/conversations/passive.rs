@@ -2,7 +2,8 @@
 //!
 //! A session does not know its user's passive rooms. It learns of one when the room is activated,
 //! from the same announcement as for a new membership. These workflows therefore only choose rooms
-//! and activate them. They ignore failures, because any later activation has the same effect.
+//! and activate them. They give up at the request timeout, because any later activation has the
+//! same effect.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,9 +23,9 @@ use crate::subsystem::{Caller, Context, SessionHandle};
 const RECENT_ROOMS: u32 = 100;
 
 /// Activates those of `rooms` that are passive. `done` is called once their members' sessions
-/// listen to them, or that has failed.
+/// listen to them, or that has failed. A request is waiting for it, so an outage is not retried.
 pub fn activate(rooms: Vec<RoomName>, done: Caller<()>) -> Workflow {
-    Workflow::new(move |ctx| Some(activation(ctx, rooms, done)))
+    Workflow::new(move |ctx| Some(activation(ctx, rooms, done).fail_fast()))
 }
 
 /// Activates a user's most recent rooms, and those of the `named` rooms that the user is a member
@@ -106,11 +107,10 @@ fn activation(
     done: Caller<()>,
 ) -> Round {
     let commands = rooms.into_iter().map(|room| ActivateRoom { room });
-    let round = Round::all(commands, ctx.deadline(), |_, _| {
+    Round::all(commands, ctx.deadline(), |_, _| {
         done.respond(());
         None
-    });
-    round.fail_fast()
+    })
 }
 
 /// Returns the passive rooms that are among the [`RECENT_ROOMS`] most recent of all rooms.

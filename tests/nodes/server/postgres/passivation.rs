@@ -6,7 +6,7 @@ use ringpost_testkit::node::run;
 use ringpost_testkit::postgres::{
     Postgres, wait_archive_state, wait_archived, with_archive, with_url,
 };
-use ringpost_testkit::{Cluster, Node, Signal, TIMEOUT, http, wait_until, within};
+use ringpost_testkit::{Client, Cluster, Node, Signal, TIMEOUT, http, wait_until, within};
 use serde_json::{Value, json};
 
 use super::connect;
@@ -250,4 +250,44 @@ fn erasing_a_user_takes_effect_during_an_outage_but_succeeds_only_afterward() {
     database.start();
     wait_until(6 * TIMEOUT, "the erasure succeeds", || erase() == 200);
     assert!(!room("messages").contains("\"ann\""));
+}
+
+#[test]
+fn a_centrifugo_login_retries_a_failed_activation_and_recovers_the_missed_message() {
+    let cluster = Cluster::reserve(1).with(&[EAGER, "--request-timeout=60s"]);
+    let Some((cluster, database)) = with_archive(cluster) else {
+        return;
+    };
+    let node = &cluster.nodes[0];
+    create(node, "t0", 1);
+    let mut position = Value::Null;
+    wait_until(TIMEOUT, "the room is listed", || {
+        position = node.get_admin("/v1/users/bob/rooms").json()["rooms"][0]["top"].take();
+        position.is_object()
+    });
+    position["recover"] = true.into();
+    let missed = json!({"from": "ann", "to": {"room": "t0"}, "id": "m", "body": "missed"});
+    node.call_admin("POST", "/v1/send", &missed.to_string());
+    let mut sql = database.session();
+    sql.wait_for("SELECT count(checkpoint) FROM ringpost_rooms", &["1"]);
+    wait_passive(&cluster);
+
+    // Activations read this table, but lists do not.
+    sql.run("BEGIN; LOCK TABLE ringpost_rooms");
+    let url = format!("ws://{}/connection/websocket?user=bob", node.listen);
+    let mut bob = Client::connect(&url).expect("the handshake succeeds");
+    bob.send_json(&json!({"id": 1, "connect": {"subs": {"t0": position}}}));
+    let reply = bob.text(3 * TIMEOUT).expect("a reply");
+    assert!(!reply.contains("\"t0\""), "{reply}");
+    wait_until(3 * TIMEOUT, "the activation has failed", || {
+        node.metric("ringpost_activations_failed_total") > 0
+    });
+    sql.run("COMMIT");
+
+    let mut pushes = String::new();
+    while !pushes.contains("missed") {
+        let text = bob.text(3 * TIMEOUT);
+        pushes += &text.unwrap_or_else(|| panic!("the room was not recovered: {pushes}"));
+    }
+    assert!(pushes.contains("\"subscribe\""), "{pushes}");
 }
