@@ -11,12 +11,9 @@ use ringpost_replication::Millis;
 
 use crate::model::Sequence;
 
-/// Number of partitions to remember. A rollback loses the newest transactions first, so any recent
+/// Number of sequences to remember. A rollback loses the newest transactions first, so any recent
 /// one reveals it.
-const PARTITIONS_MAX: usize = 8;
-/// How long lists check a sequence. Surveys cover it after that. The limit ensures that lists
-/// recover if both the ring and the database lose the sequence.
-const KEEP_MS: Millis = 10_000;
+const SEQUENCES_MAX: usize = 8;
 
 /// The sequences with the times at which they were recorded, oldest first.
 #[derive(Debug, Default)]
@@ -24,19 +21,17 @@ pub(crate) struct Unindexed(VecDeque<(PartitionId, Sequence, Millis)>);
 
 impl Unindexed {
     pub fn record(&mut self, now: Millis, partition: PartitionId, sequence: Sequence) {
-        let known = self.recent(now).find(|(own, _)| *own == partition);
-        if known.is_some_and(|(_, known)| known >= sequence) {
-            return;
-        }
-        self.0.retain(|(own, ..)| *own != partition);
-        if self.0.len() == PARTITIONS_MAX {
+        self.0
+            .retain(|(own, known, _)| *own != partition || *known > sequence);
+        if self.0.len() == SEQUENCES_MAX {
             self.0.pop_front();
         }
         self.0.push_back((partition, sequence, now));
     }
 
-    pub fn recent(&self, now: Millis) -> impl Iterator<Item = (PartitionId, Sequence)> {
-        let recent = self.0.iter().filter(move |(.., at)| now < at + KEEP_MS);
+    /// Returns the sequences that were recorded at `since` or later.
+    pub fn since(&self, since: Millis) -> impl Iterator<Item = (PartitionId, Sequence)> {
+        let recent = self.0.iter().filter(move |(.., at)| *at >= since);
         recent.map(|(partition, sequence, _)| (*partition, *sequence))
     }
 }
@@ -46,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keeps_the_highest_sequences_of_the_latest_partitions_for_a_while() {
+    fn keeps_the_latest_sequences_unless_a_higher_one_follows() {
         let sequence = |writes| Sequence {
             generation: 1,
             writes,
@@ -55,10 +50,11 @@ mod tests {
         for partition in 0..=8 {
             unindexed.record(0, PartitionId(partition), sequence(5));
         }
-        unindexed.record(1, PartitionId(1), sequence(6));
-        unindexed.record(1, PartitionId(1), sequence(4));
-        assert_eq!(unindexed.recent(1).count(), PARTITIONS_MAX);
-        let later: Vec<_> = unindexed.recent(KEEP_MS).collect();
-        assert_eq!(later, [(PartitionId(1), sequence(6))]);
+        assert_eq!(unindexed.since(0).count(), SEQUENCES_MAX);
+        for writes in [6, 7, 4] {
+            unindexed.record(1, PartitionId(1), sequence(writes));
+        }
+        let latest: Vec<_> = unindexed.since(1).map(|(_, known)| known.writes).collect();
+        assert_eq!(latest, [7, 4]);
     }
 }

@@ -3,7 +3,7 @@
 use ringpost_base::error::Outcome;
 use ringpost_base::id::StreamKey;
 use ringpost_cluster::ring::PartitionId;
-use ringpost_replication::{EpochId, Offset, Position};
+use ringpost_replication::{EpochId, Millis, Offset, Position};
 
 use crate::context::Context;
 use crate::model::{Key, RowKey as _, Sequence, Table, TableKey, Version, Versioned, table};
@@ -120,9 +120,9 @@ impl<'a> View<'a> {
     }
 
     /// Returns sequences that the database must have reached, or it has outdated list rows for the
-    /// rooms that have just left this partition's indexes.
-    pub fn unindexed_sequences(self, ctx: &Context<'_>) -> Vec<(PartitionId, Sequence)> {
-        self.owner.unindexed.recent(ctx.now_ms()).collect()
+    /// rooms that have left this partition's indexes since `since`, a time of [`Context::now_ms`].
+    pub fn unindexed_sequences(self, since: Millis) -> Vec<(PartitionId, Sequence)> {
+        self.owner.unindexed.since(since).collect()
     }
 
     /// Returns where a stream's state is. Requests may use the stream only if it is

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::config::millis;
 use ringpost_base::util::lock::locked;
 use ringpost_chat::features::archive_sync;
 use ringpost_chat::{Consumer, FeedEvent, Sequence};
@@ -390,7 +391,7 @@ impl Writer<'_> {
         // From here on, the flags keep readers away from whatever is missing.
         locked(&self.shared.last_write)
             .take_if(|(partition, sequence)| found.of(*partition) < *sequence);
-        locked(&self.shared.witness).observe(router.unix_ms(), found.sequences);
+        locked(&self.shared.witness).observe(millis(router.since_start()), found.sequences);
         if survey.has_stale_rooms {
             self.shared.has_stale_rooms.notify_one();
         }
