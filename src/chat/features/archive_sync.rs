@@ -196,6 +196,21 @@ pub fn compare(tx: &mut Transaction<'_>, expected: Sequence, found: Sequence) {
     }
 }
 
+/// Returns the owner's epoch as a fencing token, which is higher than that of any earlier owner.
+pub fn fencing_token(view: View<'_>) -> u64 {
+    let epoch = view.epoch();
+    u64::from(epoch.generation) << 32 | u64::from(epoch.number)
+}
+
+/// Reacts to the fencing token that was `found` in the database. If it is from a later epoch,
+/// either this owner has been deposed and cannot commit anyway, or the partition's replicas were
+/// restored from older disks and need a sync.
+pub fn compare_tokens(tx: &mut Transaction<'_>, found: u64) {
+    if found > fencing_token(tx.view()) {
+        displace(tx);
+    }
+}
+
 /// Removes the events that the archive has stored in the transaction `sequence`.
 pub fn acknowledge(
     tx: &mut Transaction<'_>,
@@ -212,7 +227,8 @@ pub fn acknowledge(
     }
 }
 
-/// Stops storing in the partition's rooms, because another cluster has taken over the archive.
+/// Stops storing in the partition's rooms until the next sync, because another cluster or owner has
+/// taken over the archive.
 pub fn displace(tx: &mut Transaction<'_>) {
     if !is_needed(tx.replica()) {
         tx.append(&Operation::Unsync);

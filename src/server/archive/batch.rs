@@ -23,7 +23,8 @@ pub struct Logged {
 /// How a batch advances a partition's sequence.
 ///
 /// The whole batch fails with [`Mismatch`](super::ArchiveError::Mismatch) if the partition is below
-/// `from`, or in a later generation than both `from` and `to`.
+/// `from`, or in a later generation than both `from` and `to`. Unless it is a rewrite, it also
+/// fails if the partition's last transaction had a higher `fencing_token`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Advance {
     pub partition: PartitionId,
@@ -31,6 +32,10 @@ pub struct Advance {
     /// `None` increments `writes`. A rewrite instead raises the sequence to what it was before the
     /// rollback, so that writing it twice cannot hide another node's missing transaction.
     pub to: Option<Sequence>,
+    /// Keeps a deposed owner from writing after its successor. Its transaction would appear to
+    /// replace the successor's, and rewriting it after a rollback would skip them. See
+    /// [`fencing_token`](ringpost_chat::features::archive_sync::fencing_token).
+    pub fencing_token: u64,
     /// Raises [`Fence::last_offset`](ringpost_chat::features::archive_sync::Fence::last_offset).
     pub last_offset: Offset,
 }

@@ -80,6 +80,8 @@ pub struct Written {
 pub struct PartitionStatus {
     pub partition: PartitionId,
     pub sequence: Sequence,
+    /// That of the last transaction, or 0 at the start of a generation.
+    pub fencing_token: u64,
     /// Whether an owner has [reported](ArchiveStore::set_behind) the partition as behind.
     pub is_behind: bool,
 }

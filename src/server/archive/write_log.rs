@@ -32,6 +32,8 @@ pub struct Link {
     /// The sequence that the partition had recorded before the transaction.
     pub from: Sequence,
     pub to: Sequence,
+    /// See [`Advance::fencing_token`].
+    pub fencing_token: u64,
     /// Empty for the start of a generation.
     pub events: Vec<Logged>,
 }
@@ -184,9 +186,11 @@ impl WriteLog {
                     partition,
                     from,
                     to: None,
+                    fencing_token: 0,
                     last_offset: 0,
                 });
                 advance.to = Some(link.to);
+                advance.fencing_token = link.fencing_token;
                 advance.last_offset = link
                     .events
                     .iter()
@@ -223,6 +227,7 @@ mod tests {
             partition: PartitionId(0),
             from: sequence(from),
             to: sequence(to),
+            fencing_token: 1,
             events: vec![logged(to, kind)],
         }
     }

@@ -184,16 +184,22 @@ impl Writer<'_> {
                 .push(logged.clone());
         }
         let advance = |(&partition, events): (&PartitionId, &Vec<Logged>)| {
-            let from = self
+            let (from, fencing_token) = self
                 .shared
                 .port
-                .read(partition, archive_sync::expected)
+                .read(partition, |view| {
+                    Some((
+                        archive_sync::expected(view)?,
+                        archive_sync::fencing_token(view),
+                    ))
+                })
                 .ok_or(ArchiveError::Mismatch)?;
             let last_offset = events.iter().map(|logged| logged.offset).max().unwrap_or(0);
             Ok(Advance {
                 partition,
                 from,
                 to: None,
+                fencing_token,
                 last_offset,
             })
         };
@@ -216,23 +222,15 @@ impl Writer<'_> {
             .zip(written.sequences)
             .zip(by_partition.into_values())
         {
-            let Advance {
-                partition, from, ..
-            } = *advance;
-            // If the partition has moved meanwhile, the link may span its next owner's
-            // transactions, and a rewrite would skip them. That owner writes these events again.
-            let port = &self.shared.port;
-            let recorded = port.read(partition, |view| Some(view.replica.sync_state().sequence));
-            if recorded == Some(from) {
-                let link = Link {
-                    partition,
-                    from,
-                    to,
-                    events,
-                };
-                self.log.add(router.unix_ms(), link);
-            }
-            sequences.insert(partition, to);
+            let link = Link {
+                partition: advance.partition,
+                from: advance.from,
+                to,
+                fencing_token: advance.fencing_token,
+                events,
+            };
+            self.log.add(router.unix_ms(), link);
+            sequences.insert(advance.partition, to);
         }
         *locked(&self.shared.last_write) = sequences
             .first_key_value()
@@ -291,6 +289,7 @@ impl Writer<'_> {
                 partition,
                 from: fence.previous,
                 to: fence.sequence,
+                fencing_token: 0,
                 events: Vec::new(),
             };
             self.log.add(router.unix_ms(), link);
@@ -313,7 +312,9 @@ impl Writer<'_> {
         // Read our side first. Otherwise, a partition could arrive from another owner with a
         // sequence that the database reached only after the survey.
         let mut expected = Vec::new();
+        let mut tokens = BTreeMap::new();
         port.read_all(|partition, view| {
+            tokens.insert(partition, archive_sync::fencing_token(view));
             expected.push((
                 partition,
                 view.replica.sync_state().sequence,
@@ -322,6 +323,14 @@ impl Writer<'_> {
         });
         let survey = store.survey().await?;
         let mut found = Found::new(&survey);
+        for status in &survey.partitions {
+            let own = tokens.get(&status.partition);
+            if own.is_some_and(|own| *own < status.fencing_token) {
+                port.write(status.partition, |tx| {
+                    archive_sync::compare_tokens(tx, status.fencing_token);
+                });
+            }
+        }
 
         let is_replaced = self
             .messages_table

@@ -90,6 +90,9 @@ pub struct Database {
     in_flight: BTreeMap<u64, InFlight>,
     /// The waiting callers, each with the result that it is going to receive.
     callers: BTreeMap<u64, (oneshot::Sender<QueryResult>, QueryResult)>,
+    /// The machines whose writes wait in `held`, without a timeout. Only `regressions` sets this.
+    pub stalled: Vec<usize>,
+    held: Vec<(Pid, Call)>,
     down_until: u64,
     slow_until: u64,
     /// The earliest time that a failover has returned to.
@@ -132,7 +135,7 @@ impl Database {
     }
 
     /// Fails over to a standby that has only the transactions up to `time`.
-    fn roll_back(&mut self, time: u64) {
+    pub fn roll_back(&mut self, time: u64) {
         let kept = self.log.partition_point(|(at, _)| *at <= time);
         let lost = self.log.split_off(kept);
         self.has_lost_fence |= lost
@@ -193,28 +196,44 @@ impl World {
             if driver.task.is_finished() {
                 return self.ledger.fail(format!("the archive on {pid:?} panicked"));
             }
-            let Ok((query, caller)) = driver.calls.try_recv() else {
+            let Ok(call) = driver.calls.try_recv() else {
                 return;
             };
-            self.database.last_id += 1;
-            let id = self.database.last_id;
-            let is_late = !self.calm && self.rng.random_ratio(1, 150);
-            let (delay, timeout) = if is_late {
-                (self.rng.random_range(0..LATE_MAX), SECOND)
+            let is_write = matches!(call.0.effect, Effect::Write(_));
+            if is_write && self.database.stalled.contains(&pid.machine) {
+                self.database.held.push((pid, call));
             } else {
-                (self.database_latency(), 2 * SECOND)
-            };
-            let failure = Err(ArchiveError::timeout());
-            self.database.callers.insert(id, (caller, failure));
-            let in_flight = InFlight {
-                pid,
-                query,
-                is_late,
-            };
-            self.database.in_flight.insert(id, in_flight);
-            self.after(delay, Event::Database(DatabaseEvent::Run(id)));
-            self.after(timeout, Event::Database(DatabaseEvent::Respond(pid, id)));
+                self.send_query(pid, call);
+            }
         }
+    }
+
+    /// Sends the writes that have been held so far.
+    pub fn release_writes(&mut self) {
+        for (pid, call) in std::mem::take(&mut self.database.held) {
+            self.send_query(pid, call);
+        }
+    }
+
+    fn send_query(&mut self, pid: Pid, (query, caller): Call) {
+        self.database.last_id += 1;
+        let id = self.database.last_id;
+        let is_late = !self.calm && self.rng.random_ratio(1, 150);
+        let (delay, timeout) = if is_late {
+            (self.rng.random_range(0..LATE_MAX), SECOND)
+        } else {
+            (self.database_latency(), 2 * SECOND)
+        };
+        let failure = Err(ArchiveError::timeout());
+        self.database.callers.insert(id, (caller, failure));
+        let in_flight = InFlight {
+            pid,
+            query,
+            is_late,
+        };
+        self.database.in_flight.insert(id, in_flight);
+        self.after(delay, Event::Database(DatabaseEvent::Run(id)));
+        self.after(timeout, Event::Database(DatabaseEvent::Respond(pid, id)));
     }
 
     fn database_latency(&mut self) -> u64 {

@@ -7,13 +7,14 @@ use ringpost::config::MinCopies;
 use super::gossip::machine_of;
 use super::ledger::Target;
 use super::removals::Scope;
+use super::run::finish;
 use super::scenario::{DiskFate, Fault, MEMORY_AMPLE, SECOND, Scenario, Workload};
 use super::trace::Trace;
 use super::world::World;
 
-/// Returns a three-node cluster with disks, whose clients have sent some messages and then stopped.
-fn quiet_cluster(workload: Workload, replicas: usize) -> World {
-    let scenario = Scenario {
+/// Returns a scenario for three nodes with disks, without random faults.
+fn three_nodes(workload: Workload, replicas: usize) -> Scenario {
+    Scenario {
         nodes: 3,
         machines: 3,
         replicas,
@@ -28,7 +29,12 @@ fn quiet_cluster(workload: Workload, replicas: usize) -> World {
         max_absence: None,
         faults: Vec::new(),
         ..Scenario::random(workload, &mut StdRng::seed_from_u64(1))
-    };
+    }
+}
+
+/// Returns a cluster whose clients have sent some messages and then stopped.
+fn quiet_cluster(workload: Workload, replicas: usize) -> World {
+    let scenario = three_nodes(workload, replicas);
     let mut world = World::new(scenario, 1, Trace::new(false));
     world.run_until(7 * SECOND);
     world.quiet = true;
@@ -79,4 +85,39 @@ fn removal_is_not_confirmed_without_a_falsely_suspected_owner() {
     world.remove(via, Scope::SentBy(sender));
     world.run_until(world.now + 2 * SECOND);
     assert_eq!(world.ledger.violation, None);
+}
+
+#[test]
+fn rewriting_a_deposed_owners_late_write_does_not_skip_its_successors() {
+    let scenario = Scenario {
+        machines: 4,
+        users: 16,
+        lossless: true,
+        has_feed: true,
+        end: u64::MAX,
+        ..three_nodes(Workload::Messages, 2)
+    };
+    let mut world = World::new(scenario, 1, Trace::new(false));
+    world.run_until(7 * SECOND);
+    // The first stall builds up a backlog, so that each node's next write covers many partitions.
+    world.database.stalled = vec![0, 1, 2];
+    world.run_until(9 * SECOND);
+    world.release_writes();
+    world.run_until(10 * SECOND);
+
+    // A new node takes over some of these partitions and archives them. The writes complete later.
+    world.inject(Fault::Start { machine: 3 });
+    world.run_until(20 * SECOND);
+    world.database.stalled.clear();
+    world.release_writes();
+    world.run_until(22 * SECOND);
+
+    // The old owners are the first to repair a rollback.
+    world.database.stalled = vec![3];
+    world.database.roll_back(10 * SECOND);
+    world.run_until(26 * SECOND);
+    world.database.stalled.clear();
+    world.release_writes();
+    world.scenario.end = world.now;
+    finish(world).unwrap_or_else(|violation| panic!("{violation}"));
 }

@@ -43,6 +43,7 @@ cases! {
         a_write_advances_its_partitions,
         a_mismatch_fails_the_whole_batch,
         a_rewrite_restores_a_sequence_only_once,
+        a_deposed_owner_cannot_write_after_its_successor,
         a_fence_starts_a_generation_and_lists_the_conversations,
         every_read_checks_the_expected_sequences,
         accepting_a_loss_moves_only_the_flagged_partitions,

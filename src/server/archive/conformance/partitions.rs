@@ -24,6 +24,7 @@ fn advance(partition: PartitionId, from: Sequence) -> Advance {
         partition,
         from,
         to: None,
+        fencing_token: 0,
         last_offset: 0,
     }
 }
@@ -96,6 +97,37 @@ pub async fn a_rewrite_restores_a_sequence_only_once(store: Store<'_>) {
     assert_eq!(after_gap, Err(ArchiveError::Mismatch));
     let fenced = commit(store, rewrite(sequence(1, 0), sequence(1, 1))).await;
     assert_eq!(fenced, Err(ArchiveError::Mismatch));
+}
+
+pub async fn a_deposed_owner_cannot_write_after_its_successor(store: Store<'_>) {
+    let write = async |fencing_token, from, to| {
+        let advance = Advance {
+            to,
+            fencing_token,
+            ..advance(PARTITION, from)
+        };
+        commit(store, vec![advance]).await.map(drop)
+    };
+    let token = async || {
+        let all = store.survey().await.unwrap().partitions;
+        let found = all.iter().find(|status| status.partition == PARTITION);
+        found.unwrap().fencing_token
+    };
+    start(store).await;
+    let first = sequence(1, 0);
+    for fencing_token in [1, 2, 2] {
+        assert_eq!(write(fencing_token, first, None).await, Ok(()));
+    }
+    assert_eq!(write(1, first, None).await, Err(ArchiveError::Mismatch));
+
+    // A rewrite is never fenced, and restores its token only together with its sequence.
+    assert_eq!(write(1, first, Some(sequence(1, 1))).await, Ok(()));
+    assert_eq!(token().await, 2);
+    assert_eq!(write(3, first, Some(sequence(1, 4))).await, Ok(()));
+    assert_eq!(token().await, 3);
+
+    store.fence(&[(PARTITION, sequence(1, 4))]).await.unwrap();
+    assert_eq!(write(1, sequence(2, 0), None).await, Ok(()));
 }
 
 pub async fn a_fence_starts_a_generation_and_lists_the_conversations(store: Store<'_>) {

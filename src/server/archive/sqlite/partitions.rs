@@ -35,9 +35,14 @@ pub(super) fn check(sql: Sql<'_>, expected: Expected<'_>) -> ArchiveResult<()> {
 
 /// Advances a partition, and returns its new sequence.
 pub(super) fn advance(sql: Sql<'_>, advance: &Advance) -> ArchiveResult<Sequence> {
-    let found = sequence(sql, advance.partition)?;
+    let query = "SELECT generation, writes, fencing_token FROM partitions WHERE id = ?1";
+    let row = sql.first(query, [advance.partition.0], |row| {
+        Ok((read_sequence(row)?, number(row, 2)?))
+    })?;
+    let (found, token) = row.unwrap_or_default();
     let latest = advance.from.max(advance.to.unwrap_or_default());
-    if found < advance.from || found.generation > latest.generation {
+    let is_deposed = advance.to.is_none() && advance.fencing_token < token;
+    if found < advance.from || found.generation > latest.generation || is_deposed {
         return Err(ArchiveError::Mismatch);
     }
     let next = match advance.to {
@@ -47,15 +52,22 @@ pub(super) fn advance(sql: Sql<'_>, advance: &Advance) -> ArchiveResult<Sequence
             ..found
         },
     };
+    let token = if next > found {
+        advance.fencing_token
+    } else {
+        token
+    };
     sql.run(
-        "INSERT INTO partitions (id, generation, writes, last_offset) VALUES (?1, ?2, ?3, ?4)
-         ON CONFLICT DO UPDATE SET generation = ?2, writes = ?3,
+        "INSERT INTO partitions (id, generation, writes, last_offset, fencing_token)
+         VALUES (?1, ?2, ?3, ?4, ?5)
+         ON CONFLICT DO UPDATE SET generation = ?2, writes = ?3, fencing_token = ?5,
              last_offset = max(last_offset, ?4), is_loss_accepted = FALSE",
         (
             advance.partition.0,
             to_bigint(next.generation),
             to_bigint(next.writes),
             to_bigint(advance.last_offset),
+            to_bigint(token),
         ),
     )?;
     Ok(next)
@@ -79,7 +91,7 @@ pub(super) fn fence(
     sql.run(
         "INSERT INTO partitions (id, generation) VALUES (?1, 1)
          ON CONFLICT DO UPDATE
-         SET generation = generation + 1, writes = 0, behind_generation = NULL",
+         SET generation = generation + 1, writes = 0, fencing_token = 0, behind_generation = NULL",
         id,
     )?;
     sql.run(
@@ -100,11 +112,13 @@ pub(super) fn fence(
 }
 
 pub(super) fn survey(sql: Sql<'_>) -> ArchiveResult<Survey> {
-    let query = "SELECT generation, writes, id, behind_generation IS NOT NULL FROM partitions";
+    let query = "SELECT generation, writes, id, behind_generation IS NOT NULL, fencing_token
+                 FROM partitions";
     let partitions = sql.all(query, [], |row| {
         Ok(PartitionStatus {
             sequence: read_sequence(row)?,
             partition: PartitionId(row.get(2)?),
+            fencing_token: number(row, 4)?,
             is_behind: row.get(3)?,
         })
     })?;

@@ -16,6 +16,8 @@ CREATE TABLE partitions (
     id INTEGER PRIMARY KEY,
     generation INTEGER NOT NULL DEFAULT 0,
     writes INTEGER NOT NULL DEFAULT 0,
+    -- The epoch of the owner that wrote last in this generation.
+    fencing_token INTEGER NOT NULL DEFAULT 0,
     last_offset INTEGER NOT NULL DEFAULT 0,
     is_loss_accepted INTEGER NOT NULL DEFAULT FALSE,
     -- The generation that the partition's owner expects, while the database is behind.

@@ -133,3 +133,17 @@ fn writes_evicted_from_a_live_writer_wait_for_an_operator() {
     let last = "SELECT count(*) FROM ringpost_messages WHERE id = '59-9'";
     database.session().wait_for(last, &["1"]);
 }
+
+#[test]
+fn an_owner_that_finds_a_later_epoch_syncs_instead_of_staying_fenced() {
+    let Some((cluster, database)) = with_archive(Cluster::reserve(1)) else {
+        return;
+    };
+    post(&cluster, 0..1);
+    // A node sees this after an undetected restore of a disk snapshot.
+    let mut sql = database.session();
+    sql.run("UPDATE ringpost_partitions SET fencing_token = 1::bigint << 50 WHERE writes > 0");
+    post(&cluster, 1..2);
+    let count = (2 * ROOMS).to_string();
+    sql.wait_for("SELECT count(*) FROM ringpost_messages", &[&count]);
+}

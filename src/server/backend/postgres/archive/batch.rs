@@ -131,6 +131,7 @@ struct AdvanceJson {
     from_writes: u64,
     to_generation: Option<u64>,
     to_writes: Option<u64>,
+    fencing_token: u64,
 }
 
 impl AdvanceJson {
@@ -142,6 +143,7 @@ impl AdvanceJson {
             from_writes: advance.from.writes,
             to_generation: advance.to.map(|to| to.generation),
             to_writes: advance.to.map(|to| to.writes),
+            fencing_token: advance.fencing_token,
         }
     }
 }

@@ -61,7 +61,8 @@ pub(super) async fn fence(
             INSERT INTO ringpost_partitions (partition, generation)
             SELECT partition, generation + 1 FROM previous
             ON CONFLICT (partition) DO UPDATE
-            SET generation = excluded.generation, writes = 0, behind_generation = NULL),
+            SET generation = excluded.generation, writes = 0, fencing_token = 0,
+                behind_generation = NULL),
         stale AS (
             UPDATE ringpost_rooms SET is_stale = true
             WHERE partition = ANY (ARRAY(SELECT partition FROM previous))
@@ -102,12 +103,14 @@ pub(super) async fn survey(connection: &Connection) -> DatabaseResult<Survey> {
             EXISTS (SELECT FROM ringpost_rooms WHERE is_conversation AND is_stale),
             coalesce(array_agg(partition), '{}'), coalesce(array_agg(generation), '{}'),
             coalesce(array_agg(writes), '{}'),
-            coalesce(array_agg(behind_generation IS NOT NULL), '{}')
+            coalesce(array_agg(behind_generation IS NOT NULL), '{}'),
+            coalesce(array_agg(fencing_token), '{}')
         FROM ringpost_partitions";
     let rows = connection.query(statement, &[]).await?;
     let row = rows.first().ok_or(InvalidRow)?;
     let (ids, flags): (Vec<i32>, Vec<bool>) = (row.try_get(2)?, row.try_get(5)?);
     let (generations, writes): (Vec<i64>, Vec<i64>) = (row.try_get(3)?, row.try_get(4)?);
+    let tokens: Vec<i64> = row.try_get(6)?;
     let mut partitions = Vec::with_capacity(ids.len());
     for (index, id) in ids.into_iter().enumerate() {
         partitions.push(PartitionStatus {
@@ -116,6 +119,7 @@ pub(super) async fn survey(connection: &Connection) -> DatabaseResult<Survey> {
                 generation: from_bigint(generations[index])?,
                 writes: from_bigint(writes[index])?,
             },
+            fencing_token: from_bigint(tokens[index])?,
             is_behind: flags[index],
         });
     }

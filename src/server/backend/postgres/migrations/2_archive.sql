@@ -128,6 +128,8 @@ CREATE TABLE ringpost_partitions (
     partition integer PRIMARY KEY,
     generation bigint NOT NULL DEFAULT 0,
     writes bigint NOT NULL DEFAULT 0,
+    -- The epoch of the owner that wrote last in this generation.
+    fencing_token bigint NOT NULL DEFAULT 0,
     last_offset bigint NOT NULL DEFAULT 0,
     -- The generation that the partition's owner knows, if the database is behind it.
     behind_generation bigint,
@@ -184,23 +186,29 @@ DECLARE
     sequences bigint[] := '{}';
 BEGIN
     FOR e IN SELECT * FROM json_to_recordset(advances) AS (partition integer, last_offset bigint,
-        from_generation bigint, from_writes bigint, to_generation bigint, to_writes bigint)
+        from_generation bigint, from_writes bigint, to_generation bigint, to_writes bigint,
+        fencing_token bigint)
     LOOP
-        SELECT generation, writes INTO known FROM ringpost_partitions WHERE partition = e.partition;
+        SELECT generation, writes, fencing_token INTO known
+        FROM ringpost_partitions WHERE partition = e.partition;
         IF NOT FOUND THEN
             INSERT INTO ringpost_partitions (partition) VALUES (e.partition)
-            RETURNING generation, writes INTO known;
+            RETURNING generation, writes, fencing_token INTO known;
         END IF;
         IF (known.generation, known.writes) < (e.from_generation, e.from_writes)
-            OR known.generation > greatest(e.from_generation, e.to_generation) THEN
+            OR known.generation > greatest(e.from_generation, e.to_generation)
+            OR e.to_generation IS NULL AND known.fencing_token > e.fencing_token THEN
             RAISE 'the database is behind or ahead' USING ERRCODE = 'RP003';
         ELSIF e.to_generation IS NULL THEN
             known.writes := known.writes + 1;
+            known.fencing_token := e.fencing_token;
         ELSIF (known.generation, known.writes) < (e.to_generation, e.to_writes) THEN
             known.generation := e.to_generation;
             known.writes := e.to_writes;
+            known.fencing_token := e.fencing_token;
         END IF;
         UPDATE ringpost_partitions SET generation = known.generation, writes = known.writes,
+            fencing_token = known.fencing_token,
             last_offset = greatest(last_offset, e.last_offset), is_loss_accepted = false
         WHERE partition = e.partition;
         sequences := sequences || ARRAY[known.generation, known.writes];
