@@ -41,6 +41,11 @@ pub struct Requester {
 }
 
 impl Requester {
+    /// Creates a requester that has no session.
+    pub fn new(user: UserId, claims: Option<Arc<SessionClaims>>) -> Self {
+        Self { user, claims }
+    }
+
     /// Returns an error for the first of `actions` that a rule restricts to `nobody`. Membership
     /// does not override such a rule.
     pub(super) fn blanket_denial(

@@ -39,6 +39,8 @@ impl<'a> Submission<'a> {
 pub struct Item<'a> {
     pub from: UserId,
     pub send: SendRequest<'a>,
+    /// Whether the sender's permissions, moderation and quotas apply.
+    pub as_user: bool,
 }
 
 /// A rejected message's ID, if it had a valid one, and the reason for the rejection.
@@ -122,13 +124,21 @@ fn parse_json(body: &[u8]) -> Result<&RawValue, Fault> {
 /// Parses one message. Also returns the raw JSON of its `users` list, if it has one. That list does
 /// not count toward the message size.
 fn parse_item(text: &str, message_bytes_max: usize) -> (Result<Item<'_>, Rejected>, Option<&str>) {
-    let BackendMessage { users, message } = parse_backend_message(text);
+    let BackendMessage {
+        users,
+        as_user,
+        message,
+    } = parse_backend_message(text);
     let item = match message {
         Err(invalid) => Err((invalid.id, invalid.rejection)),
         Ok((_, send)) if text.len() - users.map_or(0, str::len) > message_bytes_max => {
             Err((Some(send.id.into_owned()), too_large(message_bytes_max)))
         }
-        Ok((from, send)) => Ok(Item { from, send }),
+        Ok((from, send)) => Ok(Item {
+            from,
+            send,
+            as_user,
+        }),
     };
     (item, users)
 }

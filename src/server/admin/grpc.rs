@@ -199,7 +199,11 @@ fn convert_message(message: &SendRequest) -> Result<Item<'_>, Rejection> {
         },
     };
     send.prepare().map_err(bad)?;
-    Ok(Item { from, send })
+    Ok(Item {
+        from,
+        send,
+        as_user: false,
+    })
 }
 
 /// Determines whether a request creates a message or changes an existing one.

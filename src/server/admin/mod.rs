@@ -14,6 +14,7 @@ mod browsers;
 mod centrifugo;
 mod grpc;
 mod http;
+mod impersonation;
 mod keyless;
 mod metrics;
 mod page;
@@ -48,6 +49,7 @@ use self::browsers::{reject_browsers, reject_foreign_hosts};
 pub(crate) use self::centrifugo::CallSlots;
 pub(crate) use self::http::MapWriter;
 pub use self::http::openapi_json;
+pub(crate) use self::impersonation::Impersonation;
 pub use self::page::{BASE_CSS, DOM_JS, FAVICON_SVG};
 use ringpost_base::error::ErrorCode;
 use ringpost_base::metrics::gauges::Gauges;
@@ -75,6 +77,7 @@ const CONNECTIONS_MAX: usize = 1024;
 pub(crate) struct Admin {
     pub router: Arc<Router>,
     pub service: Arc<BackendService>,
+    pub impersonation: Impersonation,
     pub backups: BackupService,
     pub inspector: Inspector,
     pub map: Box<dyn MapWriter>,

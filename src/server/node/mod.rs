@@ -48,7 +48,7 @@ use self::addresses::BoundSocket;
 use self::drain::Drain;
 use self::parts::Parts;
 use self::threads::Threads;
-use crate::admin::{Admin, CallSlots, MapWriter};
+use crate::admin::{Admin, CallSlots, Impersonation, MapWriter};
 use crate::backend::keys::KeyFetcher;
 use crate::backend::leases;
 use crate::consensus::{self, Directory, MapHandle};
@@ -335,6 +335,11 @@ impl Node {
             centrifugo_calls: CallSlots::default(),
             router: Arc::clone(&parts.router),
             service: Arc::clone(&parts.service),
+            impersonation: Impersonation::new(
+                Arc::clone(&parts.router),
+                Arc::clone(&parts.service),
+                parts.access_backend.clone().map(|backend| backend as _),
+            ),
             inspector: Inspector::new(Arc::clone(&parts.router)),
             map: Box::new(self.map.clone()),
             backups: BackupService::new(

@@ -188,6 +188,13 @@ pub struct Router {
     call_warnings: Mutex<LogThrottle>,
 }
 
+/// Whose quota a backend's message counts toward.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Quota {
+    Backends,
+    Sender,
+}
+
 impl Router {
     // ---- Construction ---------------------------------------------------------------------------
 
@@ -633,6 +640,18 @@ impl Router {
         trace: Option<TraceContext>,
         pending: PendingReceipt,
     ) {
+        self.send_without_session(from, send, Quota::Backends, trace, pending);
+    }
+
+    /// Like [`Self::send_for_backend`], but a stored message counts toward `quota`.
+    pub(crate) fn send_without_session(
+        &self,
+        from: &UserId,
+        send: &SendRequest<'_>,
+        quota: Quota,
+        trace: Option<TraceContext>,
+        pending: PendingReceipt,
+    ) {
         let meta = send.meta.view();
         let Some(to) = send.to.key() else {
             self.broadcast(from, &send.id, meta, &send.body);
@@ -667,7 +686,9 @@ impl Router {
             return pending.settle(rejection.into());
         }
         let mut message = self.stored_message(from, send, meta);
-        message.set_from_backend();
+        if quota == Quota::Backends {
+            message.set_from_backend();
+        }
         let messages = [(Sender::Backend(Box::new(pending)), message)];
         self.send_stored(
             (to.clone(), Source::Backends(from.clone())),

@@ -72,6 +72,7 @@ pub use self::archive_port::ArchivePort;
 pub(crate) use self::command_reply::CommandReply;
 pub use self::config::RouterConfig;
 pub(crate) use self::continuation::Continuation;
+pub(crate) use self::dispatch::Quota;
 pub use self::dispatch::{Router, TICK};
 pub use self::feed_reader::FeedReader;
 pub use self::hooks::ProcessControls;

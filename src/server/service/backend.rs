@@ -18,8 +18,9 @@ use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost_base::rpc::{Rpc, SafeInteger};
 use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::features::erasure::ConfirmRemovals;
+use ringpost_chat::features::member_check::{CheckMember, MemberCheck, MemberGrant};
 use ringpost_chat::{Key, MessageKey, SenderTombstone, Version};
-use ringpost_messaging::delivery::pages::ReadHistory;
+use ringpost_messaging::delivery::pages::{PageReader, ReadHistory};
 use ringpost_messaging::limits::overload;
 use ringpost_messaging::presence::Query;
 use ringpost_messaging::subsystem::Caller;
@@ -35,7 +36,7 @@ use ringpost_protocol::link::{Compact, ListUsers, ReadClock, Remove, RemoveMessa
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::archive::Archive;
-use crate::router::{BackendReceipt, DELAY_MAX, PendingReceipt, Router};
+use crate::router::{BackendReceipt, DELAY_MAX, PendingReceipt, Quota, Router};
 
 /// Memory budget per node for backend messages that are awaiting a receipt. Messages beyond it fail
 /// with `rate_limited`. The value is an estimate.
@@ -145,9 +146,20 @@ impl BackendService {
         send: &SendRequest<'_>,
         trace: Option<TraceContext>,
     ) -> oneshot::Receiver<BackendReceipt> {
+        self.send_within(Quota::Backends, from, send, trace)
+    }
+
+    /// Like [`Self::send`], but the message counts toward `quota`.
+    pub fn send_within(
+        &self,
+        quota: Quota,
+        from: &UserId,
+        send: &SendRequest<'_>,
+        trace: Option<TraceContext>,
+    ) -> oneshot::Receiver<BackendReceipt> {
         let memory = Arc::clone(&self.capacity).try_acquire_many_owned(memory_cost(send));
         let read_at = Some(self.router.since_start());
-        self.send_with(memory.ok(), read_at, from, send, trace)
+        self.send_with(memory.ok(), read_at, quota, from, send, trace)
     }
 
     /// Like [`Self::send`], but for the application that embeds this node.
@@ -160,7 +172,7 @@ impl BackendService {
         send: &SendRequest<'_>,
     ) -> oneshot::Receiver<BackendReceipt> {
         let memory = Arc::clone(&self.capacity).try_acquire_many_owned(memory_cost(send));
-        self.send_with(memory.ok(), None, from, send, None)
+        self.send_with(memory.ok(), None, Quota::Backends, from, send, None)
     }
 
     /// Like [`Self::send`], but applies backpressure instead of rejecting the message. Waits up to
@@ -180,7 +192,7 @@ impl BackendService {
         let permits = tokio::time::timeout_at(self.router.deadline().into(), permits).await;
         let (_share, memory) = permits.ok().flatten().unzip();
         let read_at = Some(self.router.since_start());
-        let receipt = self.send_with(memory, read_at, from, send, trace);
+        let receipt = self.send_with(memory, read_at, Quota::Backends, from, send, trace);
         receipt.await.unwrap_or_else(|_| ErrorCode::Unknown.into())
     }
 
@@ -189,6 +201,7 @@ impl BackendService {
         &self,
         memory: Option<OwnedSemaphorePermit>,
         read_at: Option<Duration>,
+        quota: Quota,
         from: &UserId,
         send: &SendRequest<'_>,
         trace: Option<TraceContext>,
@@ -202,7 +215,8 @@ impl BackendService {
             let _ = sender.send(ErrorCode::Unreachable.into());
         } else if let Some(memory) = memory {
             let pending = PendingReceipt::new(sender, memory, read_at);
-            self.router.send_for_backend(from, send, trace, pending);
+            self.router
+                .send_without_session(from, send, quota, trace, pending);
         } else {
             self.router.record_rate_limited(from, None, send);
             let observation = Observation::default().with_send(from, send);
@@ -259,13 +273,40 @@ impl BackendService {
 
     /// Returns a page of the messages stored in an inbox or room.
     pub async fn messages(&self, key: &StreamKey, page: Page) -> Result<Messages, ErrorCode> {
+        self.messages_for(None, key, page).await
+    }
+
+    /// Like [`Self::messages`], but omits what is hidden from `reader`.
+    pub async fn messages_for(
+        &self,
+        reader: Option<PageReader>,
+        key: &StreamKey,
+        page: Page,
+    ) -> Result<Messages, ErrorCode> {
         if let Some(name) = &page.around {
             // An embedding application can construct an invalid name, which a peer would reject.
             checked_around(name.sender(), name.id()).map_err(|_| ErrorCode::NotFound)?;
         }
-        let request = ReadHistory::page(key.clone(), &page, None);
+        let request = ReadHistory::page(key.clone(), &page, reader);
         let reply = self.call_owner(request).await?;
         reply.into_page(&page).ok_or(ErrorCode::Unreachable)
+    }
+
+    /// Returns a user's membership in a room, according to the room's owner.
+    pub async fn membership(
+        &self,
+        room: &RoomName,
+        user: &UserId,
+    ) -> Result<Option<MemberGrant>, ErrorCode> {
+        let request = CheckMember {
+            room: room.clone(),
+            user: user.clone(),
+            not_before: Version::default(),
+        };
+        Ok(match self.call_owner(request).await? {
+            MemberCheck::Member { grant, .. } => Some(grant),
+            MemberCheck::Removed | MemberCheck::Unknown => None,
+        })
     }
 
     /// Calls the owner of the request's stream, retrying until the request timeout. The owner is

@@ -9,6 +9,7 @@ use std::time::Duration;
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{Data, Prefs, PrefsPatch};
+use ringpost_messaging::conversations::calls::Requester;
 use ringpost_messaging::conversations::workflow::Workflow;
 use ringpost_messaging::conversations::{calls, lists};
 use ringpost_messaging::subsystem::Caller;
@@ -46,8 +47,18 @@ impl BackendService {
         room: &RoomName,
         query: MembersQuery,
     ) -> Result<MemberPage, Rejection> {
+        self.members_for(None, room, query).await
+    }
+
+    /// Like [`Self::members`], but fails unless `requester` may list them.
+    pub async fn members_for(
+        &self,
+        requester: Option<Requester>,
+        room: &RoomName,
+        query: MembersQuery,
+    ) -> Result<MemberPage, Rejection> {
         check_limit(query.limit)?;
-        let workflow = |done| calls::list_members(room.clone(), query, None, done);
+        let workflow = |done| calls::list_members(room.clone(), query, requester, done);
         self.call(LARGE_CALL_WEIGHT, workflow).await
     }
 
@@ -57,8 +68,18 @@ impl BackendService {
         user: &UserId,
         query: RoomsQuery,
     ) -> Result<Conversations, Rejection> {
+        self.conversations_for(None, user, query).await
+    }
+
+    /// Like [`Self::conversations`], but omits what the access rules hide from `requester`.
+    pub async fn conversations_for(
+        &self,
+        requester: Option<Requester>,
+        user: &UserId,
+        query: RoomsQuery,
+    ) -> Result<Conversations, Rejection> {
         check_limit(query.limit)?;
-        let workflow = |done| lists::list_rooms(user.clone(), query.into(), None, done);
+        let workflow = |done| lists::list_rooms(user.clone(), query.into(), requester, done);
         self.call(LARGE_CALL_WEIGHT, workflow).await
     }
 

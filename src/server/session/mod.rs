@@ -34,7 +34,7 @@ mod commands;
 mod context;
 mod hooks;
 mod membership;
-mod moderation;
+pub(crate) mod moderation;
 mod overload;
 mod permissions;
 mod relay;

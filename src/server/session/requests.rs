@@ -43,6 +43,7 @@ use tokio::sync::oneshot;
 use super::authorization::{Denial, Permission, RequestedAction, membership_unknown};
 use super::context::CALLBACKS_PER_USER_MAX;
 use super::hooks::Decision;
+use super::moderation;
 use super::state::{ClientSession, PendingJoin};
 use super::tokens::apply_options;
 use crate::router::{MemberStatus, TICK};
@@ -260,6 +261,16 @@ impl ClientSession<'_> {
         Some(self.send_if_approved(send, denial, moderation).boxed())
     }
 
+    fn moderation_callback(&self, send: &SendRequest<'_>) -> Option<Callback> {
+        // This runs for every message, and reading the claims takes a lock.
+        if !self.router().config.access.load().rules.has_checks() {
+            return None;
+        }
+        let claims = self.session.claims();
+        let subject = Subject::new(self.session.user(), claims.as_deref());
+        moderation::callback(self.router(), &subject, send)
+    }
+
     /// Returns whether the session is new and does not yet know if its user is a member of the
     /// target room.
     fn awaits_membership(&self, send: &SendRequest<'_>) -> bool {
@@ -344,10 +355,12 @@ impl ClientSession<'_> {
         {
             return Some(Decision::Reject(rejection));
         }
-        if let Some(question) = moderation
-            && let Err(rejection) = self.moderate(send, &question).await?
-        {
-            return Some(Decision::Reject(rejection));
+        if let Some(question) = moderation {
+            let backend = self.context.backend.as_deref();
+            let moderated = moderation::run(self.router(), backend, send, &question);
+            if let Err(rejection) = self.wait_unless_revoked(moderated).await? {
+                return Some(Decision::Reject(rejection));
+            }
         }
         match self.hooks.clone() {
             Some(hooks) => self.call_handler(hooks.on_send(send)).await,

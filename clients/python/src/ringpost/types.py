@@ -535,6 +535,7 @@ MessageToUsers = TypedDict(
     "MessageToUsers",
     {
         "from": Name,
+        "as_user": NotRequired[bool],
         "to": ToUsers,
         "id": NotRequired[str],
         "body": NotRequired[Any],
@@ -570,6 +571,7 @@ class GetUserParametersQuery(TypedDict):
 class GetUserRoomsParametersQuery(TypedDict):
     after: NotRequired[str]
     limit: NotRequired[int]
+    as_user: NotRequired[Name]
 
 
 class GetMessagesParametersQuery(TypedDict):
@@ -578,6 +580,7 @@ class GetMessagesParametersQuery(TypedDict):
     around_from: NotRequired[Name]
     around_id: NotRequired[str]
     limit: NotRequired[int]
+    as_user: NotRequired[Name]
 
 
 class ListRoomsParametersQuery(TypedDict):
@@ -627,6 +630,7 @@ class GetRoomParametersQuery(TypedDict):
 class GetMembersParametersQuery(TypedDict):
     after: NotRequired[Name]
     limit: NotRequired[int]
+    as_user: NotRequired[Name]
 
 
 class GetRoomMessagesParametersQuery(TypedDict):
@@ -635,6 +639,7 @@ class GetRoomMessagesParametersQuery(TypedDict):
     around_from: NotRequired[Name]
     around_id: NotRequired[str]
     limit: NotRequired[int]
+    as_user: NotRequired[Name]
 
 
 class BackupParametersQuery(TypedDict):
@@ -859,6 +864,7 @@ Message = TypedDict(
     "Message",
     {
         "from": Name,
+        "as_user": NotRequired[bool],
         "to": Target,
         "id": NotRequired[str],
         "body": NotRequired[Any],

@@ -100,20 +100,23 @@ pub fn backend_fields(kind: &str) -> Result<&'static [&'static str], Rejection> 
             "mentions",
             "silent",
             "echo",
+            "as_user",
             "type",
         ],
         "edit" => &[
-            "from", "to", "id", "target", "body", "mentions", "qos", "echo", "type",
+            "from", "to", "id", "target", "body", "mentions", "qos", "echo", "as_user", "type",
         ],
-        "delete" => &["from", "to", "id", "target", "qos", "echo", "type"],
+        "delete" => &[
+            "from", "to", "id", "target", "qos", "echo", "as_user", "type",
+        ],
         "append" => &[
-            "from", "to", "id", "target", "text", "parts", "done", "qos", "echo", "type",
+            "from", "to", "id", "target", "text", "parts", "done", "qos", "echo", "as_user", "type",
         ],
         "cancel" => &[
-            "from", "to", "id", "target", "author", "qos", "echo", "type",
+            "from", "to", "id", "target", "author", "qos", "echo", "as_user", "type",
         ],
         "react" => &[
-            "from", "to", "id", "target", "author", "name", "on", "qos", "echo", "type",
+            "from", "to", "id", "target", "author", "name", "on", "qos", "echo", "as_user", "type",
         ],
         _ => {
             return Err(bad(
@@ -127,6 +130,8 @@ pub fn backend_fields(kind: &str) -> Result<&'static [&'static str], Rejection> 
 pub(crate) struct BackendMessage<'a> {
     /// The raw JSON list from `"to":{"users":[…]}`. Set even if the message is invalid.
     pub users: Option<&'a str>,
+    /// Whether the message is to be checked as if its sender's client had sent it.
+    pub as_user: bool,
     /// The sender and the message. If `users` is set, the recipient is a placeholder that the
     /// caller must replace.
     pub message: Result<(UserId, SendRequest<'a>), InvalidRequest>,
@@ -136,6 +141,7 @@ pub(crate) struct BackendMessage<'a> {
 /// defaults to `send`. Unknown fields are rejected.
 pub(crate) fn parse_backend_message(text: &str) -> BackendMessage<'_> {
     let mut users = None;
+    let mut as_user = false;
     let message = parse_object(text).and_then(|fields| {
         let to = fields
             .required("to")
@@ -146,7 +152,7 @@ pub(crate) fn parse_backend_message(text: &str) -> BackendMessage<'_> {
             .required("users")
             .ok()
             .filter(|json| json.starts_with('['));
-        let read = || {
+        let mut read = || {
             id(&fields)?;
             let kind = match fields.get("type")? {
                 Some(_) => fields.string("type")?,
@@ -154,6 +160,7 @@ pub(crate) fn parse_backend_message(text: &str) -> BackendMessage<'_> {
             };
             fields.allow_only(backend_fields(&kind)?)?;
             to.allow_only(&["user", "users", "room"])?;
+            as_user = fields.flag("as_user")?.unwrap_or(false);
             let from = checked_user(&fields.string("from")?)?;
             let send = match (to.get("users")?, users) {
                 (None, _) => send(&kind, &fields)?,
@@ -164,7 +171,11 @@ pub(crate) fn parse_backend_message(text: &str) -> BackendMessage<'_> {
         };
         read().map_err(|rejection| reject(&fields, rejection))
     });
-    BackendMessage { users, message }
+    BackendMessage {
+        users,
+        as_user,
+        message,
+    }
 }
 
 fn parse_object(text: &str) -> Result<Fields<'_>, InvalidRequest> {

@@ -12,6 +12,7 @@ use ringpost_protocol::api::{Fault, bad};
 use ringpost_protocol::client::json::schemas::Name;
 use ringpost_protocol::client::{checked_room, checked_user};
 use ringpost_protocol::websocket::handshake::single;
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use utoipa::IntoParams;
 
@@ -92,6 +93,22 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
 
     async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, Fault> {
         parse_query(head.uri.query().unwrap_or_default()).map(Self)
+    }
+}
+
+/// The `as_user` query parameter.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct AsUser {
+    /// Read as this user, like a client whose token has only `sub`. The response omits what is
+    /// hidden from the user, and the request fails with `not_allowed` if they may not read it.
+    #[param(value_type = Option<Name>)]
+    as_user: Option<String>,
+}
+
+impl AsUser {
+    pub fn user(&self) -> Result<Option<UserId>, Fault> {
+        Ok(self.as_user.as_deref().map(checked_user).transpose()?)
     }
 }
 

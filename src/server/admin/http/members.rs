@@ -12,7 +12,8 @@ use ringpost_protocol::client::json::conversations::{
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::extract::{AdminState, Query, RoomPath, UserPath};
+use super::extract::{AdminState, AsUser, Query, RoomPath, UserPath};
+use crate::admin::Impersonation;
 use crate::admin::request::check_content_type;
 use crate::admin::response::{HandlerResult, json};
 
@@ -24,7 +25,7 @@ use crate::admin::response::{HandlerResult, json};
     get,
     path = "/v1/rooms/{room}/members",
     operation_id = "getMembers",
-    params(RoomPath, UserPageQuery),
+    params(RoomPath, UserPageQuery, AsUser),
     responses(
         (status = 200, body = MemberList, description = "A page of members."),
         (status = 429,
@@ -36,11 +37,13 @@ pub(super) async fn get_members(
     State(admin): AdminState,
     RoomPath(room): RoomPath,
     Query(page): Query<UserPageQuery>,
+    Query(as_user): Query<AsUser>,
 ) -> HandlerResult {
     let after = page.after()?;
     let limit = page.limit();
     let query = MembersQuery { after, limit };
-    let members = admin.service.members(&room, query).await?;
+    let requester = as_user.user()?.map(Impersonation::requester);
+    let members = admin.service.members_for(requester, &room, query).await?;
     Ok(json(&MemberList::new(&room, &members)))
 }
 
@@ -214,7 +217,7 @@ pub(super) struct RoomPageQuery {
     get,
     path = "/v1/users/{user}/rooms",
     operation_id = "getUserRooms",
-    params(UserPath, RoomPageQuery),
+    params(UserPath, RoomPageQuery, AsUser),
     responses(
         (status = 200, body = RoomList, description = "A page of rooms."),
         (status = 429,
@@ -226,12 +229,21 @@ pub(super) async fn get_user_rooms(
     State(admin): AdminState,
     UserPath(user): UserPath,
     Query(page): Query<RoomPageQuery>,
+    Query(as_user): Query<AsUser>,
 ) -> HandlerResult {
     let mut query = RoomsQuery::default();
     if let Some(after) = &page.after {
         query.after = Some(RoomCursor::parse(after).ok_or_else(|| bad(NOT_A_CURSOR))?);
     }
     query.limit = page.limit.map_or(query.limit, Limit::get);
-    let rooms = admin.service.conversations(&user, query).await?;
+    let reader = as_user.user()?;
+    if let Some(reader) = &reader {
+        admin.impersonation.require_same(reader, &user)?;
+    }
+    let requester = reader.map(Impersonation::requester);
+    let rooms = admin
+        .service
+        .conversations_for(requester, &user, query)
+        .await?;
     Ok(json(&RoomList::from(&rooms)))
 }

@@ -3,6 +3,7 @@
 use axum::extract::State;
 use ringpost_base::error::ErrorCode;
 use ringpost_base::id::StreamKey::{self, Inbox, Room};
+use ringpost_base::id::UserId;
 use ringpost_chat::{OFFSET_END, Resume, is_epoch};
 use ringpost_protocol::api::query::Limit;
 use ringpost_protocol::api::user::{IdempotencyKey, Removal};
@@ -14,7 +15,7 @@ use ringpost_protocol::client::{PAGE_MESSAGES_MAX, Page};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::extract::{AdminState, IdempotencyHeader, Query, RoomPath, UserPath};
+use super::extract::{AdminState, AsUser, IdempotencyHeader, Query, RoomPath, UserPath};
 use crate::admin::Admin;
 use crate::admin::response::{HandlerResult, json};
 
@@ -83,7 +84,7 @@ fn position(name: &str, text: &str) -> Result<Resume, Fault> {
     get,
     path = "/v1/users/{user}/messages",
     operation_id = "getMessages",
-    params(UserPath, MessagesQuery),
+    params(UserPath, MessagesQuery, AsUser),
     responses(
         (status = 200, body = History, description = "A page of messages."),
         (status = 404,
@@ -95,8 +96,9 @@ pub(super) async fn get_messages(
     State(admin): AdminState,
     UserPath(user): UserPath,
     Query(query): Query<MessagesQuery>,
+    Query(as_user): Query<AsUser>,
 ) -> HandlerResult {
-    read(&admin, &Inbox(user), query.page()?).await
+    read(&admin, &Inbox(user), query.page()?, as_user.user()?).await
 }
 
 /// List room messages
@@ -107,7 +109,7 @@ pub(super) async fn get_messages(
     get,
     path = "/v1/rooms/{room}/messages",
     operation_id = "getRoomMessages",
-    params(RoomPath, MessagesQuery),
+    params(RoomPath, MessagesQuery, AsUser),
     responses(
         (status = 200, body = History, description = "A page of messages."),
         (status = 404,
@@ -119,12 +121,22 @@ pub(super) async fn get_room_messages(
     State(admin): AdminState,
     RoomPath(room): RoomPath,
     Query(query): Query<MessagesQuery>,
+    Query(as_user): Query<AsUser>,
 ) -> HandlerResult {
-    read(&admin, &Room(room), query.page()?).await
+    read(&admin, &Room(room), query.page()?, as_user.user()?).await
 }
 
-async fn read(admin: &Admin, stream: &StreamKey, page: Page) -> HandlerResult {
-    let messages = admin.service.messages(stream, page).await;
+async fn read(
+    admin: &Admin,
+    stream: &StreamKey,
+    page: Page,
+    user: Option<UserId>,
+) -> HandlerResult {
+    let reader = match user {
+        Some(user) => Some(admin.impersonation.authorize_history(user, stream).await?),
+        None => None,
+    };
+    let messages = admin.service.messages_for(reader, stream, page).await;
     let messages = messages.map_err(|code| {
         let message = match code {
             ErrorCode::NotFound => "there is no such message",

@@ -32,6 +32,9 @@ pub(super) struct MessageList(Vec<Message>);
 pub(super) struct Message {
     /// The sender, as shown to the recipient. Can be any name.
     from: Name,
+    /// Apply the permissions, moderation, message rate and quotas of `from`, as for a client whose
+    /// token has only `sub`.
+    as_user: Option<bool>,
     /// The recipient.
     to: Target,
     /// The message ID, such as a UUID or an event name. Must be 1-64 bytes, and must never be

@@ -48,6 +48,9 @@ use crate::admin::response::{HandlerResult, encoded_json};
                            report a failure."),
         (status = 400, body = inline(SendFailure),
             description = "`bad_request`: the body is not JSON, or the message is invalid."),
+        (status = 403, body = inline(SendFailure),
+            description = "`not_allowed`: the user may not send this message with `as_user`, or \
+                           the API key may not send."),
         (status = 404, body = FailedReceipt,
             description = "`offline`: the recipient of a `qos` 0 message has no session. \
                            `not_found`: the target of a change is not stored or has been deleted."),
@@ -59,8 +62,8 @@ use crate::admin::response::{HandlerResult, encoded_json};
             description = "`too_large`: the message, the array or the body exceeds its limit."),
         (status = 415, description = "`bad_request`: the `Content-Type` is not JSON."),
         (status = 429, body = FailedReceipt,
-            description = "`rate_limited`: the node is overloaded, or too many backend messages \
-                           are awaiting receipts."),
+            description = "`rate_limited`: the node is overloaded, too many backend messages are \
+                           awaiting receipts, or the user of `as_user` sends too fast."),
         (status = 503, body = inline(SendFailure),
             description = "`unreachable`: the message was neither delivered nor stored."),
         (status = 504, body = inline(SendFailure),

@@ -1,5 +1,6 @@
 //! The backend API over HTTP and gRPC.
 
+mod as_user;
 mod disconnecting;
 mod grpc;
 mod idempotency;

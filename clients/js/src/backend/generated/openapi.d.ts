@@ -960,6 +960,8 @@ export interface components {
         Message: {
             /** @description The sender, as shown to the recipient. Can be any name. */
             from: components["schemas"]["Name"];
+            /** @description Apply the permissions, moderation, message rate and quotas of `from`, as for a client whose token has only `sub`. */
+            as_user?: boolean;
             /** @description The recipient. */
             to: components["schemas"]["Target"];
             /** @description The message ID, such as a UUID or an event name. Must be 1-64 bytes, and must never be reused for the same `from` and recipient. Required even if `qos` is 0. */
@@ -1458,13 +1460,13 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the API key lacks permission, or the request came from a browser. */
+            /** @description `not_allowed`: the user may not send this message with `as_user`, or the API key may not send. Also returned if the API key lacks permission, or the request came from a browser. */
             403: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Fault"];
+                    "application/json": components["schemas"]["FailedReceipt"] | components["schemas"]["Fault"];
                 };
             };
             /** @description `offline`: the recipient of a `qos` 0 message has no session. `not_found`: the target of a change is not stored or has been deleted. */
@@ -1512,7 +1514,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `rate_limited`: the node is overloaded, or too many backend messages are awaiting receipts. */
+            /** @description `rate_limited`: the node is overloaded, too many backend messages are awaiting receipts, or the user of `as_user` sends too fast. */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -1708,6 +1710,8 @@ export interface operations {
                 after?: string;
                 /** @description The maximum number of rooms to return. */
                 limit?: number;
+                /** @description Read as this user, like a client whose token has only `sub`. The response omits what is hidden from the user, and the request fails with `not_allowed` if they may not read it. */
+                as_user?: components["schemas"]["Name"];
             };
             header?: never;
             path: {
@@ -1855,6 +1859,8 @@ export interface operations {
                 around_id?: string;
                 /** @description The maximum number of messages to return. A page is also limited to about 64 KB. */
                 limit?: number;
+                /** @description Read as this user, like a client whose token has only `sub`. The response omits what is hidden from the user, and the request fails with `not_allowed` if they may not read it. */
+                as_user?: components["schemas"]["Name"];
             };
             header?: never;
             path: {
@@ -2321,6 +2327,8 @@ export interface operations {
                 after?: components["schemas"]["Name"];
                 /** @description The maximum number of users to return. */
                 limit?: number;
+                /** @description Read as this user, like a client whose token has only `sub`. The response omits what is hidden from the user, and the request fails with `not_allowed` if they may not read it. */
+                as_user?: components["schemas"]["Name"];
             };
             header?: never;
             path: {
@@ -3025,6 +3033,8 @@ export interface operations {
                 around_id?: string;
                 /** @description The maximum number of messages to return. A page is also limited to about 64 KB. */
                 limit?: number;
+                /** @description Read as this user, like a client whose token has only `sub`. The response omits what is hidden from the user, and the request fails with `not_allowed` if they may not read it. */
+                as_user?: components["schemas"]["Name"];
             };
             header?: never;
             path: {

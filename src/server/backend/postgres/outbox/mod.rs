@@ -316,7 +316,7 @@ impl OutboxRelay {
     }
 
     async fn send(&self, message: &RowMessage, deadline: Instant) -> Status {
-        let Item { from, send } = match message.item(self.message_bytes_max()) {
+        let Item { from, send, .. } = match message.item(self.message_bytes_max()) {
             Ok(item) => item,
             Err(fault) => return Status::Failed(fault),
         };

@@ -96,7 +96,11 @@ impl RowMessage {
             .into_items()
             .pop();
         let item = item.ok_or_else(|| bad("the body has no message"))?;
-        item.map_err(|(_, rejection)| rejection.into())
+        let item = item.map_err(|(_, rejection)| rejection)?;
+        if item.as_user {
+            return Err(bad("the outbox does not support `as_user`"));
+        }
+        Ok(item)
     }
 }
 
