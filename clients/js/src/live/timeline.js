@@ -150,7 +150,9 @@ export class Timeline extends View {
     page ??= /** @type {History} */ (yield { type: "history", stream: this.#stream, limit });
     const { top, newer } = page;
     let lines = this.#linesOf(page);
-    const needsMore = () => lines.length < shown.length || lines[0].message.ts > shown[0]?.ts;
+    // A page also ends at a size limit, so large messages take several.
+    const wanted = Math.max(shown.length, to ? 0 : this.#pageSize);
+    const needsMore = () => lines.length < wanted || lines[0].message.ts > shown[0]?.ts;
     while (page.more && lines.length && lines.length < this.#messagesMax && needsMore()) {
       const older = yield* this.#before(lines[0], top);
       // The pages loaded so far are still valid on their own.
