@@ -1,9 +1,9 @@
 // The public types of `ringpost/ai/backend`, which needs no React. The type check compares the sources with them.
 
-import type { UIMessage, UIMessageChunk } from "ai";
+import type { FileUIPart, UIMessage, UIMessageChunk } from "ai";
 import type { Backend } from "./backend.js";
 
-/** What the room knows of a `UIMessage`. It is in `metadata.ringpost`, where no member can forge it. */
+/** What the room knows of a `UIMessage`. No member can forge it. */
 export interface Origin {
   /** The sender. Each person's message has the role `user`. */
   from: string;
@@ -18,7 +18,10 @@ export interface Origin {
   askedBy?: string;
 }
 
-/** Returns where a message is from, or `undefined` for a question that the room does not have yet. */
+/**
+ * Returns the origin of a message from `useChat`, `respond` or `loadMessages`. Returns `undefined`
+ * for a copy, for a message that the room lacks, and while `useChat` is streaming into it.
+ */
 export declare function originOf(message: UIMessage): Origin | undefined;
 
 /** Returns the text of a stored body, without reasoning and tools. Empty if it has none, or is of an unknown form. */
@@ -35,6 +38,8 @@ export declare function loadText(
 ): Promise<string>;
 
 export interface HistoryOptions {
+  /** Read with this user's permissions, and omit what is hidden from them. */
+  user?: string;
   /** The sender of the answers. No user may get a token for this name. Default: `assistant`. */
   assistant?: string;
   /** How many of the room's latest messages are read. Default: 100. */
@@ -49,41 +54,70 @@ export interface HistoryOptions {
 /** Returns a room's latest messages, ready for `convertToModelMessages`: each tool call has a result. */
 export declare function loadMessages(backend: Backend, room: string, options?: HistoryOptions): Promise<UIMessage[]>;
 
-/** What the transport posts, beside the fields of your own `body`. */
-export interface TurnRequest {
-  /** The room. */
-  id: string;
-  /** The same for each repeat of this request. */
-  requestId: string;
-  trigger: "submit-message" | "regenerate-message";
-  /** The question; or the tool calls of the answer that is to go on, with the user's approvals and outputs. */
-  message: UIMessage;
-}
-
 export type Chunks = ReadableStream<UIMessageChunk> | AsyncIterable<UIMessageChunk>;
 
-export interface RespondOptions extends HistoryOptions {
-  /** The user, by your own login. It must be a member of the room who may write. */
-  user: string;
-  /** The parsed body of the POST, a `TurnRequest`. It is checked here. */
-  body: unknown;
-  /**
-   * Calls the model, at most once for a turn. `messages` are from the room; `abortSignal` is aborted by Stop. Without
-   * this function the question is stored and gets no answer, for example after a person has taken over.
-   */
-  answer?: (turn: { messages: UIMessage[]; abortSignal: AbortSignal }) => Chunks | PromiseLike<Chunks>;
-  /** Gets a promise of the answer's end, which never rejects. For hosts that end a function with its response. */
-  waitUntil?: (ended: Promise<void>) => void;
-  /** Gets what `answer` throws, and the failures of calls to Ringpost. Default: `console.error`. */
+export interface CopyOptions {
+  /** Stores a file that is too large for the room, and returns its URL for other devices. */
+  upload?: (file: FileUIPart) => string | PromiseLike<string>;
+  /** The nodes' `--max-message-bytes`. Default: 64 KiB. */
+  messageBytesMax?: number;
+  /** The nodes' `--max-open-message-bytes`. Default: 512 KiB. */
+  responseBytesMax?: number;
+  /** Receives errors from the stream, and failures of Ringpost. Default: `console.error`. */
   onError?: (error: unknown) => void;
-  /** Seconds after this process has died until its answer is `timed_out`, 1 to 3,600. Default: 60. */
+}
+
+export interface RelayOptions extends CopyOptions {
+  /** The chat's room. */
+  room: string;
+  /** The authenticated user, whose permissions apply. */
+  user: string;
+  /** The parsed request body, with either `messages` or `message`. It is validated here. */
+  body: unknown;
+  /** The sender of the responses. Never issue a token for this name. Default: `assistant`. */
+  assistant?: string;
+  /**
+   * Receives a promise that resolves once the copy is complete, and never rejects. Use it to keep
+   * the process alive after the browser has disconnected.
+   */
+  waitUntil?: (ended: Promise<void>) => void;
+  /** Seconds after this process dies until its response is `timed_out`, 1-3,600. Default: 10. */
   timeoutS?: number;
 }
 
 /**
- * Handles a POST of the transport: stores the question, opens the answer, and resolves while the model writes on.
+ * Returns `stream` as an HTTP response, and copies the turn into a room.
  *
- * A refusal has a text, which becomes the `error` of `useChat`. 400: malformed. 403: the user may not do this. 409: the
- * chat has moved on. 413: the question or a tool's output is over `--max-message-bytes`. 503: Ringpost has failed.
+ * `stream` is the AI SDK's chunks, or a response that contains them. If it is a function, it is
+ * called once the user's message has been accepted, and its signal is aborted by Stop. If Ringpost
+ * does not respond within a few seconds, it is called anyway. Whatever it throws is rethrown.
+ *
+ * A rejection has one of these statuses, and a text that becomes the `error` of `useChat`:
+ * 400 (malformed), 403 (not allowed), 409 (a duplicate), 413 (too large), 429 (over a quota) or
+ * 503 (Ringpost has rejected the backend's own request).
+ */
+export declare function relay(
+  backend: Backend,
+  options: RelayOptions,
+  stream:
+    | Chunks
+    | Response
+    | ((abortSignal: AbortSignal) => Chunks | Response | PromiseLike<Chunks | Response>),
+): Promise<Response>;
+
+export interface RespondOptions extends RelayOptions, Omit<HistoryOptions, "user"> {
+  /**
+   * Calls the model, at most once per turn. `messages` come from the room, and Stop aborts
+   * `abortSignal`. If this is omitted, the user's message is stored without a response.
+   */
+  answer?: (turn: {
+    messages: UIMessage[];
+    abortSignal: AbortSignal;
+  }) => Chunks | PromiseLike<Chunks>;
+}
+
+/**
+ * Like `relay`, but builds the prompt from the room, for apps that have no database. It also fails
+ * with 409 if the request contradicts the room, and with 503 if Ringpost is unavailable.
  */
 export declare function respond(backend: Backend, options: RespondOptions): Promise<Response>;

@@ -6,16 +6,16 @@ import type { OpenConversation } from "./react.js";
 
 export { originOf, textOf, type Origin } from "./ai-backend.js";
 
-/** `api` (default `/api/chat`), `headers`, `body`, `credentials` and `fetch` are the AI SDK's, and may be inline. */
+/** The options of the AI SDK's `DefaultChatTransport`, which may be written inline, and these. */
 export interface RoomTransportOptions
-  extends Pick<HttpChatTransportInitOptions<UIMessage>, "api" | "headers" | "body" | "credentials" | "fetch"> {
+  extends Omit<HttpChatTransportInitOptions<UIMessage>, "prepareReconnectToStreamRequest"> {
   /** The sender whose messages have the role `assistant`, as in `respond`. Default: `assistant`. */
   assistant?: string;
   /** Number of stored messages at the start, and for each `loadOlder`. Default: 50. */
   pageSize?: number;
 }
 
-/** Posts each turn to your backend, and reads the answer from the room. It serves one `useChat`. */
+/** Sends the AI SDK's standard request, and uses the room to resume and stop. Serves one chat. */
 export interface RoomTransport extends ChatTransport<UIMessage> {
   readonly room: string;
 }
@@ -29,7 +29,7 @@ export interface RoomSyncOptions {
 }
 
 /**
- * Keeps the messages of `useChat` equal to the room: its history, an answer under way, and what other devices and
+ * Merges the room into the messages of `useChat`: its history, an answer under way, and what other devices and
  * people write. It also makes `chat.stop()` stop the model, which leaving the page does not. Call it in the component
  * that calls `useChat`.
  *

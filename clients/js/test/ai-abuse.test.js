@@ -14,7 +14,7 @@ const file = (url) => ({ type: "file", mediaType: "image/png", url });
 
 async function ask(app, parts = [hi], user = "alice") {
   const message = { id: crypto.randomUUID(), role: "user", parts };
-  return (await app.post(user, { id: app.room, requestId: message.id, trigger: "submit-message", message })).status;
+  return (await app.post(user, { id: app.room, trigger: "submit-message", message })).status;
 }
 
 async function nextPrompt(app) {
@@ -61,11 +61,24 @@ describe("an assistant under abuse", { skip: withoutCluster }, () => {
     assert.deepEqual(await nextPrompt(app), ["user: [No text.]", "user: [No text.]", "user: 😀\ufffd", "user: Hi"]);
   });
 
-  test("non-object metadata is omitted", async (t) => {
+  test("a member cannot pass options to the provider", async (t) => {
     const app = await assistant(t, cluster);
-    for (const metadata of ["long", [1, 2], null, { mood: 1 }]) await app.send("sam", { parts: [hi], metadata });
-    const fields = (await loadMessages(app.backend, app.room)).map(({ metadata }) => Object.keys(metadata).join());
-    assert.deepEqual(fields, ["ringpost", "ringpost", "ringpost", "mood,ringpost"]);
+    await app.send("sam", { parts: [{ ...hi, providerMetadata: { provider: { cache: true } } }] });
+    assert.deepEqual((await loadMessages(app.backend, app.room))[0].parts, [hi]);
+  });
+
+  test("a chat that version 0.3 has written keeps its regenerations and continuations", async (t) => {
+    const app = await assistant(t, cluster);
+    const respond = (id, text, fields) => {
+      const header = { type: "ringpost-answer", askedBy: "alice", ...fields };
+      const chunks = [{ type: "text-start", id: "t" }, { type: "text-delta", id: "t", text }];
+      return app.send("assistant", [header, { type: "start" }, ...chunks], { id });
+    };
+    await app.send("alice", { parts: [hi] });
+    await respond("1", "old");
+    await respond("2", "new", { replaces: ["assistant/1"] });
+    await respond("3", "more", { continues: "2" });
+    assert.deepEqual((await loadMessages(app.backend, app.room)).map(textOf), ["Hi", "new\n\nmore"]);
   });
 
   test("a response is not cloned for every chunk", async (t) => {
@@ -83,17 +96,5 @@ describe("an assistant under abuse", { skip: withoutCluster }, () => {
     app.options.answer = () => ReadableStream.from([{ type: "text-start", id: "known" }, ...deltas]);
     await ask(app).then(app.ended);
     assert.deepEqual((await loadMessages(app.backend, app.room)).map(textOf), ["Hi", "known"]);
-  });
-
-  test("rejecting a non-member takes one request in a large room, and every member is found", async (t) => {
-    const counted = t.mock.fn(fetch);
-    const app = await assistant(t, cluster, { fetch: counted });
-    app.options.answer = undefined;
-    const unusualNames = ["z", "z😀", "z z", "$backends", "~anonx", "mz"];
-    await app.backend.updateMembers(app.room, { add: Array.from({ length: 1000 }, (_, index) => `m${index}`) });
-    await app.backend.updateMembers(app.room, { add: unusualNames });
-    counted.mock.resetCalls();
-    assert.deepEqual([await ask(app, [hi], "eve"), counted.mock.callCount()], [403, 1]);
-    for (const user of ["alice", "m999", ...unusualNames]) assert.equal(await ask(app, [hi], user), 200, user);
   });
 });

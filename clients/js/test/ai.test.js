@@ -9,7 +9,7 @@ import { WebSocket, withoutCluster } from "./support/platform.js";
 import { until } from "./support/wait.js";
 import { loadMessages, loadText, originOf, textOf } from "ringpost/ai/backend";
 
-const lastState = (page) => originOf(page.chat.messages.at(-1)).state;
+const lastState = (page) => (originOf(page.chat.messages.at(-1)) ?? { state: "none" }).state;
 
 describe("an assistant", { skip: withoutCluster }, () => {
   let cluster;
@@ -109,28 +109,19 @@ describe("an assistant", { skip: withoutCluster }, () => {
     await page.chat.stop();
     await page.shows("ready", "Hi");
     gate.resolve();
-    await until("it is deleted", async () => (await app.stored())[1]?.state === "deleted");
+    await until("it is canceled", async () => (await app.stored())[1]?.state === "cancelled");
   });
 
-  test("a response stopped before its first word is not unread, and what it replaced stays replaced", async (t) => {
+  test("a response that is stopped before its first word still replaces the previous one", async (t) => {
     const app = await assistant(t, cluster);
     const [laptop, phone] = [await app.open(), await app.open()];
-    async function stop() {
-      await phone.has("open", () => phone.chat.status !== "ready" && lastState(phone));
-      await phone.chat.stop();
-      await app.ended();
-    }
-    await laptop.ask("Hi");
-    await stop();
-    for (const page of [laptop, phone]) await page.shows("ready", "Hi");
-    assert.equal((await app.backend.getUserRooms("sam")).unread, 1);
-    laptop.chat.regenerate();
-    (await app.nextCall()).say("a").end();
+    (await laptop.ask("Hi")).say("a").end();
     for (const page of [laptop, phone]) await page.shows("ready", "Hi", "a");
     laptop.chat.regenerate();
     await app.nextCall();
-    await stop();
-    await (await app.open()).shows("ready", "Hi", "");
+    await phone.shows("submitted", "Hi", "");
+    await phone.chat.stop();
+    for (const page of [laptop, phone, await app.open()]) await page.shows("ready", "Hi", "");
   });
 
   test("a read-only member cannot stop a response and keeps receiving it", async (t) => {
@@ -157,18 +148,18 @@ describe("an assistant", { skip: withoutCluster }, () => {
     second.end();
   });
 
-  test("human replies and older pages load during a response, and a question may go unanswered", async (t) => {
+  test("older pages load during a response, human replies follow it, and a question may go unanswered", async (t) => {
     const app = await assistant(t, cluster);
     for (const text of ["1", "2", "3"]) await app.send("assistant", text);
     const [alice, sam] = [await app.open({ pageSize: 2 }), await app.open({ user: "sam" })];
     const call = (await alice.ask("Hi")).say("a");
     sam.conversation.send("Sam here");
-    await alice.shows("streaming", "2", "3", "Hi", "a", "Sam here");
+    await until("the reply arrives", () => alice.conversation.messages.at(-1).from === "sam");
     alice.conversation.loadOlder();
-    await alice.shows("streaming", "1", "2", "3", "Hi", "a", "Sam here");
-    assert.equal(originOf(alice.chat.messages.at(-1)).from, "sam");
+    await alice.shows("streaming", "1", "2", "3", "Hi", "a");
     call.say("b").end();
     await alice.shows("ready", "1", "2", "3", "Hi", "ab", "Sam here");
+    assert.equal(originOf(alice.chat.messages.at(-1)).from, "sam");
     app.options.answer = undefined;
     await alice.chat.sendMessage({ text: "Thanks" });
     for (const page of [alice, sam]) await page.shows("ready", "1", "2", "3", "Hi", "ab", "Sam here", "Thanks");
@@ -192,11 +183,23 @@ describe("an assistant", { skip: withoutCluster }, () => {
 
     await app.send("sam", "Sam here");
     await laptop.chat.regenerate({ messageId: laptop.chat.messages[1].id });
-    await laptop.shows("error", "Uno", "d", "Sam here");
-    assert.match(laptop.chat.error.message, /Another user/);
-    app.options.messagesMax = 1;
-    await laptop.chat.sendMessage({ text: "Eins", messageId: laptop.chat.messages[0].id });
-    await laptop.has("The chat has moved on.", () => laptop.chat.error?.message);
+    await laptop.has("Another user has sent a message since then.", () => laptop.chat.error?.message);
+    await phone.shows("ready", "Uno", "d", "Sam here");
+  });
+
+  test("editing the oldest loaded question keeps the history before it", async (t) => {
+    const app = await assistant(t, cluster);
+    const first = await app.open();
+    (await first.ask("One")).say("a").end();
+    await first.shows("ready", "One", "a");
+    (await first.ask("Two")).say("b").end();
+    await first.shows("ready", "One", "a", "Two", "b");
+    const page = await app.open({ pageSize: 2 });
+    await page.shows("ready", "Two", "b");
+    page.chat.sendMessage({ text: "Dos", messageId: page.chat.messages[0].id });
+    const call = await app.nextCall();
+    assert.deepEqual(call.lines, ["user: One", "assistant: a", "user: Dos"]);
+    call.end();
   });
 
   test("a question survives a failed request, and regenerate resends it", async (t) => {
@@ -205,11 +208,11 @@ describe("an assistant", { skip: withoutCluster }, () => {
     app.post = () => Promise.reject(new TypeError("fetch failed"));
     await page.chat.sendMessage({ text: "Hi" });
     await app.send("sam", "Hello?");
-    await page.shows("error", "Hello?", "Hi");
+    await page.shows("error", "Hi", "Hello?");
     app.post = post;
-    page.chat.regenerate();
+    page.chat.regenerate({ messageId: page.chat.messages[0].id });
     (await app.nextCall()).say("a").end();
-    await page.shows("ready", "Hello?", "Hi", "a");
+    await (await app.open()).shows("ready", "Hello?", "Hi", "a");
   });
 
   test("a response is shown even if the HTTP response is lost", async (t) => {
@@ -227,11 +230,10 @@ describe("an assistant", { skip: withoutCluster }, () => {
     app.options.answer = () => Promise.reject(new Error("the key sk-1 is wrong"));
     const page = await app.open();
     await page.chat.sendMessage({ text: "Hi" });
-    await page.shows("error", "Hi", "");
+    await page.shows("error", "Hi");
+    assert.equal(page.chat.error.message, "An error occurred.");
     await app.ended();
-    const reloaded = await app.open();
-    await reloaded.shows("ready", "Hi", "");
-    assert.equal(lastState(reloaded), "failed");
+    await (await app.open()).shows("ready", "Hi");
     assert.match(app.errors[0].message, /sk-1/);
     assert.doesNotMatch(JSON.stringify(await app.stored()), /sk-1/);
     assert.deepEqual((await loadMessages(app.backend, app.room)).map(textOf), ["Hi"]);
@@ -243,8 +245,10 @@ describe("an assistant", { skip: withoutCluster }, () => {
     const call = (await page.ask("Hi")).say("a");
     await page.shows("streaming", "Hi", "a");
     await app.backend.removeMember(app.room, "alice");
+    // The HTTP response belongs to the app's route, so it continues.
+    await page.shows("streaming");
+    call.say("b").end();
     await page.shows("ready");
-    call.end();
   });
 
   test("text that follows long reasoning appears in the preview and can be loaded for a push notification", async (t) => {

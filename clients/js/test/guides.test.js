@@ -20,7 +20,7 @@ import { createElement } from "react";
 const PACKAGE = fileURLToPath(new URL("..", import.meta.url));
 /** Files that the guides assume already exist. */
 const STUBS = {
-  "app/auth.ts": "export const currentUser = async () => 'alice';",
+  "app/auth.ts": "export const currentUser = async () => process.env.GUIDE_USER ?? 'alice';",
   "next.ts": "export const after = (task: Promise<unknown>) => {};",
   "tsconfig.json": JSON.stringify({
     compilerOptions: {
@@ -30,13 +30,17 @@ const STUBS = {
   }),
 };
 
-/** Parses a guide into its text, the files it defines, and the lines of code it adds. */
+/**
+ * Parses a guide into its text, the files it defines, and the lines of code it adds. A file marked
+ * as an `alternative` adds no lines.
+ */
 async function guide(name) {
   const text = await readFile(join(PACKAGE, "../../docs", name), "utf8");
   const [files, added] = [{}, []];
-  for (const [, language, file, code] of text.matchAll(/^```(\w+) file=(\S+)\n(.*?)^```/gms)) {
+  const blocks = text.matchAll(/^```(\w+) (file|alternative)=(\S+)\n(.*?)^```/gms);
+  for (const [, language, kind, file, code] of blocks) {
     files[file] = language === "diff" ? code.replace(/^-.*\n|^[+ ]/gm, "") : code;
-    added.push(...code.match(language === "diff" ? /^\+.+/gm : /^.+/gm));
+    if (kind === "file") added.push(...code.match(language === "diff" ? /^\+.+/gm : /^.+/gm));
   }
   return { text, files, added };
 }
@@ -90,28 +94,40 @@ describe("the guides", { skip: withoutCluster }, () => {
     assert.equal(added.length, Number(text.match(/\*\*(\d+) lines\*\*/)[1]));
   });
 
-  test("the assistant's response continues across a reload", async (t) => {
-    const { model, nextCall } = scriptedModel();
-    globalThis.AI_SDK_DEFAULT_PROVIDER = customProvider({ languageModels: { "your/model": model } });
-    process.env.JWT_SECRET = node.secret;
-    route(t, "/api/chat", (await load("app/api/chat/route.ts")).POST);
-    const { default: Page } = await load("app/page.tsx");
-    const page = mount(t, await Page());
-    await submit(page, "A story!");
-    const call = (await nextCall()).say("Once");
-    await shows(page, "User: A story!AI: Once");
-    page.unmount();
-    const reloaded = mount(t, await Page());
-    await shows(reloaded, "User: A story!AI: Once");
-    call.say(" upon a time").end();
-    await shows(reloaded, "User: A story!AI: Once upon a time");
-  });
+  for (const [name, file] of [["relay", "route.ts"], ["respond", "respond.ts"]]) {
+    test(`the assistant's response continues across a reload with ${name}`, async (t) => {
+      const { model, nextCall } = scriptedModel();
+      const languageModels = { "your/model": model };
+      globalThis.AI_SDK_DEFAULT_PROVIDER = customProvider({ languageModels });
+      process.env.JWT_SECRET = node.secret;
+      process.env.GUIDE_USER = `${name}-user`;
+      t.after(() => delete process.env.GUIDE_USER);
+      route(t, "/api/chat", (await load(`app/api/chat/${file}`)).POST);
+      const { default: Page } = await load("app/page.tsx");
+      const page = mount(t, await Page());
+      await submit(page, "A story!");
+      const call = (await nextCall()).say("Once");
+      await shows(page, "User: A story!AI: Once");
+      page.unmount();
+      const reloaded = mount(t, await Page());
+      await shows(reloaded, "User: A story!AI: Once");
+      call.say(" upon a time").end();
+      await shows(reloaded, "User: A story!AI: Once upon a time");
+    });
+
+    test(`the assistant's route rejects another user's room with ${name}`, async () => {
+      await node.backend.addMember("chat:bob", "bob");
+      const { POST } = await load(`app/api/chat/${file}`);
+      const messages = [{ id: "m1", role: "user", parts: [{ type: "text", text: "Hi" }] }];
+      const body = JSON.stringify({ id: "chat:bob", messages, trigger: "submit-message" });
+      const response = await POST(new Request("http://localhost", { method: "POST", body }));
+      assert.equal(response.status, 403);
+    });
+  }
 
   test("the React chat lists rooms, sends messages and marks them read only while visible", async (t) => {
     process.env.JWT_SECRET = node.secret;
     route(t, "/token", (await load("app/token/route.ts")).GET);
-    // The assistant test left its room in alice's list.
-    await node.backend.removeMember("chat:alice", "alice");
     await (await load("app/team.ts")).addToTeam("alice");
     await node.backend.send({ from: "cy", to: { room: "team" }, body: "Lunch?" });
     const page = mount(t, createElement((await load("app.tsx")).App, { user: "alice" }));

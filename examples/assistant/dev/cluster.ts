@@ -4,8 +4,7 @@
 import { type ChildProcess, execFileSync, spawn } from "node:child_process";
 import { randomBytes } from "node:crypto";
 import { once } from "node:events";
-import { appendFileSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
-import { tmpdir } from "node:os";
+import { appendFileSync, existsSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join, resolve } from "node:path";
 import { createInterface } from "node:readline";
 
@@ -19,9 +18,11 @@ const RESTART_AFTER_S = 120;
 /** A node process. It binds free ports on its first start, and reuses them on restart. */
 type Node = { id: string; listen: string; peer: string; admin: string; process?: ChildProcess };
 
+/** npm runs scripts in the package directory. INIT_CWD is where the user ran the command. */
+const userPath = (path: string) => resolve(process.env.INIT_CWD ?? "", path);
+
 function findBinary(): string {
-  // npm runs scripts in the package directory. INIT_CWD is where the user ran the command.
-  if (process.env.RINGPOST_BIN) return resolve(process.env.INIT_CWD ?? "", process.env.RINGPOST_BIN);
+  if (process.env.RINGPOST_BIN) return userPath(process.env.RINGPOST_BIN);
   console.log("Building Ringpost. The first build takes a few minutes.");
   try {
     const flags = ["build", "--release", "--locked", "--message-format=json-render-diagnostics"];
@@ -32,22 +33,33 @@ function findBinary(): string {
   }
 }
 
+const running = new Set<ChildProcess>();
+let isStopping = false;
+
+/** Stops the nodes cleanly, so that their latest writes are on disk for the next run. */
+export async function stopCluster() {
+  isStopping = true;
+  const exits = [...running].map((child) => once(child, "exit"));
+  for (const child of running) child.kill("SIGTERM");
+  await Promise.all(exits);
+}
+
 /** Starts the nodes with the given extra flags, and returns their URLs and secrets. */
 export async function startCluster(flags: string[]) {
   const binary = findBinary();
-  const directory = mkdtempSync(join(tmpdir(), "ringpost-assistant-"));
+  const directory = userPath(process.env.DATA_DIR || join(import.meta.dirname, "../data"));
+  mkdirSync(directory, { recursive: true, mode: 0o700 });
   const free = "127.0.0.1:0";
   const nodes: Node[] = ["n1", "n2", "n3"].map((id) => ({ id, listen: free, peer: free, admin: free }));
   process.on("exit", () => {
-    // The data is temporary, so there is no need to drain.
     for (const node of nodes) node.process?.kill("SIGKILL");
-    rmSync(directory, { recursive: true, force: true, maxRetries: 10 });
   });
 
-  function createSecret(file: string) {
-    const secret = randomBytes(32).toString("base64");
-    writeFileSync(join(directory, file), secret, { mode: 0o600 });
-    return secret;
+  /** Returns a secret, which the first run generates. */
+  function loadSecret(file: string) {
+    const path = join(directory, file);
+    if (!existsSync(path)) writeFileSync(path, randomBytes(32).toString("base64"), { mode: 0o600 });
+    return readFileSync(path, "utf8");
   }
 
   async function start(node: Node) {
@@ -57,9 +69,13 @@ export async function startCluster(flags: string[]) {
     if (seeds.length > 0) addresses.push(`--seeds=${seeds}`);
     // Pass only PATH, because RINGPOST_* variables would override node.toml.
     const env = { PATH: process.env.PATH };
-    const child = spawn(binary, ["serve", ...nodeFlags, ...addresses, ...flags], { cwd: directory, env });
+    // Detaching keeps the terminal's Ctrl-C from the node, so that it receives only one signal.
+    const options = { cwd: directory, env, detached: true };
+    const child = spawn(binary, ["serve", ...nodeFlags, ...addresses, ...flags], options);
     await once(child, "spawn");
     node.process = child;
+    running.add(child);
+    child.on("exit", () => running.delete(child));
     const log = join(directory, `${node.id}.log`);
     child.stderr.on("data", (text) => appendFileSync(log, text));
 
@@ -69,13 +85,14 @@ export async function startCluster(flags: string[]) {
     Object.assign(node, { listen: new URL(url).host, peer, admin });
     console.log(`${node.id} is up: dashboard http://${admin}  to crash it: kill -9 ${child.pid}`);
     child.on("exit", () => {
+      if (isStopping) return;
       console.log(`${node.id} is down; restarting in ${RESTART_AFTER_S} s`);
       setTimeout(start, RESTART_AFTER_S * 1000, node);
     });
   }
 
   const files = ["api-key", "jwt-secret", "webhook-secret", "cluster-secret"];
-  const [apiKey, jwtSecret, webhookSecret] = files.map(createSecret);
+  const [apiKey, jwtSecret, webhookSecret] = files.map(loadSecret);
   for (const node of nodes) await start(node);
   console.log(`Logs, data and the dashboard's api-key are in ${directory}`);
   return {

@@ -11,7 +11,7 @@ import { createServer as createVite } from "vite";
 import { createApp } from "../server/app.ts";
 import { accounts } from "../server/login.ts";
 import { chooseModel } from "../server/model.ts";
-import { startCluster } from "./cluster.ts";
+import { startCluster, stopCluster } from "./cluster.ts";
 
 async function start() {
   const model = chooseModel();
@@ -27,7 +27,7 @@ async function start() {
     `--allowed-origins=${Object.values(origins)}`,
   ]);
   const ringpost = createBackend({ nodes: adminUrls, apiKey });
-  await ringpost.readyz();
+  await ringpost.readyz({ timeoutMs: 120_000 });
 
   const backend = getRequestListener(createApp({ ringpost, model, ...settings }).fetch);
   const vite = await createVite({ server: { middlewareMode: true, hmr: { server } }, clearScreen: false });
@@ -43,7 +43,11 @@ async function start() {
   console.log("\nReady. Push notifications appear below. Press Ctrl-C to stop.");
 }
 
-for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) process.on(signal, () => process.exit());
+// npm forwards Ctrl-C, so the signal can arrive twice.
+let stopping: Promise<void> | undefined;
+for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) {
+  process.on(signal, () => (stopping ??= stopCluster().then(() => process.exit())));
+}
 await start().catch((error) => {
   console.error(error.code === "EADDRINUSE" ? `${error.message}. Set PORT to use another port.` : error.message);
   process.exit(1);

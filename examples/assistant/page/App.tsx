@@ -28,7 +28,7 @@ export function App({ account }: { account: Account }) {
     <>
       <ChatList account={account} current={room} />
       <main>
-        <Header room={room} />
+        <Header room={room} account={account} />
         {room ? (
           <Chat key={room} room={room} account={account} />
         ) : (

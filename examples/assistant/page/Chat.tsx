@@ -32,7 +32,11 @@ export function Chat({ room, account }: { room: string; account: Account }) {
   const isHandedOver = Boolean(conversation.conversation?.data.agent);
   const unsent = conversation.messages.filter((message) => message.offset === undefined);
   const [typist] = conversation.typing;
-  const canRetry = isCustomer && !isBusy && (chat.error || (lastState && !isHandedOver));
+  const isIncomplete = lastState && lastState !== "open";
+  const mayAct = isCustomer && !isBusy;
+  const canRetry = mayAct && (chat.error || (isIncomplete && !isHandedOver));
+  // An edit replaces everything after the prompt, which must not include an agent's replies.
+  const canEdit = mayAct && !isHandedOver;
 
   function send(text: string) {
     // Agents write directly to the room. While offline, their replies wait in `unsent`.
@@ -56,8 +60,9 @@ export function Chat({ room, account }: { room: string; account: Account }) {
                 key={message.id}
                 message={message}
                 user={account.user}
-                isLast={message === last}
-                onApproval={chat.addToolApprovalResponse}
+                isStreaming={isBusy && message === last}
+                onApproval={mayAct && message === last ? chat.addToolApprovalResponse : null}
+                onEdit={canEdit ? chat.sendMessage : null}
               />
             ))}
           </div>
@@ -69,7 +74,11 @@ export function Chat({ room, account }: { room: string; account: Account }) {
           <div className="after">
             {isBusy && <span className="pulse" />}
             {typist && <small><span className="name">{typist}</span> is typing…</small>}
-            {chat.error && !lastState && <p role="alert" className="note failed">Not sent: {chat.error.message}</p>}
+            {chat.error && !isIncomplete && (
+              <p role="alert" className="note failed">
+                {last?.role === "user" && "Not sent: "}{chat.error.message}
+              </p>
+            )}
             {canRetry && <button onClick={() => chat.regenerate()}><RotateCcw /> Try again</button>}
           </div>
         </div>

@@ -1,10 +1,16 @@
-import { SquarePen } from "lucide-react";
+import { SquarePen, UserX } from "lucide-react";
 import { textOf } from "ringpost/ai";
 import { useConversations } from "ringpost/react";
 
 import type { Account } from "../server/login.ts";
+import { call, showError } from "./api.ts";
 
 const previewOf = (body: unknown) => textOf(body).slice(0, 100).replace(/[#*`|]/g, "");
+
+function deleteAccount() {
+  if (!confirm("Delete your account and all of your chats?")) return;
+  call("DELETE", "/api/account").then(() => location.replace("/"), showError);
+}
 
 /** The sidebar. On phones it is a popover, so the browser handles Escape and focus. */
 export function ChatList({ account, current }: { account: Account; current: string }) {
@@ -28,6 +34,9 @@ export function ChatList({ account, current }: { account: Account; current: stri
       <footer>
         <span className="avatar" aria-hidden>{account.user[0]}</span>
         <span className="name">{account.user} <small>{account.role}</small></span>
+        <button className="icon" aria-label="Delete account" onClick={deleteAccount}>
+          <UserX />
+        </button>
       </footer>
     </nav>
   );

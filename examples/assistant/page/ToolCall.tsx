@@ -1,5 +1,6 @@
 import type { ChatAddToolApproveResponseFunction, ToolUIPart } from "ai";
 import { BedDouble, Check, Headset, LoaderCircle, Ticket, TrainFront, Wrench } from "lucide-react";
+import type { Origin } from "ringpost/ai";
 
 import type { Tools } from "../server/tools.ts";
 
@@ -23,24 +24,25 @@ function describe({ type, input }: Part) {
   }
 }
 
-function statusOf(part: Part, isOpen: boolean) {
+function statusOf(part: Part, state: Origin["state"]) {
   if (part.state === "output-available") return <><Check /> Done</>;
   if (part.state === "output-error") return "No result";
   if (part.state === "approval-requested") return "Not approved";
   if (part.approval?.approved === false) return "Declined";
-  if (isOpen) return <><LoaderCircle /> Running</>;
-  return part.approval ? "Approved" : "Not finished";
+  if (state === "open") return <><LoaderCircle /> Running</>;
+  // A call keeps its last state if the response is stopped or interrupted.
+  return part.approval && !state ? "Approved" : "Not finished";
 }
 
 interface Props {
   part: Part;
-  /** Whether the response is still in progress. */
-  isOpen: boolean;
+  /** The state of the response that contains the call. */
+  state: Origin["state"];
   /** `null` if this user cannot approve the call, or if the chat has moved on. */
   onApproval: ChatAddToolApproveResponseFunction | null;
 }
 
-export function ToolCall({ part, isOpen, onApproval }: Props) {
+export function ToolCall({ part, state, onApproval }: Props) {
   const { Icon, title, details } = describe(part);
   const id = part.state === "approval-requested" && part.approval.id;
   return (
@@ -53,7 +55,7 @@ export function ToolCall({ part, isOpen, onApproval }: Props) {
           <button className="primary" onClick={() => onApproval({ id, approved: true })}>Approve</button>
         </span>
       ) : (
-        <span className={`status ${part.state}`}>{statusOf(part, isOpen)}</span>
+        <span className={`status ${part.state}`}>{statusOf(part, state)}</span>
       )}
     </div>
   );

@@ -3,14 +3,9 @@ import { createRoot } from "react-dom/client";
 import { RingpostProvider } from "ringpost/react";
 
 import type { Session } from "../server/app.ts";
+import { call } from "./api.ts";
 import { App } from "./App.tsx";
 import { Welcome } from "./Welcome.tsx";
-
-async function call(method: string, path: string) {
-  const response = await fetch(path, { method });
-  if (!response.ok) throw new Error(await response.text());
-  return response;
-}
 
 const token = async () => (await call("POST", "/api/token")).text();
 

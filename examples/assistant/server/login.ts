@@ -36,3 +36,19 @@ export function accountOf(context: Context): Account {
   if (!account) throw new HTTPException(401, { message: "To log in, open one of the links in the terminal." });
   return account;
 }
+
+/**
+ * Deletes the account that made the request. The login is disabled first, so that another device
+ * cannot start a chat during `erase`. If that fails, the login is restored so the user can retry.
+ */
+export async function closeAccount(context: Context, erase: (user: string) => Promise<void>) {
+  const account = accountOf(context);
+  const key = getCookie(context, COOKIE)!;
+  accounts.delete(key);
+  try {
+    await erase(account.user);
+  } catch (error) {
+    accounts.set(key, account);
+    throw error;
+  }
+}

@@ -11,7 +11,7 @@ import { AGENT } from "./login.ts";
 export type Tools = InferUITools<ReturnType<typeof createTools>>;
 
 /**
- * Longer than the 60 s timeout for an idle open message, to show that the library keeps the
+ * Much longer than the timeout for an idle open message, to show that the library keeps the
  * response open during a slow tool call.
  */
 const HOTEL_DELAY_MS = 65_000;

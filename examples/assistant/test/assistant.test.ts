@@ -1,11 +1,10 @@
 import assert from "node:assert/strict";
-import { existsSync } from "node:fs";
-import { test } from "node:test";
+import { test, type TestContext } from "node:test";
 
 import type { Page } from "playwright-core";
 
 import { tokensOf } from "../server/scripted/model.ts";
-import { PACKING, YEAR } from "../server/scripted/script.ts";
+import { NESTED, PACKING, YEAR } from "../server/scripted/script.ts";
 import { skip, startExample } from "./example.ts";
 
 const PHONE = { viewport: { width: 390, height: 844 }, isMobile: true, hasTouch: true };
@@ -34,15 +33,9 @@ async function newChat(page: Page, suggestion: string) {
   await button(page, suggestion).click();
 }
 
-test("a chat survives a reload and a crash, syncs across devices, and hands off to an agent", { skip }, async (t) => {
-  const example = await startExample();
-  t.after(example.stop);
-  const ringpost = await example.backend();
-  let laptop = await example.device("alice");
-  const phone = await example.device("alice", PHONE);
-
-  /** Runs a subtest. Each step builds on the previous one, so the first failure ends the test. */
-  async function step(name: string, run: () => Promise<void>) {
+/** Returns a function that runs a subtest. Steps build on each other, so a failure ends the test. */
+function stepsOf(t: TestContext, example: Awaited<ReturnType<typeof startExample>>) {
+  return async (name: string, run: () => Promise<void>) => {
     let hasPassed = false;
     await t.test(name, async () => {
       await run();
@@ -50,7 +43,22 @@ test("a chat survives a reload and a crash, syncs across devices, and hands off 
       hasPassed = true;
     });
     if (!hasPassed) assert.fail(await example.report());
-  }
+  };
+}
+
+/** Clicks a button, and accepts the dialog that it opens. */
+async function confirm(page: Page, name: string, text?: string) {
+  page.once("dialog", (dialog) => dialog.accept(text));
+  await button(page, name).click();
+}
+
+test("a chat survives a reload and a crash, syncs across devices, and hands off to an agent", { skip }, async (t) => {
+  const example = await startExample();
+  t.after(example.stop);
+  const ringpost = await example.backend();
+  let laptop = await example.device("alice");
+  const phone = await example.device("alice", PHONE);
+  const step = stepsOf(t, example);
 
   await step("a response continues after a reload and a crash of the room's owner", async () => {
     await button(laptop, "Plan a year").click();
@@ -87,9 +95,15 @@ test("a chat survives a reload and a crash, syncs across devices, and hands off 
     const [written, planned] = (await example.printed(/model: aborted after (\d+) of (\d+) /)).map(Number);
     assert.ok(written < planned);
     for (const page of [laptop, phone]) await sees(page, "Stopped");
-    const words = await wordsIn(phone, 1);
-    assert.deepEqual(words, wordsOf(YEAR).slice(0, words.length));
-    assert.deepEqual(await wordsIn(laptop, 1), words);
+    for (const page of [laptop, phone]) {
+      const words = await wordsIn(page, 1);
+      assert.deepEqual(words, wordsOf(YEAR).slice(0, words.length));
+    }
+  });
+
+  await t.test("the asking page also keeps the words that it received just after Stop", async () => {
+    const [asked, followed] = [await wordsIn(laptop, 1), await wordsIn(phone, 1)];
+    assert.deepEqual(asked.slice(0, followed.length - 1), followed.slice(0, -1));
   });
 
   await step("a ticket is bought only after an approval, which another device can give", async () => {
@@ -134,8 +148,13 @@ test("a chat survives a reload and a crash, syncs across devices, and hands off 
     const carol = await example.device("carol");
     const { origin } = new URL(carol.url());
     const message = { id: "m", role: "user", parts: [{ type: "text", text: "Let me in" }] };
-    const data = { id: roomOf(laptop), requestId: "r", trigger: "submit-message", message };
+    const data = { id: roomOf(laptop), trigger: "submit-message", messages: [message] };
     assert.equal((await carol.request.post(`${origin}/api/chat`, { data })).status(), 403);
+    const chat = `${origin}/api/chats/${roomOf(laptop)}`;
+    for (const method of ["PATCH", "DELETE"]) {
+      const response = await carol.request.fetch(chat, { method, data: { title: "Mine" } });
+      assert.equal(await response.text(), "This is not your chat.");
+    }
     assert.equal((await carol.request.post(`${origin}/hooks/events`, { data: { events: [] } })).status(), 401);
     assert.equal((await fetch(`${origin}/api/token`, { method: "POST", headers: { origin } })).status, 401);
     assert.equal((await ringpost.getMembers(roomOf(laptop))).count, 1);
@@ -166,11 +185,123 @@ test("a chat survives a reload and a crash, syncs across devices, and hands off 
     assert.deepEqual(example.lines("booked"), ['booked for alice: "EC 15"']);
   });
 
-  await step("Ctrl-C stops the nodes and removes their data", async () => {
-    const [directory] = await example.printed(/api-key are in (.+)\n/);
+  await step("Ctrl-C stops the nodes", async () => {
     await ringpost.healthz();
-    await example.stop();
-    assert.ok(!existsSync(directory));
+    await example.interrupt();
     await assert.rejects(ringpost.healthz({ timeoutMs: 1000 }));
+  });
+});
+
+test("chats can be edited, renamed and deleted, and survive a restart", { skip }, async (t) => {
+  const example = await startExample();
+  t.after(example.stop);
+  let ringpost = await example.backend();
+  let laptop = await example.device("alice");
+  const tablet = await example.device("alice");
+  const step = stepsOf(t, example);
+  const chatLink = (page: Page, name: string) => page.locator("nav").getByRole("link", { name });
+  const prompts = (page: Page) => messagesOf(page, "You").allTextContents();
+
+  async function assertErased(room: string) {
+    assert.deepEqual((await ringpost.getRoomMessages(room)).messages, []);
+    await assert.rejects(ringpost.getRoomData(room), { code: "not_found" });
+  }
+
+  await step("an edit replaces the prompt and everything after it, on every device", async () => {
+    await button(laptop, "Find a train").click();
+    await sees(laptop, "Shall I book it?");
+    await write(laptop, "Hello");
+    await chatLink(tablet, "Find a train").click();
+    await sees(tablet, "For a real model");
+    await messagesOf(laptop, "You").getByLabel("Edit").first().click();
+    await laptop.getByLabel("Edited message").fill("Book the 09:33");
+    await button(laptop, "Save").click();
+    for (const page of [laptop, tablet]) {
+      await button(page, "Approve").waitFor();
+      assert.deepEqual(await prompts(page), ["Book the 09:33"]);
+      assert.equal(await responses(page).count(), 1);
+    }
+  });
+
+  await step("a new title appears on every device", async () => {
+    await confirm(laptop, "Rename chat", "Milan in May");
+    for (const page of [laptop, tablet]) await chatLink(page, "Milan in May").waitFor();
+  });
+
+  await step("deleting a chat aborts its response and removes it from every chat list", async () => {
+    await laptop.getByRole("link", { name: "New chat" }).click();
+    await sees(laptop, "Where to next?");
+    await write(laptop, "Plan a summer");
+    await chatLink(tablet, "Plan a summer").click();
+    await sees(tablet, "Day 1:");
+    const room = roomOf(tablet);
+    await confirm(tablet, "Delete chat");
+    await example.printed(/model: aborted/);
+    for (const page of [laptop, tablet]) {
+      await chatLink(page, "Plan a summer").waitFor({ state: "detached" });
+    }
+    await sees(tablet, "Where to next?");
+    await assertErased(room);
+  });
+
+  await t.test("the page that asked no longer shows the deleted chat", async () => {
+    await laptop.getByText("Where to next?").waitFor();
+  });
+
+  await step("a stopped tool call is shown as not finished", async () => {
+    await write(tablet, "Find a hotel");
+    await sees(tablet, "Running");
+    await chatLink(laptop, "Find a hotel").click();
+    await sees(laptop, "Running");
+    await button(tablet, "Stop").click();
+    for (const page of [laptop, tablet]) {
+      await sees(page, "Stopped");
+      await sees(page, "Not finished");
+    }
+    await tablet.close();
+  });
+
+  await step("Markdown that breaks the renderer is shown as plain text", async () => {
+    await write(laptop, "Give me a quote");
+    await sees(laptop, "a deep quote.");
+    await wordsIn(laptop, 1);
+    await laptop.reload();
+    await sees(laptop, "a deep quote.");
+    assert.equal(await responses(laptop).last().locator("> p").textContent(), NESTED);
+    await write(laptop, "Find a train");
+    await responses(laptop).getByRole("table").waitFor();
+    // React logs the errors that a boundary catches.
+    const logged = example.errors.splice(0);
+    assert.deepEqual(logged.filter((error) => !error.includes("error boundary")), []);
+  });
+
+  await step("a restart keeps the chats, with their titles, edits and approvals", async () => {
+    await example.restart();
+    ringpost = await example.backend();
+    laptop = await example.device("alice");
+    await chatLink(laptop, "Milan in May").click();
+    await button(laptop, "Approve").click();
+    await sees(laptop, "coach 4, seat 61");
+    assert.deepEqual(await prompts(laptop), ["Book the 09:33"]);
+    await chatLink(laptop, "Find a hotel").waitFor();
+    assert.equal(await laptop.locator("nav li").count(), 2);
+  });
+
+  await step("erasing a user deletes the chats that they own, and no others", async () => {
+    const roomsOf = async (user: string) => (await ringpost.getUserRooms(user)).rooms;
+    const owned = await roomsOf("alice");
+    assert.equal(owned.length, 2);
+    await ringpost.addMember(owned[0].room, "sam");
+    const shared = "chat:shared:carol";
+    for (const user of ["alice", "carol"]) await ringpost.addMember(shared, user);
+
+    await confirm(laptop, "Delete account");
+    await sees(laptop, "To log in");
+    for (const { room } of owned) await assertErased(room);
+    for (const user of ["alice", "sam"]) assert.deepEqual(await roomsOf(user), []);
+    assert.deepEqual((await roomsOf("carol")).map(({ room }) => room), [shared]);
+    // Chromium logs the requests that the deleted account makes.
+    const logged = example.errors.splice(0);
+    assert.deepEqual(logged.filter((error) => !error.includes("status of 401")), []);
   });
 });

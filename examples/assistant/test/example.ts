@@ -2,7 +2,8 @@
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { existsSync, readFileSync } from "node:fs";
+import { existsSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 
@@ -25,13 +26,21 @@ if (skip && process.env.RINGPOST_INSIST === "1") throw new Error(`this test must
 
 export async function startExample(environment: Record<string, string> = {}) {
   const browser = await chromium.launch({ executablePath, chromiumSandbox: process.getuid?.() !== 0 });
-  const env = { ...process.env, PORT: "0", MODEL: "", ...environment };
-  const child = spawn(process.execPath, ["dev/start.ts"], { cwd: join(import.meta.dirname, ".."), env });
-  const ended = once(child, "close");
+  const directory = mkdtempSync(join(tmpdir(), "ringpost-assistant-"));
+  const env = { ...process.env, PORT: "0", MODEL: "", DATA_DIR: directory, ...environment };
   let output = "";
-  for (const stream of [child.stdout, child.stderr]) stream.setEncoding("utf8").on("data", (text) => (output += text));
+  let { child, ended } = launch();
   /** Uncaught exceptions and console errors from all pages. */
   const errors: string[] = [];
+
+  function launch() {
+    const cwd = join(import.meta.dirname, "..");
+    const child = spawn(process.execPath, ["dev/start.ts"], { cwd, env });
+    for (const stream of [child.stdout, child.stderr]) {
+      stream.setEncoding("utf8").on("data", (text) => (output += text));
+    }
+    return { child, ended: once(child, "close") };
+  }
 
   /** Waits until the output matches `pattern`, and returns its capture groups. */
   async function printed(pattern: RegExp) {
@@ -59,15 +68,29 @@ export async function startExample(environment: Record<string, string> = {}) {
   }
 
   async function backend() {
-    const [directory] = await printed(/api-key are in (.+)\n/);
+    await printed(/Ready\./);
     const nodes = output.match(/(?<=dashboard )http\S+/g)!;
     return createBackend({ nodes, apiKey: readFileSync(join(directory, "api-key"), "utf8") });
   }
 
-  async function stop() {
-    await browser.close();
+  /** Closes all pages, and presses Ctrl-C. */
+  async function interrupt() {
+    for (const context of browser.contexts()) await context.close();
     child.kill("SIGINT");
     await ended;
+  }
+
+  /** Runs the example again on the same data. */
+  async function restart() {
+    await interrupt();
+    output = "";
+    ({ child, ended } = launch());
+  }
+
+  async function stop() {
+    await interrupt();
+    await browser.close();
+    rmSync(directory, { recursive: true, force: true, maxRetries: 10 });
   }
 
   /** Returns the output, the errors and the tail of each page, for diagnosing a failure. */
@@ -78,5 +101,5 @@ export async function startExample(environment: Record<string, string> = {}) {
   }
 
   const lines = (prefix: string) => output.split("\n").filter((line) => line.startsWith(prefix));
-  return { printed, lines, device, backend, errors, report, stop };
+  return { printed, lines, device, backend, errors, report, interrupt, restart, stop };
 }

@@ -15,6 +15,19 @@ const CHUNK_LENGTH_MAX = 8192;
 /** Each change between interleaved deltas costs a part of 50 bytes or more. So they are sorted over this time. */
 const INTERLEAVE_MS = 250;
 
+/** Marks a message ID that `relay` has added. Without it, an empty response leaves no message. */
+export const ADDED_ID = "ringpost-";
+
+/**
+ * Returns whether a chunk makes `useChat` show or update its message.
+ * @param {Part} chunk
+ */
+export function isShown({ type, transient, messageId, messageMetadata }) {
+  if (type === "start" && messageId && !messageId.startsWith(ADDED_ID)) return true;
+  if (["start", "finish", "message-metadata"].includes(type)) return messageMetadata != null;
+  return !transient && !["start-step", "finish-step", "error", "abort"].includes(type);
+}
+
 /**
  * Turns chunks into what `pipe` takes: a part, or text that extends the last part.
  * @param {AsyncIterable<Part>} chunks
@@ -23,14 +36,15 @@ const INTERLEAVE_MS = 250;
 export async function* toParts(chunks) {
   /** The last part without its text, as JSON, if it is a delta. */
   let lastHead = "";
+  let lastKey = "";
   /** Deltas that wait, by the text, reasoning or tool call they belong to. @type {Map<string, Part>} */
   const held = new Map();
   let flushedAt = 0;
 
   function* flush() {
-    for (const { head, text } of held.values()) {
+    for (const [key, { head, text }] of held) {
       yield head === lastHead ? text : { ...JSON.parse(head), text };
-      lastHead = head;
+      [lastHead, lastKey] = [head, key];
     }
     held.clear();
     flushedAt = performance.now();
@@ -50,7 +64,7 @@ export async function* toParts(chunks) {
     // Deltas with different `providerMetadata` cannot be joined, and must keep their order.
     if (held.has(key) && held.get(key)?.head !== head) yield* flush();
     held.set(key, { head, text: (held.get(key)?.text ?? "") + text });
-    const isInterleaved = held.size > 1 || (lastHead && head !== lastHead);
+    const isInterleaved = held.size > 1 || (lastHead && key !== lastKey);
     if (!isInterleaved || performance.now() - flushedAt >= INTERLEAVE_MS) yield* flush();
   }
   yield* flush();
@@ -87,10 +101,8 @@ export class ChunkReader {
 function chunkOf(part) {
   const field = DELTA_FIELDS.get(part.type);
   const { text, ...rest } = part;
-  const chunk = part.type === "ringpost-json" ? JSON.parse(text) : field ? { ...rest, [field]: text } : { ...part };
-  // The room names the message.
-  if (chunk.type === "start") delete chunk.messageId;
-  return chunk;
+  if (part.type === "ringpost-json") return JSON.parse(text);
+  return /** @type {UIMessageChunk} */ (field ? { ...rest, [field]: text } : { ...part });
 }
 
 /** @type {typeof import("../../ai-backend.d.ts").textOf} */

@@ -25,7 +25,10 @@ export function withoutGrowth(room) {
 function isAlike(one, other, depth) {
   if (one === other) return true;
   if (!one || !other || typeof one !== "object" || typeof other !== "object") return false;
-  if (one.state === "open" && other.state === "open" && headerOf(one)) return one.offset === other.offset;
+  if (one.state === "open" && other.state === "open" && headerOf(one)) {
+    // A response gets its ID from the chunk after the header.
+    return one.offset === other.offset && one.body.length > 1 === other.body.length > 1;
+  }
   const keys = Object.keys({ ...one, ...other });
   return depth > 0 && !(one instanceof Error) && keys.every((key) => isAlike(one[key], other[key], depth - 1));
 }

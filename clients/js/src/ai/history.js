@@ -2,7 +2,7 @@
 
 import { textOf } from "./chunks.js";
 import { toPrompt } from "./prompt.js";
-import { ASSISTANT, turnsOf } from "./turns.js";
+import { ASSISTANT, treeOf } from "./turns.js";
 
 /** @import * as Api from "../../ai-backend.d.ts" */
 /** @import { Backend } from "../../backend.d.ts" */
@@ -11,15 +11,21 @@ import { ASSISTANT, turnsOf } from "./turns.js";
 /** The longest page that nodes allow. */
 const PAGE_MAX = 1000;
 
-/** Returns the latest messages, the oldest first. @param {Backend} backend @param {string} room */
-export async function loadStored(backend, room, messagesMax = 100) {
+/**
+ * Returns the latest messages, oldest first.
+ * @param {Backend} backend
+ * @param {string} room
+ * @param {string} [user] omit what is hidden from this user
+ */
+export async function loadStored(backend, room, messagesMax = 100, user = undefined) {
   /** @type {Stored[]} */
   const stored = [];
   /** @type {string | undefined} */
   let before;
   do {
     const limit = Math.min(messagesMax - stored.length, PAGE_MAX);
-    const { messages, more, recovered } = await backend.getRoomMessages(room, { limit, before });
+    const query = { limit, before, as_user: user };
+    const { messages, more, recovered } = await backend.getRoomMessages(room, query);
     // The position is unknown by now, and the page has the latest messages again.
     if (before && recovered === false) break;
     stored.unshift(...messages);
@@ -38,8 +44,10 @@ export async function loadOne(backend, room, { from, id }) {
 }
 
 /** @type {typeof Api.loadMessages} */
-export async function loadMessages(backend, room, { assistant = ASSISTANT, messagesMax, allowFile } = {}) {
-  return toPrompt(turnsOf(await loadStored(backend, room, messagesMax), { assistant }), { allowFile });
+export async function loadMessages(backend, room, options = {}) {
+  const { assistant = ASSISTANT, messagesMax, user } = options;
+  const stored = await loadStored(backend, room, messagesMax, user);
+  return toPrompt(treeOf(stored, assistant).path, options);
 }
 
 /** @type {typeof Api.loadText} */

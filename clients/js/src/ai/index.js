@@ -35,13 +35,17 @@ export function useRoomSync(chat, transport, { markRead = true } = {}) {
 
   useEffect(() => {
     // Between the commit of another room and this effect's cleanup, `latest` is already that room's chat.
-    return transport.attach(() => latest.current.id === transport.room && sync.update(latest.current));
+    const isCurrent = () => latest.current.id === transport.room;
+    return transport.attach({
+      update: () => void (isCurrent() && sync.update(latest.current)),
+      rewind: (turn) => void (isCurrent() && sync.rewind(latest.current, turn)),
+    });
   }, [sync, chat.setMessages]);
 
   useEffect(() => {
     sync.update(chat);
     return () => sync.cancel();
-  }, [sync, status, messages, chat.status, chat.messages]);
+  }, [sync, status, messages, chat.status]);
 
   useMarkRead(conversation, markRead);
 

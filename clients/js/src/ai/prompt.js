@@ -3,7 +3,9 @@
 // Each prompt has the whole history. So one part that a provider refuses would make all later answers fail, and any
 // member can write such a part.
 
-import { originOf, toMessage } from "./turns.js";
+import { ChunkReader } from "./chunks.js";
+import { settled } from "./tools.js";
+import { originOf, originOfTurn, toMessage } from "./turns.js";
 
 /** @import { UIMessage } from "ai" */
 /** @import { HistoryOptions } from "../../ai-backend.d.ts" */
@@ -17,7 +19,19 @@ const NO_TEXT = "[No text.]";
 
 /** Returns whether the model may get a file. @param {string} url @param {HistoryOptions} options */
 export const isAllowedFile = (url, { allowFile }) =>
-  url.startsWith("data:") ? /^data:[^,]+;base64,/.test(url) : allowFile?.(new URL(url)) === true;
+  url.startsWith("data:") ? /^data:[^,]+;base64,/.test(url) : URL.canParse(url) && allowFile?.(new URL(url)) === true;
+
+/**
+ * Returns whether a response has ended in an orderly way. Otherwise the AI SDK has not run the
+ * backend's tools, and their calls would look like those that wait for the page.
+ * @param {Turn} turn
+ * @param {boolean} hasWaitingCalls
+ */
+export function canContinue(turn, hasWaitingCalls = true) {
+  const finish = new ChunkReader().read(turn.last.body).findLast((chunk) => chunk.type === "finish");
+  const isOrderly = [undefined, "stop", "tool-calls"].includes(finish?.finishReason);
+  return !hasWaitingCalls || (!originOfTurn(turn).state && isOrderly);
+}
 
 /**
  * Returns turns as the past of a prompt. An answer that is still open counts as stopped.
@@ -29,7 +43,9 @@ export async function toPrompt(turns, options) {
   const keepsFile = (/** @type {string} */ url) => isAllowedFile(url, options) && filesLeft-- > 0;
   for (const turn of [...turns].reverse()) {
     const last = turn.last.state === "open" ? { ...turn.last, state: "cancelled" } : turn.last;
-    const message = await toMessage({ ...turn, last }, false);
+    const message = await toMessage({ ...turn, last });
+    const isComplete = Boolean(turn.header) && canContinue({ ...turn, last });
+    if (turn.header) message.parts = message.parts.flatMap((part) => settled(part, isComplete));
     if (turn.header) failures = originOf(message)?.state === "failed" ? failures + 1 : 0;
     // Only the provider knows whether a file is broken, gone, or of a type that it does not take.
     if (failures === 2) filesLeft = 0;
@@ -55,8 +71,12 @@ function partsOfAnswer(message) {
 function partsOfPerson(message, keepsFile) {
   const parts = message.parts.filter(isNotBlank).map(/** @returns {UIMessage["parts"][number]} */ (part) => {
     // Half of a surrogate pair makes the request invalid JSON for a strict parser.
-    if (part.type === "text") return { ...part, text: part.text.replace(/\p{Surrogate}/gu, "\ufffd") };
-    return part.type === "file" && !keepsFile(part.url) ? { type: "text", text: NO_FILE } : part;
+    if (part.type === "text") return { type: "text", text: part.text.replace(/\p{Surrogate}/gu, "\ufffd") };
+    if (part.type !== "file") return part;
+    // A member must not be able to pass options to the provider.
+    const { type, url, mediaType, filename } = part;
+    if (!keepsFile(url)) return { type: "text", text: NO_FILE };
+    return { type, url, mediaType, ...(filename && { filename }) };
   });
   // `convertToModelMessages` drops data by default, which would leave a message without content.
   return parts.every(({ type }) => type.startsWith("data-")) ? [...parts, { type: "text", text: NO_TEXT }] : parts;

@@ -36,6 +36,23 @@ export function decisionOf({ state, toolCallId, approval }, ofPage) {
   }
 }
 
+/**
+ * Returns a response with the user's decisions applied to its waiting calls.
+ * @param {UIMessage} message
+ * @param {Part[]} decided the user's copies of the calls
+ * @returns {UIMessage}
+ */
+export function withDecisions(message, decided) {
+  const parts = message.parts.map((/** @type {any} */ part) => {
+    const decision = isWaiting(part) && decisionOf(part, copyOf(part, decided));
+    if (!decision) return part;
+    const { type, toolCallId, approvalId, ...fields } = /** @type {any} */ (decision);
+    if (!approvalId) return { ...part, ...fields, state: type.slice("tool-".length) };
+    return { ...part, state: "approval-responded", approval: { ...part.approval, ...fields } };
+  });
+  return { ...message, parts };
+}
+
 /** Returns the page's copy of a call. Some models reuse ids in each step. @param {Part} call @param {Part[]} parts */
 export const copyOf = (call, parts) => parts.filter((part) => part?.toolCallId === call.toolCallId).at(-1);
 

@@ -1,32 +1,52 @@
-// The ChatTransport. It also records what `useChat` is busy with, so that sync.js leaves that alone.
+// The `ChatTransport`. Requests and their responses use HTTP, exactly as with the AI SDK's default
+// transport. The room serves to follow a response that this page is not receiving, and to stop one.
 
-import { generateId } from "ai";
+import { DefaultChatTransport } from "ai";
 
-import { readAnswer, stopped } from "./answer.js";
-import { post } from "./post.js";
-import { originOf, turnsOf } from "./turns.js";
+import { Exchange } from "./exchange.js";
+import { follow } from "./follow.js";
+import { keyOf, treeOf } from "./turns.js";
 
-/** @import { UIMessage, UIMessageChunk } from "ai" */
+/** @import { UIMessageChunk } from "ai" */
 /** @import { RoomTransportOptions } from "../../ai.d.ts" */
 /** @import { Room } from "../react/session.js" */
+/** @import { Turn } from "./turns.js" */
 /**
- * A response that `useChat` reads. It has the `messageId` of its UIMessage from its first chunk on.
- * @typedef {{messageId?: string, isResumed: boolean, controller: AbortController}} Reading
+ * @typedef {object} Page the mounted `useRoomSync`
+ * @property {() => void} update
+ * @property {(turn: Turn) => void} rewind empties a response, so that it can be replayed
  */
 
 export class Transport {
   resumeStreamIsReplay = true;
-  /** @type {Set<Reading>} */
-  readings = new Set();
-  /** The last question, until the room has it. @type {UIMessage | undefined} */
-  unsent;
-  /** The answer that was read last. If that has ended by Stop or an error, it is not resumed. @type {string | null} */
-  lastRead = null;
-  /** Set while `useRoomSync` is mounted. @type {(() => void) | undefined} */
-  #onChange;
+  /**
+   * This page's latest request.
+   * @type {Exchange | undefined}
+   */
+  exchange;
+  /**
+   * The response that `useChat` is reading from the room.
+   * @type {{turn: Turn, controller: AbortController} | undefined}
+   */
+  following;
+  /**
+   * The key of the response that was last followed or stopped. It is not resumed automatically.
+   * @type {string | undefined}
+   */
+  dismissed;
+  /** @type {Page | undefined} */
+  #page;
   #settings;
+  /** @type {Set<() => void>} */
+  #watchers = new Set();
+  /** @type {Set<string>} */
+  #warnings = new Set();
 
-  /** @param {Room} store @param {string} assistant @param {() => RoomTransportOptions} settings */
+  /**
+   * @param {Room} store
+   * @param {string} assistant
+   * @param {() => RoomTransportOptions} settings
+   */
   constructor(store, assistant, settings) {
     this.store = store;
     this.room = store.name;
@@ -34,112 +54,144 @@ export class Transport {
     this.#settings = settings;
   }
 
-  /** Returns a function that ends all readings, without stopping their answers. @param {() => void} onChange */
-  attach(onChange) {
-    this.#onChange = onChange;
+  get isAttached() {
+    return Boolean(this.#page);
+  }
+
+  /**
+   * Returns a function that detaches the page. That ends all reading, but stops no response.
+   * @param {Page} page
+   */
+  attach(page) {
+    this.#page = page;
     return () => {
-      this.#onChange = undefined;
-      this.lastRead = null;
-      for (const { controller } of this.readings) controller.abort();
+      this.#page = this.dismissed = undefined;
+      this.following?.controller.abort();
+      if (this.exchange?.isReading) this.exchange.abandon();
+      this.exchange = undefined;
+      this.notify();
     };
   }
 
-  turns() {
-    return turnsOf(this.store.snapshot().messages, { assistant: this.assistant, user: this.store.client()?.user });
+  /**
+   * Calls `watcher` on each `notify`, until the returned function is called.
+   * @param {() => void} watcher
+   */
+  watch(watcher) {
+    this.#watchers.add(watcher);
+    return () => void this.#watchers.delete(watcher);
   }
 
-  /** Returns the id of the answer under way. An old snapshot may show one that has ended long ago. */
-  openAnswer() {
+  /** Reports that the room has changed. */
+  notify() {
+    for (const watcher of this.#watchers) watcher();
+  }
+
+  /** @param {string} text */
+  warn(text) {
+    if (!this.#warnings.has(text)) console.warn(`Ringpost: ${text}`);
+    this.#warnings.add(text);
+  }
+
+  tree() {
+    return treeOf(this.store.snapshot().messages, this.assistant);
+  }
+
+  /** Returns the response in progress. A stale snapshot may show one that has long ended. */
+  openResponse() {
     if (this.store.snapshot().status !== "live") return undefined;
-    return this.turns().filter(({ header, last }) => header && last.state === "open").at(-1)?.last.id;
+    const turn = this.tree().path.findLast(({ header }) => header);
+    const isNamed = turn?.last.body.length > 1 || turn?.header?.continues;
+    return turn?.last.state === "open" && isNamed ? turn : undefined;
   }
 
-  /** @param {import("./post.js").SendOptions} options */
+  /** @param {import("./exchange.js").SendOptions} options */
   async sendMessages(options) {
-    const { messages, messageId, trigger, abortSignal } = options;
-    const message = messages.find(({ id }) => id === messageId) ?? messages.at(-1);
-    if (!message) throw new Error("There is no message to respond to.");
-    if (!originOf(message)) this.unsent = message;
+    if (!this.#page) this.warn("call `useRoomSync(chat, transport)`, or the room is not used.");
     if (this.store.snapshot().hasNewer) this.store.actions.jumpTo();
-    const requestId = generateId();
-    const answer = post(this.#settings(), options, { id: this.room, requestId, trigger, message });
-    return this.#read(answer, abortSignal, requestId);
+    this.following?.controller.abort();
+    const exchange = (this.exchange = new Exchange(this, options));
+    const http = new DefaultChatTransport(this.#settings());
+    const chunks = exchange.read((abortSignal) => http.sendMessages({ ...options, abortSignal }));
+    this.#onStop(options.abortSignal, () => exchange.isReading && exchange.stop());
+    return this.#toStream(chunks, () => {
+      // On Stop, `useChat` cancels the stream before `#onStop` has run.
+      if (!options.abortSignal?.aborted) exchange.abandon();
+    });
   }
 
   /** @param {{abortSignal?: AbortSignal}} options */
   async reconnectToStream({ abortSignal }) {
-    // `useChat` has just aborted its former resume. That was no Stop.
-    for (const { isResumed, controller } of this.readings) if (isResumed) controller.abort();
-    const id = this.openAnswer();
-    return id ? this.#read(Promise.resolve(id), abortSignal) : null;
+    // `useChat` has just aborted its previous resume, which was not a Stop.
+    this.following?.controller.abort();
+    const turn = this.exchange?.isReading ? undefined : this.openResponse();
+    if (!turn) return null;
+    const controller = new AbortController();
+    const following = (this.following = { turn, controller });
+    this.dismissed = keyOf(turn.last);
+    controller.signal.addEventListener("abort", () => {
+      if (this.following === following) this.following = undefined;
+    });
+    this.#page?.rewind(turn);
+    this.#onStop(abortSignal, () => {
+      if (!controller.signal.aborted) this.cancel(turn);
+      controller.abort();
+    });
+    return this.#toStream(follow(this.store, turn, controller.signal), () => {
+      if (!abortSignal?.aborted) controller.abort();
+    });
+  }
+
+  /** @param {Turn} turn */
+  async cancel({ last }) {
+    this.dismissed = keyOf(last);
+    try {
+      await this.store.client()?.cancel({ room: this.room }, last.id, { author: this.assistant });
+    } catch {
+      // If the response continues, the page shows it as `streaming` again, with its Stop button.
+      this.dismissed = this.exchange = undefined;
+      this.#page?.update();
+    }
   }
 
   /**
-   * @param {Promise<string | null>} answer @param {AbortSignal | undefined} abortSignal @param {string} [requestId]
-   * @returns {ReadableStream<UIMessageChunk>}
+   * `useChat` aborts both for Stop and when it is unmounted. In the second case, React detaches the
+   * page in the same task, which ends the reading before `stop` runs.
+   * @param {AbortSignal | undefined} signal
+   * @param {() => unknown} stop
    */
-  #read(answer, abortSignal, requestId) {
-    const controller = new AbortController();
-    const { signal } = controller;
-    /** @type {Reading} */
-    const reading = { isResumed: !requestId, controller };
-    this.readings.add(reading);
-    signal.addEventListener("abort", () => {
-      this.readings.delete(reading);
-      // `useChat` is still taking the last chunks.
-      setTimeout(() => this.#onChange?.());
-    });
-    // `useChat` aborts alike for Stop and when it is unmounted. But in the second case React cleans up `useRoomSync`
-    // in the same task, and that ends the reading before this check.
-    abortSignal?.addEventListener("abort", () =>
+  #onStop(signal, stop) {
+    signal?.addEventListener("abort", () =>
       queueMicrotask(() => {
-        if (!signal.aborted && this.#onChange) this.#stop(answer);
-        controller.abort();
+        stop();
+        setTimeout(() => this.#page?.update());
       }),
     );
-
-    const chunks = this.#chunks(answer, reading, requestId);
-    return new ReadableStream({
-      async pull(stream) {
-        const { done, value } = await chunks.next();
-        if (done) stream.close();
-        else stream.enqueue(value);
-      },
-      cancel() {
-        if (!abortSignal?.aborted) controller.abort();
-      },
-    });
   }
 
-  /** @param {Promise<string | null>} answer @param {Reading} reading @param {string} [requestId] */
-  async *#chunks(answer, reading, requestId) {
-    const { signal } = reading.controller;
-    try {
-      const id = await answer;
-      // After an empty response `useChat` would report a message that does not exist as finished.
-      if (!id) throw stopped();
-      for await (const chunk of readAnswer(this.store, { assistant: this.assistant, id, requestId, signal })) {
-        if (chunk.type === "start" && !reading.messageId && !signal.aborted) {
-          reading.messageId = chunk.messageId;
-          this.lastRead = id;
-        }
-        yield chunk;
-      }
-    } finally {
-      reading.controller.abort();
-    }
-  }
-
-  /** @param {Promise<string | null>} answer */
-  async #stop(answer) {
-    const client = this.store.client();
-    try {
-      const id = (this.lastRead = await answer);
-      if (id) await client?.cancel({ room: this.room }, id, { author: this.assistant });
-    } catch {
-      // If the answer goes on, the page shows it as `streaming` again, with its Stop button.
-      this.lastRead = null;
-      this.#onChange?.();
-    }
+  /**
+   * @param {AsyncGenerator<UIMessageChunk>} chunks
+   * @param {() => void} onEnd
+   * @returns {ReadableStream<UIMessageChunk>}
+   */
+  #toStream(chunks, onEnd) {
+    const end = () => {
+      onEnd();
+      chunks.return(undefined).catch(() => {});
+      // `useChat` is still processing the last chunks.
+      setTimeout(() => this.#page?.update());
+    };
+    /** @param {ReadableStreamDefaultController<UIMessageChunk>} stream */
+    const pull = async (stream) => {
+      const { done, value } = await chunks.next().catch((error) => {
+        end();
+        throw error;
+      });
+      if (!done) return stream.enqueue(value);
+      stream.close();
+      end();
+    };
+    // Without a queue, an error cannot discard the chunks before it.
+    return new ReadableStream({ pull, cancel: end }, { highWaterMark: 0 });
   }
 }

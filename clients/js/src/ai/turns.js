@@ -1,130 +1,293 @@
-// Turns the messages of a room into UIMessages. Pages and backends both use this, so users see what the model sees.
+// Builds a chat from the messages of a room. Pages and backends share this code, so users see what
+// the model sees. docs/reference/ai-sdk.md specifies the storage format.
+//
+// Each turn names its parent, so the turns form a tree. The chat is the branch that ends in the
+// newest turn. A turn can leave behind only turns of the same user. Otherwise it follows them.
 
 import { createUIMessageStream, readUIMessageStream } from "ai";
 
-import { ChunkReader } from "./chunks.js";
-import { settled } from "./tools.js";
+import { ChunkReader, isShown } from "./chunks.js";
+import { withDecisions } from "./tools.js";
 
-/** @import { UIMessage } from "ai" */
+/** @import { UIMessage, UIMessageChunk } from "ai" */
 /** @import { Origin } from "../../ai-backend.d.ts" */
-/** @typedef {{from: string, id: string, ts: number, body?: any, state?: string | null, offset?: number}} Stored */
 /**
- * The first part of an answer.
- * - `requestId`: the page's request. `run`: the call of `respond` that writes the answer
- * - `continues`: the id of the answer that goes on here
- * - `replaces`: the keys of the turns that it hides
  * @typedef {{
- *   type: "ringpost-answer", askedBy: string, requestId: string, run: string, continues?: string, replaces?: string[],
- * }} Header
+ *   from: string, id: string, ts: number, body?: any, state?: string | null, offset?: number,
+ * }} Stored
  */
 /**
- * The stored messages that make one UIMessage: one, or an answer with its continuations.
- * @typedef {{
- *   key: string, id: string, role: "user" | "assistant", stored: Stored[], last: Stored, header?: Header,
- * }} Turn
+ * The first part of a response.
+ * @typedef {object} Header
+ * @property {"ringpost-answer"} type
+ * @property {string} askedBy
+ * @property {string} [request] the room ID of the user's message that caused the response
+ * @property {string} [run] identifies the call of `relay` that writes the response
+ * @property {string} [parent] the ID of the preceding `UIMessage`
+ * @property {string} [continues] the ID of the `UIMessage` that the response extends
+ * @property {string[]} [replaces] the keys of the turns that it hides; written only by 0.3
+ */
+/**
+ * One `UIMessage`.
+ * @typedef {object} Turn
+ * @property {string} id
+ * @property {"user" | "assistant"} role
+ * @property {string} owner the user who wrote or requested it
+ * @property {string | null | undefined} parentId as its sender declared it, if at all
+ * @property {Turn | undefined} parent
+ * @property {{stored: Stored, decisions?: any[]}[]} segments one, plus one for each continuation
+ * @property {Stored} last
+ * @property {Header | undefined} header that of `last`, if it is a response
  */
 
 export const ASSISTANT = "assistant";
-/** After any other reason the AI SDK does not run the backend's tools, and they would look like those of the page. */
-const ORDERLY_FINISHES = [undefined, "stop", "tool-calls"];
+
+/** Kept outside the messages, which must equal what the app would have without Ringpost. */
+export const origins = /** @type {WeakMap<object, Origin>} */ (new WeakMap());
 
 /** @type {typeof import("../../ai-backend.d.ts").originOf} */
-export const originOf = ({ metadata }) => /** @type {any} */ (metadata)?.ringpost;
-
-/** @param {Stored} message @returns {Header | undefined} */
-export const headerOf = ({ body }) => (body?.[0]?.type === "ringpost-answer" ? body[0] : undefined);
+export const originOf = (message) => origins.get(message);
 
 /**
- * Groups messages into turns. Only the sender, which nodes vouch for, decides the role. It leaves out deleted and
- * replaced messages, unknown bodies, and continuations whose beginning is missing.
- * @param {readonly Stored[]} messages @param {{assistant: string, user?: string}} names
+ * @param {Stored} message
+ * @returns {Header | undefined}
  */
-export function turnsOf(messages, { assistant, user }) {
-  /** @type {Map<string, Turn>} */
-  const turns = new Map();
-  /** @type {Map<string, Turn>} */
-  const answers = new Map();
-  for (const message of messages) {
-    const role = message.from === assistant ? "assistant" : "user";
-    const header = role === "assistant" ? headerOf(message) : undefined;
-    if (message.offset === undefined || !(header || partsOf(message.body).length)) continue;
-    for (const key of header?.replaces ?? []) turns.delete(key);
-    const key = `${encodeURIComponent(message.from)}/${message.id}`;
-    // A question keeps the id that `useChat` has given it. Another member may have chosen the same.
-    const id = message.from === user && !message.id.includes("/") ? message.id : key;
-    if (!header?.continues) turns.set(key, { key, id, role, stored: [], last: message });
-    const turn = header?.continues ? answers.get(header.continues) : turns.get(key);
-    if (!turn) continue;
-    Object.assign(turn, { stored: [...turn.stored, message], last: message, header });
-    if (header) answers.set(message.id, turn);
+export const headerOf = ({ body }) => (body?.[0]?.type === "ringpost-answer" ? body[0] : undefined);
+
+/** @param {{from: string, id: string}} message */
+export const keyOf = ({ from, id }) => `${encodeURIComponent(from)}/${id}`;
+
+/**
+ * Returns the current branch of a room, and the newest version of every turn by ID.
+ * @param {readonly Stored[]} messages oldest first
+ * @param {string} assistant the only sender whose messages have the role `assistant`
+ */
+export function treeOf(messages, assistant) {
+  const tree = new Tree();
+  /** @type {Map<string, Stored>} */
+  const earlier = new Map();
+  for (const stored of messages) {
+    if (stored.offset === undefined) continue;
+    earlier.set(keyOf(stored), stored);
+    const role = stored.from === assistant ? "assistant" : "user";
+    const header = role === "assistant" ? headerOf(stored) : undefined;
+    if (header?.replaces) tree.hide(header.replaces);
+    if (header?.continues) {
+      const request = earlier.get(keyOf({ from: header.askedBy, id: header.request ?? "" }));
+      const decisions = request?.body?.decisions;
+      tree.extend(header, stored, Array.isArray(decisions) ? decisions : []);
+    } else if (header) {
+      const id = stored.body.find((/** @type {any} */ part) => part.type === "start")?.messageId;
+      const names = { id: id ?? keyOf(stored), parentId: header.parent, owner: header.askedBy };
+      tree.add({ ...names, role, header }, stored);
+    } else if (partsOf(stored.body).length) {
+      const { id, parent } = stored.body;
+      const hasId = typeof id === "string";
+      const parentId = hasId && (parent === null || typeof parent === "string") ? parent : undefined;
+      const names = { id: hasId ? id : keyOf(stored), parentId, owner: stored.from };
+      tree.add({ ...names, role, header: undefined }, stored);
+    }
   }
-  return [...turns.values()];
+  return tree;
 }
 
-/** Returns the parts that a person may write: text, files, data. @param {any} body @returns {UIMessage["parts"]} */
-export function partsOf(body) {
-  const parts = typeof body === "string" ? [{ type: "text", text: body }] : body?.parts;
-  return (Array.isArray(parts) ? parts : []).flatMap(/** @returns {any[]} */ (part) => {
-    const { type, text, url, mediaType, filename, data } = part ?? {};
-    if (type === "text" && typeof text === "string" && text) return [{ type, text }];
-    if (type === "file" && typeof mediaType === "string" && isFileUrl(url)) {
-      return [{ type, url, mediaType, ...(typeof filename === "string" && { filename }) }];
+class Tree {
+  /** @type {Turn[]} */
+  path = [];
+  /** @type {Map<string, Turn>} */
+  turns = new Map();
+
+  /**
+   * @param {Pick<Turn, "id" | "role" | "owner" | "parentId" | "header">} fields
+   * @param {Stored} stored
+   */
+  add(fields, stored) {
+    /** @type {Turn} */
+    const turn = { ...fields, parent: undefined, segments: [{ stored }], last: stored };
+    const known = this.turns.get(turn.id);
+    if (known && (known.owner !== turn.owner || known.role !== turn.role)) {
+      // Regenerating stores the prompt again, even if someone else wrote it.
+      const content = (/** @type {Turn} */ { last }) => JSON.stringify(partsOf(last.body));
+      if (!turn.header && content(known) === content(turn)) return;
+      turn.id = keyOf({ from: turn.owner, id: turn.id });
+      if (this.turns.get(turn.id)?.owner !== turn.owner && this.turns.has(turn.id)) {
+        turn.id = `${keyOf(stored)}/${stored.offset}`;
+      }
     }
-    return typeof type === "string" && type.startsWith("data-") ? [{ type, data }] : [];
+
+    // A page that has not loaded the whole chat cannot name the parent of its oldest message.
+    if (turn.parentId === null) turn.parentId = this.turns.get(turn.id)?.parent?.id ?? null;
+    const branch = this.#branchFor(turn);
+    const earlier = branch.find(({ id }) => id === turn.id);
+    if (earlier) {
+      Object.assign(earlier, { ...turn, parent: earlier.parent, parentId: earlier.parentId });
+      this.turns.set(turn.id, earlier);
+    } else {
+      turn.parent = branch.at(-1);
+      branch.push(turn);
+      this.turns.set(turn.id, turn);
+    }
+    this.path = branch;
+  }
+
+  /**
+   * Adds a continuation to a response. It is ignored if that response is not loaded, or if another
+   * user has requested it.
+   * @param {Header} header
+   * @param {Stored} stored
+   * @param {any[]} decisions
+   */
+  extend(header, stored, decisions) {
+    // Version 0.3 named the previous segment instead.
+    const turn =
+      this.turns.get(header.continues ?? "") ??
+      this.path.findLast((turn) => turn.header && turn.last.id === header.continues);
+    if (!turn?.header || turn.owner !== header.askedBy) return;
+    Object.assign(turn, { header, last: stored });
+    turn.segments.push({ stored, decisions });
+    if (!this.path.includes(turn)) this.path = this.#checkOut(turn, header.askedBy);
+  }
+
+  /**
+   * Ends the branch before the first of these turns.
+   * @param {string[]} keys
+   */
+  hide(keys) {
+    const index = this.path.findIndex(({ segments }) => keys.includes(keyOf(segments[0].stored)));
+    if (index >= 0) this.path = this.path.slice(0, index);
+  }
+
+  /**
+   * Returns the branch that a new turn follows.
+   * @param {Turn} turn
+   */
+  #branchFor({ parentId, owner }) {
+    if (parentId === undefined) return this.path;
+    if (parentId === null) return this.#checkOut(undefined, owner);
+    const renamed = this.turns.get(keyOf({ from: owner, id: parentId }));
+    const parent = renamed?.owner === owner ? renamed : this.turns.get(parentId);
+    if (parent) return this.#checkOut(parent, owner);
+    // Only the app has the parent, or it is not loaded. It may still have a child here.
+    const sibling = [...this.turns.values()].find((turn) => turn.parentId === parentId);
+    return sibling ? this.#checkOut(sibling.parent, owner) : this.path;
+  }
+
+  /**
+   * Returns the branch that ends in `tip`, unless it lacks another user's turn.
+   * @param {Turn | undefined} tip
+   * @param {string} user
+   */
+  #checkOut(tip, user) {
+    if (tip === this.path.at(-1)) return this.path;
+    /** @type {Set<Turn>} */
+    const branch = new Set();
+    for (let turn = tip; turn; turn = turn.parent) branch.add(turn);
+    const isAllowed = this.path.every((turn) => branch.has(turn) || turn.owner === user);
+    return isAllowed ? [...branch].reverse() : this.path;
+  }
+}
+
+/**
+ * Returns the parts that a person may write: text, files and data.
+ * @param {any} body
+ * @returns {UIMessage["parts"]}
+ */
+export function partsOf(body) {
+  const parts = typeof body === "string" && body ? [{ type: "text", text: body }] : body?.parts;
+  return (Array.isArray(parts) ? parts : []).filter((part) => {
+    const { type, text, url, mediaType, filename = "" } = part ?? {};
+    if (type === "text") return typeof text === "string";
+    if (type !== "file") return typeof type === "string" && type.startsWith("data-");
+    return typeof mediaType === "string" && typeof filename === "string" && isFileUrl(url);
   });
 }
 
-/** Other members' pages make links of these, so `javascript:` must not pass. @param {unknown} url */
-const isFileUrl = (url) => typeof url === "string" && /^(https?|data):/.test(url) && URL.canParse(url);
+/**
+ * Other members' pages turn these into links, so schemes such as `javascript:` must not pass.
+ * @param {unknown} url
+ */
+const isFileUrl = (url) =>
+  typeof url === "string" &&
+  URL.canParse(url, "https://host") &&
+  /^(https?|data):$/.test(new URL(url, "https://host").protocol);
 
-/** @param {Turn} turn @returns {Origin} */
-export function originOfTurn({ stored, last, header }) {
+/**
+ * @param {Turn} turn
+ * @returns {Origin}
+ */
+export function originOfTurn({ segments, last, header }) {
   const chunks = header && last.state !== "open" ? new ChunkReader().read(last.body) : [];
   const error = chunks.find((chunk) => chunk.type === "error");
-  const state = error ? "failed" : chunks.some(({ type }) => type === "abort") ? "cancelled" : last.state;
+  const isAborted = chunks.some(({ type }) => type === "abort");
+  const state = error ? "failed" : isAborted ? "cancelled" : last.state;
   return {
     from: last.from,
     id: last.id,
-    ts: stored[0].ts,
+    ts: segments[0].stored.ts,
     ...(state && { state: /** @type {Origin["state"]} */ (state) }),
     ...(error && { errorText: error.errorText }),
     ...(header && { askedBy: header.askedBy }),
   };
 }
 
-/** @param {Turn} turn @param {boolean} isLast only the last turn can go on @returns {Promise<UIMessage>} */
-export async function toMessage(turn, isLast) {
-  const { id, role, last, header } = turn;
-  const ringpost = originOfTurn(turn);
-  if (!header) return { id, role, parts: partsOf(last.body), metadata: { ...fieldsOf(last.body.metadata), ringpost } };
+/**
+ * Returns whether a response has finished or failed without leaving a message in `useChat`.
+ * @param {Turn} turn
+ */
+export const isVoid = ({ header, segments, last }) =>
+  Boolean(header && segments.length === 1 && !last.state && !last.body.slice(1).some(isShown));
 
-  const message = await replay(turn);
-  const reason = chunksOf(turn).filter((chunk) => chunk.type === "finish").at(-1)?.finishReason;
-  const isComplete = !ringpost.state && ORDERLY_FINISHES.includes(reason);
-  const canGoOn = ringpost.state === "open" || (isComplete && isLast);
-  const parts = canGoOn ? message.parts : message.parts.flatMap((part) => settled(part, isComplete));
-  return { id, role, parts, metadata: { ...fieldsOf(message.metadata), ringpost } };
+/**
+ * Converts a turn, and records its origin.
+ * @param {Turn} turn
+ * @returns {Promise<UIMessage>}
+ */
+export async function toMessage(turn) {
+  const { id, role, last, header, segments } = turn;
+  /** @type {UIMessage} */
+  let message = { id, role, parts: header ? [] : partsOf(last.body) };
+  if (!header && typeof last.body.extra === "object") message = { ...last.body.extra, ...message };
+  if (!header && last.body.metadata !== undefined) message.metadata = last.body.metadata;
+  for (const { stored, decisions = [] } of header ? segments : []) {
+    message = await replay(withDecisions(message, decisions), new ChunkReader().read(stored.body));
+  }
+  origins.set(message, originOfTurn(turn));
+  return message;
 }
 
-/** To spread a string or a list would make a field of each character or item. @param {unknown} metadata */
-const fieldsOf = (metadata) => (typeof metadata === "object" && !Array.isArray(metadata) ? metadata : {});
-
-/** @param {Turn} turn */
-const chunksOf = ({ stored }) => stored.flatMap(({ body }) => new ChunkReader().read(body));
-
-/** Returns what the AI SDK makes of an answer's chunks, up to the first that it refuses. @param {Turn} turn */
-export async function replay(turn) {
-  /** @type {UIMessage} */
-  let message = { id: turn.id, role: turn.role, parts: [] };
+/**
+ * Applies chunks to a message as the AI SDK does, up to the first one that ends the response.
+ * @param {UIMessage} before
+ * @param {UIMessageChunk[]} chunks
+ */
+async function replay(before, chunks) {
+  let message = before;
+  const error = chunks.findIndex(({ type }) => type === "error");
+  const valid = error < 0 ? chunks : chunks.slice(0, error);
+  // `useChat` does not show a step until it has content, unless the message has none at all.
+  const shown = valid.findLastIndex(isShown);
+  const isEmpty = !before.parts.length && valid[shown]?.type === "start";
   /** @param {{writer: import("ai").UIMessageStreamWriter}} options */
-  const execute = ({ writer }) => chunksOf(turn).forEach((chunk) => writer.write(chunk));
+  const execute = ({ writer }) => {
+    for (const chunk of isEmpty ? valid : valid.slice(0, shown + 1)) {
+      writer.write(chunk.type === "start" ? { ...chunk, messageId: before.id } : chunk);
+    }
+  };
+  const originalMessages = [before];
   try {
-    const stream = createUIMessageStream({ execute, onEnd: ({ responseMessage }) => void (message = responseMessage) });
+    const stream = createUIMessageStream({
+      execute,
+      originalMessages,
+      onFinish: ({ responseMessage }) => void (message = responseMessage),
+    });
     await stream.pipeTo(new WritableStream());
   } catch {
-    // Only this function keeps what came before an error. It copies all tool outputs for each chunk, which can block
-    // the process for seconds.
-    for await (const copy of readUIMessageStream({ stream: createUIMessageStream({ execute }) })) message = copy;
+    // Only this function keeps what precedes an invalid chunk. It is not the default because it
+    // copies all tool outputs for each chunk, which can block the process for seconds.
+    const stream = createUIMessageStream({ execute, originalMessages });
+    for await (const copy of readUIMessageStream({ message: structuredClone(before), stream })) {
+      message = copy;
+    }
   }
-  return message;
+  return { ...message };
 }

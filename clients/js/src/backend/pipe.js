@@ -75,7 +75,7 @@ export async function pipe(send, source, options) {
  * @param {number} joinMs
  * @param {number} keepAliveMs
  */
-async function write(reader, append, joinMs, keepAliveMs) {
+export async function write(reader, append, joinMs, keepAliveMs) {
   const { deltas } = reader;
   let sizeMax = APPEND_MAX;
   let id = crypto.randomUUID();
@@ -108,7 +108,7 @@ async function write(reader, append, joinMs, keepAliveMs) {
  * Returns how the message ended, if an append's error indicates that it has.
  * @returns {Piped["ended"] | undefined}
  */
-function endingOf(/** @type {unknown} */ error) {
+export function endingOf(/** @type {unknown} */ error) {
   if (!(error instanceof RingpostError)) return undefined;
   if (error.state === "cancelled" || error.state === "timed_out") return error.state;
   if (error.code === "closed" || error.code === "not_found") return "closed";
@@ -116,7 +116,7 @@ function endingOf(/** @type {unknown} */ error) {
 }
 
 /** Reads a source into `deltas`. */
-class Reader {
+export class Reader {
   hasEnded = false;
   /**
    * The error thrown by the source, if any.

@@ -20,6 +20,7 @@ class Outgoing {
   /** Whether every failed attempt is known to have had no effect. */
   #definite = true;
   #isStored;
+  #isForUser;
 
   /** @param {Message} message */
   constructor(message) {
@@ -28,11 +29,13 @@ class Outgoing {
     const { user, room } = /** @type {any} */ (message.to) ?? {};
     this.recipient = JSON.stringify([user, room]);
     this.#isStored = message.qos !== 0;
+    this.#isForUser = message.as_user;
   }
 
   /**
    * Whether the message should be sent or retried. Nodes cannot deduplicate `qos: 0` messages, so
-   * those are retried only after a definite failure.
+   * those are retried only after a definite failure. Retrying would defeat a user's rate limit,
+   * whose error differs from an overload in that it names no delay.
    */
   get isDue() {
     const { outcome } = this;
@@ -40,6 +43,7 @@ class Outgoing {
       !outcome ||
       (outcome instanceof RingpostError &&
         isTransient(outcome) &&
+        !(this.#isForUser && outcome.code === "rate_limited" && !outcome.retryAfterMs) &&
         (this.#isStored || this.#definite))
     );
   }

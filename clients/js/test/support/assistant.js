@@ -97,7 +97,8 @@ export async function assistant(t, cluster, backendOptions) {
     ...{ ...script, backend, room: `chat-${++rooms}`, refunds: [], errors: [], requests: [], found: "nothing" },
     /** Extra options to pass to `respond`. */
     options: {},
-    post: (user, body) => respond(backend, { user, body, answer, onError, waitUntil, ...app.options }),
+    post: (user, body) =>
+      respond(backend, { room: app.room, user, body, answer, onError, waitUntil, ...app.options }),
     ended: () => Promise.all(responses),
     stored: async () => (await backend.getRoomMessages(app.room)).messages,
     send: (from, body, more) => backend.send({ from, to: { room: app.room }, body, ...more }),

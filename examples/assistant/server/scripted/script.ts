@@ -42,6 +42,9 @@ ${TRAINS.map(({ train, leaves, arrives, euros }) => `| ${train} | ${leaves} | ${
 
 I would take the **09:33**. It is the cheapest, and you are in Milan for lunch. Shall I book it?`;
 
+/** Overflows the stack of a recursive Markdown parser. */
+export const NESTED = `${">".repeat(5000)} That was a deep quote.`;
+
 const HELP = `I am a scripted model, and know only a few lines. Ask me to **find a train**, **book** it, say what to \
 **pack**, plan a **summer** or a **year**, get a **person**, or **fail**.
 
@@ -58,6 +61,8 @@ const AFTER_QUESTION: [RegExp, Step][] = [
   [/\b(person|human|agent)/i, { text: "Of course. I will get a colleague.", tool: "handOver" }],
   [/\b(book|yes\b)/i, { text: "There is a window seat left on the lake side.", tool: "bookTrain", input: TICKET }],
   [/\byear/i, { text: YEAR[0], tokensPerS: 600, tool: "askHotels", input: { route: "Lisbon to Paris" } }],
+  [/\bhotel/i, { text: "Let me ask.", tool: "askHotels", input: { route: "Zurich to Milan" } }],
+  [/\bquote/i, { text: NESTED }],
   // These two stream slowly, which leaves time to press Stop or leave the chat.
   [/\bsummer/i, { text: itinerary(1, 92) }],
   [/\bpack/i, { text: PACKING, tokensPerS: 8 }],

@@ -1,0 +1,117 @@
+// Stores a user's request and opens its response.
+//
+// The response's ID is the lock on the turn. It derives from the request, and a room accepts an ID
+// only once. Of all copies of a request, at any number of backends, one therefore calls the model.
+
+import { fitRequest } from "./fit.js";
+import { loadOne } from "./history.js";
+import { ALREADY_CLAIMED, decisionsIn, Rejection } from "./request.js";
+import { headerOf, partsOf } from "./turns.js";
+
+/** @import { Backend } from "../../backend.d.ts" */
+/** @import { Request } from "./request.js" */
+/** @import { Settings } from "./relay.js" */
+/** @import { Header } from "./turns.js" */
+
+/**
+ * One call's attempt to claim a turn. Its methods are idempotent, so they can be retried after an
+ * outage.
+ */
+export class Claim {
+  #backend;
+  #request;
+  #settings;
+  #run = crypto.randomUUID();
+  /** @type {Promise<object> | undefined} */
+  #body;
+
+  /**
+   * @param {Backend} backend
+   * @param {Request} request
+   * @param {Settings} settings
+   */
+  constructor(backend, request, settings) {
+    this.#backend = backend;
+    this.#request = request;
+    this.#settings = settings;
+  }
+
+  /** Returns the body of the user's message in the room. */
+  body() {
+    const { message, parent, isContinuation } = this.#request;
+    const { id, parts, metadata, role, ...rest } = message;
+    const extra = Object.keys(rest).length ? rest : undefined;
+    // A regeneration may follow a greeting. The user must not become its author.
+    const written = role === "assistant" ? [] : partsOf(message);
+    const prompt = { id, parent, parts: written, metadata, extra };
+    const body = isContinuation ? { continues: id, decisions: decisionsIn(parts) } : prompt;
+    return (this.#body ??= fitRequest(body, this.#settings));
+  }
+
+  /**
+   * Stores the request with the user's permissions, and returns its ID in the room.
+   * @param {number} [timeoutMs]
+   */
+  async store(timeoutMs) {
+    const { user, room, assistant } = this.#settings;
+    if (!user || user === assistant) throw new Rejection(403, "You may not write in this chat.");
+    const { isContinuation, isRegeneration } = this.#request;
+    const id = isContinuation ? this.#run : await this.#key();
+    const message = { from: user, to: { room }, id, body: await this.body() };
+    const silent = isContinuation || isRegeneration;
+    await this.#backend.send({ ...message, silent, as_user: true }, { timeoutMs });
+    return id;
+  }
+
+  /**
+   * Opens the response, and returns its ID in the room.
+   * @param {string} request the result of `store`
+   * @param {number} [timeoutMs]
+   * @throws {Rejection} 409 if another call has claimed the turn
+   */
+  async open(request, timeoutMs) {
+    const { user, room, assistant, timeoutS } = this.#settings;
+    const { message, isContinuation } = this.#request;
+    const place = isContinuation ? { continues: message.id } : { parent: message.id };
+    /** @type {Header} */
+    const header = { type: "ringpost-answer", askedBy: user, request, run: this.#run, ...place };
+    const opening = { from: assistant, to: { room }, body: [header], timeout_s: timeoutS };
+    const send = (/** @type {string} */ id) =>
+      this.#backend.send({ ...opening, id, open: true }, { timeoutMs });
+
+    const id = await this.#key();
+    if (!(await send(id)).duplicate) return id;
+    // The turn is taken, so the model must not start even if this read fails.
+    const first = await loadOne(this.#backend, room, { from: assistant, id }).catch(() => {});
+    // The first message may be our own, whose receipt was lost.
+    if (first && headerOf(first)?.run === this.#run) return id;
+    const hasError = Array.isArray(first?.body) && first.body.at(-1).type === "error";
+    const hasFailed = hasError || first?.state === "cancelled" || first?.state === "timed_out";
+    if (!hasFailed || this.#approvalId()) throw new Rejection(409, ALREADY_CLAIMED);
+    await send(this.#run);
+    return this.#run;
+  }
+
+  #approvalId() {
+    const { message, isContinuation } = this.#request;
+    const decisions = isContinuation ? decisionsIn(message.parts) : [];
+    return decisions.find(({ approval }) => approval)?.approval.id;
+  }
+
+  /** Two edits or regenerations can have equal bodies, so those are never duplicates. */
+  async #key() {
+    const { message, isContinuation, isNew } = this.#request;
+    if (isContinuation) return digest([message.id, this.#approvalId() ?? message.parts.length]);
+    return isNew ? digest([this.#settings.user, message.id, message.parts]) : this.#run;
+  }
+}
+
+/**
+ * Returns 128 bits of a hash, in hex.
+ * @param {unknown[]} values
+ */
+async function digest(values) {
+  const bytes = new TextEncoder().encode(JSON.stringify(values));
+  const hash = new Uint8Array(await crypto.subtle.digest("SHA-256", bytes), 0, 16);
+  return Array.from(hash, (byte) => byte.toString(16).padStart(2, "0")).join("");
+}

@@ -1,0 +1,190 @@
+// One request of `useChat`, whose response arrives over HTTP and is also copied into the room.
+
+import { isShown } from "./chunks.js";
+import { stopped, timedOut } from "./follow.js";
+import { ALREADY_CLAIMED, parse } from "./request.js";
+import { keyOf } from "./turns.js";
+
+/** @import { ChatTransport, UIMessage, UIMessageChunk } from "ai" */
+/** @import { Transport } from "./transport.js" */
+/** @import { Turn } from "./turns.js" */
+/** @typedef {Parameters<ChatTransport<UIMessage>["sendMessages"]>[0]} SendOptions */
+
+/** How long a request waits for its copy after Stop. */
+const ARRIVAL_MS = 30_000;
+/** How long the copy may lag behind a finished HTTP response before we suspect the backend. */
+const LAG_MS = 3000;
+/** A timed-out copy means that the backend is gone, unless it has sent a chunk this recently. */
+const SILENCE_MS = 3000;
+
+export class Exchange {
+  /** Whether `useChat` is reading the response. */
+  isReading = true;
+  /** Whether the HTTP response broke off, so that the rest must come from the room. */
+  isBroken = false;
+  /**
+   * The response's ID, from its `start` chunk.
+   * @type {string | undefined}
+   */
+  messageId;
+  /**
+   * The copy's key, once it has ended. Another device can regenerate or continue the same turn.
+   * @type {string | undefined}
+   */
+  endedCopy;
+  #transport;
+  #request;
+  /** The responses that the room had before this request. */
+  #earlier;
+  #http = new AbortController();
+  #lastChunkAt = performance.now();
+  /** @type {(error: Error) => void} */
+  #fail = () => {};
+
+  /**
+   * @param {Transport} transport
+   * @param {SendOptions} options
+   */
+  constructor(transport, options) {
+    this.#transport = transport;
+    this.#request = options.messages.length ? parse(options) : undefined;
+    this.#earlier = new Set(transport.store.snapshot().messages.map(keyOf));
+  }
+
+  /** The ID of the message that the request ends in. */
+  get promptId() {
+    return this.#request?.message.id;
+  }
+
+  /**
+   * Returns whether a turn's last segment is the copy of this response.
+   * @param {Turn} turn
+   */
+  isCopy(turn) {
+    if (this.endedCopy) return keyOf(turn.last) === this.endedCopy;
+    const isMatch = this.#matches(turn);
+    if (isMatch && turn.last.state !== "open") this.endedCopy = keyOf(turn.last);
+    return isMatch;
+  }
+
+  /** @param {Turn} turn */
+  #matches({ id, header, last }) {
+    if (!header || this.#earlier.has(keyOf(last))) return false;
+    if (this.#request?.isContinuation) return header.continues === this.promptId;
+    const isMine = header.askedBy === this.#transport.store.client()?.user;
+    const isUnnamed = !this.messageId || id === keyOf(last);
+    return isUnnamed ? isMine && header.parent === this.promptId : id === this.messageId;
+  }
+
+  copy() {
+    return [...this.#transport.tree().turns.values()].find((turn) => this.isCopy(turn));
+  }
+
+  /**
+   * Sends the request, and returns the response's chunks.
+   * @param {(signal: AbortSignal) => Promise<ReadableStream<UIMessageChunk>>} send
+   * @returns {AsyncGenerator<UIMessageChunk>}
+   */
+  async *read(send) {
+    /** @type {<T>(promise: Promise<T>) => Promise<T>} */
+    const unlessFailed = (promise) =>
+      new Promise((resolve, reject) => {
+        this.#fail = reject;
+        promise.then(resolve, reject);
+      });
+    const watchdog = setInterval(() => this.#checkBackend(), 500);
+    try {
+      const reader = (await unlessFailed(send(this.#http.signal))).getReader();
+      let isEmpty = true;
+      /** A `start` with an added ID. It waits for content, or it would add an empty message. */
+      let start;
+      while (this.isReading) {
+        const { done, value } = await unlessFailed(reader.read());
+        // After an empty response, `useChat` would report a message that does not exist.
+        if (done && isEmpty) break;
+        if (done) return this.#warnIfNotCopied();
+        [isEmpty, this.#lastChunkAt] = [false, performance.now()];
+        if (value.type === "start") this.messageId ??= value.messageId;
+        if (start && isShown(value)) {
+          yield start;
+          start = undefined;
+        }
+        if (value.type === "start" && !isShown(value)) start = value;
+        else yield value;
+        // Another device has stopped the response.
+        if (value.type === "abort" && this.copy()?.last.state === "cancelled") break;
+      }
+      throw stopped();
+    } catch (/** @type {any} */ error) {
+      const isDuplicate = error?.message === ALREADY_CLAIMED;
+      this.isBroken = this.isReading && (isDuplicate || error?.name !== "AbortError");
+      throw isDuplicate ? stopped() : error;
+    } finally {
+      clearInterval(watchdog);
+    }
+  }
+
+  /** Stops reading. The backend finishes the copy. */
+  abandon() {
+    this.isReading = false;
+    this.#fail(stopped());
+    // The request itself may not have reached the backend yet.
+    if (this.messageId) this.#http.abort();
+  }
+
+  /** Stops the response in the room, as soon as it is there. */
+  async stop() {
+    this.abandon();
+    const { store } = this.#transport;
+    if (!["live", "absent"].includes(store.snapshot().status)) this.#http.abort();
+    const copy = await this.#waitForCopy(ARRIVAL_MS);
+    this.#http.abort();
+    if (copy) await this.#transport.cancel(copy);
+  }
+
+  #checkBackend() {
+    if (performance.now() - this.#lastChunkAt < SILENCE_MS) return;
+    if (this.copy()?.last.state !== "timed_out") return;
+    this.#fail(timedOut());
+    this.#http.abort();
+  }
+
+  #warnIfNotCopied() {
+    const { store, room } = this.#transport;
+    this.#waitForCopy(LAG_MS).then((copy) => {
+      if (copy || !this.#transport.isAttached) return;
+      const { status } = store.snapshot();
+      const causes = {
+        absent: "the user is not a member. Call `addMember` in your backend.",
+        live: "your chat route must call `relay` or `respond` with the same `room`.",
+      };
+      const cause = causes[/** @type {keyof typeof causes} */ (status)];
+      if (cause) this.#transport.warn(`the response did not arrive in the room "${room}": ${cause}`);
+    });
+  }
+
+  /**
+   * @param {number} timeoutMs
+   * @returns {Promise<Turn | undefined>}
+   */
+  #waitForCopy(timeoutMs) {
+    const { store } = this.#transport;
+    // Subscribing would reopen the room.
+    if (!this.#transport.isAttached) return Promise.resolve(undefined);
+    return new Promise((resolve) => {
+      const timer = setTimeout(() => finish(undefined), timeoutMs);
+      /** @type {any} */ (timer).unref?.();
+      const finish = (/** @type {Turn | undefined} */ copy) => {
+        clearTimeout(timer);
+        stopWatching();
+        resolve(copy);
+      };
+      const check = () => {
+        const copy = this.copy();
+        if (copy || !this.#transport.isAttached) finish(copy);
+      };
+      const stopWatching = this.#transport.watch(check);
+      if (store.snapshot().status !== "loading") check();
+    });
+  }
+}

@@ -1,0 +1,286 @@
+// Passes a model's response on to the HTTP client, and copies it into a room.
+//
+// The model runs for as long as either of the two is listening, or until someone cancels the
+// response in the room. Neither slows the other down, because each has its own buffer. The model's
+// output limit bounds the buffers.
+
+import { createUIMessageStreamResponse, generateId, parseJsonEventStream, jsonSchema } from "ai";
+
+import { Deltas } from "../backend/deltas.js";
+import { isTransient } from "../backend/nodes.js";
+import { endingOf, Reader, write } from "../backend/pipe.js";
+import { sleep } from "../backend/sleep.js";
+import { RingpostError } from "../errors.js";
+import { ADDED_ID, toParts } from "./chunks.js";
+import { Claim } from "./claim.js";
+import { fitResponse } from "./fit.js";
+import { parse, Rejection } from "./request.js";
+import { ASSISTANT } from "./turns.js";
+
+/** @import * as Api from "../../ai-backend.d.ts" */
+/** @import { Backend } from "../../backend.d.ts" */
+/** @import { Part } from "../../index.d.ts" */
+/** @import { Request } from "./request.js" */
+/**
+ * @typedef {Api.RelayOptions &
+ *   Required<Pick<Api.RelayOptions, "assistant" | "onError" | "timeoutS">>} Settings
+ */
+
+/** How long each step of a claim may delay the model. After that, it continues in the background. */
+const CLAIM_TIMEOUT_MS = 2000;
+/** How long the end of the HTTP response waits for the copy, so that a shutdown waits for both. */
+const DRAIN_MS = 5000;
+/** Minimum and maximum interval between appends. The maximum is the latency of Stop. */
+const JOIN_MS = 40;
+const KEEP_ALIVE_MS = 1000;
+/** The AI SDK's wording. An exception's own message may contain secrets. */
+const FAILURE = { type: "error", errorText: "An error occurred." };
+
+/** @type {typeof Api.relay} */
+export async function relay(backend, options, stream) {
+  const settings = withDefaults(options);
+  try {
+    const request = parse(settings.body);
+    const claim = new Claim(backend, request, settings);
+    const open = async (/** @type {number | undefined} */ ms) => claim.open(await claim.store(ms), ms);
+    let opened = open(CLAIM_TIMEOUT_MS);
+    await opened.catch((error) => {
+      if (!isOutage(error)) throw error;
+      opened = open(undefined);
+    });
+    return await transmit(backend, { request, opened, settings }, stream);
+  } catch (error) {
+    if (stream instanceof Response) stream.body?.cancel().catch(() => {});
+    if (stream instanceof ReadableStream) stream.cancel().catch(() => {});
+    return errorResponse(error, settings);
+  }
+}
+
+/**
+ * @template {Api.RelayOptions} Options
+ * @param {Options} options
+ * @returns {Options & Settings}
+ */
+export function withDefaults(options) {
+  if (!options.room) throw new TypeError("Pass `room`, the name of the chat's room.");
+  const { assistant = ASSISTANT, onError = console.error, timeoutS = 10 } = options;
+  return { ...options, assistant, onError, timeoutS };
+}
+
+/**
+ * Returns whether a request failed for a reason that has nothing to do with its user. Only an
+ * overloaded cluster says when to retry.
+ * @param {unknown} error
+ */
+const isOutage = (error) =>
+  error instanceof RingpostError &&
+  isTransient(error) &&
+  (error.code !== "rate_limited" || error.retryAfterMs !== undefined);
+
+/**
+ * Returns the response for a rejection or a failure of Ringpost. Rethrows the app's own errors.
+ * @param {unknown} error
+ * @param {Settings} settings
+ */
+export function errorResponse(error, { onError }) {
+  if (error instanceof Rejection) return new Response(error.message, { status: error.status });
+  if (!(error instanceof RingpostError)) throw error;
+  const reject = (/** @type {number} */ status, /** @type {string} */ text) =>
+    new Response(text, { status });
+  if (error.code === "not_allowed") return reject(403, "You may not write this in this chat.");
+  if (error.code === "too_large") return reject(413, "The message is too large.");
+  if (error.retry && !isOutage(error)) return reject(429, "Too many messages. Try again later.");
+  onError(error);
+  if (error.code === "bad_request") return reject(400, "The request is malformed.");
+  return reject(503, "The chat is not available. Try again.");
+}
+
+/**
+ * Starts the model, and returns the HTTP response.
+ * @param {Backend} backend
+ * @param {{request: Request, opened: Promise<string>, settings: Settings}} turn `opened` is the
+ *   response's ID in the room, which is still pending during an outage
+ * @param {Parameters<typeof Api.relay>[2]} stream
+ */
+export async function transmit(backend, { request, opened, settings }, stream) {
+  const model = new AbortController();
+  const client = new Queue(() => hasLostCopy && model.abort());
+  const room = new Queue(() => {});
+  let hasLostCopy = false;
+
+  const copied = copy(backend, opened, room.stream, settings).then(
+    (isStopped) => void (isStopped && model.abort()),
+    (error) => {
+      settings.onError(error);
+      hasLostCopy = true;
+      room.close();
+      // A rejection that arrives after an outage still ends the response.
+      const isRejected = error instanceof Rejection || error.code === "not_allowed";
+      if (isRejected) client.push(FAILURE);
+      if (isRejected || client.isClosed) model.abort();
+    },
+  );
+  const drain = async () => {
+    room.close();
+    const done = new AbortController();
+    await Promise.race([copied, sleep(DRAIN_MS, done.signal)]);
+    done.abort();
+  };
+
+  let source;
+  try {
+    source = typeof stream === "function" ? await stream(model.signal) : stream;
+  } catch (error) {
+    room.push(FAILURE);
+    await drain();
+    if (!model.signal.aborted) throw error;
+    source = new ReadableStream({ start: (controller) => controller.close() });
+  }
+  if (source instanceof Response && !source.ok) {
+    room.push(FAILURE);
+    await drain();
+    return source;
+  }
+
+  const messageId = request.isContinuation ? request.message.id : ADDED_ID + generateId();
+  const chunks = chunksOf(source);
+  const pumped = (async () => {
+    try {
+      for await (const chunk of withMessageId(read(chunks, model.signal), messageId)) {
+        client.push(chunk);
+        room.push(chunk);
+      }
+    } catch (error) {
+      if (!model.signal.aborted) {
+        settings.onError(error);
+        for (const queue of [client, room]) queue.push(FAILURE);
+      }
+    }
+    if (model.signal.aborted) client.push({ type: "abort" });
+    await drain();
+    client.close();
+  })();
+  settings.waitUntil?.(Promise.all([pumped, copied]).then(() => {}));
+
+  const headers = new Headers(source instanceof Response ? source.headers : undefined);
+  for (const name of ["content-length", "content-encoding"]) headers.delete(name);
+  return createUIMessageStreamResponse({ stream: /** @type {any} */ (client.stream), headers });
+}
+
+/**
+ * Appends chunks to a response until they end. Returns whether someone has stopped it.
+ *
+ * After a failure, the response is left to time out. Cancelling it would look like Stop.
+ * @param {Backend} backend
+ * @param {Promise<string>} opened
+ * @param {ReadableStream<Part>} chunks
+ * @param {Settings} settings
+ */
+async function copy(backend, opened, chunks, settings) {
+  const { assistant: from, room, timeoutS } = settings;
+  const target = await opened;
+  const reader = new Reader(new Deltas([]));
+  reader.start((signal) => toParts(fitResponse(read(chunks, signal), settings)));
+  const append = (/** @type {object} */ fields) =>
+    backend.send({ ...fields, type: "append", from, to: { room }, target });
+  try {
+    await write(reader, append, JOIN_MS, Math.min(KEEP_ALIVE_MS, (timeoutS * 1000) / 3));
+    if (reader.failure) throw reader.failure.error;
+    return false;
+  } catch (error) {
+    reader.stop();
+    const ending = endingOf(error);
+    if (ending === "cancelled" || ending === "closed") return true;
+    throw error;
+  }
+}
+
+/**
+ * @param {Api.Chunks | Response} source
+ * @returns {ReadableStream<any> | AsyncIterable<any>}
+ */
+function chunksOf(source) {
+  if (!(source instanceof Response)) return source;
+  const stream = source.body ?? new Blob().stream();
+  return parseJsonEventStream({ stream, schema: jsonSchema({}) }).pipeThrough(
+    new TransformStream({
+      transform(result, controller) {
+        if (!result.success) throw result.error;
+        controller.enqueue(result.value);
+      },
+    }),
+  );
+}
+
+/**
+ * Iterates over a source until it ends or `signal` is aborted, even if the source ignores that.
+ * @param {ReadableStream<any> | AsyncIterable<any>} source
+ * @param {AbortSignal} signal
+ * @returns {AsyncGenerator<Part>}
+ */
+async function* read(source, signal) {
+  const reader = "getReader" in source ? source.getReader() : undefined;
+  const iterator = reader ? undefined : /** @type {any} */ (source)[Symbol.asyncIterator]();
+  let interrupt = () => {};
+  signal.addEventListener("abort", () => interrupt());
+  while (!signal.aborted) {
+    const { done, value } = await new Promise((resolve, reject) => {
+      interrupt = () => resolve({ done: true });
+      Promise.resolve(reader ? reader.read() : iterator.next()).then(resolve, reject);
+    });
+    if (done) break;
+    yield value;
+  }
+  Promise.resolve(reader ? reader.cancel() : iterator.return?.()).catch(() => {});
+}
+
+/**
+ * Makes sure that the response names its message, so that all devices use the same ID.
+ * @param {AsyncIterable<Part>} chunks
+ * @param {string} messageId the ID to use if the response has none
+ */
+async function* withMessageId(chunks, messageId) {
+  let isNamed = false;
+  for await (const chunk of chunks) {
+    if (chunk.type === "start") {
+      yield chunk.messageId || isNamed ? chunk : { ...chunk, messageId };
+      isNamed = true;
+      continue;
+    }
+    // `useChat` adds the message with its first content. A later ID would add a second one.
+    if (!isNamed && !chunk.transient && chunk.type !== "error") {
+      isNamed = true;
+      yield { type: "start", messageId };
+    }
+    yield chunk;
+  }
+}
+
+/** A stream that is written without backpressure, and ignores writes once it is closed. */
+class Queue {
+  isClosed = false;
+  /** @type {ReadableStreamDefaultController<Part> | undefined} */
+  #controller;
+
+  /** @param {() => void} onCancel */
+  constructor(onCancel) {
+    /** @type {ReadableStream<Part>} */
+    this.stream = new ReadableStream({
+      start: (controller) => void (this.#controller = controller),
+      cancel: () => {
+        this.isClosed = true;
+        onCancel();
+      },
+    });
+  }
+
+  /** @param {Part} chunk */
+  push(chunk) {
+    if (!this.isClosed) this.#controller?.enqueue(chunk);
+  }
+
+  close() {
+    if (!this.isClosed) this.#controller?.close();
+    this.isClosed = true;
+  }
+}

@@ -1,0 +1,28 @@
+// Adding Ringpost must change nothing that worked without it. Generated responses and user actions
+// run through the AI SDK's default transport and through a room, and the results must be equal.
+// `RINGPOST_SIM_RUNS` sets the number of runs, and `RINGPOST_SIM_SEED` reproduces a single run.
+
+import { after, before, describe, test } from "node:test";
+
+import { Cluster } from "./support/cluster.js";
+import { play } from "./support/differential.js";
+import { withoutCluster } from "./support/platform.js";
+import { createBackend } from "ringpost/backend";
+
+const { RINGPOST_SIM_RUNS = 6, RINGPOST_SIM_SEED } = process.env;
+const SEEDS = RINGPOST_SIM_SEED
+  ? [Number(RINGPOST_SIM_SEED)]
+  : Array.from({ length: RINGPOST_SIM_RUNS }, (_, index) => index + 1);
+
+describe("a room and the default transport", { skip: withoutCluster, concurrency: 4 }, () => {
+  let cluster;
+  before(async () => (cluster = await Cluster.start(1)));
+  after(() => cluster?.stop());
+
+  for (const seed of SEEDS) {
+    test(`requests and messages are equal on every device, with seed ${seed}`, (t) => {
+      const [{ url, adminAddress }] = cluster.running;
+      return play(t, { backend: createBackend({ nodes: [`http://${adminAddress}`] }), url, seed });
+    });
+  }
+});

@@ -1,0 +1,295 @@
+// Plays one generated scenario twice: on the AI SDK's default transport, which is the reference,
+// and on a room. The reference goes first in each step, and the room replays its responses.
+
+import { mount } from "./react.js";
+
+import assert from "node:assert/strict";
+import { createRequire } from "node:module";
+import { isDeepStrictEqual } from "node:util";
+
+import { Chat, useChat } from "@ai-sdk/react";
+import * as ai from "ai";
+import { createElement as h } from "react";
+import { useRoomSync, useRoomTransport } from "ringpost/ai";
+import { relay } from "ringpost/ai/backend";
+import { RingpostProvider } from "ringpost/react";
+
+import { WebSocket } from "./platform.js";
+import { PAUSE, Scenario } from "./scenario.js";
+import { until, within } from "./wait.js";
+
+const IS_AI_6 = createRequire(import.meta.url)("ai/package.json").version.startsWith("6.");
+const USER = "alice";
+const STEPS = 6;
+/** The prefix of the IDs that the reference generates. Only these may differ in the room. */
+const GENERATED = "generated-";
+
+const asJson = (value) => JSON.parse(JSON.stringify(value));
+
+const sendAutomaticallyWhen = (chat) =>
+  ai.lastAssistantMessageIsCompleteWithApprovalResponses(chat) ||
+  ai.lastAssistantMessageIsCompleteWithToolCalls(chat);
+
+/** Returns what a user sees. */
+const viewOf = ({ messages, status, error }) => asJson({ messages, status, error: error?.message });
+
+function firstDifference(actual, expected) {
+  if (!actual || !expected || typeof actual !== "object" || typeof expected !== "object") {
+    const short = (value) => JSON.stringify(value)?.slice(0, 120);
+    return `: ${short(actual)} instead of ${short(expected)}`;
+  }
+  const keys = Object.keys({ ...actual, ...expected });
+  const key = keys.find((key) => !isDeepStrictEqual(actual[key], expected[key]));
+  return `/${key}${firstDifference(actual[key], expected[key])}`;
+}
+
+/** Lists the IDs and part counts of the messages in a value. */
+function outline(value) {
+  const messages = value?.messages ?? (Array.isArray(value) ? value : []);
+  return messages.map(({ id, type, parts }) => (parts ? `${id}(${parts.length})` : type)).join(" ");
+}
+
+/** A one-to-one mapping between the IDs that the two sides have generated. */
+class Ids {
+  #toReference = new Map();
+
+  /** Returns `actual` with the reference's IDs. New pairs are kept only if the values are equal. */
+  translate(actual, expected) {
+    const pairs = new Map(this.#toReference);
+    const visit = (value, other) => {
+      if (value && typeof value === "object") {
+        const copy = Array.isArray(value) ? [] : {};
+        for (const [key, item] of Object.entries(value)) copy[key] = visit(item, other?.[key]);
+        return copy;
+      }
+      const isGenerated = typeof other === "string" && other.startsWith(GENERATED);
+      if (isGenerated && !pairs.has(value) && ![...pairs.values()].includes(other)) {
+        pairs.set(value, other);
+      }
+      return pairs.get(value) ?? value;
+    };
+    const translated = visit(actual, expected);
+    if (isDeepStrictEqual(translated, expected)) this.#toReference = pairs;
+    return translated;
+  }
+}
+
+/** A chat without Ringpost. It records everything that the room must reproduce. */
+class Reference {
+  requests = [];
+  responses = [];
+  /** The arguments of `onData` and `onToolCall`. */
+  callbacks = [];
+  #finished = 0;
+
+  constructor(id, scenario) {
+    let ids = 0;
+    const fetch = async (_, { body }) => {
+      this.requests.push(JSON.parse(body));
+      const response = scenario.response(JSON.parse(body));
+      this.responses.push(response);
+      return toHttp(response, ReadableStream.from(asJson(response.chunks)));
+    };
+    this.chat = new Chat({
+      id,
+      transport: new ai.DefaultChatTransport({ fetch }),
+      generateId: () => `${GENERATED}${++ids}`,
+      sendAutomaticallyWhen,
+      onToolCall: ({ toolCall }) => void this.callbacks.push(asJson(toolCall)),
+      onData: (part) => {
+        this.callbacks.push(asJson(part));
+        if (part.type === PAUSE.type) this.responses.at(-1).paused = asJson(this.chat.messages);
+      },
+      onFinish: () => (this.#finished += 1),
+    });
+  }
+
+  async perform(action) {
+    const before = this.#finished;
+    await action(this.chat);
+    await until("the reference is idle", () => {
+      const isDone = this.chat.status === "error" || !sendAutomaticallyWhen(this.chat);
+      return this.#finished > before && this.#finished === this.requests.length && isDone;
+    });
+  }
+}
+
+function toHttp({ status }, stream) {
+  if (status) return new Response("The model is unavailable.", { status });
+  return ai.createUIMessageStreamResponse({ stream });
+}
+
+/** The same chat in a room: a route that calls `relay`, and any number of pages. */
+class Run {
+  #t;
+  #backend;
+  #url;
+  #room;
+  #reference;
+  #ids = new Ids();
+  #requests = [];
+  #copies = [];
+  #errors = [];
+  #callbacks = [];
+  /** The functions that resume paused responses. */
+  #paused = new Map();
+  #pages = new Set();
+
+  constructor(t, { backend, url, room }, reference) {
+    this.#t = t;
+    this.#backend = backend;
+    this.#url = url;
+    this.#room = room;
+    this.#reference = reference;
+  }
+
+  async open() {
+    const page = { isActing: false };
+    const room = this.#room;
+    const fetch = (_, { body }) => this.#route(JSON.parse(body));
+    const onToolCall = ({ toolCall }) => void this.#callbacks.push(asJson(toolCall));
+    const onData = (part) => void (page.isActing && this.#callbacks.push(asJson(part)));
+    function Page() {
+      const transport = useRoomTransport(room, { fetch });
+      page.chat = useChat({ id: room, transport, sendAutomaticallyWhen, onToolCall, onData });
+      page.conversation = useRoomSync(page.chat, transport);
+    }
+    const { unmount } = mount(
+      this.#t,
+      h(RingpostProvider, { url: this.#url, user: USER, WebSocket }, h(Page)),
+    );
+    page.close = () => (this.#pages.delete(page), unmount());
+    this.#pages.add(page);
+    await until("the room is loaded", () => page.conversation?.status === "live");
+    return page;
+  }
+
+  close() {
+    for (const resume of this.#paused.values()) resume();
+    for (const page of this.#pages) page.close();
+  }
+
+  async #route(body) {
+    const response = this.#reference.responses[this.#requests.push(body) - 1];
+    assert.ok(response, "the reference has not sent this request");
+    const paused = this.#paused;
+    async function* chunks() {
+      for (const chunk of asJson(response.chunks)) {
+        if (chunk.messageId && response.isContinuation) chunk.messageId = body.messages.at(-1).id;
+        yield chunk;
+        if (chunk.type === PAUSE.type) await new Promise((resume) => paused.set(response, resume));
+      }
+    }
+    const options = {
+      room: this.#room,
+      user: USER,
+      body,
+      waitUntil: (ended) => this.#copies.push(ended),
+      onError: (error) => this.#errors.push(error),
+    };
+    return relay(this.#backend, options, () =>
+      response.isHttp ? toHttp(response, ReadableStream.from(chunks())) : chunks(),
+    );
+  }
+
+  /** Waits until `read` returns `expected`, and otherwise fails with the difference. */
+  async #expect(what, read, expected) {
+    const actual = () => this.#ids.translate(asJson(read()), expected);
+    await until(what, () => isDeepStrictEqual(actual(), expected)).catch(() => {});
+    const found = actual();
+    if (isDeepStrictEqual(found, expected)) return;
+    const outlines = `actual: ${outline(found)}\nexpected: ${outline(expected)}`;
+    throw new Error(`${what} differs at ${firstDifference(found, expected)}\n${outlines}`);
+  }
+
+  /** Performs an action that the reference has completed, and compares the results. */
+  async perform(action, page, other) {
+    const reference = this.#reference;
+    const responses = reference.responses.slice(this.#requests.length);
+    [page.isActing, other.isActing] = [true, false];
+    const acted = action(page.chat);
+    for (const response of responses) {
+      const index = reference.responses.indexOf(response);
+      const request = () => this.#requests[index] ?? null;
+      await this.#expect(`request ${index}`, request, reference.requests[index]);
+      if (response.paused) await this.#compareMidStream(response, page, other);
+    }
+    await within("the action ends", acted);
+    const view = viewOf(reference.chat);
+    await this.#expect("the asking page", () => viewOf(page.chat), view);
+    await within("the copies are complete", Promise.all(this.#copies));
+
+    // Only the asking page is sure to have an `error`. Others find it with `originOf`.
+    const idle = { messages: view.messages, isBusy: false };
+    const idleViewOf = ({ chat }) => ({
+      messages: chat.messages,
+      isBusy: !["ready", "error"].includes(chat.status),
+    });
+    await this.#expect("the second device", () => idleViewOf(other), idle);
+    const reloaded = await this.open();
+    await this.#expect("the reloaded page", () => idleViewOf(reloaded), idle);
+    // By now, the room has been merged into the asking page too.
+    await this.#expect("the asking page, after the merge,", () => viewOf(page.chat), view);
+    await this.#expect("the list of callbacks", () => this.#callbacks, reference.callbacks);
+    assert.equal(this.#requests.length, reference.requests.length, "the number of requests");
+    assert.deepEqual(this.#errors, []);
+    return reloaded;
+  }
+
+  async #compareMidStream(response, page, other) {
+    const { paused, isThrottled } = response;
+    await this.#expect("the asking page, mid-stream,", () => page.chat.messages, paused);
+    const reloaded = await this.open();
+    for (const [name, follower] of [["second device", other], ["reloaded page", reloaded]]) {
+      await this.#expect(`the ${name}'s status`, () => follower.chat.status, "streaming");
+      if (isThrottled) continue;
+      const read = () => asFollowed(follower.chat.messages);
+      await this.#expect(`the ${name}, mid-stream,`, read, asFollowed(paused));
+    }
+    reloaded.close();
+    (await until("the response is paused", () => this.#paused.get(response)))();
+  }
+}
+
+/**
+ * Removes what differs until a followed response ends. Its calls are `providerExecuted`, so that
+ * the page runs no tools, and `ai` 6 has no chunk that could carry the user's approval.
+ */
+function asFollowed(messages) {
+  const copy = asJson(messages);
+  for (const part of copy.at(-1)?.parts ?? []) {
+    delete part.providerExecuted;
+    if (IS_AI_6 && part.approval) part.approval = { id: part.approval.id };
+  }
+  return copy;
+}
+
+/** Plays the scenario of a seed. Rejects at the first difference. */
+export async function play(t, { backend, url, seed }) {
+  const room = `differential-${seed}`;
+  const scenario = new Scenario(seed);
+  const reference = new Reference(room, scenario);
+  const run = new Run(t, { backend, url, room }, reference);
+  const steps = [];
+  await backend.addMember(room, USER);
+  try {
+    let [page, other] = await Promise.all([run.open(), run.open()]);
+    while (steps.length < STEPS) {
+      const { name, action } = scenario.action(reference.chat.messages);
+      steps.push(name);
+      await reference.perform(action);
+      let spare = await run.perform(action, page, other);
+      const move = scenario.pick(["stay", "stay", "switch device", "reload"]);
+      if (move === "switch device") [page, other] = [other, page];
+      if (move === "reload") [page, spare] = [spare, page];
+      if (move !== "stay") steps[steps.length - 1] += `, then ${move}`;
+      spare.close();
+    }
+  } catch (error) {
+    const chunks = reference.responses.at(-1)?.chunks.map(({ type }) => type);
+    const context = `steps: ${steps.join("; ")}\nlast response: ${chunks?.join(" ")}`;
+    throw new Error(`RINGPOST_SIM_SEED=${seed}\n${context}\n${error.message}`, { cause: error });
+  } finally {
+    run.close();
+  }
+}
