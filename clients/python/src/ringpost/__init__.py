@@ -1,6 +1,8 @@
 """Ringpost backend library: HTTP API client, streaming responses, tokens and webhooks."""
 
 from . import types, webhook_types
+from ._ai.relay import relay
+from ._ai.request import Rejection
 from ._async.backend import AsyncBackend
 from ._deltas import Delta, Piped
 from ._error import RingpostError
@@ -14,7 +16,9 @@ __all__ = [
     "Backend",
     "Delta",
     "Piped",
+    "Rejection",
     "RingpostError",
+    "relay",
     "sign_token",
     "text_of",
     "types",

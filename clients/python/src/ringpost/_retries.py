@@ -75,6 +75,9 @@ class Outgoing:
             error.definite = False
         # Nodes do not deduplicate transient messages, so a retry could deliver one twice.
         self.is_settled = error.code not in RETRYABLE_CODES or (self.message.get("qos") == 0 and not error.definite)
+        # Retrying would defeat a user's rate limit. Unlike an overload, it names no delay.
+        if self.message.get("as_user") and error.code == "rate_limited" and not error.retry_after_s:
+            self.is_settled = True
         self.result = error
 
     def receipt(self) -> Receipt | FailedReceipt:

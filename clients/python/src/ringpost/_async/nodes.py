@@ -102,7 +102,7 @@ class Nodes:
         """
         slots = (await self._pool.get()).slots
         if not await slots.take(deadline.remaining_s):
-            raise RingpostError("rate_limited", "this client has too many calls in flight", retry=True)
+            raise RingpostError("rate_limited", "this client has too many calls in flight", retry=True, retry_after_s=1)
         node = self._current
         try:
             yield node

@@ -103,7 +103,7 @@ class Nodes:
         """
         slots = (self._pool.get()).slots
         if not slots.take(deadline.remaining_s):
-            raise RingpostError("rate_limited", "this client has too many calls in flight", retry=True)
+            raise RingpostError("rate_limited", "this client has too many calls in flight", retry=True, retry_after_s=1)
         node = self._current
         try:
             yield node

@@ -1,0 +1,280 @@
+"""Passes a model's response on to the HTTP client, and copies it into a room.
+
+The model runs for as long as either of the two is listening, or until someone cancels the response
+in the room. Neither slows the other down, because each has its own buffer. The model's output limit
+bounds the buffers.
+"""
+
+import asyncio
+import inspect
+import logging
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from typing import Generic, TypeAlias, TypeVar
+
+from .._async.backend import AsyncBackend
+from .._async.pipe import Pipe
+from .._deltas import Ended
+from .._error import RingpostError
+from .._retries import RETRYABLE_CODES, new_id
+from .._tasks import Background, close_source
+from ..types import Message
+from .chunks import ADDED_ID, Chunks, Decoder, Part, to_json, to_parts
+from .claim import Claim
+from .fit import fit_response
+from .options import Options
+from .request import Rejection, parse
+
+T = TypeVar("T")
+Source: TypeAlias = Chunks | Callable[[], Chunks | Awaitable[Chunks]]
+
+# How long each step of a claim may delay the model. After that, it continues in the background.
+CLAIM_TIMEOUT_S = 2
+# How long the end of the HTTP response waits for the copy, so that a shutdown waits for both.
+DRAIN_S = 5
+# Minimum and maximum interval between appends. The maximum is the latency of Stop.
+JOIN_S = 0.04
+KEEP_ALIVE_S = 1
+# The AI SDK's wording. An exception's own message may contain secrets.
+FAILURE = {"type": "error", "errorText": "An error occurred."}
+
+
+def log_error(error: Exception) -> None:
+    logging.getLogger("ringpost").error("Error while relaying a response", exc_info=error)
+
+
+async def relay(
+    backend: AsyncBackend,
+    stream: Source,
+    *,
+    room: str,
+    user: str,
+    body: object,
+    assistant: str = "assistant",
+    timeout_s: int = 10,
+    upload: Callable[[Part], Awaitable[str]] | None = None,
+    message_bytes_max: int = 64 * 1024,
+    response_bytes_max: int = 512 * 1024,
+    on_error: Callable[[Exception], object] = log_error,
+) -> AsyncGenerator[str]:
+    """Returns `stream` as server-sent events for an HTTP response, and copies the turn into a room.
+
+    The stream is read once the user's message has been accepted, or if Ringpost does not respond
+    within a few seconds. Stop cancels it at its current `await`. A disconnected browser does not.
+
+    Args:
+        stream: The AI SDK's chunks, as dicts or as server-sent events. It can also be a function
+            that returns them, whose exceptions propagate.
+        room: The chat's room.
+        user: The authenticated user, whose permissions apply.
+        body: The parsed request body, with either `messages` or `message`. It is validated here.
+        assistant: The sender of the responses. Never issue a token for this name.
+        timeout_s: How long the response stays open if this process dies, from 1 to 3,600.
+        upload: Stores a file part that is too large for the room, and returns its URL.
+        message_bytes_max: The nodes' `--max-message-bytes`.
+        response_bytes_max: The nodes' `--max-open-message-bytes`.
+        on_error: Receives errors from the stream, and failures of Ringpost. They are logged by
+            default.
+
+    Raises:
+        Rejection: The request was rejected, and the stream has not been read.
+    """
+    options = Options(
+        room=room,
+        user=user,
+        assistant=assistant,
+        timeout_s=timeout_s,
+        message_bytes_max=message_bytes_max,
+        response_bytes_max=response_bytes_max,
+        upload=upload,
+        on_error=on_error,
+    )
+    try:
+        if not room:
+            raise ValueError("room must be the name of the chat's room")
+        request = parse(body)
+        claim, opening = Claim(request, options), None
+        try:
+            opening = await claim.acquire(backend.with_timeout(CLAIM_TIMEOUT_S))
+        except RingpostError as error:
+            if not is_outage(error):
+                raise rejection_for(error, options) from error
+    except BaseException:
+        await close_source(stream)
+        raise
+    turn = Turn(backend, options, request.message["id"] if request.is_continuation else ADDED_ID + new_id())
+    return await turn.start(stream, opening or claim)
+
+
+def is_outage(error: RingpostError) -> bool:
+    """Returns whether a request failed for a reason that has nothing to do with its user."""
+    # Only an overloaded cluster or client says when to retry.
+    return error.code in RETRYABLE_CODES and (error.code != "rate_limited" or error.retry_after_s > 0)
+
+
+def rejection_for(error: RingpostError, options: Options) -> Rejection:
+    if error.code == "not_allowed":
+        return Rejection(403, "You may not write this in this chat.")
+    if error.code == "too_large":
+        return Rejection(413, "The message is too large.")
+    if error.retry:
+        return Rejection(429, "Too many messages. Try again later.")
+    options.on_error(error)
+    if error.code == "bad_request":
+        return Rejection(400, "The request is malformed.")
+    return Rejection(503, "The chat is not available. Try again.")
+
+
+class Turn:
+    """Runs the model and the copy in tasks of their own, which outlive the HTTP request."""
+
+    def __init__(self, backend: AsyncBackend, options: Options, message_id: str) -> None:
+        self._backend = backend
+        self._options = options
+        self._message_id = message_id
+        self._is_named = False
+        self._client = Queue[str]()
+        self._room = Queue[Part]()
+        self._has_lost_copy = False
+        self._aborted = asyncio.Event()
+
+    async def start(self, stream: Source, opening: Message | Claim) -> AsyncGenerator[str]:
+        """Starts the model. During an outage, `opening` is the claim that is still to be made."""
+        copy, abort = Background(lambda: self._copy(opening)), Background(self._aborted.wait)
+        chunks: Chunks | None = None
+
+        async def call(_: None) -> None:
+            nonlocal chunks
+            result = stream() if callable(stream) else stream
+            chunks = await result if inspect.isawaitable(result) else result
+
+        async def drain() -> None:
+            abort.abandon()
+            self._room.close()
+            await copy.wait(DRAIN_S)
+
+        async def pump() -> None:
+            try:
+                if chunks is not None:
+                    await abort.consume(chunks, self._read)
+            except (Exception, asyncio.CancelledError) as error:
+                if not self._aborted.is_set():
+                    self._push(FAILURE)
+                    if isinstance(error, Exception):
+                        self._options.on_error(error)
+                if not isinstance(error, Exception):
+                    raise
+            finally:
+                if self._aborted.is_set():
+                    self._send({"type": "abort"})
+                await drain()
+                self._client.push("data: [DONE]\n\n")
+                self._client.close()
+
+        try:
+            await abort.consume(None, call)
+        except BaseException:
+            self._room.push(FAILURE)
+            await drain()
+            raise
+        Background(pump)
+        return self._events()
+
+    async def _events(self) -> AsyncGenerator[str]:
+        try:
+            async for event in self._client:
+                yield event
+        finally:
+            self._client.close()
+            if self._has_lost_copy:
+                self._aborted.set()
+
+    async def _read(self, chunks: Chunks) -> None:
+        decoder = Decoder()
+        async for item in chunks:
+            # The source may have swallowed its cancellation.
+            if self._aborted.is_set():
+                return
+            for chunk in decoder.decode(item):
+                self._push_named(chunk)
+            # A source that never suspends would otherwise keep Stop from being noticed.
+            await asyncio.sleep(0)
+
+    def _push_named(self, chunk: Part) -> None:
+        """Makes sure that the response names its message, so that all devices use the same ID."""
+        if chunk["type"] == "start":
+            if not self._is_named and not chunk.get("messageId"):
+                chunk = {**chunk, "messageId": self._message_id}
+            self._is_named = True
+        elif not self._is_named and not chunk.get("transient") and chunk["type"] != "error":
+            # `useChat` adds the message with its first content. A later ID would add a second one.
+            self._push_named({"type": "start"})
+        self._push(chunk)
+
+    def _push(self, chunk: Part) -> None:
+        self._send(chunk)
+        self._room.push(chunk)
+
+    def _send(self, chunk: Part) -> None:
+        self._client.push(f"data: {to_json(chunk)}\n\n")
+
+    async def _copy(self, opening: Message | Claim) -> None:
+        try:
+            if isinstance(opening, Claim):
+                opening = await opening.acquire(self._backend)
+            pipe = OpenPipe(
+                self._backend, opening, join_s=JOIN_S, keep_alive_s=KEEP_ALIVE_S, on_stop=None, traceparent=None
+            )
+            await pipe.run(to_parts(fit_response(self._room, self._options)))
+        except Exception as error:
+            self._room.close()
+            code, state = (error.code, error.state) if isinstance(error, RingpostError) else (None, None)
+            if code in ("closed", "not_found") and state != "timed_out":
+                self._aborted.set()
+                return
+            self._has_lost_copy = True
+            # A rejection that arrives after an outage still ends the response.
+            is_rejected = isinstance(error, Rejection) or code == "not_allowed"
+            if is_rejected:
+                self._send(FAILURE)
+            if is_rejected or self._client.is_closed:
+                self._aborted.set()
+            self._options.on_error(error)
+
+
+class OpenPipe(Pipe):
+    """Appends to a message that is already open, and raises if an append fails.
+
+    After a failure, the message is left to time out. Cancelling it would look like Stop.
+    """
+
+    async def _send(self) -> Ended:
+        self._set_message_state("open")
+        try:
+            await self._forward_deltas()
+            return "done"
+        finally:
+            self._set_message_state("ended")
+
+
+class Queue(Generic[T]):
+    """A stream that is written without backpressure, and ignores writes once it is closed."""
+
+    def __init__(self) -> None:
+        self.is_closed = False
+        self._items: asyncio.Queue[T | None] = asyncio.Queue()
+
+    def push(self, item: T) -> None:
+        if not self.is_closed:
+            self._items.put_nowait(item)
+
+    def close(self) -> None:
+        self.is_closed = True
+        self._items.put_nowait(None)
+
+    def __aiter__(self) -> AsyncIterator[T]:
+        return self
+
+    async def __anext__(self) -> T:
+        if (item := await self._items.get()) is None:
+            raise StopAsyncIteration
+        return item

@@ -1,0 +1,119 @@
+"""Interprets the AI SDK's request body. Nothing in it is trusted."""
+
+import re
+from dataclasses import dataclass
+from typing import Any
+
+from .._http import encode
+from .chunks import Part, pick
+
+# The transport recognizes this text, and shows the other request's response instead.
+ALREADY_CLAIMED = "This request has already been answered."
+ID_LENGTH_MAX = 1024
+
+
+class Rejection(Exception):
+    """Raised by `relay` before anything is streamed. Respond with `message` as plain text.
+
+    Attributes:
+        status: The HTTP status: 400 (malformed), 403 (not allowed), 409 (a duplicate), 413 (too
+            large), 429 (over a quota) or 503 (Ringpost has rejected the backend's own request).
+        message: A text for the user, which becomes the `error` of `useChat`.
+    """
+
+    def __init__(self, status: int, message: str) -> None:
+        super().__init__(status, message)
+        self.status = status
+        self.message = message
+
+    def __str__(self) -> str:
+        return self.message
+
+
+@dataclass(frozen=True)
+class Request:
+    # The last message: a prompt, or a response that is to be continued.
+    message: dict[str, Any]
+    # `{"parent": ID}` of the message before it. Empty if the body does not tell.
+    place: dict[str, str | None]
+    is_continuation: bool
+    # Whether the message is being sent for the first time.
+    is_new: bool
+    is_regeneration: bool
+
+
+def parse(body: object) -> Request:
+    """Accepts the standard body, and `{"message": …}` as in the AI SDK's guide to persistence."""
+    fields = as_dict(body)
+    trigger, message_id = fields.get("trigger"), fields.get("messageId")
+    has_history = isinstance(fields.get("messages"), list)
+    messages = [as_dict(item) for item in (fields["messages"] if has_history else [fields.get("message")])]
+    is_regeneration = trigger == "regenerate-message"
+    # The AI SDK can continue a response that is not the last message.
+    named = [index for index, message in enumerate(messages) if message.get("id") == message_id]
+    if message_id and named and not is_regeneration:
+        del messages[named[-1] + 1 :]
+    message = messages.pop() if messages else {}
+    parent = messages[-1].get("id") if messages else None
+    is_message = is_id(message.get("id")) and isinstance(message.get("parts"), list) and is_json(message)
+    if not is_message or (messages and not is_id(parent)):
+        raise Rejection(400, "The request does not end in an AI SDK message.")
+    return Request(
+        message=message,
+        place={"parent": parent} if has_history else {},
+        is_continuation=message.get("role") == "assistant" and not is_regeneration,
+        is_new=trigger == "submit-message" and not message_id,
+        is_regeneration=is_regeneration,
+    )
+
+
+def decisions_in(parts: list[object]) -> list[Part]:
+    """Returns the pending approvals in a response, and the tool outputs in its last step."""
+    decisions: list[Part] = []
+    for part in parts:
+        match part:
+            case {"type": "step-start"}:
+                decisions = [decision for decision in decisions if "approval" in decision]
+            case {"toolCallId": str(), "state": "approval-responded"}:
+                call = as_dict(part)
+                approval = pick(as_dict(call.get("approval")), "id", "approved", "reason")
+                decisions.append({**pick(call, "toolCallId", "state"), "approval": approval})
+            case {"toolCallId": str(), "state": "output-available" | "output-error"}:
+                decisions.append(pick(as_dict(part), "toolCallId", "state", "output", "errorText"))
+    return decisions
+
+
+def is_user_part(part: object) -> bool:
+    """Returns whether a part may be stored in a user's message."""
+    match part:
+        case {"type": "text", "text": str()}:
+            return True
+        case {"type": "file", "mediaType": str(), "url": str(url)}:
+            return isinstance(as_dict(part).get("filename", ""), str) and is_file_url(url)
+        case {"type": str(kind)}:
+            return kind.startswith("data-")
+    return False
+
+
+def is_file_url(url: str) -> bool:
+    """Other pages turn these into links, so schemes such as `javascript:` must not pass."""
+    # Browsers ignore leading control characters, and tabs and line breaks anywhere.
+    scheme = re.match(r"[\x00- ]*([a-zA-Z][a-zA-Z0-9+.-]*):", re.sub(r"[\t\r\n]", "", url))
+    return not scheme or scheme[1].lower() in ("http", "https", "data")
+
+
+def as_dict(value: object) -> dict[str, Any]:
+    return value if isinstance(value, dict) else {}
+
+
+def is_id(value: object) -> bool:
+    return isinstance(value, str) and 0 < len(value) <= ID_LENGTH_MAX
+
+
+def is_json(value: object) -> bool:
+    """Python's parser also accepts `NaN` and `Infinity`, which cannot be sent on."""
+    try:
+        encode(value)
+    except (ValueError, RecursionError):
+        return False
+    return True
