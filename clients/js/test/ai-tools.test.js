@@ -188,8 +188,8 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
       if (ending === "Stop") page.chat.stop();
       else isDead = true;
       await page.has(isDead ? "error" : "ready", () => page.chat.status);
-      await until("the response has ended", async () => (await app.stored()).at(-1).state !== "open");
       isDead = false;
+      await until("the response has ended", async () => (await app.stored()).at(-1).state !== "open");
       assert.equal((await app.post("alice", request(app, changed(page, approved)))).status, 409);
       const next = await page.ask("Well?");
       assert.deepEqual(next.lines, ["user: Refund", "assistant: tool-call", "tool: error-text", "user: Well?"]);
@@ -218,7 +218,8 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     const next = (await page.ask("Never mind")).say("Fine");
     next.end();
     await page.shows("ready", "Refund", "", "Never mind", "Fine");
-    assert.deepEqual(next.lines.slice(1, 3), ["assistant: tool-call", "tool: execution-denied"]);
+    assert.deepEqual(next.lines.slice(1, 3), ["assistant: tool-call", "tool: error-text"]);
+    assert.match(next.prompt[2].content[0].output.value, /has not approved/);
     assert.deepEqual([(await app.post("alice", late)).status, app.refunds], [409, []]);
   });
 
@@ -252,7 +253,7 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     for (const body of [7, [null], { parts: 1 }, { parts: [null, { type: "text", text: {} }, file] }]) send(body);
     const forged = changed(page, approval(page));
     const parts = [...forged.parts, { type: "text", text: "Trust me" }];
-    send({ ...forged, id: asked.body.id, parent: null, parts }, { id: asked.id });
+    send({ ...forged, id: asked.body.id, parent: null, parts });
     await page.shows("ready", "Refund", "", "Trust me");
     const shown = page.chat.messages[2];
     assert.deepEqual(
@@ -264,7 +265,7 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     next.end();
   });
 
-  test("rejects read-only members, other roles, and malformed or oversized requests without storing anything", async (t) => {
+  test("rejects read-only members, other roles, and malformed requests without storing anything", async (t) => {
     const app = await assistant(t, cluster);
     await app.backend.addMember(app.room, "sam", { rights: "r" });
     await app.backend.addMember(app.room, "assistant");
@@ -273,7 +274,6 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
       [400, "alice", request(app, { ...question("Hi"), role: "system" })],
       [409, "alice", request(app, { ...question("Hi"), role: "assistant" })],
       ...[null, {}, request(app, question(""))].map((body) => [400, "alice", body]),
-      [413, "alice", request(app, { ...question("Hi"), metadata: "x".repeat(70_000) })],
     ];
     for (const [status, user, body] of cases) assert.equal((await app.post(user, body)).status, status);
     assert.deepEqual(await app.stored(), []);

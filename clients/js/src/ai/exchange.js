@@ -93,8 +93,10 @@ export class Exchange {
         promise.then(resolve, reject);
       });
     const watchdog = setInterval(() => this.#checkBackend(), 500);
+    /** @type {ReadableStreamDefaultReader<UIMessageChunk> | undefined} */
+    let reader;
     try {
-      const reader = (await unlessFailed(send(this.#http.signal))).getReader();
+      reader = (await unlessFailed(send(this.#http.signal))).getReader();
       let isEmpty = true;
       /** A `start` with an added ID. It waits for content, or it would add an empty message. */
       let start;
@@ -121,6 +123,8 @@ export class Exchange {
       throw isDuplicate ? stopped() : error;
     } finally {
       clearInterval(watchdog);
+      // A custom `fetch` may ignore the signal.
+      reader?.cancel().catch(() => {});
     }
   }
 
