@@ -9,6 +9,7 @@ import { after, before, describe, test } from "node:test";
 import { createUIMessageStreamResponse } from "ai";
 import { relay, textOf } from "ringpost/ai/backend";
 
+import { toResponse } from "../src/ai/events.js";
 import { OMITTED, OMITTED_OUTPUT } from "../src/ai/fit.js";
 import { Transport } from "../src/ai/transport.js";
 import { originOfTurn, toMessage, treeOf } from "../src/ai/turns.js";
@@ -53,7 +54,7 @@ const HELLO = [START, ...say("Hel", "lo"), FINISH];
 async function chunksIn(response) {
   const body = await within("the response ends", response.text());
   assert.equal(response.status, 200, body);
-  const events = body.split("\n\n").slice(0, -1);
+  const events = body.split("\n\n").filter((event) => event && event !== ": keep-alive");
   assert.equal(events.pop(), "data: [DONE]");
   return events.map((event) => JSON.parse(event.slice("data: ".length)));
 }
@@ -381,6 +382,13 @@ describe("relay", { skip: withoutCluster }, () => {
       }
     });
 
+    test("rejects a prompt if `messageBytesMax` exceeds the node's limit", async () => {
+      const chat = await chatOn(cluster);
+      const [body, model] = [submit(prompt("u1", [image(100_000)])), modelOf(HELLO)];
+      assert.equal((await chat.post(body, model, { messageBytesMax: 200_000 })).status, 413);
+      assert.equal(model.signals.length, 0);
+    });
+
     test("cuts off endless text in the room only", async () => {
       const deltas = numbers(700).map(() => 'é"\n😀'.repeat(100));
       const parts = await (await chatOn(cluster)).copyOf([START, ...say(...deltas), FINISH]);
@@ -471,4 +479,37 @@ test("the page gets its response from a route without relay, and warns about it"
   assert.deepEqual(chunks, HELLO);
   const call = await until("the page warns", () => warn.mock.calls[0]);
   assert.match(call.arguments[0], /"chat".*must call `relay`/);
+});
+
+describe("once the room's copy has timed out", { concurrency: true }, () => {
+  /** Returns the chunks that a page reads from `response`, whose copy times out immediately. */
+  async function read(t, response) {
+    const messages = [];
+    const snapshot = () => ({ status: "live", messages });
+    const store = { name: "chat", snapshot, client: () => ({ user: "alice" }) };
+    const transport = new Transport(store, "assistant", () => ({ fetch: async () => response }));
+    t.after(transport.attach({ update() {}, rewind() {} }));
+    const stream = await transport.sendMessages({ chatId: "chat", ...submit(prompt("u1")) });
+    const body = [{ type: "ringpost-answer", askedBy: "alice", parent: "u1" }, START];
+    messages.push({ from: "assistant", id: "m", offset: 1, state: "timed_out", body });
+    return Array.fromAsync(stream);
+  }
+
+  test("the page keeps waiting for a slow model", async (t) => {
+    const model = stalledModel();
+    let keepAlives = 0;
+    const counter = new TransformStream({
+      transform(bytes, controller) {
+        if (bytes[0] === ":".charCodeAt(0) && ++keepAlives === 3) model.resume();
+        controller.enqueue(bytes);
+      },
+    });
+    const response = new Response(toResponse(model()).body.pipeThrough(counter));
+    assert.deepEqual(await within("the response ends", read(t, response), START_MS), HELLO);
+  });
+
+  test("the page gives up on a silent backend", async (t) => {
+    const response = createUIMessageStreamResponse({ stream: stalledModel()() });
+    await assert.rejects(read(t, response), /The response timed out/);
+  });
 });

@@ -19,6 +19,7 @@ QUESTION = {"id": "q", "role": "user", "parts": [{"type": "text", "text": "Où? 
 BODY = {"trigger": "submit-message", "messages": [QUESTION]}
 START, FINISH = {"type": "start", "messageId": "a"}, {"type": "finish"}
 FAILURE = {"type": "error", "errorText": "An error occurred."}
+KEEP_ALIVE = ": keep-alive\n\n"
 TEXT_START = {"type": "text-start", "id": "t"}
 
 
@@ -53,7 +54,7 @@ def never_called() -> Any:
 
 
 async def read(events: AsyncIterator[str]) -> list[Any]:
-    *data, last = [event.removeprefix("data: ") async for event in events]
+    *data, last = [event.removeprefix("data: ") async for event in events if event != KEEP_ALIVE]
     assert last == "[DONE]\n\n"
     return [json.loads(chunk) for chunk in data]
 
@@ -120,6 +121,15 @@ async def test_reads_events_that_are_split_anywhere_and_adds_a_missing_message_i
     start, *rest = await chat.ask(": comment\n\n", events[0], *pieces, "data: [DONE]\n\n")
     assert rest == ANSWER[1:]
     assert start["messageId"].startswith("ringpost-") and chat.messages()[1]["body"][1] == start
+
+
+@asynchronous
+async def test_sends_keep_alives_while_the_model_is_silent(chat: Chat) -> None:
+    resumed = asyncio.Event()
+    events = await chat.start(model(resumed, *ANSWER))
+    assert [await anext(events), await anext(events)] == [KEEP_ALIVE] * 2
+    resumed.set()
+    assert await read(events) == ANSWER
 
 
 @asynchronous

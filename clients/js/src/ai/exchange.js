@@ -1,11 +1,15 @@
 // One request of `useChat`, whose response arrives over HTTP and is also copied into the room.
 
+import { DefaultChatTransport } from "ai";
+
 import { isShown } from "./chunks.js";
+import { KEEP_ALIVE_MS } from "./events.js";
 import { stopped, timedOut } from "./follow.js";
 import { ALREADY_CLAIMED, parse } from "./request.js";
 import { keyOf } from "./turns.js";
 
 /** @import { ChatTransport, UIMessage, UIMessageChunk } from "ai" */
+/** @import { RoomTransportOptions } from "../../ai.d.ts" */
 /** @import { Transport } from "./transport.js" */
 /** @import { Turn } from "./turns.js" */
 /** @typedef {Parameters<ChatTransport<UIMessage>["sendMessages"]>[0]} SendOptions */
@@ -14,8 +18,27 @@ import { keyOf } from "./turns.js";
 const ARRIVAL_MS = 30_000;
 /** How long the copy may lag behind a finished HTTP response before we suspect the backend. */
 const LAG_MS = 3000;
-/** A timed-out copy means that the backend is gone, unless it has sent a chunk this recently. */
-const SILENCE_MS = 3000;
+/** A timed-out copy means that the backend is gone, unless it has sent anything this recently. */
+const SILENCE_MS = 2.5 * KEEP_ALIVE_MS;
+
+/**
+ * The AI SDK's transport, which also notices keep-alives.
+ * @extends {DefaultChatTransport<UIMessage>}
+ */
+class Http extends DefaultChatTransport {
+  receivedAt = performance.now();
+
+  /** @param {ReadableStream<any>} body */
+  processResponseStream(body) {
+    const observer = new TransformStream({
+      transform: (bytes, controller) => {
+        this.receivedAt = performance.now();
+        controller.enqueue(bytes);
+      },
+    });
+    return super.processResponseStream(body.pipeThrough(observer));
+  }
+}
 
 export class Exchange {
   /** Whether `useChat` is reading the response. */
@@ -37,7 +60,6 @@ export class Exchange {
   /** The responses that the room had before this request. */
   #earlier;
   #http = new AbortController();
-  #lastChunkAt = performance.now();
   /** @type {(error: Error) => void} */
   #fail = () => {};
 
@@ -82,21 +104,24 @@ export class Exchange {
 
   /**
    * Sends the request, and returns the response's chunks.
-   * @param {(signal: AbortSignal) => Promise<ReadableStream<UIMessageChunk>>} send
+   * @param {SendOptions} options
+   * @param {RoomTransportOptions} settings
    * @returns {AsyncGenerator<UIMessageChunk>}
    */
-  async *read(send) {
+  async *read(options, settings) {
+    const http = new Http(settings);
     /** @type {<T>(promise: Promise<T>) => Promise<T>} */
     const unlessFailed = (promise) =>
       new Promise((resolve, reject) => {
         this.#fail = reject;
         promise.then(resolve, reject);
       });
-    const watchdog = setInterval(() => this.#checkBackend(), 500);
+    const watchdog = setInterval(() => this.#checkBackend(http.receivedAt), 500);
     /** @type {ReadableStreamDefaultReader<UIMessageChunk> | undefined} */
     let reader;
     try {
-      reader = (await unlessFailed(send(this.#http.signal))).getReader();
+      const sent = http.sendMessages({ ...options, abortSignal: this.#http.signal });
+      reader = (await unlessFailed(sent)).getReader();
       let isEmpty = true;
       /** A `start` with an added ID. It waits for content, or it would add an empty message. */
       let start;
@@ -105,7 +130,7 @@ export class Exchange {
         // After an empty response, `useChat` would report a message that does not exist.
         if (done && isEmpty) break;
         if (done) return this.#warnIfNotCopied();
-        [isEmpty, this.#lastChunkAt] = [false, performance.now()];
+        isEmpty = false;
         if (value.type === "start") this.messageId ??= value.messageId;
         if (start && isShown(value)) {
           yield start;
@@ -146,8 +171,9 @@ export class Exchange {
     if (copy) await this.#transport.cancel(copy);
   }
 
-  #checkBackend() {
-    if (performance.now() - this.#lastChunkAt < SILENCE_MS) return;
+  /** @param {number} receivedAt */
+  #checkBackend(receivedAt) {
+    if (performance.now() - receivedAt < SILENCE_MS) return;
     if (this.copy()?.last.state !== "timed_out") return;
     this.#fail(timedOut());
     this.#http.abort();

@@ -4,7 +4,7 @@
 // response in the room. Neither slows the other down, because each has its own buffer. The model's
 // output limit bounds the buffers.
 
-import { createUIMessageStreamResponse, generateId, parseJsonEventStream, jsonSchema } from "ai";
+import { generateId } from "ai";
 
 import { Deltas } from "../backend/deltas.js";
 import { isTransient } from "../backend/nodes.js";
@@ -13,6 +13,7 @@ import { sleep } from "../backend/sleep.js";
 import { RingpostError } from "../errors.js";
 import { ADDED_ID, toParts } from "./chunks.js";
 import { Claim } from "./claim.js";
+import { chunksOf, toResponse } from "./events.js";
 import { fitResponse } from "./fit.js";
 import { parse, Rejection } from "./request.js";
 import { ASSISTANT } from "./turns.js";
@@ -32,7 +33,7 @@ const CLAIM_TIMEOUT_MS = 2000;
 const DRAIN_MS = 5000;
 /** Minimum and maximum interval between appends. The maximum is the latency of Stop. */
 const JOIN_MS = 40;
-const KEEP_ALIVE_MS = 1000;
+const APPEND_MS_MAX = 1000;
 /** The AI SDK's wording. An exception's own message may contain secrets. */
 const FAILURE = { type: "error", errorText: "An error occurred." };
 
@@ -143,7 +144,7 @@ export async function transmit(backend, { request, opened, settings }, stream) {
   }
 
   const messageId = request.isContinuation ? request.message.id : ADDED_ID + generateId();
-  const chunks = chunksOf(source);
+  const chunks = source instanceof Response ? chunksOf(source) : source;
   const pumped = (async () => {
     try {
       for await (const chunk of withMessageId(read(chunks, model.signal), messageId)) {
@@ -162,9 +163,7 @@ export async function transmit(backend, { request, opened, settings }, stream) {
   })();
   settings.waitUntil?.(Promise.all([pumped, copied]).then(() => {}));
 
-  const headers = new Headers(source instanceof Response ? source.headers : undefined);
-  for (const name of ["content-length", "content-encoding"]) headers.delete(name);
-  return createUIMessageStreamResponse({ stream: /** @type {any} */ (client.stream), headers });
+  return toResponse(client.stream, source instanceof Response ? source.headers : undefined);
 }
 
 /**
@@ -184,7 +183,7 @@ async function copy(backend, opened, chunks, settings) {
   const append = (/** @type {object} */ fields) =>
     backend.send({ ...fields, type: "append", from, to: { room }, target });
   try {
-    await write(reader, append, JOIN_MS, Math.min(KEEP_ALIVE_MS, (timeoutS * 1000) / 3));
+    await write(reader, append, JOIN_MS, Math.min(APPEND_MS_MAX, (timeoutS * 1000) / 3));
     if (reader.failure) throw reader.failure.error;
     return false;
   } catch (error) {
@@ -193,23 +192,6 @@ async function copy(backend, opened, chunks, settings) {
     if (ending === "cancelled" || ending === "closed") return true;
     throw error;
   }
-}
-
-/**
- * @param {Api.Chunks | Response} source
- * @returns {ReadableStream<any> | AsyncIterable<any>}
- */
-function chunksOf(source) {
-  if (!(source instanceof Response)) return source;
-  const stream = source.body ?? new Blob().stream();
-  return parseJsonEventStream({ stream, schema: jsonSchema({}) }).pipeThrough(
-    new TransformStream({
-      transform(result, controller) {
-        if (!result.success) throw result.error;
-        controller.enqueue(result.value);
-      },
-    }),
-  );
 }
 
 /**

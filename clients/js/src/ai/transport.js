@@ -1,8 +1,6 @@
 // The `ChatTransport`. Requests and their responses use HTTP, exactly as with the AI SDK's default
 // transport. The room serves to follow a response that this page is not receiving, and to stop one.
 
-import { DefaultChatTransport } from "ai";
-
 import { Exchange } from "./exchange.js";
 import { follow } from "./follow.js";
 import { keyOf, treeOf } from "./turns.js";
@@ -111,8 +109,7 @@ export class Transport {
     if (this.store.snapshot().hasNewer) this.store.actions.jumpTo();
     this.following?.controller.abort();
     const exchange = (this.exchange = new Exchange(this, options));
-    const http = new DefaultChatTransport(this.#settings());
-    const chunks = exchange.read((abortSignal) => http.sendMessages({ ...options, abortSignal }));
+    const chunks = exchange.read(options, this.#settings());
     this.#onStop(options.abortSignal, () => exchange.isReading && exchange.stop());
     return this.#toStream(chunks, () => {
       // On Stop, `useChat` cancels the stream before `#onStop` has run.

@@ -33,7 +33,10 @@ CLAIM_TIMEOUT_S = 2
 DRAIN_S = 5
 # Minimum and maximum interval between appends. The maximum is the latency of Stop.
 JOIN_S = 0.04
-KEEP_ALIVE_S = 1
+APPEND_S_MAX = 1
+# After this much silence, the HTTP response sends a comment. That keeps proxies from closing it, and
+# lets the page distinguish a slow model from a dead backend.
+KEEP_ALIVE_S = 3
 # The AI SDK's wording. An exception's own message may contain secrets.
 FAILURE = {"type": "error", "errorText": "An error occurred."}
 
@@ -180,10 +183,17 @@ class Turn:
         return self._events()
 
     async def _events(self) -> AsyncGenerator[str]:
+        def schedule_keep_alive() -> asyncio.TimerHandle:
+            return asyncio.get_running_loop().call_later(KEEP_ALIVE_S, self._client.push, ": keep-alive\n\n")
+
+        keep_alive = schedule_keep_alive()
         try:
             async for event in self._client:
+                keep_alive.cancel()
                 yield event
+                keep_alive = schedule_keep_alive()
         finally:
+            keep_alive.cancel()
             self._client.close()
             if self._has_lost_copy:
                 self._aborted.set()
@@ -222,7 +232,7 @@ class Turn:
             if isinstance(opening, Claim):
                 opening = await opening.acquire(self._backend)
             pipe = OpenPipe(
-                self._backend, opening, join_s=JOIN_S, keep_alive_s=KEEP_ALIVE_S, on_stop=None, traceparent=None
+                self._backend, opening, join_s=JOIN_S, keep_alive_s=APPEND_S_MAX, on_stop=None, traceparent=None
             )
             await pipe.run(to_parts(fit_response(self._room, self._options)))
         except Exception as error:
