@@ -5,7 +5,7 @@ import { DefaultChatTransport } from "ai";
 import { isShown } from "./chunks.js";
 import { KEEP_ALIVE_MS } from "./events.js";
 import { stopped, timedOut } from "./follow.js";
-import { ALREADY_CLAIMED, parse } from "./request.js";
+import { ALREADY_CLAIMED, NOT_ALLOWED, parse } from "./request.js";
 import { keyOf } from "./turns.js";
 
 /** @import { ChatTransport, UIMessage, UIMessageChunk } from "ai" */
@@ -39,6 +39,7 @@ class Http extends DefaultChatTransport {
     return super.processResponseStream(body.pipeThrough(observer));
   }
 }
+const NOT_A_MEMBER = "the user is not a member. Call `addMember` in your backend.";
 
 export class Exchange {
   /** Whether `useChat` is reading the response. */
@@ -143,6 +144,7 @@ export class Exchange {
       }
       throw stopped();
     } catch (/** @type {any} */ error) {
+      if (error?.message === NOT_ALLOWED) this.#warnOfRejection();
       const isDuplicate = error?.message === ALREADY_CLAIMED;
       this.isBroken = this.isReading && (isDuplicate || error?.name !== "AbortError");
       throw isDuplicate ? stopped() : error;
@@ -179,13 +181,23 @@ export class Exchange {
     this.#http.abort();
   }
 
+  async #warnOfRejection() {
+    const { store, room } = this.#transport;
+    if (store.snapshot().status === "loading") await this.#waitForCopy(LAG_MS);
+    const cause =
+      store.snapshot().status === "absent"
+        ? NOT_A_MEMBER
+        : "check that your chat route uses the same `room`, and that the user may write in it.";
+    this.#transport.warn(`the request was rejected for the room "${room}": ${cause}`);
+  }
+
   #warnIfNotCopied() {
     const { store, room } = this.#transport;
     this.#waitForCopy(LAG_MS).then((copy) => {
       if (copy || !this.#transport.isAttached) return;
       const { status } = store.snapshot();
       const causes = {
-        absent: "the user is not a member. Call `addMember` in your backend.",
+        absent: NOT_A_MEMBER,
         live: "your chat route must call `relay` or `respond` with the same `room`.",
       };
       const cause = causes[/** @type {keyof typeof causes} */ (status)];

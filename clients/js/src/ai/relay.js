@@ -15,7 +15,7 @@ import { ADDED_ID, toParts } from "./chunks.js";
 import { Claim } from "./claim.js";
 import { chunksOf, toResponse } from "./events.js";
 import { fitResponse } from "./fit.js";
-import { parse, Rejection } from "./request.js";
+import { NOT_ALLOWED, parse, Rejection } from "./request.js";
 import { ASSISTANT } from "./turns.js";
 
 /** @import * as Api from "../../ai-backend.d.ts" */
@@ -88,7 +88,7 @@ export function errorResponse(error, { onError }) {
   if (!(error instanceof RingpostError)) throw error;
   const reject = (/** @type {number} */ status, /** @type {string} */ text) =>
     new Response(text, { status });
-  if (error.code === "not_allowed") return reject(403, "You may not write this in this chat.");
+  if (error.code === "not_allowed") return reject(403, NOT_ALLOWED);
   if (error.code === "too_large") return reject(413, "The message is too large.");
   if (error.retry && !isOutage(error)) return reject(429, "Too many messages. Try again later.");
   onError(error);

@@ -12,6 +12,8 @@
 
 /** The transport recognizes this text, and shows the other request's response instead. */
 export const ALREADY_CLAIMED = "This request has already been answered.";
+/** The transport recognizes this text, and warns about the likely mistake in the setup. */
+export const NOT_ALLOWED = "You may not write this in this chat.";
 
 /** Becomes the HTTP response. Its message is shown to the user. */
 export class Rejection extends Error {
