@@ -11,7 +11,7 @@ import httpx
 import pytest
 from support import SECRET, TIMEOUT_S, Node, Proxy, until
 
-from ringpost import AsyncBackend, Backend, Rejection, relay, text_of
+from ringpost import AsyncBackend, Backend, Rejection, drain_relays, relay, text_of
 from ringpost._ai.fit import OMITTED, OMITTED_OUTPUT
 
 P = ParamSpec("P")
@@ -199,6 +199,21 @@ async def test_the_copy_continues_after_the_browser_disconnects(chat: Chat) -> N
         await anext(events)
     disconnected.set()
     assert (await chat.until_answer(lambda answer: "state" not in answer))["body"][-1] == FINISH
+
+
+@asynchronous
+async def test_draining_waits_for_a_response_whose_browser_has_disconnected(chat: Chat) -> None:
+    resumed = asyncio.Event()
+    async with contextlib.aclosing(await chat.start(model(START, resumed, *ANSWER[1:]))) as events:
+        await anext(events)
+    # Another event loop has nothing to wait for, and a timeout does not stop the response.
+    await asyncio.to_thread(asyncio.run, drain_relays())
+    with pytest.raises(asyncio.TimeoutError):
+        await asyncio.wait_for(drain_relays(), 0.05)
+    resumed.set()
+    await drain_relays()
+    answer = chat.messages()[-1]
+    assert (answer.get("state"), answer["body"][-1]) == (None, FINISH)
 
 
 @pytest.mark.parametrize("user", ["ann", "eve"])

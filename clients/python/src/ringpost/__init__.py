@@ -1,7 +1,7 @@
 """Ringpost backend library: HTTP API client, streaming responses, tokens and webhooks."""
 
 from . import types, webhook_types
-from ._ai.relay import relay
+from ._ai.relay import drain_relays, relay
 from ._ai.request import Rejection
 from ._async.backend import AsyncBackend
 from ._deltas import Delta, Piped
@@ -18,6 +18,7 @@ __all__ = [
     "Piped",
     "Rejection",
     "RingpostError",
+    "drain_relays",
     "relay",
     "sign_token",
     "text_of",

@@ -16,7 +16,7 @@ from .._async.pipe import Pipe
 from .._deltas import Ended
 from .._error import RingpostError
 from .._retries import RETRYABLE_CODES, new_id
-from .._tasks import Background, close_source
+from .._tasks import Background, close_source, scope
 from ..types import Message
 from .chunks import ADDED_ID, Chunks, Decoder, Part, to_json, to_parts
 from .claim import Claim
@@ -39,6 +39,9 @@ APPEND_S_MAX = 1
 KEEP_ALIVE_S = 3
 # The AI SDK's wording. An exception's own message may contain secrets.
 FAILURE = {"type": "error", "errorText": "An error occurred."}
+
+# The turns in progress, each with its event loop's `scope` and the task that outlasts its work.
+turns: dict["Turn", tuple[object, Background[None]]] = {}
 
 
 def log_error(error: Exception) -> None:
@@ -108,6 +111,17 @@ async def relay(
     return await turn.start(stream, opening or claim)
 
 
+async def drain_relays() -> None:
+    """Waits for the responses that `relay` is running in this event loop.
+
+    Call it on shutdown, after the server has stopped accepting requests. A server waits only for
+    the responses whose browser is still connected. Cancelling this call does not stop a response.
+    """
+    for owner, task in list(turns.values()):
+        if owner == scope():
+            await task.wait()
+
+
 def is_outage(error: RingpostError) -> bool:
     """Returns whether a request failed for a reason that has nothing to do with its user."""
     # Only an overloaded cluster or client says when to retry.
@@ -173,13 +187,20 @@ class Turn:
                 self._client.push("data: [DONE]\n\n")
                 self._client.close()
 
+        async def run() -> None:
+            try:
+                await pump()
+                await copy.wait()
+            finally:
+                del turns[self]
+
         try:
             await abort.consume(None, call)
         except BaseException:
             self._room.push(FAILURE)
             await drain()
             raise
-        Background(pump)
+        turns[self] = scope(), Background(run)
         return self._events()
 
     async def _events(self) -> AsyncGenerator[str]:
