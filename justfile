@@ -91,6 +91,10 @@ pages:
 assistant:
     .ci/run tools optimized assistant
 
+# Tests the apps in examples/integrations in a browser.
+integrations:
+    .ci/run tools optimized integrations
+
 # Runs every fuzz target for the given number of seconds.
 fuzz seconds="60":
     RINGPOST_FUZZ_SECONDS={{seconds}} .ci/run fuzz

@@ -5,7 +5,7 @@ use std::path::{Component, Path, PathBuf};
 use super::markdown::{Document, documents, read, root};
 
 /// Markdown files whose links are checked in addition to [`documents`].
-const OTHERS: [&str; 9] = [
+const OTHERS: [&str; 10] = [
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
     "RELEASING.md",
@@ -14,6 +14,7 @@ const OTHERS: [&str; 9] = [
     "src/README.md",
     "clients/js/README.md",
     "examples/assistant/README.md",
+    "examples/integrations/README.md",
     "examples/support-desk/README.md",
 ];
 

@@ -61,8 +61,8 @@ fn every_block_is_tested_or_marked_as_no_test() {
             "rust" => compiled(block),
             "python" | "js" | "go" | "html" | "toml" | "nginx" | "haproxy" | "caddy" | "yaml"
             | "sql" => block.has("no-test") || block.value("file").is_some(),
-            // clients/js/test/guides.test.js runs these.
-            "ts" | "tsx" | "diff" => block.value("file").is_some(),
+            // clients/js/test/guides.test.js and examples/integrations/test/ check these.
+            "ts" | "tsx" | "diff" => block.value("file").or(block.value("alternative")).is_some(),
             "" => block.looks_like_a_figure(),
             _ => false,
         };

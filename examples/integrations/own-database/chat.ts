@@ -1,0 +1,38 @@
+// The chat route, in the style of the AI SDK's persistence guide.
+
+import { createOpenAICompatible } from "@ai-sdk/openai-compatible";
+import {
+  convertToModelMessages,
+  createUIMessageStreamResponse,
+  generateId,
+  streamText,
+  toUIMessageStream,
+  type UIMessage,
+} from "ai";
+import { relay } from "ringpost/ai/backend";
+
+import { ringpost, waitUntil } from "./ringpost.ts";
+import { openChat, saveChat } from "./store.ts";
+
+const { MODEL_URL, MODEL, MODEL_API_KEY: apiKey } = process.env;
+const model = createOpenAICompatible({ name: "model", baseURL: MODEL_URL!, apiKey })(MODEL!);
+
+export async function handleChat(request: Request, user: string) {
+  const body = (await request.json()) as { id: string; messages: UIMessage[] };
+  if (!openChat(body.id, user)) return new Response("Not your chat.", { status: 403 });
+  return relay(ringpost, { room: body.id, user, body, waitUntil }, async (abortSignal) => {
+    const result = streamText({
+      model,
+      messages: await convertToModelMessages(body.messages),
+      abortSignal,
+    });
+    return createUIMessageStreamResponse({
+      stream: toUIMessageStream({
+        stream: result.stream,
+        originalMessages: body.messages,
+        generateMessageId: generateId,
+        onEnd: ({ messages }) => saveChat(body.id, messages),
+      }),
+    });
+  });
+}
