@@ -1,11 +1,13 @@
 // Applies a room's changes to the messages of a page. The app owns those messages: whatever it has
 // added, removed or changed stays that way until the room changes the same turns. This module is
-// pure.
+// pure. "Merging the room with your messages" in docs/reference/ai-sdk.md specifies the rules.
 
 import { OMITTED, OMITTED_OUTPUT } from "./fit.js";
 import { copyOf, decisionOf, isWaiting } from "./tools.js";
+import { keyOf } from "./turns.js";
 
 /** @import { UIMessage } from "ai" */
+/** @import { Stored } from "./turns.js" */
 /**
  * A turn on the room's current branch.
  * @typedef {object} Entry
@@ -26,38 +28,35 @@ import { copyOf, decisionOf, isWaiting } from "./tools.js";
  * @param {readonly UIMessage[]} messages
  * @param {Update} update
  */
-export function merge(messages, { entries, dropped, follows, isFirst }) {
-  const list = messages.filter(({ id }) => !dropped.has(id));
-  const indexOf = (/** @type {unknown} */ id) => list.findIndex((message) => message.id === id);
-  /** @type {Set<unknown>} */
-  const skipped = new Set();
-  let previous = -1;
-  for (const [position, { message, parentId, isOwn, status }] of entries.entries()) {
-    const index = indexOf(message.id);
-    if (index >= 0) {
-      const isTrusted = status === "changed" || isOwn || message.role === "assistant";
-      const isNewer = !isFirst || follows || message.parts.length > list[index].parts.length;
-      if (status !== "same" && isTrusted && isNewer) list[index] = mergeOne(list[index], message);
-      previous = index;
-      continue;
-    }
-    if (status !== "new" && !follows) continue;
+export function merge(messages, update) {
+  const remaining = messages.filter(({ id }) => !update.dropped.has(id));
+  return addMissing(updateShared(remaining, update), update);
+}
 
-    const after = Math.max(previous, indexOf(parentId));
-    const later = entries.slice(position + 1).find((entry) => indexOf(entry.message.id) >= 0);
-    const isSuperseded = isOwn && indexOf(parentId) === after && after + 1 < list.length;
-    if (isOwn && !follows && (skipped.has(parentId) || (isSuperseded && after >= 0))) {
-      // The app has another branch here, or has deleted this turn.
-      skipped.add(message.id);
-      continue;
-    }
-    if (follows && isSuperseded && !later && (after >= 0 || (parentId === null && !isFirst))) {
-      list.length = after + 1;
-    }
-    previous = !later ? list.length : after >= 0 ? after + 1 : indexOf(later.message.id);
-    list.splice(previous, 0, message);
-  }
-  return list;
+/**
+ * Updates the messages that both the page and the room have.
+ * @param {UIMessage[]} messages
+ * @param {Update} update
+ */
+function updateShared(messages, update) {
+  const entries = new Map(update.entries.map((entry) => [entry.message.id, entry]));
+  return messages.map((ofPage) => {
+    const entry = entries.get(ofPage.id);
+    return entry && supersedes(entry, ofPage, update) ? combine(ofPage, entry.message) : ofPage;
+  });
+}
+
+/**
+ * Returns whether the room's version of a message replaces the page's.
+ * @param {Entry} entry
+ * @param {UIMessage} ofPage
+ * @param {Update} update
+ */
+function supersedes({ message, isOwn, status }, ofPage, { follows, isFirst }) {
+  if (status !== "new") return status === "changed";
+  // Any member can store a message under the ID of one that only the app has.
+  if (!isOwn && message.role === "user") return false;
+  return !isFirst || follows || message.parts.length > ofPage.parts.length;
 }
 
 /**
@@ -66,18 +65,80 @@ export function merge(messages, { entries, dropped, follows, isFirst }) {
  * @param {UIMessage} ofRoom
  * @returns {UIMessage}
  */
-function mergeOne(ofPage, ofRoom) {
-  const isResponse = ofRoom.role === "assistant";
-  if (isResponse && ofPage.parts.length > ofRoom.parts.length) return ofPage;
+function combine(ofPage, ofRoom) {
+  if (ofRoom.role === "assistant" && ofPage.parts.length > ofRoom.parts.length) return ofPage;
   const parts = ofRoom.parts.map((/** @type {any} */ part, index) => {
     const own = /** @type {any} */ (ofPage.parts[index]);
     if (!own) return part;
     const isOmitted = part.text === OMITTED || [OMITTED, OMITTED_OUTPUT].includes(part.errorText);
     const isBehind = part.state === "streaming" && own.text?.startsWith(part.text);
     if (isOmitted || isBehind) return own;
+    // The room learns of an approval or output only when `useChat` sends it.
     const copy = isWaiting(part) && copyOf(part, ofPage.parts);
     if (!copy || !decisionOf(part, copy)) return part;
     return { ...copy, providerExecuted: part.providerExecuted };
   });
   return { ...ofRoom, parts };
+}
+
+/**
+ * Adds the turns that the page lacks.
+ * @param {UIMessage[]} messages
+ * @param {Update} update
+ */
+function addMissing(messages, { entries, follows, isFirst }) {
+  const list = [...messages];
+  const indexOf = (/** @type {unknown} */ id) => list.findIndex((message) => message.id === id);
+  /** @type {Set<unknown>} The turns of a branch that the app has left. */
+  const left = new Set();
+  /** @type {Set<unknown>} */
+  const added = new Set();
+  /** The index of the last turn that was found or added. */
+  let previous = -1;
+  for (const [position, { message, parentId, isOwn, status }] of entries.entries()) {
+    const index = indexOf(message.id);
+    if (index >= 0) {
+      previous = index;
+      continue;
+    }
+    const parent = indexOf(parentId);
+    const after = Math.max(previous, parent);
+    const next = entries.slice(position + 1).find((entry) => indexOf(entry.message.id) >= 0);
+    // The page has a different message in this turn's place. Another user's turn is never a branch.
+    const isFork = isOwn && parent === after && parent + 1 < list.length && !added.has(parentId);
+
+    if (follows) {
+      // Switch branches. At first, a turn without a parent is no reason to discard the app's history.
+      const isPlaced = parent >= 0 || (parentId === null && !isFirst);
+      if (isFork && isPlaced && !next) list.length = parent + 1;
+    } else if (status !== "new") {
+      // The app has removed this turn.
+      continue;
+    } else if ((isFork && parent >= 0) || (isOwn && left.has(parentId))) {
+      left.add(message.id);
+      continue;
+    }
+
+    if (!next) previous = list.length;
+    else previous = after >= 0 ? after + 1 : indexOf(next.message.id);
+    list.splice(previous, 0, message);
+    added.add(message.id);
+  }
+  return list;
+}
+
+/**
+ * Returns whether a message that no longer yields a turn has been removed on purpose. That takes
+ * evidence, because a message also disappears if it expires, is evicted from the loaded window, or
+ * is lost with its room. Those remove only the oldest or the newest messages of an epoch.
+ * @param {Stored} message
+ * @param {readonly Stored[]} loaded
+ */
+export function isDeleted(message, loaded) {
+  // A deletion leaves a tombstone.
+  if (loaded.some((other) => keyOf(other) === keyOf(message))) return true;
+  // Erasing a user leaves a gap.
+  const offset = Number(message.offset);
+  const offsets = loaded.filter(({ epoch }) => epoch === message.epoch).map((other) => other.offset);
+  return Number(offsets[0]) < offset && offset < Number(offsets.at(-1));
 }

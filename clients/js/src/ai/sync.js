@@ -1,14 +1,16 @@
 // Keeps `useChat` up to date with the room, and makes it follow responses from other devices.
 
-import { merge } from "./merge.js";
+import { isDeleted, merge } from "./merge.js";
 import { headerOf, isVoid, keyOf, origins, toMessage } from "./turns.js";
 
 /** @import { UseChatHelpers } from "@ai-sdk/react" */
 /** @import { UIMessage } from "ai" */
+/** @import { Entry } from "./merge.js" */
 /** @import { Transport } from "./transport.js" */
 /** @import { Stored, Turn } from "./turns.js" */
 /**
  * @typedef {Pick<UseChatHelpers<any>, "messages" | "status" | "setMessages" | "resumeStream">} Chat
+ * @typedef {Map<string, {turn: Turn, message: UIMessage}>} Branch turns by ID, oldest first
  */
 
 /** @type {(some: readonly unknown[], others: readonly unknown[]) => boolean} */
@@ -18,25 +20,59 @@ const areSame = (some, others) =>
 /** @param {Turn} turn */
 const inputsOf = ({ id, segments }) => [id, ...segments.map(({ stored }) => stored)];
 
+/**
+ * Returns the page's version of a message, with the origin of the room's.
+ * @param {UIMessage} ofPage
+ * @param {UIMessage | undefined} ofRoom
+ */
+function withOrigin(ofPage, ofRoom) {
+  const origin = ofRoom && origins.get(ofRoom);
+  if (!origin || origins.get(ofPage) === origin) return ofPage;
+  // A new object lets memoized components show the new origin.
+  const copy = { ...ofPage };
+  origins.set(copy, origin);
+  return copy;
+}
+
 export class Sync {
   #transport;
   /** @type {WeakMap<Stored, {inputs: unknown[], message: Promise<UIMessage>}>} */
   #converted = new WeakMap();
   /**
-   * The room's branch as of the last merge, by ID.
-   * @type {Map<string, {turn: Turn, message: UIMessage}> | undefined}
+   * The room's branch as of the last merge.
+   * @type {Branch | undefined}
    */
   #merged;
   /**
-   * The ID of the response that `useChat` has been reading, which is not merged until it ends.
-   * @type {string | undefined}
+   * The response that `useChat` has been reading, which is not merged until it ends.
+   * @type {Turn | undefined}
    */
   #streamed;
+  /**
+   * The messages that the page had when the user's membership ended.
+   * @type {WeakSet<Stored>}
+   */
+  #revoked = new WeakSet();
   #updates = 0;
 
   /** @param {Transport} transport */
   constructor(transport) {
     this.#transport = transport;
+  }
+
+  /**
+   * Removes the room's turns if the user is removed or the room is erased, until the returned
+   * function is called. The status `absent` is not enough, because a lost room has it too.
+   */
+  watchMembership() {
+    const { store } = this.#transport;
+    const client = store.client();
+    return client?.on("member", ({ room, user, member }) => {
+      if (member || room !== store.name || user !== client.user) return;
+      for (const { segments } of this.#received()) this.#revoked.add(segments[0].stored);
+      // An update in progress would merge the turns again.
+      this.cancel();
+    });
   }
 
   /** Abandons the update in progress. */
@@ -61,7 +97,8 @@ export class Sync {
     const path = this.#visible(tree.path);
     const converted = await Promise.all(path.map((turn) => this.#convert(turn)));
     if (update !== this.#updates || reading !== this.#reading()) return;
-    this.#apply(chat, { path, converted, known: tree.turns });
+    const branch = new Map(path.map((turn, at) => [turn.id, { turn, message: converted[at] }]));
+    this.#apply(chat, branch, tree.turns);
 
     const isIdle = !reading && (chat.status === "ready" || chat.status === "error");
     const open = isIdle && transport.openResponse();
@@ -114,56 +151,80 @@ export class Sync {
   }
 
   /**
+   * Merges the room's branch into the chat.
    * @param {Chat} chat
-   * @param {{path: Turn[], converted: UIMessage[], known: Map<string, Turn>}} room
+   * @param {Branch} branch
+   * @param {Map<string, Turn>} known the turns of all branches
    */
-  #apply(chat, { path, converted, known }) {
-    const { store, exchange } = this.#transport;
-    const before = this.#merged;
-    const user = store.client()?.user;
-    const entries = path.map(({ id, parentId, owner }, index) => {
-      const message = converted[index];
-      const old = before?.get(id)?.message;
-      /** @type {"new" | "changed" | "same"} */
-      const status = !old ? "new" : old === message ? "same" : "changed";
-      return { message, parentId, isOwn: owner === user, status };
-    });
-    this.#merged = new Map(path.map((turn, at) => [turn.id, { turn, message: converted[at] }]));
+  #apply(chat, branch, known) {
+    const entries = this.#entriesOf(branch);
+    const follows = this.#hasMovedElsewhere([...branch.values()].at(-1)?.turn);
+    const abandoned = follows ? [...known.keys()].filter((id) => !branch.has(id)) : [];
+    const dropped = new Set([...abandoned, ...this.#deleted(known), ...this.#void(chat, known)]);
+    const update = { entries, dropped, follows, isFirst: !this.#merged };
 
-    // The page already shows the branch of its own request.
-    const tip = path.at(-1);
-    const oldTip = tip && before?.get(tip.id)?.turn.last;
-    const isOwnPrompt = exchange?.promptId === tip?.id && !exchange?.endedCopy;
-    const isOwnRequest = tip && (exchange?.isCopy(tip) || isOwnPrompt);
-    const hasMoved = before ? oldTip?.offset !== tip?.last.offset : tip?.last.state === "open";
-    const follows = Boolean(tip && hasMoved && !isOwnRequest && !this.#reading());
-
-    const dropped = new Set(follows ? [...known.keys()].filter((id) => !this.#merged?.has(id)) : []);
-    const { messages, hasOlder } = store.snapshot();
-    const oldest = (hasOlder && messages[0]?.offset) || 0;
-    for (const [id, { turn }] of before ?? []) {
-      // The turn has been deleted, rather than evicted from the loaded window.
-      if (!known.has(id) && Number(turn.last.offset) >= oldest) dropped.add(id);
-    }
-    // This page has followed a response that came to nothing.
-    const last = known.get(chat.messages.at(-1)?.id);
-    if (last && isVoid(last) && !this.#reading()) dropped.add(last.id);
-    if (this.#streamed && !known.has(this.#streamed)) dropped.add(this.#streamed);
-    const streaming = this.#transport.following?.turn ?? exchange?.copy();
-    this.#streamed = this.#reading() ? (streaming?.id ?? this.#streamed) : undefined;
+    const { following, exchange } = this.#transport;
+    this.#merged = branch;
+    this.#streamed = this.#reading() && (following?.turn ?? exchange?.copy() ?? this.#streamed);
     if (!dropped.size && entries.every(({ status }) => status === "same")) return;
+    chat.setMessages((ofPage) =>
+      merge(ofPage, update).map((message) => withOrigin(message, branch.get(message.id)?.message)),
+    );
+  }
 
-    chat.setMessages((ofPage) => {
-      const merged = merge(ofPage, { entries, dropped, follows, isFirst: !before });
-      return merged.map((message) => {
-        const origin = origins.get(this.#merged?.get(message.id)?.message ?? message);
-        if (!origin || origins.get(message) === origin) return message;
-        // A new object lets memoized components show the new origin.
-        const copy = { ...message };
-        origins.set(copy, origin);
-        return copy;
-      });
+  /**
+   * Compares a branch with the one that was last merged.
+   * @param {Branch} branch
+   * @returns {Entry[]}
+   */
+  #entriesOf(branch) {
+    const user = this.#transport.store.client()?.user;
+    return [...branch.values()].map(({ turn, message }) => {
+      const old = this.#merged?.get(turn.id)?.message;
+      const status = !old ? "new" : old === message ? "same" : "changed";
+      return { message, parentId: turn.parentId, isOwn: turn.owner === user, status };
     });
+  }
+
+  /**
+   * Returns whether another device has sent, edited or regenerated since the last merge, or is
+   * doing so when the room first loads.
+   * @param {Turn | undefined} tip the last turn of the room's branch
+   */
+  #hasMovedElsewhere(tip) {
+    if (!tip || this.#reading()) return false;
+    const { exchange } = this.#transport;
+    const isOwnPrompt = exchange?.promptId === tip.id && !exchange.endedCopy;
+    if (isOwnPrompt || exchange?.isCopy(tip)) return false;
+    if (!this.#merged) return tip.last.state === "open";
+    return this.#merged.get(tip.id)?.turn.last.offset !== tip.last.offset;
+  }
+
+  /** Returns the turns that the page has received from the room, or is receiving. */
+  #received() {
+    const turns = [...(this.#merged?.values() ?? [])].map(({ turn }) => turn);
+    return this.#streamed ? [...turns, this.#streamed] : turns;
+  }
+
+  /**
+   * Returns the IDs of received turns that have been deleted or erased, as opposed to lost.
+   * @param {Map<string, Turn>} known
+   */
+  #deleted(known) {
+    const { messages } = this.#transport.store.snapshot();
+    return this.#received().flatMap(({ id, segments: [{ stored }] }) =>
+      !known.has(id) && (this.#revoked.has(stored) || isDeleted(stored, messages)) ? [id] : [],
+    );
+  }
+
+  /**
+   * Returns the ID of the last message, if the page has followed a response that came to nothing.
+   * @param {Chat} chat
+   * @param {Map<string, Turn>} known
+   */
+  #void(chat, known) {
+    const last = known.get(chat.messages.at(-1)?.id);
+    return last && isVoid(last) && !this.#reading() ? [last.id] : [];
   }
 
   /**
@@ -174,7 +235,7 @@ export class Sync {
     const { store, assistant } = this.#transport;
     const { messages, hasOlder } = store.snapshot();
     if (!hasOlder || path.some(({ header }) => header)) return;
-    if (messages.some((message) => message.from === assistant && headerOf(message))) {
+    if (messages.some((message) => message.from === assistant && headerOf(message)?.continues)) {
       store.actions.loadOlder();
     }
   }

@@ -13,7 +13,8 @@ import { withDecisions } from "./tools.js";
 /** @import { Origin } from "../../ai-backend.d.ts" */
 /**
  * @typedef {{
- *   from: string, id: string, ts: number, body?: any, state?: string | null, offset?: number,
+ *   from: string, id: string, ts: number, body?: any, state?: string | null,
+ *   epoch?: string, offset?: number,
  * }} Stored
  */
 /**
@@ -115,7 +116,7 @@ class Tree {
       }
     }
 
-    // A page that has not loaded the whole chat cannot name the parent of its oldest message.
+    // An edit from a page that has not loaded the whole chat may lack its parent.
     if (turn.parentId === null) turn.parentId = this.turns.get(turn.id)?.parent?.id ?? null;
     const branch = this.#branchFor(turn);
     const earlier = branch.find(({ id }) => id === turn.id);
