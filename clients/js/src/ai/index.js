@@ -47,6 +47,13 @@ export function useRoomSync(chat, transport, { markRead = true } = {}) {
     return () => sync.cancel();
   }, [sync, status, messages, chat.status]);
 
+  useEffect(() => sync.watchMembership(), [sync]);
+
+  useEffect(() => {
+    // While the first message is being replaced, the chat has at most one.
+    if (chat.messages.length > 1) transport.firstId = chat.messages[0].id;
+  }, [transport, chat.messages]);
+
   useMarkRead(conversation, markRead);
 
   return conversation;

@@ -35,7 +35,7 @@ const isId = (/** @type {unknown} */ id) => typeof id === "string" && id && id.l
  * @returns {Request}
  */
 export function parse(body) {
-  const { trigger, messageId } = body ?? {};
+  const { trigger, messageId, ringpostParent } = body ?? {};
   const all = Array.isArray(body?.messages) ? body.messages : undefined;
   const messages = all ?? [body?.message];
   // The AI SDK can continue a response that is not the last message.
@@ -47,9 +47,11 @@ export function parse(body) {
   if (!isId(message?.id) || !Array.isArray(message.parts) || (index > 0 && !isId(previous))) {
     throw new Rejection(400, "The request does not end in an AI SDK message.");
   }
+  // The transport sets this if the page has not loaded the beginning of the chat.
+  const unloaded = isId(ringpostParent) ? ringpostParent : null;
   return {
     message,
-    parent: all ? (previous ?? null) : undefined,
+    parent: all ? (previous ?? unloaded) : undefined,
     isContinuation: message.role === "assistant" && !isRegeneration,
     isNew: trigger === "submit-message" && !messageId,
     isRegeneration,

@@ -32,6 +32,11 @@ export class Transport {
    * @type {string | undefined}
    */
   dismissed;
+  /**
+   * The ID of the first message on the page.
+   * @type {string | undefined}
+   */
+  firstId;
   /** @type {Page | undefined} */
   #page;
   #settings;
@@ -109,12 +114,23 @@ export class Transport {
     if (this.store.snapshot().hasNewer) this.store.actions.jumpTo();
     this.following?.controller.abort();
     const exchange = (this.exchange = new Exchange(this, options));
-    const chunks = exchange.read(options, this.#settings());
+    const chunks = exchange.read(this.#withParent(options), this.#settings());
     this.#onStop(options.abortSignal, () => exchange.isReading && exchange.stop());
     return this.#toStream(chunks, () => {
       // On Stop, `useChat` cancels the stream before `#onStop` has run.
       if (!options.abortSignal?.aborted) exchange.abandon();
     });
+  }
+
+  /**
+   * A request with one message starts the chat over. If the page has not loaded the beginning of
+   * the chat, this names the message that precedes the page's instead.
+   * @param {import("./exchange.js").SendOptions} options
+   */
+  #withParent(options) {
+    if (options.messages.length !== 1 || !this.store.snapshot().hasOlder) return options;
+    const parentId = this.tree().turns.get(this.firstId ?? "")?.parentId;
+    return parentId ? { ...options, body: { ...options.body, ringpostParent: parentId } } : options;
   }
 
   /** @param {{abortSignal?: AbortSignal}} options */

@@ -58,6 +58,9 @@ def parse(body: object) -> Request:
     is_message = is_id(message.get("id")) and isinstance(message.get("parts"), list) and is_json(message)
     if not is_message or (messages and not is_id(parent)):
         raise Rejection(400, "The request does not end in an AI SDK message.")
+    # The transport sets this if the page has not loaded the beginning of the chat.
+    if not messages and is_id(fields.get("ringpostParent")):
+        parent = fields["ringpostParent"]
     return Request(
         message=message,
         place={"parent": parent} if has_history else {},

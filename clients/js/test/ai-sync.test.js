@@ -1,0 +1,108 @@
+// What an open page shows when it and the room have different parts of the chat.
+
+import assert from "node:assert/strict";
+import { after, before, describe, test } from "node:test";
+
+import { assistant } from "./support/assistant.js";
+import { backendOf } from "./support/backend.js";
+import { Cluster } from "./support/cluster.js";
+import { withoutCluster } from "./support/platform.js";
+import { Proxy } from "./support/proxy.js";
+import { originOf } from "ringpost/ai";
+
+/** Asks a question, and waits until the page has merged the response from the room. */
+async function converse(page, question, answer) {
+  (await page.ask(question)).say(answer).end();
+  await page.has([answer, "ready", true], () => {
+    const origin = originOf(page.chat.messages.at(-1));
+    return [page.texts().at(-1), page.chat.status, Boolean(origin && !origin.state)];
+  });
+}
+
+describe("an open page", { skip: withoutCluster }, () => {
+  let cluster;
+  before(async () => (cluster = await Cluster.start(1)));
+  after(() => cluster?.stop());
+
+  /** Opens a page that reaches the node through a proxy. */
+  async function openProxied(t) {
+    const proxy = await Proxy.start();
+    t.after(() => proxy.stop());
+    const node = await Cluster.start(1, [], [proxy]);
+    const proxied = await assistant(t, node);
+    t.after(() => node.stop());
+    return { app: proxied, page: await proxied.open({ url: proxy.url }), proxy };
+  }
+
+  test("keeps its messages, and the response in progress, if the room is lost", async (t) => {
+    const { app, page, proxy } = await openProxied(t);
+    await converse(page, "One", "a");
+    const call = (await page.ask("Two")).say("b");
+    await page.shows("streaming", "One", "a", "Two", "b");
+
+    // To the page, this is a restart of a node without a disk.
+    const empty = await Cluster.start(1, [], [proxy]);
+    t.after(() => empty.stop());
+    proxy.cut();
+    await page.has("absent", () => page.conversation.status);
+    call.say("c").end();
+    await page.shows("ready", "One", "a", "Two", "bc");
+
+    const backend = backendOf(empty.nodes);
+    await backend.addMember(app.room, "alice");
+    await backend.send({ from: "sam", to: { room: app.room }, body: "Back" });
+    await page.shows("ready", "One", "a", "Two", "bc", "Back");
+  });
+
+  test("removes a deleted message, and all turns of an erased room", async (t) => {
+    const app = await assistant(t, cluster);
+    const own = { id: "own", role: "assistant", parts: [{ type: "text", text: "Welcome" }] };
+    const page = await app.open({ messages: [own] });
+    await converse(page, "One", "a");
+    await converse(page, "Two", "b");
+    const [{ id: target }] = await app.stored();
+    await app.send("alice", undefined, { type: "delete", target });
+    await page.shows("ready", "Welcome", "a", "Two", "b");
+    await app.backend.eraseRoom(app.room);
+    await app.backend.addMember(app.room, "alice");
+    await page.shows("ready", "Welcome");
+  });
+
+  test("removes an erased user's messages after a reconnect", async (t) => {
+    const { app, page, proxy } = await openProxied(t);
+    await converse(page, "One", "a");
+    await app.send("sam", "Secret");
+    await converse(page, "Two", "b");
+    await page.shows("ready", "One", "a", "Secret", "Two", "b");
+    await app.backend.eraseUser("sam");
+    proxy.cut();
+    await page.shows("ready", "One", "a", "Two", "b");
+  });
+
+  test("shows all turns of an older page", async (t) => {
+    const app = await assistant(t, cluster);
+    const first = await app.open();
+    await converse(first, "One", "a");
+    await converse(first, "Two", "b");
+    const page = await app.open({ pageSize: 2 });
+    await page.shows("ready", "Two", "b");
+    page.conversation.loadOlder();
+    await page.shows("ready", "One", "a", "Two", "b");
+  });
+
+  test("keeps unloaded history if its oldest prompt is edited under a new ID", async (t) => {
+    const app = await assistant(t, cluster);
+    const first = await app.open();
+    await converse(first, "One", "a");
+    await converse(first, "Two", "b");
+    const page = await app.open({ pageSize: 2 });
+    await page.shows("ready", "Two", "b");
+    for (const text of ["Dos", "Due"]) {
+      page.chat.setMessages([]);
+      await page.shows("ready");
+      await converse(page, text, "c");
+      assert.deepEqual(app.calls.at(-1).lines, ["user: One", "assistant: a", `user: ${text}`]);
+      await first.shows("ready", "One", "a", text, "c");
+    }
+  });
+});
