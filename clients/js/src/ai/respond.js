@@ -142,7 +142,8 @@ async function promptFor(stored, id, request, settings) {
   while (earlier.at(-1)?.header && earlier.at(-1)?.last.state === "open") earlier.pop();
   const prompt = earlier.find(({ id, header }) => !header && id === request?.message.id);
   if (request && prompt && prompt.last.from === settings.user) {
-    prompt.last = { ...prompt.last, body: request.message };
+    const { parts, metadata, ...extra } = request.message;
+    prompt.last = { ...prompt.last, body: { parts, metadata, extra } };
   }
   return toPrompt(earlier, settings);
 }
