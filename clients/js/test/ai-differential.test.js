@@ -20,9 +20,12 @@ describe("a room and the default transport", { skip: withoutCluster, concurrency
   after(() => cluster?.stop());
 
   for (const seed of SEEDS) {
-    test(`requests and messages are equal on every device, with seed ${seed}`, (t) => {
-      const [{ url, adminAddress }] = cluster.running;
-      return play(t, { backend: createBackend({ nodes: [`http://${adminAddress}`] }), url, seed });
-    });
+    for (const api of ["relay", "respond"]) {
+      test(`with ${api}, prompts and messages are equal on every device, with seed ${seed}`, (t) => {
+        const [{ url, adminAddress }] = cluster.running;
+        const backend = createBackend({ nodes: [`http://${adminAddress}`] });
+        return play(t, { backend, url, seed, api });
+      });
+    }
   }
 });

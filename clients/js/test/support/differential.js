@@ -11,11 +11,12 @@ import { Chat, useChat } from "@ai-sdk/react";
 import * as ai from "ai";
 import { createElement as h } from "react";
 import { useRoomSync, useRoomTransport } from "ringpost/ai";
-import { relay } from "ringpost/ai/backend";
+import { relay, respond } from "ringpost/ai/backend";
 import { RingpostProvider } from "ringpost/react";
 
 import { WebSocket } from "./platform.js";
-import { PAUSE, Scenario } from "./scenario.js";
+import { expectedPrompt } from "./prompt.js";
+import { PAUSE, Scenario, THROW } from "./scenario.js";
 import { until, within } from "./wait.js";
 
 const IS_AI_6 = createRequire(import.meta.url)("ai/package.json").version.startsWith("6.");
@@ -23,6 +24,9 @@ const USER = "alice";
 const STEPS = 6;
 /** The prefix of the IDs that the reference generates. Only these may differ in the room. */
 const GENERATED = "generated-";
+/** The message of the model's exceptions, and what pages see instead. */
+const [EXCEPTION, MASKED] = ["The key sk-1 is wrong.", "An error occurred."];
+const UNAVAILABLE = "The model is unavailable.";
 
 const asJson = (value) => JSON.parse(JSON.stringify(value));
 
@@ -74,21 +78,40 @@ class Ids {
   }
 }
 
+/** Yields a response's chunks. After a marker, it waits for `hold`. */
+async function* streamOf(chunks, hold) {
+  for (const chunk of chunks) {
+    yield chunk;
+    if (chunk.type === PAUSE.type || chunk.type === THROW.type) await hold(chunk.type);
+    if (chunk.type === THROW.type) throw new Error(EXCEPTION);
+  }
+}
+
 /** A chat without Ringpost. It records everything that the room must reproduce. */
 class Reference {
   requests = [];
   responses = [];
   /** The arguments of `onData` and `onToolCall`. */
   callbacks = [];
+  /** The latest response for each message ID. */
+  #responseOf = new Map();
   #finished = 0;
 
   constructor(id, scenario) {
     let ids = 0;
-    const fetch = async (_, { body }) => {
+    const fetch = async (_, { body, signal }) => {
       this.requests.push(JSON.parse(body));
       const response = scenario.response(JSON.parse(body));
       this.responses.push(response);
-      return toHttp(response, ReadableStream.from(asJson(response.chunks)));
+      response.prompt = this.#promptFor(JSON.parse(body).messages);
+      // An exception discards the chunks that are still on their way.
+      const hold = async (type) => {
+        await until("the marker arrives", () => response.marker === type);
+        if (!response.stopOn) return;
+        await this.chat.stop();
+        signal.throwIfAborted();
+      };
+      return toHttp(response, ReadableStream.from(streamOf(asJson(response.chunks), hold)));
     };
     this.chat = new Chat({
       id,
@@ -98,36 +121,52 @@ class Reference {
       onToolCall: ({ toolCall }) => void this.callbacks.push(asJson(toolCall)),
       onData: (part) => {
         this.callbacks.push(asJson(part));
+        if ([PAUSE.type, THROW.type].includes(part.type)) this.responses.at(-1).marker = part.type;
         if (part.type === PAUSE.type) this.responses.at(-1).paused = asJson(this.chat.messages);
       },
-      onFinish: () => (this.#finished += 1),
+      onFinish: ({ message }) => {
+        this.#responseOf.set(message.id, this.responses.at(-1));
+        this.#finished += 1;
+      },
     });
+  }
+
+  /** Returns the prompt that `respond` must build for these messages. */
+  #promptFor(messages) {
+    const endingOf = ({ id }) => this.#responseOf.get(id)?.ending;
+    const hasLostFiles = (index) => {
+      const later = messages.slice(index, -1).filter(({ role }) => role === "assistant");
+      return later.map(endingOf).join().includes("failed,failed");
+    };
+    return expectedPrompt(messages, endingOf, hasLostFiles);
   }
 
   async perform(action) {
     const before = this.#finished;
     await action(this.chat);
     await until("the reference is idle", () => {
-      const isDone = this.chat.status === "error" || !sendAutomaticallyWhen(this.chat);
+      const isDone = this.responses.at(-1)?.ending || !sendAutomaticallyWhen(this.chat);
       return this.#finished > before && this.#finished === this.requests.length && isDone;
     });
   }
 }
 
 function toHttp({ status }, stream) {
-  if (status) return new Response("The model is unavailable.", { status });
+  if (status) return new Response(UNAVAILABLE, { status });
   return ai.createUIMessageStreamResponse({ stream });
 }
 
-/** The same chat in a room: a route that calls `relay`, and any number of pages. */
+/** The same chat in a room: a route that calls `relay` or `respond`, and any number of pages. */
 class Run {
   #t;
   #backend;
   #url;
   #room;
+  #api;
   #reference;
   #ids = new Ids();
   #requests = [];
+  #prompts = [];
   #copies = [];
   #errors = [];
   #callbacks = [];
@@ -135,7 +174,8 @@ class Run {
   #paused = new Map();
   #pages = new Set();
 
-  constructor(t, { backend, url, room }, reference) {
+  constructor(t, { backend, url, room, api }, reference) {
+    this.#api = api;
     this.#t = t;
     this.#backend = backend;
     this.#url = url;
@@ -170,16 +210,20 @@ class Run {
   }
 
   async #route(body) {
-    const response = this.#reference.responses[this.#requests.push(body) - 1];
+    const index = this.#requests.push(body) - 1;
+    const response = this.#reference.responses[index];
     assert.ok(response, "the reference has not sent this request");
-    const paused = this.#paused;
-    async function* chunks() {
-      for (const chunk of asJson(response.chunks)) {
-        if (chunk.messageId && response.isContinuation) chunk.messageId = body.messages.at(-1).id;
-        yield chunk;
-        if (chunk.type === PAUSE.type) await new Promise((resume) => paused.set(response, resume));
-      }
+    const chunks = asJson(response.chunks);
+    for (const chunk of chunks) {
+      if (chunk.messageId && response.isContinuation) chunk.messageId = body.messages.at(-1).id;
     }
+    const isHttp = response.isHttp && this.#api === "relay";
+    const seen = this.#callbacks.length;
+    const hasThrowArrived = () => this.#callbacks.slice(seen).some(({ type }) => type === THROW.type);
+    const stream = streamOf(chunks, async (type) => {
+      if (type === PAUSE.type) await new Promise((resume) => this.#paused.set(response, resume));
+      else if (isHttp) await until("the marker arrives", hasThrowArrived);
+    });
     const options = {
       room: this.#room,
       user: USER,
@@ -187,9 +231,21 @@ class Run {
       waitUntil: (ended) => this.#copies.push(ended),
       onError: (error) => this.#errors.push(error),
     };
-    return relay(this.#backend, options, () =>
-      response.isHttp ? toHttp(response, ReadableStream.from(chunks())) : chunks(),
-    );
+    if (this.#api === "relay") {
+      const source = () => (isHttp ? toHttp(response, ReadableStream.from(stream)) : stream);
+      return relay(this.#backend, options, source);
+    }
+    const answer = ({ messages }) => {
+      this.#prompts[index] = messages;
+      if (response.status) throw new Error(EXCEPTION);
+      return stream;
+    };
+    return respond(this.#backend, { ...options, answer, allowFile: () => true });
+  }
+
+  /** Returns whether the app's function throws, in this response. */
+  #throws({ chunks, status, stopOn }) {
+    return status ? this.#api === "respond" : chunks.includes(THROW) && !stopOn;
   }
 
   /** Waits until `read` returns `expected`, and otherwise fails with the difference. */
@@ -212,10 +268,14 @@ class Run {
       const index = reference.responses.indexOf(response);
       const request = () => this.#requests[index] ?? null;
       await this.#expect(`request ${index}`, request, reference.requests[index]);
+      if (this.#api === "respond") {
+        await this.#expect(`prompt ${index}`, () => this.#prompts[index] ?? null, response.prompt);
+      }
       if (response.paused) await this.#compareMidStream(response, page, other);
     }
     await within("the action ends", acted);
     const view = viewOf(reference.chat);
+    if (this.#throws(responses.at(-1))) view.error = MASKED;
     await this.#expect("the asking page", () => viewOf(page.chat), view);
     await within("the copies are complete", Promise.all(this.#copies));
 
@@ -232,12 +292,13 @@ class Run {
     await this.#expect("the asking page, after the merge,", () => viewOf(page.chat), view);
     await this.#expect("the list of callbacks", () => this.#callbacks, reference.callbacks);
     assert.equal(this.#requests.length, reference.requests.length, "the number of requests");
-    assert.deepEqual(this.#errors, []);
+    const exceptions = reference.responses.filter((response) => this.#throws(response));
+    assert.deepEqual(this.#errors, exceptions.map(() => new Error(EXCEPTION)));
     return reloaded;
   }
 
   async #compareMidStream(response, page, other) {
-    const { paused, isThrottled } = response;
+    const { paused, isThrottled, stopOn } = response;
     await this.#expect("the asking page, mid-stream,", () => page.chat.messages, paused);
     const reloaded = await this.open();
     for (const [name, follower] of [["second device", other], ["reloaded page", reloaded]]) {
@@ -247,7 +308,9 @@ class Run {
       await this.#expect(`the ${name}, mid-stream,`, read, asFollowed(paused));
     }
     reloaded.close();
-    (await until("the response is paused", () => this.#paused.get(response)))();
+    const resume = await until("the response is paused", () => this.#paused.get(response));
+    if (stopOn) await { page, other }[stopOn].chat.stop();
+    else resume();
   }
 }
 
@@ -265,11 +328,11 @@ function asFollowed(messages) {
 }
 
 /** Plays the scenario of a seed. Rejects at the first difference. */
-export async function play(t, { backend, url, seed }) {
-  const room = `differential-${seed}`;
+export async function play(t, { backend, url, seed, api }) {
+  const room = `${api}-${seed}`;
   const scenario = new Scenario(seed);
   const reference = new Reference(room, scenario);
-  const run = new Run(t, { backend, url, room }, reference);
+  const run = new Run(t, { backend, url, room, api }, reference);
   const steps = [];
   await backend.addMember(room, USER);
   try {
@@ -286,8 +349,9 @@ export async function play(t, { backend, url, seed }) {
       spare.close();
     }
   } catch (error) {
-    const chunks = reference.responses.at(-1)?.chunks.map(({ type }) => type);
-    const context = `steps: ${steps.join("; ")}\nlast response: ${chunks?.join(" ")}`;
+    const { chunks = [], ending = "complete" } = reference.responses.at(-1) ?? {};
+    const types = chunks.map(({ type }) => type).join(" ");
+    const context = `steps: ${steps.join("; ")}\nlast response (${ending}): ${types}`;
     throw new Error(`RINGPOST_SIM_SEED=${seed}\n${context}\n${error.message}`, { cause: error });
   } finally {
     run.close();

@@ -6,6 +6,10 @@ import { isToolUIPart } from "ai";
 
 /** The room's side holds the response after this chunk, so that pages can be compared live. */
 export const PAUSE = { type: "data-pause", data: null, transient: true };
+/** The stream throws after this chunk has arrived. */
+export const THROW = { type: "data-throw", data: null, transient: true };
+/** The chunks after which a response can be paused or stopped. */
+const PAUSABLE = /^(text-delta|reasoning-delta|tool-input-delta|tool-input-available)$/;
 
 const WORDS = ["Paris", "Rome ", " ", "\n\n", "é", "日本語", "🙂", '"quoted"', "\\", "\u2028"];
 const FILES = [
@@ -158,11 +162,12 @@ export class Scenario {
 
   /**
    * Returns the response to a request. `isThrottled` means that the room may lag behind at the
-   * pause, because it stores interleaved deltas and replaced parts at a limited rate.
+   * pause, because it stores interleaved deltas and replaced parts at a limited rate. `stopOn`
+   * names the device whose user presses Stop at the pause.
    */
   response({ messages, trigger }) {
     this.#hasFailed = true;
-    if (this.#oneIn(25)) return { status: 500, isHttp: true, chunks: [] };
+    if (this.#oneIn(25)) return { status: 500, isHttp: true, chunks: [], ending: "failed" };
     const last = messages.at(-1);
     const continued = last.role === "assistant" && trigger === "submit-message" ? last : undefined;
     const messageId = continued?.id ?? this.#id("response");
@@ -183,13 +188,17 @@ export class Scenario {
     this.#hasFailed = this.#oneIn(6);
     if (this.#hasFailed) {
       chunks.length = this.#below(this.#oneIn(3) ? 3 : chunks.length);
-      chunks.push({ type: "error", errorText: "The model is overloaded." });
+      chunks.push(this.pick([{ type: "error", errorText: "The model is overloaded." }, THROW]));
     }
-    const pauses = [...chunks.keys()].filter((index) => chunks[index].type === "text-delta");
+    const pauses = [...chunks.keys()].filter((index) => PAUSABLE.test(chunks[index].type));
     const pause = pauses.length && this.#oneIn(2) ? this.pick(pauses) + 1 : 0;
     if (pause) chunks.splice(pause, 0, PAUSE);
     const isThrottled = chunks.slice(0, pause).some((chunk) => this.#throttled.has(chunk));
-    return { chunks, isThrottled, isContinuation: Boolean(continued), isHttp: this.#oneIn(2) };
+    const stopOn = pause && !isThrottled && this.#oneIn(3) && this.pick(["page", "other"]);
+    const ending = stopOn ? "stopped" : this.#hasFailed ? "failed" : undefined;
+    this.#hasFailed = Boolean(ending);
+    const isHttp = this.#oneIn(2);
+    return { chunks, isThrottled, stopOn, ending, isContinuation: Boolean(continued), isHttp };
   }
 
   #throttle(chunks) {
