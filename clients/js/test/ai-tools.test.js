@@ -182,6 +182,13 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
       const { app, page } = await pendingRefund(t, { fetch: crashableFetch });
       const approved = approval(page);
       app.refunding = new Promise(() => {});
+      // A dead backend sends no keep-alives either.
+      const { post } = app;
+      const transform = (bytes, stream) => void (isDead || stream.enqueue(bytes));
+      app.post = async (...args) => {
+        const response = await post(...args);
+        return new Response(response.body.pipeThrough(new TransformStream({ transform })), response);
+      };
       if (ending !== "Stop") app.options.timeoutS = 3;
       decide(page, true);
       await until("the tool runs", () => app.refunds.length);
