@@ -5,7 +5,7 @@ import { mount } from "./react.js";
 
 import { useChat } from "@ai-sdk/react";
 import * as ai from "ai";
-import { MockLanguageModelV4 } from "ai/test";
+import * as mocks from "ai/test";
 import { createElement as h } from "react";
 import { useRoomSync, useRoomTransport } from "ringpost/ai";
 import { respond, textOf } from "ringpost/ai/backend";
@@ -14,6 +14,11 @@ import { RingpostProvider } from "ringpost/react";
 import { z } from "zod";
 
 import { until } from "./wait.js";
+
+/** `check` also runs these tests on `ai` 6, whose API differs in a few names. */
+const MockLanguageModel = mocks.MockLanguageModelV4 ?? mocks.MockLanguageModelV3;
+const toChunks = (result, options) =>
+  ai.toUIMessageStream?.({ stream: result.stream, ...options }) ?? result.toUIMessageStream(options);
 
 /** One model invocation. The test writes its output. */
 class Call {
@@ -59,7 +64,7 @@ class Call {
 export function scriptedModel() {
   const calls = [];
   let taken = 0;
-  const model = new MockLanguageModelV4({
+  const model = new MockLanguageModel({
     async doStream(options) {
       calls.push(new Call(options));
       return { stream: calls.at(-1).stream };
@@ -82,13 +87,15 @@ export async function assistant(t, cluster, backendOptions) {
     search: { inputSchema, execute: () => app.found },
     locate: { inputSchema },
   };
+  // `ai` 6 has no `toolApproval`.
+  if (!mocks.MockLanguageModelV4) tools.refund.needsApproval = true;
   async function answer({ messages, abortSignal }) {
-    const { stream } = ai.streamText({
+    const result = ai.streamText({
       ...{ model, tools, abortSignal, toolApproval: { refund: "user-approval" }, stopWhen: ai.stepCountIs(5) },
       messages: await ai.convertToModelMessages(messages),
       onError,
     });
-    return ai.toUIMessageStream({ stream, sendSources: true });
+    return toChunks(result, { sendSources: true });
   }
   const onError = (error) => app.errors.push(error);
   const responses = [];
@@ -140,7 +147,8 @@ async function openPage(t, app, { user = "alice", url, pageSize, WebSocket, ...c
     ai.lastAssistantMessageIsCompleteWithToolCalls(chat);
   function Chat({ room }) {
     const transport = useRoomTransport(room, { fetch, pageSize });
-    page.chat = useChat({ id: room, transport, sendAutomaticallyWhen, ...chatOptions });
+    const forAi6 = { experimental_throttle: chatOptions.throttle };
+    page.chat = useChat({ id: room, transport, sendAutomaticallyWhen, ...forAi6, ...chatOptions });
     page.conversation = useRoomSync(page.chat, transport);
     page.renders += 1;
   }
