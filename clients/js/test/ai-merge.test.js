@@ -60,6 +60,10 @@ describe("the order of messages", () => {
       ...{ page: "u1", room: "u1 a1", seen: "u1 a1" },
       result: "u1",
     },
+    "so does the response to it": {
+      ...{ page: "u1 a1", room: "u1 a1 u2 a2", seen: "u1 a1 u2" },
+      result: "u1 a1",
+    },
     "it returns when another device continues from it": {
       ...{ page: "u1", room: "u1 a1 u2", seen: "u1 a1", follows },
       result: "u1 a1 u2",

@@ -124,6 +124,20 @@ describe("an assistant", { skip: withoutCluster }, () => {
     for (const page of [laptop, phone, await app.open()]) await page.shows("ready", "Hi", "");
   });
 
+  test("Stop before the first word adds no empty response to the page that asked", async (t) => {
+    const app = await assistant(t, cluster);
+    const [laptop, phone] = [await app.open(), await app.open()];
+    await laptop.ask("Hi");
+    await phone.shows("submitted", "Hi", "");
+    await laptop.chat.stop();
+    await phone.shows("ready", "Hi", "");
+    // Once the laptop shows this edit, it has also merged the stopped response.
+    const [{ id }] = await app.stored();
+    const body = { id: laptop.chat.messages[0].id, parts: [{ type: "text", text: "Hello" }] };
+    await app.send("alice", body, { type: "edit", target: id });
+    await laptop.shows("ready", "Hello");
+  });
+
   test("a read-only member cannot stop a response and keeps receiving it", async (t) => {
     const app = await assistant(t, cluster);
     await app.backend.addMember(app.room, "sam", { rights: "r" });

@@ -46,6 +46,8 @@ export class Exchange {
   isReading = true;
   /** Whether the HTTP response broke off, so that the rest must come from the room. */
   isBroken = false;
+  /** Whether the user has pressed Stop on this page. */
+  isStopped = false;
   /**
    * The response's ID, from its `start` chunk.
    * @type {string | undefined}
@@ -165,6 +167,7 @@ export class Exchange {
 
   /** Stops the response in the room, as soon as it is there. */
   async stop() {
+    this.isStopped = true;
     this.abandon();
     const { store } = this.#transport;
     if (!["live", "absent"].includes(store.snapshot().status)) this.#http.abort();

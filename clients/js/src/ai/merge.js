@@ -113,6 +113,7 @@ function addMissing(messages, { entries, follows, isFirst }) {
       if (isFork && isPlaced && !next) list.length = parent + 1;
     } else if (status !== "new") {
       // The app has removed this turn.
+      left.add(message.id);
       continue;
     } else if ((isFork && parent >= 0) || (isOwn && left.has(parentId))) {
       left.add(message.id);

@@ -1,5 +1,6 @@
 // Keeps `useChat` up to date with the room, and makes it follow responses from other devices.
 
+import { isShown } from "./chunks.js";
 import { isDeleted, merge } from "./merge.js";
 import { headerOf, isVoid, keyOf, origins, toMessage } from "./turns.js";
 
@@ -143,11 +144,22 @@ export class Sync {
     const shown = path.filter(
       (turn) => !isVoid(turn) && (!isBlank(turn) || turn.last.body.length > 2),
     );
-    if (!this.#reading()) return shown;
+    if (!this.#reading()) return shown.filter((turn) => !this.#isWithdrawn(turn));
     const end = shown.findIndex((turn) =>
       exchange?.isReading ? exchange.isCopy(turn) : turn.id === following?.turn.id,
     );
     return end >= 0 ? shown.slice(0, end) : shown.filter(({ id }) => this.#merged?.has(id));
+  }
+
+  /**
+   * Returns whether this page has stopped its own response before `useChat` added a message for it.
+   * assistant-ui then takes the prompt back, but only if nothing follows it.
+   * @param {Turn} turn
+   */
+  #isWithdrawn(turn) {
+    const { exchange } = this.#transport;
+    if (!exchange?.isStopped || turn.segments.length > 1 || !exchange.isCopy(turn)) return false;
+    return !turn.last.body.slice(1).some(isShown);
   }
 
   /**
