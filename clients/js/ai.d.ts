@@ -41,3 +41,24 @@ export declare function useRoomSync<Message extends UIMessage>(
   transport: RoomTransport,
   options?: RoomSyncOptions,
 ): OpenConversation;
+
+/** The part of assistant-ui's `AssistantRuntime` that `useAssistantUiSync` uses. */
+export interface AssistantUiRuntime {
+  readonly thread: {
+    subscribe(callback: () => void): () => void;
+    getState(): { readonly isRunning: boolean };
+    exportExternalState(): any;
+    importExternalState(state: any): void;
+  };
+}
+
+/**
+ * `useRoomSync` for the runtime of assistant-ui's `useAISDKRuntime`. It also fills the branch
+ * picker from the room, and keeps frontend tools from running on pages that did not request them.
+ */
+export declare function useAssistantUiSync<Message extends UIMessage>(
+  chat: UseChatHelpers<Message>,
+  transport: RoomTransport,
+  runtime: AssistantUiRuntime,
+  options?: RoomSyncOptions,
+): OpenConversation;

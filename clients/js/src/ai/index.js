@@ -5,6 +5,7 @@
 import { useEffect, useMemo } from "react";
 
 import { useLatest, useMarkRead, useOpenRoom, useRoom } from "../react/hooks.js";
+import { useBranches } from "./assistant-ui.js";
 import { withoutGrowth } from "./growth.js";
 import { Sync } from "./sync.js";
 import { Transport } from "./transport.js";
@@ -56,5 +57,12 @@ export function useRoomSync(chat, transport, { markRead = true } = {}) {
 
   useMarkRead(conversation, markRead);
 
+  return conversation;
+}
+
+/** @type {typeof Api.useAssistantUiSync} */
+export function useAssistantUiSync(chat, transport, runtime, options) {
+  const conversation = useRoomSync(chat, transport, options);
+  useBranches(chat, /** @type {Transport} */ (transport), runtime.thread);
   return conversation;
 }
