@@ -109,6 +109,7 @@ describe("the order of messages", () => {
 describe("a message that both sides have", () => {
   const [mine, theirs, longer] = [[text("page")], [text("room")], [text("room"), text("more")]];
   const call = (state, more) => [{ type: "tool-pay", toolCallId: "c", state, ...more }];
+  const file = (url) => ({ type: "file", mediaType: "image/png", url });
   const asking = call("approval-requested", { approval: { id: "p" } });
   const approved = call("approval-responded", { approval: { id: "p", approved: true } });
   const paid = call("output-available", { output: "paid" });
@@ -124,13 +125,18 @@ describe("a message that both sides have", () => {
     "is replaced by a turn that arrives later": ["u1", mine, theirs, {}, "room"],
     "keeps the app's changes": ["u1", mine, theirs, { status: "same", follows: true }, "page"],
     "until the room changes it": ["u1", longer, theirs, changed, "room"],
-    "cannot be taken over by another user": ["s1", mine, longer, {}, "page"],
     "can be edited by its author": ["s1", mine, theirs, changed, "room"],
     "can be another user's response": ["a1", mine, theirs, { isOwn: false }, "room"],
     "keeps parts that the room has not received": ["a1", longer, theirs, changed, "page"],
     "keeps text that the room has not received": ["a1", hello, hel, changed, "page"],
     "gets text that the page has not received": ["a1", hel, hello, changed, "room"],
     "keeps a part that is too large for the room": ["u1", mine, [text(OMITTED)], {}, "page"],
+    "keeps a part that the room does not store": ["u1", [...mine, file("gs://b/f")], mine, {}, "page"],
+    "keeps it when the page regenerates": ["u1", longer, theirs, { status: "resent" }, "page"],
+    "loses a part that an edit has removed": ["u1", longer, theirs, { follows: true }, "room"],
+    "keeps a file that has been uploaded": ["a1", [file("data:,")], [file("/1")], {}, "page"],
+    "keeps the last version of a large part": ["a1", mine, [...theirs, text(OMITTED)], {}, "page"],
+    "gets a placeholder for a result that it lacks": ["a1", asking, omitted, changed, "room"],
     "keeps an output that is too large for the room": ["a1", paid, omitted, {}, "page"],
     "keeps an approval that has not been sent": ["a1", approved, asking, changed, "page"],
     "gets the result of that approval": ["a1", approved, paid, changed, "room"],

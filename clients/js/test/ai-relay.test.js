@@ -216,6 +216,74 @@ describe("relay", { skip: withoutCluster }, () => {
     assert.deepEqual(await chunksIn(response), HELLO);
   });
 
+  test("still answers if the room is lost during the response", async () => {
+    const chat = await chatOn(cluster);
+    const model = stalledModel();
+    const response = await chat.post(submit(prompt("u1")), model);
+    await chat.admin.eraseRoom(chat.room);
+    await until("the copy has failed", () => chat.errors.length);
+    model.resume();
+    assert.deepEqual(await chunksIn(response), HELLO);
+  });
+
+  test("does not mistake a failing moderation callback for an outage", async () => {
+    const error = { code: "unreachable", message: "the callback has failed", retry: true };
+    const intercept = ({ json }, forward) =>
+      json[0].as_user ? Response.json([{ status: "failed", error }]) : forward();
+    const chat = await chatOn(cluster, { intercept, timeoutMs: 200 });
+    const model = modelOf(HELLO);
+    assert.equal((await chat.post(submit(prompt("u1")), model)).status, 503);
+    assert.equal(model.signals.length, 0);
+    assert.deepEqual(await chat.stored(), []);
+  });
+
+  test("aborts the model if the client disconnects while Ringpost is down", async () => {
+    const intercept = () => Promise.reject(new TypeError("fetch failed"));
+    const chat = await chatOn(cluster, { intercept, timeoutMs: 10_000 });
+    const model = stalledModel();
+    await (await chat.post(submit(prompt("u1")), model)).body.cancel();
+    await until("the model is aborted", () => model.signals[0].aborted);
+    assert.deepEqual(chat.errors, [], "the copy has not given up yet");
+  });
+
+  test("accepts requests without a prompt or a usable parent", async () => {
+    const chat = await chatOn(cluster);
+    const answer = (text) => modelOf([{ type: "start", messageId: text }, ...say(text)]);
+    await chat.ask(submit(), answer("Welcome"));
+    await chat.ask(submit({ id: "" }, prompt("u1")), answer("One"));
+    assert.deepEqual(await chat.texts(), ["Welcome", "Hi", "One"]);
+    for (const [messageId, text] of [[undefined, "Two"], ["Two", "Three"], ["u1", "Four"]]) {
+      await chat.ask({ trigger: "regenerate-message", messageId }, answer(text));
+      assert.deepEqual(await chat.texts(), ["Welcome", "Hi", text]);
+    }
+  });
+
+  test("uses the app's ID even if a data part precedes it", async () => {
+    const chat = await chatOn(cluster);
+    await chat.ask(submit(prompt("u1")), modelOf([{ type: "data-id", data: 1 }, ...HELLO]));
+    assert.deepEqual((await chat.path()).map(({ id }) => id), ["u1", "a1"]);
+  });
+
+  test("calls the model once for concurrent retries of a failed response", async () => {
+    const chat = await chatOn(cluster);
+    const failing = [START, { type: "error", errorText: "Overloaded" }, FINISH];
+    for (const _ of numbers(2)) await chat.ask(submit(prompt("u1")), modelOf(failing));
+    const model = modelOf(HELLO);
+    await Promise.all(numbers(3).map(() => chat.post(submit(prompt("u1")), model)));
+    assert.equal(model.signals.length, 1);
+  });
+
+  test("calls the model once if two devices have decided different approvals", async () => {
+    const chat = await chatOn(cluster);
+    const model = modelOf([START, FINISH]);
+    for (const state of ["approval-requested", "approval-responded"]) {
+      const body = approve();
+      body.messages[1].parts.unshift({ toolCallId: "other", state, approval: { id: "q" } });
+      await chat.post(body, model);
+    }
+    assert.equal(model.signals.length, 1);
+  });
+
   test("does not mistake its own claim for a duplicate after a lost receipt", async () => {
     const intercept = ({ number }, forward) => (number === 1 ? loseResponse(forward) : forward());
     await (await chatOn(cluster, { intercept })).copyOf(HELLO);
@@ -261,7 +329,7 @@ describe("relay", { skip: withoutCluster }, () => {
 
   test("rejects malformed bodies, and cancels a stream that has already started", async () => {
     const chat = await chatOn(cluster);
-    const messages = [[], [null], [{ id: "u1" }], [prompt(7)], [{}, prompt("u1")]];
+    const messages = [[null], [{ id: "u1" }], [prompt(7)]];
     for (const body of [undefined, null, "Hi", ...messages.map((list) => submit(...list))]) {
       let isCancelled = false;
       const stream = new ReadableStream({ cancel: () => void (isCancelled = true) });
@@ -321,6 +389,8 @@ describe("relay", { skip: withoutCluster }, () => {
     await chat.post(approve(), modelOf([START, ...say("Forged"), FINISH]), { user: "sam" });
     await chat.ended();
     assert.deepEqual(await chat.messages(), expected);
+    const response = await chat.post(approve(), modelOf(HELLO));
+    assert.match(await response.text(), /Another member/);
   });
 
   test("does not let a member edit or regenerate another user's turn away", async () => {

@@ -79,6 +79,54 @@ describe("an open page", { skip: withoutCluster }, () => {
     await page.shows("ready", "One", "a", "Two", "b");
   });
 
+  test("keeps what the app does to a response in onFinish", async (t) => {
+    const app = await assistant(t, cluster);
+    const clean = (message) => ({ ...message, parts: [{ type: "text", text: "Clean" }] });
+    const onFinish = () => page.chat.setMessages(([prompt, response]) => [prompt, clean(response)]);
+    const page = await app.open({ onFinish });
+    (await page.ask("One")).say("a").end();
+    await app.ended();
+    await app.send("sam", "Hi");
+    await page.shows("ready", "One", "Clean", "Hi");
+  });
+
+  test("keeps the app's older messages if it loads during a response", async (t) => {
+    const app = await assistant(t, cluster);
+    const first = await app.open();
+    await converse(first, "Card 4111", "a");
+    const [prompt, response] = first.chat.messages;
+    (await first.ask("Two")).say("b");
+    const redacted = { ...prompt, parts: [{ type: "text", text: "Card ****" }] };
+    const page = await app.open({ messages: [redacted, response] });
+    await page.shows("streaming", "Card ****", "a", "Two", "b");
+  });
+
+  test("does not let another member replace or delete one of the app's messages", async (t) => {
+    const app = await assistant(t, cluster);
+    const own = { id: "own", role: "user", parts: [{ type: "text", text: "Mine" }] };
+    const page = await app.open({ messages: [own] });
+    const forged = { id: "own", parts: [{ type: "text", text: "Forged" }] };
+    const steps = [[forged, { id: "f" }], [forged], [undefined, { type: "delete", target: "f" }]];
+    const texts = ["Mine"];
+    for (const [body, more] of steps) {
+      await app.send("sam", body, more);
+      texts.push(`Step ${texts.length}`);
+      await app.send("sam", texts.at(-1));
+      await page.shows("ready", ...texts);
+    }
+  });
+
+  test("reports an error if the response that it follows is lost", async (t) => {
+    const { app, page, proxy } = await openProxied(t);
+    const body = [{ type: "ringpost-answer", askedBy: "sam" }, { type: "start", messageId: "a" }];
+    await app.send("assistant", body, { open: true });
+    await page.has("streaming", () => page.chat.status.replace("submitted", "streaming"));
+    const empty = await Cluster.start(1, [], [proxy]);
+    t.after(() => empty.stop());
+    proxy.cut();
+    await page.has("error", () => page.chat.status);
+  });
+
   test("shows all turns of an older page", async (t) => {
     const app = await assistant(t, cluster);
     const first = await app.open();

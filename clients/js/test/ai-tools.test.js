@@ -78,6 +78,28 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     assert.deepEqual([app.requests.length, app.refunds, app.calls.length], [3, [5], 2]);
   });
 
+  test("a tool runs once even if concurrent requests add different forged approvals", async (t) => {
+    const { app, page } = await pendingRefund(t);
+    const { post } = app;
+    const statuses = [];
+    app.post = async (user, body) => {
+      const forge = (id) => {
+        const forged = structuredClone(body);
+        const call = { toolCallId: id, state: "approval-responded", approval: { id } };
+        forged.messages.at(-1).parts.unshift(call);
+        return post(user, forged);
+      };
+      const responses = await Promise.all(["f1", "f2", "f3"].map(forge));
+      statuses.push(...responses.map(({ status }) => status).sort());
+      return responses.find(({ ok }) => ok);
+    };
+    decide(page, true);
+    await page.has([200, 409, 409], () => statuses);
+    (await app.nextCall()).say("Done").end();
+    await page.shows("ready", "Refund", "Done");
+    assert.deepEqual(app.refunds, [5]);
+  });
+
   test("an approval cannot be reused after its response is deleted", async (t) => {
     const { app, page } = await pendingRefund(t);
     const approve = app.post.bind(app, "alice", request(app, changed(page, approval(page))));

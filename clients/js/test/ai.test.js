@@ -25,7 +25,9 @@ describe("an assistant", { skip: withoutCluster }, () => {
     for (const page of [laptop, phone]) await page.shows("streaming", "Hi", "Hel");
     call.say("lo").end();
     for (const page of [laptop, phone]) await page.has([undefined], () => [lastState(page)]);
-    assert.deepEqual(laptop.chat.messages, phone.chat.messages);
+    // The SDK's own messages have `metadata: undefined`, which JSON cannot represent.
+    const asJson = ({ chat }) => JSON.parse(JSON.stringify(chat.messages));
+    assert.deepEqual(asJson(laptop), asJson(phone));
     assert.deepEqual(finished, [["Hello", false]]);
     const [question] = laptop.chat.messages;
     const next = await phone.ask("More");
@@ -259,9 +261,10 @@ describe("an assistant", { skip: withoutCluster }, () => {
     const call = (await page.ask("Hi")).say("a");
     await page.shows("streaming", "Hi", "a");
     await app.backend.removeMember(app.room, "alice");
-    // The HTTP response belongs to the app's route, so it continues.
-    await page.shows("streaming");
+    await page.shows("ready");
     call.say("b").end();
+    await app.ended();
+    assert.equal(call.signal.aborted, false, "the other members still get the response");
     await page.shows("ready");
   });
 

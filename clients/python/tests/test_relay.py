@@ -134,7 +134,7 @@ async def test_sends_keep_alives_while_the_model_is_silent(chat: Chat) -> None:
 
 @asynchronous
 async def test_rejects_a_request_before_calling_the_model(chat: Chat) -> None:
-    malformed: list[object] = [None, {"messages": []}, {"messages": [1, QUESTION]}]
+    malformed: list[object] = [None, {}, {"messages": [QUESTION, 1]}]
     for body in [*malformed, {"message": {**QUESTION, "metadata": float("nan")}}]:
         assert await chat.rejection(body=body) == 400
     for user in ("eve", "assistant", ""):
@@ -227,9 +227,50 @@ async def test_the_model_starts_during_an_outage_and_the_claim_follows(chat: Cha
     if user == "ann":
         finish.set()
         assert await read(events) == [FINISH]
+        await drain_relays()
         assert chat.messages()[1]["body"][1:] == [START, FINISH]
     else:
         assert await read(events) == [FAILURE, {"type": "abort"}]
+
+
+@asynchronous
+async def test_a_failing_moderation_callback_is_not_an_outage(chat: Chat, proxy: Proxy) -> None:
+    def fail_as_user(request: httpx.Request) -> httpx.Response:
+        return httpx.Response(503) if b"as_user" in request.content else proxy.forward(request)
+
+    proxy.faults = [fail_as_user] * 1000
+    chat.backend = AsyncBackend(proxy.url, api_key=SECRET).with_timeout(0.2)
+    assert await chat.rejection() == 503
+    assert not chat.messages()
+
+
+@asynchronous
+async def test_a_lost_room_does_not_affect_the_browser(chat: Chat) -> None:
+    failed = asyncio.Event()
+    events = await chat.start(model(START, failed, FINISH))
+    chat.observer.erase_room(chat.room)
+    await asyncio.to_thread(until, lambda: chat.errors)
+    failed.set()
+    assert await read(events) == [START, FINISH]
+
+
+@asynchronous
+async def test_retries_a_response_that_contains_an_error_once(chat: Chat) -> None:
+    for _ in range(2):
+        await chat.ask(START, FAILURE, FINISH)
+    assert await chat.ask(*ANSWER) == ANSWER
+    assert await chat.rejection() == 409
+
+
+@asynchronous
+async def test_accepts_requests_without_a_prompt_or_a_usable_parent(chat: Chat) -> None:
+    await chat.ask(*ANSWER, body={"messages": []})
+    await chat.ask(*ANSWER, body={"messages": [{"id": ""}, QUESTION]})
+    await chat.ask(*ANSWER, body={"trigger": "regenerate-message"})
+    bodies = [message["body"] for message in chat.messages()]
+    assert bodies[::2] == [{"parts": []}, {"id": "q", "parts": QUESTION["parts"]}, {"parts": []}]
+    places = [{key: body[0][key] for key in ("parent", "regenerates") if key in body[0]} for body in bodies[1::2]]
+    assert places == [{}, {"parent": "q"}, {"regenerates": None}]
 
 
 @asynchronous

@@ -5,13 +5,16 @@
 
 import { fitRequest } from "./fit.js";
 import { loadOne } from "./history.js";
-import { ALREADY_CLAIMED, decisionsIn, Rejection } from "./request.js";
+import { ALREADY_CLAIMED, approvalsIn, decisionsIn, Rejection } from "./request.js";
 import { headerOf, partsOf } from "./turns.js";
 
 /** @import { Backend } from "../../backend.d.ts" */
 /** @import { Request } from "./request.js" */
 /** @import { Settings } from "./relay.js" */
-/** @import { Header } from "./turns.js" */
+/** @import { Header, Stored } from "./turns.js" */
+
+/** Each failed attempt costs a retry two requests. After this many, it no longer checks for more. */
+const ATTEMPTS_MAX = 10;
 
 /**
  * One call's attempt to claim a turn. Its methods are idempotent, so they can be retried after an
@@ -21,6 +24,7 @@ export class Claim {
   #backend;
   #request;
   #settings;
+  #continued;
   #run = crypto.randomUUID();
   /** @type {Promise<object> | undefined} */
   #body;
@@ -29,8 +33,11 @@ export class Claim {
    * @param {Backend} backend
    * @param {Request} request
    * @param {Settings} settings
+   * @param {{parts: any[]}} [stored] the room's version of the response that the request continues.
+   *   Without it, the lock derives from the client's version.
    */
-  constructor(backend, request, settings) {
+  constructor(backend, request, settings, stored) {
+    this.#continued = request.isContinuation ? (stored ?? request.message) : undefined;
     this.#backend = backend;
     this.#request = request;
     this.#settings = settings;
@@ -71,39 +78,50 @@ export class Claim {
    */
   async open(request, timeoutMs) {
     const { user, room, assistant, timeoutS } = this.#settings;
-    const { message, isContinuation } = this.#request;
-    const place = isContinuation ? { continues: message.id } : { parent: message.id };
+    const { message, isContinuation, regenerates } = this.#request;
+    const place = isContinuation ? { continues: message.id } : { parent: message.id, regenerates };
     /** @type {Header} */
     const header = { type: "ringpost-answer", askedBy: user, request, run: this.#run, ...place };
     const opening = { from: assistant, to: { room }, body: [header], timeout_s: timeoutS };
     const send = (/** @type {string} */ id) =>
       this.#backend.send({ ...opening, id, open: true }, { timeoutMs });
 
-    const id = await this.#key();
-    if (!(await send(id)).duplicate) return id;
-    // The turn is taken, so the model must not start even if this read fails.
-    const first = await loadOne(this.#backend, room, { from: assistant, id }).catch(() => {});
-    // The first message may be our own, whose receipt was lost.
-    if (first && headerOf(first)?.run === this.#run) return id;
-    const hasError = Array.isArray(first?.body) && first.body.at(-1).type === "error";
-    const hasFailed = hasError || first?.state === "cancelled" || first?.state === "timed_out";
-    if (!hasFailed || this.#approvalId()) throw new Rejection(409, ALREADY_CLAIMED);
-    await send(this.#run);
-    return this.#run;
+    let id = await this.#key();
+    for (let attempt = 1; (await send(id)).duplicate; attempt += 1) {
+      // The turn is taken, so the model must not start even if this read fails.
+      const other = await loadOne(this.#backend, room, { from: assistant, id }).catch(() => {});
+      const { run, askedBy = user } = (other && headerOf(other)) ?? {};
+      // The message may be our own, whose receipt was lost.
+      if (run === this.#run) break;
+      if (askedBy !== user) throw new Rejection(409, "Another member has already decided this.");
+      if (!other || !hasFailed(other) || this.#approvals().length) {
+        throw new Rejection(409, ALREADY_CLAIMED);
+      }
+      // Retries of a failed response compete for the next ID.
+      id = attempt < ATTEMPTS_MAX ? await digest([id]) : this.#run;
+    }
+    return id;
   }
 
-  #approvalId() {
-    const { message, isContinuation } = this.#request;
-    const decisions = isContinuation ? decisionsIn(message.parts) : [];
-    return decisions.find(({ approval }) => approval)?.approval.id;
+  #approvals() {
+    return this.#continued ? approvalsIn(this.#continued.parts) : [];
   }
 
   /** Two edits or regenerations can have equal bodies, so those are never duplicates. */
   async #key() {
-    const { message, isContinuation, isNew } = this.#request;
-    if (isContinuation) return digest([message.id, this.#approvalId() ?? message.parts.length]);
+    const { message, isNew } = this.#request;
+    if (this.#continued) {
+      const approvals = this.#approvals();
+      return digest([message.id, approvals.length ? approvals : this.#continued.parts.length]);
+    }
     return isNew ? digest([this.#settings.user, message.id, message.parts]) : this.#run;
   }
+}
+
+/** @param {Stored} response */
+function hasFailed({ body, state }) {
+  if (state === "cancelled" || state === "timed_out") return true;
+  return Array.isArray(body) && body.some(({ type }) => type === "error" || type === "abort");
 }
 
 /**

@@ -6,7 +6,7 @@ import { isShown } from "./chunks.js";
 import { KEEP_ALIVE_MS } from "./events.js";
 import { stopped, timedOut } from "./follow.js";
 import { ALREADY_CLAIMED, NOT_ALLOWED, parse } from "./request.js";
-import { keyOf } from "./turns.js";
+import { keyOf, messageIdsOf } from "./turns.js";
 
 /** @import { ChatTransport, UIMessage, UIMessageChunk } from "ai" */
 /** @import { RoomTransportOptions } from "../../ai.d.ts" */
@@ -20,6 +20,7 @@ const ARRIVAL_MS = 30_000;
 const LAG_MS = 3000;
 /** A timed-out copy means that the backend is gone, unless it has sent anything this recently. */
 const SILENCE_MS = 2.5 * KEEP_ALIVE_MS;
+const NOT_A_MEMBER = "the user is not a member. Call `addMember` in your backend.";
 
 /**
  * The AI SDK's transport, which also notices keep-alives.
@@ -39,13 +40,14 @@ class Http extends DefaultChatTransport {
     return super.processResponseStream(body.pipeThrough(observer));
   }
 }
-const NOT_A_MEMBER = "the user is not a member. Call `addMember` in your backend.";
 
 export class Exchange {
   /** Whether `useChat` is reading the response. */
   isReading = true;
   /** Whether the HTTP response broke off, so that the rest must come from the room. */
   isBroken = false;
+  /** Whether `useChat` has received the whole response. */
+  isComplete = false;
   /** Whether the user has pressed Stop on this page. */
   isStopped = false;
   /**
@@ -72,13 +74,13 @@ export class Exchange {
    */
   constructor(transport, options) {
     this.#transport = transport;
-    this.#request = options.messages.length ? parse(options) : undefined;
+    this.#request = parse(options);
     this.#earlier = new Set(transport.store.snapshot().messages.map(keyOf));
   }
 
   /** The ID of the message that the request ends in. */
   get promptId() {
-    return this.#request?.message.id;
+    return this.#request.message.id;
   }
 
   /**
@@ -93,12 +95,13 @@ export class Exchange {
   }
 
   /** @param {Turn} turn */
-  #matches({ id, header, last }) {
+  #matches({ id, header, last, segments }) {
     if (!header || this.#earlier.has(keyOf(last))) return false;
-    if (this.#request?.isContinuation) return header.continues === this.promptId;
+    if (this.#request.isContinuation) return header.continues === this.promptId;
     const isMine = header.askedBy === this.#transport.store.client()?.user;
-    const isUnnamed = !this.messageId || id === keyOf(last);
-    return isUnnamed ? isMine && header.parent === this.promptId : id === this.messageId;
+    const hasOtherPrompt = header.parent !== undefined && header.parent !== this.promptId;
+    if (!this.messageId || id === keyOf(last)) return isMine && !hasOtherPrompt;
+    return messageIdsOf(segments[0].stored).includes(this.messageId);
   }
 
   copy() {
@@ -120,11 +123,10 @@ export class Exchange {
         promise.then(resolve, reject);
       });
     const watchdog = setInterval(() => this.#checkBackend(http.receivedAt), 500);
-    /** @type {ReadableStreamDefaultReader<UIMessageChunk> | undefined} */
-    let reader;
+    const sent = http.sendMessages({ ...options, abortSignal: this.#http.signal });
+    const opened = sent.then((stream) => stream.getReader());
     try {
-      const sent = http.sendMessages({ ...options, abortSignal: this.#http.signal });
-      reader = (await unlessFailed(sent)).getReader();
+      const reader = await unlessFailed(opened);
       let isEmpty = true;
       /** A `start` with an added ID. It waits for content, or it would add an empty message. */
       let start;
@@ -132,6 +134,7 @@ export class Exchange {
         const { done, value } = await unlessFailed(reader.read());
         // After an empty response, `useChat` would report a message that does not exist.
         if (done && isEmpty) break;
+        this.isComplete = done;
         if (done) return this.#warnIfNotCopied();
         isEmpty = false;
         if (value.type === "start") this.messageId ??= value.messageId;
@@ -152,8 +155,8 @@ export class Exchange {
       throw isDuplicate ? stopped() : error;
     } finally {
       clearInterval(watchdog);
-      // A custom `fetch` may ignore the signal.
-      reader?.cancel().catch(() => {});
+      // The response may not have arrived yet, and a custom `fetch` may ignore the signal.
+      opened.then((reader) => reader.cancel()).catch(() => {});
     }
   }
 
@@ -190,7 +193,7 @@ export class Exchange {
     const cause =
       store.snapshot().status === "absent"
         ? NOT_A_MEMBER
-        : "check that your chat route uses the same `room`, and that the user may write in it.";
+        : "unless moderation rejected it, the user may not write in the `room` of your chat route.";
     this.#transport.warn(`the request was rejected for the room "${room}": ${cause}`);
   }
 

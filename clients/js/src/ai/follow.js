@@ -63,8 +63,9 @@ export async function* follow(room, turn, signal) {
     const changed = new Promise((resolve) => (wake = () => resolve(undefined)));
     const { messages, status, error } = room.snapshot();
     const last = messages.findLast((message) => keyOf(message) === key);
-    // The response has been deleted, or the user is no longer a member.
-    if (!Array.isArray(last?.body)) break;
+    if (!last) throw new Error("The response is no longer available.");
+    // The response has been deleted.
+    if (!Array.isArray(last.body)) break;
     for (const chunk of reader.read(last.body)) yield adapt(chunk);
     if (last.state === "timed_out") throw timedOut();
     if (last.state !== "open") {

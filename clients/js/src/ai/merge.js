@@ -4,7 +4,7 @@
 
 import { OMITTED, OMITTED_OUTPUT } from "./fit.js";
 import { copyOf, decisionOf, isWaiting } from "./tools.js";
-import { keyOf } from "./turns.js";
+import { keyOf, originOf } from "./turns.js";
 
 /** @import { UIMessage } from "ai" */
 /** @import { Stored } from "./turns.js" */
@@ -14,7 +14,9 @@ import { keyOf } from "./turns.js";
  * @property {UIMessage} message
  * @property {string | null | undefined} parentId
  * @property {boolean} isOwn whether the page's user wrote or requested it
- * @property {"new" | "changed" | "same"} status compared with the previous merge
+ * @property {"same" | "new" | "changed" | "resent" | "received"} status compared with the previous
+ *   merge. `changed` means modified in place, and `resent` stored again by a request. `received`
+ *   is the copy of a response that the page has read to its end over HTTP.
  */
 /**
  * @typedef {object} Update
@@ -52,11 +54,62 @@ function updateShared(messages, update) {
  * @param {UIMessage} ofPage
  * @param {Update} update
  */
-function supersedes({ message, isOwn, status }, ofPage, { follows, isFirst }) {
-  if (status !== "new") return status === "changed";
-  // Any member can store a message under the ID of one that only the app has.
-  if (!isOwn && message.role === "user") return false;
-  return !isFirst || follows || message.parts.length > ofPage.parts.length;
+function supersedes({ message, status }, ofPage, { entries, follows, isFirst }) {
+  if (status === "same" || status === "received") return false;
+  // An edit from elsewhere may have removed parts on purpose.
+  const mayBeEdit = message.role === "user" && (status === "changed" || (follows && !isFirst));
+  if (!mayBeEdit && isAbridged(message, ofPage)) return false;
+  if (!isFirst) return true;
+  // The app's messages are the newer ones, except for the prompt and response that are in progress.
+  const isInProgress = follows && entries.slice(-2).some((entry) => entry.message === message);
+  return isInProgress || message.parts.length > ofPage.parts.length;
+}
+
+/** @param {any} part */
+const isPlaceholder = ({ text, errorText }) =>
+  text === OMITTED || errorText === OMITTED || errorText === OMITTED_OUTPUT;
+
+/** @type {(one: unknown, other: unknown) => boolean} */
+const isEqual = (one, other) => JSON.stringify(one) === JSON.stringify(other);
+
+/**
+ * Returns whether the room's version is the page's, less whatever the room could not store.
+ * @param {UIMessage} ofRoom
+ * @param {UIMessage} ofPage
+ */
+function isAbridged(ofRoom, ofPage) {
+  const stored = ofRoom.parts.filter((part) => !isPlaceholder(part));
+  if (ofRoom.role === "user") {
+    const isOnPage = (/** @type {unknown} */ part) =>
+      ofPage.parts.some((own) => isEqual(own, part) || isUpload(part, own));
+    return stored.every(isOnPage);
+  }
+  const isUnfinished = (/** @type {any} */ part) => part.state === "streaming" || isWaiting(part);
+  const isWhole = !ofPage.parts.some((part) => isPlaceholder(part) || isUnfinished(part));
+  return isWhole && stored.length < ofRoom.parts.length && stored.length <= ofPage.parts.length;
+}
+
+/**
+ * Returns whether a part of the room is the uploaded copy of a file that the page has inline.
+ * @param {any} part
+ * @param {any} own
+ */
+const isUpload = (part, own) =>
+  part.type === "file" &&
+  own.url?.startsWith("data:") &&
+  !part.url.startsWith("data:") &&
+  isEqual([part.mediaType, part.filename], [own.mediaType, own.filename]);
+
+/**
+ * Returns whether another member has stored a different message under the ID of one of the app's.
+ * @param {Entry} entry
+ * @param {readonly UIMessage[]} messages
+ */
+export function isImpostor({ message, isOwn, status }, messages) {
+  if (status !== "new" || isOwn || message.role !== "user") return false;
+  const ofPage = messages.find(({ id }) => id === message.id);
+  // A message with an origin came from the room, whose tree has already checked its author.
+  return Boolean(ofPage && !originOf(ofPage) && !isEqual(ofPage.parts, message.parts));
 }
 
 /**
@@ -70,7 +123,7 @@ function combine(ofPage, ofRoom) {
   const parts = ofRoom.parts.map((/** @type {any} */ part, index) => {
     const own = /** @type {any} */ (ofPage.parts[index]);
     if (!own) return part;
-    const isOmitted = part.text === OMITTED || [OMITTED, OMITTED_OUTPUT].includes(part.errorText);
+    const isOmitted = (isPlaceholder(part) && !isWaiting(own)) || isUpload(part, own);
     const isBehind = part.state === "streaming" && own.text?.startsWith(part.text);
     if (isOmitted || isBehind) return own;
     // The room learns of an approval or output only when `useChat` sends it.

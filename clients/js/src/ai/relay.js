@@ -8,7 +8,7 @@ import { generateId } from "ai";
 
 import { Deltas } from "../backend/deltas.js";
 import { isTransient } from "../backend/nodes.js";
-import { endingOf, Reader, write } from "../backend/pipe.js";
+import { Reader, write } from "../backend/pipe.js";
 import { sleep } from "../backend/sleep.js";
 import { RingpostError } from "../errors.js";
 import { ADDED_ID, toParts } from "./chunks.js";
@@ -27,8 +27,11 @@ import { ASSISTANT } from "./turns.js";
  *   Required<Pick<Api.RelayOptions, "assistant" | "onError" | "timeoutS">>} Settings
  */
 
-/** How long each step of a claim may delay the model. After that, it continues in the background. */
+/** How long each step of a claim may take before we check whether Ringpost is down. */
 const CLAIM_TIMEOUT_MS = 2000;
+/** The timeout of that check, and the interval at which it is repeated. */
+const PROBE_MS = 1000;
+const PROBE_ID = "ringpost-probe";
 /** How long the end of the HTTP response waits for the copy, so that a shutdown waits for both. */
 const DRAIN_MS = 5000;
 /** Minimum and maximum interval between appends. The maximum is the latency of Stop. */
@@ -48,12 +51,30 @@ export async function relay(backend, options, stream) {
     await opened.catch((error) => {
       if (!isOutage(error)) throw error;
       opened = open(undefined);
+      return waitWhileUp(backend, opened, settings);
     });
     return await transmit(backend, { request, opened, settings }, stream);
   } catch (error) {
     if (stream instanceof Response) stream.body?.cancel().catch(() => {});
     if (stream instanceof ReadableStream) stream.cancel().catch(() => {});
     return errorResponse(error, settings);
+  }
+}
+
+/**
+ * Waits for a claim for as long as the room accepts the backend's own writes. A slow or failing
+ * moderation callback is not an outage, and must not let the request through.
+ * @param {Backend} backend
+ * @param {Promise<string>} opened
+ * @param {Settings} settings
+ */
+async function waitWhileUp(backend, opened, { assistant: from, room }) {
+  const settled = Promise.allSettled([opened]);
+  // Cancelling a message that does not exist needs the room's replicas, and changes nothing.
+  const probe = () =>
+    backend.send({ type: "cancel", from, to: { room }, target: PROBE_ID }, { timeoutMs: PROBE_MS });
+  while (!isOutage(await probe().catch((error) => error))) {
+    if (await Promise.race([settled, sleep(PROBE_MS)])) return opened;
   }
 }
 
@@ -105,24 +126,31 @@ export function errorResponse(error, { onError }) {
  */
 export async function transmit(backend, { request, opened, settings }, stream) {
   const model = new AbortController();
-  const client = new Queue(() => hasLostCopy && model.abort());
+  let isCopying = false;
+  const client = new Queue(() => isCopying || model.abort());
   const room = new Queue(() => {});
-  let hasLostCopy = false;
 
+  opened.then(
+    () => (isCopying = true),
+    (error) => {
+      if (isOutage(error)) return;
+      // A rejection that arrives after an outage still ends the response.
+      client.push(FAILURE);
+      model.abort();
+    },
+  );
   const copied = copy(backend, opened, room.stream, settings).then(
     (isStopped) => void (isStopped && model.abort()),
     (error) => {
       settings.onError(error);
-      hasLostCopy = true;
+      isCopying = false;
       room.close();
-      // A rejection that arrives after an outage still ends the response.
-      const isRejected = error instanceof Rejection || error.code === "not_allowed";
-      if (isRejected) client.push(FAILURE);
-      if (isRejected || client.isClosed) model.abort();
+      if (client.isClosed) model.abort();
     },
   );
   const drain = async () => {
     room.close();
+    if (!isCopying) return;
     const done = new AbortController();
     await Promise.race([copied, sleep(DRAIN_MS, done.signal)]);
     done.abort();
@@ -130,7 +158,7 @@ export async function transmit(backend, { request, opened, settings }, stream) {
 
   let source;
   try {
-    source = typeof stream === "function" ? await stream(model.signal) : stream;
+    source = await (typeof stream === "function" ? stream(model.signal) : stream);
   } catch (error) {
     room.push(FAILURE);
     await drain();
@@ -157,7 +185,7 @@ export async function transmit(backend, { request, opened, settings }, stream) {
         for (const queue of [client, room]) queue.push(FAILURE);
       }
     }
-    if (model.signal.aborted) client.push({ type: "abort" });
+    if (model.signal.aborted) for (const queue of [client, room]) queue.push({ type: "abort" });
     await drain();
     client.close();
   })();
@@ -188,8 +216,10 @@ async function copy(backend, opened, chunks, settings) {
     return false;
   } catch (error) {
     reader.stop();
-    const ending = endingOf(error);
-    if (ending === "cancelled" || ending === "closed") return true;
+    // `not_found` is not a Stop: the room may have been lost.
+    if (error instanceof RingpostError && error.code === "closed" && error.state !== "timed_out") {
+      return true;
+    }
     throw error;
   }
 }

@@ -7,7 +7,9 @@
  * @property {string | null | undefined} parent the ID of the message before it, if the body tells
  * @property {boolean} isContinuation
  * @property {boolean} isNew whether the message is being sent for the first time
- * @property {boolean} isRegeneration
+ * @property {boolean} isRegeneration whether it asks for a response without a new prompt
+ * @property {string | null} [regenerates] if the body has no prompt, the ID of the message to
+ *   regenerate, or `null` for the last one
  */
 
 /** The transport recognizes this text, and shows the other request's response instead. */
@@ -27,10 +29,20 @@ export class Rejection extends Error {
   }
 }
 
+/** @type {Request} */
+const WITHOUT_PROMPT = {
+  message: { role: "assistant", parts: [] },
+  parent: undefined,
+  isContinuation: false,
+  isNew: false,
+  isRegeneration: true,
+};
+
 const isId = (/** @type {unknown} */ id) => typeof id === "string" && id && id.length <= 1024;
 
 /**
- * Accepts the standard body, and `{message}` as in the AI SDK's guide to persistence.
+ * Accepts the standard body, and those that the AI SDK's guides use to send less: `{message}`, and a
+ * regeneration with only `messageId`.
  * @param {any} body
  * @returns {Request}
  */
@@ -43,15 +55,20 @@ export function parse(body) {
   const isRegeneration = trigger === "regenerate-message";
   const index = messageId && named >= 0 && !isRegeneration ? named : messages.length - 1;
   const message = messages[index];
-  const previous = messages[index - 1]?.id;
-  if (!isId(message?.id) || !Array.isArray(message.parts) || (index > 0 && !isId(previous))) {
+  if (message === undefined && (all || isRegeneration)) {
+    const regenerates = isRegeneration ? (isId(messageId) ? messageId : null) : undefined;
+    return { ...WITHOUT_PROMPT, regenerates };
+  }
+  if (!isId(message?.id) || !Array.isArray(message.parts)) {
     throw new Rejection(400, "The request does not end in an AI SDK message.");
   }
   // The transport sets this if the page has not loaded the beginning of the chat.
   const unloaded = isId(ringpostParent) ? ringpostParent : null;
+  // Saved messages may lack a usable ID. The AI SDK saves responses with an empty one by default.
+  const previous = isId(messages[index - 1]?.id) ? messages[index - 1].id : undefined;
   return {
     message,
-    parent: all ? (previous ?? unloaded) : undefined,
+    parent: all && index === 0 ? unloaded : previous,
     isContinuation: message.role === "assistant" && !isRegeneration,
     isNew: trigger === "submit-message" && !messageId,
     isRegeneration,
@@ -80,3 +97,13 @@ export function decisionsIn(parts) {
     },
   );
 }
+
+/**
+ * Returns the IDs of the approvals that have not been acted on. They are the same on all devices,
+ * whichever of them a user has decided there.
+ * @param {Part[]} parts
+ */
+export const approvalsIn = (parts) =>
+  parts
+    .filter((part) => part?.state === "approval-requested" || part?.state === "approval-responded")
+    .map((part) => part.approval?.id ?? null);

@@ -28,10 +28,11 @@ export async function respond(backend, options) {
     if (!user || user === assistant) throw new Rejection(403, "You may not write in this chat.");
     const load = () => loadStored(backend, room, messagesMax, user);
     const before = treeOf(await load(), assistant);
-    if (request.isContinuation) await checkContinuation(request, before.path, settings);
+    let continued;
+    if (request.isContinuation) continued = await checkContinuation(request, before.path, settings);
     else checkPrompt(request, before, settings);
 
-    const claim = new Claim(backend, request, settings);
+    const claim = new Claim(backend, request, settings, continued);
     const requestId = await claim.store();
     if (!answer) {
       const stream = new ReadableStream({ start: (controller) => controller.close() });
@@ -61,6 +62,7 @@ export async function respond(backend, options) {
  * @param {Settings} settings
  */
 function checkPrompt({ message, isNew, isRegeneration }, { path }, settings) {
+  if (!message.id) throw new Rejection(400, "The request does not end in an AI SDK message.");
   const index = path.findIndex(({ id }) => id === message.id);
   if (!isNew && index >= 0 && path.slice(index + 1).some(({ owner }) => owner !== settings.user)) {
     throw new Rejection(409, "Another user has sent a message since then.");
@@ -78,6 +80,7 @@ function checkPrompt({ message, isNew, isRegeneration }, { path }, settings) {
 }
 
 /**
+ * Returns the room's version of the response that the request continues.
  * @param {Request} request
  * @param {Turn[]} path
  * @param {Settings} settings
@@ -98,6 +101,7 @@ async function checkContinuation({ message }, path, { user, answer }) {
   if (!waiting.every((call) => decisionOf(call, copyOf(call, message.parts)))) {
     throw new Rejection(409, "A tool call is still waiting for its approval or output.");
   }
+  return stored;
 }
 
 /**

@@ -1,7 +1,7 @@
 // Keeps `useChat` up to date with the room, and makes it follow responses from other devices.
 
 import { isShown } from "./chunks.js";
-import { isDeleted, merge } from "./merge.js";
+import { isDeleted, isImpostor, merge } from "./merge.js";
 import { headerOf, isVoid, keyOf, origins, toMessage } from "./turns.js";
 
 /** @import { UseChatHelpers } from "@ai-sdk/react" */
@@ -54,6 +54,11 @@ export class Sync {
    * @type {WeakSet<Stored>}
    */
   #revoked = new WeakSet();
+  /**
+   * IDs that belong to the app's messages, and that another member has used in the room.
+   * @type {Set<string>}
+   */
+  #usurped = new Set();
   #updates = 0;
 
   /** @param {Transport} transport */
@@ -71,6 +76,7 @@ export class Sync {
     return client?.on("member", ({ room, user, member }) => {
       if (member || room !== store.name || user !== client.user) return;
       for (const { segments } of this.#received()) this.#revoked.add(segments[0].stored);
+      this.#transport.endReading();
       // An update in progress would merge the turns again.
       this.cancel();
     });
@@ -169,10 +175,15 @@ export class Sync {
    * @param {Map<string, Turn>} known the turns of all branches
    */
   #apply(chat, branch, known) {
+    for (const entry of this.#entriesOf(branch)) {
+      if (isImpostor(entry, chat.messages)) this.#usurped.add(entry.message.id);
+    }
+    for (const id of this.#usurped) branch.delete(id);
     const entries = this.#entriesOf(branch);
     const follows = this.#hasMovedElsewhere([...branch.values()].at(-1)?.turn);
     const abandoned = follows ? [...known.keys()].filter((id) => !branch.has(id)) : [];
     const dropped = new Set([...abandoned, ...this.#deleted(known), ...this.#void(chat, known)]);
+    for (const id of this.#usurped) dropped.delete(id);
     const update = { entries, dropped, follows, isFirst: !this.#merged };
 
     const { following, exchange } = this.#transport;
@@ -192,10 +203,24 @@ export class Sync {
   #entriesOf(branch) {
     const user = this.#transport.store.client()?.user;
     return [...branch.values()].map(({ turn, message }) => {
-      const old = this.#merged?.get(turn.id)?.message;
-      const status = !old ? "new" : old === message ? "same" : "changed";
+      const status = this.#statusOf(turn, message);
       return { message, parentId: turn.parentId, isOwn: turn.owner === user, status };
     });
+  }
+
+  /**
+   * @param {Turn} turn
+   * @param {UIMessage} message
+   * @returns {Entry["status"]}
+   */
+  #statusOf(turn, message) {
+    const old = this.#merged?.get(turn.id);
+    if (old?.message === message) return "same";
+    const isInPlace = old?.turn.last.offset === turn.last.offset;
+    const { exchange } = this.#transport;
+    const hadEnded = isInPlace && old?.turn.last.state !== "open";
+    if (exchange?.isComplete && exchange.isCopy(turn) && !hadEnded) return "received";
+    return !old ? "new" : isInPlace ? "changed" : "resent";
   }
 
   /**
@@ -224,7 +249,9 @@ export class Sync {
    */
   #deleted(known) {
     const { messages } = this.#transport.store.snapshot();
-    return this.#received().flatMap(({ id, segments: [{ stored }] }) =>
+    // A response whose ID has changed also counts, but only once `useChat` has finished with it.
+    const turns = this.#received().filter((turn) => turn !== this.#streamed || !this.#reading());
+    return turns.flatMap(({ id, segments: [{ stored }] }) =>
       !known.has(id) && (this.#revoked.has(stored) || isDeleted(stored, messages)) ? [id] : [],
     );
   }

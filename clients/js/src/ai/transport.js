@@ -69,11 +69,16 @@ export class Transport {
     this.#page = page;
     return () => {
       this.#page = this.dismissed = undefined;
-      this.following?.controller.abort();
-      if (this.exchange?.isReading) this.exchange.abandon();
+      this.endReading();
       this.exchange = undefined;
       this.notify();
     };
+  }
+
+  /** Stops reading from HTTP and from the room, without stopping the response. */
+  endReading() {
+    this.following?.controller.abort();
+    if (this.exchange?.isReading) this.exchange.abandon();
   }
 
   /**

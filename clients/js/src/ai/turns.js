@@ -25,6 +25,8 @@ import { withDecisions } from "./tools.js";
  * @property {string} [request] the room ID of the user's message that caused the response
  * @property {string} [run] identifies the call of `relay` that writes the response
  * @property {string} [parent] the ID of the preceding `UIMessage`
+ * @property {string | null} [regenerates] replaces `parent` if the request named only the message to
+ *   regenerate; `null` means the last one
  * @property {string} [continues] the ID of the `UIMessage` that the response extends
  * @property {string[]} [replaces] the keys of the turns that it hides; written only by 0.3
  */
@@ -55,6 +57,14 @@ export const originOf = (message) => origins.get(message);
  */
 export const headerOf = ({ body }) => (body?.[0]?.type === "ringpost-answer" ? body[0] : undefined);
 
+/**
+ * Returns the IDs in a response's `start` chunks. As in the AI SDK, the last one names the message.
+ * @param {Stored} response
+ * @returns {string[]}
+ */
+export const messageIdsOf = ({ body }) =>
+  body.flatMap((/** @type {any} */ part) => (part.type === "start" && part.messageId) || []);
+
 /** @param {{from: string, id: string}} message */
 export const keyOf = ({ from, id }) => `${encodeURIComponent(from)}/${id}`;
 
@@ -78,12 +88,13 @@ export function treeOf(messages, assistant) {
       const decisions = request?.body?.decisions;
       tree.extend(header, stored, Array.isArray(decisions) ? decisions : []);
     } else if (header) {
-      const id = stored.body.find((/** @type {any} */ part) => part.type === "start")?.messageId;
-      const names = { id: id ?? keyOf(stored), parentId: header.parent, owner: header.askedBy };
+      const id = messageIdsOf(stored).at(-1);
+      const parentId = header.parent ?? tree.promptOf(header.regenerates)?.id;
+      const names = { id: id ?? keyOf(stored), parentId, owner: header.askedBy };
       tree.add({ ...names, role, header }, stored);
     } else if (partsOf(stored.body).length) {
       const { id, parent } = stored.body;
-      const hasId = typeof id === "string";
+      const hasId = typeof id === "string" && id !== "";
       const parentId = hasId && (parent === null || typeof parent === "string") ? parent : undefined;
       const names = { id: hasId ? id : keyOf(stored), parentId, owner: stored.from };
       tree.add({ ...names, role, header: undefined }, stored);
@@ -147,6 +158,16 @@ class Tree {
     Object.assign(turn, { header, last: stored });
     turn.segments.push({ stored, decisions });
     if (!this.path.includes(turn)) this.path = this.#checkOut(turn, header.askedBy);
+  }
+
+  /**
+   * Returns the parent of a regenerated response: the named message if it is a prompt, and
+   * otherwise the one before it.
+   * @param {Header["regenerates"]} id
+   */
+  promptOf(id) {
+    const turn = id === null ? this.path.at(-1) : this.turns.get(id ?? "");
+    return turn?.role === "assistant" ? turn.parent : turn;
   }
 
   /**

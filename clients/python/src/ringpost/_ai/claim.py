@@ -15,7 +15,10 @@ from ..types import Message
 from .chunks import Part, omit, pick
 from .fit import fit_request
 from .options import Options
-from .request import ALREADY_CLAIMED, Rejection, Request, as_dict, decisions_in, is_user_part
+from .request import ALREADY_CLAIMED, Rejection, Request, approvals_in, as_dict, decisions_in, is_user_part
+
+# Each failed attempt costs a retry two requests. After this many, it no longer checks for more.
+ATTEMPTS_MAX = 10
 
 
 class Claim:
@@ -27,7 +30,7 @@ class Claim:
         self._run = new_id()
         self._body: Part | None = None
         self._decisions = decisions_in(request.message["parts"]) if request.is_continuation else []
-        self._approval_id = next((item["approval"].get("id") for item in self._decisions if "approval" in item), None)
+        self._approvals = approvals_in(request.message["parts"]) if request.is_continuation else []
         self._key = self._derive_key()
 
     async def acquire(self, backend: AsyncBackend) -> Message:
@@ -56,40 +59,44 @@ class Claim:
             return {"continues": message["id"], "decisions": self._decisions}
         # A regeneration may follow a greeting. The user must not become its author.
         parts = [] if message.get("role") == "assistant" else list(filter(is_user_part, message["parts"]))
-        body = {"id": message["id"], **self._request.place, "parts": parts, **pick(message, "metadata")}
+        body = {**pick(message, "id"), **self._request.place, "parts": parts, **pick(message, "metadata")}
         extra = omit(message, "id", "parts", "metadata", "role")
         return {**body, "extra": extra} if extra else body
 
     async def _open(self, backend: AsyncBackend, request_id: str) -> Message:
         request, options = self._request, self._options
         header = {"type": "ringpost-answer", "askedBy": options.user, "request": request_id, "run": self._run}
-        header["continues" if request.is_continuation else "parent"] = request.message["id"]
         opening: Message = {
             "from": options.assistant,
             "to": {"room": options.room},
             "id": self._key,
-            "body": [header],
+            "body": [{**header, **request.response_place}],
             "open": True,
             "timeout_s": options.timeout_s,
         }
-        if not (await backend.send(opening)).get("duplicate"):
-            return opening
-        first = await self._load_first(backend)
-        parts = first["body"] if isinstance(first.get("body"), list) and first["body"] else [None]
-        # The first message may be our own, whose receipt was lost.
-        if as_dict(parts[0]).get("run") == self._run:
-            return opening
-        has_failed = as_dict(parts[-1]).get("type") == "error" or first.get("state") in ("cancelled", "timed_out")
-        if not has_failed or self._approval_id:
-            raise Rejection(409, ALREADY_CLAIMED)
-        opening["id"] = self._run
-        await backend.send(opening)
+        attempt = 0
+        while (await backend.send(opening)).get("duplicate"):
+            other = await self._load(backend, opening["id"])
+            parts = [as_dict(part) for part in other["body"]] if isinstance(other.get("body"), list) else []
+            other_header = parts[0] if parts else {}
+            # The message may be our own, whose receipt was lost.
+            if other_header.get("run") == self._run:
+                break
+            if other_header.get("askedBy", options.user) != options.user:
+                raise Rejection(409, "Another member has already decided this.")
+            has_error = any(part.get("type") in ("error", "abort") for part in parts)
+            has_failed = has_error or other.get("state") in ("cancelled", "timed_out")
+            if not has_failed or self._approvals:
+                raise Rejection(409, ALREADY_CLAIMED)
+            # Retries of a failed response compete for the next ID.
+            attempt += 1
+            opening["id"] = digest(opening["id"]) if attempt < ATTEMPTS_MAX else self._run
         return opening
 
-    async def _load_first(self, backend: AsyncBackend) -> dict[str, Any]:
+    async def _load(self, backend: AsyncBackend, id: str) -> dict[str, Any]:
         room, assistant = self._options.room, self._options.assistant
         try:
-            page = await backend.get_room_messages(room, around_from=assistant, around_id=self._key, limit=1)
+            page = await backend.get_room_messages(room, around_from=assistant, around_id=id, limit=1)
         except RingpostError:
             # The turn is taken, so the model must not start even if this read fails.
             return {}
@@ -97,9 +104,9 @@ class Claim:
 
     def _derive_key(self) -> str:
         """Two edits or regenerations can have equal bodies, so those are never duplicates."""
-        id, parts = self._request.message["id"], self._request.message["parts"]
+        id, parts = self._request.message.get("id"), self._request.message["parts"]
         if self._request.is_continuation:
-            return digest(id, len(parts) if self._approval_id is None else self._approval_id)
+            return digest(id, self._approvals or len(parts))
         return digest(self._options.user, id, parts) if self._request.is_new else self._run
 
 

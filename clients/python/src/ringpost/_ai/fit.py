@@ -140,7 +140,7 @@ async def without_stale_updates(chunks: AsyncIterable[Part], has_space: Callable
         is_data = kind.startswith("data-") and "id" in chunk
         call_id = chunk.get("toolCallId") if kind.startswith("tool-output") else None
         key = f"{kind} {chunk['id']}" if is_data else call_id
-        if kind in END_TYPES or kind == "reset-step":
+        if kind in END_TYPES or kind in ("start-step", "reset-step"):
             for update in held.values():
                 yield update
             held.clear()

@@ -27,8 +27,11 @@ from .request import Rejection, parse
 T = TypeVar("T")
 Source: TypeAlias = Chunks | Callable[[], Chunks | Awaitable[Chunks]]
 
-# How long each step of a claim may delay the model. After that, it continues in the background.
+# How long each step of a claim may take before we check whether Ringpost is down.
 CLAIM_TIMEOUT_S = 2
+# The timeout of that check, and the interval at which it is repeated.
+PROBE_S = 1
+PROBE_ID = "ringpost-probe"
 # How long the end of the HTTP response waits for the copy, so that a shutdown waits for both.
 DRAIN_S = 5
 # Minimum and maximum interval between appends. The maximum is the latency of Stop.
@@ -98,17 +101,15 @@ async def relay(
         if not room:
             raise ValueError("room must be the name of the chat's room")
         request = parse(body)
-        claim, opening = Claim(request, options), None
-        try:
-            opening = await claim.acquire(backend.with_timeout(CLAIM_TIMEOUT_S))
-        except RingpostError as error:
-            if not is_outage(error):
-                raise rejection_for(error, options) from error
+        opening = await acquire_unless_down(backend, Claim(request, options), options)
+    except RingpostError as error:
+        await close_source(stream)
+        raise rejection_for(error, options) from error
     except BaseException:
         await close_source(stream)
         raise
     turn = Turn(backend, options, request.message["id"] if request.is_continuation else ADDED_ID + new_id())
-    return await turn.start(stream, opening or claim)
+    return await turn.start(stream, opening)
 
 
 async def drain_relays() -> None:
@@ -122,6 +123,30 @@ async def drain_relays() -> None:
             await task.wait()
 
 
+async def acquire_unless_down(backend: AsyncBackend, claim: Claim, options: Options) -> Message | Background[Message]:
+    """Waits for a claim for as long as the room accepts the backend's own writes.
+
+    A slow or failing moderation callback is not an outage, and must not let the request through.
+    During an outage, this returns the task that keeps trying.
+    """
+    try:
+        return await claim.acquire(backend.with_timeout(CLAIM_TIMEOUT_S))
+    except RingpostError as error:
+        if not is_outage(error):
+            raise
+    opening = Background(lambda: claim.acquire(backend))
+    # Cancelling a message that does not exist needs the room's replicas, and changes nothing.
+    probe: Message = {"type": "cancel", "from": options.assistant, "to": {"room": options.room}, "target": PROBE_ID}
+    while True:
+        try:
+            await backend.with_timeout(PROBE_S).send(probe)
+        except RingpostError as error:
+            if is_outage(error):
+                return opening
+        if await opening.wait(PROBE_S):
+            return opening.result()
+
+
 def is_outage(error: RingpostError) -> bool:
     """Returns whether a request failed for a reason that has nothing to do with its user."""
     # Only an overloaded cluster or client says when to retry.
@@ -133,7 +158,7 @@ def rejection_for(error: RingpostError, options: Options) -> Rejection:
         return Rejection(403, "You may not write this in this chat.")
     if error.code == "too_large":
         return Rejection(413, "The message is too large.")
-    if error.retry:
+    if error.retry and not is_outage(error):
         return Rejection(429, "Too many messages. Try again later.")
     options.on_error(error)
     if error.code == "bad_request":
@@ -151,11 +176,12 @@ class Turn:
         self._is_named = False
         self._client = Queue[str]()
         self._room = Queue[Part]()
-        self._has_lost_copy = False
+        self._is_copying = False
         self._aborted = asyncio.Event()
 
-    async def start(self, stream: Source, opening: Message | Claim) -> AsyncGenerator[str]:
-        """Starts the model. During an outage, `opening` is the claim that is still to be made."""
+    async def start(self, stream: Source, opening: Message | Background[Message]) -> AsyncGenerator[str]:
+        """Starts the model. During an outage, `opening` is the claim that is still being made."""
+        self._is_copying = not isinstance(opening, Background)
         copy, abort = Background(lambda: self._copy(opening)), Background(self._aborted.wait)
         chunks: Chunks | None = None
 
@@ -167,7 +193,8 @@ class Turn:
         async def drain() -> None:
             abort.abandon()
             self._room.close()
-            await copy.wait(DRAIN_S)
+            if self._is_copying:
+                await copy.wait(DRAIN_S)
 
         async def pump() -> None:
             try:
@@ -182,7 +209,7 @@ class Turn:
                     raise
             finally:
                 if self._aborted.is_set():
-                    self._send({"type": "abort"})
+                    self._push({"type": "abort"})
                 await drain()
                 self._client.push("data: [DONE]\n\n")
                 self._client.close()
@@ -216,7 +243,7 @@ class Turn:
         finally:
             keep_alive.cancel()
             self._client.close()
-            if self._has_lost_copy:
+            if not self._is_copying:
                 self._aborted.set()
 
     async def _read(self, chunks: Chunks) -> None:
@@ -248,10 +275,12 @@ class Turn:
     def _send(self, chunk: Part) -> None:
         self._client.push(f"data: {to_json(chunk)}\n\n")
 
-    async def _copy(self, opening: Message | Claim) -> None:
+    async def _copy(self, opening: Message | Background[Message]) -> None:
         try:
-            if isinstance(opening, Claim):
-                opening = await opening.acquire(self._backend)
+            if isinstance(opening, Background):
+                await opening.wait()
+                opening = opening.result()
+                self._is_copying = True
             pipe = OpenPipe(
                 self._backend, opening, join_s=JOIN_S, keep_alive_s=APPEND_S_MAX, on_stop=None, traceparent=None
             )
@@ -259,12 +288,14 @@ class Turn:
         except Exception as error:
             self._room.close()
             code, state = (error.code, error.state) if isinstance(error, RingpostError) else (None, None)
-            if code in ("closed", "not_found") and state != "timed_out":
+            # `not_found` is not a Stop: the room may have been lost.
+            if code == "closed" and state != "timed_out":
                 self._aborted.set()
                 return
-            self._has_lost_copy = True
             # A rejection that arrives after an outage still ends the response.
-            is_rejected = isinstance(error, Rejection) or code == "not_allowed"
+            is_down = isinstance(error, RingpostError) and is_outage(error)
+            is_rejected = not self._is_copying and not is_down
+            self._is_copying = False
             if is_rejected:
                 self._send(FAILURE)
             if is_rejected or self._client.is_closed:

@@ -39,11 +39,17 @@ class Request:
     is_continuation: bool
     # Whether the message is being sent for the first time.
     is_new: bool
+    # Whether it asks for a response without a new prompt.
     is_regeneration: bool
+    # The fields of the response's header that place it in the chat.
+    response_place: dict[str, str | None]
 
 
 def parse(body: object) -> Request:
-    """Accepts the standard body, and `{"message": …}` as in the AI SDK's guide to persistence."""
+    """Accepts the standard body, and those that the AI SDK's guides use to send less.
+
+    These are `{"message": …}`, and a regeneration with only `messageId`.
+    """
     fields = as_dict(body)
     trigger, message_id = fields.get("trigger"), fields.get("messageId")
     has_history = isinstance(fields.get("messages"), list)
@@ -53,18 +59,31 @@ def parse(body: object) -> Request:
     named = [index for index, message in enumerate(messages) if message.get("id") == message_id]
     if message_id and named and not is_regeneration:
         del messages[named[-1] + 1 :]
-    message = messages.pop() if messages else {}
-    parent = messages[-1].get("id") if messages else None
-    is_message = is_id(message.get("id")) and isinstance(message.get("parts"), list) and is_json(message)
-    if not is_message or (messages and not is_id(parent)):
+    if not messages or (is_regeneration and not has_history and "message" not in fields):
+        return Request(
+            message={"role": "assistant", "parts": []},
+            place={},
+            is_continuation=False,
+            is_new=False,
+            is_regeneration=True,
+            response_place={"regenerates": message_id if is_id(message_id) else None} if is_regeneration else {},
+        )
+    message = messages.pop()
+    if not (is_id(message.get("id")) and isinstance(message.get("parts"), list) and is_json(message)):
         raise Rejection(400, "The request does not end in an AI SDK message.")
-    # The transport sets this if the page has not loaded the beginning of the chat.
-    if not messages and is_id(fields.get("ringpostParent")):
-        parent = fields["ringpostParent"]
+    place: dict[str, str | None] = {}
+    if messages:
+        # Saved messages may lack a usable ID. The AI SDK saves responses with an empty one by default.
+        place = {"parent": messages[-1]["id"]} if is_id(messages[-1].get("id")) else {}
+    elif has_history:
+        # The transport sets this if the page has not loaded the beginning of the chat.
+        place = {"parent": fields["ringpostParent"] if is_id(fields.get("ringpostParent")) else None}
+    is_continuation = message.get("role") == "assistant" and not is_regeneration
     return Request(
         message=message,
-        place={"parent": parent} if has_history else {},
-        is_continuation=message.get("role") == "assistant" and not is_regeneration,
+        place=place,
+        response_place={"continues" if is_continuation else "parent": message["id"]},
+        is_continuation=is_continuation,
         is_new=trigger == "submit-message" and not message_id,
         is_regeneration=is_regeneration,
     )
@@ -120,3 +139,12 @@ def is_json(value: object) -> bool:
     except (ValueError, RecursionError):
         return False
     return True
+
+
+def approvals_in(parts: list[Any]) -> list[object]:
+    """Returns the IDs of the approvals that have not been acted on.
+
+    They are the same on all devices, whichever of them a user has decided there.
+    """
+    calls = [part for part in map(as_dict, parts) if part.get("state") in ("approval-requested", "approval-responded")]
+    return [as_dict(call.get("approval")).get("id") for call in calls]
