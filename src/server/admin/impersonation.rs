@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
@@ -16,15 +17,11 @@ use ringpost_messaging::auth::login::{Permissions, SessionClaims};
 use ringpost_messaging::conversations::calls::Requester;
 use ringpost_messaging::delivery::pages::PageReader;
 use ringpost_messaging::limits::rate::{Bucket, Rate};
-use ringpost_protocol::client::{Recipient, SendKind, SendRequest};
+use ringpost_protocol::client::SendRequest;
 
 use crate::router::Router;
 use crate::service::BackendService;
-use crate::session::{Backend, moderation};
-
-/// Number of users whose message rate is tracked. When it is reached, all start afresh. At about
-/// 100 bytes per user, the table takes a few MB.
-const BUCKETS_MAX: usize = 50_000;
+use crate::session::{Backend, moderation, required_action};
 
 /// Applies users' permissions, moderation and message rates to a backend's requests.
 pub(crate) struct Impersonation {
@@ -32,8 +29,7 @@ pub(crate) struct Impersonation {
     service: Arc<BackendService>,
     /// The recipient of authorization and moderation callbacks.
     backend: Option<Arc<dyn Backend>>,
-    rate: Rate,
-    buckets: Mutex<HashMap<UserId, Bucket>>,
+    rates: Mutex<UserRates>,
 }
 
 /// What an allowed action relies on.
@@ -50,9 +46,9 @@ impl Impersonation {
         backend: Option<Arc<dyn Backend>>,
     ) -> Self {
         let limits = &router.config.node.limits;
+        let rate = Rate::new(limits.message_rate, limits.message_burst);
         Self {
-            rate: Rate::new(limits.message_rate, limits.message_burst),
-            buckets: Mutex::default(),
+            rates: Mutex::new(UserRates::new(rate)),
             router,
             service,
             backend,
@@ -66,27 +62,11 @@ impl Impersonation {
         send: &mut SendRequest<'_>,
     ) -> Result<(), Rejection> {
         self.take_from_rate(user)?;
-        let action = match &send.to {
-            Recipient::Stream(StreamKey::Inbox(owner)) => {
-                if let SendKind::Cancel { author, .. } = &send.meta.kind {
-                    if owner == user {
-                        return Ok(());
-                    }
-                    if author.as_ref().is_some_and(|author| author != user) {
-                        let message =
-                            "in an inbox only its user and the sender may cancel a message";
-                        return Err(self.deny(message));
-                    }
-                }
-                Action::SendToUser(owner)
-            }
-            Recipient::Stream(StreamKey::Room(room)) => Action::SendToRoom {
-                room,
-                is_subscriber: false,
-            },
-            Recipient::Everyone => Action::SendToEveryone,
-        };
-        send.meta.condition = self.authorize(user, action).await?.condition;
+        let action = required_action(user, send, |_| false)
+            .inspect_err(|_| self.router.counters().not_allowed.inc())?;
+        if let Some(action) = action {
+            send.meta.condition = self.authorize(user, action).await?.condition;
+        }
         self.moderate(user, send).await
     }
 
@@ -164,12 +144,7 @@ impl Impersonation {
     }
 
     fn take_from_rate(&self, user: &UserId) -> Result<(), Rejection> {
-        let mut buckets = locked(&self.buckets);
-        if buckets.len() >= BUCKETS_MAX {
-            buckets.clear();
-        }
-        let bucket = buckets.entry(user.clone()).or_default();
-        if self.rate.take(bucket, self.router.since_start()) {
+        if locked(&self.rates).take(user, self.router.since_start()) {
             return Ok(());
         }
         self.router.counters().rate_limited.inc();
@@ -200,5 +175,63 @@ fn claims_of(user: &UserId) -> SessionClaims {
         has_malformed_channels: false,
         option_error: None,
         info: None,
+    }
+}
+
+/// A token bucket for each user who has sent recently.
+///
+/// Full buckets are dropped whenever the table has doubled. Its size is therefore bounded by twice
+/// the number of users who send within the time it takes to refill a bucket.
+struct UserRates {
+    rate: Rate,
+    buckets: HashMap<UserId, Bucket>,
+    sweep_at_len: usize,
+}
+
+impl UserRates {
+    /// Smaller tables are not worth sweeping.
+    const SWEEP_LEN_MIN: usize = 1024;
+
+    fn new(rate: Rate) -> Self {
+        Self {
+            rate,
+            buckets: HashMap::new(),
+            sweep_at_len: Self::SWEEP_LEN_MIN,
+        }
+    }
+
+    /// Takes a token if the user has one, and returns whether it did.
+    fn take(&mut self, user: &UserId, now: Duration) -> bool {
+        if self.buckets.len() >= self.sweep_at_len {
+            self.buckets.retain(|_, bucket| !bucket.is_full(now));
+            self.sweep_at_len = Self::SWEEP_LEN_MIN.max(2 * self.buckets.len());
+        }
+        let bucket = self.buckets.entry(user.clone()).or_default();
+        self.rate.take(bucket, now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn user(number: u64) -> UserId {
+        UserId::new(&format!("user{number}")).unwrap()
+    }
+
+    #[test]
+    fn other_users_do_not_reset_a_rate_limit() {
+        let mut rates = UserRates::new(Rate::new(1, 1));
+        assert!((0..100_000).all(|number| rates.take(&user(number), Duration::ZERO)));
+        assert!(!rates.take(&user(0), Duration::ZERO));
+    }
+
+    #[test]
+    fn idle_users_are_forgotten() {
+        let mut rates = UserRates::new(Rate::new(1, 1));
+        for number in 0..100_000 {
+            assert!(rates.take(&user(number), Duration::from_secs(number)));
+        }
+        assert!(rates.buckets.len() <= UserRates::SWEEP_LEN_MIN);
     }
 }

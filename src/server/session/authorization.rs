@@ -24,14 +24,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::RoomName;
+use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{Permissions, SendCondition};
 use ringpost_messaging::auth::access::{
     Access, AccessVerdict, Action, Basis, Callback, Change, Decision, Lease, Subject,
 };
 use ringpost_messaging::conversations::passive;
 use ringpost_messaging::subsystem::{Caller, SessionHandle as _};
-use ringpost_protocol::client::{JoinRoom, Reply};
+use ringpost_protocol::client::{JoinRoom, Recipient, Reply, SendKind, SendRequest};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
@@ -39,6 +39,39 @@ use super::context::{Backend, CALLBACKS_PER_USER_MAX};
 use super::membership::{ACTIVATION_TIMEOUT, AssumedMembership, OWNER_TIMEOUT};
 use super::state::ClientSession;
 use crate::router::MemberStatus;
+
+/// Returns the action that `sender` must be allowed to perform, or `None` if the message needs no
+/// permission.
+///
+/// # Errors
+/// Returns `not_allowed` if no permission could allow the message.
+pub(crate) fn required_action<'a>(
+    sender: &UserId,
+    send: &'a SendRequest<'_>,
+    is_subscriber: impl FnOnce(&RoomName) -> bool,
+) -> Result<Option<Action<'a>>, Rejection> {
+    let action = match &send.to {
+        Recipient::Stream(StreamKey::Inbox(owner)) => {
+            if let SendKind::Cancel { author, .. } = &send.meta.kind {
+                if owner == sender {
+                    return Ok(None);
+                }
+                // An inbox is private, so other users may only cancel their own messages in it.
+                if author.as_ref().is_some_and(|author| author != sender) {
+                    let message = "in an inbox only its user and the sender may cancel a message";
+                    return Err(Rejection::new(ErrorCode::NotAllowed, message));
+                }
+            }
+            Action::SendToUser(owner)
+        }
+        Recipient::Stream(StreamKey::Room(room)) => Action::SendToRoom {
+            room,
+            is_subscriber: is_subscriber(room),
+        },
+        Recipient::Everyone => Action::SendToEveryone,
+    };
+    Ok(Some(action))
+}
 
 /// The reason an action could not be allowed locally.
 #[derive(Debug)]

@@ -43,6 +43,7 @@ mod state;
 mod throttle;
 mod tokens;
 
+pub(crate) use self::authorization::required_action;
 pub(crate) use self::commands::{AccessCache, SessionCommands};
 pub(crate) use self::context::{Backend, CALLBACKS_PER_USER_MAX, KeySource, SessionContext};
 pub(crate) use self::hooks::{Decision, Hooks};

@@ -35,12 +35,14 @@ use ringpost_messaging::presence::Query;
 use ringpost_messaging::subsystem::{SessionHandle as _, Subscriptions, WATCHED_MEMBERS_MAX};
 use ringpost_protocol::client::conversation::RoomSelection;
 use ringpost_protocol::client::{
-    Call, Input, Join, JoinRoom, Page, RawMessage, Receipt, Recipient, Reply, Request, SendKind,
-    SendRequest, check_qos,
+    Call, Input, Join, JoinRoom, Page, RawMessage, Receipt, Reply, Request, SendKind, SendRequest,
+    check_qos,
 };
 use tokio::sync::oneshot;
 
-use super::authorization::{Denial, Permission, RequestedAction, membership_unknown};
+use super::authorization::{
+    Denial, Permission, RequestedAction, membership_unknown, required_action,
+};
 use super::context::CALLBACKS_PER_USER_MAX;
 use super::hooks::Decision;
 use super::moderation;
@@ -211,36 +213,21 @@ impl ClientSession<'_> {
                 .enqueue(self.session, &send, &mut self.batches);
             return None;
         }
-        // Work out which permission the message needs.
-        let action = match &send.to {
-            Recipient::Stream(StreamKey::Inbox(user)) => Action::SendToUser(user),
-            Recipient::Stream(StreamKey::Room(room)) => Action::SendToRoom {
-                room,
-                // A subscription that derives from a membership grants nothing beyond the
-                // membership itself.
-                is_subscriber: self.session.has_independent_access(room),
-            },
-            Recipient::Everyone => Action::SendToEveryone,
-        };
-        let mut needs_permission = true;
-        if let (Some(StreamKey::Inbox(user)), SendKind::Cancel { author, .. }) =
-            (send.to.key(), &send.meta.kind)
-        {
-            // An inbox is private, so other users may only cancel their own messages in it.
-            let me = self.session.user();
-            needs_permission = user != me;
-            if needs_permission && author.as_ref().is_some_and(|author| author != me) {
+        // A subscription that derives from a membership grants nothing beyond the membership
+        // itself.
+        let is_subscriber = |room: &RoomName| self.session.has_independent_access(room);
+        let action = match required_action(self.session.user(), &send, is_subscriber) {
+            Ok(action) => action,
+            Err(rejection) => {
                 self.router().counters().not_allowed.inc();
-                let message = "in an inbox only its user and the sender may cancel a message";
-                self.session
-                    .fail_send(&send, Rejection::new(ErrorCode::NotAllowed, message));
+                self.session.fail_send(&send, rejection);
                 return None;
             }
-        }
+        };
         // Check it locally. A denial is not final yet: the backend may allow the message, or the
         // user may turn out to be a member.
         let mut denial = None;
-        if needs_permission {
+        if let Some(action) = action {
             match self.check_send(action) {
                 Ok(condition) => send.meta.condition = condition,
                 Err(denied) => denial = Some(denied),
