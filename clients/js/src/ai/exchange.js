@@ -193,7 +193,8 @@ export class Exchange {
     const cause =
       store.snapshot().status === "absent"
         ? NOT_A_MEMBER
-        : "unless moderation rejected it, the user may not write in the `room` of your chat route.";
+        : "check that your chat route uses the same `room`, and that the user may write in it. " +
+          "Moderation can also cause this.";
     this.#transport.warn(`the request was rejected for the room "${room}": ${cause}`);
   }
 
