@@ -11,6 +11,7 @@ use serde_json::Value;
 use crate::cpu_limit::CpuLimit;
 use crate::report::Report;
 use crate::senders::{Sender, Senders};
+use crate::summary::Summary;
 use crate::{MIB, Settings, WAIT_MAX};
 
 /// The initial and the maximum cluster size.
@@ -25,7 +26,12 @@ const PRELOAD_BODY_BYTES: usize = 4000;
 /// Number of concurrent backend requests while preloading, and messages per request.
 const CONCURRENCY: usize = 6;
 const BATCH_SIZE: usize = 100;
-/// The numbers of in-flight sends per sender at which capacity is measured. The best result counts.
+/// Number of open-loop trials, which find the capacity to within 4% of the closed-loop peak.
+const BISECTIONS: usize = 5;
+/// The duration of a trial, and the pause that lets the nodes recover from it.
+const TRIAL: Duration = Duration::from_secs(8);
+const COOL_DOWN: Duration = Duration::from_secs(1);
+/// The numbers of in-flight sends per sender at which the closed-loop peak is measured.
 const WINDOWS: [usize; 3] = [2, 4, 8];
 /// Caps the capacity with `--test`, where the few senders would otherwise exceed `--message-rate`.
 const CAPACITY_IN_TEST: f64 = 200.0;
@@ -148,9 +154,45 @@ impl Deployment {
         Senders::connect(&self.urls(), &quiet.collect::<Vec<_>>())
     }
 
+    /// Returns the highest open-loop rate that the cluster sustains, in messages per second. A rate
+    /// is sustained if every send is accepted, and 99% of them within a second.
+    pub fn capacity(&self, senders: &mut Senders, settings: &Settings, report: &mut Report) -> f64 {
+        if settings.capacity > 0.0 {
+            let rate = settings.capacity;
+            report.note("capacity", format!("{rate:.0} messages/s, as configured"));
+            return rate;
+        }
+        let peak = self.closed_loop_peak(senders, settings, report);
+        if settings.is_test {
+            return peak.min(CAPACITY_IN_TEST);
+        }
+        // An open loop batches less than a closed one, so it cannot exceed the peak by much.
+        let (mut sustained, mut too_high) = (0.0, 1.25 * peak);
+        let mut details = String::new();
+        for _ in 0..BISECTIONS {
+            let rate = f64::midpoint(sustained, too_high);
+            let (start, before) = (Instant::now(), self.cpu_times());
+            senders.offer(rate);
+            thread::sleep(TRIAL);
+            let cpu = self.cpu_use_since(&before);
+            let end = senders.finish();
+            let sends = Summary::of(&senders.ledger, &(start..end));
+            if sends.are_all_accepted() && sends.is_fast() {
+                sustained = rate;
+                details = format!("{}; {cpu}", sends.latencies());
+            } else {
+                too_high = rate;
+            }
+            thread::sleep(COOL_DOWN);
+        }
+        assert!(sustained > 0.0, "the nodes sustain no load");
+        report.note("capacity", format!("{sustained:.0} messages/s; {details}"));
+        sustained
+    }
+
     /// Measures the peak throughput, in messages per second, with senders that wait for their
     /// receipts.
-    pub fn capacity(&self, senders: &Senders, settings: &Settings, report: &mut Report) -> f64 {
+    fn closed_loop_peak(&self, senders: &Senders, settings: &Settings, report: &mut Report) -> f64 {
         let trials = WINDOWS.map(|window| {
             let before = self.cpu_times();
             let rate = senders.saturate(window, settings.seconds(1), settings.seconds(4));
@@ -160,10 +202,10 @@ impl Deployment {
         let (rate, window, cpu) = best.expect("there are windows");
         assert!(rate > 0.0, "the nodes accept nothing");
         report.note(
-            "capacity",
+            "closed-loop peak",
             format!("{rate:.0} messages/s with {window} in flight per sender; {cpu}"),
         );
-        settings.pick(rate, rate.min(CAPACITY_IN_TEST))
+        rate
     }
 
     pub fn cpu_times(&self) -> CpuTimes {

@@ -22,6 +22,7 @@
 //! | --- | --- | --- |
 //! | `RINGPOST_BIN` | this build | The binary to run |
 //! | `RINGPOST_OPERATIONS_MIB` | 200 | Data preloaded per node |
+//! | `RINGPOST_OPERATIONS_CAPACITY` | measured | Capacity in messages per second, to compare builds |
 //! | `RINGPOST_OPERATIONS_LOAD` | 50 | Normal load, as a percentage of capacity |
 //! | `RINGPOST_OPERATIONS_SECONDS` | 60 | Duration of the overload |
 //! | `RINGPOST_OPERATIONS_OUT` | `target/tmp/operations` | Directory for results, plots and logs |
@@ -70,6 +71,8 @@ struct Settings {
     /// Whether this is a smoke test that only checks that the benchmark runs.
     is_test: bool,
     stored_mib: usize,
+    /// Messages per second, or 0 to measure it.
+    capacity: f64,
     /// The normal load, as a fraction of capacity.
     load: f64,
     overload: Duration,
@@ -83,6 +86,7 @@ impl Settings {
         Self {
             is_test,
             stored_mib: env_or("RINGPOST_OPERATIONS_MIB", stored_mib),
+            capacity: env_or("RINGPOST_OPERATIONS_CAPACITY", 0.0),
             load: env_or("RINGPOST_OPERATIONS_LOAD", 50.0) / 100.0,
             overload: Duration::from_secs(env_or("RINGPOST_OPERATIONS_SECONDS", seconds)),
             out: env_or("RINGPOST_OPERATIONS_OUT", out),

@@ -56,8 +56,8 @@ pub fn measure(settings: &Settings, report: &mut Report) {
     let deployment = Deployment::start("overload", settings, report);
     let quiet = (0..QUIET_USERS).map(|number| format!("quiet-{number}"));
     let mut quiet = deployment.connect_quiet(quiet.collect());
-    let calibration = Senders::connect(&deployment.urls(), &deployment.senders);
-    let capacity = deployment.capacity(&calibration, settings, report);
+    let mut calibration = Senders::connect(&deployment.urls(), &deployment.senders);
+    let capacity = deployment.capacity(&mut calibration, settings, report);
     drop(calibration);
     let mut greedy = Senders::connect_greedy(&deployment.urls(), &deployment.senders);
     quiet.offer(QUIET_USERS as f64 * QUIET_RATE);

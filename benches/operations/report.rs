@@ -2,12 +2,8 @@
 //! end.
 
 use std::fmt::Display;
-use std::time::Duration;
 
 use crate::summary::Summary;
-
-/// The target for p99 latency.
-const LATENCY_MAX: Duration = Duration::from_secs(1);
 
 struct Row {
     scenario: &'static str,
@@ -62,10 +58,9 @@ impl Report {
         self.check(what, sends.failures(), "none", sends.are_all_accepted());
     }
 
-    /// Checks that 99% of the sends were accepted within [`LATENCY_MAX`].
+    /// Checks that 99% of the sends were accepted within a second.
     pub fn check_latency(&mut self, what: &str, sends: &Summary) {
-        let is_met = sends.percentile(99).is_some_and(|time| time <= LATENCY_MAX);
-        self.check(what, sends.latencies(), "p99 at most 1 s", is_met);
+        self.check(what, sends.latencies(), "p99 at most 1 s", sends.is_fast());
     }
 
     /// Records that the scenario panicked. This fails the run even with `--test`.

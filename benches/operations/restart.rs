@@ -18,7 +18,7 @@ const ALLOWANCE_MIB: f64 = 10.0;
 pub fn measure(settings: &Settings, report: &mut Report) {
     let mut deployment = Deployment::start("restart", settings, report);
     let mut senders = Senders::connect(&deployment.urls(), &deployment.senders);
-    let capacity = deployment.capacity(&senders, settings, report);
+    let capacity = deployment.capacity(&mut senders, settings, report);
     senders.offer(capacity * settings.load);
     let mut timeline = Timeline::start(&deployment.cluster);
     thread::sleep(settings.seconds(10));

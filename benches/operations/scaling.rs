@@ -47,7 +47,7 @@ pub fn measure(settings: &Settings, report: &mut Report) {
     let created = Instant::now();
     let mut deployment = Deployment::start("scaling", settings, report);
     let mut senders = Senders::connect(&deployment.urls(), &deployment.senders);
-    let capacity = deployment.capacity(&senders, settings, report);
+    let capacity = deployment.capacity(&mut senders, settings, report);
     senders.offer(capacity * settings.load);
     let mut timeline = Timeline::start(&deployment.cluster);
     let volume = Volume {

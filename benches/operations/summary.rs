@@ -58,6 +58,12 @@ impl Summary {
         self.sends > 0 && self.failures.is_empty()
     }
 
+    /// Returns whether 99% of the sends were accepted within a second.
+    pub fn is_fast(&self) -> bool {
+        self.percentile(99)
+            .is_some_and(|time| time <= Duration::from_secs(1))
+    }
+
     pub fn failed_with(&self, reason: &str) -> usize {
         self.failures.get(reason).copied().unwrap_or(0)
     }

@@ -1,4 +1,4 @@
-//! Plots a scenario's throughput, rejections and latency over time.
+//! Plots a scenario's throughput, rejections, CPU usage and latency over time.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -19,41 +19,46 @@ const SECOND: Duration = Duration::from_secs(1);
 /// A number of events at roughly one instant.
 type Counted = (Instant, f64);
 
-/// Samples a node's rejection counter once per second. The benchmark cannot count rejections on the
-/// client side, because the client library retries them internally.
+/// The counters to sample. The benchmark cannot count rejections on the client side, because the
+/// client library retries them internally.
+const COUNTERS: [&str; 2] = ["ringpost_refusals_total", "process_cpu_seconds_total"];
+
+/// Samples the increase of a node's [`COUNTERS`] once per second.
 struct Watcher {
     /// Dropping this stops the thread.
     running: mpsc::Sender<()>,
-    thread: JoinHandle<Vec<Counted>>,
+    thread: JoinHandle<[Vec<Counted>; 2]>,
 }
 
 impl Watcher {
     fn start(admin: SocketAddr) -> Self {
         let (running, stopped) = mpsc::channel();
         let thread = thread::spawn(move || {
-            let read = || Some(Metrics::scrape(admin)?.sum("ringpost_refusals_total"));
-            let mut rejections = Vec::new();
-            let mut last = read().unwrap_or(0.0);
+            let read = || Metrics::scrape(admin).map(|all| COUNTERS.map(|name| all.sum(name)));
+            let mut samples = [Vec::new(), Vec::new()];
+            let mut last = read().unwrap_or_default();
             let mut next = Instant::now() + SECOND;
             // Align samples with the plot's one-second buckets, so that each bucket gets exactly
             // one.
             while stopped.recv_timeout(next.saturating_duration_since(Instant::now()))
                 == Err(RecvTimeoutError::Timeout)
             {
-                if let Some(total) = read() {
-                    // The counter resets when the node restarts.
-                    let new = if total < last { total } else { total - last };
-                    rejections.push((next.checked_sub(SECOND / 2).unwrap_or(next), new));
-                    last = total;
+                if let Some(totals) = read() {
+                    for ((samples, total), last) in samples.iter_mut().zip(totals).zip(last) {
+                        // Skip the sample in which a restart has reset the counter.
+                        let new = (total - last).max(0.0);
+                        samples.push((next.checked_sub(SECOND / 2).unwrap_or(next), new));
+                    }
+                    last = totals;
                 }
                 next += SECOND;
             }
-            rejections
+            samples
         });
         Self { running, thread }
     }
 
-    fn finish(self) -> Vec<Counted> {
+    fn finish(self) -> [Vec<Counted>; 2] {
         drop(self.running);
         self.thread.join().expect("the watcher has not panicked")
     }
@@ -121,11 +126,15 @@ impl Timeline {
                 }
             }
         }
-        let rejections = self
-            .watchers
-            .into_iter()
-            .flat_map(Watcher::finish)
-            .collect();
+        let mut rejections = Vec::new();
+        let mut cpu = Vec::new();
+        for (number, watcher) in (1..).zip(self.watchers) {
+            let [rejected, cpu_seconds] = watcher.finish();
+            rejections.extend(rejected);
+            if !cpu_seconds.is_empty() {
+                cpu.push(rate(&format!("node {number}"), cpu_seconds));
+            }
+        }
         let summaries: Vec<_> = seconds
             .iter()
             .map(|second| Summary::of(ledgers[0], second))
@@ -145,6 +154,7 @@ impl Timeline {
                 "Rejections per second, including requests that clients then retry",
                 vec![rate("", rejections)],
             ),
+            ("CPU usage, cores", cpu),
             (title, vec![latency("p50", 50), latency("p99", 99)]),
         ];
         let svg = plot::draw(&panels, &self.shaded, end - start);
