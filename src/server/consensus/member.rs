@@ -38,6 +38,9 @@ const RETRY_MAX: Duration = Duration::from_millis(500);
 /// submits records and receives every write, so without batching the cost of a startup or failover
 /// would be quadratic in the cluster size.
 const BATCH_TIME_PER_MEMBER: Duration = Duration::from_millis(5);
+/// It also batches for this many times as long as its last write took. Every write costs each node a
+/// pass over all partitions, so nodes that are short of CPU must get fewer and larger ones.
+const BATCH_TIME_PER_WRITE: u32 = 16;
 const BATCH_TIME_MAX: Duration = Duration::from_millis(250);
 
 /// Keeps this process registered in the map. It outlives individual Raft instances.
@@ -281,12 +284,10 @@ pub(super) async fn forward_records(context: Arc<Context>, mut queue: mpsc::Rece
         let mut records = map.coalesce(batch.map(|submission| submission.record));
         let submit = async {
             if is_local {
-                let members = u32::try_from(context.network.view().members.len());
-                let batch_time = BATCH_TIME_PER_MEMBER * members.unwrap_or(u32::MAX);
-                tokio::join!(
-                    instance.write(records),
-                    sleep(batch_time.min(BATCH_TIME_MAX))
-                );
+                let members = context.network.view().members.len();
+                let started_at = Instant::now();
+                instance.write(records).await;
+                sleep_until(started_at + batch_time(members, started_at.elapsed())).await;
             } else if !records.is_empty() {
                 // Dropping the excess is safe, because submitters retry until the map reflects
                 // their records.
@@ -301,5 +302,26 @@ pub(super) async fn forward_records(context: Arc<Context>, mut queue: mpsc::Rece
             () = submit => {}
             _ = coordinators.changed() => {}
         }
+    }
+}
+
+/// Returns the minimum interval between the start of a write that took `write_time` and the next.
+fn batch_time(members: usize, write_time: Duration) -> Duration {
+    let by_size = BATCH_TIME_PER_MEMBER.saturating_mul(members.try_into().unwrap_or(u32::MAX));
+    let by_load = write_time.saturating_mul(BATCH_TIME_PER_WRITE);
+    by_size.max(by_load).min(BATCH_TIME_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_grow_with_the_cluster_and_with_slow_writes() {
+        let ms = Duration::from_millis;
+        assert_eq!(batch_time(3, Duration::ZERO), ms(15));
+        assert_eq!(batch_time(20, ms(1)), ms(100));
+        assert_eq!(batch_time(3, ms(10)), ms(160));
+        assert_eq!(batch_time(1000, ms(5000)), BATCH_TIME_MAX);
     }
 }
