@@ -60,7 +60,14 @@ pub(super) async fn run(instance: &RaftInstance, context: &Context) {
         if is_leader || silence < LEADER_STICKINESS {
             attempts = 0;
             due = None;
-            sleep(LEADER_STICKINESS / 4).await;
+            // A follower has nothing to do until the stickiness has run out.
+            let remaining = LEADER_STICKINESS.saturating_sub(silence);
+            sleep(if is_leader {
+                LEADER_STICKINESS / 4
+            } else {
+                remaining
+            })
+            .await;
             continue;
         }
         // The coordinator is silent, so schedule an election. If one has already been attempted,

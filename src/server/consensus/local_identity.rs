@@ -74,7 +74,8 @@ impl LocalIdentity {
         // The map records the first write only after the fact, so also check the local replicas.
         self.has_had_data = self.has_had_data
             || identity.is_established
-            || router.stats().count_streams_with_data() > 0;
+            // Counting visits every partition, which a node that stores nothing can skip.
+            || (router.stats().memory().total() > 0 && router.stats().count_streams_with_data() > 0);
         identity.is_established = self.has_had_data;
         identity.disowned = self.disowned;
         let directory = &mut self.directory;

@@ -87,7 +87,10 @@ fn closed() -> Status {
 
 /// Spawns a task on the current runtime for each link that is in `now` but not in `before`.
 pub(crate) fn spawn_links(gate: &Arc<PeerGate>, before: &Topology, now: &Topology, tasks: &Tasks) {
-    let is_new = |link: &&Arc<PeerLink>| !before.links().any(|known| Arc::ptr_eq(known, link));
+    let is_new = |link: &&Arc<PeerLink>| {
+        let known = before.link(link.node());
+        known.is_none_or(|known| !Arc::ptr_eq(known, link))
+    };
     for link in now.links().filter(is_new) {
         let gate = Arc::clone(gate);
         let link = Arc::clone(link);
