@@ -1,30 +1,40 @@
 # syntax=docker/dockerfile:1
 
-# Override these to use a mirror, or other base images of the same Debian release.
+# Override this to use a mirror, or another Debian-based image that has rustup.
 ARG RUST_IMAGE=docker.io/library/rust:1-bookworm
-ARG RUNTIME_IMAGE=gcr.io/distroless/cc-debian12
 
+# Builds a static binary in the same way as `.ci/release program`.
 FROM ${RUST_IMAGE} AS build
-# The build needs only Rust and a C compiler (for `ring`), both of which the base image provides.
+RUN apt-get update -q \
+ && apt-get install -yq --no-install-recommends musl-tools \
+ && rustup target add "$(uname -m)-unknown-linux-musl"
 WORKDIR /src
 COPY . .
 # Cache mounts are not part of the image, so copy the binary out of the target directory.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
-    cargo build --profile dist --locked --bin ringpost \
- && install -D -m 0755 target/dist/ringpost /out/ringpost \
- && strip --strip-debug /out/ringpost \
- && install -d /out/data
+    arch=$(uname -m) \
+ && env "CC_${arch}_unknown_linux_musl=musl-gcc" \
+    cargo build --profile dist --locked --bin ringpost --target "$arch-unknown-linux-musl" \
+ && install -m 0755 "target/$arch-unknown-linux-musl/dist/ringpost" /ringpost \
+ && strip --strip-debug /ringpost \
+ && cp /etc/ssl/certs/ca-certificates.crt /ca-certificates.crt \
+ && mkdir /empty
 
-# The runtime image contains libc and CA certificates, but no shell.
-FROM ${RUNTIME_IMAGE}
+# To package a prebuilt static binary, replace the stage above with a directory that contains
+# `ringpost`, `ca-certificates.crt` and `empty/`: --build-context build=DIRECTORY
+FROM scratch
 LABEL org.opencontainers.image.title="Ringpost" \
       org.opencontainers.image.description="A consistent-hash-ring WebSocket cluster with no broker" \
       org.opencontainers.image.version="0.3.0" \
       org.opencontainers.image.licenses="MIT OR Apache-2.0"
-COPY --from=build /out/ringpost /usr/local/bin/ringpost
+COPY --from=build /ringpost /usr/local/bin/ringpost
+# Verifies webhooks, key sets and PostgreSQL servers that have publicly trusted certificates.
+COPY --from=build /ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
 # Mount point for RINGPOST_DATA_DIR. Docker gives a new volume the same owner as this directory.
-COPY --from=build --chown=65532:65532 /out/data /var/lib/ringpost
+COPY --from=build --chown=65532:65532 /empty /var/lib/ringpost
+# Only `ringpost demo` writes here. Nodes, SQLite and backups need no temporary directory.
+COPY --from=build --chown=65532:65532 /empty /tmp
 COPY LICENSE-MIT LICENSE-APACHE /usr/share/doc/ringpost/
 # Use a numeric ID, so that Kubernetes can verify that the user is not root.
 USER 65532:65532

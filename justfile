@@ -28,6 +28,10 @@ release:
 packaging:
     CI_PART=quick .ci/run tools optimized packaging
 
+# Builds the container image, and runs the Compose file's services with Podman. Needs root.
+image:
+    .ci/run image
+
 # Checks that the protobuf schemas and SQL migrations are compatible with all released versions.
 schemas:
     .ci/run schemas

@@ -88,6 +88,19 @@ fn the_image_has_this_version_stops_on_sigterm_and_is_not_root() {
     }
 }
 
+/// `tests/image/check` replaces the build stage, so it cannot notice a file that the stage lacks.
+#[test]
+fn the_build_stage_provides_every_file_that_the_image_copies() {
+    assert_eq!(instruction("FROM"), "scratch");
+    let script = instruction("RUN");
+    for (name, arguments) in instructions() {
+        if name == "COPY" && arguments.starts_with("--from=build ") {
+            let source = arguments.rsplit(' ').nth(1).unwrap();
+            assert!(script.split(' ').any(|word| word == source), "{source}");
+        }
+    }
+}
+
 /// Macros that embed a file in the binary.
 const EMBED_MACROS: [&str; 3] = [
     "include_str!(\"",
