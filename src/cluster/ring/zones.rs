@@ -38,15 +38,9 @@ pub(super) fn choose<N, Z: PartialEq>(
     };
     // Pick the cheapest node, or the first of several, and move it into the slot without reordering
     // the others.
-    let cost = |node: &N| (replicas_in_zone(node), is_full(node));
-    // The first node is nearly always free of cost, and then the others need not be examined.
-    if remaining
-        .first()
-        .is_none_or(|first| cost(first) == (0, false))
-    {
-        return;
-    }
-    let costs = remaining.iter().map(cost);
+    let costs = remaining
+        .iter()
+        .map(|node| (replicas_in_zone(node), is_full(node)));
     if let Some((best, _)) = costs.enumerate().min_by_key(|(_, cost)| *cost) {
         remaining[..=best].rotate_right(1);
     }
