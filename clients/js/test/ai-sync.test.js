@@ -127,11 +127,26 @@ describe("an open page", { skip: withoutCluster }, () => {
     await page.has("error", () => page.chat.status);
   });
 
-  test("shows all turns of an older page", async (t) => {
+  async function twoTurns(t) {
     const app = await assistant(t, cluster);
     const first = await app.open();
     await converse(first, "One", "a");
     await converse(first, "Two", "b");
+    return { app, first };
+  }
+
+  test("keeps the app's version of a message when an older page loads", async (t) => {
+    const { app, first } = await twoTurns(t);
+    const [prompt, ...rest] = first.chat.messages;
+    const redacted = { ...prompt, parts: [{ type: "text", text: "Redacted" }] };
+    const page = await app.open({ pageSize: 2, messages: [redacted, ...rest] });
+    page.conversation.loadOlder();
+    await page.has("alice", () => originOf(page.chat.messages[0])?.from);
+    assert.deepEqual(page.texts(), ["Redacted", "a", "Two", "b"]);
+  });
+
+  test("shows all turns of an older page", async (t) => {
+    const { app } = await twoTurns(t);
     const page = await app.open({ pageSize: 2 });
     await page.shows("ready", "Two", "b");
     page.conversation.loadOlder();
@@ -139,10 +154,7 @@ describe("an open page", { skip: withoutCluster }, () => {
   });
 
   test("keeps unloaded history if its oldest prompt is edited under a new ID", async (t) => {
-    const app = await assistant(t, cluster);
-    const first = await app.open();
-    await converse(first, "One", "a");
-    await converse(first, "Two", "b");
+    const { app, first } = await twoTurns(t);
     const page = await app.open({ pageSize: 2 });
     await page.shows("ready", "Two", "b");
     for (const text of ["Dos", "Due"]) {

@@ -59,9 +59,11 @@ function supersedes({ message, status }, ofPage, { entries, follows, isFirst }) 
   // An edit from elsewhere may have removed parts on purpose.
   const mayBeEdit = message.role === "user" && (status === "changed" || (follows && !isFirst));
   if (!mayBeEdit && isAbridged(message, ofPage)) return false;
-  if (!isFirst) return true;
-  // The app's messages are the newer ones, except for the prompt and response that are in progress.
-  const isInProgress = follows && entries.slice(-2).some((entry) => entry.message === message);
+  const later = entries.slice(entries.findIndex((entry) => entry.message === message) + 1);
+  const isFromOlderPage = status === "new" && later.some((entry) => entry.status === "same");
+  if (!isFirst && !isFromOlderPage) return true;
+  // The app's history is newer than the room's, except for a prompt and response in progress.
+  const isInProgress = isFirst && follows && later.length < 2;
   return isInProgress || message.parts.length > ofPage.parts.length;
 }
 
@@ -161,7 +163,7 @@ function addMissing(messages, { entries, follows, isFirst }) {
     const isFork = isOwn && parent === after && parent + 1 < list.length && !added.has(parentId);
 
     if (follows) {
-      // Switch branches. At first, a turn without a parent is no reason to discard the app's history.
+      // Switch branches. On the first load, a turn without a parent keeps the app's history.
       const isPlaced = parent >= 0 || (parentId === null && !isFirst);
       if (isFork && isPlaced && !next) list.length = parent + 1;
     } else if (status !== "new") {
@@ -193,6 +195,7 @@ export function isDeleted(message, loaded) {
   if (loaded.some((other) => keyOf(other) === keyOf(message))) return true;
   // Erasing a user leaves a gap.
   const offset = Number(message.offset);
-  const offsets = loaded.filter(({ epoch }) => epoch === message.epoch).map((other) => other.offset);
+  const ofEpoch = loaded.filter(({ epoch }) => epoch === message.epoch);
+  const offsets = ofEpoch.map((other) => other.offset);
   return Number(offsets[0]) < offset && offset < Number(offsets.at(-1));
 }
