@@ -90,11 +90,11 @@ export interface RelayOptions extends CopyOptions {
  *
  * `stream` is the AI SDK's chunks, or a response that contains them. If it is a function, it is
  * called once the user's message has been accepted, and its signal is aborted by Stop. If Ringpost
- * does not respond within a few seconds, it is called anyway. Whatever it throws is rethrown.
+ * is down, it is called anyway after a few seconds. Whatever it throws is rethrown.
  *
  * A rejection has one of these statuses, and a text that becomes the `error` of `useChat`:
  * 400 (malformed), 403 (not allowed), 409 (a duplicate), 413 (too large), 429 (over a quota) or
- * 503 (Ringpost has rejected the backend's own request).
+ * 503 (a callback keeps failing, or Ringpost has rejected the backend's own request).
  */
 export declare function relay(
   backend: Backend,

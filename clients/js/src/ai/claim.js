@@ -13,7 +13,7 @@ import { headerOf, partsOf } from "./turns.js";
 /** @import { Settings } from "./relay.js" */
 /** @import { Header, Stored } from "./turns.js" */
 
-/** Each failed attempt costs a retry two requests. After this many, it no longer checks for more. */
+/** A retry makes two requests per earlier failure. Beyond this many, it is not deduplicated. */
 const ATTEMPTS_MAX = 10;
 
 /**

@@ -67,8 +67,8 @@ async def relay(
 ) -> AsyncGenerator[str]:
     """Returns `stream` as server-sent events for an HTTP response, and copies the turn into a room.
 
-    The stream is read once the user's message has been accepted, or if Ringpost does not respond
-    within a few seconds. Stop cancels it at its current `await`. A disconnected browser does not.
+    The stream is read once the user's message has been accepted, or after a few seconds if Ringpost
+    is down. Stop cancels it at its current `await`. A disconnect does so only if there is no copy.
 
     Args:
         stream: The AI SDK's chunks, as dicts or as server-sent events. It can also be a function
