@@ -103,6 +103,8 @@ const EXCHANGE_FANOUT: usize = 3;
 /// Nodes whose processes started within this many milliseconds of each other count as starting
 /// together.
 const COHORT_MS: u64 = 60_000;
+/// How long a node can count as starting. After that, it is waiting for data rather than for CPU.
+const STARTUP_MAX: Duration = Duration::from_secs(300);
 /// Minimum interval between queries to a process that may be using this node's ID.
 const DUPLICATE_QUERY_INTERVAL: Duration = Duration::from_secs(1);
 /// A timer that fires later than this indicates that the node was paused or is overloaded. The
@@ -829,25 +831,18 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         let slowdown = self
             .round_trips
             .slowdown(now, self.probe_timeout, self.cohort());
-        let before = std::mem::replace(&mut self.runtime.slowdown, slowdown);
+        let before = self.runtime.slowdown;
         if (slowdown - before).abs() > f64::EPSILON {
-            // A suspicion that is already running must get the additional time as well.
-            let rescale = |at: Duration, multiplier: f64| {
-                let ratio = multiplier.max(slowdown) / multiplier.max(before);
-                now + at.saturating_sub(now).mul_f64(ratio)
-            };
-            self.exchange_at = rescale(self.exchange_at, 1.0);
-            let multiplier = self.runtime.health.timeout_multiplier(now);
-            self.runtime.reschedule(|at, timer| {
-                rescale(at, if is_timeout(timer) { multiplier } else { 1.0 })
-            });
+            let wait = self.exchange_at.saturating_sub(now);
+            self.exchange_at = now + wait.mul_f64(slowdown / before);
+            self.runtime.set_slowdown(slowdown);
         }
     }
 
     /// Returns the number of members that are starting together with this node, or 0 once it has
     /// started.
     fn cohort(&self) -> usize {
-        if !self.is_starting {
+        if !self.is_starting || self.runtime.now > STARTUP_MAX {
             return 0;
         }
         let own = self.foca.identity().generation.0;
@@ -1192,6 +1187,20 @@ impl FocaRuntime {
         self.timers = timers
             .map(|Reverse((at, timer))| Reverse((new_deadline(at, &timer), timer)))
             .collect();
+    }
+
+    /// Changes the slowdown and rescales the pending timers, so that a suspicion that is already
+    /// running gets the additional time as well.
+    fn set_slowdown(&mut self, slowdown: f64) {
+        let before = std::mem::replace(&mut self.slowdown, slowdown);
+        // An overdue timer must stay overdue, or `postpone_late_timers` would miss the pause.
+        let start = self.next_timer().map_or(self.now, |at| at.min(self.now));
+        let multiplier = self.health.timeout_multiplier(self.now);
+        self.reschedule(|at, timer| {
+            let multiplier = if is_timeout(timer) { multiplier } else { 1.0 };
+            let ratio = multiplier.max(slowdown) / multiplier.max(before);
+            start + at.saturating_sub(start).mul_f64(ratio)
+        });
     }
 
     /// Makes the parked gossip rounds due.

@@ -591,6 +591,31 @@ fn a_long_pause_postpones_all_timers() {
 }
 
 #[test]
+fn a_change_in_slowdown_does_not_hide_a_pause() {
+    let mut runtime = FocaRuntime::default();
+    schedule_timer(&mut runtime, 125 * MS, Timer::PeriodicGossip(1));
+    schedule_timer(&mut runtime, 375 * MS, Timer::PeriodicGossip(2));
+    runtime.set_now(1125 * MS);
+    runtime.set_slowdown(2.0);
+    runtime.postpone_late_timers();
+    assert_eq!(
+        take_due_timers(&mut runtime, 1125 * MS),
+        [Timer::PeriodicGossip(1)]
+    );
+    assert_eq!(runtime.next_timer(), Some(1625 * MS));
+}
+
+#[test]
+fn a_long_takeover_does_not_keep_the_startup_threshold() {
+    let mut n1 = membership("n1", 1);
+    n1.set_starting(true);
+    n1.on_timeout(STARTUP_MAX);
+    assert_eq!(n1.cohort(), 1);
+    n1.on_timeout(STARTUP_MAX + MS);
+    assert_eq!(n1.cohort(), 0);
+}
+
+#[test]
 fn a_short_delay_does_not_postpone_timers() {
     let mut runtime = FocaRuntime::default();
     schedule_timer(&mut runtime, 100 * MS, Timer::PeriodicGossip(1));
