@@ -165,9 +165,9 @@ pub struct Config {
 
     /// Whether to compress messages to clients (permessage-deflate): `off` or `auto`. Default: off
     ///
-    /// `auto` compresses for clients that support it, which includes browsers. Messages of 1 KiB or
-    /// more shrink by about half, and cost 15-30 µs of CPU time per KiB. A room message is
-    /// compressed once for all of its recipients on a node.
+    /// `auto` compresses for clients that support it, which includes browsers. This saves bandwidth
+    /// on larger messages at the cost of CPU time. A room message is compressed once for all of its
+    /// recipients on a node.
     #[arg(value_name = "WHEN", value_enum, default_value_t)]
     pub compression: Compression,
 
