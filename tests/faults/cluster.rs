@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ringpost_testkit::node::{run, runner_with_late_clock};
+use ringpost_testkit::node::{LateClock, run};
 use ringpost_testkit::{
     Client, Cluster, Node, Signal, TIMEOUT, View, holds_for, scaled, wait_until, within,
 };
@@ -296,11 +296,11 @@ fn a_node_that_reaches_no_seed_logs_the_reason_for_each_one() {
 
 #[test]
 fn a_node_is_not_ready_while_its_clock_is_days_behind() {
-    let Some(late) = runner_with_late_clock(Duration::from_secs(3 * 24 * 3600)) else {
+    let Some(late) = LateClock::new(Duration::from_secs(3 * 24 * 3600)) else {
         return;
     };
     let mut cluster = Cluster::reserve(3);
-    cluster.nodes[2].runner = late;
+    cluster.nodes[2].clock = Some(late);
     cluster.start_in_order(&[0, 1, 2]);
     let why = "clocks differ by more than a day";
     wait_until(TIMEOUT, "n3 reports its wrong clock", || {
@@ -322,7 +322,7 @@ fn a_node_is_not_ready_while_its_clock_is_days_behind() {
         cluster.nodes[index].wait_for_log("the clock of n3 is more than");
     }
     cluster.nodes[2].signal(Signal::Kill);
-    cluster.nodes[2].runner.clear();
+    cluster.nodes[2].clock = None;
     cluster.nodes[2].start();
     cluster.wait_settled(2 * TIMEOUT);
 }

@@ -85,6 +85,8 @@ pub struct Node {
     pub runner: Vec<String>,
     /// Path of the binary to run.
     pub binary: String,
+    /// Replaces the wall clock, and with it `binary`.
+    pub clock: Option<LateClock>,
     pub log: PathBuf,
     child: Option<Child>,
 }
@@ -109,6 +111,7 @@ impl Node {
             ],
             runner: Vec::new(),
             binary: binary(),
+            clock: None,
             log: directory.join(format!("{id}.log")),
             child: None,
         }
@@ -116,7 +119,11 @@ impl Node {
 
     /// Builds the `ringpost serve` command.
     pub fn command(&self) -> Command {
-        let mut words = self.runner.iter().chain([&self.binary]);
+        let program = match &self.clock {
+            Some(clock) => clock.program(),
+            None => vec![self.binary.clone()],
+        };
+        let mut words = self.runner.iter().chain(&program);
         let mut command = Command::new(words.next().expect("the command line has a program"));
         command.args(words).args(["serve", "--id", &self.id]);
         command.args(["--listen", &self.listen.to_string()]);
@@ -404,22 +411,37 @@ pub fn run(args: &[&str]) -> (String, bool) {
     (stdout, output.status.success())
 }
 
-/// Returns a [`Node::runner`] that sets the wall clock back. Skips the test if faketime is not
-/// installed.
-pub fn runner_with_late_clock(behind: Duration) -> Option<Vec<String>> {
-    // Preload the library directly. The `faketime` wrapper would run the node as a child process.
-    let args = ["-f", "+0d", "printenv", "LD_PRELOAD"];
-    let Ok(library) = Command::new("faketime").args(args).output() else {
-        super::skipped("faketime is not installed");
-        return None;
-    };
-    let library = String::from_utf8_lossy(&library.stdout);
-    Some(vec![
-        "env".to_owned(),
-        format!("LD_PRELOAD={}", library.trim()),
-        format!("FAKETIME=-{}", behind.as_secs()),
-        "FAKETIME_DONT_FAKE_MONOTONIC=1".to_owned(),
-    ])
+/// A wall clock that libfaketime sets back.
+#[derive(Debug, Clone)]
+pub struct LateClock {
+    library: String,
+    behind: Duration,
+}
+
+impl LateClock {
+    /// Skips the test if faketime is not installed.
+    pub fn new(behind: Duration) -> Option<Self> {
+        let args = ["-f", "+0d", "printenv", "LD_PRELOAD"];
+        let Ok(output) = Command::new("faketime").args(args).output() else {
+            super::skipped("faketime is not installed");
+            return None;
+        };
+        let library = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+        Some(Self { library, behind })
+    }
+
+    /// Returns the command that runs Ringpost with this clock. It uses [`built_binary`], because a
+    /// release binary is static and cannot preload a library.
+    fn program(&self) -> Vec<String> {
+        // Preload the library directly. The `faketime` wrapper would start a child process.
+        vec![
+            "env".to_owned(),
+            format!("LD_PRELOAD={}", self.library),
+            format!("FAKETIME=-{}", self.behind.as_secs()),
+            "FAKETIME_DONT_FAKE_MONOTONIC=1".to_owned(),
+            built_binary().to_owned(),
+        ]
+    }
 }
 
 /// Keeps the test's own `RINGPOST_*` variables from configuring the child.

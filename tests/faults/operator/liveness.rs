@@ -5,7 +5,7 @@ use std::time::Duration;
 use ringpost_testkit::Signal;
 use ringpost_testkit::namespaces::Direction;
 use ringpost_testkit::network::Fault;
-use ringpost_testkit::node::runner_with_late_clock;
+use ringpost_testkit::node::LateClock;
 
 use crate::inboxes::all_users;
 use crate::scenario::{Scenario, except};
@@ -84,12 +84,12 @@ fn writes_continue_when_a_follower_is_blocked_outbound() {
 
 #[test]
 fn a_node_that_restarts_with_an_earlier_clock_serves_its_partitions() {
-    let Some(clock) = runner_with_late_clock(Duration::from_secs(2 * 3600)) else {
+    let Some(clock) = LateClock::new(Duration::from_secs(2 * 3600)) else {
         return;
     };
     let mut scenario = Scenario::new(3).serving(ALL);
     scenario.stop(&[2]);
-    scenario.hosts[2].clock = clock;
+    scenario.hosts[2].clock = Some(clock);
     scenario.start(&[2]);
     scenario.assert_live(ALL, &[], &all_users());
     scenario.assert_recovers(ALL);

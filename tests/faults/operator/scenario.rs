@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use ringpost_testkit::network::Network;
-use ringpost_testkit::node::binary;
+use ringpost_testkit::node::{LateClock, binary};
 use ringpost_testkit::wait::retry;
 use ringpost_testkit::{Cluster, Node, Signal, scaled};
 use serde_json::Value;
@@ -42,8 +42,7 @@ pub struct Host {
     pub address: String,
     /// `None` for a diskless node.
     pub directory: Option<PathBuf>,
-    /// A command prefix that changes the wall clock, or empty.
-    pub clock: Vec<String>,
+    pub clock: Option<LateClock>,
 }
 
 /// A cluster of durable nodes whose directories, seeds, clocks and network the test controls.
@@ -67,7 +66,7 @@ impl Scenario {
         let hosts = addresses.enumerate().map(|(index, address)| Host {
             address: address.to_owned(),
             directory: Some(cluster.data_dir(index)),
-            clock: Vec::new(),
+            clock: None,
         });
         Self {
             hosts: hosts.collect(),
@@ -129,7 +128,7 @@ impl Scenario {
             let args = flags.iter().map(|(flag, value)| format!("{flag}={value}"));
             node.args = args.collect();
             node.runner = WRAPPER.map(str::to_owned).to_vec();
-            node.runner.extend_from_slice(&host.clock);
+            node.clock.clone_from(&host.clock);
         }
         self.network.start(&mut self.cluster, nodes);
     }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use std::{env, panic, thread};
 
 use ringpost_testkit::namespaces::directions_where;
-use ringpost_testkit::node::runner_with_late_clock;
+use ringpost_testkit::node::LateClock;
 use ringpost_testkit::{Rng, Signal, network};
 
 use crate::inboxes::{Inboxes, all_users};
@@ -65,7 +65,7 @@ struct Run {
     /// could otherwise lose unflushed data.
     crash: Signal,
     firewall: network::Fault,
-    earlier_clock: Vec<String>,
+    earlier_clock: LateClock,
     /// Active faults, by node.
     faults: BTreeMap<usize, Fault>,
     /// The directory that each node used before its current one.
@@ -74,7 +74,7 @@ struct Run {
 }
 
 impl Run {
-    fn new(seed: u64, earlier_clock: Vec<String>) -> Self {
+    fn new(seed: u64, earlier_clock: LateClock) -> Self {
         let rng = Rng::new(seed);
         let count = *rng.pick(&[3, 5]);
         let (sync, crash) = if rng.chance(0.75) {
@@ -241,9 +241,7 @@ impl Run {
             Fault::FullDisk => self.scenario.set_disk_full(&[node], true),
             Fault::BlockInbound | Fault::BlockOutbound => self.update_firewall(),
             Fault::EarlierClock => {
-                self.scenario.hosts[node]
-                    .clock
-                    .clone_from(&self.earlier_clock);
+                self.scenario.hosts[node].clock = Some(self.earlier_clock.clone());
                 self.restart(node);
             }
             Fault::WrongSeeds => {
@@ -272,7 +270,7 @@ impl Run {
             Fault::FullDisk => self.scenario.set_disk_full(&[node], false),
             Fault::BlockInbound | Fault::BlockOutbound => self.update_firewall(),
             Fault::EarlierClock | Fault::WrongSeeds => {
-                self.scenario.hosts[node].clock.clear();
+                self.scenario.hosts[node].clock = None;
                 self.scenario.set_seeds(&[node], &self.members);
                 self.restart(node);
             }
@@ -381,7 +379,7 @@ fn number(variable: &str) -> Option<u64> {
 
 #[test]
 fn random_faults_and_mistakes_preserve_safety_and_liveness() {
-    let Some(clock) = runner_with_late_clock(Duration::from_secs(2 * 3600)) else {
+    let Some(clock) = LateClock::new(Duration::from_secs(2 * 3600)) else {
         return;
     };
     let only = number("RINGPOST_SIM_SEED");

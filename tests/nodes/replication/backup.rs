@@ -10,7 +10,7 @@ use ringpost::id::{StreamKey, UserId};
 use ringpost_chat::{Message, Reactions, SavedMessage, SavedStream, Version};
 use ringpost_protocol::api::backup::{Block, MEDIA_TYPE, RestoreRequest, RestoreStep};
 use ringpost_protocol::wire::Wire as _;
-use ringpost_testkit::node::{built_binary, runner_with_late_clock};
+use ringpost_testkit::node::{LateClock, built_binary};
 use ringpost_testkit::process::lines;
 use ringpost_testkit::{
     Client, Cluster, KillOnDrop, Node, Position, Signal, TIMEOUT, http, scaled, wait_until,
@@ -251,11 +251,11 @@ fn a_0_2_0_backup_restores_acks_members_changes_and_removals() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/0.2.0.backup");
     // Set the node's clock to the time of the backup, because a restore skips expired messages.
     let saved_at = UNIX_EPOCH + Duration::from_secs(1_798_529_944);
-    let Some(runner) = runner_with_late_clock(saved_at.elapsed().unwrap_or_default()) else {
+    let Some(clock) = LateClock::new(saved_at.elapsed().unwrap_or_default()) else {
         return;
     };
     let mut cluster = Cluster::reserve(1);
-    cluster.nodes[0].runner = runner;
+    cluster.nodes[0].clock = Some(clock);
     let cluster = cluster.started();
     let node = &cluster.nodes[0];
     restore(node, &file).succeeded();

@@ -1,5 +1,5 @@
-//! Checks that this build can restore backups from earlier releases. If a test here fails, users
-//! cannot upgrade.
+//! Checks that this build can read the backups and data directories of earlier releases. If a test
+//! here fails, users cannot upgrade.
 //!
 //! `tests/data/record` wrote the fixtures with each release's own binary. They are never
 //! regenerated.
@@ -7,15 +7,16 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
-use ringpost_testkit::node::{run, runner_with_late_clock};
+use ringpost_testkit::node::{LateClock, run};
 use ringpost_testkit::{Cluster, Node, TIMEOUT, wait_until};
 use serde::Deserialize;
 use serde_json::Value;
 
 /// The releases that have a folder in `tests/data`.
-const RELEASES: [&str; 1] = ["0.3.0"];
+const RELEASES: [&str; 2] = ["0.3.0", "0.4.0"];
 
 /// The API responses that a release returned for the recorded data.
 #[derive(Deserialize)]
@@ -26,8 +27,8 @@ struct Recording {
 }
 
 impl Recording {
-    fn load(release: &str) -> Self {
-        let text = fs::read(file(release, "answers.json")).expect("the file exists");
+    fn load(release: &str, name: &str) -> Self {
+        let text = fs::read(file(release, name)).expect("the file exists");
         serde_json::from_slice(&text).expect("a recording")
     }
 
@@ -35,9 +36,9 @@ impl Recording {
     /// expired.
     fn reserve_node(&self) -> Option<Cluster> {
         let recorded_at = UNIX_EPOCH + Duration::from_secs(self.unix_seconds + 60);
-        let runner = runner_with_late_clock(recorded_at.elapsed().unwrap_or_default())?;
+        let clock = LateClock::new(recorded_at.elapsed().unwrap_or_default())?;
         let mut cluster = Cluster::reserve(1);
-        cluster.nodes[0].runner = runner;
+        cluster.nodes[0].clock = Some(clock);
         Some(cluster)
     }
 
@@ -78,7 +79,7 @@ fn includes(found: &Value, recorded: &Value, ignored: &[&str]) -> bool {
 #[test]
 fn each_releases_backup_can_be_restored() {
     for (release, has_archive) in RELEASES.map(|it| [(it, false), (it, true)]).concat() {
-        let recording = Recording::load(release);
+        let recording = Recording::load(release, "answers.json");
         let Some(mut cluster) = recording.reserve_node() else {
             return;
         };
@@ -93,5 +94,23 @@ fn each_releases_backup_can_be_restored() {
         assert!(is_restored, "{output}");
         // A restore assigns new positions to messages.
         recording.wait_for_responses(node, &["epoch", "offset"]);
+    }
+}
+
+#[test]
+fn a_node_starts_on_each_releases_data_directory() {
+    // The disk format has been frozen since 0.4.0.
+    for release in &RELEASES[1..] {
+        let recording = Recording::load(release, "directory-answers.json");
+        let Some(cluster) = recording.reserve_node() else {
+            return;
+        };
+        let mut tar = Command::new("tar");
+        tar.arg("-xzf").arg(file(release, "directory.tar.gz"));
+        let status = tar.arg("-C").arg(&cluster.directory).status();
+        assert!(status.expect("tar starts").success());
+        let cluster = cluster.with_disks("always").started();
+        // A node that starts on a copy begins a new epoch.
+        recording.wait_for_responses(&cluster.nodes[0], &["epoch"]);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ringpost_testkit::node::runner_with_late_clock;
+use ringpost_testkit::node::LateClock;
 use ringpost_testkit::{Cluster, Node, Response, Signal, TIMEOUT, http, wait_until};
 use serde_json::{Value, json};
 
@@ -121,11 +121,11 @@ fn a_key_expires_after_the_dedupe_window() {
 
 #[test]
 fn a_keyed_removal_covers_messages_accepted_by_a_node_with_a_faster_clock() {
-    let Some(runner) = runner_with_late_clock(Duration::from_secs(60)) else {
+    let Some(clock) = LateClock::new(Duration::from_secs(60)) else {
         return;
     };
     let mut cluster = Cluster::reserve(2);
-    cluster.nodes[0].runner = runner;
+    cluster.nodes[0].clock = Some(clock);
     let cluster = cluster.started();
     let spammer = cluster.user_of(0, "spammer");
     let bob = cluster.user_of(1, "bob");
