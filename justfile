@@ -103,6 +103,10 @@ integrations:
 fuzz seconds="60":
     RINGPOST_FUZZ_SECONDS={{seconds}} .ci/run fuzz
 
+# Runs the Autobahn WebSocket test suite.
+autobahn:
+    .ci/run autobahn
+
 # Runs the simulations with many seeds.
 simulation runs="1000":
     RINGPOST_SIM_RUNS={{runs}} .ci/run simulation
