@@ -41,8 +41,8 @@ Examples:
   ringpost send --from bob --to alice 'hi'
   ringpost user alice
 
-  # Check whether alice can join a room
-  ringpost access --claims '{\"sub\":\"alice\"}' join lobby
+  # Check whether a token's claims allow joining a room, without contacting a node
+  ringpost access --claims '{\"sub\":\"alice\",\"rooms\":{\"lobby\":\"r\"}}' join lobby
 
   # Run a load test
   ringpost bench --node 127.0.0.1:7001
@@ -178,8 +178,9 @@ fn without_backticks(arg: Arg) -> Arg {
 /// Run a single node for development, with no setup.
 ///
 /// The node listens on loopback, and keeps its conversations in SQLite in ./.ringpost. Clients can
-/// log in with ?user=NAME, or with a token signed with the generated secret. Web pages on localhost
-/// can connect from any port. It prints its URLs and the equivalent `ringpost serve` command.
+/// log in with ?user=NAME, or with a token signed with the generated secret. Either way, they have
+/// full permissions. Web pages on localhost can connect from any port. The command prints the
+/// node's URLs and the equivalent `ringpost serve` command.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

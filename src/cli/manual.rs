@@ -57,7 +57,9 @@ pub fn pages(args: &ManArgs, command: Command) -> CommandResult {
     let mut command = command.disable_help_subcommand(true);
     command.build();
     for command in command.get_subcommands().cloned().chain([command.clone()]) {
-        let page = Man::new(command).manual("Ringpost");
+        // The version stands in for the date, which would shift the other fields if it were empty.
+        let page = Man::new(command).date(env!("CARGO_PKG_VERSION"));
+        let page = page.source("ringpost").manual("Ringpost");
         let path = args.out.join(page.get_filename());
         let mut text = Vec::new();
         page.render(&mut text).map_err(write_error)?;

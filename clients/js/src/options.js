@@ -31,7 +31,7 @@ export function settingsOf(options) {
     throw new RingpostError("unauthorized", "no user or token");
   }
   if (!(options.WebSocket ?? globalThis.WebSocket)) {
-    throw new RingpostError("unsupported", "no WebSocket: pass one as an option");
+    throw new RingpostError("unsupported", "no WebSocket: pass one as an option, such as ws");
   }
   const overrides = Object.entries(options).filter(([, value]) => value !== undefined);
   /** @type {typeof options & typeof DEFAULTS & {nodes: string[]}} */

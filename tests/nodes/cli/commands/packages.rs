@@ -129,6 +129,7 @@ fn manual_pages_describe_all_flags_and_variables() {
     let serve = page("ringpost-serve");
     for word in [
         "the \\fBRINGPOST_PEER_LISTEN\\fR environment variable",
+        concat!(env!("CARGO_PKG_VERSION"), " ringpost Ringpost"),
         "FAILURE DETECTOR",
         ".nf\nEvery flag",
     ] {
