@@ -45,7 +45,7 @@ def main(options):
     results = Results()
     results.run_rounds(cases, options)
 
-    paragraphs = [] if options.no_chart else [f"![Bar charts of selected results from the tables below]({CHART})"]
+    paragraphs = [] if options.no_chart else [f"![Bar charts of selected results from the tables below](../{CHART})"]
     if transient:
         paragraphs.append(_table(results, "Transient messages", transient, TRANSIENT_ROWS))
     if stored:
