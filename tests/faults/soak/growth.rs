@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::NODES;
 use crate::faults::{Fault, Kind, STEADY};
-use crate::samples::Sample;
+use crate::samples::{Sample, to_f64};
 
 /// Maximum ratio between a measurement in the last third and in the middle third.
 const GROWTH_MAX: f64 = 1.2;
@@ -32,31 +32,37 @@ impl Comparison {
     }
 }
 
-/// Compares peak memory, disk usage and tombstone count, and the median traffic of the faults that
-/// cause a full repair.
+/// Compares peak memory, mean disk usage and peak tombstone count, and the median traffic of the
+/// faults that cause a full repair.
+///
+/// Disk usage is a sawtooth whose peaks depend on whether a repair happens to precede a compaction.
+/// They are checked against a fixed bound instead, by [`disk_overrun`].
 pub fn compare(samples: &[Sample], faults: &[Fault], duration: Duration) -> Vec<Comparison> {
     type Measurement = fn(&Sample) -> [Option<f64>; NODES];
+    type Statistic = fn(&[f64]) -> Option<f64>;
     let thirds = [duration / 3..duration * 2 / 3, duration * 2 / 3..duration];
     let both = |[middle, last]: [Option<f64>; 2]| Some([middle?, last?]);
-    let measurements: [(&str, Measurement); 3] = [
-        ("peak resident memory, MiB", |sample| sample.memory),
-        ("peak disk usage, MiB", |sample| sample.disk),
-        ("peak tombstones, thousands", |sample| sample.tombstones),
+    let measurements: [(&str, Statistic, Measurement); 3] = [
+        ("peak resident memory, MiB", peak, |sample| sample.memory),
+        ("mean disk usage, MiB", mean, |sample| sample.disk),
+        ("peak tombstones, thousands", peak, |sample| {
+            sample.tombstones
+        }),
     ];
     let mut all = Vec::new();
     // Compare the steady node separately, so that the others' startup peaks cannot hide its slow
     // growth.
     for (nodes, is_steady) in [("steady node", true), ("other nodes", false)] {
-        for (name, measurement) in measurements {
-            let peaks = thirds.each_ref().map(|third| {
+        for (name, statistic, measurement) in measurements {
+            let values = thirds.each_ref().map(|third| {
                 let samples = samples.iter().filter(|sample| third.contains(&sample.at));
                 let values = samples.flat_map(|sample| measurement(sample).into_iter().enumerate());
                 let values = values.filter(|(node, _)| (*node == STEADY) == is_steady);
-                values.filter_map(|(_, value)| value).reduce(f64::max)
+                statistic(&values.filter_map(|(_, value)| value).collect::<Vec<_>>())
             });
             all.push(Comparison {
                 name: format!("{nodes}: {name}"),
-                values: both(peaks),
+                values: both(values),
                 noise_floor: 0.0,
             });
         }
@@ -83,6 +89,23 @@ pub fn compare(samples: &[Sample], faults: &[Fault], duration: Duration) -> Vec<
         });
     }
     all
+}
+
+/// Returns the first disk usage, in MiB, that exceeds what docs/operations/data-directory.md tells
+/// operators to plan for.
+pub fn disk_overrun(samples: &[Sample]) -> Option<f64> {
+    samples.iter().find_map(|sample| {
+        let limit = 3.0 * sample.budget? + 64.0;
+        sample.disk.into_iter().flatten().find(|mib| *mib > limit)
+    })
+}
+
+fn peak(values: &[f64]) -> Option<f64> {
+    values.iter().copied().reduce(f64::max)
+}
+
+fn mean(values: &[f64]) -> Option<f64> {
+    (!values.is_empty()).then(|| values.iter().sum::<f64>() / to_f64(values.len()))
 }
 
 fn median(mut values: Vec<f64>) -> Option<f64> {
@@ -138,11 +161,24 @@ mod tests {
         assert_eq!(grown(levels_off, levels_off), [""; 0]);
         assert_eq!(
             grown(f64::from, levels_off),
-            ["steady node: peak disk usage, MiB"]
+            ["steady node: mean disk usage, MiB"]
         );
         assert_eq!(
             grown(levels_off, f64::from),
             ["partition: MiB between nodes"]
         );
+    }
+
+    #[test]
+    fn one_high_disk_peak_fails_only_above_the_documented_bound() {
+        let one_peak = |minute| if minute == 50 { 600.0 } else { 300.0 };
+        assert_eq!(grown(one_peak, |_| 1.0), [""; 0]);
+        let sample = |mib| Sample {
+            budget: Some(100.0),
+            disk: [None, Some(mib), Some(1.0)],
+            ..Sample::default()
+        };
+        assert_eq!(disk_overrun(&[sample(364.0)]), None);
+        assert_eq!(disk_overrun(&[sample(1.0), sample(365.0)]), Some(365.0));
     }
 }

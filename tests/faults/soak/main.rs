@@ -54,6 +54,7 @@
 //! - Any of the conversation checks never ran.
 //! - A request is rejected outside a fault. A fault lasts until the cluster has settled.
 //! - Memory, disk usage, tombstones or repair traffic keep growing (see [`growth`]).
+//! - A data directory exceeds its documented size.
 
 mod archive;
 mod conversations;

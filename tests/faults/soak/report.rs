@@ -160,6 +160,13 @@ impl Report {
         if !is_evaluated {
             self.line("\nGrowth not evaluated: no node filled its budget in the first third.");
         }
+        if samples.iter().all(|sample| sample.budget.is_none()) {
+            self.failures.push("no node reported its budget".to_owned());
+        }
+        if let Some(mib) = growth::disk_overrun(samples) {
+            self.failures
+                .push(format!("a data directory outgrew its bound: {mib:.0} MiB"));
+        }
         self.line("\n| | middle third | last third |\n| --- | --- | --- |");
         for comparison in growth::compare(samples, faults, duration) {
             let name = &comparison.name;

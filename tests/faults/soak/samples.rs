@@ -40,6 +40,8 @@ pub struct Sample {
     pub memory: [Option<f64>; NODES],
     /// Disk usage of each data directory, in MiB.
     pub disk: [Option<f64>; NODES],
+    /// The nodes' `--max-node-inbox-bytes` in MiB, once one of them has responded.
+    pub budget: Option<f64>,
     /// Tombstones in thousands, for each node that responds. Most belong to removed members, their
     /// room list entries, and deleted messages.
     pub tombstones: [Option<f64>; NODES],
@@ -90,6 +92,8 @@ impl Sampler {
                 }
                 sample.memory[index] = metrics.get("process_resident_memory_bytes").map(mib);
                 sample.disk[index] = Some(mib(disk_usage(directory)));
+                let budget = metrics.get("ringpost_inbox_limit_bytes").map(mib);
+                sample.budget = sample.budget.or(budget);
                 sample.tombstones[index] = metrics
                     .get("ringpost_removal_marks")
                     .map(|n: f64| n / 1000.0);
