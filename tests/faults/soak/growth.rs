@@ -32,16 +32,28 @@ impl Comparison {
     }
 }
 
-/// Compares peak memory, mean disk usage and peak tombstone count, and the median traffic of the
-/// faults that cause a full repair.
-///
-/// Disk usage is a sawtooth whose peaks depend on whether a repair happens to precede a compaction.
-/// They are checked against a fixed bound instead, by [`disk_overrun`].
+/// Compares peak memory, mean and peak disk usage, peak tombstone count, and the median traffic of
+/// the faults that cause a full repair.
 pub fn compare(samples: &[Sample], faults: &[Fault], duration: Duration) -> Vec<Comparison> {
     type Measurement = fn(&Sample) -> [Option<f64>; NODES];
     type Statistic = fn(&[f64]) -> Option<f64>;
     let thirds = [duration / 3..duration * 2 / 3, duration * 2 / 3..duration];
     let both = |[middle, last]: [Option<f64>; 2]| Some([middle?, last?]);
+    let across = |nodes: &[usize], name, statistic: Statistic, measurement: Measurement| {
+        let values = thirds.each_ref().map(|third| {
+            let samples = samples.iter().filter(|sample| third.contains(&sample.at));
+            let values = samples.flat_map(|sample| {
+                let values = measurement(sample);
+                nodes.iter().filter_map(move |&node| values[node])
+            });
+            statistic(&values.collect::<Vec<_>>())
+        });
+        Comparison {
+            name,
+            values: both(values),
+            noise_floor: 0.0,
+        }
+    };
     let measurements: [(&str, Statistic, Measurement); 3] = [
         ("peak resident memory, MiB", peak, |sample| sample.memory),
         ("mean disk usage, MiB", mean, |sample| sample.disk),
@@ -49,24 +61,21 @@ pub fn compare(samples: &[Sample], faults: &[Fault], duration: Duration) -> Vec<
             sample.tombstones
         }),
     ];
+    let every_node: Vec<_> = (0..NODES).collect();
+    let others: Vec<_> = (0..NODES).filter(|&node| node != STEADY).collect();
     let mut all = Vec::new();
     // Compare the steady node separately, so that the others' startup peaks cannot hide its slow
     // growth.
-    for (nodes, is_steady) in [("steady node", true), ("other nodes", false)] {
+    for (group, nodes) in [("steady node", &[STEADY][..]), ("other nodes", &others)] {
         for (name, statistic, measurement) in measurements {
-            let values = thirds.each_ref().map(|third| {
-                let samples = samples.iter().filter(|sample| third.contains(&sample.at));
-                let values = samples.flat_map(|sample| measurement(sample).into_iter().enumerate());
-                let values = values.filter(|(node, _)| (*node == STEADY) == is_steady);
-                statistic(&values.filter_map(|(_, value)| value).collect::<Vec<_>>())
-            });
-            all.push(Comparison {
-                name: format!("{nodes}: {name}"),
-                values: both(values),
-                noise_floor: 0.0,
-            });
+            let name = format!("{group}: {name}");
+            all.push(across(nodes, name, statistic, measurement));
         }
     }
+    // Disk usage is a sawtooth that peaks highest when a repair precedes a compaction. A single
+    // node can go a whole third without that happening, so its peaks are not comparable.
+    let name = "all nodes: peak disk usage, MiB".to_owned();
+    all.push(across(&every_node, name, peak, |sample| sample.disk));
     // Repair traffic is measured against the baseline, so its error is about one second of baseline
     // traffic.
     let baseline_mib = median(faults.iter().map(|fault| fault.baseline_mib).collect());
@@ -170,9 +179,18 @@ mod tests {
     }
 
     #[test]
-    fn one_high_disk_peak_fails_only_above_the_documented_bound() {
-        let one_peak = |minute| if minute == 50 { 600.0 } else { 300.0 };
-        assert_eq!(grown(one_peak, |_| 1.0), [""; 0]);
+    fn a_disk_peak_counts_as_growth_if_it_exceeds_the_earlier_peaks_of_all_nodes() {
+        let usual_peak = |minute| if minute == 50 { 1000.0 } else { 300.0 };
+        assert_eq!(grown(usual_peak, |_| 1.0), [""; 0]);
+        let higher_peak = |minute| if minute == 50 { 1300.0 } else { 300.0 };
+        assert_eq!(
+            grown(higher_peak, |_| 1.0),
+            ["all nodes: peak disk usage, MiB"]
+        );
+    }
+
+    #[test]
+    fn disk_usage_must_stay_within_the_documented_bound() {
         let sample = |mib| Sample {
             budget: Some(100.0),
             disk: [None, Some(mib), Some(1.0)],
