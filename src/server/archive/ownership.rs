@@ -1,7 +1,7 @@
 //! Decides which cluster may use the archive.
 //!
 //! The database stores its owner's cluster ID, and every transaction checks it. [`decide`] has the
-//! rules for changing it, and [`Ownership`] applies them once per second on every node.
+//! rules for changing it, and `Ownership` applies them once per second on every node.
 
 use std::time::Duration;
 
