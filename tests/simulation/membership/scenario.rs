@@ -323,10 +323,13 @@ impl Run {
     fn quiet(&mut self, time: Duration) -> Result<(), String> {
         let world = &mut self.world;
         // A node that was flapping changes its identity once more when its cooldown ends, after at
-        // most four minutes.
+        // most four minutes. A draining node keeps its last verdict, which no longer affects the
+        // ring, until it exits.
         let is_unstable = |world: &World| {
             let mut running = world.running();
-            running.any(|(_, process)| process.membership.identity().unstable.is_some())
+            running.any(|(_, process)| {
+                !process.draining && process.membership.identity().unstable.is_some()
+            })
         };
         let deadline = world.now + Duration::from_secs(300);
         while is_unstable(world) {
