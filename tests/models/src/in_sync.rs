@@ -841,9 +841,9 @@ impl Model for Partition {
                 let kept = (0..=node.log.len()).filter(|kept| *kept == 0 || *kept >= node.gap);
                 actions.extend(kept.map(|kept| Action::Lose { node: number, kept }));
             }
-            let owned = (node.seen + 1..state.map.len())
+            let assignments = (node.seen + 1..state.map.len())
                 .filter(|index| state.map[*index].owner == Some(node.incarnation));
-            actions.extend(owned.map(|index| Action::Learn {
+            actions.extend(assignments.map(|index| Action::Learn {
                 node: number,
                 index,
             }));
