@@ -340,11 +340,10 @@ impl Command for Unindex {
                 return Err(Outcome::Busy);
             }
             let partition = tx.ctx.partition(&StreamKey::Room(self.room.clone()));
-            let now = tx.ctx.now_ms();
-            tx.owner.unindexed.record(now, partition, self.sequence);
             tx.append(&Operation::Unindex {
                 inbox,
                 room: self.room,
+                archived: Some((partition, self.sequence)),
             });
         }
         Ok(())

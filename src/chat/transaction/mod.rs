@@ -11,7 +11,6 @@ pub(crate) mod owner_state;
 mod reservations;
 pub(crate) mod room_use;
 mod undo;
-mod unindexed;
 pub(crate) mod view;
 
 use std::collections::VecDeque;

@@ -11,7 +11,6 @@ use crate::transaction::member_log::MemberLog;
 use crate::transaction::reservations::Reservations;
 use crate::transaction::room_use::RoomUse;
 use crate::transaction::undo::UndoLog;
-use crate::transaction::unindexed::Unindexed;
 
 /// A request to compact the message at `target` once the operation at `offset` has committed.
 #[derive(Debug)]
@@ -36,7 +35,6 @@ pub(crate) struct OwnerState {
     /// The archive has lost some of this partition's transactions, so it must not be written to.
     pub is_archive_behind: bool,
     pub room_use: RoomUse,
-    pub unindexed: Unindexed,
     /// A room has been marked as wanted since the last sweep.
     pub wants_sweep: bool,
     /// When this partition's users may next ask for rooms to be passivated.
@@ -55,7 +53,6 @@ impl OwnerState {
             activating: Vec::new(),
             is_archive_behind: false,
             room_use: RoomUse::new(),
-            unindexed: Unindexed::default(),
             wants_sweep: false,
             shed_after_ms: 0,
         }

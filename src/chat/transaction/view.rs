@@ -2,11 +2,10 @@
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::StreamKey;
-use ringpost_cluster::ring::PartitionId;
-use ringpost_replication::{EpochId, Millis, Offset, Position};
+use ringpost_replication::{EpochId, Offset, Position};
 
 use crate::context::Context;
-use crate::model::{Key, RowKey as _, Sequence, Table, TableKey, Version, Versioned, table};
+use crate::model::{Key, RowKey as _, Table, TableKey, Version, Versioned, table};
 use crate::state::Replica;
 use crate::transaction::owner_state::OwnerState;
 
@@ -117,12 +116,6 @@ impl<'a> View<'a> {
     /// Returns whether the archive is known to have lost some of this partition's transactions.
     pub fn is_archive_behind(self) -> bool {
         self.owner.is_archive_behind
-    }
-
-    /// Returns sequences that the database must have reached, or it has outdated list rows for the
-    /// rooms that have left this partition's indexes since `since`, a time of [`Context::now_ms`].
-    pub fn unindexed_sequences(self, since: Millis) -> Vec<(PartitionId, Sequence)> {
-        self.owner.unindexed.since(since).collect()
     }
 
     /// Returns where a stream's state is. Requests may use the stream only if it is

@@ -446,9 +446,14 @@ impl Wire for Operation {
             Self::Activate(activation) => {
                 operation::Kind::Activate(Arc::unwrap_or_clone(activation).into_proto())
             }
-            Self::Unindex { inbox, room } => operation::Kind::Unindex(operation::Unindex {
+            Self::Unindex {
+                inbox,
+                room,
+                archived,
+            } => operation::Kind::Unindex(operation::Unindex {
                 inbox: Some(inbox.into_proto()),
                 room: room.into_proto(),
+                archived: archived.map(Wire::into_proto),
             }),
             Self::Barrier | Self::Reported(_) => operation::Kind::Barrier(proto::Empty {}),
         };
@@ -557,6 +562,7 @@ impl Wire for Operation {
             operation::Kind::Unindex(unindex) => Self::Unindex {
                 inbox: required(unindex.inbox)?,
                 room: Wire::from_proto(unindex.room)?,
+                archived: optional(unindex.archived)?,
             },
             operation::Kind::Barrier(_) => Self::Barrier,
         };
@@ -712,6 +718,7 @@ impl Wire for SnapshotMeta {
             sequence: Some(self.sync.sequence.into_proto()),
             synced_at: self.sync.synced_at,
             unsynced_at: self.sync.unsynced_at,
+            unindexed: self.unindexed.into_proto(),
         }
     }
 
@@ -744,6 +751,7 @@ impl Wire for SnapshotMeta {
                 synced_at: number(proto.synced_at)?,
                 unsynced_at: number(proto.unsynced_at)?,
             },
+            unindexed: Vec::from_proto(proto.unindexed)?,
         })
     }
 }

@@ -473,10 +473,9 @@ impl<'a> Reader<'a> {
     async fn list(&self, query: ListQuery) -> UserRooms {
         let inbox = StreamKey::from(&query.user);
         let since = locked(&self.shared.witness).settled_before();
-        let unindexed = self
-            .shared
-            .port
-            .read_stream(&inbox, |_, view| Ok(view.unindexed_sequences(since)));
+        let unindexed = self.shared.port.read_stream(&inbox, |_, view| {
+            Ok(view.replica.unindexed_sequences(since))
+        });
         let Ok(mut expected) = unindexed else {
             return UserRooms::without_archive(query);
         };

@@ -97,6 +97,7 @@ fn operations() -> Vec<Operation> {
         Operation::Unindex {
             inbox: inbox("bob"),
             room: RoomName::new("lobby").unwrap(),
+            archived: None,
         },
         Operation::Activate(Arc::new(activation)),
     ];
@@ -121,17 +122,41 @@ pub fn requests() -> Vec<(&'static str, Request)> {
         },
         ..meta()
     };
-    let snapshot = ReplicaMessage::Snapshot(Some(Box::new(SnapshotChunk {
-        content: Chunk {
-            meta: Some(meta),
-            ..Chunk::default()
-        },
-        end: 301,
-        ..SnapshotChunk::default()
-    })));
+    let snapshot = |meta| {
+        ReplicaMessage::Snapshot(Some(Box::new(SnapshotChunk {
+            content: Chunk {
+                meta: Some(meta),
+                ..Chunk::default()
+            },
+            end: 301,
+            ..SnapshotChunk::default()
+        })))
+    };
+    let unindex = ReplicaMessage::Append {
+        attempt: 2,
+        before: 300,
+        committed: 300,
+        operations: vec![Operation::Unindex {
+            inbox: inbox("bob"),
+            room: RoomName::new("lobby").unwrap(),
+            archived: Some((PartitionId(7), SEQUENCE)),
+        }],
+    };
+    let unindexed = SnapshotMeta {
+        unindexed: vec![(PartitionId(7), SEQUENCE)],
+        ..super::meta()
+    };
     vec![
+        ("unindexed", Request::Replica(partition, unindex.into())),
+        (
+            "unindexed",
+            Request::Replica(partition, snapshot(unindexed).into()),
+        ),
         ("archive", Request::Replica(partition, append.into())),
-        ("archive", Request::Replica(partition, snapshot.into())),
+        (
+            "archive",
+            Request::Replica(partition, snapshot(meta).into()),
+        ),
         ("memory pressure", Request::call(MemoryPressure(40))),
     ]
 }

@@ -2,7 +2,8 @@
 //!
 //! Once a passive room has left a user's index, the user's list takes it from the database. If the
 //! database is then rolled back, it has an outdated list row. The user's owner may never have seen
-//! the lost transaction in a survey, so the deletion names it.
+//! the lost transaction in a survey, so the deletion names it. The replicas store these sequences,
+//! because the failure that causes a rollback may also restart or replace the owner.
 
 use std::collections::VecDeque;
 
@@ -17,9 +18,18 @@ const SEQUENCES_MAX: usize = 8;
 
 /// The sequences with the times at which they were recorded, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Unindexed(VecDeque<(PartitionId, Sequence, Millis)>);
+pub(super) struct Unindexed(VecDeque<(PartitionId, Sequence, Millis)>);
 
 impl Unindexed {
+    /// Takes the sequences from a snapshot or checkpoint, and treats them as recorded `now`.
+    pub fn new(now: Millis, sequences: &[(PartitionId, Sequence)]) -> Self {
+        let mut unindexed = Self::default();
+        for &(partition, sequence) in sequences {
+            unindexed.record(now, partition, sequence);
+        }
+        unindexed
+    }
+
     pub fn record(&mut self, now: Millis, partition: PartitionId, sequence: Sequence) {
         self.0
             .retain(|(own, known, _)| *own != partition || *known > sequence);
