@@ -239,9 +239,9 @@ impl Drain {
         // With a data directory nothing is lost, because the node reloads the streams on restart.
         if streams > 0 && !has_disk {
             self.router.counters().left_behind.inc_by(streams as u64);
-            tracing::warn!(node = %self.router.me(),
-                "stopped before {streams} inboxes and rooms were handed off; messages and \
-                 members that only this node had are lost");
+            tracing::warn!(node = %self.router.me(), streams,
+                "stopped before all inboxes and rooms were handed off; messages and members \
+                 that only this node had are lost");
         }
     }
 }
