@@ -100,8 +100,13 @@ impl Postgres {
     #[track_caller]
     fn run(&self, line: &str) {
         let output = self.command(line).output().expect("the command starts");
-        let log = fs::read_to_string(self.directory.join("log"));
-        assert!(output.status.success(), "{output:?}\n{log:?}");
+        assert!(output.status.success(), "{output:?}\n{}", self.log());
+    }
+
+    /// Returns the server's log, which is empty until the first start.
+    pub fn log(&self) -> String {
+        let bytes = fs::read(self.directory.join("log")).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).into_owned()
     }
 
     /// Starts the server and waits until it accepts connections.

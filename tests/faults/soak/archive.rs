@@ -21,7 +21,8 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// Age at which a row from the steady load expires. Until then, an erasure can still hit it.
 const AGE: Duration = Duration::from_secs(30);
 /// The database never crashes and shares its disk with the nodes, so trade durability for speed.
-/// Autovacuum must keep up with the expiry.
+/// Autovacuum must keep up with the expiry. Slow statements and lock waits are logged, because they
+/// can delay a removal until it times out.
 const SETTINGS: &str = "\
 fsync = off
 full_page_writes = off
@@ -29,7 +30,11 @@ wal_level = minimal
 max_wal_senders = 0
 shared_buffers = 512MB
 autovacuum_naptime = 30s
-autovacuum_vacuum_cost_delay = 0";
+autovacuum_vacuum_cost_delay = 0
+log_min_duration_statement = 500ms
+log_autovacuum_min_duration = 500ms
+log_lock_waits = on
+log_parameter_max_length = 80";
 /// The columns that [`parse`] expects.
 const COLUMNS: &str = "stream, sender, id, octet_length(body)";
 

@@ -2,7 +2,8 @@
 //! steady load while faults are injected at regular intervals.
 //!
 //! Run it with `just soak`. It requires Linux and PostgreSQL, but not root. Violations are printed
-//! as they occur and do not stop the run, which always writes `soak.md` and `soak.svg`.
+//! as they occur and do not stop the run, which always writes `soak.md`, `soak.svg` and
+//! `postgres.log`.
 //!
 //! | Variable | Default | Meaning |
 //! | --- | --- | --- |
@@ -264,14 +265,21 @@ fn a_cluster_under_load_and_faults_loses_nothing_and_does_not_grow() {
         &faults,
         is_finished,
     );
-    publish(&settings, &report, &samples, &faults);
+    publish(&settings, &report, &samples, &faults, &database);
     assert!(report.failures.is_empty(), "{}", report.failures.join("\n"));
 }
 
-/// Prints the report, and writes it and the plot to the output directory.
-fn publish(settings: &Settings, report: &Report, samples: &[Sample], faults: &[Fault]) {
+/// Prints the report, and writes it, the plot and the database's log to the output directory.
+fn publish(
+    settings: &Settings,
+    report: &Report,
+    samples: &[Sample],
+    faults: &[Fault],
+    database: &Postgres,
+) {
     let out = settings.out.display();
-    println!("\n{}\nsoak.svg and soak.md are in {out}", report.text);
+    println!("\n{}\nthe results are in {out}", report.text);
+    fs::write(settings.out.join("postgres.log"), database.log()).expect("the log can be written");
     fs::write(settings.out.join("soak.md"), &report.text).expect("the report can be written");
     // The last fault may have outlasted the load.
     let end = samples.last().map(|sample| sample.at).unwrap_or_default();

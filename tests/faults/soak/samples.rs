@@ -19,6 +19,8 @@ use crate::conversations::Context;
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Number of samples per progress line.
 const PROGRESS_SAMPLES: usize = 15;
+/// Archive lag, in seconds, from which every sample is printed. Removals wait for the archive.
+const SLOW_ARCHIVE: f64 = 2.0;
 
 #[expect(clippy::cast_precision_loss, reason = "counts are far below 2^53")]
 pub fn to_f64(count: usize) -> f64 {
@@ -110,7 +112,8 @@ impl Sampler {
             sample.rate = to_f64(findings.accepted - printed.accepted) / elapsed;
             last = sample;
             samples.push(sample);
-            if samples.len().is_multiple_of(PROGRESS_SAMPLES) {
+            let [_, archive_lag] = sample.lag;
+            if samples.len().is_multiple_of(PROGRESS_SAMPLES) || archive_lag >= SLOW_ARCHIVE {
                 print_progress(&sample, &findings);
             }
             print_new_violations(sample.at, &printed, &findings);
