@@ -371,3 +371,32 @@ fn rejected_row_leaves_a_gap_but_a_full_disk_does_not() {
         &["01245"],
     );
 }
+
+#[test]
+fn archiving_a_message_reads_no_tombstones_of_other_users() {
+    let Some((cluster, database)) = small_cluster(1, &[]) else {
+        return;
+    };
+    post(&cluster, 0..1);
+    wait_archived(&cluster);
+    let mut sql = database.session();
+    // With these statistics, the planner would rather search by stream alone.
+    sql.run(
+        "INSERT INTO ringpost_removals
+         SELECT '', 'user-' || n, 1, now() FROM generate_series(1, 80) n
+         UNION ALL SELECT 'room:' || n, '', 1, now() FROM generate_series(1, 800) n",
+    );
+    sql.run("ANALYZE ringpost_removals");
+    sql.run("BEGIN; SET LOCAL enable_seqscan = off");
+    sql.run(
+        "SELECT ringpost_write_messages(json_agg(again), 1) FROM (
+            SELECT stream, sender, id, body, 0 AS ts_ms, epoch, \"offset\", version, revision, key,
+                number, is_from_backend
+            FROM ringpost_messages) again",
+    );
+    let reads = sql.run(
+        "SELECT idx_scan > 0, idx_tup_fetch + seq_tup_read FROM pg_stat_xact_user_tables
+         WHERE relname = 'ringpost_removals'",
+    );
+    assert_eq!(reads, ["t|0"]);
+}

@@ -31,9 +31,7 @@ pub(super) const NO_CONTENT: &str = "
 /// A message's current offset, as it is indexed.
 pub(super) const OFFSET: &str = r#"coalesce(m.moved_offset, m."offset")"#;
 /// The condition that no removal covers a message.
-pub(super) const IS_KEPT: &str = "m.version > ALL (
-    SELECT r.version FROM ringpost_removals r
-    WHERE r.stream = ANY (ARRAY[m.stream, '']) AND r.sender = ANY (ARRAY[m.sender, '']))";
+pub(super) const IS_KEPT: &str = "m.version > ringpost_removed_through(m.stream, m.sender)";
 
 /// Number of rows among which [`near`] looks for a position. Offsets repeat only if the cluster has
 /// lost all of its data.

@@ -235,6 +235,20 @@ EXCEPTION WHEN data_exception THEN
 END
 $$;
 
+-- Returns the version up to which a sender's messages in a stream are removed, or -1. Each key is
+-- looked up separately. Given `= ANY` on both columns, the planner may search by stream alone, and
+-- read the tombstone of every erased user for each message.
+CREATE OR REPLACE FUNCTION ringpost_removed_through(in_stream text, in_sender text)
+RETURNS bigint LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    RETURN (
+        SELECT coalesce(max((SELECT version FROM ringpost_removals r
+                             WHERE r.stream = scope.stream AND r.sender = scope.sender)), -1)
+        FROM (VALUES (in_stream, in_sender), (in_stream, ''), ('', in_sender), ('', ''))
+            AS scope (stream, sender));
+END
+$$;
+
 -- Returns the users in the column `reactors` whose reactions a removal covers, or NULL.
 CREATE OR REPLACE FUNCTION ringpost_erased_reactors(in_stream text, reactors jsonb)
 RETURNS text[] LANGUAGE plpgsql STABLE STRICT AS $$
@@ -273,9 +287,7 @@ BEGIN
                 revision bigint, meta text, number bigint, is_caught_up boolean,
                 is_from_backend boolean, key uuid, reactions text, reactors text),
             ringpost_erased_reactors(e.stream, e.reactors::jsonb) AS erased,
-            LATERAL (SELECT coalesce(max(r.version), -1) AS removed FROM ringpost_removals r
-                     WHERE r.stream = ANY (ARRAY[e.stream, ''])
-                         AND r.sender = ANY (ARRAY[e.sender, ''])) AS removals
+            ringpost_removed_through(e.stream, e.sender) AS removed
         WHERE version > removed
         ON CONFLICT (sender, key, first_version) DO UPDATE SET
             (body, state, meta, is_from_backend, reactions, reactors, revision) = (
