@@ -67,14 +67,14 @@ jobs:
         if: env.RUNS_ALL != 'true'
       - run: .ci/run all
         if: env.RUNS_ALL == 'true'
-      - name: Upload screenshots and the soak test plot
+      - name: Upload screenshots and the soak test results
         if: failure()
         uses: actions/upload-artifact@v7
         with:
           name: failure-${{ github.run_attempt }}
           path: |
             tests/artefacts
-            target/tmp/soak/*.svg
+            target/tmp/soak
           if-no-files-found: ignore
           retention-days: 7
 
