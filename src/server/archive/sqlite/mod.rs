@@ -131,8 +131,9 @@ impl SqliteStore {
         match task.await.map_err(tokio::task::JoinError::try_into_panic) {
             Ok(result) => result,
             Err(Ok(panic)) => std::panic::resume_unwind(panic),
-            // The runtime is shutting down.
-            Err(Err(_)) => Err(ArchiveError::timeout()),
+            // The runtime is shutting down, and is about to drop the caller too. An error would be
+            // logged as a database outage.
+            Err(Err(_)) => std::future::pending().await,
         }
     }
 }
