@@ -555,7 +555,7 @@ impl Node {
             }
             if !router.cluster.has_joined() && readiness.is_alone_despite_seeds() {
                 tracing::warn!(node = %router.me(),
-                    "no seed has responded: serving clients alone while retrying");
+                    "no seed has responded: accepting connections while retrying, but storing messages requires a quorum");
             }
             router.cluster.bootstrap();
         });
