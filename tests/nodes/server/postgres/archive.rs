@@ -399,4 +399,8 @@ fn archiving_a_message_reads_no_tombstones_of_other_users() {
          WHERE relname = 'ringpost_removals'",
     );
     assert_eq!(reads, ["t|0"]);
+
+    let plan = sql.run("EXPLAIN SELECT * FROM ringpost_removed_through('room:1', 'ann')");
+    let is_inlined = !plan.iter().any(|line| line.contains("Function Scan"));
+    assert!(is_inlined, "{plan:#?}");
 }

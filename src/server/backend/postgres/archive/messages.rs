@@ -31,7 +31,8 @@ pub(super) const NO_CONTENT: &str = "
 /// A message's current offset, as it is indexed.
 pub(super) const OFFSET: &str = r#"coalesce(m.moved_offset, m."offset")"#;
 /// The condition that no removal covers a message.
-pub(super) const IS_KEPT: &str = "m.version > ringpost_removed_through(m.stream, m.sender)";
+pub(super) const IS_KEPT: &str =
+    "m.version > (SELECT * FROM ringpost_removed_through(m.stream, m.sender))";
 
 /// Number of rows among which [`near`] looks for a position. Offsets repeat only if the cluster has
 /// lost all of its data.

@@ -235,18 +235,18 @@ EXCEPTION WHEN data_exception THEN
 END
 $$;
 
--- Returns the version up to which a sender's messages in a stream are removed, or -1. Each key is
--- looked up separately. Given `= ANY` on both columns, the planner may search by stream alone, and
--- read the tombstone of every erased user for each message.
+-- Returns one row: the version up to which a sender's messages in a stream are removed, or -1.
+--
+-- Each key is looked up separately. Given `= ANY` on both columns, the planner may search by stream
+-- alone, and read the tombstone of every erased user for each message. The function returns a set
+-- so that PostgreSQL inlines it, because a call would cost several times as much as the lookups.
 CREATE OR REPLACE FUNCTION ringpost_removed_through(in_stream text, in_sender text)
-RETURNS bigint LANGUAGE plpgsql STABLE AS $$
-BEGIN
-    RETURN (
-        SELECT coalesce(max((SELECT version FROM ringpost_removals r
-                             WHERE r.stream = scope.stream AND r.sender = scope.sender)), -1)
-        FROM (VALUES (in_stream, in_sender), (in_stream, ''), ('', in_sender), ('', ''))
-            AS scope (stream, sender));
-END
+RETURNS SETOF bigint LANGUAGE sql STABLE AS $$
+    SELECT greatest(-1,
+        (SELECT version FROM ringpost_removals WHERE stream = in_stream AND sender = in_sender),
+        (SELECT version FROM ringpost_removals WHERE stream = in_stream AND sender = ''),
+        (SELECT version FROM ringpost_removals WHERE stream = '' AND sender = in_sender),
+        (SELECT version FROM ringpost_removals WHERE stream = '' AND sender = ''))
 $$;
 
 -- Returns the users in the column `reactors` whose reactions a removal covers, or NULL.
