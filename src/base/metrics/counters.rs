@@ -300,10 +300,11 @@ counters! {
     feed_dropped,
     /// Total number of events written to the archive.
     archive_written,
-    /// Total number of page requests and changes for which the archive did not respond in time.
+    /// Total number of archive reads that failed or timed out, for pages, changes, room lists and
+    /// activations.
     archive_unanswered,
-    /// Total number of page requests and changes denied access to the archive because the user had
-    /// too many reads in progress.
+    /// Total number of page requests, changes and room lists denied access to the archive because
+    /// the user had too many reads in progress.
     archive_over_share,
     /// Total number of times that the archive was found to have been rolled back, as after a
     /// database failover, or to have had its table replaced.

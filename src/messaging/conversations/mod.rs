@@ -9,7 +9,7 @@
 //!
 //! - [`Conversations`], one per node, sends the rounds, and `rounds` retries their commands.
 //! - [`calls`] and [`lists`] define the workflows, and [`requests`] starts them for clients.
-//! - [`passive`] activates the rooms that a session needs.
+//! - [`passive`] activates the rooms that a session needs, and [`missed`] those that it has missed.
 //! - [`owner`] executes commands on their owner.
 //! - `repair` finds changes that never reached an index.
 //!
@@ -47,6 +47,7 @@
 
 pub mod calls;
 pub mod lists;
+pub mod missed;
 pub mod owner;
 pub mod passive;
 mod repair;

@@ -6,7 +6,6 @@
 //! same effect.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use ringpost_base::id::{RoomName, UserId};
 use ringpost_chat::ListSelection;
@@ -17,7 +16,7 @@ use ringpost_protocol::client::conversation::RoomCursor;
 
 use super::calls::{SHORT_TIMEOUT, deadline_within};
 use super::workflow::{Round, Workflow};
-use crate::subsystem::{Caller, Context, SessionHandle};
+use crate::subsystem::{Caller, Context};
 
 /// Number of a user's most recent rooms that a workflow considers.
 const RECENT_ROOMS: u32 = 100;
@@ -73,28 +72,8 @@ pub fn activate_recent(user: UserId, named: Vec<RoomName>, done: Caller<()>) -> 
     })
 }
 
-/// Activates the rooms that a session does not listen to, although they have had a message since it
-/// started at `since_ms`. The session then receives those messages.
-pub fn activate_missed<S: SessionHandle>(session: Arc<S>, since_ms: u64) -> Workflow {
-    Workflow::new(move |ctx| {
-        let list = ListUserRooms {
-            user: session.user().clone(),
-            selection: first_page(),
-        };
-        Some(Round::one(list, ctx.deadline(), move |ctx, list| {
-            let is_missed = |(room, summary): &(RoomName, Summary)| {
-                let newest = summary.recency.map(|recency| recency.version);
-                newest.unwrap_or_default().max(summary.since).unix_ms() >= since_ms
-                    && session.member_status(room).grant().is_none()
-            };
-            let missed = list.ok()?.passive.into_iter().filter(is_missed);
-            let rooms = missed.map(|(room, _)| room);
-            Some(activation(ctx, rooms, Caller::new(|()| {})))
-        }))
-    })
-}
-
-fn first_page() -> ListSelection {
+/// Selects a user's most recent passive rooms.
+pub(super) fn first_page() -> ListSelection {
     ListSelection::Page {
         after: None,
         limit: RECENT_ROOMS,

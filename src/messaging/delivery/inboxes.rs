@@ -145,6 +145,9 @@ impl<S: SessionHandle> Inboxes<S> {
     /// Re-registers sessions with `peer`, which may have lost all its registrations.
     pub fn resync_with(&mut self, ctx: &Context<'_>, peer: &NodeId) {
         for (inbox, id) in self.readers.registered_at(peer) {
+            if let Some(reader) = self.readers.get_mut(&inbox, id) {
+                reader.has_lapsed = true;
+            }
             self.register(ctx, &inbox, id);
         }
     }
@@ -239,6 +242,8 @@ impl<S: SessionHandle> Inboxes<S> {
                     expires_at: session.renews_at(),
                 }));
                 welcome = Some(event.into());
+                // A client cannot have missed anything before its welcome.
+                reader.has_lapsed = false;
             }
             Some((_, Some(false))) => {
                 // Messages were lost. The client discovers the gap when it reconnects with its
@@ -366,6 +371,15 @@ impl<S: SessionHandle> Inboxes<S> {
         self.readers
             .get(session.inbox(), session.id())
             .map(Reader::nonce)
+    }
+
+    /// Reports, once, that a session was out of touch with its user's owner before the registration
+    /// with `nonce`. Returns the session's start time, in milliseconds since the Unix epoch, or
+    /// `None` if it was not out of touch or has since registered again.
+    pub(super) fn take_lapse(&mut self, session: &S, nonce: u64) -> Option<u64> {
+        let reader = self.readers.get_mut(session.inbox(), session.id())?;
+        let has_lapsed = reader.nonce() == nonce && std::mem::take(&mut reader.has_lapsed);
+        has_lapsed.then_some(reader.since_ms)
     }
 
     /// Counts a user's admitted sessions, and lists as many as fit in `bytes_max`.

@@ -55,9 +55,6 @@ const CLOCK_SKEW_MS: u64 = 1000;
 /// Maximum number of rooms that a session enters inline on the thread serving clients, which takes
 /// a few milliseconds. Sessions with more rooms are deferred to the tick.
 const INLINE_ROOMS_MAX: usize = 1000;
-/// Maximum delay before a session that has registered again looks for passive rooms that it has
-/// missed, in milliseconds. A failover affects many sessions, and each lookup queries the archive.
-const MISSED_DELAY_MAX_MS: u64 = 60_000;
 
 /// Room discovery in progress for the sessions of one shard's users.
 #[derive(Debug)]
@@ -65,7 +62,7 @@ pub struct MemberSessions<S, C> {
     /// Bounded because each wait belongs to a handshake or a peer's request.
     waits: Gathers<Wait<S, C>>,
     /// Suspended index reads, keyed by when they resume. None waits longer than
-    /// `--handshake-timeout` or [`MISSED_DELAY_MAX_MS`].
+    /// `--handshake-timeout`.
     paused: BTreeMap<Duration, Vec<Paused<S>>>,
     listeners: Arc<MemberListeners>,
     effects: Effects<Effect<S, C>>,
@@ -84,12 +81,6 @@ enum Paused<S> {
     Retry(IndexRead<S>),
     /// The index has been read, but the user's CPU budget must first cover earlier work.
     Enter(IndexRead<S>),
-    /// See [`Effect::FindMissed`]. A registration with another nonce schedules its own.
-    FindMissed {
-        session: Arc<S>,
-        nonce: u64,
-        since_ms: u64,
-    },
 }
 
 /// The state of one session's read of its user's room index.
@@ -115,10 +106,13 @@ pub enum Effect<S, C> {
     /// The session has been admitted, and may now be announced to others.
     SessionStarted(Arc<S>),
     Hints(Hints<S>),
-    /// The session was out of touch with its user's owner. If a room was activated and passivated
-    /// again in that time, neither an announcement nor the index reveals it. Activate the rooms
-    /// that have messages from after the session's start, given in ms since the Unix epoch.
-    FindMissed(Arc<S>, u64),
+    /// The session was out of touch with its user's owner. Look for the passive rooms that it has
+    /// [missed](crate::conversations::missed).
+    FindMissed {
+        session: Arc<S>,
+        /// When the session started, in milliseconds since the Unix epoch.
+        since_ms: u64,
+    },
 }
 
 /// An operation that is awaiting its response.
@@ -196,7 +190,7 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
     pub fn registered(
         &mut self,
         ctx: &Context<'_>,
-        inboxes: &Inboxes<S>,
+        inboxes: &mut Inboxes<S>,
         registered: Registered<S>,
     ) {
         let Registered {
@@ -206,16 +200,8 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
             welcome,
             has_rooms,
         } = registered;
-        if ctx.has_archive() && welcome.is_none() && has_rooms.is_some() {
-            let spread_ms = ctx.config.passivate_after_ms.clamp(1, MISSED_DELAY_MAX_MS);
-            let delay = Duration::from_millis(session.id().0 % spread_ms);
-            let session = Arc::clone(&session);
-            let find = Paused::FindMissed {
-                session,
-                nonce,
-                since_ms,
-            };
-            self.pause(ctx.now + delay, find);
+        if has_rooms == Some(false) {
+            self.find_missed(ctx, inboxes, &session, nonce);
         }
         // The user has no rooms, or the owner cannot tell yet. Either way, there is no index to
         // read.
@@ -284,7 +270,7 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
     pub fn resume(
         &mut self,
         ctx: &Context<'_>,
-        inboxes: &Inboxes<S>,
+        inboxes: &mut Inboxes<S>,
         pending: Pending<S>,
         response: Response,
     ) {
@@ -301,8 +287,10 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
             .retain(|room| read.session.member_status(room).grant().is_none());
         read.rooms.append(&mut page.rooms);
         if page.more {
-            self.request_index(ctx, inboxes, read);
-        } else if read.rooms.is_empty() {
+            return self.request_index(ctx, inboxes, read);
+        }
+        self.find_missed(ctx, inboxes, &read.session, read.nonce);
+        if read.rooms.is_empty() {
             self.enter(ctx, read);
         } else {
             self.await_turn(ctx, read);
@@ -320,15 +308,6 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
                 match paused {
                     Paused::Retry(read) => self.request_index(ctx, inboxes, read),
                     Paused::Enter(read) => self.enter(ctx, read),
-                    Paused::FindMissed {
-                        session,
-                        nonce,
-                        since_ms,
-                    } => {
-                        if inboxes.registration(&session) == Some(nonce) {
-                            self.effects.push(Effect::FindMissed(session, since_ms));
-                        }
-                    }
                 }
             }
         }
@@ -359,6 +338,23 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         self.effects.push(Effect::Request(PeerRequest::new(
             ctx, owner, request, pending,
         )));
+    }
+
+    /// Looks for missed passive rooms if the session needs that. Call this after reading the index:
+    /// in the other order, a room that is passivated in between would appear in neither.
+    fn find_missed(
+        &mut self,
+        ctx: &Context<'_>,
+        inboxes: &mut Inboxes<S>,
+        session: &Arc<S>,
+        nonce: u64,
+    ) {
+        if ctx.has_archive()
+            && let Some(since_ms) = inboxes.take_lapse(session, nonce)
+        {
+            let session = Arc::clone(session);
+            self.effects.push(Effect::FindMissed { session, since_ms });
+        }
     }
 
     /// Enters the rooms from the index as soon as the user's CPU budget allows.

@@ -66,6 +66,7 @@ pub struct Readers<T> {
 
 /// A reader on this node.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Reader<T> {
     pub id: SessionId,
     pub handle: T,
@@ -75,6 +76,9 @@ pub struct Reader<T> {
     pub resume: Option<Resume>,
     /// Whether the session is moving to another node.
     pub departure: Departure,
+    /// Whether the reader may have been unknown to the owner for a while. A registration sets this
+    /// unless it only renews a confirmed one with the same owner. The caller clears it.
+    pub has_lapsed: bool,
     /// The owner that the reader last registered with, possibly this node.
     owner: Option<NodeId>,
     /// Identifies the latest registration. Deliveries and responses with any other nonce are stale.
@@ -192,6 +196,7 @@ impl<T> Readers<T> {
             since_ms: ctx.unix_ms(),
             resume,
             departure: Departure::Staying,
+            has_lapsed: false,
             owner: None,
             nonce: 0,
             is_registered: false,
@@ -251,6 +256,7 @@ impl<T> Readers<T> {
         let owner = ctx.owner_of(key);
         let reader = self.get_mut(key, id)?;
         let former = reader.owner.replace(owner.clone());
+        reader.has_lapsed |= !reader.is_registered || former.as_ref() != Some(owner);
         reader.is_registered = false;
         reader.nonce = nonce;
         let request = Request::Register(Registration {

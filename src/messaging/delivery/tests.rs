@@ -424,7 +424,7 @@ fn welcome_waits_for_membership_checks_until_timeout() {
             panic!("expected the session to be registered");
         };
         let mut members = MemberSessions::<_, ()>::new(Arc::default());
-        members.registered(&node.ctx(), &inboxes, registered);
+        members.registered(&node.ctx(), &mut inboxes, registered);
         let (Some(Effect::SessionStarted(_)), Some(Effect::Request(read))) =
             (members.next_effect(), members.next_effect())
         else {
@@ -436,7 +436,7 @@ fn welcome_waits_for_membership_checks_until_timeout() {
         };
         members.resume(
             &node.ctx(),
-            &inboxes,
+            &mut inboxes,
             read.then.unwrap(),
             Response::of::<ListIndex>(Ok(index)),
         );
@@ -446,13 +446,13 @@ fn welcome_waits_for_membership_checks_until_timeout() {
         let room_part = hints.part().unwrap();
         members.resume(
             &node.ctx(),
-            &inboxes,
+            &mut inboxes,
             hints.finish().unwrap(),
             Outcome::Done.into(),
         );
         assert!(!session.is_welcomed());
         if owner_responds {
-            members.resume(&node.ctx(), &inboxes, room_part, Outcome::Done.into());
+            members.resume(&node.ctx(), &mut inboxes, room_part, Outcome::Done.into());
         } else {
             node.now += CHECK_TIME;
             members.tick(&node.ctx(), &inboxes);
@@ -465,20 +465,49 @@ fn welcome_waits_for_membership_checks_until_timeout() {
     }
 }
 
-/// Accepts a session's registration, for a user without active rooms.
+type MemberEffect = member_sessions::Effect<TestSession, ()>;
+
+fn next_registration(inboxes: &mut Inboxes<TestSession>) -> PeerRequest<inboxes::Pending> {
+    let Some(inboxes::Effect::Request(request)) = inboxes.next_effect() else {
+        panic!("expected the session to register again");
+    };
+    request
+}
+
+/// Accepts a session's registration, and returns the effects on its rooms.
+fn complete_registration(
+    node: &TestNode,
+    inboxes: &mut Inboxes<TestSession>,
+    members: &mut MemberSessions<TestSession, ()>,
+    request: PeerRequest<inboxes::Pending>,
+    has_rooms: bool,
+) -> Vec<MemberEffect> {
+    let response = registered_at(0, has_rooms);
+    inboxes.resume(&node.ctx(), &request.then.unwrap(), &response);
+    let last = std::iter::from_fn(|| inboxes.next_effect()).last();
+    let Some(inboxes::Effect::Registered(registered)) = last else {
+        panic!("expected the session to be registered");
+    };
+    members.registered(&node.ctx(), inboxes, registered);
+    std::iter::from_fn(|| members.next_effect()).collect()
+}
+
+/// Accepts a session's registration, for a user without active rooms. Returns whether the session
+/// must look for missed rooms.
 fn accept_registration(
     node: &TestNode,
     inboxes: &mut Inboxes<TestSession>,
     members: &mut MemberSessions<TestSession, ()>,
     request: PeerRequest<inboxes::Pending>,
-) {
-    let response = registered_at(0, false);
-    inboxes.resume(&node.ctx(), &request.then.unwrap(), &response);
-    let Some(inboxes::Effect::Registered(registered)) = inboxes.next_effect() else {
-        panic!("expected the session to be registered");
-    };
-    members.registered(&node.ctx(), inboxes, registered);
-    while members.next_effect().is_some() {}
+) -> bool {
+    has_lookup(&complete_registration(
+        node, inboxes, members, request, false,
+    ))
+}
+
+fn has_lookup(effects: &[MemberEffect]) -> bool {
+    let mut effects = effects.iter();
+    effects.any(|effect| matches!(effect, MemberEffect::FindMissed { .. }))
 }
 
 #[test]
@@ -507,28 +536,66 @@ fn activation_replays_only_what_was_sent_after_the_session_started() {
 }
 
 #[test]
-fn only_a_session_that_registers_again_looks_for_missed_rooms() {
-    let mut node = TestNode::among(&["n1", "n2"]).with_archive();
-    let (mut inboxes, _session, request) = open_session(&node);
+fn only_a_session_that_was_out_of_touch_looks_for_missed_rooms() {
+    let node = TestNode::among(&["n1", "n2"]).with_archive();
+    let (mut inboxes, session, request) = open_session(&node);
+    let mut members = MemberSessions::new(Arc::default());
+    assert!(!accept_registration(
+        &node,
+        &mut inboxes,
+        &mut members,
+        request
+    ));
+
+    inboxes.resync_with(&node.ctx(), &node_id("n2"));
+    let request = next_registration(&mut inboxes);
+    assert!(accept_registration(
+        &node,
+        &mut inboxes,
+        &mut members,
+        request
+    ));
+
+    inboxes.plan_move(&node.ctx(), &session);
+    let request = next_registration(&mut inboxes);
+    assert!(!accept_registration(
+        &node,
+        &mut inboxes,
+        &mut members,
+        request
+    ));
+}
+
+#[test]
+fn the_lookup_of_missed_rooms_follows_the_latest_index_read() {
+    let node = TestNode::among(&["n1", "n2"]).with_archive();
+    let (mut inboxes, session, request) = open_session(&node);
     let mut members = MemberSessions::new(Arc::default());
     accept_registration(&node, &mut inboxes, &mut members, request);
-    assert!(members.is_idle());
 
-    // The second registration supersedes the first one's lookup.
-    for _ in 0..2 {
-        inboxes.resync_with(&node.ctx(), &node_id("n2"));
-        let Some(inboxes::Effect::Request(request)) = inboxes.next_effect() else {
-            panic!("expected the session to register again");
+    // A renewal supersedes the registration that followed the lapse.
+    let mut start_read = |inboxes: &mut Inboxes<TestSession>| {
+        let request = next_registration(inboxes);
+        let effects = complete_registration(&node, inboxes, &mut members, request, true);
+        let Ok([member_sessions::Effect::Request(read)]) = <[_; 1]>::try_from(effects) else {
+            panic!("expected only an index read");
         };
-        accept_registration(&node, &mut inboxes, &mut members, request);
+        read.then.unwrap()
+    };
+    inboxes.resync_with(&node.ctx(), &node_id("n2"));
+    let superseded = start_read(&mut inboxes);
+    inboxes.plan_move(&node.ctx(), &session);
+    let latest = start_read(&mut inboxes);
+    for (read, expected) in [(superseded, false), (latest, true)] {
+        let page = IndexPage {
+            rooms: Vec::new(),
+            more: false,
+        };
+        let response = Response::of::<ListIndex>(Ok(page));
+        members.resume(&node.ctx(), &mut inboxes, read, response);
+        let effects: Vec<_> = std::iter::from_fn(|| members.next_effect()).collect();
+        assert_eq!(has_lookup(&effects), expected);
     }
-    node.now += Duration::from_secs(60);
-    members.tick(&node.ctx(), &inboxes);
-    let effects: Vec<_> = std::iter::from_fn(|| members.next_effect()).collect();
-    assert!(matches!(
-        effects[..],
-        [member_sessions::Effect::FindMissed(..)]
-    ));
 }
 
 // ---- Rooms --------------------------------------------------------------------------------------

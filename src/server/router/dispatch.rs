@@ -52,6 +52,7 @@ use ringpost_chat::{
 use ringpost_cluster::map;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::{DiskState, View};
+use ringpost_messaging::conversations::missed::MissedRooms;
 use ringpost_messaging::conversations::workflow::Workflow;
 use ringpost_messaging::conversations::{self, Conversations, Task, WALK_STEP};
 use ringpost_messaging::delivery::member_sessions::Hints;
@@ -147,6 +148,7 @@ pub struct Router {
     // other way around.
     pub(super) shards: Shards,
     conversations: Mutex<Conversations<Continuation>>,
+    missed_rooms: MissedRooms<Session>,
     queries: Mutex<Queries>,
     held: Mutex<HeldMessages<Continuation>>,
 
@@ -258,6 +260,7 @@ impl Router {
             owner_sync: OwnerSync::default(),
             shards: Shards::new((0..count).map(shard)),
             conversations: Mutex::default(),
+            missed_rooms: MissedRooms::default(),
             queries: Mutex::default(),
             held: Mutex::new(HeldMessages::new(node.limits.peer_window)),
             member_listeners: limits.member_listeners,
@@ -1783,6 +1786,9 @@ impl Router {
         while let Some(guest) = self.sessions.next_to_move(&self.cluster) {
             self.move_session(&guest);
         }
+        for worker in self.missed_rooms.start_workers(now) {
+            self.run_workflow(worker, None);
+        }
         self.repair_indexes();
         self.with_conversations(None, Conversations::tick);
     }
@@ -1805,6 +1811,7 @@ impl Router {
         shards.all(|shard| !shard.is_awake() && !shard.is_busy(now))
             && self.cluster.is_idle()
             && locked(&self.conversations).is_idle()
+            && self.missed_rooms.is_idle()
             && locked(&self.catch_up_queue).is_empty()
             && !self.load_shedder.is_limited()
             && self.stats().feed_bytes() == 0
@@ -2220,6 +2227,7 @@ impl Router {
                         shard.inboxes.note_redirected(&session);
                     }
                 }
+                Output::FindMissed(lookup) => self.missed_rooms.push(ctx.now, lookup),
                 Output::NextTurn(room) => self.fan_out_queue.push(room),
                 Output::AwaitsBudget(session) => locked(&self.catch_up_queue).push(session),
                 Output::Gap(room) => {

@@ -45,8 +45,8 @@ use ringpost_chat::{
 use ringpost_cluster::map::EntryChange;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_messaging::conversations::calls;
+use ringpost_messaging::conversations::missed::Lookup;
 use ringpost_messaging::conversations::owner::{self, Propagation};
-use ringpost_messaging::conversations::passive;
 use ringpost_messaging::conversations::workflow::Workflow;
 use ringpost_messaging::delivery::member_sessions::{self, Hints};
 use ringpost_messaging::delivery::pages::{ReadHistory, archive_answer};
@@ -154,6 +154,8 @@ pub(super) enum Output {
     Guest(Arc<Session>),
     /// See [`inboxes::Effect::Redirect`].
     Redirect(Arc<Session>),
+    /// See [`member_sessions::Effect::FindMissed`].
+    FindMissed(Lookup<Session>),
     /// See [`rooms::Effect::NextTurn`].
     NextTurn(RoomName),
     /// See [`rooms::Effect::AwaitsBudget`].
@@ -509,7 +511,7 @@ impl Shard {
             ShardWaiter::Rooms(awaited) => self.rooms.resume(ctx, awaited, response),
             ShardWaiter::MemberSessions(awaited) => {
                 self.member_sessions
-                    .resume(ctx, &self.inboxes, awaited, response);
+                    .resume(ctx, &mut self.inboxes, awaited, response);
             }
             ShardWaiter::Transients(copy) => self.transients.resume(ctx, &copy, response.outcome),
             ShardWaiter::Unconfirmed(room) => {
@@ -951,7 +953,8 @@ impl Shard {
         match effect {
             Effect::Request(request) => self.request(ctx, request.map(ShardWaiter::Inboxes)),
             Effect::Registered(session) => {
-                self.member_sessions.registered(ctx, &self.inboxes, session);
+                self.member_sessions
+                    .registered(ctx, &mut self.inboxes, session);
             }
             Effect::Guest(session) => self.outputs.push(Output::Guest(session)),
             Effect::Redirect(session) => self.outputs.push(Output::Redirect(session)),
@@ -972,8 +975,9 @@ impl Shard {
                 self.outputs.push(Output::Connected(session));
             }
             Effect::Hints(hints) => self.defer(Job::Hints(self.index, hints)),
-            Effect::FindMissed(session, since_ms) => {
-                self.defer(Job::Workflow(passive::activate_missed(session, since_ms)));
+            Effect::FindMissed { session, since_ms } => {
+                let lookup = Lookup::new(&session, since_ms);
+                self.outputs.push(Output::FindMissed(lookup));
             }
         }
     }

@@ -291,3 +291,47 @@ fn a_centrifugo_login_retries_a_failed_activation_and_recovers_the_missed_messag
     }
     assert!(pushes.contains("\"subscribe\""), "{pushes}");
 }
+
+#[test]
+fn a_session_gets_the_messages_it_missed_even_if_its_lookup_fails_at_first() {
+    // The client does not answer pings until the end.
+    let cluster = Cluster::reserve(3).with(&[EAGER, "--heartbeat-interval=10m"]);
+    let Some((mut cluster, database)) = with_archive(cluster) else {
+        return;
+    };
+    create(&cluster.nodes[0], "t0", 1);
+    wait_passive(&cluster);
+    let mut bob = connect(&cluster, "bob");
+    let paused = cluster.owner("bob");
+    cluster.nodes[paused].signal(Signal::Stop);
+    cluster.wait_down(&cluster.nodes[paused].id.clone(), 3 * TIMEOUT);
+
+    // The room is activated and passivated again while the session's node is paused.
+    let others = [1, 2].map(|step| &cluster.nodes[(paused + step) % 3]);
+    let missed = json!({"from": "ann", "to": {"room": "t0"}, "id": "m", "body": "missed"});
+    wait_until(6 * TIMEOUT, "the message is accepted", || {
+        let body = missed.to_string();
+        let response = http::call(others[0].admin, ("POST", "/v1/send"), &[], body.as_bytes());
+        response.is_ok_and(|response| response.status == 200)
+    });
+    let mut sql = database.session();
+    sql.wait_for("SELECT count(*) FROM ringpost_messages", &["2"]);
+    sql.wait_for("SELECT count(checkpoint) FROM ringpost_rooms", &["1"]);
+    wait_until(6 * TIMEOUT, "the room is passive", || {
+        let is_passive = |node: &&Node| node.metric("ringpost_conversations_active") == 0;
+        others.iter().all(is_passive)
+    });
+
+    sql.run("BEGIN; LOCK TABLE ringpost_members");
+    cluster.nodes[paused].signal(Signal::Continue);
+    // Each change of owner starts a new lookup, so only later failures show that it is retried.
+    cluster.wait_settled(6 * TIMEOUT);
+    let failures = || cluster.nodes[paused].metric("ringpost_archive_unanswered_total");
+    let before = failures();
+    wait_until(6 * TIMEOUT, "the lookup has failed twice", || {
+        failures() >= before + 2
+    });
+    sql.run("COMMIT");
+    let message = bob.find(6 * TIMEOUT, |message| message["body"] == "missed");
+    assert!(message.is_some(), "the message was not delivered");
+}
