@@ -24,6 +24,8 @@ pub fn origin(data: &[u8]) {
     };
     assert!(!matches!(entry, "*" | "null"));
     if let Ok(echoed) = origin::allowed(&[listed], Some(host), [], &headers) {
+        // Surrounding whitespace is not part of a header's value (RFC 9110, section 5.5).
+        let requested = requested.trim_matches([' ', '\t']);
         assert_eq!(echoed.as_deref(), Some(requested));
         let entry = entry.to_ascii_lowercase();
         let requested = requested.to_ascii_lowercase();
