@@ -253,6 +253,14 @@ impl<S: StateMachine, T> Partition<S, T> {
         self.as_owner().is_some_and(|owner| owner.is_fresh(now))
     }
 
+    /// Returns whether this node may push committed data to readers without calling
+    /// [`Self::confirm`] first. That requires a confirmation or a commit within the last second,
+    /// and no pending handoff. Unlike a failover, a handoff can complete within that time.
+    pub fn may_push(&self, now: Millis) -> bool {
+        let is_recent = |owner: &Owner<S, T>| owner.has_recent_commit(now) || owner.is_fresh(now);
+        self.as_owner().is_some_and(is_recent) && !self.has_proposed_handoff()
+    }
+
     /// Starts a confirmation round unless the owner [is fresh](Self::is_fresh). Once it is, the
     /// application can tell that a position from a later epoch is invalid.
     pub fn refresh(&mut self, step: &mut Step<'_, S, T>) {

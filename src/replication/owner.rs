@@ -42,6 +42,8 @@ const FRESH_MS: Millis = 1000;
 /// The commit offset normally piggybacks on the next operation. The owner sends it separately if an
 /// idle follower's commit offset lags by more than this.
 const COMMIT_LAG_MAX: Offset = 8;
+/// How many append times an idle owner keeps capacity for. A node has thousands of idle partitions.
+const IDLE_APPENDS_MAX: usize = 4;
 
 /// The progress of the owner's own disk under `--sync always`, which commits must wait for.
 #[derive(Debug, Default)]
@@ -78,6 +80,11 @@ pub(super) struct Owner<S: StateMachine, T> {
     /// The start time of the last timed round that all required replicas confirmed. See
     /// [`FRESH_MS`].
     confirmed_ms: Option<Millis>,
+    /// When the uncommitted operations were appended, with at most one entry per millisecond.
+    uncommitted_ms: VecDeque<(Offset, Millis)>,
+    /// When the last committed operation was appended. The time of the commit itself would prove
+    /// nothing, because acknowledgments can be delayed.
+    committed_ms: Option<Millis>,
     /// In arrival order.
     waiters: VecDeque<Waiter<T>>,
     pub(super) flushes: Flushes<T>,
@@ -121,6 +128,8 @@ impl<S: StateMachine, T> Owner<S, T> {
             round: 0,
             timed_round: None,
             confirmed_ms: None,
+            uncommitted_ms: VecDeque::new(),
+            committed_ms: None,
             waiters: VecDeque::new(),
             flushes: Flushes::default(),
             desired_followers: 0,
@@ -184,6 +193,11 @@ impl<S: StateMachine, T> Owner<S, T> {
                 .is_some_and(|confirmed| now < confirmed + FRESH_MS)
     }
 
+    /// Returns whether an operation that was appended within [`FRESH_MS`] has committed.
+    pub(super) fn has_recent_commit(&self, now: Millis) -> bool {
+        self.committed_ms.is_some_and(|ms| now < ms + FRESH_MS)
+    }
+
     /// Returns the number of listed replicas, including this one, if the owner accepts writes.
     pub(super) fn accepting(&self) -> Option<usize> {
         (self.is_available() && !self.is_handing_off).then_some(1 + self.listed.len())
@@ -232,6 +246,13 @@ impl<S: StateMachine, T> Owner<S, T> {
             .expect("an owner must reconcile the listed replicas before it appends");
         let before = self.replica.end();
         let offset = self.replica.apply(step.now, operation);
+        if self
+            .uncommitted_ms
+            .back()
+            .is_none_or(|(_, ms)| *ms < step.now)
+        {
+            self.uncommitted_ms.push_back((offset, step.now));
+        }
         let retained = self
             .replica
             .retained_after(before)
@@ -355,6 +376,15 @@ impl<S: StateMachine, T> Owner<S, T> {
         );
         if self.committed.replace(committed).is_none() {
             step.out.push(Output::Serving);
+        }
+        while let Some(&(offset, ms)) = self.uncommitted_ms.front()
+            && offset <= committed
+        {
+            self.uncommitted_ms.pop_front();
+            self.committed_ms = Some(ms);
+        }
+        if self.uncommitted_ms.is_empty() {
+            self.uncommitted_ms.shrink_to(IDLE_APPENDS_MAX);
         }
         let done = self
             .replica

@@ -82,7 +82,8 @@ pub struct Progress {
     /// Whether the reader must register again, because it has missed messages or the stream is now
     /// served from a different replica.
     pub is_outdated: bool,
-    /// Whether a delivery is awaiting its response. Only one is sent at a time.
+    /// Whether a delivery is awaiting its response, or the confirmation of the owner. Only one is
+    /// sent at a time.
     in_flight: bool,
     /// The backoff to apply if the next delivery is rejected as `Busy`.
     delay: Duration,
@@ -191,9 +192,14 @@ impl Progress {
         }
     }
 
-    /// Returns `true` if a delivery is awaiting its response.
+    /// Returns `true` if a delivery is awaiting its response, or the confirmation of the owner.
     pub fn is_in_flight(&self) -> bool {
         self.in_flight
+    }
+
+    /// Forgets the delivery that was last built, because it was never sent.
+    pub fn cancel_delivery(&mut self) {
+        self.in_flight = false;
     }
 
     /// Handles the response to a delivery that ended at `position`.

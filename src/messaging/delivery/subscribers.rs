@@ -10,6 +10,13 @@
 //! 3. The reader responds with `Done`, so we advance its cursor and send the next. Failed
 //!    deliveries are retried on a later tick.
 //!
+//! # Deposed owners
+//!
+//! Another node may have replaced us as the owner, and erased messages since. Unless the replicas
+//! have just acknowledged us (see [`Partition::may_push`]), we withhold a delivery, ask them to
+//! confirm that we are the owner, and then build it again. New messages normally follow their own
+//! commit, so only a backlog waits.
+//!
 //! # Terms
 //!
 //! - *Reader*: a session reading its inbox, or a node reading a room for all its sessions. A
@@ -62,21 +69,25 @@ pub struct Subscribers<C> {
 
 /// Actions for the router to perform on behalf of [`Subscribers`].
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "nearly all effects are requests")]
 pub enum Effect<C> {
     Request(PeerRequest<Pending>),
     Respond(C, Response),
+    /// Ask the replicas to confirm that this node owns the stream, then call
+    /// [`Subscribers::resume`].
+    Confirm(StreamKey, Pending),
 }
 
 /// A request that is awaiting its response.
 #[derive(Debug)]
 pub enum Pending {
     Delivery(SentDelivery),
+    /// A confirmation of the stream's owner, and the deliveries that were withheld for it.
+    Confirmation(StreamKey, Vec<SentDelivery>),
     /// A membership change sent to this user's sessions on one node.
     Announcement(StreamKey, GatherId),
 }
 
-/// A delivery that is in flight to a subscriber.
+/// A delivery that is in flight to a subscriber, or withheld until the owner is confirmed.
 #[derive(Debug)]
 pub struct SentDelivery {
     key: StreamKey,
@@ -86,6 +97,15 @@ pub struct SentDelivery {
     /// The reader's position once it accepts the delivery.
     position: Position,
     sent_at: Duration,
+}
+
+impl SentDelivery {
+    /// Returns whether the delivery belongs to a subscriber's current registration.
+    fn is_for(&self, subscriber: &Subscriber) -> bool {
+        self.session == subscriber.session
+            && self.nonce == subscriber.nonce
+            && self.node == subscriber.node
+    }
 }
 
 impl<C> Subscribers<C> {
@@ -132,6 +152,22 @@ impl<C> Subscribers<C> {
                 if sent.node != self.me || !self.has_local_delivery_in_flight(&sent.key) {
                     self.deliver(ctx, streams, &sent.key);
                 }
+            }
+            Pending::Confirmation(key, withheld) if outcome == Outcome::Done => {
+                for subscriber in self.by_key.get_mut(&key).into_iter().flatten() {
+                    if withheld.iter().any(|delivery| delivery.is_for(subscriber))
+                        && let Some(progress) = &mut subscriber.progress
+                    {
+                        progress.cancel_delivery();
+                    }
+                }
+                self.deliver_confirmed(ctx, streams, &key, &withheld);
+            }
+            Pending::Confirmation(key, withheld) => {
+                for delivery in &withheld {
+                    self.handle_delivery_outcome(ctx, delivery, Outcome::Busy);
+                }
+                self.to_deliver.insert(key);
             }
             Pending::Announcement(inbox, id) => {
                 if outcome != Outcome::Done {
@@ -437,6 +473,18 @@ impl<C> Subscribers<C> {
     /// Sends a stream's new messages to every subscriber that has acknowledged its previous
     /// delivery.
     pub fn deliver<W>(&mut self, ctx: &Context<'_>, streams: &mut Store<W>, key: &StreamKey) {
+        self.deliver_confirmed(ctx, streams, key, &[]);
+    }
+
+    /// Like [`Self::deliver`], but also sends the withheld deliveries that are now `confirmed`,
+    /// even if the confirmation was slow. Otherwise, slow replicas would block delivery forever.
+    fn deliver_confirmed<W>(
+        &mut self,
+        ctx: &Context<'_>,
+        streams: &mut Store<W>,
+        key: &StreamKey,
+        confirmed: &[SentDelivery],
+    ) {
         let Ok(served) = streams.served(ctx, key) else {
             return;
         };
@@ -448,6 +496,9 @@ impl<C> Subscribers<C> {
             _ => 0,
         };
         let mut lowest_cursor = None;
+        let partition = streams.partitions().of(ctx.partition(key));
+        let may_push = partition.may_push(ctx.now_ms());
+        let mut withheld = Vec::new();
         for subscriber in self.by_key.get_mut(key).into_iter().flatten() {
             let progress = subscriber.progress.as_mut();
             let Some(progress) = progress.filter(|progress| progress.cursor() >= passive_top)
@@ -461,21 +512,36 @@ impl<C> Subscribers<C> {
                 self.to_deliver.insert(key.clone());
             } else if let Some(delivery) = subscriber.next_delivery(&served, key, members.as_ref())
             {
-                let pending = Pending::Delivery(SentDelivery {
+                let sent = SentDelivery {
                     key: key.clone(),
                     node: subscriber.node.clone(),
                     session: delivery.session,
                     nonce: delivery.nonce,
                     position: delivery.position,
                     sent_at: ctx.now,
-                });
-                let request = Request::Deliver(delivery);
-                let request = PeerRequest::new(ctx, &subscriber.node, request, Some(pending));
-                self.effects.push(Effect::Request(request));
+                };
+                let delta = delivery.members.as_ref();
+                let has_data = !delivery.messages.is_empty()
+                    || delta.is_some_and(|delta| !delta.changes.is_empty());
+                if may_push
+                    || !has_data
+                    || confirmed.iter().any(|earlier| earlier.is_for(subscriber))
+                {
+                    let request = Request::Deliver(delivery);
+                    let pending = Some(Pending::Delivery(sent));
+                    let request = PeerRequest::new(ctx, &subscriber.node, request, pending);
+                    self.effects.push(Effect::Request(request));
+                } else {
+                    withheld.push(sent);
+                }
             }
             // Track the cursor of the subscriber that is furthest behind.
             let cursor = subscriber.progress.as_ref().map(Progress::cursor);
             lowest_cursor = lowest_cursor.into_iter().chain(cursor).min();
+        }
+        if !withheld.is_empty() {
+            let pending = Pending::Confirmation(key.clone(), withheld);
+            self.effects.push(Effect::Confirm(key.clone(), pending));
         }
         if !key.is_room() {
             return;
@@ -521,9 +587,7 @@ impl<C> Subscribers<C> {
         outcome: Outcome,
     ) {
         let mut subscribers = self.by_key.get_mut(&sent.key).into_iter().flatten();
-        let subscriber = subscribers.find(|known| {
-            known.session == sent.session && known.nonce == sent.nonce && known.node == sent.node
-        });
+        let subscriber = subscribers.find(|known| sent.is_for(known));
         let Some(subscriber) = subscriber else { return };
         let Some(progress) = &mut subscriber.progress else {
             return;

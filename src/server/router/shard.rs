@@ -935,6 +935,10 @@ impl Shard {
                     self.request(ctx, request.map(ShardWaiter::Subscribers));
                 }
                 subscribers::Effect::Respond(to, response) => self.respond(ctx, to, response),
+                subscribers::Effect::Confirm(key, pending) => {
+                    let waiter = in_shard(self.index, ShardWaiter::Subscribers(pending));
+                    self.streams.confirm(ctx, ctx.partition(&key), waiter);
+                }
             }
         } else if let Some(effect) = self.presence.next_effect() {
             self.on_presence_effect(ctx, effect);

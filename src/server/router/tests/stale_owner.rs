@@ -1,10 +1,10 @@
-//! Responses that are not backed by a commit. An owner only sends them after its replica confirms
-//! that it is still the owner.
+//! Responses and deliveries that are not backed by a recent commit. An owner only sends them after
+//! its replica confirms that it is still the owner.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::features::members::MembersQuery;
 use ringpost_cluster::map::fixture;
 use ringpost_messaging::conversations::{calls, lists};
@@ -84,6 +84,37 @@ fn settled() -> (Pair, Arc<Session>) {
     (pair, session)
 }
 
+/// Silences the network, and lets the second node take over without the first one knowing.
+fn depose_first(pair: &mut Pair) {
+    (pair.is_silent, pair.is_first_stale) = (true, true);
+    let mut map = map_of(&pair.nodes[1]);
+    fixture::elect(&mut map, &view_of("n2", &["n2"])).unwrap();
+    publish(map, &[&pair.nodes[1]]);
+    pair.run(3 * SECOND);
+}
+
+/// Sends a stored message from the first node to a user that it owns.
+fn send_to(pair: &Pair, user: &UserId) {
+    let to = Recipient::Stream(StreamKey::from(user));
+    pair.nodes[0].send(&pair.sender, &message("m", to, Qos::AtLeastOnce));
+}
+
+/// Returns two idle nodes, and an offline user on the first one who has an unread message.
+fn with_unread_message() -> (Pair, UserId) {
+    let (mut pair, _) = settled();
+    let user = pair.users[1].clone();
+    send_to(&pair, &user);
+    pair.run(2 * SECOND);
+    assert_eq!(pair.nodes[0].counters().accepted.get(), 1);
+    (pair, user)
+}
+
+/// Returns how many messages a session has received since the last call.
+fn received(session: &Session) -> usize {
+    let frames = read(session).into_iter();
+    frames.filter(|frame| frame["type"] == "message").count()
+}
+
 #[test]
 fn reads_and_final_rejections_wait_for_replica_confirmation() {
     let (mut pair, session) = settled();
@@ -98,13 +129,9 @@ fn reads_and_final_rejections_wait_for_replica_confirmation() {
 #[test]
 fn stale_owner_serves_no_reads_or_final_rejections() {
     let (mut pair, session) = settled();
-    (pair.is_silent, pair.is_first_stale) = (true, true);
-    let second = Arc::clone(&pair.nodes[1]);
-    let mut map = map_of(&second);
-    fixture::elect(&mut map, &view_of("n2", &["n2"])).unwrap();
-    publish(map, &[&second]);
+    depose_first(&mut pair);
     // The second node continues alone, and stores a message that the first will not find.
-    pair.run(3 * SECOND);
+    let second = Arc::clone(&pair.nodes[1]);
     let room = RoomName::new(session.user().as_str()).unwrap();
     let sender = super::session(&second, &pair.users[1]);
     second.send(
@@ -118,4 +145,40 @@ fn stale_owner_serves_no_reads_or_final_rejections() {
     let mut requests = Requests::new(&pair, session);
     pair.run(10 * SECOND);
     assert_eq!(requests.completed(), [""; 0]);
+}
+
+#[test]
+fn unread_messages_wait_for_replica_confirmation() {
+    let (mut pair, user) = with_unread_message();
+    let session = session(&pair.nodes[0], &user);
+    pair.run(SECOND / 4);
+    assert_eq!(received(&session), 0);
+    pair.run(SECOND / 4);
+    assert_eq!(received(&session), 1);
+}
+
+#[test]
+fn stale_owner_delivers_no_unread_messages() {
+    let (mut pair, user) = with_unread_message();
+    depose_first(&mut pair);
+    pair.is_silent = false;
+    let session = session(&pair.nodes[0], &user);
+    pair.run(10 * SECOND);
+    assert_eq!(received(&session), 0);
+}
+
+#[test]
+fn new_message_waits_for_confirmation_only_after_a_slow_commit() {
+    // With a round trip of 1.2 s, even the explicit confirmation is no longer recent on arrival.
+    for (latency, round_trips) in [(15, 1), (60, 2)] {
+        let (mut pair, session) = settled();
+        pair.run(SECOND);
+        pair.latency = latency;
+        let round_trip = Duration::from_millis(20 * latency);
+        send_to(&pair, session.user());
+        pair.run(round_trips * round_trip - SECOND / 10);
+        assert_eq!(received(&session), 0, "{round_trip:?}");
+        pair.run(SECOND / 5);
+        assert_eq!(received(&session), 1, "{round_trip:?}");
+    }
 }
