@@ -170,15 +170,14 @@ fn stale_owner_delivers_no_unread_messages() {
 #[test]
 fn new_message_waits_for_confirmation_only_after_a_slow_commit() {
     // With a round trip of 1.2 s, even the explicit confirmation is no longer recent on arrival.
-    for (latency, round_trips) in [(15, 1), (60, 2)] {
+    for (latency, delay_ms) in [(15, 300), (60, 2400)] {
         let (mut pair, session) = settled();
         pair.run(SECOND);
         pair.latency = latency;
-        let round_trip = Duration::from_millis(20 * latency);
         send_to(&pair, session.user());
-        pair.run(round_trips * round_trip - SECOND / 10);
-        assert_eq!(received(&session), 0, "{round_trip:?}");
+        pair.run(Duration::from_millis(delay_ms - 100));
+        assert_eq!(received(&session), 0, "before {delay_ms} ms");
         pair.run(SECOND / 5);
-        assert_eq!(received(&session), 1, "{round_trip:?}");
+        assert_eq!(received(&session), 1, "after {delay_ms} ms");
     }
 }
