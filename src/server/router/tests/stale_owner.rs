@@ -181,3 +181,26 @@ fn new_message_waits_for_confirmation_only_after_a_slow_commit() {
         assert_eq!(received(&session), 1, "after {delay_ms} ms");
     }
 }
+
+#[test]
+fn new_message_waits_for_confirmation_during_a_handoff() {
+    let (mut pair, session) = settled();
+    // The first node proposes the handoff, but never learns the result.
+    pair.is_first_stale = true;
+    for node in &pair.nodes {
+        let view = Arc::clone(&node.topology().view);
+        let mut members = view.members.clone();
+        members[0].draining = true;
+        node.apply_view(Arc::new(view.with_members(members)));
+    }
+    pair.run(2 * SECOND);
+    send_to(&pair, session.user());
+    let is_accepted = (0..400).any(|_| {
+        pair.run(SECOND / 100);
+        pair.nodes[0].counters().accepted.get() == 1
+    });
+    assert!(is_accepted, "writes resume if the handoff takes too long");
+    assert_eq!(received(&session), 0);
+    pair.run(SECOND / 2);
+    assert_eq!(received(&session), 1);
+}
