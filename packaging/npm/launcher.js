@@ -111,18 +111,21 @@ let hangupAt;
 // npm forwards SIGTERM only to the script's shell, which exits without forwarding it, and SIGKILL
 // is never forwarded. Poll for the exit of either ancestor instead.
 let npmAncestors = isAwaitedByNpm() ? ancestors() : undefined;
+// A hangup kills npm even under nohup, and the node must survive that.
+const survivesHangup = hasTerminal() && isUnderNohup();
 if (hasTerminal()) {
-  // A hangup kills npm even under nohup, and the node must survive that.
-  process.on("SIGHUP", isUnderNohup() ? () => (npmAncestors = undefined) : () => (hangupAt = performance.now()));
+  process.on("SIGHUP", survivesHangup ? () => (npmAncestors = undefined) : () => (hangupAt = performance.now()));
 }
 
-function stopIfAbandoned() {
+function stopIfAbandoned(currentAncestors) {
+  // The hangup can reach npm before it reaches the launcher.
+  if (survivesHangup && !hasTerminal()) npmAncestors = undefined;
   const isHungUp = hangupAt !== undefined && performance.now() - hangupAt < HANGUP_WINDOW_MS && !hasTerminal();
-  const isOrphaned = npmAncestors !== undefined && ancestors() !== npmAncestors;
+  const isOrphaned = npmAncestors !== undefined && currentAncestors !== npmAncestors;
   if ((isHungUp || isOrphaned) && stoppedAt === undefined) stop("SIGTERM");
 }
-// Timers run before pending signal handlers, so defer the check until those have run.
-setInterval(() => setImmediate(stopIfAbandoned), 200).unref();
+// Look at the ancestors first, but decide only after the handlers of any earlier signals have run.
+setInterval(() => setImmediate(stopIfAbandoned, npmAncestors && ancestors()), 200).unref();
 
 // A node drains on the first signal and exits immediately on the second. In the launcher's process
 // group, it would receive each Ctrl-C twice, from the terminal and from the launcher, so it runs in

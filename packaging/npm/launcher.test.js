@@ -185,6 +185,13 @@ test("under nohup the binary outlives the terminal and npm", deadline, async () 
   await terminal.assertStops(0);
 });
 
+test("under nohup the binary survives if npm exits before SIGHUP arrives", deadline, async () => {
+  // This shell survives the hangup, so the launcher only sees its grandparent exit.
+  const terminal = await startInTerminal('trap : HUP; nohup "$@" >/dev/null; true', NPM_RUN);
+  terminal.close();
+  await terminal.assertStops(0);
+});
+
 for (const [name, env] of Object.entries({
   npx: { npm_lifecycle_event: "npx", npm_lifecycle_script: "ringpost-server" },
   "npm run": NPM_RUN,
