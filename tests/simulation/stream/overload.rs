@@ -112,7 +112,7 @@ fn run_flood(seed: u64) -> usize {
         "seed {seed}: {accepted} accepted, {rejected} rejected, {shed_from_quiet} shed from quiet users"
     );
     println!("{summary}");
-    assert!(rejected > accepted, "{summary}");
+    assert!(rejected > accepted && accepted > 2100, "{summary}");
     assert_eq!(shed_from_quiet, 0, "{summary}");
     assert_eq!(world.ledger.unknown_outcomes, 0);
     finish(world).unwrap_or_else(|violation| panic!("{violation}"));
