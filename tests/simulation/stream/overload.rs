@@ -65,18 +65,7 @@ impl World {
 
 #[test]
 fn flood_rejects_greedy_users_promptly_and_serves_quiet_users() {
-    // The network could carry 3,600 messages, but a rejection delays its session's later messages,
-    // so some capacity goes unused. A run accepts about 3,000, and any change in timing moves that
-    // by several hundred, so we check the mean.
-    let accepted = [1, 2, 3].map(run_flood);
-    let mean = accepted.iter().sum::<usize>() / accepted.len();
-    assert!(mean > 2500, "accepted: {accepted:?}");
-}
-
-/// Floods three nodes and checks who is rejected. Returns the number of messages that were accepted
-/// in the last six seconds.
-fn run_flood(seed: u64) -> usize {
-    const TIME: u64 = 11 * SECOND;
+    const TIME: u64 = 23 * SECOND;
     let scenario = Scenario {
         nodes: 3,
         machines: 3,
@@ -97,7 +86,7 @@ fn run_flood(seed: u64) -> usize {
         faults: vec![(7 * SECOND, Fault::Flood { time: TIME })],
         ..Scenario::random(Workload::Messages, &mut StdRng::seed_from_u64(1))
     };
-    let mut world = World::new(scenario, seed, Trace::new(false));
+    let mut world = World::new(scenario, 1, Trace::new(false));
     world.run_until(world.scenario.end);
     let count = |is_counted: fn(&Sent) -> bool| {
         let messages = world.ledger.messages.iter();
@@ -109,12 +98,14 @@ fn run_flood(seed: u64) -> usize {
     let rejected = count(Sent::is_rejected);
     let shed_from_quiet = count(|sent| sent.was_shed && !is_greedy_user(sent.from));
     let summary = format!(
-        "seed {seed}: {accepted} accepted, {rejected} rejected, {shed_from_quiet} shed from quiet users"
+        "{accepted} accepted, {rejected} rejected, {shed_from_quiet} shed from quiet users"
     );
     println!("{summary}");
-    assert!(rejected > accepted && accepted > 2100, "{summary}");
+    // The network could carry about 10,800 messages in these 18 s. Some of that goes unused,
+    // because a rejection blocks its session for one to two seconds. Throughput rises and falls
+    // with that period, so a shorter measurement would depend on where in the cycle it ends.
+    assert!(rejected > accepted && accepted > 7800, "{summary}");
     assert_eq!(shed_from_quiet, 0, "{summary}");
     assert_eq!(world.ledger.unknown_outcomes, 0);
     finish(world).unwrap_or_else(|violation| panic!("{violation}"));
-    accepted
 }
