@@ -97,14 +97,17 @@ fn flood_rejects_greedy_users_promptly_and_serves_quiet_users() {
     let accepted = count(|sent| sent.accepted);
     let rejected = count(Sent::is_rejected);
     let shed_from_quiet = count(|sent| sent.was_shed && !is_greedy_user(sent.from));
+    let accepted_early = count(|sent| sent.accepted && sent.created_at < 18 * SECOND);
     let summary = format!(
-        "{accepted} accepted, {rejected} rejected, {shed_from_quiet} shed from quiet users"
+        "{accepted} accepted ({accepted_early} from the first 6 s), {rejected} rejected, \
+         {shed_from_quiet} shed from quiet users"
     );
     println!("{summary}");
-    // The network could carry about 10,800 messages in these 18 s. Some of that goes unused,
-    // because a rejection blocks its session for one to two seconds. Throughput rises and falls
-    // with that period, so a shorter measurement would depend on where in the cycle it ends.
-    assert!(rejected > accepted && accepted > 7800, "{summary}");
+    // The network could carry about 600 messages per second, or 10,800 in these 18 s. Some of that
+    // goes unused, because a session that does not retry a rejected message is blocked for one to
+    // two seconds. Throughput rises and falls with that period, so the shorter sample varies more.
+    assert!(accepted > 7800 && accepted_early > 2300, "{summary}");
+    assert!(rejected > accepted, "{summary}");
     assert_eq!(shed_from_quiet, 0, "{summary}");
     assert_eq!(world.ledger.unknown_outcomes, 0);
     finish(world).unwrap_or_else(|violation| panic!("{violation}"));
