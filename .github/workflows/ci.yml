@@ -26,7 +26,7 @@ concurrency:
 jobs:
   linux:
     runs-on: ubuntu-24.04
-    timeout-minutes: 150
+    timeout-minutes: 300
     # .ci/run installs Debian packages as root. Rust is pinned, because each release adds new lints.
     container:
       image: rust:1.95-bookworm
