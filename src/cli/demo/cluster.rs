@@ -69,7 +69,10 @@ pub enum ClusterError {
 
 /// All machines, including those that have not been added yet. Ports are assigned up front so that
 /// the UI's Content-Security-Policy can list exactly the addresses that it connects to.
-pub struct Cluster(pub Vec<Machine>);
+pub struct Cluster {
+    pub all_machines: Vec<Machine>,
+    _ports: PortRange,
+}
 
 impl Cluster {
     /// Starts the cluster, whose nodes share the SQLite file `archive`. If another process takes a
@@ -80,9 +83,12 @@ impl Cluster {
         archive: &Path,
     ) -> Result<Self, ClusterError> {
         let mut last_error = ClusterError::NoPorts;
-        for base in base_ports().filter(|base| is_range_free(*base)) {
-            let machine = |number| Machine::new(base, number, origins, archive);
-            let cluster = Self((1..=NODES_MAX).map(machine).collect());
+        for range in base_ports().filter_map(PortRange::claim) {
+            let machine = |number| Machine::new(range.base, number, origins, archive);
+            let cluster = Self {
+                all_machines: (1..=NODES_MAX).map(machine).collect(),
+                _ports: range,
+            };
             if let Err(error) = cluster.add().await {
                 last_error = error;
                 continue;
@@ -97,7 +103,7 @@ impl Cluster {
 
     /// Returns the machines that have been added, whether or not they are running.
     pub fn machines(&self) -> impl Iterator<Item = &Machine> {
-        self.0
+        self.all_machines
             .iter()
             .filter(|machine| machine.state() != State::Absent)
     }
@@ -105,7 +111,7 @@ impl Cluster {
     /// Adds the next unused machine and starts its node.
     pub async fn add(&self) -> Result<(), ClusterError> {
         let machine = self
-            .0
+            .all_machines
             .iter()
             .find(|machine| machine.state() == State::Absent);
         self.start_node(machine.ok_or(ClusterError::Full)?).await
@@ -137,7 +143,7 @@ impl Cluster {
     /// Returns a function that takes a snapshot of which nodes are running.
     fn census(&self) -> impl Fn() -> Census + Send + Sync + use<> {
         let watched = |machine: &Machine| (machine.config.id.clone(), machine.state.subscribe());
-        let states: Vec<_> = self.0.iter().map(watched).collect();
+        let states: Vec<_> = self.all_machines.iter().map(watched).collect();
         move || {
             let mut census = Census::default();
             for (id, state) in &states {
@@ -265,9 +271,25 @@ fn ports(base: u16, number: u16) -> [u16; 3] {
     [0, 1, 2].map(|kind| base + PORT_RANGE_SIZE / 3 * kind + number)
 }
 
-fn is_range_free(base: u16) -> bool {
-    let mut ports = (1..=NODES_MAX).flat_map(|number| ports(base, number));
-    ports.all(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok())
+/// A port range that other demos leave alone until this value is dropped, even while a node is
+/// stopped or has yet to start.
+struct PortRange {
+    base: u16,
+    /// Bound to `base`, which no node uses.
+    _lock: TcpListener,
+}
+
+impl PortRange {
+    /// Returns `None` if another demo has claimed the range, or if any of its ports is in use.
+    fn claim(base: u16) -> Option<Self> {
+        let bind = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok();
+        // Lock first: probing a port binds it briefly, which could keep another demo's node from
+        // starting.
+        let lock = bind(base)?;
+        let mut ports = (1..=NODES_MAX).flat_map(|number| ports(base, number));
+        let is_free = ports.all(|port| bind(port).is_some());
+        is_free.then_some(Self { base, _lock: lock })
+    }
 }
 
 #[cfg(test)]
@@ -277,11 +299,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_claimed_range_is_unavailable_even_if_no_node_is_running() {
+        let range = base_ports().find_map(PortRange::claim).unwrap();
+        assert!(PortRange::claim(range.base).is_none());
+    }
+
+    #[test]
     fn ports_are_distinct_and_avoid_default_and_ephemeral_ports() {
         for base in base_ports() {
             let ports = (1..=NODES_MAX).flat_map(|number| ports(base, number));
             let ports: HashSet<_> = ports.collect();
             assert_eq!(ports.len(), 24);
+            assert!(!ports.contains(&base));
             assert!(
                 ports.iter().all(|port| (10_000..32_768).contains(port)),
                 "{ports:?}"

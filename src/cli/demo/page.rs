@@ -52,7 +52,11 @@ impl Page {
     /// Returns a Content-Security-Policy that allows only this server's files and connections to
     /// the nodes.
     fn policy(&self) -> String {
-        let nodes = self.cluster.0.iter().map(|machine| machine.config.listen);
+        let nodes = self
+            .cluster
+            .all_machines
+            .iter()
+            .map(|machine| machine.config.listen);
         let nodes: Vec<_> = nodes.map(|at| format!("ws://{at} http://{at}")).collect();
         format!(
             "default-src 'self'; base-uri 'none'; form-action 'none'; object-src 'none'; \
@@ -161,7 +165,7 @@ impl Page {
                 cluster = view;
             }
         }
-        let urls = self.cluster.0.iter().map(Machine::url);
+        let urls = self.cluster.all_machines.iter().map(Machine::url);
         json!({
             "nodes": nodes,
             "ring": describe_ring(&cluster, query),
