@@ -284,9 +284,6 @@ fn conversations_survive_the_loss_of_all_nodes() {
         list["messages"][1]["reactions"].is_object()
             && metrics.contains("\nringpost_archive_lag_seconds 0\n")
     });
-    // Hold the second node's port. Otherwise, the whole range would be free while n1 is down, and a
-    // concurrent demo could take it.
-    let _taken = std::net::TcpListener::bind((admin.ip(), admin.port() + 1)).unwrap();
     assert_eq!(demo.control("n1", "kill").status, 200);
     assert_eq!(demo.control("n1", "start").status, 200);
     wait_for_the_desk();
