@@ -96,8 +96,17 @@ pub async fn tunnel(
 }
 
 pub async fn connect(node: &Node, tls: Option<TlsConnector>) -> Result<Channel, Status> {
+    connect_over(None, node, tls).await
+}
+
+/// Like [`connect`], but performs the handshake on `socket` if given.
+pub async fn connect_over(
+    socket: Option<TcpStream>,
+    node: &Node,
+    tls: Option<TlsConnector>,
+) -> Result<Channel, Status> {
     let name = format!("{}.nodes", node.id);
-    let connector = Connector { tls, name };
+    let connector = Connector { socket, tls, name };
     let channel = endpoint(node).connect_with_connector(connector).await;
     channel.map_err(|error| Status::unavailable(error.to_string()))
 }
@@ -133,6 +142,7 @@ pub fn tls(ca: &Ca, own: Option<&CertifiedKey>) -> TlsConnector {
 }
 
 struct Connector {
+    socket: Option<TcpStream>,
     tls: Option<TlsConnector>,
     name: String,
 }
@@ -147,11 +157,15 @@ impl tower_service::Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
+        let socket = self.socket.take();
         let tls = self.tls.clone();
         let name = self.name.clone();
         Box::pin(async move {
             let address = uri.authority().expect("the URL has an address").as_str();
-            let stream = TcpStream::connect(address).await?;
+            let stream = match socket {
+                Some(socket) => socket,
+                None => TcpStream::connect(address).await?,
+            };
             let name = ServerName::try_from(name).expect("a valid name");
             let stream = match tls {
                 None => Either::Left(stream),
