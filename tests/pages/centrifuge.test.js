@@ -1,12 +1,12 @@
 // Tests the Centrifugo JavaScript SDK in a browser, on networks that allow or block WebSockets.
 
 import assert from "node:assert/strict";
-import { after, before, describe, it } from "node:test";
+import { after, afterEach, before, beforeEach, describe, it } from "node:test";
 
 import { Browser } from "../../clients/js/test/support/chromium.js";
 import { Cluster } from "../../clients/js/test/support/cluster.js";
 import { withoutBrowser } from "../../clients/js/test/support/platform.js";
-import { until } from "../../clients/js/test/support/wait.js";
+import { START_MS, until } from "../../clients/js/test/support/wait.js";
 import { Gateway } from "./support/gateway.js";
 
 /** Runs in the browser. Connects using the first transport that works and subscribes to a room. */
@@ -33,17 +33,19 @@ describe("the Centrifugo SDK in a browser", { skip: withoutBrowser }, () => {
   const address = ({ url }) => new URL(url).host;
 
   before(async () => {
-    // The tests kill two nodes, and two must remain to replicate each message.
-    cluster = await Cluster.start(4);
-    gateway = await Gateway.start(() => cluster.nodes.map(address));
+    gateway = await Gateway.start(() => cluster?.running.map(address) ?? []);
     await page.start(gateway.url);
     await page.until("the library is loaded", "'Centrifuge' in globalThis");
   });
   after(async () => {
     await page.stop();
     await gateway?.stop();
-    await cluster?.stop();
   });
+  // Each test gets its own cluster, because a second crash would cost the voters their majority.
+  beforeEach(async () => {
+    cluster = await Cluster.start(3);
+  });
+  afterEach(() => cluster?.stop());
 
   /**
    * @param {string} user
@@ -77,7 +79,8 @@ describe("the Centrifugo SDK in a browser", { skip: withoutBrowser }, () => {
       const send = async (count) => {
         for (const last = sent.length + count; sent.length < last; ) {
           // A failed publish may still have been delivered. Retry with the same number.
-          if (await publish(sent.length)) sent.push(sent.length);
+          await until(`message ${sent.length} is accepted`, () => publish(sent.length), START_MS);
+          sent.push(sent.length);
         }
         await until("all messages arrive", async () => new Set(await received()).size === sent.length);
       };
@@ -85,12 +88,12 @@ describe("the Centrifugo SDK in a browser", { skip: withoutBrowser }, () => {
       assert.deepEqual(await received(), sent);
       // The gateway spread these requests across all nodes, although only one hosts the session.
       assert.ok(counts["/emulation"] >= 20);
-      await cluster.nodes.find(({ process }) => process.exitCode === null && process.signalCode === null).kill();
-      cluster.nodes = cluster.nodes.filter(({ process }) => process.signalCode === null);
+      await cluster.nodes[0].kill();
       await send(20);
       const inOrder = [...new Set(await received())];
       assert.deepEqual(inOrder, sent);
       assert.equal(await page.run(`clients.${transport}.gaps`), 0);
+      await page.run(`clients.${transport}.client.disconnect()`);
     });
   }
 });
