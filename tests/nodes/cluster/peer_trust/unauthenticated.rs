@@ -65,7 +65,7 @@ fn assert_peer_is_served(ca: Option<&Ca>, addresses: u8, greeting: &'static [u8]
         let stream = runtime.block_on(connect(host, node.peer, greeting));
         stream.expect("the node accepts connections")
     };
-    let attack = |count| Vec::from_iter(hosts(count).map(|host| open(host, greeting)));
+    let attack = |count| -> Vec<_> { hosts(count).map(|host| open(host, greeting)).collect() };
     let wait_for_evictions = |opened: u16| {
         let limit = if addresses == 1 { 512 } else { 1024 };
         wait_until(TIMEOUT, "the excess connections are evicted", || {
