@@ -293,6 +293,17 @@ impl PortRange {
 }
 
 #[cfg(test)]
+impl Cluster {
+    /// Returns a cluster without machines.
+    pub fn empty() -> Self {
+        Self {
+            all_machines: Vec::new(),
+            _ports: base_ports().find_map(PortRange::claim).unwrap(),
+        }
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use std::collections::HashSet;
 

@@ -276,7 +276,7 @@ mod tests {
 
     /// Returns whether a server on `port` would accept a request.
     fn accepts(port: u16, method: &Method, host: &str, origin: Option<&str>) -> bool {
-        let cluster = Arc::new(Cluster(Vec::new()));
+        let cluster = Arc::new(Cluster::empty());
         let origins = origins(([127, 0, 0, 1], port).into());
         let origin = origin.map(|origin| (header::ORIGIN, origin));
         let fields = origin.into_iter().chain([(header::HOST, host)]);
