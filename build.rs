@@ -5,9 +5,6 @@
 
 use std::error::Error;
 
-/// The gRPC API for backends.
-const API: &str = "ringpost/v1/api.proto";
-
 /// The peer protocol and the on-disk format. Both import the schema for partition data.
 const PEER: &str = "ringpost/peer/v1/peer.proto";
 const JOURNAL: &str = "ringpost/disk/v1/journal.proto";
@@ -42,11 +39,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".ringpost.peer.v1.TransientMessages.Item.meta")
         .boxed(".ringpost.peer.v1.MemberEvent.kind.row")
         .compile_fds(protox::compile([PEER, JOURNAL, FILES, BACKUP], ["proto"])?)?;
-    let descriptors = protox::compile(["centrifuge.proto", API], ["proto"])?;
+    let descriptors = protox::compile(["centrifuge.proto"], ["proto"])?;
     let sparse_messages = descriptors
         .file
         .iter()
-        .filter(|file| CENTRIFUGE[1..] == *file.package())
         .flat_map(|file| &file.message_type)
         .filter(|message| !JSON_WITH_DEFAULTS.contains(&message.name()));
     let mut builder = tonic_prost_build::configure();

@@ -45,30 +45,6 @@ pub use {
     ringpost_server::{Node, Ready, StartError},
 };
 
-/// The gRPC API for backends: a client and types generated from `proto/ringpost/v1/api.proto`.
-///
-/// ```no_run
-/// use ringpost::api::{SendRequest, Target, api_client::ApiClient, target::To};
-///
-/// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
-/// let mut api = ApiClient::connect("http://127.0.0.1:7201").await?;
-/// let message = SendRequest {
-///     from: "shop".into(),
-///     to: Some(Target { to: Some(To::User("bob".into())) }),
-///     id: "order-1".into(),
-///     body: r#"{"text":"Your order has shipped"}"#.into(),
-///     ..SendRequest::default()
-/// };
-/// let receipt = api.send(message).await?.into_inner();
-/// println!("{:?}", receipt.status());
-/// # Ok(())
-/// # }
-/// ```
-#[cfg(feature = "server")]
-pub mod api {
-    pub use ringpost_protocol::api::grpc::*;
-}
-
 /// Compiles the examples in the Rust library guide as doctests.
 #[cfg(all(doctest, feature = "client", feature = "server"))]
 #[doc = include_str!("../docs/guides/rust-library.md")]

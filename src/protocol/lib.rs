@@ -15,7 +15,7 @@
 //!
 //! Between a node and its backends or operators:
 //!
-//! - [`api`] defines the requests and responses of the HTTP and gRPC APIs.
+//! - [`api`] defines the requests and responses of the HTTP API.
 //! - [`inspect`] defines the activity records and reports that operators use to debug a user or
 //!   room.
 //!

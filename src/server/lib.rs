@@ -16,7 +16,7 @@
 //!
 //! Backends, operators and embedding applications use:
 //!
-//! - `admin`: the HTTP and gRPC APIs, the dashboard and the metrics endpoint.
+//! - `admin`: the HTTP API, the dashboard and the metrics endpoint.
 //! - `service`: the transport-independent operations behind those APIs.
 //! - [`handler`]: hooks that let an application add its own logic to sessions.
 //!

@@ -91,7 +91,7 @@ pub struct Config {
     #[arg(value_name = "IP:PORT", value_parser = socket_address, default_value = "127.0.0.1:7101")]
     pub peer_listen: SocketAddr,
 
-    /// Address to listen on for backends and operators (HTTP and gRPC). Default: 127.0.0.1:7201
+    /// Address to listen on for backends and operators (HTTP). Default: 127.0.0.1:7201
     ///
     /// With port 0, the node picks a free port.
     #[arg(value_name = "IP:PORT", value_parser = socket_address, default_value = "127.0.0.1:7201")]

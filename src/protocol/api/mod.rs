@@ -1,9 +1,8 @@
 //! Request and response types for the backend API, and the validation that its handlers share.
 //!
-//! This module performs no I/O. The HTTP and gRPC servers are in the `ringpost_server` crate.
+//! This module performs no I/O. The HTTP server is in the `ringpost_server` crate.
 
 pub mod backup;
-pub mod grpc;
 pub mod query;
 pub mod removal;
 pub mod reply;

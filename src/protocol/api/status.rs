@@ -1,10 +1,8 @@
-//! Maps a [`Fault`] to an HTTP response or a gRPC status.
+//! Maps a [`Fault`] to an HTTP response.
 
 use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
-use ringpost_base::error::ErrorCode;
-use tonic::{Code, Status};
 
 use super::{Fault, reply};
 use crate::websocket::handshake::{error_headers, set_headers};
@@ -23,24 +21,6 @@ impl IntoResponse for Fault {
     }
 }
 
-impl From<Fault> for Status {
-    fn from(fault: Fault) -> Self {
-        let code = match fault.code {
-            ErrorCode::BadRequest | ErrorCode::IdReused => Code::InvalidArgument,
-            ErrorCode::Unsupported => Code::Unimplemented,
-            ErrorCode::Offline | ErrorCode::NotFound => Code::NotFound,
-            ErrorCode::Closed => Code::FailedPrecondition,
-            ErrorCode::Unreachable => Code::Unavailable,
-            ErrorCode::Unknown => Code::DeadlineExceeded,
-            ErrorCode::InboxFull | ErrorCode::TooLarge | ErrorCode::RateLimited => {
-                Code::ResourceExhausted
-            }
-            ErrorCode::NotAllowed => Code::PermissionDenied,
-        };
-        Self::new(code, fault.message)
-    }
-}
-
 /// Overrides the default `Retry-After` of one second with `wait`, rounded up to whole seconds.
 pub fn set_retry_after(response: &mut Response, wait: Option<Duration>) {
     if let Some(wait) = wait {
@@ -51,6 +31,8 @@ pub fn set_retry_after(response: &mut Response, wait: Option<Duration>) {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::error::ErrorCode;
+
     use super::*;
 
     #[test]

@@ -157,7 +157,7 @@ fn parse_user(raw: &RawValue) -> Result<UserId, Rejection> {
 ///
 /// # Errors
 /// Fails without appending anything if [`check_count`] fails.
-pub fn push_for_users<'a>(
+fn push_for_users<'a>(
     items: &mut Vec<Result<Item<'a>, Rejected>>,
     message: &Result<Item<'a>, Rejected>,
     users: impl ExactSizeIterator<Item = Result<UserId, Rejection>>,
@@ -176,7 +176,7 @@ pub fn push_for_users<'a>(
 ///
 /// # Errors
 /// Fails with `too_large` if `messages` exceeds [`BATCH_MESSAGES_MAX`].
-pub fn check_count(messages: usize) -> Result<(), Fault> {
+fn check_count(messages: usize) -> Result<(), Fault> {
     if messages > BATCH_MESSAGES_MAX {
         let message = format!(
             "at most {BATCH_MESSAGES_MAX} messages in one request; each of `users` counts as one"
@@ -187,7 +187,7 @@ pub fn check_count(messages: usize) -> Result<(), Fault> {
 }
 
 /// Returns the error for a message that exceeds the size limit.
-pub fn too_large(message_bytes_max: usize) -> Rejection {
+fn too_large(message_bytes_max: usize) -> Rejection {
     let message = format!("a message may have at most {message_bytes_max} bytes");
     Rejection::new(ErrorCode::TooLarge, message)
 }

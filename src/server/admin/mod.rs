@@ -1,10 +1,9 @@
-//! The admin port, which serves HTTP and gRPC to backends and operators.
+//! The admin port, which serves HTTP to backends and operators.
 //!
 //! This file accepts connections, checks each request's API key, and dispatches the request to one
 //! of these modules:
 //!
 //! - `http` serves Ringpost's own API, the health probes and `/metrics`. New endpoints go here.
-//! - `grpc` serves `Send`, `SendBatch` and the gRPC health service.
 //! - `centrifugo` serves Centrifugo's server API under `/api`.
 //! - `page` serves the dashboard's static files.
 //!
@@ -12,7 +11,6 @@
 
 mod browsers;
 mod centrifugo;
-mod grpc;
 mod http;
 mod impersonation;
 mod keyless;
@@ -42,10 +40,9 @@ use hyper_util::server::conn::auto;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_io_timeout::TimeoutStream;
-use tonic::Status;
 use tower_service::Service as _;
 
-use self::browsers::{reject_browsers, reject_foreign_hosts};
+use self::browsers::reject_foreign_hosts;
 pub(crate) use self::centrifugo::CallSlots;
 pub(crate) use self::http::MapWriter;
 pub use self::http::openapi_json;
@@ -111,7 +108,6 @@ impl Admin {
         let connection = Connection {
             admin: Arc::clone(&self),
             http: http::router(&self, trusts_dashboard),
-            grpc: grpc::services(&self),
             is_loopback,
             pre_auth: None,
         };
@@ -181,7 +177,6 @@ impl Admin {
 struct Connection {
     admin: Arc<Admin>,
     http: axum::Router,
-    grpc: grpc::Services,
     /// Whether the listener is on a loopback address, which any website can reach through a local
     /// browser.
     is_loopback: bool,
@@ -293,12 +288,11 @@ impl Connection {
         if let Some(page) = page::serve(request.method(), request.uri().path()) {
             return Ok(page);
         }
-        let is_grpc = grpc::is_grpc(&request);
         if !admin.is_open(&request) && permissions < Some(permissions::required(&request)) {
             admin.router.counters().api_unauthorized.inc();
-            return permission_error(permissions, is_grpc);
+            return Err(permission_error(permissions));
         }
-        if !is_grpc && centrifugo::method_of(request.uri().path()).is_some() {
+        if centrifugo::method_of(request.uri().path()).is_some() {
             return admin.call_centrifugo(request).await;
         }
         let is_read = permissions::required(&request) < KeyPermissions::All;
@@ -309,21 +303,11 @@ impl Connection {
         // A write must not take effect after a process pause, because the backend may have retried
         // it on another node in the meantime.
         let read_at = admin.router.since_start();
-        match admin.service.unless_stale(read_at, call).await {
-            Ok(result) => result,
-            Err(rejection) if is_grpc => Ok(Status::from(Fault::from(rejection)).into_http()),
-            Err(rejection) => Err(rejection.into()),
-        }
+        admin.service.unless_stale(read_at, call).await?
     }
 
-    /// Dispatches a gRPC or HTTP request for Ringpost's own API. The caller must have checked the
-    /// API key.
+    /// Dispatches a request for Ringpost's own API. The caller must have checked the API key.
     async fn call(&self, request: Request) -> HandlerResult {
-        if grpc::is_grpc(&request) {
-            reject_browsers(&request)?;
-            let Ok(response) = (self.grpc)(request).await;
-            return Ok(response.map(Body::new));
-        }
         if self.admin.client_paths.contains(&request.uri().path()) {
             let message =
                 "this is the admin address; clients connect to the client address (--listen)";
@@ -335,24 +319,16 @@ impl Connection {
 }
 
 /// Builds the error for a request whose API key is missing, invalid or insufficiently privileged.
-fn permission_error(permissions: Option<KeyPermissions>, is_grpc: bool) -> HandlerResult {
+fn permission_error(permissions: Option<KeyPermissions>) -> Fault {
     let Some(permissions) = permissions else {
-        if is_grpc {
-            let message = "an API key from --api-keys-file is required: set the metadata \
-                           \"authorization: Bearer KEY\"";
-            return Ok(Status::unauthenticated(message).into_http());
-        }
         let message =
             "an API key from --api-keys-file is required: send \"Authorization: Bearer KEY\"";
-        return Err(Fault::with_status(401, ErrorCode::NotAllowed, message));
+        return Fault::with_status(401, ErrorCode::NotAllowed, message);
     };
     let message = if permissions == KeyPermissions::Metrics {
         "this key is for /metrics only"
     } else {
         "this key is read-only"
     };
-    if is_grpc {
-        return Ok(Status::permission_denied(message).into_http());
-    }
-    Err(Fault::new(ErrorCode::NotAllowed, message))
+    Fault::new(ErrorCode::NotAllowed, message)
 }

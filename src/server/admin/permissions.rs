@@ -4,7 +4,7 @@ use hyper::header::AUTHORIZATION;
 use hyper::{Method, Request};
 use ringpost_protocol::websocket::handshake::single;
 
-use super::{Admin, centrifugo, grpc};
+use super::{Admin, centrifugo};
 use crate::credentials::KeyPermissions;
 
 /// The health probes. They reveal nothing about the cluster, so they need no API key.
@@ -33,12 +33,7 @@ impl Admin {
     /// requests that were meant for the client port.
     pub(super) fn is_open<B>(&self, request: &Request<B>) -> bool {
         let path = request.uri().path();
-        if grpc::is_grpc(request) {
-            // Unlike `Watch`, `Check` completes immediately. It reveals nothing about the cluster.
-            path == "/grpc.health.v1.Health/Check"
-        } else {
-            OPEN_PATHS.contains(&path) || self.client_paths.contains(&path)
-        }
+        OPEN_PATHS.contains(&path) || self.client_paths.contains(&path)
     }
 }
 
@@ -46,9 +41,7 @@ impl Admin {
 /// full permissions.
 pub(super) fn required<B>(request: &Request<B>) -> KeyPermissions {
     let path = request.uri().path();
-    let is_read = if grpc::is_grpc(request) {
-        path.starts_with("/grpc.health.")
-    } else if let Some(method) = centrifugo::method_of(path) {
+    let is_read = if let Some(method) = centrifugo::method_of(path) {
         CENTRIFUGO_READS.contains(&method)
     } else {
         matches!(*request.method(), Method::GET | Method::HEAD)

@@ -1,4 +1,4 @@
-//! The send path shared by the HTTP and gRPC APIs.
+//! The send path of the HTTP API.
 
 use futures_util::future::join_all;
 use ringpost_base::error::ErrorCode;

@@ -1,5 +1,5 @@
 //! The operations that a node offers to backends, operators and an embedding application,
-//! independent of whether they arrive over HTTP, gRPC or the library API.
+//! independent of whether they arrive over HTTP or the library API.
 //!
 //! - [`BackendService`] sends messages and manages users, rooms and members.
 //! - [`BackupService`] reads backups and restores them.

@@ -9,7 +9,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 use ringpost_testkit::Cluster;
 use ringpost_testkit::node::built_binary;
-use ringpost_testkit::{is_skipping_forbidden, skipped};
+use ringpost_testkit::skipped;
 
 /// A scratch directory and the processes running in it, which are killed on drop.
 pub struct Sandbox {
@@ -165,18 +165,11 @@ impl Sandbox {
                 .then_some("no node with the packages ws and centrifuge (from clients/js)")
         } else if has_word("go") {
             (!has_go()).then_some("no go with gorilla/websocket")
-        } else if has_word("grpcurl") {
-            (!succeeds("grpcurl", &["-version"])).then_some("no grpcurl")
         } else {
             None
         };
         if let Some(missing) = missing {
-            // There is no grpcurl package for CI to install, so this skip is always allowed.
-            if is_skipping_forbidden() && missing.contains("grpcurl") {
-                println!("skipped: {missing}");
-            } else {
-                skipped(missing);
-            }
+            skipped(missing);
         }
         missing.is_none()
     }

@@ -464,7 +464,7 @@ impl<'a> ErrorFields<'a> {
 
 /// Converts a retry delay to milliseconds. Rounds up, because a client that retries too early is
 /// rejected again.
-pub fn millis_rounded_up(wait: Duration) -> u64 {
+fn millis_rounded_up(wait: Duration) -> u64 {
     u64::try_from(wait.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 

@@ -21,10 +21,8 @@ use crate::admin::permissions::OPEN_PATHS;
     info(
         title = "Ringpost",
         description = "The API for backends and operators, served on every node's admin port. \
-                       Backends can also send messages through the `ringpost.v1.Api` gRPC service \
-                       on the same port; see `proto/ringpost/v1/api.proto`. Under `/v1/`, a \
-                       request fails with 400 if it has an unknown or duplicate parameter or \
-                       field, or a body that the endpoint does not accept."
+                       Under `/v1/`, a request fails with 400 if it has an unknown or duplicate \
+                       parameter or field, or a body that the endpoint does not accept."
     ),
     servers((url = "http://127.0.0.1:7201")),
     // The empty requirement covers nodes that have authentication disabled.

@@ -4,15 +4,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use ringpost::api::api_client::ApiClient;
 use ringpost_testkit::node::{self, built_binary};
 use ringpost_testkit::process::lines;
 use ringpost_testkit::{Cluster, KillOnDrop, Node, Response, TIMEOUT, http, wait_until};
 use serde_json::json;
-use tonic::Code;
-use tonic::metadata::MetadataValue;
-use tonic_health::pb::HealthCheckRequest;
-use tonic_health::pb::health_client::HealthClient;
 
 use super::message;
 
@@ -117,40 +112,6 @@ fn all_endpoints_require_a_key_except_health_and_the_dashboard_page() {
 }
 
 #[test]
-fn grpc_calls_require_a_key_and_health_checks_do_not() {
-    let (cluster, _) = node_with(KEY);
-    let node = &cluster.nodes[0];
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    runtime.block_on(async {
-        let channel = super::grpc::channel(node).await;
-        let mut api = ApiClient::new(channel.clone());
-        let to_bob = || super::grpc::request("bob", "o1", "1");
-        let status = api.send(to_bob()).await.expect_err("no key");
-        assert_eq!(status.code(), Code::Unauthenticated, "{status}");
-        for (key, good) in [(OTHER_KEY, false), (KEY, true)] {
-            let mut request = tonic::Request::new(to_bob());
-            let value = MetadataValue::try_from(bearer(key)).expect("the key is ASCII");
-            request.metadata_mut().insert("authorization", value);
-            let response = api.send(request).await;
-            assert_eq!(response.is_ok(), good, "{response:?}");
-        }
-        let mut health = HealthClient::new(channel);
-        let health_request = HealthCheckRequest::default();
-        health
-            .check(health_request)
-            .await
-            .expect("no key is needed");
-        // Unauthenticated requests must be small, and may not hold a stream open.
-        let service = "s".repeat(2000);
-        let large = health.check(HealthCheckRequest { service }).await;
-        assert_eq!(large.expect_err("too large").code(), Code::OutOfRange);
-        let endless = health.watch(HealthCheckRequest::default()).await;
-        assert_eq!(endless.expect_err("no key").code(), Code::Unauthenticated);
-    });
-    assert_eq!(counter(node, "api_unauthorized"), 3);
-}
-
-#[test]
 fn keys_are_rotated_without_a_restart() {
     let (cluster, file) = node_with(KEY);
     let node = &cluster.nodes[0];
@@ -214,23 +175,6 @@ fn scoped_keys_allow_only_reads_or_only_metrics() {
             [KEY, OTHER_KEY].map(|key| call_with_auth(node, call, &[&bearer(key)], body).status);
         assert_eq!(statuses, expected, "{call:?}");
     }
-    tokio::runtime::Runtime::new().unwrap().block_on(async {
-        fn with_key<T>(message: T) -> tonic::Request<T> {
-            let mut request = tonic::Request::new(message);
-            request
-                .metadata_mut()
-                .insert("authorization", bearer(KEY).parse().unwrap());
-            request
-        }
-        let channel = super::grpc::channel(node).await;
-        let mut health = HealthClient::new(channel.clone());
-        let watched = health.watch(with_key(HealthCheckRequest::default())).await;
-        watched.expect("a read-only key may watch health");
-        let mut api = ApiClient::new(channel);
-        let message = super::grpc::request("bob", "o1", "1");
-        let rejected = api.send(with_key(message)).await.unwrap_err();
-        assert_eq!(rejected.code(), Code::PermissionDenied);
-    });
 }
 
 #[test]

@@ -1,8 +1,7 @@
-//! The backend API over HTTP and gRPC.
+//! The backend API over HTTP.
 
 mod as_user;
 mod disconnecting;
-mod grpc;
 mod idempotency;
 mod keys;
 mod openapi;

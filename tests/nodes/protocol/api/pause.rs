@@ -6,10 +6,8 @@ use std::net::TcpStream;
 use std::thread;
 use std::time::Duration;
 
-use ringpost::api::api_client::ApiClient;
 use ringpost_testkit::{Cluster, Node, Response, Signal, TIMEOUT, http, wait_until};
 use serde_json::{Value, json};
-use tokio::runtime::Runtime;
 
 use super::{call, send};
 
@@ -49,8 +47,6 @@ fn writes_that_reach_a_paused_node_are_rejected_but_later_ones_succeed() {
     let mut cluster = Cluster::of(1, &[]);
     let node = &mut cluster.nodes[0];
     assert_eq!(send(node, &to_lobby("before")).0, 200);
-    let runtime = Runtime::new().expect("a runtime");
-    let mut grpc = ApiClient::new(runtime.block_on(super::grpc::channel(node)));
     // This request starts before the pause, and is completed once the node accepts writes again.
     let slow = request("POST", "/v1/send", &to_lobby("slow").to_string());
     let (start, rest) = slow.split_at(slow.len() - 1);
@@ -73,8 +69,6 @@ fn writes_that_reach_a_paused_node_are_rejected_but_later_ones_succeed() {
     let command = request("POST", "/api/history_remove", r#"{"channel":"lobby"}"#);
     let mut centrifugo = connect_and_write(node, &command);
     let mut read = connect_and_write(node, &request("GET", "/v1/rooms/lobby/messages", ""));
-    let message = super::grpc::request("bob", "by-grpc", "1");
-    let by_grpc = runtime.spawn(async move { grpc.send(message).await });
     thread::sleep(PAUSE);
     node.signal(Signal::Continue);
 
@@ -84,10 +78,8 @@ fn writes_that_reach_a_paused_node_are_rejected_but_later_ones_succeed() {
         assert_eq!(rejection.json()["error"]["retry"], true);
     }
     assert_eq!(receive(&mut centrifugo).json()["error"]["code"], 100);
-    let rejection = runtime.block_on(by_grpc).unwrap().expect_err("a rejection");
-    assert_eq!(rejection.code(), tonic::Code::Unavailable);
     assert_eq!(receive(&mut read).status, 200);
-    assert_eq!(node.metric("ringpost_api_stale_calls_total"), 7);
+    assert_eq!(node.metric("ringpost_api_stale_calls_total"), 6);
     assert_eq!(node.metric("ringpost_standstills_total"), 1);
 
     wait_until(TIMEOUT, "the node accepts writes again", || {

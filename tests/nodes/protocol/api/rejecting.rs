@@ -146,9 +146,6 @@ fn cross_site_browser_requests_are_rejected() {
         let headers = [("Origin", origin), ("Content-Type", "application/json")];
         let response = post(node, &headers, body.as_bytes());
         assert_eq!(error(&response), (403, "not_allowed".to_owned()));
-        let grpc = [("Origin", origin), ("Content-Type", "application/grpc")];
-        let response = post(node, &grpc, b"");
-        assert_eq!(error(&response), (403, "not_allowed".to_owned()));
     }
     let image = http::get_with(node.admin, "/v1/rooms", &[("Sec-Fetch-Site", "cross-site")]);
     assert_eq!(image.unwrap().status, 403);

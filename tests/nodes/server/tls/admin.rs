@@ -1,22 +1,18 @@
 //! TLS on the admin port (`--admin-tls-cert` and `--admin-tls-key`).
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
-use hyper::Uri;
-use hyper_util::rt::TokioIo;
+use bytes::Bytes;
+use http_body_util::Empty;
+use hyper::Request;
+use hyper::client::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use rcgen::CertificateParams;
-use ringpost::api::api_client::ApiClient;
-use ringpost::api::{SendBatchRequest, SendRequest};
 use ringpost_testkit::node::{built_binary, run};
 use ringpost_testkit::{Cluster, Node, TIMEOUT, http, wait_until};
-use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
-use tonic::transport::Endpoint;
 
 use super::client::{Authority, Issued, TlsClient};
 use super::write;
@@ -132,46 +128,22 @@ fn cli_verifies_the_admin_certificate() {
 }
 
 #[test]
-fn grpc_api_works_over_tls() {
+fn the_api_works_over_http2() {
     let admin = Admin::start();
-    let node = admin.node();
+    let address = admin.node().admin;
     let mut config = (*admin.authority.client(rustls::DEFAULT_VERSIONS)).clone();
     config.alpn_protocols = vec![b"h2".to_vec()];
-    let over_tls = OverTls(config.into());
+    let connector = TlsConnector::from(Arc::new(config));
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let endpoint = Endpoint::from_shared(format!("https://{}", node.admin)).unwrap();
-        let channel = endpoint.connect_with_connector(over_tls).await.unwrap();
-        let messages = vec![SendRequest {
-            id: "o1".to_owned(),
-            ..SendRequest::default()
-        }];
-        let mut api = ApiClient::new(channel);
-        let sent = api.send_batch(SendBatchRequest { messages }).await;
-        assert_eq!(sent.unwrap().into_inner().receipts[0].id, "o1");
+        let stream = TcpStream::connect(address).await.unwrap();
+        let name = ServerName::from(address.ip());
+        let stream = connector.connect(name, stream).await.unwrap();
+        assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
+        let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
+        let (mut sender, connection) = handshake.await.unwrap();
+        tokio::spawn(connection);
+        let request = Request::get(format!("https://{address}/v1/cluster"));
+        let request = request.body(Empty::<Bytes>::new()).unwrap();
+        assert_eq!(sender.send_request(request).await.unwrap().status(), 200);
     });
-}
-
-/// A TLS connector for tonic, which is built without its own TLS support.
-struct OverTls(Arc<ClientConfig>);
-
-impl tower_service::Service<Uri> for OverTls {
-    type Response = TokioIo<TlsStream<TcpStream>>;
-    type Error = std::io::Error;
-    type Future = Pin<Box<dyn Future<Output = std::io::Result<Self::Response>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        let connector = TlsConnector::from(Arc::clone(&self.0));
-        Box::pin(async move {
-            let authority = uri.authority().expect("the URL has an authority").as_str();
-            let stream = TcpStream::connect(authority).await?;
-            let name = ServerName::from(stream.peer_addr()?.ip());
-            let stream = connector.connect(name, stream).await?;
-            assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
-            Ok(TokioIo::new(stream))
-        })
-    }
 }
