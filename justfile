@@ -48,7 +48,7 @@ features:
 doc:
     .ci/run doc
 
-# Regenerates api/openapi.json, the client types, the alert rules and the generated reference pages.
+# Regenerates docs/api/openapi.json, the client types, the alert rules and the reference pages.
 generate:
     RINGPOST_TEST_WRITE=1 cargo test --locked --lib metrics::alerts::generate
     RINGPOST_TEST_WRITE=1 cargo test --locked --test nodes -- reference:: protocol::api::openapi::the_checked_in
@@ -166,7 +166,7 @@ startup *options:
 
 # Builds target/pgo/ringpost with profile-guided optimization, like a release. See RELEASING.md.
 dist:
-    packaging/pgo/build
+    deploy/packaging/pgo/build
     install "target/$(rustc --print host-tuple)/dist/ringpost" target/pgo/ringpost
 
 # Briefly runs the training workload for profile-guided optimization.

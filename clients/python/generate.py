@@ -1,4 +1,4 @@
-"""Generates the types from api/*.json, and the synchronous client from the asynchronous one.
+"""Generates the types from docs/api/*.json, and the synchronous client from the asynchronous one.
 
 Fails if a generated file is out of date, or rewrites the files with --write. Run it through
 ./check, which installs the pinned tools.
@@ -17,7 +17,7 @@ import unasync
 
 HERE = Path(__file__).resolve().parent
 PACKAGE = HERE / "src/ringpost"
-API = HERE.parent.parent / "api"
+API = HERE.parent.parent / "docs" / "api"
 # Before Python 3.12, pydantic (and therefore FastAPI) accepts only typing_extensions.TypedDict.
 GENERATOR = """
     datamodel-codegen --input-file-type openapi --output-model-type typing.TypedDict --target-python-version 3.10
@@ -70,11 +70,11 @@ def api_document() -> Any:
 
 def generated() -> Iterator[tuple[str, str, str]]:
     """Yields the name, source path and code of each generated file."""
-    yield "types.py", "api/openapi.json", types(api_document(), "Request and response types for the HTTP API.")
+    yield "types.py", "docs/api/openapi.json", types(api_document(), "Request and response types for the HTTP API.")
     webhooks = json.loads((API / "webhooks.json").read_bytes())
     yield (
         "webhook_types.py",
-        "api/webhooks.json",
+        "docs/api/webhooks.json",
         types(webhooks, "Types for webhook events, callbacks and callback responses."),
     )
     with tempfile.TemporaryDirectory() as directory:

@@ -1,8 +1,8 @@
 //! Detects when a node's terminal is closed.
 //!
 //! SIGHUP means both "the terminal hung up" and "reload". It is treated as a hangup only if the
-//! process has lost its controlling terminal. The npm launcher in `packaging/npm/launcher.js`
-//! applies the same rule.
+//! process has lost its controlling terminal. The npm launcher in
+//! `deploy/packaging/npm/launcher.js` applies the same rule.
 
 #[cfg(unix)]
 pub use unix::hangup;

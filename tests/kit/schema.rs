@@ -1,4 +1,4 @@
-//! Validates JSON against the schemas in `api/`, from which the backend libraries derive their
+//! Validates JSON against the schemas in `docs/api/`, from which the backend libraries derive their
 //! types.
 
 use std::sync::LazyLock;
@@ -31,17 +31,17 @@ fn forbid_other_fields(schema: &mut Value) {
     }
 }
 
-/// Asserts that a webhook or callback request body conforms to `api/webhooks.json`.
+/// Asserts that a webhook or callback request body conforms to `docs/api/webhooks.json`.
 #[track_caller]
 pub fn assert_matches_webhook_schema(body: &Value) {
     static POSTS: LazyLock<Validator> = LazyLock::new(|| {
-        let root = serde_json::from_str(include_str!("../../api/webhooks.json"));
+        let root = serde_json::from_str(include_str!("../../docs/api/webhooks.json"));
         let kinds = ["Events", "Question"]
             .map(|name| json!({"$ref": format!("#/components/schemas/{name}")}));
         validator(&root.expect("valid JSON"), &json!({"anyOf": kinds}))
     });
     assert!(
         POSTS.is_valid(body),
-        "api/webhooks.json does not describe {body}"
+        "docs/api/webhooks.json does not describe {body}"
     );
 }

@@ -121,7 +121,7 @@ describe("cluster stats", () => {
     stats.add({ now: NOW, nodes: { a: report(0), b: other }, missing: [] });
     const alerts = collectAlerts({ node: "a", members: [] }, stats);
     assert.deepEqual(alerts.map(({ name }) => name), ["RingpostViewsDiffer", "RingpostVersionsDiffer"]);
-    const rules = await readFile(new URL("../../contrib/prometheus/alerts.yml", import.meta.url), "utf8");
+    const rules = await readFile(new URL("../../deploy/prometheus/alerts.yml", import.meta.url), "utf8");
     for (const { name, severity, summary, description } of alerts) {
       const rule = rules.split("- alert: ").find((it) => it.startsWith(name)).replace("{{ $labels.job }}", "the cluster");
       for (const text of [severity, summary, description]) assert.ok(rule.includes(text), text);

@@ -214,7 +214,7 @@ def start_centrifugo(cluster):
         cluster.start_server("centrifugo", "-c", cluster.write(f"centrifugo{index}.json", json.dumps(config)))
 
 
-RINGPOST = Program("Ringpost", ("$RINGPOST_BIN", "--version"), "build it with `packaging/pgo/build`")
+RINGPOST = Program("Ringpost", ("$RINGPOST_BIN", "--version"), "build it with `deploy/packaging/pgo/build`")
 NATS = Program("NATS", ("nats-server", "--version"), "put version 2.10 or later from <https://nats.io> on the PATH")
 REDIS = Program("Redis", ("redis-server", "--version"), "`apt install redis-server`, version 7 or later")
 CENTRIFUGO = Program(

@@ -40,7 +40,7 @@ describe("the backend client", { skip: withoutCluster }, () => {
   after(() => cluster?.stop());
 
   it("implements every OpenAPI operation with the right method, path and Idempotency-Key", async () => {
-    const { paths } = JSON.parse(readFileSync(new URL("../../../api/openapi.json", import.meta.url)));
+    const { paths } = JSON.parse(readFileSync(new URL("../../../docs/api/openapi.json", import.meta.url)));
     const bodies = {
       send: message("room", 1),
       addMember: { rights: "r" },

@@ -17,7 +17,7 @@ from ringpost import AsyncBackend, Backend, RingpostError
 
 
 def test_every_api_operation_has_a_method() -> None:
-    paths = json.loads((ROOT / "api/openapi.json").read_bytes())["paths"].values()
+    paths = json.loads((ROOT / "docs/api/openapi.json").read_bytes())["paths"].values()
     names = {re.sub("(?=[A-Z])", "_", call["operationId"]).lower() for path in paths for call in path.values()}
     for client in (Backend, AsyncBackend):
         assert {name for name in dir(client) if name[0] != "_"} - {"pipe", "with_timeout", "close", "aclose"} == names

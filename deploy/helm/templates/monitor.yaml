@@ -9,7 +9,7 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  # Names the scrape job "ringpost", as the alerts and the dashboard in contrib/ expect.
+  # Names the scrape job "ringpost", as the alerts and the dashboard in deploy/ expect.
   jobLabel: app.kubernetes.io/name
   selector:
     matchLabels:

@@ -165,6 +165,7 @@ mod tests {
     use std::collections::HashSet;
 
     use proptest::prelude::*;
+    use proptest::test_runner::FileFailurePersistence::SourceParallel;
 
     use super::*;
 
@@ -177,6 +178,10 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(
+            ProptestConfig::with_failure_persistence(SourceParallel("tests/proptest-regressions"))
+        )]
+
         #[test]
         fn every_receiver_has_a_sender_and_every_message_a_unique_index(
             senders in 1_usize..60, targets in 1_usize..60, more in 0_usize..60

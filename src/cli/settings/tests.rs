@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use proptest::prelude::*;
+use proptest::test_runner::FileFailurePersistence::SourceParallel;
 use ringpost::config::{InboxConfig, Shares, parse_duration};
 use ringpost::{Config, Node};
 
@@ -329,7 +330,10 @@ fn any_value() -> impl Strategy<Value = toml::Value> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(1000))]
+    #![proptest_config(ProptestConfig {
+        cases: 1000,
+        ..ProptestConfig::with_failure_persistence(SourceParallel("tests/proptest-regressions"))
+    })]
 
     #[test]
     fn any_file_is_accepted_or_rejected_with_an_error_that_names_a_key(

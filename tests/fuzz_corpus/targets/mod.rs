@@ -1,7 +1,7 @@
 //! The fuzz targets. Each one accepts arbitrary bytes, and panics if an invariant is violated.
 //!
-//! This module is included both by the fuzzer (`fuzz/`) and by the test that replays its corpus, so
-//! it can use only items that the crates export.
+//! This module is included both by the fuzzer (`tests/fuzz/`) and by the test that replays its
+//! corpus, so it can use only items that the crates export.
 
 mod api;
 mod config;

@@ -17,7 +17,7 @@ const HEADER: &str = "\
 This page lists every endpoint on the admin port, with its parameters, responses and
 [schemas](#schemas). For authentication, errors, retries and pagination, see the
 [HTTP API](http-api.md). The same information is available as an
-[OpenAPI document](../../api/openapi.json).
+[OpenAPI document](../api/openapi.json).
 ";
 
 /// The page's sections, each with the path prefixes that it covers.

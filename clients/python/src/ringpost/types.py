@@ -1,4 +1,4 @@
-# Generated from api/openapi.json by `check --write`. Do not edit.
+# Generated from docs/api/openapi.json by `check --write`. Do not edit.
 """Request and response types for the HTTP API."""
 
 from typing import Any, Literal, TypeAlias
@@ -18,7 +18,7 @@ class AcceptedLoss(TypedDict):
 
 
 class Alert(TypedDict):
-    """A pending or firing alert on this node, as defined in `contrib/prometheus/alerts.yml`."""
+    """A pending or firing alert on this node, as defined in `deploy/prometheus/alerts.yml`."""
 
     name: str
     severity: Literal["critical", "warning", "info"]

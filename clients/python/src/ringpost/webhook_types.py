@@ -1,4 +1,4 @@
-# Generated from api/webhooks.json by `check --write`. Do not edit.
+# Generated from docs/api/webhooks.json by `check --write`. Do not edit.
 """Types for webhook events, callbacks and callback responses."""
 
 from typing import Any, Literal, TypeAlias

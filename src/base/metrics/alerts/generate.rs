@@ -133,7 +133,7 @@ fn assert_up_to_date(path: &str, content: &str) {
 
 #[test]
 fn prometheus_rules_are_up_to_date() {
-    assert_up_to_date("contrib/prometheus/alerts.yml", &prometheus_rules());
+    assert_up_to_date("deploy/prometheus/alerts.yml", &prometheus_rules());
 }
 
 #[test]

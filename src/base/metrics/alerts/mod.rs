@@ -18,7 +18,7 @@ mod generate;
 mod query;
 mod rules;
 
-/// A pending or firing alert on this node, as defined in `contrib/prometheus/alerts.yml`.
+/// A pending or firing alert on this node, as defined in `deploy/prometheus/alerts.yml`.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub(super) struct Alert {
     name: &'static str,

@@ -1,6 +1,6 @@
 //! The single source of truth for all alert rules.
 //!
-//! Nodes evaluate these rules for the built-in dashboard, and `contrib/prometheus/alerts.yml` is
+//! Nodes evaluate these rules for the built-in dashboard, and `deploy/prometheus/alerts.yml` is
 //! generated from them. Run `just generate` after any change. A new alert also needs a section in
 //! `docs/reference/alerts.md`.
 

@@ -1,6 +1,6 @@
 //! The JSON objects that a node sends. Fields are serialized in declaration order.
 //!
-//! Doc comments on types that derive `ToSchema` are published in `api/openapi.json`.
+//! Doc comments on types that derive `ToSchema` are published in `docs/api/openapi.json`.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,6 +1,6 @@
 //! The JSON format of receipts, which is shared by the client protocol and the backend API.
 //!
-//! Doc comments on types that derive `ToSchema` are published in `api/openapi.json`.
+//! Doc comments on types that derive `ToSchema` are published in `docs/api/openapi.json`.
 
 use ringpost_base::error::MessageState;
 use serde::Serialize;

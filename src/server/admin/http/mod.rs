@@ -4,9 +4,9 @@
 //! annotation is the single source of truth. It defines the route and the OpenAPI operation, and a
 //! request is rejected if it has a query parameter or body that the annotation does not declare.
 //!
-//! Doc comments on handlers and their types are user-facing. They end up in `api/openapi.json`,
-//! `docs/reference/http-endpoints.md` and the client libraries, so run `just generate` after
-//! changing them.
+//! Doc comments on handlers and their types are user-facing. They end up in
+//! `docs/api/openapi.json`, `docs/reference/http-endpoints.md` and the client libraries, so run
+//! `just generate` after changing them.
 
 mod archive;
 mod backup;
@@ -90,7 +90,7 @@ fn endpoints() -> Vec<UtoipaMethodRouter<Arc<Admin>>> {
     ]
 }
 
-/// Returns the OpenAPI document for the HTTP API, which is checked in as `api/openapi.json`.
+/// Returns the OpenAPI document for the HTTP API, which is checked in as `docs/api/openapi.json`.
 pub fn openapi_json() -> String {
     let router = endpoints()
         .into_iter()

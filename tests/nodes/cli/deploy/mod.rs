@@ -262,7 +262,7 @@ fn assert_auth_required(settings: &toml::Table) {
     }
 }
 
-/// Returns the Dockerfile and all files in `deploy/`, except secrets.
+/// Returns the Dockerfile and all files in `deploy/`, except secrets and the release scripts.
 fn files() -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut found = vec![root.join("Dockerfile")];
@@ -270,7 +270,7 @@ fn files() -> Vec<PathBuf> {
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
-            if path.file_name().is_some_and(|name| name == "secrets") {
+            if path.ends_with("secrets") || path.ends_with("packaging") {
                 continue;
             }
             if path.is_dir() {

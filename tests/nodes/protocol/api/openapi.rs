@@ -1,4 +1,4 @@
-//! Checks the server against its OpenAPI spec, `api/openapi.json`.
+//! Checks the server against its OpenAPI spec, `docs/api/openapi.json`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -62,7 +62,7 @@ fn assert_matches_spec(root: &Value, path: &str, method: &str, response: &Respon
 
 #[test]
 fn the_checked_in_spec_is_up_to_date() {
-    assert_up_to_date("api/openapi.json", &ringpost_server::openapi_json());
+    assert_up_to_date("docs/api/openapi.json", &ringpost_server::openapi_json());
 }
 
 #[test]

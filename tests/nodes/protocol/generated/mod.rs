@@ -1,4 +1,5 @@
-//! Runs API clients and Schemathesis requests generated from `api/openapi.json` against real nodes.
+//! Runs API clients and Schemathesis requests generated from `docs/api/openapi.json` against real
+//! nodes.
 //!
 //! `.ci/run tools` installs the generators, at the versions pinned in this folder's `package.json`
 //! and `requirements.txt`. The Python tests use the interpreter in `RINGPOST_PYTHON`.
@@ -21,7 +22,7 @@ fn directory_with(cluster: &Cluster, files: &[&str]) -> PathBuf {
     let own = files
         .iter()
         .map(|name| format!("tests/nodes/protocol/generated/{name}"));
-    for path in own.chain(["api/openapi.json".to_owned()]) {
+    for path in own.chain(["docs/api/openapi.json".to_owned()]) {
         let path = root().join(path);
         let copy = directory.join(path.file_name().expect("a file"));
         fs::copy(path, copy).expect("the file can be copied");

@@ -1,8 +1,8 @@
-//! The `/metrics` endpoint, and the dashboard and alerts in `contrib` that depend on it.
+//! The `/metrics` endpoint, and the dashboard and alerts in `deploy/` that depend on it.
 
-mod contrib;
 mod exposition;
 mod messages;
+mod monitoring;
 
 use exposition::Exposition;
 use ringpost_testkit::{Cluster, Node};

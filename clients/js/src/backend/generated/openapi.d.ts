@@ -646,7 +646,7 @@ export interface components {
             /** @description The body as JSON text, truncated to 1 KiB. Included only in a tail that requests `bodies`. */
             body?: string;
         };
-        /** @description A pending or firing alert on this node, as defined in `contrib/prometheus/alerts.yml`. */
+        /** @description A pending or firing alert on this node, as defined in `deploy/prometheus/alerts.yml`. */
         Alert: {
             name: string;
             /** @enum {string} */

@@ -10,7 +10,7 @@ import { resolve } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 import { parseArgs } from "node:util";
 
-import { connect } from "../../clients/js/src/index.js";
+import { connect } from "../../../clients/js/src/index.js";
 import { Cluster, pick, until } from "./cluster.mjs";
 
 const USAGE = "usage: node train.mjs [--seconds TRAFFIC_SECONDS] [--profiles DIRECTORY] BINARY";

@@ -1,4 +1,4 @@
-//! The Grafana dashboard and Prometheus alerts in `contrib` only use metrics that exist, and every
+//! The Grafana dashboard and Prometheus alerts in `deploy/` only use metrics that exist, and every
 //! alert links to its runbook.
 
 use std::collections::BTreeSet;
@@ -12,9 +12,9 @@ use serde_json::Value;
 
 use super::scrape;
 
-const DASHBOARD: &str = "contrib/grafana/ringpost.json";
-const ALERTS: &str = "contrib/prometheus/alerts.yml";
-const ALERTS_TEST: &str = "contrib/prometheus/alerts_test.yml";
+const DASHBOARD: &str = "deploy/grafana/ringpost.json";
+const ALERTS: &str = "deploy/prometheus/alerts.yml";
+const ALERTS_TEST: &str = "deploy/prometheus/alerts_test.yml";
 const ALERTS_PAGE: &str = "docs/reference/alerts.md";
 
 fn read(path: &str) -> String {

@@ -9,7 +9,7 @@ import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { createBackend } from "../../clients/js/src/backend/index.js";
+import { createBackend } from "../../../clients/js/src/backend/index.js";
 
 const IDS = ["n1", "n2", "n3"];
 /** Nodes bind new ports when they restart, so clients use this name to reach any ready node. */

@@ -28,7 +28,7 @@ for (const signal of ["SIGTERM", "SIGHUP"]) process.on(signal, () => record(sign
 setTimeout(() => {}, 120_000);
 record(process.pid + " " + process.ppid);
 `;
-const TERMINAL = join(import.meta.dirname, "../../tests/kit/terminal.py");
+const TERMINAL = join(import.meta.dirname, "../../../tests/kit/terminal.py");
 /** Long enough for the launcher to poll several times. */
 const QUIET_MS = 1000;
 const deadline = { timeout: 30_000 };

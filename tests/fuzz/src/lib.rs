@@ -1,4 +1,4 @@
 //! The fuzz targets, which are shared with the main package's `fuzz_corpus` test.
 
-#[path = "../../tests/fuzz_corpus/targets/mod.rs"]
+#[path = "../../fuzz_corpus/targets/mod.rs"]
 pub mod targets;
