@@ -136,10 +136,6 @@ models:
 bench:
     .ci/run bench
 
-# Benchmarks room lists, members, reactions and streaming responses. Arguments select parts.
-conversations *parts:
-    cargo bench --locked --profile checked --bench conversations -- {{parts}}
-
 # Benchmarks a million conversations in PostgreSQL and SQLite. The parts are `capacity` and `cpu`.
 history *parts:
     cargo bench --locked --profile checked --bench history -- {{parts}}
