@@ -8,9 +8,10 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ringpost::client::{MessageState, Recipient};
+use ringpost::client::Recipient;
 use ringpost_testkit::ledger::{Message, Scope, SharedLedger, Sink};
 use ringpost_testkit::postgres::{Postgres, Psql};
+use ringpost_testkit::workload::Text;
 use ringpost_testkit::{Cluster, scaled, within};
 
 use crate::FEED_TIME;
@@ -48,36 +49,27 @@ pub fn for_cluster(cluster: Cluster) -> Option<(Cluster, Postgres)> {
     Some((cluster, database))
 }
 
-/// The ID, text and state of an archived message.
-pub type Row = (String, Option<String>, Option<MessageState>);
-
 /// Reads the archived messages of conversations.
-#[derive(Clone)]
-pub struct RoomReader(Arc<Mutex<Psql>>);
+pub struct RoomReader(Mutex<Psql>);
 
 impl RoomReader {
     /// Opens a session, and waits until the nodes have created the tables.
     pub fn new(database: &Postgres) -> Self {
         let mut session = database.session();
         session.wait_for("SELECT to_regclass('ringpost_messages') IS NULL", &["f"]);
-        Self(Arc::new(Mutex::new(session)))
+        Self(Mutex::new(session))
     }
 
     /// Returns a room's rows, oldest first.
-    pub async fn rows(&self, room: &str) -> Vec<Row> {
-        let session = Arc::clone(&self.0);
+    pub fn rows(&self, room: &str) -> Vec<Text> {
         let query = format!(
             "SELECT json_build_array(id, body::json, state) FROM ringpost_messages \
              WHERE stream = 'room:{room}' ORDER BY version"
         );
-        let run = move || session.lock().expect("no query has failed").run(&query);
-        let rows = tokio::task::spawn_blocking(run).await;
+        let rows = self.0.lock().expect("no query has failed").run(&query);
         let parse =
             |row: &String| serde_json::from_str(row).expect("the row has the documented format");
-        rows.expect("the query succeeds")
-            .iter()
-            .map(parse)
-            .collect()
+        rows.iter().map(parse).collect()
     }
 }
 

@@ -17,9 +17,14 @@ pub fn with_tokens(cluster: Cluster) -> Cluster {
     cluster.with(&["--jwt-secret-file", &file.display().to_string()])
 }
 
-/// Returns client options with a non-expiring token that carries `claims`.
+/// Returns a non-expiring token that carries `claims`.
+pub fn token(claims: &Value) -> String {
+    sign_with_secret(SECRET, claims)
+}
+
+/// Returns client options with a [`token`].
 pub fn options(claims: &Value) -> Options {
     let mut options = Options::default();
-    options.token = Some(sign_with_secret(SECRET, claims).into());
+    options.token = Some(token(claims).into());
     options
 }

@@ -23,11 +23,10 @@
 //!   periodically disconnect and resume.
 //! - [`erasures`]: every two seconds, a backend erases an inbox, a room's messages, or everything
 //!   that one user has sent.
-//! - [`conversations`]: another 100 users, whose tokens grant no permissions, perform 200 actions
-//!   per second in 100 conversations. Members are added and removed, and they send, read, edit and
-//!   delete messages. A backend streams responses, some of which are canceled or abandoned. Each
-//!   room is erased after 10 to 200 s and replaced. Rooms occasionally pause for long enough to be
-//!   passivated.
+//! - [`Conversations`]: a backend changes 40 conversations. It adds and removes members, sends,
+//!   edits and deletes messages, and streams responses, some of which are canceled or abandoned.
+//!   Each room is erased after about a minute at most, and replaced. Rooms occasionally pause for
+//!   long enough to be passivated.
 //! - [`faults`]: every two minutes, a node is killed, restarted or partitioned. After SIGTERM, it
 //!   restarts immediately. Otherwise it returns once the other two hold all replicas. One node is
 //!   only ever partitioned, never restarted.
@@ -46,13 +45,9 @@
 //!   state. Only erasure excuses a missing row; faults never do.
 //! - A row for an erased message or room is still in the archive after three minutes.
 //! - An erased message or deleted text is delivered, or appears in history outside a fault.
-//! - A room's members, a user's room list or unread count, or a stored message's text or state
-//!   differs from the [model](room), or an erased room is not empty.
-//! - The text that a member's client assembles from events is missing or differs from the model,
-//!   for any message since the member was added. The exceptions are gaps that the client reports
-//!   during a fault, and anything before its first message in a room after a reconnect.
-//! - A user receives anything written while they were not a member, other than visible history.
-//! - Any of the conversation checks never ran.
+//! - A room's members, a user's room list or unread count, a stored message's text or state, or a
+//!   subscriber's transcript differs from the model, or an erased room is not empty.
+//! - A user receives anything written while they were not a member.
 //! - A request is rejected outside a fault. A fault lasts until the cluster has settled.
 //! - Memory, disk usage, tombstones or repair traffic keep growing (see [`growth`]).
 //! - A data directory exceeds its documented size.
@@ -66,7 +61,6 @@ mod load;
 mod login;
 mod plot;
 mod report;
-mod room;
 mod samples;
 mod webhook;
 
@@ -80,10 +74,11 @@ use std::{fs, thread};
 use ringpost_testkit::ledger::ROOM_SIZE;
 use ringpost_testkit::network::Network;
 use ringpost_testkit::postgres::Postgres;
+use ringpost_testkit::workload::Conversations;
 use ringpost_testkit::{Cluster, Rng, TIMEOUT, env_or, scaled, within};
 
 use self::archive::{Expiry, RoomReader};
-use self::conversations::{Conversations, PASSIVATE_AFTER, ROOMS_PER_USER};
+use self::conversations::{Context, PASSIVATE_AFTER, ROOMS_PER_USER};
 use self::erasures::Eraser;
 use self::faults::Fault;
 use self::load::Load;
@@ -198,10 +193,12 @@ fn a_cluster_under_load_and_faults_loses_nothing_and_does_not_grow() {
     let ledger = &load.ledger;
     let eraser = Eraser::new(&cluster, &load, rng.fork());
     let mut expiry = Expiry::new(&database, &load);
-    let mut conversations = Conversations::start(&cluster, ledger, rooms, settings.rate, rng);
-    webhook.serve(Arc::clone(&conversations.context));
+    let context = Arc::new(Context::new(ledger.clone(), rooms, settings.rate));
+    webhook.serve(Arc::clone(&context));
+    let addresses = cluster.nodes.iter().map(|node| (node.listen, node.admin));
+    let conversations = Conversations::start_with(addresses, Some(context), &rng);
     let started_at = Instant::now();
-    let monitor = Sampler::new(&cluster, Arc::clone(&conversations.context), started_at);
+    let monitor = Sampler::new(&cluster, ledger.clone(), started_at);
     let is_stopped = AtomicBool::new(false);
     let mut samples = Vec::new();
     let mut faults = Vec::new();
@@ -243,7 +240,11 @@ fn a_cluster_under_load_and_faults_loses_nothing_and_does_not_grow() {
         });
     });
 
-    let mut is_finished = has_run && conversations.finish();
+    if has_run && !completes(|| conversations.finish()) {
+        let example = "a driver has panicked; see the test's output";
+        ledger.lock().report("wrong conversation state", example);
+    }
+    let mut is_finished = has_run;
     if has_run {
         is_finished &= completes(|| {
             load.keep_all_online();
@@ -256,15 +257,8 @@ fn a_cluster_under_load_and_faults_loses_nothing_and_does_not_grow() {
             eraser.audit_all();
         });
     }
-    let (findings, checks) = conversations.context.findings();
-    let report = Report::new(
-        &settings,
-        &findings,
-        &checks,
-        &samples,
-        &faults,
-        is_finished,
-    );
+    let findings = ledger.lock().findings.clone();
+    let report = Report::new(&settings, &findings, &samples, &faults, is_finished);
     publish(&settings, &report, &samples, &faults, &database);
     assert!(report.failures.is_empty(), "{}", report.failures.join("\n"));
 }

@@ -5,7 +5,6 @@ use std::time::Duration;
 use ringpost_testkit::ledger::Findings;
 
 use crate::faults::Fault;
-use crate::room::Checks;
 use crate::samples::{Sample, to_f64};
 use crate::{Settings, growth};
 
@@ -27,7 +26,6 @@ impl Report {
     pub fn new(
         settings: &Settings,
         findings: &Findings,
-        checks: &Checks,
         samples: &[Sample],
         faults: &[Fault],
         is_finished: bool,
@@ -60,7 +58,6 @@ impl Report {
                 .failures
                 .push("the run had no erasure, no audit or no fault".to_owned());
         }
-        report.add_conversations(checks);
         report.add_messages(findings);
         for (kind, cases) in &findings.violations.0 {
             let examples = cases.examples.join("\n  - ");
@@ -102,45 +99,6 @@ impl Report {
             ("streams searched for erased messages", findings.audits),
             ("erased before delivery", findings.erased_unread),
             ("evicted while a member was offline", findings.evicted),
-        ] {
-            self.line(&format!("| {name} | {count} |"));
-        }
-    }
-
-    fn add_conversations(&mut self, checks: &Checks) {
-        self.line("\n| conversations | |\n| --- | --- |");
-        for (name, count) in [
-            ("actions", checks.actions),
-            ("member lists checked", checks.member_lists),
-            ("removed members checked", checks.removed_members),
-            ("room lists checked", checks.user_lists),
-            ("unread counts checked exactly", checks.exact_counts),
-            ("stored messages checked", checks.messages),
-            ("edited messages checked", checks.edited),
-            ("deleted messages checked", checks.deleted),
-            ("completed responses checked", checks.completed),
-            ("canceled responses checked", checks.canceled),
-            ("abandoned responses checked", checks.abandoned),
-            ("erased rooms checked", checks.erased_rooms),
-            ("deliveries checked", checks.deliveries),
-            ("client transcripts checked", checks.transcript_texts),
-            (
-                "messages checked at the webhook and in the archive",
-                checks.in_feed,
-            ),
-            ("rooms checked after a fault", checks.audits_after_faults),
-        ] {
-            self.line(&format!("| {name} | {count} |"));
-            if count == 0 {
-                self.failures.push(format!("{name}: none"));
-            }
-        }
-        for (name, count) in [
-            ("gaps reported by clients during faults", checks.gaps),
-            (
-                "rooms abandoned in an unknown state",
-                checks.abandoned_rooms,
-            ),
         ] {
             self.line(&format!("| {name} | {count} |"));
         }

@@ -5,16 +5,14 @@ use std::fs;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ringpost_testkit::ledger::Findings;
+use ringpost_testkit::ledger::{Findings, SharedLedger};
 use ringpost_testkit::{Cluster, Metrics};
 
 use crate::NODES;
-use crate::conversations::Context;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Number of samples per progress line.
@@ -58,17 +56,17 @@ pub struct Sample {
 /// Collects the samples of a run.
 pub struct Sampler {
     nodes: Vec<(SocketAddr, PathBuf)>,
-    context: Arc<Context>,
+    ledger: SharedLedger,
     started_at: Instant,
 }
 
 impl Sampler {
     /// Creates a sampler whose timestamps are relative to `started_at`.
-    pub fn new(cluster: &Cluster, context: Arc<Context>, started_at: Instant) -> Self {
+    pub fn new(cluster: &Cluster, ledger: SharedLedger, started_at: Instant) -> Self {
         let nodes = (0..NODES).map(|index| (cluster.nodes[index].admin, cluster.data_dir(index)));
         Self {
             nodes: nodes.collect(),
-            context,
+            ledger,
             started_at,
         }
     }
@@ -102,11 +100,11 @@ impl Sampler {
                 sample.is_full |= metrics.get::<u64>("ringpost_history_evicted_total") > Some(0);
             }
             {
-                let mut ledger = self.context.ledger.lock();
+                let mut ledger = self.ledger.lock();
                 ledger.has_evicted = sample.is_full;
                 ledger.close_overdue(Instant::now());
             }
-            let (findings, _) = self.context.findings();
+            let findings = self.ledger.lock().findings.clone();
             sample.at = self.started_at.elapsed();
             let elapsed = sample.at.saturating_sub(last.at).as_secs_f64();
             sample.rate = to_f64(findings.accepted - printed.accepted) / elapsed;

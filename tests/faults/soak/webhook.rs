@@ -1,5 +1,5 @@
 //! The webhook receiver. It reports the steady load's events to the ledger, and each conversation's
-//! events to its model.
+//! events to its mirror.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, thread};
 
-use ringpost::client::MessageState;
 use ringpost_testkit::ledger::Sink;
 use ringpost_testkit::{Cluster, violations};
 use serde::Deserialize;
@@ -35,7 +34,7 @@ pub struct Event {
     pub message_id: Option<String>,
     /// Every message body in the soak is a string.
     pub body: Option<String>,
-    pub state: Option<MessageState>,
+    pub state: Option<String>,
     pub version: Option<u64>,
 }
 

@@ -7,7 +7,6 @@
 //! Set `RINGPOST_TEST_MARKERS=0` to test two real releases.
 
 mod markers;
-mod reader;
 
 use std::time::Duration;
 
@@ -15,8 +14,6 @@ use ringpost_testkit::workload::{Conversations, Fleet, Sends};
 use ringpost_testkit::{
     Cluster, Node, Rng, Signal, TIMEOUT, env_or, node, scaled, skipped, wait_until,
 };
-
-use self::reader::Reader;
 
 const NODES: usize = 3;
 /// Maximum time until every partition is fully replicated again.
@@ -149,14 +146,11 @@ fn a_rolling_upgrade_and_rollback_under_load_lose_nothing() {
     let fleet = Fleet::start(nodes.iter().map(|node| node.listen).collect(), &rng);
     let addresses = nodes.iter().map(|node| (node.listen, node.admin));
     let conversations = Conversations::start(addresses, &rng);
-    let mut reader = Reader::join(&nodes[0]);
     let wait_progress = || {
         conversations.wait_changes();
         fleet.wait_accepted(300)
     };
     for (index, stop, release) in STEPS {
-        // Write through the node that is about to be replaced.
-        reader.advance(&deployment.cluster.nodes[index]);
         deployment.stop(index, stop);
         // The two remaining nodes must keep serving, even if their releases differ.
         wait_progress();
@@ -165,9 +159,6 @@ fn a_rolling_upgrade_and_rollback_under_load_lose_nothing() {
         wait_progress();
         deployment.compact();
         let accepted = wait_progress();
-        for node in &deployment.cluster.nodes {
-            reader.check(node);
-        }
         if has_markers {
             markers::check(&deployment);
         }

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::frames::TEXT;
-use crate::{Client, Event, Handshake, Rng, TIMEOUT, http, wait_until};
+use crate::{Client, Event, Handshake, Rng, TIMEOUT, backend, http, wait_until};
 
 const ROOMS: usize = 12;
 /// Mean interval between changes to a room.
@@ -28,6 +28,24 @@ const ABANDON_AFTER: Duration = Duration::from_secs(3);
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
 /// Number of recent messages that a read compares.
 const PAGE_SIZE: usize = 20;
+/// The pieces in which every response is streamed.
+const RESPONSE: [&str; 4] = ["It", " will", " arrive", " today."];
+/// Range of the number of changes to a room in a [`Soak`]. An activated room has its last 256
+/// messages, so the subscriber can always resume.
+const LIFETIME: std::ops::Range<usize> = 20..250;
+
+/// What the soak test adds to the workload. Its nodes have an archive, so rooms also pause for long
+/// enough to be passivated, and are regularly erased and replaced.
+pub trait Soak: Send + Sync {
+    fn rooms(&self) -> usize;
+    /// Returns an idle time after which a room has been passivated.
+    fn pause(&self) -> Duration;
+    fn token(&self, claims: &Value) -> String;
+    /// Records a request that failed with a retryable error.
+    fn reject(&self, requested_at: Instant, description: &str);
+    /// Checks that the webhook and the archive end up with these messages.
+    fn audit(&self, room: &str, messages: &[Text]);
+}
 
 /// The ways in which a backend reads a room.
 #[derive(Clone, Copy)]
@@ -35,11 +53,12 @@ enum Read {
     /// The latest page of history.
     Page,
     Members,
-    /// The room's entry in a member's room list.
+    /// The agent's room list.
     List,
+    GuestList,
 }
 
-const READS: [Read; 3] = [Read::Page, Read::Members, Read::List];
+const READS: [Read; 4] = [Read::Page, Read::Members, Read::List, Read::GuestList];
 
 struct Node {
     listen: SocketAddr,
@@ -49,10 +68,31 @@ struct Node {
 
 struct Shared {
     nodes: Vec<Node>,
+    soak: Option<Arc<dyn Soak>>,
     changes: AtomicUsize,
     /// Number of reads that returned a result.
     reads: AtomicUsize,
     is_stopped: AtomicBool,
+}
+
+impl Shared {
+    fn reject(&self, requested_at: Instant, description: &str) {
+        if let Some(soak) = &self.soak {
+            soak.reject(requested_at, description);
+        }
+    }
+
+    /// Returns a user's credentials as query parameters. Only a subscriber's token has permissions.
+    fn login(&self, user: &str, is_subscriber: bool) -> String {
+        let mut claims = json!({"sub": user});
+        if is_subscriber {
+            claims["rooms"] = json!({"*": "rw"});
+        }
+        match &self.soak {
+            Some(soak) => format!("token={}", soak.token(&claims)),
+            None => format!("user={user}"),
+        }
+    }
 }
 
 /// Runs one driver thread per room. A driver panics at the first wrong response.
@@ -64,6 +104,16 @@ pub struct Conversations {
 impl Conversations {
     /// Starts the drivers, given each node's client and admin address.
     pub fn start(nodes: impl Iterator<Item = (SocketAddr, SocketAddr)>, rng: &Rng) -> Self {
+        Self::start_with(nodes, None, rng)
+    }
+
+    /// Like [`Self::start`], with the additions of the soak test.
+    pub fn start_with(
+        nodes: impl Iterator<Item = (SocketAddr, SocketAddr)>,
+        soak: Option<Arc<dyn Soak>>,
+        rng: &Rng,
+    ) -> Self {
+        let rooms = soak.as_ref().map_or(ROOMS, |soak| soak.rooms());
         let node = |(listen, admin)| Node {
             listen,
             admin,
@@ -71,6 +121,7 @@ impl Conversations {
         };
         let shared = Arc::new(Shared {
             nodes: nodes.map(node).collect(),
+            soak,
             changes: AtomicUsize::new(0),
             reads: AtomicUsize::new(0),
             is_stopped: AtomicBool::new(false),
@@ -79,7 +130,7 @@ impl Conversations {
             let driver = Driver::new(number, Arc::clone(&shared), rng.fork());
             thread::spawn(|| driver.run())
         };
-        let threads = (0..ROOMS).map(spawn).collect();
+        let threads = (0..rooms).map(spawn).collect();
         let conversations = Self { shared, threads };
         conversations.wait_changes();
         conversations
@@ -114,7 +165,7 @@ impl Conversations {
         }
         let changes = self.shared.changes.load(Ordering::Relaxed);
         let reads = self.shared.reads.load(Ordering::Relaxed);
-        println!("{ROOMS} rooms: {changes} changes, and {reads} reads that match the model");
+        println!("conversations: {changes} changes, and {reads} reads that match the model");
         assert!(3 * reads > changes, "too few reads succeeded");
     }
 }
@@ -125,17 +176,27 @@ impl Drop for Conversations {
     }
 }
 
-/// A message's ID and body. The body of a deleted message is `null`.
-type Text = (String, Value);
+/// A message's ID, body and state. The body of a deleted message is `null`, and so is the state of
+/// a complete, unedited one.
+pub type Text = (String, Value, Value);
 
 fn text_of(message: &Value) -> Text {
     let id = message["id"].as_str().expect("a message has an ID");
-    (id.to_owned(), message["body"].clone())
+    (
+        id.to_owned(),
+        message["body"].clone(),
+        message["state"].clone(),
+    )
 }
 
-/// Drives one room and holds its model. The *agent* is a permanent member who never reads anything,
-/// and the *guest* is repeatedly added and removed.
+fn items<'a>(result: &'a Value, name: &str) -> impl DoubleEndedIterator<Item = &'a Value> {
+    result[name].as_array().into_iter().flatten()
+}
+
+/// Drives one room and holds its model. The *agent* is a permanent member, and the *guest* is
+/// repeatedly added and removed.
 struct Driver {
+    number: usize,
     room: String,
     agent: String,
     guest: String,
@@ -147,7 +208,10 @@ struct Driver {
     /// Number of changes so far, from which request IDs are derived.
     sequence: usize,
     messages: Vec<Text>,
-    has_guest: bool,
+    /// Number of messages that the agent has read.
+    read_count: usize,
+    /// While the guest is a member, the number of messages that are hidden from it.
+    hidden_count: Option<usize>,
     subscriber: Session,
     guest_session: Session,
     /// The messages that the subscriber has received.
@@ -158,6 +222,7 @@ struct Driver {
 impl Driver {
     fn new(number: usize, shared: Arc<Shared>, rng: Rng) -> Self {
         Self {
+            number,
             room: format!("desk{number}"),
             agent: format!("agent{number}"),
             guest: format!("guest{number}"),
@@ -166,7 +231,8 @@ impl Driver {
             erases_history: number.is_multiple_of(3),
             sequence: 0,
             messages: Vec::new(),
-            has_guest: false,
+            read_count: 0,
+            hidden_count: None,
             subscriber: Session::default(),
             guest_session: Session::default(),
             seen: Vec::new(),
@@ -175,11 +241,45 @@ impl Driver {
     }
 
     fn run(mut self) {
+        let Some(soak) = self.shared.soak.clone() else {
+            return self.drive(usize::MAX);
+        };
+        let mut erased = Vec::new();
+        while !self.shared.is_stopped.load(Ordering::Relaxed) {
+            self.room = format!("desk{}-{}", self.number, erased.len());
+            self.drive(self.rng.range(LIFETIME));
+            let room = self.room.clone();
+            assert_eq!(self.history(&room), self.messages, "{room}");
+            soak.audit(&room, &self.messages);
+            self.call_until_success("DELETE", &format!("/v1/rooms/{room}"), &Value::Null);
+            self.check_erased(&room, &*soak);
+            erased.push(room);
+            // A node that has returned since then may have brought an older room back.
+            self.check_erased(self.rng.pick(&erased).as_str(), &*soak);
+            self = Self {
+                sequence: self.sequence,
+                guest_session: self.guest_session,
+                ..Self::new(self.number, self.shared, self.rng)
+            };
+        }
+        for room in &erased {
+            self.check_erased(room, &*soak);
+        }
+    }
+
+    /// Applies up to `changes_max` changes to a new room, and then runs the final checks.
+    fn drive(&mut self, changes_max: usize) {
         let agent = format!("/v1/rooms/{}/members/{}", self.room, self.agent);
         self.call_until_success("PUT", &agent, &json!({}));
-        while !self.shared.is_stopped.load(Ordering::Relaxed) {
+        for _ in 0..changes_max {
+            if self.shared.is_stopped.load(Ordering::Relaxed) {
+                break;
+            }
             self.change();
             self.shared.changes.fetch_add(1, Ordering::Relaxed);
+            if let Some(soak) = self.shared.soak.as_ref().filter(|_| self.rng.chance(0.02)) {
+                thread::sleep(soak.pause());
+            }
             let read = *self.rng.pick(&READS);
             if self.check(read) {
                 self.shared.reads.fetch_add(1, Ordering::Relaxed);
@@ -188,7 +288,7 @@ impl Driver {
             thread::sleep(self.rng.up_to(2 * PACE));
         }
         for read in READS {
-            wait_until(3 * TIMEOUT, "the room is read", || self.check(read));
+            wait_until(OUTAGE_MAX, "the room is read", || self.check(read));
         }
         let start = Instant::now();
         while !self.erases_history && self.seen != self.messages {
@@ -197,7 +297,7 @@ impl Driver {
             let pair = first.map(|index| (self.seen.get(index), self.messages.get(index)));
             let room = &self.room;
             assert!(
-                start.elapsed() < 3 * TIMEOUT,
+                start.elapsed() < OUTAGE_MAX,
                 "the subscriber of {room} differs: {pair:?}"
             );
             self.poll_sessions();
@@ -208,53 +308,162 @@ impl Driver {
         self.sequence += 1;
         let target = self.messages.len().checked_sub(self.rng.range(1..=10));
         let target = target.filter(|index| !self.messages[*index].1.is_null());
-        let body = json!(format!("text {}", self.sequence));
-        match (self.rng.range(0..20), target) {
+        let body = json!(format!("text {}", self.label()));
+        match (self.rng.range(0..24), target) {
             (0..4, Some(index)) => {
                 let id = self.messages[index].0.clone();
                 self.send(json!({"type": "edit", "target": id, "body": body}));
-                self.messages[index].1 = body;
+                self.messages[index] = (id, body, json!("edited"));
             }
             (4..6, Some(index)) => {
                 let id = self.messages[index].0.clone();
                 self.send(json!({"type": "delete", "target": id}));
-                self.messages[index].1 = Value::Null;
+                self.messages[index] = (id, Value::Null, json!("deleted"));
             }
             (6..9, _) => {
                 let path = format!("/v1/rooms/{}/members/{}", self.room, self.guest);
-                if self.has_guest {
+                if self.hidden_count.take().is_some() {
                     self.call_until_success("DELETE", &path, &Value::Null);
                 } else {
                     self.call_until_success("PUT", &path, &json!({"history": false}));
+                    self.hidden_count = Some(self.messages.len());
                 }
-                self.has_guest = !self.has_guest;
             }
             (9, _) if self.erases_history => {
                 let path = format!("/v1/rooms/{}/messages", self.room);
                 self.call_until_success("DELETE", &path, &Value::Null);
                 self.messages.clear();
+                self.read_count = 0;
+                self.hidden_count = self.hidden_count.and(Some(0));
             }
-            _ => {
+            (10..12, _) => self.stream_response(),
+            (roll, _) => {
                 let id = self.send(json!({"body": body}));
-                self.messages.push((id, body));
+                self.messages.push((id, body, Value::Null));
+                // Most rooms are read only once, so that a later read cannot hide a lost position.
+                if roll >= 21 && (self.erases_history || self.read_count == 0) {
+                    self.mark_read();
+                }
             }
         }
     }
 
-    /// Sends a message or a change, and returns its ID. The ID encodes whether the guest may see
-    /// it.
+    /// Streams a response, and then completes, cancels or abandons it.
+    fn stream_response(&mut self) {
+        let is_abandoned = self.rng.chance(0.2);
+        let timeout_s = if is_abandoned { 1 } else { 3600 };
+        let id = self.send(json!({"body": RESPONSE[0], "open": true, "timeout_s": timeout_s}));
+        let (pieces, state) = if is_abandoned {
+            wait_until(OUTAGE_MAX, "the response times out", || {
+                thread::sleep(PACE);
+                self.last_message()["state"] != "open"
+            });
+            (1, json!("timed_out"))
+        } else {
+            for text in &RESPONSE[1..3] {
+                thread::sleep(self.rng.up_to(PACE));
+                self.send(json!({"type": "append", "target": id, "text": text}));
+            }
+            if self.rng.chance(0.3) {
+                self.send(json!({"type": "cancel", "target": id}));
+                (3, json!("cancelled"))
+            } else {
+                self.send(
+                    json!({"type": "append", "target": id, "text": RESPONSE[3], "done": true}),
+                );
+                (4, Value::Null)
+            }
+        };
+        self.messages
+            .push((id, json!(RESPONSE[..pieces].concat()), state));
+    }
+
+    /// Has the agent read the room to its end, on a new connection.
+    fn mark_read(&mut self) {
+        let last = self.last_message();
+        let request = json!({
+            "type": "read", "id": "r", "room": self.room,
+            "epoch": last["epoch"], "offset": last["offset"],
+        });
+        let login = self.shared.login(&self.agent, false);
+        let mut session = Session::default();
+        let mut requested_at = Instant::now();
+        wait_until(OUTAGE_MAX, "the room is marked as read", || {
+            for frame in session.read(self.rng.pick(&self.shared.nodes), &login) {
+                match frame["type"].as_str() {
+                    Some("welcome") => {
+                        requested_at = Instant::now();
+                        session.send(&request);
+                    }
+                    Some("receipt") if frame["status"] == "accepted" => return true,
+                    Some("receipt") => {
+                        assert_eq!(frame["error"]["retry"], true, "{request}: {frame}");
+                        self.shared
+                            .reject(requested_at, &format!("{request}: {frame}"));
+                        session.0 = None;
+                        thread::sleep(PACE);
+                    }
+                    _ => {}
+                }
+            }
+            false
+        });
+        self.read_count = self.messages.len();
+    }
+
+    /// Returns a label for the current ID or text, which encodes whether the guest may see it.
+    fn label(&self) -> String {
+        let kind = if self.hidden_count.is_some() {
+            "open"
+        } else {
+            "secret"
+        };
+        format!("{:06}-{kind}", self.sequence)
+    }
+
+    /// Sends a message or a change, and returns its ID.
     fn send(&mut self, mut message: Value) -> String {
-        let kind = if self.has_guest { "open" } else { "secret" };
-        let id = format!("{:06}-{kind}", self.sequence);
+        let id = self.label();
+        self.sequence += 1;
         (message["id"], message["from"]) = (json!(id), json!("customer"));
         message["to"] = json!({"room": self.room});
         self.call_until_success("POST", "/v1/send", &message);
         id
     }
 
-    fn call_until_success(&mut self, method: &str, path: &str, body: &Value) {
+    fn last_message(&self) -> Value {
+        let path = format!("/v1/rooms/{}/messages?limit=1", self.room);
+        self.call_until_success("GET", &path, &Value::Null)["messages"][0].take()
+    }
+
+    /// Returns a room's full history, oldest first.
+    fn history(&self, room: &str) -> Vec<Text> {
+        let mut messages = Vec::new();
+        let mut older = Some(String::new());
+        while let Some(before) = older {
+            let path = format!("/v1/rooms/{room}/messages?limit=1000{before}");
+            let page = self.call_until_success("GET", &path, &Value::Null);
+            messages.extend(items(&page, "messages").rev().map(text_of));
+            older = backend::older_page(&page);
+        }
+        messages.reverse();
+        messages
+    }
+
+    fn check_erased(&self, room: &str, soak: &dyn Soak) {
+        let path = format!("/v1/rooms/{room}/members");
+        let result = self.call_until_success("GET", &path, &Value::Null);
+        assert_eq!(items(&result, "members").next(), None, "{room} was erased");
+        assert_eq!(self.history(room), [], "{room} was erased");
+        soak.audit(room, &[]);
+    }
+
+    fn call_until_success(&self, method: &str, path: &str, body: &Value) -> Value {
         let start = Instant::now();
-        while self.call(method, path, body).is_none() {
+        loop {
+            if let Some(result) = self.call(method, path, body) {
+                return result;
+            }
             assert!(
                 start.elapsed() < OUTAGE_MAX,
                 "{method} {path} {body} never succeeds"
@@ -265,7 +474,22 @@ impl Driver {
 
     /// Sends a request to a random node. Returns the response body, or `None` if the request can be
     /// retried.
-    fn call(&mut self, method: &str, path: &str, body: &Value) -> Option<Value> {
+    fn call(&self, method: &str, path: &str, body: &Value) -> Option<Value> {
+        let requested_at = Instant::now();
+        let is_complete =
+            |list: &Value| list["partial"] != true && list["unavailable"][0].is_null();
+        let reason = match self.exchange(method, path, body) {
+            Some((200, result)) if is_complete(&result) => return Some(result),
+            Some((_, result)) => result.to_string(),
+            None => "no response".to_owned(),
+        };
+        self.shared
+            .reject(requested_at, &format!("{method} {path}: {reason}"));
+        None
+    }
+
+    /// Returns the status and body of a random node's response, if it sends one.
+    fn exchange(&self, method: &str, path: &str, body: &Value) -> Option<(u16, Value)> {
         let node = self.rng.pick(&self.shared.nodes);
         let body = if body.is_null() {
             String::new()
@@ -311,57 +535,74 @@ impl Driver {
             "{method} {path} {body} got a non-retryable error from {}: {result}",
             node.admin
         );
-        (response.status == 200).then_some(result)
+        Some((response.status, result))
     }
 
     /// Compares a read with the model. Returns `false` if the room was unavailable.
-    fn check(&mut self, read: Read) -> bool {
+    fn check(&self, read: Read) -> bool {
         let path = match read {
             Read::Page => format!("/v1/rooms/{}/messages?limit={PAGE_SIZE}", self.room),
             Read::Members => format!("/v1/rooms/{}/members", self.room),
             Read::List => format!("/v1/users/{}/rooms", self.agent),
+            Read::GuestList => format!("/v1/users/{}/rooms", self.guest),
         };
         let Some(result) = self.call("GET", &path, &Value::Null) else {
             return false;
         };
-        let items = |name: &str| result[name].as_array().into_iter().flatten();
         match read {
             Read::Page => {
-                let page: Vec<_> = items("messages").map(text_of).collect();
+                let page: Vec<_> = items(&result, "messages").map(text_of).collect();
                 let last = &self.messages[self.messages.len().saturating_sub(PAGE_SIZE)..];
                 assert_eq!(page, last, "{path}");
             }
             Read::Members => {
-                let members: Vec<_> = items("members").map(|member| &member["user"]).collect();
+                let members: Vec<_> = items(&result, "members")
+                    .map(|member| &member["user"])
+                    .collect();
                 let mut expected = vec![self.agent.as_str()];
-                if self.has_guest {
+                if self.hidden_count.is_some() {
                     expected.push(&self.guest);
                 }
                 assert_eq!(members, expected, "{path}");
             }
-            Read::List if items("unavailable").next().is_some() => return false,
-            Read::List => {
-                let counted = self.messages.iter().filter(|(_, body)| !body.is_null());
-                let room = &result["rooms"][0];
-                assert_eq!(room["unread"], counted.count(), "{path}: {result}");
-                let last = room.get("last").map(text_of);
-                assert_eq!(last.as_ref(), self.messages.last(), "{path}: {result}");
-            }
+            Read::List => self.check_list(&result, 0, self.read_count),
+            Read::GuestList => match self.hidden_count {
+                Some(hidden_count) => self.check_list(&result, hidden_count, hidden_count),
+                None => assert_eq!(items(&result, "rooms").next(), None, "{path}"),
+            },
         }
         true
+    }
+
+    /// Checks the room list of a member who cannot see, or has read, this many messages.
+    fn check_list(&self, list: &Value, hidden_count: usize, read_count: usize) {
+        let name = &self.room;
+        let names: Vec<_> = items(list, "rooms").map(|room| &room["room"]).collect();
+        assert_eq!(names, [name.as_str()], "{list}");
+        let unread = self.messages[read_count..].iter();
+        let unread = unread.filter(|text| !text.1.is_null()).count();
+        let room = &list["rooms"][0];
+        assert_eq!([&room["unread"], &list["unread"]], [unread; 2], "{list}");
+        let last = room.get("last").map(text_of);
+        assert_eq!(
+            last.as_ref(),
+            self.messages[hidden_count..].last(),
+            "{list}"
+        );
     }
 
     /// Processes the frames that both sessions have received.
     fn poll_sessions(&mut self) {
         let node = self.rng.pick(&self.shared.nodes);
-        for frame in self.guest_session.read(node, &self.guest) {
+        let login = self.shared.login(&self.guest, false);
+        for frame in self.guest_session.read(node, &login) {
             let is_secret = frame.to_string().contains("-secret");
             assert!(!is_secret, "{} was not a member: {frame}", self.guest);
         }
-        for frame in self
-            .subscriber
-            .read(node, &format!("watcher-of-{}", self.room))
-        {
+        let login = self
+            .shared
+            .login(&format!("watcher-of-{}", self.room), true);
+        for frame in self.subscriber.read(node, &login) {
             self.on_frame(&frame);
         }
     }
@@ -381,7 +622,11 @@ impl Driver {
             }
             Some("receipt" | "error") => {
                 let has_gap = frame["recovered"] == false || frame["code"] == "unknown";
-                assert!(!has_gap || self.erases_history, "{room}: {frame}");
+                // A room that has been passivated may not vouch for its very start. The final check
+                // still requires every message.
+                let is_first_join = self.shared.soak.is_some() && self.seen.is_empty();
+                let is_excused = self.erases_history || is_first_join;
+                assert!(!has_gap || is_excused, "{room}: {frame}");
                 return;
             }
             Some("message") => {
@@ -396,7 +641,24 @@ impl Driver {
             Some("changed") => {
                 let text = text_of(&frame["message"]);
                 if let Some(known) = self.seen.iter_mut().rfind(|known| known.0 == text.0) {
+                    let is_restored = known.1.is_null() && !text.1.is_null();
+                    assert!(!is_restored, "{frame} after its deletion");
                     *known = text;
+                }
+            }
+            Some("appended") => {
+                if let Some(known) = self
+                    .seen
+                    .iter_mut()
+                    .rfind(|known| frame["target"] == known.0)
+                {
+                    let pieces = [&known.1, &frame["text"]];
+                    let text: String = pieces.into_iter().filter_map(Value::as_str).collect();
+                    assert!(
+                        RESPONSE.concat().starts_with(&text),
+                        "{frame} after {known:?}"
+                    );
+                    known.1 = json!(text);
                 }
             }
             _ => return,
@@ -411,9 +673,9 @@ struct Session(Option<Client>);
 
 impl Session {
     /// Returns the frames received so far. If disconnected, first tries to connect to `node`.
-    fn read(&mut self, node: &Node, user: &str) -> Vec<Value> {
+    fn read(&mut self, node: &Node, login: &str) -> Vec<Value> {
         if self.0.is_none() && !node.is_paused.load(Ordering::Relaxed) {
-            let url = format!("ws://{}/ws?user={user}&redirect=never", node.listen);
+            let url = format!("ws://{}/ws?{login}&redirect=never", node.listen);
             self.0 = Handshake::to(&url).try_connect().ok().and_then(Result::ok);
         }
         let mut frames = Vec::new();

@@ -4,5 +4,5 @@ mod conversations;
 mod fleet;
 mod user;
 
-pub use conversations::Conversations;
+pub use conversations::{Conversations, Soak, Text};
 pub use fleet::{Fleet, Sends};
