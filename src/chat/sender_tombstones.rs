@@ -1,6 +1,6 @@
 //! A node's index of *sender tombstones*, each of which removes everything that one user has sent.
 //!
-//! Such a removal affects every partition, but a tombstone in each would take 4,096 entries.
+//! Such a removal affects every partition, but a tombstone in each would take too many entries.
 //! Instead, it is stored once, as [`Key::Sent`] in the user's inbox, and each node keeps an
 //! in-memory index of these tombstones. A node populates the index from removal requests, from its
 //! disk, from each partition that it starts serving, and from every peer on each new connection. It

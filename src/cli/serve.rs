@@ -37,8 +37,7 @@ pub async fn run(
     // node that is still starting.
     let hangup = terminal::hangup();
     let reloads = reload_signals();
-    let mut config = args.node;
-    config.partition_bits = test_partition_bits();
+    let config = args.node;
     let rejection =
         |error: ConfigError| rejected(settings.rejection(error.key, &error.value, &error.reason));
     Node::check(&config).map_err(rejection)?;
@@ -221,10 +220,4 @@ fn notify_systemd(state: &str) {
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Custom(state)]) {
         warn!(%error, "failed to notify systemd");
     }
-}
-
-/// Reads the variable through which the test suite gives unoptimized nodes a smaller ring.
-fn test_partition_bits() -> Option<u8> {
-    let bits = std::env::var("RINGPOST_TEST_PARTITION_BITS").ok()?;
-    bits.parse().ok().filter(|bits| (6..=12).contains(bits))
 }

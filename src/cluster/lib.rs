@@ -1,7 +1,7 @@
 //! The cluster's control plane: which nodes are up, and which node owns each partition.
 //!
-//! Every inbox and room hashes to one of 4,096 partitions. Three layers decide where a partition is
-//! served, each building on the one before it:
+//! Every inbox and room hashes to one of a fixed number of partitions. Three layers decide where a
+//! partition is served, each building on the one before it:
 //!
 //! ```text
 //! membership               ring                      map

@@ -397,7 +397,7 @@ pub fn embedded_configs(count: usize) -> Vec<Config> {
         let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         (config.listen, config.peer_listen, config.admin_listen) = (any, *peer, any);
         config.insecure_users = true;
-        config.partition_bits = crate::node::partition_bits();
+        config.partitions = crate::node::partitions().count().into();
         config.repair_after = Some(Duration::ZERO);
         // Tests send as fast as they can, so disable load shedding.
         config.limits.overload_delay = Duration::ZERO;

@@ -25,18 +25,17 @@ pub fn built_binary() -> &'static str {
     &PATH
 }
 
-/// Returns log2 of the partition count for test nodes, or `None` for the default.
+/// Returns the partitions of test nodes, unless a test passes `--partitions`.
 ///
-/// Three unoptimized nodes need about 8 s of CPU time to bootstrap 4,096 partitions, so they get
-/// 256. Optimized tests use the real count.
-pub fn partition_bits() -> Option<u8> {
-    let is_unoptimized = cfg!(debug_assertions) && std::env::var_os("RINGPOST_BIN").is_none();
-    is_unoptimized.then_some(8)
-}
-
-/// Returns the partitions of test nodes.
+/// Three unoptimized nodes need about 2 ms of CPU time to bootstrap each partition, so they get
+/// 256. Optimized tests use the default count.
 pub fn partitions() -> Partitions {
-    partition_bits().map_or(Partitions::DEFAULT, Partitions)
+    let is_unoptimized = cfg!(debug_assertions) && std::env::var_os("RINGPOST_BIN").is_none();
+    if is_unoptimized {
+        Partitions(8)
+    } else {
+        Partitions::DEFAULT
+    }
 }
 
 /// Returns the binary that nodes run: `RINGPOST_BIN` if set, otherwise [`built_binary`]. The
@@ -135,9 +134,8 @@ impl Node {
         }
         command.args(&self.args);
         clean_environment(&mut command);
-        if let Some(bits) = partition_bits() {
-            command.env("RINGPOST_TEST_PARTITION_BITS", bits.to_string());
-        }
+        // The variable yields to a flag in `args`.
+        command.env("RINGPOST_PARTITIONS", partitions().count().to_string());
         command.envs(self.env.clone());
         // Nodes must ignore proxy variables. If they did not, this dead proxy would fail every test
         // that involves a backend or an identity provider.

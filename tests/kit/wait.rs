@@ -53,7 +53,7 @@ pub fn cluster_permit() -> ClusterPermit {
     if let Some(slot) = HELD.with_borrow(Weak::upgrade) {
         return ClusterPermit { _slot: slot };
     }
-    let has_small_ring = crate::node::partition_bits().is_some();
+    let has_small_ring = crate::node::partitions() != ringpost_cluster::ring::Partitions::DEFAULT;
     let limit = slack().clamp(if has_small_ring { 2 } else { 1 }, 3);
     let running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
     let running = RELEASED.wait_while(running, |running| *running >= limit);

@@ -51,6 +51,10 @@ impl Config {
             let reason = "it must be 1 to 64 bytes without control characters";
             return reject("cluster", format_args!("{name:?}"), reason);
         }
+        if !(256..=16_384).contains(&self.partitions) || !self.partitions.is_power_of_two() {
+            let reason = "it must be a power of two from 256 to 16384";
+            return reject("partitions", self.partitions, reason);
+        }
         let weight_max = Self::WEIGHT_MAX.into();
         let replicas_max = Self::REPLICAS_MAX.into();
         let bytes_max = InboxConfig::BYTES_MAX;

@@ -138,11 +138,15 @@ pub struct Config {
     #[arg(value_name = "N", value_parser = number::<u16>, default_value_t = 1)]
     pub weight: u16,
 
-    /// Log2 of the partition count, if it is not the default. This is not a setting: the test suite
-    /// uses it to start unoptimized nodes quickly.
-    #[doc(hidden)]
-    #[arg(skip)]
-    pub partition_bits: Option<u8>,
+    /// Number of partitions in the cluster: a power of two from 256 to 16384. Default: 1024
+    ///
+    /// Must be the same on every node. More partitions spread the load more evenly, but make
+    /// restarts slower. Allow at least 20 per node for the size that the cluster will grow to.
+    ///
+    /// The data directory and the archive store the count, and reject a node with another value. To
+    /// change it, restore a backup into a new cluster.
+    #[arg(value_name = "N", value_parser = number::<u32>, default_value_t = 1024)]
+    pub partitions: u32,
 
     /// Failure domain of this node, such as a rack or an availability zone. Default: none
     ///

@@ -27,8 +27,8 @@ use super::cluster::{CLUSTER, Cluster, Machine, State};
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Timeout for fetching a node's state. A node that does not respond is shown without details.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of equal segments in the drawing of the ring. The 4,096 partitions would be too narrow to
-/// see individually.
+/// Number of equal segments in the drawing of the ring. The partitions would be too narrow to see
+/// individually.
 const SEGMENTS: u32 = 720;
 
 /// The demo's web server.

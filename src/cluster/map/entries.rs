@@ -217,7 +217,7 @@ pub struct EntryChanges {
 impl EntryChanges {
     /// Returns true if a decoded value is within bounds.
     pub(super) fn is_valid(&self) -> bool {
-        self.all.len() <= usize::from(Partitions::DEFAULT.count())
+        self.all.len() <= usize::from(Partitions::MAX.count())
             && self.all.iter().all(EntryChange::is_valid)
     }
 }
@@ -343,7 +343,7 @@ impl Entries {
     /// Returns true if a decoded value is within bounds.
     pub(super) fn is_valid(&self) -> bool {
         are_safe(&[self.last_election])
-            && self.all.len() <= usize::from(Partitions::DEFAULT.count())
+            && self.all.len() <= usize::from(Partitions::MAX.count())
             && self.all.iter().all(|entry| entry.is_valid())
     }
 }

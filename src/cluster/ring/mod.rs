@@ -66,14 +66,22 @@ pub struct RingNode {
 pub struct Partitions(pub u8);
 
 impl Partitions {
-    /// The 4,096 partitions that every cluster uses, or about 40 per node in a 100-node cluster. An
-    /// ownership change costs about 0.1 ms of CPU time per partition, so a higher count would slow
-    /// down startup.
-    pub const DEFAULT: Self = Self(12);
+    /// The default for `--partitions`, 1,024. An ownership change costs about 0.1 ms of CPU time
+    /// per partition, so a higher count slows down every restart.
+    pub const DEFAULT: Self = Self(10);
+    /// The maximum for `--partitions`, 16,384. Decoders do not know the cluster's count, so they
+    /// check against this one.
+    pub const MAX: Self = Self(14);
 
-    /// Returns the partition count of a node, which is [`Self::DEFAULT`] outside of tests.
+    /// Returns the partitions of a node, whose settings must have passed [`Config::check`].
+    #[expect(clippy::cast_possible_truncation, reason = "the logarithm is below 32")]
     pub fn configured(config: &Config) -> Self {
-        config.partition_bits.map_or(Self::DEFAULT, Self)
+        Self(config.partitions.ilog2() as u8)
+    }
+
+    /// Returns whether `partition` exists. Check a decoded ID before using it as an index.
+    pub const fn contains(self, partition: PartitionId) -> bool {
+        partition.0 < self.count()
     }
 
     /// Returns the number of partitions.
@@ -109,7 +117,7 @@ pub struct PartitionId(pub u16);
 
 impl<'de> Deserialize<'de> for PartitionId {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let exists = |index: &u16| *index < Partitions::DEFAULT.count();
+        let exists = |index: &u16| *index < Partitions::MAX.count();
         checked(deserializer, "partition", exists).map(Self)
     }
 }

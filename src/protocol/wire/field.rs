@@ -78,7 +78,7 @@ impl Wire for PartitionId {
 
     fn from_proto(proto: u32) -> Result<Self, WireError> {
         let id = number(proto)?;
-        ensure(id < Partitions::DEFAULT.count(), "partition")?;
+        ensure(id < Partitions::MAX.count(), "partition")?;
         Ok(Self(id))
     }
 }

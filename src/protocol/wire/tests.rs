@@ -378,7 +378,7 @@ fn invalid_requests_are_rejected() {
         let request = Request::Replica(PartitionId(partition), Box::new(message));
         changed(request, |_| {})
     };
-    let count = Partitions::DEFAULT.count();
+    let count = Partitions::MAX.count();
     assert!(remove(count - 1).is_ok());
     assert!(remove(count).is_err());
 }

@@ -178,8 +178,10 @@ impl PeerGate {
             ))
         } else if caller.partitions != partitions {
             let theirs = caller.partitions;
-            let reason = format!("node {node} has {theirs} partitions, but expected {partitions}");
-            Status::failed_precondition(reason)
+            Status::failed_precondition(format!(
+                "node {node} has {theirs} partitions, but expected {partitions}; --partitions must \
+                 be the same on every node"
+            ))
         } else if let Some((theirs, ours)) = caller.archive_file.zip(self.archive_file)
             && theirs != ours
         {

@@ -1408,6 +1408,9 @@ impl Router {
             other => {
                 let partition = other.partition(&self.topology().view);
                 let partition = partition.expect("requests without a partition are handled above");
+                if let Err(outcome) = self.check_partition(partition) {
+                    return self.resume(then, outcome.into());
+                }
                 self.with_partition(partition, |shard, ctx| shard.handle(ctx, from, other, then));
             }
         }
@@ -1442,6 +1445,7 @@ impl Router {
                 Ok(())
             }),
             Evict::NAME => respond_to(call, |Evict(eviction)| {
+                self.check_partition(eviction.partition)?;
                 self.with_partition(eviction.partition, |shard, ctx| shard.evict(ctx, &eviction));
                 Ok(())
             }),
@@ -1452,6 +1456,7 @@ impl Router {
                 Ok(())
             }),
             TrimFeed::NAME => respond_to(call, |TrimFeed(trim)| {
+                self.check_partition(trim.partition)?;
                 self.with_partition(trim.partition, |shard, ctx| {
                     _ = shard
                         .streams
@@ -1507,6 +1512,12 @@ impl Router {
             Outcome::Unreachable.into()
         });
         self.resume(then, response);
+    }
+
+    /// Fails if a request names a partition that only a cluster with more partitions has.
+    fn check_partition(&self, partition: PartitionId) -> Result<(), Outcome> {
+        let exists = self.topology().view.partitions.contains(partition);
+        exists.then_some(()).ok_or(Outcome::Unreachable)
     }
 
     fn report_invalid(&self, call: &rpc::Call) {
@@ -1886,6 +1897,9 @@ impl Router {
     }
 
     fn replicate(&self, peer: &PeerId, partition: PartitionId, messages: Vec<ReplicaMessage>) {
+        if self.check_partition(partition).is_err() {
+            return;
+        }
         let from = Process::new(&peer.node, peer.generation);
         self.with_partition(partition, |shard, ctx| {
             for response in messages

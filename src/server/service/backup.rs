@@ -177,11 +177,21 @@ impl BackupService {
         let was_restoring = after.is_none() && self.is_restoring().await?;
         let cursor = match after {
             None => self.begin(selection).await?,
-            Some(text) => Some(decode_cursor(text)?),
+            Some(text) => Some(self.decode_cursor(text)?),
         };
         let mut page = self.read_page(cursor, selection.room.is_some()).await?;
         page.is_restoring = was_restoring || self.is_restoring().await?;
         Ok(page)
+    }
+
+    fn decode_cursor(&self, text: &str) -> Result<Cursor, BackupError> {
+        let bytes = URL_SAFE_NO_PAD.decode(text).ok();
+        // The last page's `next` is empty. It would decode successfully and restart the backup.
+        let bytes = bytes.filter(|bytes| !bytes.is_empty());
+        let cursor = bytes.and_then(|bytes| Cursor::decode(&bytes).ok());
+        let partitions = self.router.topology().view.partitions;
+        let cursor = cursor.filter(|cursor| partitions.contains(cursor.partition));
+        cursor.ok_or(BackupError::InvalidCursor)
     }
 
     /// Returns a backup's first cursor, or `None` if there is nothing to read.
@@ -468,7 +478,10 @@ impl BackupService {
             if page.may_lack {
                 return Err(BackupError::NodesMissing);
             }
-            next = page.next.as_deref().map(decode_cursor).transpose()?;
+            next = page
+                .next
+                .map(|text| self.decode_cursor(&text))
+                .transpose()?;
         }
         Ok(())
     }
@@ -712,14 +725,6 @@ fn first_cursor(content: Content) -> Cursor {
         partition: PartitionId(0),
         place: Bookmark::Start,
     }
-}
-
-fn decode_cursor(text: &str) -> Result<Cursor, BackupError> {
-    let bytes = URL_SAFE_NO_PAD.decode(text).ok();
-    // The last page's `next` is empty. It would decode successfully and restart the backup.
-    let bytes = bytes.filter(|bytes| !bytes.is_empty());
-    let cursor = bytes.and_then(|bytes| Cursor::decode(&bytes).ok());
-    cursor.ok_or(BackupError::InvalidCursor)
 }
 
 fn check_bodies(block: &Block) -> Result<(), BackupError> {

@@ -21,8 +21,11 @@ pub(crate) enum Unusable {
     OtherCluster(String),
     #[error("it belongs to node {0}")]
     OtherNode(String),
-    #[error("it was written by a build with {0} partitions")]
-    OtherPartitions(u32),
+    #[error(
+        "it has {stored} partitions, but --partitions is {own}; start the node with --partitions \
+         {stored}, or restore a backup into a new cluster to change the count"
+    )]
+    OtherPartitions { stored: u32, own: u32 },
     #[error(
         "it was written in format {0}, but this version reads only format {FORMAT}; create a \
          backup with the version that wrote it, move the files away, and restore the backup"

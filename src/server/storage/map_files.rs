@@ -174,7 +174,12 @@ impl MapFiles {
 
     /// Replaces the directory's identity.
     pub fn write_identity(&self, identity: &DirectoryIdentity) -> io::Result<()> {
-        reserve::make_room(&self.directory, TOKENS_BYTES_MAX, true);
+        reserve::make_room(
+            &self.directory,
+            self.header.partitions,
+            TOKENS_BYTES_MAX,
+            true,
+        );
         if identity.is_forced_out {
             data_dir::open_file(&self.directory.join(FORCED_OUT))?;
         }
@@ -219,7 +224,7 @@ impl MapFiles {
         let own = &self.header;
         let synced = header.synced_bytes?;
         let is_own = header.format == own.format && header.cluster == own.cluster;
-        if !is_own || header.node != own.node {
+        if !is_own || header.node != own.node || header.partitions != own.partitions {
             return None;
         }
         loop {
@@ -236,13 +241,18 @@ impl MapFiles {
         self.log = None;
         let new = self.directory.join(NEW_MAP);
         let records: Vec<_> = records.iter().map(Payload::to_bytes).collect();
-        reserve::make_room(&self.directory, size(&records), true);
+        reserve::make_room(
+            &self.directory,
+            self.header.partitions,
+            size(&records),
+            true,
+        );
         let mut log = RecordWriter::create(&new, 0, &self.header)?;
         write(&mut log, &records)?;
         fs::rename(new, self.directory.join(MAP))?;
         data_dir::remove(&self.directory.join(SUSPECT_MAP))?;
         data_dir::sync(&self.directory)?;
-        reserve::refill(&self.directory);
+        reserve::refill(&self.directory, self.header.partitions);
         self.log = Some(log);
         Ok(())
     }
@@ -253,7 +263,12 @@ impl MapFiles {
         let failed = || io::Error::other("an earlier write failed");
         let mut log = self.log.take().ok_or_else(failed)?;
         let records: Vec<_> = records.iter().map(Payload::to_bytes).collect();
-        reserve::make_room(&self.directory, size(&records), false);
+        reserve::make_room(
+            &self.directory,
+            self.header.partitions,
+            size(&records),
+            false,
+        );
         write(&mut log, &records)?;
         self.check()?;
         self.log = Some(log);

@@ -323,7 +323,10 @@ fn read_header(
     } else if header.node != own.node {
         Err(Unusable::OtherNode(header.node))
     } else if header.partitions != own.partitions {
-        Err(Unusable::OtherPartitions(header.partitions))
+        Err(Unusable::OtherPartitions {
+            stored: header.partitions,
+            own: own.partitions,
+        })
     } else {
         Ok(Some(header))
     }

@@ -355,8 +355,8 @@ impl Node {
     }
 }
 
-/// Wraps a request's partition ID into this node's range. The decoder validates it against the real
-/// partition count, which is larger.
+/// Wraps a request's partition ID into this node's range. The router would reject almost every
+/// other ID before it reached a partition.
 fn wrap_partition(request: &mut Request) {
     match request {
         Request::Replica(partition, _) => partition.0 %= PARTITIONS.count(),

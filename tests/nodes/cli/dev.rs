@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::{Command, Stdio};
 
-use ringpost_testkit::node::partition_bits;
+use ringpost_testkit::node::partitions;
 use ringpost_testkit::process::lines;
 use ringpost_testkit::{Client, Cluster, Handshake, KillOnDrop};
 use serde_json::json;
@@ -18,7 +18,7 @@ fn run(cluster: &Cluster, script: &str) -> KillOnDrop {
     command.env("RINGPOST_LISTEN", node.listen.to_string());
     command.env("RINGPOST_PEER_LISTEN", node.peer.to_string());
     command.env("RINGPOST_ADMIN_LISTEN", node.admin.to_string());
-    command.envs(partition_bits().map(|bits| ("RINGPOST_TEST_PARTITION_BITS", bits.to_string())));
+    command.env("RINGPOST_PARTITIONS", partitions().count().to_string());
     command.stdin(Stdio::null()).stdout(Stdio::piped());
     command.stderr(fs::File::create(&node.log).expect("a new file"));
     KillOnDrop(command.spawn().expect("the shell starts"))

@@ -244,6 +244,30 @@ fn a_three_node_backup_restores_acks_rooms_and_removals_into_one_or_four_nodes()
     }
 }
 
+#[test]
+fn a_backup_restores_into_the_smallest_and_the_largest_partition_count() {
+    let dir = BackupDir::new();
+    let old = Cluster::of(1, &["--partitions=2048"]);
+    let users: Vec<_> = (0..INBOXES)
+        .map(|n| json!({"user": format!("u{n}")}))
+        .collect();
+    send(&old.nodes[0], "shop", &users, 2, 1);
+    let before = content(&old.nodes[0]);
+    backup(&old.nodes[0], &dir.file()).succeeded();
+    drop(old);
+
+    for (size, count) in [(2, 16_384), (1, 256)] {
+        let new = Cluster::of(size, &[&format!("--partitions={count}")]);
+        let node = &new.nodes[size - 1];
+        let status = node.get_admin("/v1/cluster").json();
+        assert_eq!(status["partitions"]["total"], count);
+        restore(node, &dir.file()).succeeded();
+        assert_eq!(content(node), before);
+        // The next round restores what this cluster has saved.
+        backup(node, &dir.file()).succeeded();
+    }
+}
+
 /// The fixture was written by version 0.2.0 and is never regenerated. If this test fails, users
 /// cannot upgrade.
 #[test]

@@ -111,6 +111,40 @@ fn another_nodes_directory_is_rejected() {
 }
 
 #[test]
+fn a_directory_with_another_partition_count_is_rejected_and_left_alone() {
+    let cluster = Cluster::reserve(1).with_disks("always");
+    let mut cluster = cluster.with(&["--partitions=512"]).started();
+    let directory = cluster.data_dir(0);
+    let node = &mut cluster.nodes[0];
+    connect(node, "alice").store_accepted("bob", "kept", "1");
+    stop(node);
+    let contents = || {
+        let entries = fs::read_dir(&directory).expect("the directory exists");
+        let paths = entries.map(|entry| entry.expect("an entry").path());
+        let mut all: Vec<_> = paths.map(|path| (fs::read(&path).ok(), path)).collect();
+        all.sort();
+        all
+    };
+    let before = contents();
+
+    let original = node.args.pop().expect("the flag");
+    let output = node.command().arg("--partitions=256").output();
+    let output = output.expect("the binary starts");
+    let error = String::from_utf8_lossy(&output.stderr);
+    let expected = "it has 512 partitions, but --partitions is 256";
+    assert!(
+        !output.status.success() && error.contains(expected),
+        "{error}"
+    );
+    assert!(contents() == before, "the directory has changed");
+
+    node.args.push(original);
+    node.start();
+    node.wait_ready();
+    connect(node, "bob").expect_messages(&["kept"]);
+}
+
+#[test]
 fn entries_before_a_corrupt_one_are_recovered() {
     let (mut cluster, directory) = started_with_disk("always");
     let node = &mut cluster.nodes[0];

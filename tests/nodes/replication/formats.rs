@@ -109,6 +109,7 @@ fn a_node_starts_on_each_releases_data_directory() {
         tar.arg("-xzf").arg(file(release, "directory.tar.gz"));
         let status = tar.arg("-C").arg(&cluster.directory).status();
         assert!(status.expect("tar starts").success());
+        let cluster = cluster.with(&["--partitions", "4096"]);
         let cluster = cluster.with_disks("always").started();
         // A node that starts on a copy begins a new epoch.
         recording.wait_for_responses(&cluster.nodes[0], &["epoch"]);

@@ -14,12 +14,13 @@ use ringpost_cluster::map::{
     Entry, EntryChange, EntryChangeKind, EntryChanges, Incarnation, PartitionMap, ProposedReplica,
     Record,
 };
+use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::View;
-use ringpost_cluster::ring::{PartitionId, Partitions};
 use ringpost_partition_simulation::consensus::{
     ConsensusEvent, ConsensusModel, Environment, registration,
 };
 
+use super::process::PARTITIONS;
 use super::world::{World, id_of};
 
 /// The first this many machines are the seeds of every node.
@@ -196,7 +197,7 @@ impl Cluster {
     }
 
     fn entries(&self) -> impl Iterator<Item = &Entry> {
-        let partitions = Partitions::DEFAULT.all();
+        let partitions = PARTITIONS.all();
         partitions.map(|partition| &**self.map().entries.of(partition))
     }
 
@@ -225,7 +226,7 @@ impl Cluster {
             let wanted = preference.filter_map(|index| joined[index]).take(REPLICAS);
             Some(entry.change(partition, next_change(entry, owner, wanted.collect())?))
         };
-        Partitions::DEFAULT.all().filter_map(propose)
+        PARTITIONS.all().filter_map(propose)
     }
 }
 

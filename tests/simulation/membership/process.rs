@@ -6,8 +6,12 @@ use std::time::Duration;
 use ringpost::config::GossipConfig;
 use ringpost::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Identity, Membership, Output};
+use ringpost_cluster::ring::Partitions;
 use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_protocol::wire::GossipCodec;
+
+/// 4,096 partitions, because the largest simulated cluster has 1,000 nodes.
+pub const PARTITIONS: Partitions = Partitions(12);
 
 /// One run of a node, from startup to exit.
 pub struct Process {
@@ -54,7 +58,8 @@ impl Process {
         let config = GossipConfig::default();
         let seeds = params.seeds.clone();
         let membership =
-            Membership::new(identity, "sim", seeds, config, GossipCodec, params.random);
+            Membership::new(identity, "sim", seeds, config, GossipCodec, params.random)
+                .with_partitions(PARTITIONS);
         Self {
             view: membership.view(),
             membership,

@@ -146,7 +146,7 @@ fn invalid_stored_values_are_rejected() {
     let key = |table| Key::Table(TableKey::new(table, ""));
     assert!(is_accepted(key("t")) && !is_accepted(key("")));
 
-    let count = Partitions::DEFAULT.count();
+    let count = Partitions::MAX.count();
     assert!(is_accepted(PartitionId(count - 1)) && !is_accepted(PartitionId(count)));
     let trim = |offsets| FeedTrim {
         partition: PartitionId(1),

@@ -48,12 +48,18 @@ fn a_partition_map_with_an_invalid_member_is_rejected() {
     assert!(!is_accepted(&encode(&map)));
 }
 
-/// The Raft log's disk reserve assumes that a snapshot takes about 0.5 MiB.
+/// The Raft log's disk reserve assumes that a snapshot takes about 128 bytes per partition.
 #[test]
 fn a_full_partition_map_is_compact() {
     let mut map = partition_map();
-    map.entries.all = vec![map.entries.all[0].clone(); Partitions::DEFAULT.count().into()];
+    map.entries.all = vec![map.entries.all[0].clone(); Partitions::MAX.count().into()];
     let bytes = encode(&map);
-    assert!(bytes.len() < 256 * 1024, "{} bytes", bytes.len());
+    assert!(
+        bytes.len() < 64 * map.entries.all.len(),
+        "{} bytes",
+        bytes.len()
+    );
     assert!(is_accepted(&bytes));
+    map.entries.all.push(map.entries.all[0].clone());
+    assert!(!is_accepted(&encode(&map)));
 }

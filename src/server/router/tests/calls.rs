@@ -5,6 +5,8 @@ use std::time::Duration;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{StreamKey, UserId};
 use ringpost_base::rpc::{Call, Payload};
+use ringpost_chat::{Bookmark, Content, Cursor};
+use ringpost_cluster::ring::PartitionId;
 use ringpost_protocol::link::catalog::RPCS;
 use ringpost_protocol::link::{ReadClock, ReplyBody, Request};
 
@@ -34,4 +36,18 @@ fn an_unknown_or_undecodable_call_fails_without_affecting_later_ones() {
     }
     let (outcome, _) = request_from(&router, "n2", Request::call(ReadClock)).unwrap();
     assert_eq!(outcome, Outcome::Done);
+}
+
+#[test]
+fn a_request_for_a_partition_that_the_cluster_lacks_fails() {
+    let (router, _) = standalone_node(1 << 20);
+    bootstrap(&router);
+    let cursor = Cursor {
+        backup: 1,
+        content: Content::Memory,
+        partition: PartitionId(router.topology().view.partitions.count()),
+        place: Bookmark::Start,
+    };
+    let response = request_from(&router, "n2", Request::Save(cursor));
+    assert_eq!(response, Some((Outcome::Unreachable, ReplyBody::None)));
 }

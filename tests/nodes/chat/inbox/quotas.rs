@@ -112,8 +112,8 @@ fn a_node_accounts_for_all_memory_used_by_inboxes_and_rooms() {
         }
     };
     for kind in ["user", "room"] {
-        // Each of the 4,096 partitions and each thread makes one-time allocations. Warm up nearly
-        // all partitions first, to keep those out of the measurement.
+        // Each partition and each thread makes one-time allocations. Warm up nearly all partitions
+        // first, to keep those out of the measurement.
         send(kind, 100_000, if kind == "user" { COUNT } else { 1000 });
         let counted = || node.metric("ringpost_inbox_bytes") / 1024;
         let before = (node.resident_kib(), counted());

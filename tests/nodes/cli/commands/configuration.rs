@@ -183,6 +183,9 @@ fn invalid_settings_exit_with_code_2_and_a_one_line_error() {
         ("serve --id n/1 --insecure-users", "--id = n/1|A-Z"),
         ("--weight 0", "--weight = 0|1 to 64"),
         ("--weight 65", "--weight = 65|1 to 64"),
+        ("--partitions 128", "--partitions = 128|256 to 16384"),
+        ("--partitions 1000", "--partitions = 1000|power of two"),
+        ("--partitions 32768", "--partitions = 32768|256 to 16384"),
         ("--weight many", "--weight = many|whole number"),
         ("--weight -1", "--weight = -1|whole number"),
         (

@@ -149,7 +149,10 @@ fn a_partition_count_mismatch_is_rejected_and_reports_both_counts() {
     });
     assert_eq!(rejected.code(), Code::FailedPrecondition);
     let count = partitions().count();
-    let expected = format!("node \"n9\" has 8192 partitions, but expected {count}");
+    let expected = format!(
+        "node \"n9\" has 8192 partitions, but expected {count}; --partitions must be the same on \
+         every node"
+    );
     assert_eq!(rejected.message(), expected);
     wait_until(TIMEOUT, "the node logs the rejection", || {
         node.log_text().contains("8192")
