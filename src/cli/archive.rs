@@ -56,9 +56,10 @@ pub fn summary(archive: &Value) -> Vec<String> {
     let state = match archive["state"].as_str() {
         None => return Vec::new(),
         Some("other_cluster") => {
-            let owner = match owner["cluster_id"].as_str() {
-                Some(id) => format!("cluster {id}"),
-                None => format!("a cluster named {}", owner["name"]),
+            let owner = match (owner["partitions"].as_u64(), owner["cluster_id"].as_str()) {
+                (Some(count), _) => format!("a cluster with {count} partitions"),
+                (None, Some(id)) => format!("cluster {id}"),
+                (None, None) => format!("a cluster named {}", owner["name"]),
             };
             format!("belongs to {owner}, so rooms cannot store messages")
         }
@@ -79,11 +80,15 @@ pub fn summary(archive: &Value) -> Vec<String> {
 /// waiting for an operator. `address` is the admin port for the suggested commands.
 pub fn advice(archive: &Value, address: &str) -> Vec<String> {
     let owner = &archive["owner"];
-    if owner.is_object() && owner["cluster_id"].is_null() {
+    let required = match owner["partitions"].as_u64() {
+        Some(count) => Some(format!("--partitions {count}")),
+        None => (owner.is_object() && owner["cluster_id"].is_null())
+            .then(|| format!("--cluster {}", text(&owner["name"]))),
+    };
+    if let Some(flag) = required {
         return vec![format!(
             "help      give this cluster its own database or schema; to recover that cluster \
-             instead, start empty nodes with --cluster {}",
-            text(&owner["name"])
+             instead, start empty nodes with {flag}"
         )];
     }
     let [safe, destructive, loss] = if owner.is_object() {

@@ -85,8 +85,8 @@ impl Archive {
         self.shared.is_available()
     }
 
-    /// Makes this node's cluster the archive's owner, unless the current one has another name.
-    /// Returns `None` if this node has no quorum.
+    /// Makes this node's cluster the archive's owner, unless the current one has another name or
+    /// partition count. Returns `None` if this node has no quorum.
     ///
     /// # Errors
     ///

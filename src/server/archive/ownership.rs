@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use ringpost_base::config::Config;
 use ringpost_chat::features::archive_sync;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
@@ -29,6 +30,8 @@ pub struct Claim {
     pub id: u64,
     /// The value of `--cluster`.
     pub name: String,
+    /// The value of `--partitions`.
+    pub partitions: u32,
     /// Whether any node has a data directory. Such a cluster may return after any length of time.
     pub is_durable: bool,
 }
@@ -40,7 +43,21 @@ impl Claim {
         router.cluster.has_majority().then(|| Self {
             id: map.cluster,
             name: router.config.node.cluster.clone(),
+            partitions: router.config.node.partitions,
             is_durable: map.members.values().any(|member| member.has_disk),
+        })
+    }
+
+    /// Explains why a node with `config` can never use this cluster's archive, if the reason is its
+    /// partition count.
+    pub fn partitions_mismatch(&self, config: &Config) -> Option<String> {
+        let (stored, own) = (self.partitions, config.partitions);
+        (self.name == config.cluster && stored != own).then(|| {
+            format!(
+                "the archive has {stored} partitions, but --partitions is {own}; start the nodes \
+                 with --partitions {stored}, or restore a backup into a new cluster and database \
+                 to change the count"
+            )
         })
     }
 }
@@ -71,8 +88,8 @@ pub fn decide(owner: Option<&Owner>, own: &Claim, is_forced: bool) -> Decision {
     let Some(Owner { claim, age }) = owner else {
         return Decision::Take;
     };
-    if claim.name != own.name {
-        // The name seeds the ring, so the archive would list every room under the wrong partition.
+    if claim.name != own.name || claim.partitions != own.partitions {
+        // Both determine a room's partition. The rooms would seem to be new, and be overwritten.
         Decision::Yield
     } else if claim == own && own.is_durable {
         Decision::Keep
@@ -211,7 +228,10 @@ impl Ownership {
         let Claim { id, name, .. } = other;
         let standing = Standing::Foreign(other.clone());
         if self.standing.send_replace(standing.clone()) != standing {
-            if other.is_durable || *name != router.config.node.cluster {
+            if let Some(reason) = other.partitions_mismatch(&router.config.node) {
+                router.counters().postgres_errors.inc();
+                tracing::error!(node = %router.me(), "rooms cannot store messages: {reason}");
+            } else if other.is_durable || *name != router.config.node.cluster {
                 router.counters().postgres_errors.inc();
                 tracing::error!(node = %router.me(),
                     "the archive belongs to another cluster, named {name:?}, so rooms cannot \
@@ -233,6 +253,7 @@ mod tests {
         Claim {
             id,
             name: name.into(),
+            partitions: 1024,
             is_durable,
         }
     }
@@ -265,6 +286,18 @@ mod tests {
             (claim(1, "b", false), Duration::MAX, Decision::Yield),
         ] {
             assert_eq!(decision(stored, age, &own, false), expected);
+        }
+    }
+
+    #[test]
+    fn a_cluster_with_another_partition_count_is_never_replaced() {
+        let own = claim(2, "a", false);
+        for (id, is_forced) in [(1, false), (1, true), (2, false)] {
+            let stored = Claim {
+                partitions: 4096,
+                ..claim(id, "a", false)
+            };
+            assert_eq!(decision(stored, LEASE, &own, is_forced), Decision::Yield);
         }
     }
 

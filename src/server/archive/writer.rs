@@ -31,8 +31,9 @@ const QUEUE: QueueConfig = QueueConfig {
 const REJECTED_BACKOFF: Duration = Duration::from_millis(100);
 /// Interval at which a node compares the database's sequences with its own.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of partitions per fence. With a million conversations, it returns 64,000 names.
-const FENCE_PARTITIONS_MAX: usize = 256;
+/// A fence covers at most one in this many of the cluster's partitions. With a million
+/// conversations, it returns 64,000 names.
+const FENCE_FRACTION: usize = 16;
 
 /// Runs the writer. Never returns.
 pub(super) async fn run(shared: &Shared) {
@@ -261,7 +262,7 @@ impl Writer<'_> {
             .into_iter()
             .filter(has_space)
             .filter_map(ticket)
-            .take(FENCE_PARTITIONS_MAX)
+            .take(router.config.node.partitions as usize / FENCE_FRACTION)
             .collect();
         if tickets.is_empty() {
             return Ok(false);

@@ -1,6 +1,7 @@
 //! Constructs a node's router and the components around it, and wires them together. No tasks are
 //! started here.
 
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Once};
 
 use ringpost_base::config::Config;
@@ -15,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::error::StartError;
-use crate::archive::sqlite::SqliteStore;
+use crate::archive::sqlite::{self, SqliteStore};
 use crate::archive::{Archive, ArchiveStore};
 use crate::backend::access::AccessBackend;
 #[cfg(feature = "postgres")]
@@ -90,6 +91,8 @@ impl Parts {
         } else {
             (router, None)
         };
+        // This comes first, because a new data directory would store the wrong count.
+        check_sqlite_partitions(config)?;
         let (router, journal_writer) =
             storage::open(router, config).map_err(StartError::from_storage)?;
         if let Some(path) = config.data_dir.clone()
@@ -213,6 +216,18 @@ impl Parts {
             config,
         }
     }
+}
+
+/// Fails if the node has an SQLite archive with another partition count. Any other problem with the
+/// file is left for [`open_sqlite`] to report.
+fn check_sqlite_partitions(config: &Config) -> Result<(), StartError> {
+    let mismatch = |path: PathBuf| {
+        let database = sqlite::Database::open(&path, rand::random_range(1..=u64::MAX)).ok()?;
+        let reason = database.owner(0).ok()??.claim.partitions_mismatch(config)?;
+        Some(StartError::Sqlite { path, reason })
+    };
+    let existing = config.sqlite_file().filter(|path| path.exists());
+    existing.and_then(mismatch).map_or(Ok(()), Err)
 }
 
 /// Opens the archive's SQLite database, if the node uses one. The data directory must exist.

@@ -117,6 +117,32 @@ fn a_cluster_with_another_name_cannot_take_over() {
 }
 
 #[test]
+fn a_node_with_another_partition_count_than_its_sqlite_archive_does_not_start() {
+    let mut cluster = separate(Cluster::reserve(2).with_disks("100ms"));
+    cluster.nodes[0].args.push("--partitions=512".into());
+    start_first(&mut cluster);
+    cluster.nodes[0].signal(Signal::Kill);
+
+    let output = cluster.nodes[1].command().arg("--partitions=256").output();
+    let output = output.expect("the binary starts");
+    let error = String::from_utf8_lossy(&output.stderr);
+    let expected = "the archive has 512 partitions, but --partitions is 256";
+    assert!(
+        !output.status.success() && error.contains(expected),
+        "{error}"
+    );
+
+    // The failed start has not stored its count in the new data directory.
+    let node = &mut cluster.nodes[1];
+    node.args.push("--partitions=512".into());
+    node.start();
+    node.wait_ready();
+    assert!(command(node, &["bootstrap", "--from-archive"]).1);
+    send_after_takeover(node, "second");
+    assert_eq!(history(node), ["first", "second"]);
+}
+
+#[test]
 fn a_node_with_its_own_sqlite_file_is_rejected() {
     let cluster = Cluster::reserve(2).with_seeds(1).with_disks("100ms");
     let mut cluster = cluster.with(&["--archive"]);

@@ -72,6 +72,8 @@ class ClusterArchiveOwner(TypedDict):
     """The cluster's name."""
     cluster_id: NotRequired[str]
     """The cluster's ID. Absent if its name differs from this cluster's, which rules out a takeover."""
+    partitions: NotRequired[int]
+    """The cluster's `--partitions`. Absent unless that is what rules out a takeover."""
     durable: bool
     """Whether the cluster has data directories. If not, it loses the archive a few seconds after it has stopped."""
 

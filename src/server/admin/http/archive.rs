@@ -1,6 +1,7 @@
 //! The archive's part of the operator endpoints: its status, taking it over, and accepting a loss.
 
 use axum::extract::State;
+use ringpost_base::config::Config;
 use ringpost_base::error::ErrorCode;
 use ringpost_protocol::api::Fault;
 use serde::Serialize;
@@ -54,6 +55,9 @@ struct ArchiveOwner {
     /// The cluster's ID. Absent if its name differs from this cluster's, which rules out a takeover.
     #[serde(skip_serializing_if = "Option::is_none")]
     cluster_id: Option<String>,
+    /// The cluster's `--partitions`. Absent unless that is what rules out a takeover.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partitions: Option<u32>,
     /// Whether the cluster has data directories. If not, it loses the archive a few seconds after
     /// it has stopped.
     durable: bool,
@@ -68,6 +72,7 @@ impl ArchiveStatus {
             Standing::Foreign(claim) => {
                 let is_namesake = claim.name == config.cluster;
                 let owner = ArchiveOwner {
+                    partitions: claim.partitions_mismatch(config).map(|_| claim.partitions),
                     name: claim.name,
                     cluster_id: is_namesake.then(|| format!("{:016x}", claim.id)),
                     durable: claim.is_durable,
@@ -103,14 +108,16 @@ fn unavailable(error: &ArchiveError) -> Fault {
 }
 
 /// Makes this node's cluster the archive's owner. Returns `false` if it has no quorum yet.
-pub(super) async fn take_over(archive: &Archive) -> Result<bool, Fault> {
+pub(super) async fn take_over(archive: &Archive, config: &Config) -> Result<bool, Fault> {
     match archive.take_over().await {
         Ok(Some(Standing::Foreign(owner))) => {
-            let name = owner.name;
-            let message = format!(
-                "the archive belongs to a cluster named {name:?}: start the nodes with \
-                 --cluster {name} and empty data directories"
-            );
+            let name = &owner.name;
+            let message = owner.partitions_mismatch(config).unwrap_or_else(|| {
+                format!(
+                    "the archive belongs to a cluster named {name:?}: start the nodes with \
+                     --cluster {name} and empty data directories"
+                )
+            });
             Err(Fault::with_status(409, ErrorCode::NotAllowed, message))
         }
         Ok(standing) => Ok(standing.is_some()),

@@ -72,7 +72,7 @@ pub(super) struct BootstrapQuery {
         (status = 202, body = Bootstrap, description = "The bootstrap has not finished yet."),
         (status = 409,
             description = "`not_allowed`: `from_archive` is set, and this node has no archive, or \
-                           the archive belongs to a cluster with another name."),
+                           the archive belongs to a cluster with another name or partition count."),
     ),
 )]
 pub(super) async fn bootstrap(
@@ -88,7 +88,7 @@ pub(super) async fn bootstrap(
         wait_until(Instant::now() + WAIT_MAX, || current().is_some()).await;
     }
     let is_complete = match archive {
-        Some(archive) => archive::take_over(archive).await?,
+        Some(archive) => archive::take_over(archive, &admin.router.config.node).await?,
         None => true,
     };
     let cluster_id = current().filter(|_| is_complete);

@@ -228,6 +228,7 @@ fn claim(id: u64) -> Claim {
         id,
         // PostgreSQL stores the name of the node that creates its tables, which has the default.
         name: "ringpost".into(),
+        partitions: 16_384,
         is_durable: false,
     }
 }

@@ -32,7 +32,7 @@ use crate::archive::store::{ArchiveError, ArchiveResult, Expected, Side, Survey,
 /// Marks a file as an archive. It is "ring" in ASCII.
 const APPLICATION_ID: i32 = 0x7269_6e67;
 /// The version of `schema.sql`.
-const SCHEMA_VERSION: i32 = 1;
+const SCHEMA_VERSION: i32 = 2;
 /// How long a connection waits for another process to release the file.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long truncating the write-ahead log waits for readers. It blocks all writers meanwhile.
@@ -108,7 +108,7 @@ impl Database {
         }
         match identify(&connection)? {
             (APPLICATION_ID, SCHEMA_VERSION, _) => {}
-            (APPLICATION_ID, ..) => return Err(unusable("a newer Ringpost has written it")),
+            (APPLICATION_ID, ..) => return Err(unusable("another version of Ringpost wrote it")),
             _ => return Err(unusable("it is another application's database")),
         }
         let file_id: i64 =
@@ -207,13 +207,14 @@ impl Database {
 
     /// `now_ms` is the time in ms since the Unix epoch.
     pub fn owner(&self, now_ms: Millis) -> ArchiveResult<Option<Owner>> {
-        let query = "SELECT cluster_id, cluster_name, is_durable, claimed_ms FROM archive
-                     WHERE cluster_id IS NOT NULL";
+        let query = "SELECT cluster_id, cluster_name, is_durable, claimed_ms, partitions
+                     FROM archive WHERE cluster_id IS NOT NULL";
         Sql(&self.connection).first(query, [], |row| {
             Ok(Owner {
                 claim: Claim {
                     id: row.get::<_, i64>(0)?.cast_unsigned(),
                     name: row.get(1)?,
+                    partitions: row.get(4)?,
                     is_durable: row.get(2)?,
                 },
                 age: Duration::from_millis(now_ms.saturating_sub(number(row, 3)?)),
@@ -229,7 +230,8 @@ impl Database {
         now_ms: Millis,
     ) -> ArchiveResult<bool> {
         let changed = Sql(&self.connection).run(
-            "UPDATE archive SET cluster_id = ?2, cluster_name = ?3, is_durable = ?4, claimed_ms = ?5
+            "UPDATE archive SET cluster_id = ?2, cluster_name = ?3, is_durable = ?4,
+                claimed_ms = ?5, partitions = ?6
              WHERE cluster_id IS ?1 OR cluster_id = ?2",
             (
                 previous.map(u64::cast_signed),
@@ -237,6 +239,7 @@ impl Database {
                 &claim.name,
                 claim.is_durable,
                 to_bigint(now_ms),
+                claim.partitions,
             ),
         )?;
         Ok(changed > 0)

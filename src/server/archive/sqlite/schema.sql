@@ -8,6 +8,7 @@ CREATE TABLE archive (
     -- The cluster that owns the archive, if any.
     cluster_id INTEGER,
     cluster_name TEXT,
+    partitions INTEGER,
     is_durable INTEGER,
     claimed_ms INTEGER
 ) STRICT;

@@ -77,7 +77,7 @@ fn a_file_that_is_not_an_archive_is_rejected_and_left_alone() {
 
     let newer = Connection::open(&temp.file).unwrap();
     newer.pragma_update(None, "user_version", 99).unwrap();
-    assert_eq!(error(&temp.file), "a newer Ringpost has written it");
+    assert_eq!(error(&temp.file), "another version of Ringpost wrote it");
 }
 
 #[cfg(unix)]

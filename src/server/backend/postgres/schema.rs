@@ -14,9 +14,10 @@ use crate::router::Router;
 
 /// Each migration runs once per schema, in this order. A released migration never changes, and a
 /// new one must stay compatible with nodes running the previous release.
-const MIGRATIONS: [&str; 2] = [
+const MIGRATIONS: [&str; 3] = [
     include_str!("migrations/1_outbox.sql"),
     include_str!("migrations/2_archive.sql"),
+    include_str!("migrations/3_partitions.sql"),
 ];
 
 /// The advisory lock that ensures only one node migrates at a time.

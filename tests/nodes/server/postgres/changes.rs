@@ -1,7 +1,12 @@
 //! Database changes underneath a running node: table ownership, schemas, privileges and dropped
 //! tables.
 
-use ringpost_testkit::postgres::{Postgres, Psql, relay_of, wait_archive_state, with_url};
+use std::process::Command;
+
+use ringpost_testkit::node::{built_binary, partitions, run};
+use ringpost_testkit::postgres::{
+    Postgres, Psql, relay_of, wait_archive_state, with_archive, with_url,
+};
 use ringpost_testkit::{Cluster, Signal, TIMEOUT, wait_until};
 use serde_json::json;
 
@@ -65,6 +70,42 @@ fn node_from_another_cluster_leaves_the_tables_alone_and_logs_why() {
     relay_of(&staging);
     production.nodes[0].start();
     sql.wait_for(IDS, &["kept waits"]);
+}
+
+#[test]
+fn node_with_another_partition_count_never_takes_over_a_database_that_starts_later() {
+    const STATE: &str = "SELECT id, partitions, (SELECT sum(generation) FROM ringpost_partitions) FROM ringpost_cluster";
+    let Some((mut old, database)) = with_archive(Cluster::reserve(1)) else {
+        return;
+    };
+    old.nodes[0].signal(Signal::Kill);
+    let before = database.session().run(STATE);
+    database.crash();
+
+    let new = Cluster::reserve(1).with(&["--archive", "--partitions=512"]);
+    let new = database.as_database_of(new, "disable").started();
+    wait_archive_state(&new, "unavailable");
+    database.start();
+    wait_archive_state(&new, "other_cluster");
+    let stored = partitions().count();
+    let expected = format!("the archive has {stored} partitions, but --partitions is 512");
+    new.nodes[0].wait_for_log(&expected);
+
+    let url = format!("http://{}", new.nodes[0].admin);
+    let mut bootstrap = Command::new(built_binary());
+    bootstrap.args(["bootstrap", "--from-archive", "--node", &url]);
+    let output = bootstrap.output().expect("the binary starts");
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        !output.status.success() && error.contains(&expected),
+        "{error}"
+    );
+    let output = run(&["archive", "--node", &url]).0;
+    assert!(
+        output.contains(&format!("--partitions {stored}")),
+        "{output}"
+    );
+    assert_eq!(database.session().run(STATE), before);
 }
 
 #[test]

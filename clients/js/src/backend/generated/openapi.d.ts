@@ -744,6 +744,11 @@ export interface components {
                     name: string;
                     /** @description The cluster's ID. Absent if its name differs from this cluster's, which rules out a takeover. */
                     cluster_id?: string;
+                    /**
+                     * Format: int32
+                     * @description The cluster's `--partitions`. Absent unless that is what rules out a takeover.
+                     */
+                    partitions?: number;
                     /** @description Whether the cluster has data directories. If not, it loses the archive a few seconds after it has stopped. */
                     durable: boolean;
                 };
@@ -3503,7 +3508,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: `from_archive` is set, and this node has no archive, or the archive belongs to a cluster with another name. */
+            /** @description `not_allowed`: `from_archive` is set, and this node has no archive, or the archive belongs to a cluster with another name or partition count. */
             409: {
                 headers: {
                     [name: string]: unknown;

@@ -151,13 +151,14 @@ impl ArchiveStore for PostgresStore {
     async fn owner(&self) -> ArchiveResult<Option<Owner>> {
         // `abs` handles the server's clock being set back.
         let statement = "
-            SELECT id, name, is_durable,
+            SELECT id, name, partitions, is_durable,
                 (abs(extract(epoch FROM clock_timestamp() - claimed_at)) * 1000)::bigint AS age_ms
             FROM ringpost_cluster WHERE id IS NOT NULL";
         let owner = |row: &Row| -> DatabaseResult<Owner> {
             let claim = Claim {
                 id: row.try_get::<_, i64>("id")?.cast_unsigned(),
                 name: row.try_get("name")?,
+                partitions: row.try_get::<_, i32>("partitions")?.cast_unsigned(),
                 is_durable: row.try_get("is_durable")?,
             };
             let age = Duration::from_millis(number(row, "age_ms")?);
@@ -170,6 +171,7 @@ impl ArchiveStore for PostgresStore {
                 claim: Claim {
                     id: 0,
                     name: owner,
+                    partitions: 0,
                     is_durable: true,
                 },
                 age: Duration::ZERO,
@@ -181,7 +183,8 @@ impl ArchiveStore for PostgresStore {
     async fn claim(&self, previous: Option<u64>, claim: &Claim) -> ArchiveResult<bool> {
         // The name was stored along with the tables, and every transaction has checked it.
         let statement = "
-            UPDATE ringpost_cluster SET id = $2, is_durable = $3, claimed_at = clock_timestamp()
+            UPDATE ringpost_cluster SET id = $2, is_durable = $3, partitions = $4,
+                claimed_at = clock_timestamp()
             WHERE id IS NOT DISTINCT FROM $1 OR id = $2 RETURNING 1";
         let (previous, id) = (previous.map(u64::cast_signed), claim.id.cast_signed());
         let rows = self
@@ -192,6 +195,7 @@ impl ArchiveStore for PostgresStore {
                     (&previous, Type::INT8),
                     (&id, Type::INT8),
                     (&claim.is_durable, Type::BOOL),
+                    (&claim.partitions.cast_signed(), Type::INT4),
                 ],
             )
             .await?;
