@@ -1,11 +1,14 @@
 //! Compiles the schemas in `proto/`. Uses protox, so that building does not require `protoc`.
 //!
-//! This is the build script for `ringpost-protocol`. That crate refers to this file and to `proto/`
-//! through symbolic links, which `cargo package` resolves.
+//! This is the build script for `ringpost-net` and `ringpost-protocol`. Those crates refer to this
+//! file and to `proto/` through symbolic links, which `cargo package` resolves.
 
 use std::error::Error;
 
-/// The peer protocol and the on-disk format. Both import the schema for partition data.
+use tonic_prost_build::Builder;
+
+const GOSSIP: &str = "ringpost/peer/v1/gossip.proto";
+/// The rest of the peer protocol, and the on-disk format. Both import the schema for partition data.
 const PEER: &str = "ringpost/peer/v1/peer.proto";
 const JOURNAL: &str = "ringpost/disk/v1/journal.proto";
 const FILES: &str = "ringpost/disk/v1/files.proto";
@@ -24,9 +27,29 @@ const JSON_BYTES: &str = r#"#[serde(with = "super::json")]"#;
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
+    match env!("CARGO_PKG_NAME") {
+        "ringpost-net" => compile_gossip(),
+        _ => compile_peer_and_disk().and_then(|()| compile_centrifuge()),
+    }
+}
+
+/// Returns the settings for messages between nodes.
+fn between_nodes() -> Builder {
     tonic_prost_build::configure()
         .codec_path("crate::wire::BoundedCodec")
         .bytes(".ringpost")
+}
+
+fn compile_gossip() -> Result<(), Box<dyn Error>> {
+    between_nodes()
+        // `Empty` is all that gossip needs from the package that it imports.
+        .extern_path(".ringpost.store.v1.Empty", "()")
+        .compile_fds(protox::compile([GOSSIP], ["proto"])?)?;
+    Ok(())
+}
+
+fn compile_peer_and_disk() -> Result<(), Box<dyn Error>> {
+    between_nodes()
         // Box large fields that are usually absent, to keep the enclosing types small.
         .boxed(".ringpost.store.v1.Message.meta")
         .boxed(".ringpost.store.v1.Entry.revision")
@@ -39,6 +62,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".ringpost.peer.v1.TransientMessages.Item.meta")
         .boxed(".ringpost.peer.v1.MemberEvent.kind.row")
         .compile_fds(protox::compile([PEER, JOURNAL, FILES, BACKUP], ["proto"])?)?;
+    Ok(())
+}
+
+fn compile_centrifuge() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(["centrifuge.proto"], ["proto"])?;
     let sparse_messages = descriptors
         .file

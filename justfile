@@ -171,4 +171,4 @@ training:
 
 # Starts a three-node demo cluster with a web UI, in one process.
 demo:
-    cargo run --release -- demo
+    cargo run -- demo

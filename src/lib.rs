@@ -38,7 +38,7 @@ pub use ringpost_client as client;
 pub use {
     async_trait::async_trait,
     ringpost_base::config::{self, Config},
-    ringpost_server::handler::{
+    ringpost_engine::handler::{
         self, Body, Handle, Handler, Incoming, Message, RawHandler, RawSession, Recipient,
         Rejection, SendKind, Session, Verdict,
     },

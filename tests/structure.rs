@@ -5,24 +5,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::process::Command;
 
 /// The top-level modules of each crate, highest layer first. A module may import only from later
 /// layers. Modules in the same layer, separated by spaces, may not import each other.
 const LAYERS: &[(&str, &[&str])] = &[
+    ("server", &["node", "backend", "trust"]),
     (
-        "server",
+        "engine",
         &[
-            "node",
-            "consensus",
-            "frontend peer admin backend storage",
-            "handler credentials",
+            "handler token_keys",
             "service",
-            "archive session",
+            "session",
             "router",
-            "net",
-            "runtime",
+            "clock",
         ],
     ),
+    ("net", &["peer", "credentials listen wire", "runtime"]),
     (
         "messaging",
         &[
@@ -69,9 +68,14 @@ const ACYCLIC: &[&str] = &[
     "chat::features",
     "chat::model",
     "chat::transaction",
+    "centrifugo",
     "cli",
     "cluster::membership",
     "cluster::ring",
+    "consensus",
+    "engine::router",
+    "engine::session",
+    "frontend",
     "messaging::conversations",
     "messaging::delivery",
     "messaging::feed",
@@ -84,10 +88,6 @@ const ACYCLIC: &[&str] = &[
     "protocol::inspect",
     "protocol::websocket",
     "replication",
-    "server::consensus",
-    "server::frontend",
-    "server::router",
-    "server::session",
 ];
 
 /// A module path that starts with its folder in `src/`.
@@ -138,13 +138,53 @@ fn replication_does_not_depend_on_chat() {
     assert!(!manifest.contains("ringpost-chat"));
 }
 
+#[test]
+fn net_knows_nothing_of_chat() {
+    let manifest = include_str!("../src/net/Cargo.toml");
+    let ours = manifest
+        .lines()
+        .filter_map(|line| line.strip_prefix("ringpost-"));
+    let ours: Vec<_> = ours
+        .filter_map(|line| line.split([' ', '.']).next())
+        .collect();
+    assert_eq!(ours, ["base", "cluster"]);
+}
+
+/// A crate that has other features in the tests is compiled twice, and so is everything above it.
+#[test]
+fn the_tests_reuse_a_plain_build() {
+    let crates = |edges| {
+        let output = Command::new(env!("CARGO"))
+            .args([
+                "tree",
+                "--frozen",
+                "--prefix=none",
+                "--format={p} {f}",
+                "--edges",
+                edges,
+            ])
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let text = String::from_utf8(output.stdout)
+            .unwrap()
+            .replace(" (*)", "");
+        text.lines().map(str::to_owned).collect::<BTreeSet<_>>()
+    };
+    let rebuilt = &crates("normal,build") - &crates("normal,build,dev");
+    assert!(
+        rebuilt.is_empty(),
+        "enable the tests' features in tests/features for {rebuilt:#?}"
+    );
+}
+
 /// A second `impl` block would let subsystem logic move to where it can reach all router state.
 #[test]
 fn the_router_has_one_impl() {
     let has_impl = |code: &String| code.lines().any(|line| line.trim() == "impl Router {");
     let modules = sources().into_iter().filter(|(_, code)| has_impl(code));
     let modules: Vec<_> = modules.map(|(module, _)| module.join("::")).collect();
-    assert_eq!(modules, ["server::router::dispatch"]);
+    assert_eq!(modules, ["engine::router::dispatch"]);
 }
 
 /// The maintainer docs name many source files, and nothing else would notice when one moves.

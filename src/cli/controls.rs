@@ -5,7 +5,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use ringpost_server::router::ProcessControls;
+use ringpost_engine::router::ProcessControls;
 use serde_json::{Map, Value};
 use tracing_subscriber::filter::LevelFilter;
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use ringpost_base::util::span;
-use ringpost_server::runtime::log_queue::LogQueue;
+use ringpost_net::runtime::log_queue::LogQueue;
 use tracing_subscriber::filter::{LevelFilter, ParseError, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;

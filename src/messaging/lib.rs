@@ -1,7 +1,7 @@
 //! Ringpost's messaging logic: what happens to a request between the client's connection and the
 //! replicated partitions. This is an internal crate. Applications should depend on `ringpost`.
 //!
-//! The crate performs no I/O, reads no clock and spawns no tasks. The router in `ringpost-server`
+//! The crate performs no I/O, reads no clock and spawns no tasks. The router in `ringpost-engine`
 //! supplies all of those, which lets the same code run in a node and in the deterministic
 //! simulation.
 //!

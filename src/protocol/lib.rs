@@ -3,7 +3,7 @@
 //!
 //! The crate performs no I/O and reads no clock. Parsers turn untrusted bytes into validated types,
 //! and encoders turn those types back into bytes. `ringpost-messaging` works with the types, and
-//! `ringpost-server` owns the sockets.
+//! The crates of the shell own the sockets.
 //!
 //! # Layout
 //!

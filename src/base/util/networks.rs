@@ -1,6 +1,6 @@
-//! Matching IP addresses against lists of networks.
+//! Matching IP addresses against lists of networks, and grouping them for limits.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::IpNet;
 
@@ -13,4 +13,13 @@ pub fn is_in(networks: &[IpNet], ip: IpAddr) -> bool {
 /// Returns `true` if the allowlist `networks` permits `ip`. An empty list permits every address.
 pub fn permits(networks: &[IpNet], ip: IpAddr) -> bool {
     networks.is_empty() || is_in(networks, ip)
+}
+
+/// Returns the key under which an address is limited. IPv6 addresses are grouped by /64 prefix,
+/// because a single customer usually controls an entire /64.
+pub fn address_key(ip: IpAddr) -> IpAddr {
+    match ip.to_canonical() {
+        IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() & (!0 << 64)).into(),
+        v4 @ IpAddr::V4(_) => v4,
+    }
 }

@@ -15,9 +15,9 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use percent_encoding::percent_decode_str;
 use ringpost::client::{Target, http};
 use ringpost::id::{NodeId, ZoneName};
+use ringpost_admin::{BASE_CSS, DOM_JS, FAVICON_SVG};
 use ringpost_cluster::ring::{Partitions, Ring, RingNode, Seed};
 use ringpost_protocol::websocket::handshake::origin::Origin;
-use ringpost_server::{BASE_CSS, DOM_JS, FAVICON_SVG};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 

@@ -114,6 +114,22 @@ impl Member {
     }
 }
 
+/// One run of a node, from start to exit. State from earlier generations no longer exists.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PeerId {
+    pub node: NodeId,
+    pub generation: Generation,
+}
+
+impl From<&Member> for PeerId {
+    fn from(member: &Member) -> Self {
+        Self {
+            node: member.id.clone(),
+            generation: member.generation,
+        }
+    }
+}
+
 /// A member's data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Disk {

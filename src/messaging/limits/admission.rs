@@ -1,12 +1,12 @@
 //! Admission control for client connections and handshakes, per node and per IP address.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
 use ringpost_base::config::Config;
 use ringpost_base::util::map::Map;
-use ringpost_base::util::networks::is_in;
+use ringpost_base::util::networks::{address_key, is_in};
 
 use super::rate::{Bucket, Rate};
 
@@ -165,15 +165,6 @@ impl Admission {
             self.addresses.shrink_to(self.sweep_at);
         }
         self.addresses.entry(address_key(from)).or_default()
-    }
-}
-
-/// Returns the key under which an address is limited. IPv6 addresses are grouped by /64 prefix,
-/// because a single customer usually controls an entire /64.
-pub fn address_key(ip: IpAddr) -> IpAddr {
-    match ip.to_canonical() {
-        IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() & (!0 << 64)).into(),
-        v4 @ IpAddr::V4(_) => v4,
     }
 }
 

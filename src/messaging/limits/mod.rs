@@ -1,7 +1,6 @@
 //! Limits on the load that clients can put on a node.
 //!
 //! - [`admission`] limits connections and handshakes, per node and per IP address.
-//! - [`pre_auth`] bounds the memory that unauthenticated connections can hold.
 //! - [`anonymous`] limits the sessions and subscriptions of anonymous clients.
 //! - [`user_work`] enforces each user's CPU budget, using measurements from [`cpu`] and estimates
 //!   from [`work`].
@@ -12,7 +11,6 @@ pub mod admission;
 pub mod anonymous;
 pub mod cpu;
 pub mod overload;
-pub mod pre_auth;
 pub mod rate;
 pub mod user_work;
 pub mod work;

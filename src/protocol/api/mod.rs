@@ -1,6 +1,6 @@
 //! Request and response types for the backend API, and the validation that its handlers share.
 //!
-//! This module performs no I/O. The HTTP server is in the `ringpost_server` crate.
+//! This module performs no I/O. The HTTP server is in the `ringpost-admin` crate.
 
 pub mod backup;
 pub mod query;

@@ -11,7 +11,7 @@
 //!
 //! [`json`] implements Ringpost's native protocol, and [`raw`] passes messages through to an
 //! application's handler. Protocols that need their own endpoints, such as Centrifugo's, are
-//! implemented in the `frontend` module of `ringpost-server`.
+//! implemented in `ringpost-centrifugo`.
 //!
 //! *Invariant:* a message body is never decoded and re-encoded. It travels from [`Request`] to
 //! [`Outgoing`] exactly as the sender wrote it. The one exception is that [`SendRequest::prepare`]

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use ringpost_base::error::Outcome;
-use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::rpc::{Call, Payload, Rpc};
 use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::{
@@ -12,7 +12,7 @@ use ringpost_chat::{
     SavedStream, SendCondition, SenderTombstone, Skipped,
 };
 use ringpost_cluster::ring::PartitionId;
-use ringpost_cluster::ring::view::{Member, View};
+use ringpost_cluster::ring::view::View;
 
 use super::listeners::MemberDelta;
 use crate::client::presence::{ClientChanges, Profile};
@@ -25,22 +25,6 @@ pub const HOPS_MAX: u8 = 4;
 /// write stays valid in transit to the owner. Callers time out after several seconds, while a busy
 /// machine delays a timer by far less.
 pub const DELAY_MAX: Duration = Duration::from_secs(2);
-
-/// One run of a node, from start to exit. State from earlier generations no longer exists.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PeerId {
-    pub node: NodeId,
-    pub generation: Generation,
-}
-
-impl From<&Member> for PeerId {
-    fn from(member: &Member) -> Self {
-        Self {
-            node: member.id.clone(),
-            generation: member.generation,
-        }
-    }
-}
 
 /// Transient messages or a notice, addressed to a stream's sessions.
 #[derive(Debug, Clone, PartialEq, Eq)]

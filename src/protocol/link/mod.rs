@@ -39,7 +39,7 @@ use std::time::Instant;
 pub use self::cluster::{GetOwners, ReadClock, Routing, UnderReplicated};
 pub use self::listeners::{Announcement, MemberDelta};
 pub use self::messages::{
-    Append, ClientReport, Contents, DELAY_MAX, Delivery, Envelope, HOPS_MAX, MemberReport, PeerId,
+    Append, ClientReport, Contents, DELAY_MAX, Delivery, Envelope, HOPS_MAX, MemberReport,
     PresenceState, Registration, Reply, ReplyBody, ReportScope, Request, Traced,
 };
 pub use self::presence::{CheckOnline, ListAnnouncedUsers, ListClients, ListUsers, Online, Watch};
@@ -48,6 +48,7 @@ pub use self::storage::{
     Compact, Compaction, Evict, MemoryPressure, Reindex, Remove, RemoveMessages, Removed, TrimFeed,
 };
 use ringpost_base::error::Outcome;
+pub use ringpost_cluster::ring::view::PeerId;
 
 #[derive(Debug)]
 struct Waiting<T> {

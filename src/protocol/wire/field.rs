@@ -4,8 +4,8 @@ use std::any::type_name;
 
 use ringpost_base::id::{NodeId, RoomName, UserId};
 use ringpost_base::rpc::LIST_MAX;
-use ringpost_chat::OFFSET_END;
 use ringpost_cluster::ring::{PartitionId, Partitions};
+pub use ringpost_net::wire::{ensure, number};
 
 use super::{Wire, WireError};
 
@@ -19,23 +19,9 @@ pub fn optional<T: Wire>(field: Option<T::Proto>) -> Result<Option<T>, WireError
     field.map(T::from_proto).transpose()
 }
 
-/// Reads a `uint64` or `uint32`. It must be less than 2^53, so that sums cannot overflow and JSON
-/// parsers preserve it exactly.
-pub fn number<T: TryFrom<u64>>(field: impl Into<u64>) -> Result<T, WireError> {
-    match field.into() {
-        value @ 0..OFFSET_END => T::try_from(value).map_err(|_| WireError::OutOfBounds),
-        _ => Err(WireError::OutOfBounds),
-    }
-}
-
 /// Reads UTF-8 text from a field that is declared as `bytes`.
 pub(super) fn text(field: &[u8]) -> Result<&str, WireError> {
     std::str::from_utf8(field).map_err(|_| WireError::Invalid("UTF-8 text"))
-}
-
-/// Fails with [`WireError::Invalid`] for the value named `what`, unless `is_valid`.
-pub fn ensure(is_valid: bool, what: &'static str) -> Result<(), WireError> {
-    is_valid.then_some(()).ok_or(WireError::Invalid(what))
 }
 
 /// Reads a repeated field whose items do not implement [`Wire`].

@@ -6,19 +6,18 @@
 //! validates only field types, so [`Wire::from_proto`] checks every other invariant that the node
 //! relies on: required fields, name syntax, bounds and ordering.
 //!
+//! Gossip's messages are in [`ringpost_net::wire`].
+//!
 //! The payloads of RPCs are opaque here. They are validated when their receiver decodes them.
 
 mod archive;
 mod backup;
 mod changes;
-mod codec;
 mod data;
 #[cfg(test)]
 pub mod examples;
 mod feed;
 pub mod field;
-mod gossip;
-mod identity;
 mod journal;
 mod link;
 mod listeners;
@@ -31,9 +30,9 @@ mod tests;
 
 use bytes::Bytes;
 use prost::Message as _;
+pub(crate) use ringpost_net::wire::BoundedCodec;
+pub use ringpost_net::wire::WireError;
 
-pub(crate) use self::codec::BoundedCodec;
-pub use self::gossip::GossipCodec;
 pub use self::link::{Batch, Replies, Requests};
 
 /// The generated messages and services of all packages.
@@ -64,43 +63,6 @@ pub mod proto {
         pub mod v1 {
             tonic::include_proto!("ringpost.store.v1");
         }
-    }
-}
-
-/// The version of the protocol between nodes. A node refuses peers with another one, so raising it
-/// would end rolling upgrades. CONTRIBUTING.md says how to extend the messages without that.
-pub const PROTOCOL_VERSION: u32 = 39;
-
-/// Why a value from a peer or from the disk is refused. Nothing of it was used, and the same bytes
-/// would be refused again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum WireError {
-    /// The bytes are not the expected protobuf message.
-    #[error("malformed or truncated bytes")]
-    Malformed,
-    /// A required field with this generated type is absent.
-    #[error("a missing {0}")]
-    Missing(&'static str),
-    /// A `oneof` or an enum has no value that this version knows.
-    #[error("an unknown kind of {0}")]
-    UnknownKind(&'static str),
-    /// A value breaks a rule that the comments in `proto/` state.
-    #[error("an invalid {0}")]
-    Invalid(&'static str),
-    /// A number is 2^53 or more, or too large for what it counts.
-    #[error("a number out of bounds")]
-    OutOfBounds,
-    /// A list or a batch has too many items.
-    #[error("a list that is too long")]
-    TooLong,
-    /// Only when encoding: a record does not fit into a gossip packet, which is unchanged.
-    #[error("the packet is full")]
-    PacketFull,
-}
-
-impl From<prost::DecodeError> for WireError {
-    fn from(_: prost::DecodeError) -> Self {
-        Self::Malformed
     }
 }
 

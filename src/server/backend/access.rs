@@ -27,11 +27,14 @@ use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::UserId;
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
+use ringpost_engine::session::AccessCache;
+use ringpost_engine::session::{Backend, CALLBACKS_PER_USER_MAX};
 use ringpost_messaging::auth::access::{
     AuthorizationResponse, Callback, Lease, ModerationResponse, ModerationResponseError,
     ResponseCache, TimedResponse,
 };
 use ringpost_messaging::auth::login::LoginResponse;
+use ringpost_net::runtime::log_throttle::LogThrottle;
 use ringpost_protocol::client::check_body;
 use serde_json::value::RawValue;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -40,10 +43,7 @@ use tokio::time::{Instant, timeout};
 
 use super::http::{Connections, RESPONSE_BYTES_MAX, RequestError, read_at_most};
 use super::signed::{SigningClient, WebhookId};
-use crate::credentials::Trust;
-use crate::runtime::log_throttle::LogThrottle;
-use crate::session::AccessCache;
-use crate::session::{Backend, CALLBACKS_PER_USER_MAX};
+use crate::trust::Trust;
 
 /// Maximum number of concurrent backend requests of each kind. Further requests wait. The value is
 /// an estimate: it allows 6,000 requests per second at 10 ms each.

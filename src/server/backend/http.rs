@@ -15,12 +15,11 @@ use http_body_util::{BodyExt as _, Limited};
 use reqwest::{Body, Client, Method, RequestBuilder, Response, redirect};
 use ringpost_base::config::address::authority_of;
 use ringpost_base::tls::{self, Advice, RootCertificates};
+use ringpost_net::credentials::Reloadable;
 use rustls::RootCertStore;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
-
-use crate::credentials::Reloadable;
 
 const ADVICE: Advice = Advice {
     ca: "--https-ca",

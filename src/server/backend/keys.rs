@@ -24,19 +24,21 @@ use ringpost_base::metrics::counters::Counters;
 use ringpost_base::metrics::gauges::Gauges;
 use ringpost_base::tls::RootCertificates;
 use ringpost_base::util::json::to_vec;
+use ringpost_engine::token_keys::{KeyStore, Provider};
 use ringpost_messaging::auth::login::KeySet;
 use ringpost_messaging::auth::login::provider::{
     DocumentError, Issuer, discovery_url, key_set, lifetime,
 };
+use ringpost_net::credentials::Reloadable;
+use ringpost_net::runtime::log_throttle::LogThrottle;
+use ringpost_net::runtime::supervisor::propagate_panic;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::http::{Connections, HttpClient, RequestError, read_at_most};
-use crate::credentials::{KeyStore, Provider, Reloadable, Trust};
-use crate::runtime::log_throttle::LogThrottle;
-use crate::runtime::supervisor::propagate_panic;
+use crate::trust::Trust;
 
 /// Timeout for a whole fetch, which may consist of several requests.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -17,13 +17,13 @@ use std::sync::Arc;
 
 use futures_util::future::join;
 use futures_util::{StreamExt as _, stream};
+use ringpost_engine::router::{Session, TICK};
+use ringpost_engine::session::{CALLBACKS_PER_USER_MAX, Permissions};
 use ringpost_messaging::auth::access::{Lease, Leased};
+use ringpost_net::runtime::tasks::Tasks;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::access::AccessBackend;
-use crate::router::{Session, TICK};
-use crate::runtime::tasks::Tasks;
-use crate::session::{CALLBACKS_PER_USER_MAX, Permissions};
 
 /// Rechecks each session's permissions as they come due, until the node stops.
 ///

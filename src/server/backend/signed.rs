@@ -12,11 +12,12 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use reqwest::{Method, RequestBuilder, Response, header};
 use ring::{digest, hmac};
+use ringpost_net::credentials::Reloadable;
+use ringpost_net::runtime::clock::{Clock as _, SystemClock};
 use tokio::time::Instant;
 
 use super::http::{Connections, HttpClient, RequestError};
-use crate::credentials::{Reloadable, Trust};
-use crate::runtime::clock::{Clock as _, SystemClock};
+use crate::trust::Trust;
 
 /// The `webhook-id` header. Receivers may deduplicate by it, so two requests share an ID only if
 /// one is a retry of the other.

@@ -27,21 +27,21 @@ use ringpost_base::metrics::counters::Counters;
 use ringpost_base::metrics::gauges::Gauges;
 use ringpost_base::util::lock::locked;
 use ringpost_chat::Consumer;
+use ringpost_engine::router::{EventSink, FeedReader, Router};
 use ringpost_messaging::feed::{
     Event, EventQueue, Health, Next, Payload, Pushed, QUEUES, QueueConfig, Response, Settled, body,
     feed_body,
 };
+use ringpost_net::runtime::clock::{Clock as _, SystemClock};
+use ringpost_net::runtime::log_throttle::LogThrottle;
+use ringpost_net::runtime::tasks::wait_until;
 use tokio::sync::Notify;
 use tokio::time::timeout_at;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::http::{Connections, RESPONSE_BYTES_MAX, RequestError, read_at_most};
 use super::signed::{SigningClient, WebhookId};
-use crate::credentials::Trust;
-use crate::router::{EventSink, FeedReader, Router};
-use crate::runtime::clock::{Clock as _, SystemClock};
-use crate::runtime::log_throttle::LogThrottle;
-use crate::runtime::tasks::wait_until;
+use crate::trust::Trust;
 
 /// Pending feed events take up memory, so the backoff is kept short to notice quickly when the
 /// receiver recovers.

@@ -5,16 +5,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use ringpost_base::config::ConfigError;
+use ringpost_engine::router::Router;
+use ringpost_frontend::Server;
+use ringpost_net::runtime::supervisor::Supervisor;
+use ringpost_net::runtime::tasks::Tasks;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
 use super::parts::Parts;
 use crate::backend::leases;
-use crate::credentials::Trust;
-use crate::frontend::Server;
-use crate::router::Router;
-use crate::runtime::supervisor::Supervisor;
-use crate::runtime::tasks::Tasks;
+use crate::trust::Trust;
 
 /// Serves handshakes, logins, sessions and permissions for all client protocols, on top of a router
 /// that the caller drives.

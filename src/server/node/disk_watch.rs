@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use ringpost_cluster::membership::Input;
 use ringpost_cluster::ring::view::DiskState;
+use ringpost_engine::router::Router;
+use ringpost_net::peer::Command;
 use tokio::sync::mpsc;
-
-use crate::peer::Command;
-use crate::router::Router;
 
 /// Probation after the first failure. It doubles with each further failure, up to
 /// [`PROBATION_MAX`], and resets once the disk has stayed healthy for [`PROBATION_MAX`] beyond its
@@ -112,7 +111,7 @@ mod tests {
     use ringpost_cluster::ring::view::DiskState::{Rejecting, Working};
 
     use super::*;
-    use crate::router::TICK;
+    use ringpost_engine::router::TICK;
 
     /// Simulates a brief disk failure at second `at`, and returns the number of seconds until the
     /// recovery is announced.

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use ringpost_base::config::ConfigError;
-
-use crate::storage;
+use ringpost_net::listen::addresses::BindError;
+use ringpost_storage as storage;
 
 /// The error returned when a node fails to start. No threads or tasks are left running.
 #[derive(Debug, thiserror::Error)]
@@ -43,6 +43,23 @@ pub enum StartError {
     /// The node's threads could not be spawned.
     #[error("cannot start the node's threads: {0}")]
     Threads(io::Error),
+}
+
+#[doc(hidden)]
+impl From<BindError> for StartError {
+    fn from(
+        BindError {
+            key,
+            address,
+            error,
+        }: BindError,
+    ) -> Self {
+        Self::Bind {
+            key,
+            address,
+            error,
+        }
+    }
 }
 
 impl StartError {

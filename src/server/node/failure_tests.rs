@@ -42,7 +42,7 @@ async fn wait_until(description: &str, condition: impl Fn() -> bool) {
 
 /// Returns the state of `node` in the membership view of `observer`.
 fn state_seen_by(observer: &Node, node: &Node) -> Option<MemberState> {
-    let topology = observer.handle.router.topology();
+    let topology = observer.parts.router.topology();
     topology
         .view
         .member(&node.ready.id)
@@ -83,7 +83,7 @@ async fn panic_under_a_shard_lock_stops_only_that_node() {
     })
     .await;
     // Catch the panic, as the node does when it calls a handler.
-    let router = &second.handle.router;
+    let router = &second.parts.router;
     let id = router.partitions().next().unwrap();
     let panics = AssertUnwindSafe(|| router.inspect_partition(id, |_| panic!("on purpose")));
     assert!(std::panic::catch_unwind(panics).is_err());
@@ -98,7 +98,7 @@ async fn panic_in_an_essential_task_or_its_helper_stops_the_node() {
     let node = start_node("n1", 1, None).await;
     node.tasks.spawn_essential("test", async {
         let helper = tokio::task::spawn_blocking(|| panic!("on purpose"));
-        let _: Result<(), _> = crate::runtime::supervisor::propagate_panic(helper.await);
+        let _: Result<(), _> = ringpost_net::runtime::supervisor::propagate_panic(helper.await);
     });
     assert_eq!(
         wait_for_failure(&node).await,
@@ -110,7 +110,7 @@ async fn panic_in_an_essential_task_or_its_helper_stops_the_node() {
 async fn connection_panic_stops_the_node_only_if_it_poisons_a_lock() {
     let node = start_node("n1", 1, None).await;
     // A panic that holds no lock is counted, and the node stays healthy.
-    let panics = || node.handle.router.counters().connection_panics.get();
+    let panics = || node.parts.router.counters().connection_panics.get();
     node.tasks.spawn(async { panic!("on purpose") });
     wait_until("the panic is counted", || panics() == 1).await;
     assert_eq!(admin_status(&node, "/healthz"), 200);
@@ -163,7 +163,7 @@ async fn node_is_unhealthy_and_down_while_a_network_thread_is_stalled() {
     .await;
     for node in &stalling {
         assert_eq!(admin_status(node, "/healthz"), 200);
-        assert_eq!(node.handle.router.counters().network_stalls.get(), 1);
+        assert_eq!(node.parts.router.counters().network_stalls.get(), 1);
     }
 }
 
@@ -177,5 +177,5 @@ async fn busy_network_thread_is_not_reported_as_stalled() {
         }
     });
     working.await.unwrap();
-    assert_eq!(node.handle.router.counters().network_stalls.get(), 0);
+    assert_eq!(node.parts.router.counters().network_stalls.get(), 0);
 }

@@ -11,11 +11,11 @@
 //!
 //! Panics in any of the node's tasks are reported to the [`Supervisor`].
 
-mod addresses;
 mod client_side;
 mod disk_watch;
 mod drain;
 mod error;
+mod host;
 mod parts;
 mod thread_activity;
 mod threads;
@@ -26,6 +26,9 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{FutureExt as _, OptionFuture};
+use ringpost_admin::BackupService;
+use ringpost_admin::Inspector;
+use ringpost_admin::{Admin, CallSlots, Impersonation, MapWriter};
 use ringpost_base::config::{Config, ConfigError};
 use ringpost_base::error::RunError;
 use ringpost_base::id::{Generation, NodeId};
@@ -35,37 +38,38 @@ use ringpost_cluster::map::{MapState, Record};
 use ringpost_cluster::membership::{Identity, Input, Membership};
 use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, View};
 use ringpost_cluster::ring::{Partitions, Seed};
+use ringpost_consensus as consensus;
+use ringpost_consensus::{Directory, MapHandle};
+use ringpost_engine::handler::{Handle, Handler, NodeHandler, RawHandler};
+use ringpost_engine::router::{ProcessControls, Router, TICK, Topology};
+use ringpost_links::{LinkServices, Peers, spawn_links};
 use ringpost_messaging::feed::QUEUES;
+use ringpost_net::credentials::{self, ApiKeys, Reloadable, ServerTls};
+use ringpost_net::listen::addresses::{BoundSocket, Ready};
+use ringpost_net::peer::{self, Command, GossipDriver, PeerGate};
+use ringpost_net::runtime::clock::{Clock as _, SystemClock};
+use ringpost_net::runtime::supervisor::{Supervisor, propagate_panic};
+use ringpost_net::runtime::tasks::{Tasks, wait_until};
+use ringpost_net::wire::GossipCodec;
 use ringpost_protocol::websocket::handshake::AllowedOrigin;
-use ringpost_protocol::wire::GossipCodec;
+use ringpost_storage as storage;
+use ringpost_storage::keys::KeyFiles;
 use tokio::net::TcpListener;
 use tokio::runtime;
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use self::addresses::BoundSocket;
 use self::drain::Drain;
 use self::parts::Parts;
 use self::threads::Threads;
-use crate::admin::{Admin, CallSlots, Impersonation, MapWriter};
 use crate::backend::keys::KeyFetcher;
 use crate::backend::leases;
-use crate::consensus::{self, Directory, MapHandle};
-use crate::credentials::{self, ApiKeys, Reloadable, ServerTls, Trust};
-use crate::handler::{Handle, Handler, NodeHandler, RawHandler};
-use crate::peer::{self, Command, GossipDriver, PeerGate};
-use crate::router::{ProcessControls, Router, TICK, Topology};
-use crate::runtime::clock::{Clock as _, SystemClock};
-use crate::runtime::supervisor::{Supervisor, propagate_panic};
-use crate::runtime::tasks::{Tasks, wait_until};
-use crate::service::{BackupService, Inspector};
-use crate::storage;
-use crate::storage::keys::KeyFiles;
+use crate::trust::Trust;
 
-pub use self::addresses::Ready;
 pub use self::client_side::ClientSide;
 pub use self::error::StartError;
+pub use self::parts::client_paths;
 
 /// How long a node waits for a seed to respond before it serves clients on its own. It still needs
 /// a quorum to store anything.
@@ -233,12 +237,12 @@ impl Node {
         };
         // Bind the ports, which determines the addresses that the node advertises.
         let clients = BoundSocket::new("listen", config.listen)?;
-        let peers = BoundSocket::new("peer-listen", config.peer_listen)?;
+        let peer_socket = BoundSocket::new("peer-listen", config.peer_listen)?;
         let admin_socket = BoundSocket::new("admin-listen", config.admin_listen)?;
         let ready = Ready::new(
             &config,
             clients.address,
-            peers.address,
+            peer_socket.address,
             admin_socket.address,
         );
 
@@ -246,7 +250,7 @@ impl Node {
         let me = local_member(&config, &ready, generation);
         let (parts, journal_writer) = Parts::new(&config, &trust, initial_view(&config, &me))?;
         let clients = clients.listen(&sessions)?;
-        let peers = peers.listen(&control.handle)?;
+        let peer_listener = peer_socket.listen(&control.handle)?;
         let admin_listener = admin_socket.listen(&control.handle)?;
         let router = Arc::clone(&parts.router);
         let membership = membership(&config, me);
@@ -257,13 +261,9 @@ impl Node {
         }
         let key_fetchers = KeyFetcher::all(&config, &trust);
         let gate = Arc::new(parts.peer_gate(&config, trust.peers));
-        let readiness = Arc::clone(&parts.readiness);
-        let driver = GossipDriver::new(
-            membership,
-            config.seeds.clone(),
-            Arc::clone(&gate),
-            readiness,
-        );
+        let peers = Peers::new(Arc::clone(&gate), Arc::clone(&router), parts.relay.key());
+        let peers = Arc::new(peers);
+        let driver = GossipDriver::new(membership, config.seeds.clone(), Arc::clone(&gate));
 
         let counters = Arc::clone(router.counters());
         // Start the partition map, and assemble the node. From here on, dropping it stops its
@@ -273,7 +273,7 @@ impl Node {
         let map = start_map(
             &map_thread,
             &router,
-            &gate,
+            &peers,
             &driver,
             journal_writer.as_ref(),
             &tasks,
@@ -304,8 +304,8 @@ impl Node {
         #[cfg(feature = "postgres")]
         node.spawn_outbox();
         node.spawn_journal(journal_writer);
-        node.drive_router(Arc::clone(&gate), driver.views.subscribe());
-        node.serve_peers(peers, gate, driver);
+        node.drive_router(Arc::clone(&peers), driver.views.subscribe());
+        node.serve_peers(peer_listener, gate, peers, driver);
         node.serve_admin(admin_listener, trust.api_keys, trust.admin_tls);
         let server = node.parts.client_server(
             config,
@@ -338,13 +338,14 @@ impl Node {
             centrifugo_calls: CallSlots::default(),
             router: Arc::clone(&parts.router),
             service: Arc::clone(&parts.service),
+            archive: parts.archive.clone(),
             impersonation: Impersonation::new(
                 Arc::clone(&parts.router),
                 Arc::clone(&parts.service),
                 parts.access_backend.clone().map(|backend| backend as _),
             ),
             inspector: Inspector::new(Arc::clone(&parts.router)),
-            map: Box::new(self.map.clone()),
+            map: Box::new(AdminMap(self.map.clone())),
             backups: BackupService::new(
                 Arc::clone(&parts.router),
                 Arc::clone(&parts.readiness),
@@ -355,7 +356,7 @@ impl Node {
             api_keys,
             tls,
             message_bytes_max: parts.router.config.node.limits.message_bytes_max,
-            client_paths: crate::frontend::client_paths(),
+            client_paths: client_paths(),
             tasks: self.tasks.clone(),
         };
         // The pause detector shares the admin listener's threads. It needs its own task, because a
@@ -444,7 +445,7 @@ impl Node {
         let Some(database) = self.parts.postgres.clone().filter(|_| is_enabled) else {
             return;
         };
-        let relay = crate::backend::postgres::OutboxRelay::new(
+        let relay = ringpost_archive::postgres::OutboxRelay::new(
             database,
             Arc::clone(router),
             Arc::clone(&self.parts.service),
@@ -465,14 +466,24 @@ impl Node {
     }
 
     /// Starts the peer listener, gossip and the watchdog.
-    fn serve_peers(&self, listener: TcpListener, gate: Arc<PeerGate>, driver: GossipDriver) {
+    fn serve_peers(
+        &self,
+        listener: TcpListener,
+        gate: Arc<PeerGate>,
+        peers: Arc<Peers>,
+        driver: GossipDriver,
+    ) {
+        let services = LinkServices {
+            peers,
+            network: self.network.handle.clone(),
+            map: self.map.service(),
+            map_runtime: self.map_thread.handle.clone(),
+        };
         let server = peer::Server {
             gate,
             commands: self.commands.clone(),
-            network: self.network.handle.clone(),
             gossip: self.gossip.handle.clone(),
-            map: self.map.service(),
-            map_runtime: self.map_thread.handle.clone(),
+            services: Arc::new(services),
             tasks: self.tasks.clone(),
         };
         peer::serve(listener, server);
@@ -490,7 +501,7 @@ impl Node {
 
     /// Spawns the tasks that drive the router: one applies cluster changes and runs ticks, one
     /// submits partition proposals, and one ends the bootstrap grace period.
-    fn drive_router(&self, gate: Arc<PeerGate>, mut views: watch::Receiver<Arc<View>>) {
+    fn drive_router(&self, peers: Arc<Peers>, mut views: watch::Receiver<Arc<View>>) {
         let router = Arc::clone(&self.parts.router);
         let network = self.network.handle.clone();
         let tasks = self.tasks.clone();
@@ -520,7 +531,7 @@ impl Node {
                         let before = router.topology().clone();
                         let after = apply_view(&router, view).await;
                         let _guard = network.enter();
-                        peer::spawn_links(&gate, &before, &after, &tasks);
+                        spawn_links(&peers, &before, &after, &tasks);
                         rest = VIEW_REST;
                     }
                 }
@@ -776,17 +787,20 @@ impl Node {
     }
 }
 
-impl MapWriter for MapHandle {
+/// Lets the admin API change the partition map.
+struct AdminMap(MapHandle);
+
+impl MapWriter for AdminMap {
     fn write(&self, record: Record) {
-        self.submit(record);
+        self.0.submit(record);
     }
 
     fn force_out(&self, node: NodeId) {
-        self.force_removal([node].into());
+        self.0.force_removal([node].into());
     }
 
     fn bootstrap(&self) {
-        self.proceed_with_bootstrap();
+        self.0.proceed_with_bootstrap();
     }
 }
 
@@ -829,14 +843,14 @@ async fn log_two_voters(node: NodeId, mut map_states: watch::Receiver<MapState>)
 fn start_map(
     thread: &Threads,
     router: &Arc<Router>,
-    gate: &Arc<PeerGate>,
+    peers: &Arc<Peers>,
     gossip: &GossipDriver,
     journal: Option<&storage::JournalWriter>,
     tasks: &Tasks,
 ) -> MapHandle {
     let setup = consensus::Setup {
         router: Arc::clone(router),
-        gate: Arc::clone(gate),
+        peers: Arc::clone(peers),
         views: gossip.views.subscribe(),
         seeds: gossip.seed_addresses(),
         directory: journal.map(|journal| Directory {

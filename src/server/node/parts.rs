@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex, Once};
 
 use ringpost_base::config::Config;
 use ringpost_base::metrics::gauges::Gauges;
+use ringpost_centrifugo::Centrifugo;
 use ringpost_cluster::ring::view::View;
+use ringpost_frontend::endpoint::Endpoint;
 use ringpost_messaging::auth::login::TicketKey;
 use ringpost_messaging::limits::admission::Admission;
 use ringpost_messaging::limits::anonymous::AnonymousIds;
@@ -16,22 +18,34 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::error::StartError;
-use crate::archive::sqlite::{self, SqliteStore};
-use crate::archive::{Archive, ArchiveStore};
+use super::host::NodeHost;
 use crate::backend::access::AccessBackend;
-#[cfg(feature = "postgres")]
-use crate::backend::postgres;
 use crate::backend::webhook::Webhooks;
-use crate::credentials::{PeerTls, ServerTls, TokenKeys, Trust};
-use crate::frontend;
-use crate::handler::{Handle, NodeHandler};
-use crate::peer::PeerGate;
-use crate::router::{ArchiveRequest, Hooks, Router, RouterConfig};
-use crate::runtime::clock::SystemClock;
-use crate::runtime::tasks::Tasks;
-use crate::service::{BackendService, Readiness};
-use crate::session::{CommandRelay, Permissions, SessionCommands, SessionContext};
-use crate::storage::{self, JournalWriter};
+use crate::trust::Trust;
+#[cfg(feature = "postgres")]
+use ringpost_archive::postgres;
+use ringpost_archive::sqlite::{self, SqliteStore};
+use ringpost_archive::{Archive, ArchiveStore};
+use ringpost_engine::handler::{Handle, NodeHandler};
+use ringpost_engine::router::{ArchiveRequest, Hooks, Router, RouterConfig};
+use ringpost_engine::service::{BackendService, Readiness};
+use ringpost_engine::session::{CommandRelay, Permissions, SessionCommands, SessionContext};
+use ringpost_engine::token_keys::TokenKeys;
+use ringpost_frontend as frontend;
+use ringpost_net::credentials::{PeerTls, ServerTls};
+use ringpost_net::peer::PeerGate;
+use ringpost_net::runtime::clock::SystemClock;
+use ringpost_net::runtime::tasks::Tasks;
+use ringpost_storage as storage;
+use ringpost_storage::JournalWriter;
+
+/// The endpoints of all client protocols. Register new protocols here.
+const ENDPOINTS: &[&dyn Endpoint] = &[&frontend::Native, &Centrifugo];
+
+/// Returns the paths used by all client protocols, which a proxy must forward to the nodes.
+pub fn client_paths() -> Vec<&'static str> {
+    frontend::client_paths(ENDPOINTS)
+}
 
 /// The components shared by a node's listeners and tasks. Each listener or task is given only the
 /// ones it needs.
@@ -117,12 +131,10 @@ impl Parts {
             Some(Arc::new(postgres::PostgresStore::new(database)))
         });
         let archive = store.map(|store| Arc::new(Archive::new(Arc::clone(&router), store)));
-        let service = BackendService::new(Arc::clone(&router)).with_archive(archive.clone());
         let parts = Self {
             archive,
             #[cfg(feature = "postgres")]
             postgres,
-            service: Arc::new(service),
             gauges,
             webhooks,
             relay,
@@ -157,20 +169,23 @@ impl Parts {
 
     /// Creates the gate that decides which peers this node may talk to.
     pub fn peer_gate(&self, config: &Config, tls: Option<Arc<PeerTls>>) -> PeerGate {
-        let router = Arc::clone(&self.router);
         let store = self.archive.as_ref().map(|archive| archive.store());
-        let archive_file = store.map(ArchiveStore::file_id);
-        PeerGate::new(config, tls, router, self.relay.key(), archive_file)
+        let host = NodeHost {
+            router: Arc::clone(&self.router),
+            readiness: Arc::clone(&self.readiness),
+            archive_file: store.map(ArchiveStore::file_id),
+        };
+        PeerGate::new(config, self.router.generation(), tls, Box::new(host))
     }
 
     /// Returns an application [`Handle`] that works until `tasks` is stopped.
     pub fn handle(&self, tasks: &Tasks) -> Handle {
-        Handle {
-            router: Arc::clone(&self.router),
-            permissions: Arc::clone(&self.permissions),
-            service: Arc::clone(&self.service),
-            stop: tasks.stop.clone(),
-        }
+        Handle::new(
+            Arc::clone(&self.router),
+            Arc::clone(&self.service),
+            Arc::clone(&self.permissions),
+            tasks.stop.clone(),
+        )
     }
 
     /// Creates the state shared by all client connections.
@@ -194,6 +209,7 @@ impl Parts {
         frontend::Server {
             router: Arc::clone(&self.router),
             readiness: Arc::clone(&self.readiness),
+            endpoints: ENDPOINTS,
             handler,
             handle: self.handle(tasks),
             frames: FrameLimits::for_message_size(limits.message_bytes_max),

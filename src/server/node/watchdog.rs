@@ -20,11 +20,11 @@ use std::time::Duration;
 
 use ringpost_base::id::NodeId;
 use ringpost_base::metrics::counters::Counters;
+use ringpost_engine::service::Liveness;
+use ringpost_net::runtime::tasks::Tasks;
 use tokio::runtime::Handle;
 
 use super::thread_activity::ThreadActivity;
-use crate::runtime::tasks::Tasks;
-use crate::service::Liveness;
 
 /// Sampling interval.
 const INTERVAL: Duration = Duration::from_millis(500);

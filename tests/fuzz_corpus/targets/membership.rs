@@ -9,7 +9,7 @@ use ringpost::config::GossipConfig;
 use ringpost::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Exchange, Identity, Input, Membership, Output};
 use ringpost_cluster::ring::view::{Member, MemberState};
-use ringpost_protocol::wire::{GossipCodec, proto};
+use ringpost_net::wire::{GossipCodec, proto};
 
 /// The size of the smallest member record: a one-letter ID, a generation and a weight.
 const RECORD_BYTES_MIN: usize = 7;

@@ -15,19 +15,19 @@ use ringpost_cluster::map::{
 };
 use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_cluster::ring::{Partitions, Seed};
+use ringpost_engine::router::{
+    PeerLink, Recovery, ReplyQueue, Router, RouterConfig, Session, SessionConfig,
+};
 use ringpost_messaging::auth::login::Principal;
 use ringpost_messaging::conversations::requests;
 use ringpost_messaging::presence::Query;
+use ringpost_net::runtime::clock::Clock;
 use ringpost_protocol::client::json::{encode, parse};
 use ringpost_protocol::client::{Request as ClientRequest, RequestLimits};
 use ringpost_protocol::link::catalog::RPCS;
 use ringpost_protocol::link::commands::{CommandResult, RunCommands};
 use ringpost_protocol::link::{Evict, PeerId, Reply, ReplyBody, Request, TrimFeed};
 use ringpost_protocol::wire::{Replies, Requests, Wire as _};
-use ringpost_server::router::{
-    PeerLink, Recovery, ReplyQueue, Router, RouterConfig, Session, SessionConfig,
-};
-use ringpost_server::runtime::clock::Clock;
 
 const OUTBOUND_BYTES_MAX: usize = 64 * 1024;
 /// Fewer partitions than a real node has, to keep each run fast.

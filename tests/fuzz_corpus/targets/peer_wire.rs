@@ -6,7 +6,8 @@ use bytes::Bytes;
 use foca::Codec as _;
 use prost::Message;
 use ringpost_cluster::membership::Exchange;
-use ringpost_protocol::wire::{Batch, GossipCodec, Replies, Requests, Wire, WireError, proto};
+use ringpost_net::wire::{GossipCodec, proto};
+use ringpost_protocol::wire::{Batch, Replies, Requests, Wire, WireError};
 
 /// The input is one byte that selects a message type, followed by an encoded value. Any value that
 /// decodes must survive a round trip unchanged.

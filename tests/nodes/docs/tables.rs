@@ -180,9 +180,9 @@ fn every_documented_metric_and_table_exists() {
     // PostgreSQL tables and the crates in log targets share the `ringpost_` prefix with metrics.
     let known = metrics
         + &include_str!("../../../Cargo.toml").replace('-', "_")
-        + include_str!("../../../src/server/backend/postgres/schema.rs")
-        + include_str!("../../../src/server/backend/postgres/migrations/1_outbox.sql")
-        + include_str!("../../../src/server/backend/postgres/migrations/2_archive.sql");
+        + include_str!("../../../src/archive/postgres/schema.rs")
+        + include_str!("../../../src/archive/postgres/migrations/1_outbox.sql")
+        + include_str!("../../../src/archive/postgres/migrations/2_archive.sql");
     let names: BTreeSet<&str> = known
         .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
         .collect();

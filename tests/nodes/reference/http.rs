@@ -10,7 +10,7 @@ use super::wrap::wrap;
 const METHODS: [&str; 5] = ["get", "post", "put", "patch", "delete"];
 
 const HEADER: &str = "\
-<!-- `just generate` writes this file from the handlers in src/server/admin/http/. Do not edit. -->
+<!-- `just generate` writes this file from the handlers in src/admin/http/. Do not edit. -->
 
 # HTTP endpoints
 
@@ -48,7 +48,7 @@ const CONSTRAINTS: [(&str, &str); 5] = [
 
 #[test]
 fn the_endpoint_reference_is_up_to_date() {
-    let document = serde_json::from_str(&ringpost_server::openapi_json()).expect("valid JSON");
+    let document = serde_json::from_str(&ringpost_admin::openapi_json()).expect("valid JSON");
     assert_up_to_date("docs/reference/http-endpoints.md", &render(&document));
 }
 

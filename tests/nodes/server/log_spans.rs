@@ -31,7 +31,7 @@ fn json_with(node: &Node, words: &str) -> Value {
 
 #[test]
 fn link_logs_identify_the_peer() {
-    for filter in ["", "ringpost_server::peer=info"] {
+    for filter in ["", "ringpost_links=info"] {
         let cluster = text_and_json(filter);
         let text = line_with(&cluster.nodes[0], "link is up");
         assert!(text.contains(" link{node=n1 peer=n2}: "), "{text}");
@@ -73,7 +73,7 @@ fn partition_logs_identify_the_partition() {
 
 #[test]
 fn session_logs_identify_the_user() {
-    let cluster = text_and_json("ringpost_server::frontend=debug");
+    let cluster = text_and_json("ringpost_frontend=debug");
     for node in &cluster.nodes {
         let url = format!("{}&redirect=never", node.url("alice"));
         Client::welcomed(&url).0.close();

@@ -8,7 +8,7 @@ use ringpost::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Identity, Membership, Output};
 use ringpost_cluster::ring::Partitions;
 use ringpost_cluster::ring::view::{Member, MemberState, View};
-use ringpost_protocol::wire::GossipCodec;
+use ringpost_net::wire::GossipCodec;
 
 /// 4,096 partitions, because the largest simulated cluster has 1,000 nodes.
 pub const PARTITIONS: Partitions = Partitions(12);

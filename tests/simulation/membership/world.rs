@@ -14,7 +14,7 @@ use rand::{RngExt, SeedableRng};
 use ringpost::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Exchange, Input, Output, Target};
 use ringpost_cluster::ring::view::{MemberState, View};
-use ringpost_protocol::wire::proto::MemberList;
+use ringpost_net::wire::proto::MemberList;
 
 use super::process::{Process, ProcessParams, peer};
 

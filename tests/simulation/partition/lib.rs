@@ -25,8 +25,8 @@
 //! To run more seeds, or to run a single seed and print its events:
 //!
 //! ```sh
-//! RINGPOST_SIM_RUNS=10000 cargo test --profile simulation -p ringpost-partition-simulation
-//! RINGPOST_SIM_SEED=7 cargo test -p ringpost-partition-simulation -- --nocapture
+//! RINGPOST_SIM_RUNS=10000 cargo test --profile simulation --test kv_simulation
+//! RINGPOST_SIM_SEED=7 cargo test --test kv_simulation -- --nocapture
 //! ```
 
 #![allow(missing_docs, reason = "test code")]

@@ -6,13 +6,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use ringpost::id::{RoomName, StreamKey};
+use ringpost_archive::store::Side;
 use ringpost_chat::features::activation;
 use ringpost_chat::{
     ArchivePage, Budget, Consumer, Coverage, Key, MessageName, MessageRecord, Operation, PageQuery,
     Replica, SenderTombstones, Served, Version,
 };
-use ringpost_server::archive::store::Side;
-use ringpost_server::runtime::clock::Clock as _;
+use ringpost_net::runtime::clock::Clock as _;
 
 use super::exemptions::Exemption;
 use super::feed::CONSUMERS;

@@ -10,7 +10,7 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use ringpost::client::machine::{RequestKind, RequestResult};
 use ringpost::client::{self, Error, Event, SendError};
-use ringpost_server::runtime::clock::Clock as _;
+use ringpost_net::runtime::clock::Clock as _;
 use serde_json::{Value, json};
 
 use super::centrifugo_client::CentrifugoClient;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use ringpost_server::runtime::clock::Clock;
+use ringpost_net::runtime::clock::Clock;
 
 /// The wall-clock time at which every run starts, in milliseconds since the Unix epoch.
 const START_MS: u64 = 1_790_000_000_000;

@@ -11,8 +11,8 @@ use ringpost_chat::{EpochId, Offset, Replica};
 use ringpost_cluster::map::{EntryChangeKind, Incarnation, PartitionMap, ProposedReplica, Record};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::View;
+use ringpost_net::runtime::clock::Clock as _;
 use ringpost_partition_simulation::consensus::{ConsensusEvent, ConsensusModel, Environment};
-use ringpost_server::runtime::clock::Clock as _;
 
 use super::gossip::{machine_of, node_id};
 use super::ledger::Target;

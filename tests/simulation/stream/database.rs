@@ -10,11 +10,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rand::RngExt as _;
+use ringpost_archive::batch::Batch;
+use ringpost_archive::{Archive, ArchiveError, sqlite};
 use ringpost_chat::{Consumer, Version};
 use ringpost_cluster::ring::PartitionId;
-use ringpost_server::archive::batch::Batch;
-use ringpost_server::archive::{Archive, ArchiveError, sqlite};
-use ringpost_server::router::{ArchiveRequest, Router};
+use ringpost_engine::router::{ArchiveRequest, Router};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 

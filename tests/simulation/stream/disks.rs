@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rand::RngExt as _;
 use ringpost_chat::{Journal, JournalRecord};
 use ringpost_cluster::map::DirectoryToken;
-use ringpost_server::router::{JournalHandle, Router};
+use ringpost_engine::router::{JournalHandle, Router};
 
 use super::scenario::{DiskFate, MS, SECOND};
 use super::world::{Event, Pid, World};

@@ -12,8 +12,8 @@ use ringpost_chat::{
     Alerts, Consumer, EventKind, FeedConfig, FeedEvent, FeedFilter, Key, MessageRecord, Replica,
     Value, Version,
 };
+use ringpost_engine::router::{FeedReader, Router};
 use ringpost_messaging::feed::{Health, QueueConfig, Response};
-use ringpost_server::router::{FeedReader, Router};
 
 use super::conversations::Text;
 use super::exemptions::Exemption;
@@ -323,7 +323,7 @@ impl World {
 
     /// Returns the simulated time at which an owner assigned this version.
     fn time_of(&self, version: Version) -> u64 {
-        use ringpost_server::runtime::clock::Clock as _;
+        use ringpost_net::runtime::clock::Clock as _;
         (self.now + version.0).saturating_sub(self.clock.unix_us() + 1000)
     }
 

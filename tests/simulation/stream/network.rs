@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use rand::RngExt as _;
 use ringpost::error::Outcome;
+use ringpost_engine::router::{PeerLink, ReplyQueue, Router};
 use ringpost_protocol::link::{PeerId, Reply, ReplyBody, Request};
 use ringpost_protocol::wire::{Replies, Requests, Wire as _};
-use ringpost_server::router::{PeerLink, ReplyQueue, Router};
 
 use super::gossip::node_id;
 use super::node::ticket_key;

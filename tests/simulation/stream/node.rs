@@ -10,10 +10,10 @@ use ringpost::error::CloseCode;
 use ringpost::id::{Generation, StreamKey};
 use ringpost_chat::{Journal, PartitionConfig, StreamLimits};
 use ringpost_cluster::map::MapState;
+use ringpost_engine::router::{PeerLink, Router, RouterConfig, TICK};
 use ringpost_messaging::auth::login::TicketKey;
 use ringpost_partition_simulation::consensus::registration;
 use ringpost_server::ClientSide;
-use ringpost_server::router::{PeerLink, Router, RouterConfig, TICK};
 
 use super::database::Driver;
 use super::disks::Disk;

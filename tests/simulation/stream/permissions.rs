@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
-use ringpost_server::runtime::clock::Clock as _;
+use ringpost_net::runtime::clock::Clock as _;
 use serde_json::{Map, json};
 
 use super::exemptions::Exemption;

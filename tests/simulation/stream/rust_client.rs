@@ -11,7 +11,7 @@ use ringpost::client::machine::{
     Attempt, Caller, ConnectionId, Input, Machine, RequestKind, RequestResult,
 };
 use ringpost::client::{Error, Options, Position, SendError, Target};
-use ringpost_server::runtime::clock::Clock as _;
+use ringpost_net::runtime::clock::Clock as _;
 use serde_json::Value;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::mpsc::error::TryRecvError;

@@ -9,6 +9,11 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use ringpost::id::{RoomName, StreamKey, UserId};
+use ringpost_archive::batch::Batch;
+use ringpost_archive::ownership::{Claim, Owner};
+use ringpost_archive::sqlite::Database;
+use ringpost_archive::store::{Expected, Side, Survey, Written};
+use ringpost_archive::{ArchiveResult, ArchiveStore};
 use ringpost_chat::features::archive_sync::Fence;
 use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
 use ringpost_chat::{
@@ -16,12 +21,7 @@ use ringpost_chat::{
     Position, Sequence, Version,
 };
 use ringpost_cluster::ring::PartitionId;
-use ringpost_server::archive::batch::Batch;
-use ringpost_server::archive::ownership::{Claim, Owner};
-use ringpost_server::archive::sqlite::Database;
-use ringpost_server::archive::store::{Expected, Side, Survey, Written};
-use ringpost_server::archive::{ArchiveResult, ArchiveStore};
-use ringpost_server::runtime::clock::Clock as _;
+use ringpost_net::runtime::clock::Clock as _;
 use tokio::sync::{mpsc, oneshot};
 
 use super::clock::VirtualClock;

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use ringpost_server::runtime::clock::Clock as _;
+use ringpost_net::runtime::clock::Clock as _;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::Instant;
 

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use ringpost_chat::Offset;
-use ringpost_server::router::PeerLink;
-use ringpost_server::runtime::random;
+use ringpost_engine::router::PeerLink;
+use ringpost_net::runtime::random;
 
 use super::client::Client;
 use super::clock::VirtualClock;

@@ -20,10 +20,10 @@ use ringpost_base::error::CloseCode;
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::ring::view::{DiskState, Member, MemberState};
+use ringpost_engine::router::{Router, Session};
+use ringpost_net::runtime::tasks::wait_until;
 
 use self::schedule::{Peer, Schedule, has_successor};
-use crate::router::{Router, Session};
-use crate::runtime::tasks::wait_until;
 
 /// How long a drain waits before it first logs what it is waiting for.
 const FIRST_LOG_DELAY: Duration = Duration::from_secs(2);

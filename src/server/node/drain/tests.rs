@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use ringpost_base::error::CloseCode;
 use ringpost_base::id::{NodeId, UserId};
+use ringpost_engine::router::testing::{is_leaving, session, view, with_silent_peer};
+use ringpost_engine::router::{Router, Session};
 
 use super::Drain;
-use crate::router::tests::{is_leaving, session, view, with_silent_peer};
-use crate::router::{Router, Session};
 
 /// Returns a node that has left the ring, with 100 sessions whose users another node owns.
 fn start_draining() -> (Arc<Router>, Drain, Vec<Arc<Session>>) {

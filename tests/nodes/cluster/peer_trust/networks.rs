@@ -118,7 +118,7 @@ fn invalid_records_are_dropped_and_valid_ones_are_used() {
     let mut exchange = Caller::new("n9").exchange_with(Caller::identity("n9"), others);
     exchange
         .members
-        .push(ringpost_protocol::wire::proto::MemberRecord::default());
+        .push(ringpost_net::wire::proto::MemberRecord::default());
     peer::runtime().block_on(async {
         let mut client = peer::plain(node).await.expect("the node listens");
         client.exchange(exchange).await.expect("the node responds");

@@ -12,9 +12,10 @@ use prost::Message as _;
 use ringpost::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Exchange, Identity, Record};
 use ringpost_cluster::ring::view::{Member, MemberState};
+use ringpost_net::wire::proto::peer_client::PeerClient;
+use ringpost_net::wire::{GossipCodec, PROTOCOL_VERSION, proto as gossip};
+use ringpost_protocol::wire::proto;
 use ringpost_protocol::wire::proto::links_client::LinksClient;
-use ringpost_protocol::wire::proto::peer_client::PeerClient;
-use ringpost_protocol::wire::{GossipCodec, PROTOCOL_VERSION, proto};
 use ringpost_testkit::node::partitions;
 use ringpost_testkit::{Node, TIMEOUT};
 use rustls::pki_types::pem::PemObject as _;
@@ -177,11 +178,11 @@ impl tower_service::Service<Uri> for Connector {
 }
 
 /// The identity that a call claims.
-pub struct Caller(proto::Caller);
+pub struct Caller(gossip::Caller);
 
 impl Caller {
     pub fn new(node: &str) -> Self {
-        Self(proto::Caller {
+        Self(gossip::Caller {
             cluster: "ringpost".to_owned(),
             protocol_version: PROTOCOL_VERSION,
             node: node.to_owned(),
@@ -194,7 +195,7 @@ impl Caller {
 
     /// Overrides the claimed generation.
     pub fn with_generation(self, generation: u64) -> Self {
-        Self(proto::Caller {
+        Self(gossip::Caller {
             generation,
             ..self.0
         })
@@ -221,16 +222,16 @@ impl Caller {
     }
 
     /// Builds a membership exchange whose sender is the node `from`.
-    pub fn exchange(&self, from: &str) -> proto::MemberList {
+    pub fn exchange(&self, from: &str) -> gossip::MemberList {
         self.exchange_with(Self::identity(from), Vec::new())
     }
 
     /// Builds a membership exchange from the sender's record and those of other members.
-    pub fn exchange_with(&self, from: Member, others: Vec<Member>) -> proto::MemberList {
+    pub fn exchange_with(&self, from: Member, others: Vec<Member>) -> gossip::MemberList {
         let record = |member| Record::alive(Identity::new(member));
-        proto::MemberList {
+        gossip::MemberList {
             caller: Some(self.0.clone()),
-            ..proto::MemberList::from(Exchange {
+            ..gossip::MemberList::from(Exchange {
                 feedback: ringpost_cluster::membership::HealthFeedback::default(),
                 from: record(from),
                 digest: 0,
@@ -240,7 +241,7 @@ impl Caller {
     }
 
     /// Builds a gossip packet whose sender is the node `from`.
-    pub fn packet(&self, from: &str) -> proto::GossipPacket {
+    pub fn packet(&self, from: &str) -> gossip::GossipPacket {
         let header = foca::Header {
             src: Identity::new(Self::identity(from)),
             src_incarnation: 0,
@@ -250,7 +251,7 @@ impl Caller {
         let mut packet = Vec::new();
         let encoded = GossipCodec.encode_header(&header, &mut packet);
         encoded.expect("the header is encoded");
-        proto::GossipPacket {
+        gossip::GossipPacket {
             caller: Some(self.0.clone()),
             packet: packet.into(),
         }

@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use ringpost_protocol::wire::proto::peer_client::PeerClient;
+use ringpost_net::wire::proto::peer_client::PeerClient;
 use ringpost_testkit::wait::retry;
 use ringpost_testkit::{Cluster, TIMEOUT, wait_until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

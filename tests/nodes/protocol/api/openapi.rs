@@ -13,7 +13,7 @@ use super::{call, message};
 const METHODS: [&str; 5] = ["GET", "POST", "PUT", "DELETE", "PATCH"];
 
 fn spec() -> Value {
-    serde_json::from_str(&ringpost_server::openapi_json()).expect("valid JSON")
+    serde_json::from_str(&ringpost_admin::openapi_json()).expect("valid JSON")
 }
 
 /// Returns each path's documented methods in uppercase. GET implies HEAD.
@@ -62,7 +62,7 @@ fn assert_matches_spec(root: &Value, path: &str, method: &str, response: &Respon
 
 #[test]
 fn the_checked_in_spec_is_up_to_date() {
-    assert_up_to_date("docs/api/openapi.json", &ringpost_server::openapi_json());
+    assert_up_to_date("docs/api/openapi.json", &ringpost_admin::openapi_json());
 }
 
 #[test]

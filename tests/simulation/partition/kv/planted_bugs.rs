@@ -21,7 +21,7 @@ struct Bug {
 #[test]
 fn every_bug_can_be_planted() {
     let bugs: Bugs = toml::from_str(include_str!("../planted.toml")).unwrap();
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut stale = Vec::new();
     for Bug { name, file, right } in bugs.bug {
         let source = std::fs::read_to_string(root.join(&file)).unwrap_or_default();

@@ -35,7 +35,7 @@ use std::collections::BTreeMap;
 use rand::RngExt as _;
 use ringpost::client::machine::RequestKind;
 use ringpost::client::{Position, SendError};
-use ringpost_server::router::Router;
+use ringpost_engine::router::Router;
 use serde_json::{Value, json};
 
 use self::backend::Call;

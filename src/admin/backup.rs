@@ -1,0 +1,794 @@
+//! Backup and restore, coordinated by whichever node the operator calls.
+//!
+//! `ringpost backup` requests one *page* at a time, which this node assembles from 128 KiB *parts*
+//! fetched from each partition's owner. A restore sends the file's *blocks* back along the same
+//! path, and the owners apply them as ordinary operations.
+//!
+//! With an archive, a backup first visits the database's streams by name, and then the partitions.
+//! An export visits only the conversations, and an import takes the path of a restore.
+//!
+//! The coordinating node keeps no state between requests. A backup's position is in its cursor,
+//! which any owner can interpret, so a backup survives a failover. A restore records its progress
+//! in the cluster as a row, and advances it only once a block is on its replicas' disks.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use ringpost_archive::ownership::Standing;
+use ringpost_archive::store::PartitionStatus;
+use ringpost_archive::{Archive, ArchiveError};
+use ringpost_base::error::{ErrorCode, Outcome};
+use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_base::rpc::{self, Payload};
+use ringpost_chat::{
+    Bookmark, Content, Cursor, Key, Message, Part, RestoreMode, RestorePart, SAVED_BYTES, SavedRow,
+    SavedStream, Section, Skipped, Value, Version, Versioned,
+};
+use ringpost_cluster::ring::PartitionId;
+use ringpost_engine::router::Router;
+use ringpost_engine::service::{NotReady, Readiness};
+use ringpost_protocol::api::Fault;
+use ringpost_protocol::api::backup::{
+    BackupPage, Block, RestoreReply, RestoreRequest, RestoreStep,
+};
+use ringpost_protocol::link::{ReplyBody, Request};
+use ringpost_protocol::wire::Wire as _;
+use tokio::sync::oneshot;
+
+/// Target size of a backup page.
+const PAGE_BYTES: usize = 1024 * 1024;
+/// Time limit for filling a page, so that the caller sees regular progress.
+const PAGE_TIME: Duration = Duration::from_secs(1);
+/// Maximum number of partitions or archived streams to read ahead while they are small. Sequential
+/// round trips for thousands of them would otherwise dominate the backup time.
+const READ_AHEAD_MAX: usize = 31;
+/// Delay before retrying a request to an owner.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The delay between the attempts to restore a part grows to this multiple of [`RETRY_DELAY`].
+const RETRY_DELAYS_MAX: u32 = 4;
+/// Maximum number of partitions to restore concurrently, which lets owners batch their disk writes.
+const CONCURRENT_RESTORES_MAX: usize = 512;
+/// Maximum number of streams per part. With an archive, each one takes a query.
+const PART_STREAMS_MAX: usize = 64;
+
+/// The room whose rows record restore progress. Any messages in it are treated like those in other
+/// rooms.
+const PROGRESS_ROOM: &str = "ringpost:restore";
+
+/// The reason a backup or restore step failed. Every step is safe to retry.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BackupError {
+    #[error("`after` is not the `next` of a page")]
+    InvalidCursor,
+    #[error(
+        "a message's body, info or tags are not valid JSON; nothing in this block was restored"
+    )]
+    InvalidBody,
+    /// This node's view may not reflect what the cluster stores. A retry may succeed.
+    #[error("this node is not ready: {0}")]
+    NotReady(&'static str),
+    /// The block may be partially restored. A retry may succeed.
+    #[error("partition {0} has no responsive owner, or too few replicas")]
+    Unavailable(u16),
+    /// The block may be partially restored. A retry may succeed.
+    #[error("the archive cannot be used: {0}")]
+    Archive(String),
+    #[error("import and export need an archive; start the nodes with --archive")]
+    NoArchive,
+    /// A retry succeeds once the nodes return with their data.
+    #[error(
+        "nodes that may have the only copies of some messages are absent or have lost their data: \
+         bring them back, or restore into new nodes"
+    )]
+    NodesMissing,
+    /// The block may be partially restored.
+    #[error("a node has no memory left for more messages (--max-node-inbox-bytes)")]
+    Full,
+    #[error(
+        "the cluster is not empty: it contains messages or tombstones; a restore needs new nodes"
+    )]
+    NotEmpty,
+    #[error("the cluster is not empty: this backup has been restored into it already")]
+    Finished,
+    #[error("the cluster is not empty: the restore of another backup is unfinished")]
+    OtherRestore,
+    #[error("the cluster has lost the progress of this restore, or the steps are out of order")]
+    OutOfOrder,
+}
+
+impl From<BackupError> for Fault {
+    fn from(error: BackupError) -> Self {
+        use BackupError as Error;
+        let message = error.to_string();
+        match error {
+            Error::InvalidCursor | Error::InvalidBody | Error::NoArchive => {
+                Self::new(ErrorCode::BadRequest, message)
+            }
+            Error::NotReady(_)
+            | Error::Unavailable(_)
+            | Error::Archive(_)
+            | Error::NodesMissing => Self::new(ErrorCode::Unreachable, message),
+            Error::Full => Self::new(ErrorCode::InboxFull, message),
+            Error::NotEmpty | Error::Finished | Error::OtherRestore | Error::OutOfOrder => {
+                Self::with_status(409, ErrorCode::NotAllowed, message)
+            }
+        }
+    }
+}
+
+impl From<ArchiveError> for BackupError {
+    fn from(error: ArchiveError) -> Self {
+        Self::Archive(error.to_string())
+    }
+}
+
+/// What a backup or an export reads.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Selection {
+    pub content: Content,
+    /// The only room to export.
+    pub room: Option<RoomName>,
+}
+
+/// The progress of restoring one backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    NotStarted,
+    Blocks(u64),
+    Finished,
+}
+
+/// Serves backup and restore requests. Each waits up to `--request-timeout` for an owner.
+#[derive(Debug)]
+pub struct BackupService {
+    router: Arc<Router>,
+    readiness: Arc<Readiness>,
+    archive: Option<Arc<Archive>>,
+}
+
+impl BackupService {
+    /// Creates the service on top of `router`.
+    pub fn new(
+        router: Arc<Router>,
+        readiness: Arc<Readiness>,
+        archive: Option<Arc<Archive>>,
+    ) -> Self {
+        Self {
+            router,
+            readiness,
+            archive,
+        }
+    }
+
+    /// Returns the backup page that follows the cursor `after`, or the first page if there is no
+    /// cursor.
+    pub async fn page(
+        &self,
+        selection: &Selection,
+        after: Option<&str>,
+    ) -> Result<BackupPage, BackupError> {
+        // Check both before and after, since a restore may start or finish while the page is read.
+        let was_restoring = after.is_none() && self.is_restoring().await?;
+        let cursor = match after {
+            None => self.begin(selection).await?,
+            Some(text) => Some(self.decode_cursor(text)?),
+        };
+        let mut page = self.read_page(cursor, selection.room.is_some()).await?;
+        page.is_restoring = was_restoring || self.is_restoring().await?;
+        Ok(page)
+    }
+
+    fn decode_cursor(&self, text: &str) -> Result<Cursor, BackupError> {
+        let bytes = URL_SAFE_NO_PAD.decode(text).ok();
+        // The last page's `next` is empty. It would decode successfully and restart the backup.
+        let bytes = bytes.filter(|bytes| !bytes.is_empty());
+        let cursor = bytes.and_then(|bytes| Cursor::decode(&bytes).ok());
+        let partitions = self.router.topology().view.partitions;
+        let cursor = cursor.filter(|cursor| partitions.contains(cursor.partition));
+        cursor.ok_or(BackupError::InvalidCursor)
+    }
+
+    /// Returns a backup's first cursor, or `None` if there is nothing to read.
+    async fn begin(&self, selection: &Selection) -> Result<Option<Cursor>, BackupError> {
+        let mut start = first_cursor(selection.content);
+        if self.archive.is_none() && start.content == Content::All {
+            start.content = Content::Memory;
+        }
+        if start.content == Content::Memory {
+            return Ok(Some(start));
+        }
+        if let Some(room) = &selection.room {
+            let cursor = self.cursor_at(&start, StreamKey::Room(room.clone()));
+            self.await_backlog([cursor.partition]).await?;
+            return Ok(Some(cursor));
+        }
+        self.await_backlog(self.partitions(0)).await?;
+        Ok(self.streams_after(&start, None, 1).await?.pop())
+    }
+
+    /// Returns the partitions from the one numbered `first` on.
+    fn partitions(&self, first: u16) -> impl Iterator<Item = PartitionId> + use<> {
+        (first..self.router.topology().view.partitions.count()).map(PartitionId)
+    }
+
+    /// Returns the cursors at the start of the partitions from the one numbered `first` on.
+    fn partitions_from(&self, cursor: &Cursor, first: u16) -> impl Iterator<Item = Cursor> {
+        self.partitions(first).map(|partition| Cursor {
+            partition,
+            place: Bookmark::Start,
+            ..*cursor
+        })
+    }
+
+    /// Returns the archive, if this node has no reason to distrust it.
+    fn archive(&self) -> Result<&Archive, BackupError> {
+        let archive = self.archive.as_deref().ok_or(BackupError::NoArchive)?;
+        let reason = if matches!(archive.standing(), Standing::Foreign(_)) {
+            "it belongs to another cluster; see `ringpost archive`"
+        } else if !archive.is_available() {
+            "the database is unavailable; see the node's log"
+        } else if archive.partitions_behind() > 0 {
+            "the database has lost writes; see `ringpost archive`"
+        } else {
+            return Ok(archive);
+        };
+        Err(BackupError::Archive(reason.to_owned()))
+    }
+
+    /// Waits until the archive has everything that these partitions have accepted so far.
+    async fn await_backlog(
+        &self,
+        partitions: impl IntoIterator<Item = PartitionId>,
+    ) -> Result<(), BackupError> {
+        self.archive()?;
+        let deadline = self.router.deadline();
+        let wait = |partition| async move {
+            let mut cursor = Cursor {
+                partition,
+                place: Bookmark::Backlog(0),
+                ..first_cursor(Content::All)
+            };
+            while let Some(next) = self.fetch_part(&cursor).await?.next {
+                cursor = next;
+                self.archive()?;
+                self.back_off(deadline, partition).await.map_err(|_| {
+                    let reason = "it has yet to store the latest changes".to_owned();
+                    BackupError::Archive(reason)
+                })?;
+            }
+            Ok(())
+        };
+        stream::iter(partitions)
+            .map(wait)
+            .buffer_unordered(CONCURRENT_RESTORES_MAX)
+            .try_collect()
+            .await
+    }
+
+    /// Returns the cursor at the start of an archived stream.
+    fn cursor_at(&self, cursor: &Cursor, stream: StreamKey) -> Cursor {
+        Cursor {
+            partition: self.router.topology().view.partition(stream.as_str()),
+            place: Bookmark::Archived(stream, Section::first(cursor.content)),
+            ..*cursor
+        }
+    }
+
+    /// Returns up to `limit` cursors, at the start of the next archived streams, and then of the
+    /// partitions unless the backup ends with the archive.
+    async fn streams_after(
+        &self,
+        cursor: &Cursor,
+        after: Option<&StreamKey>,
+        limit: usize,
+    ) -> Result<Vec<Cursor>, BackupError> {
+        let archive = self.archive()?;
+        let streams = if cursor.content == Content::Conversations {
+            let after = after.and_then(|room| RoomName::new(room.as_str()).ok());
+            let rooms = archive.store().rooms(after.as_ref(), limit).await?;
+            rooms.into_iter().map(StreamKey::Room).collect()
+        } else {
+            archive.streams(after, limit).await?
+        };
+        let cursor_at = |stream| self.cursor_at(cursor, stream);
+        let memory = self.partitions_from(cursor, 0);
+        let memory = memory.filter(|_| cursor.content == Content::All);
+        let all = streams.into_iter().map(cursor_at).chain(memory);
+        Ok(all.take(limit).collect())
+    }
+
+    /// Returns up to `limit` cursors, at the start of the archived streams or partitions that
+    /// follow the one that `cursor` is in. It returns none only at the end of the backup.
+    async fn following(&self, cursor: &Cursor, limit: usize) -> Result<Vec<Cursor>, BackupError> {
+        let Bookmark::Archived(stream, _) = &cursor.place else {
+            let later = self.partitions_from(cursor, cursor.partition.0 + 1);
+            return Ok(later.take(limit).collect());
+        };
+        self.streams_after(cursor, Some(stream), limit).await
+    }
+
+    /// Returns `true` if a restore has started but not finished.
+    ///
+    /// This looks up the progress of a random backup ID, so that any unfinished restore shows up as
+    /// belonging to another backup.
+    async fn is_restoring(&self) -> Result<bool, BackupError> {
+        match self.progress(rand::random()).await {
+            Err(BackupError::OtherRestore) => Ok(true),
+            progress => progress.map(|_| false),
+        }
+    }
+
+    /// Reads a page from the cursor `next` on. With `is_only_stream`, the backup ends with the
+    /// cursor's stream.
+    async fn read_page(
+        &self,
+        mut next: Option<Cursor>,
+        is_only_stream: bool,
+    ) -> Result<BackupPage, BackupError> {
+        let mut page = BackupPage::default();
+        let mut bytes = 0;
+        let page_deadline = self.router.now() + PAGE_TIME;
+        // Each round fetches the part at the cursor, plus the first parts of the next `read_ahead`
+        // partitions or streams. We double `read_ahead` while they turn out to be small.
+        let mut read_ahead = 0;
+        while let Some(first) =
+            next.take_if(|_| bytes < PAGE_BYTES && self.router.now() < page_deadline)
+        {
+            let mut following = Vec::new();
+            if !is_only_stream {
+                following = self.following(&first, read_ahead + 1).await?;
+            }
+            let cursors = std::iter::once(&first).chain(following.iter().take(read_ahead));
+            let fetches: Vec<_> = cursors.map(|cursor| self.fetch_part(cursor)).collect();
+            let parts = try_join_all(fetches).await?;
+            read_ahead = (2 * read_ahead + 1).min(READ_AHEAD_MAX);
+            for (index, mut part) in parts.into_iter().enumerate() {
+                part.streams
+                    .retain(|saved| progress_entries(saved).next().is_none());
+                let size = part.streams.iter().map(SavedStream::size).sum::<usize>();
+                bytes += size;
+                page.block.0.append(&mut part.streams);
+                page.may_lack |= part.may_lack;
+                next = part.next.clone().or_else(|| following.get(index).cloned());
+                if part.next.is_some() || bytes >= PAGE_BYTES {
+                    // Discard the parts that were read ahead. They are fetched again later.
+                    read_ahead = 0;
+                    break;
+                }
+                // Read ahead no further than the number of parts of this size that still fit.
+                read_ahead = read_ahead.min((PAGE_BYTES - bytes) / size.max(1));
+            }
+        }
+        // A node that has never reached its cluster has no data, and cannot tell which nodes are
+        // absent.
+        let has_no_peers = self.router.topology().view.members.len() <= 1;
+        page.may_lack |= has_no_peers && self.readiness.is_alone_despite_seeds();
+        let partitions = u32::from(self.router.topology().view.partitions.count());
+        page.percent = next.as_ref().map_or(100, |cursor| match cursor.place {
+            // Counting the archive's streams would take too long.
+            Bookmark::Archived(..) => 0,
+            _ => 100 * u32::from(cursor.partition.0) / partitions,
+        });
+        page.next = next.map(|cursor| URL_SAFE_NO_PAD.encode(cursor.encode_to_vec()));
+        Ok(page)
+    }
+
+    /// Fetches the part at `cursor` from the partition's current owner, retrying until the request
+    /// timeout.
+    async fn fetch_part(&self, cursor: &Cursor) -> Result<Part, BackupError> {
+        let deadline = self.router.deadline();
+        loop {
+            // Local requests complete immediately, so yield to avoid starving other tasks.
+            tokio::task::yield_now().await;
+            let response = self
+                .request_from_owner(cursor.partition, Request::Save(cursor.clone()), deadline)
+                .await;
+            self.check_readable()?;
+            if let Ok((Outcome::Done, ReplyBody::Saved(part))) = response {
+                return Ok(*part);
+            }
+            if matches!(cursor.place, Bookmark::Backlog(_) | Bookmark::Archived(..)) {
+                self.archive()?;
+            }
+            self.back_off(deadline, cursor.partition).await?;
+        }
+    }
+
+    fn request_from_owner(
+        &self,
+        partition: PartitionId,
+        request: Request,
+        deadline: Instant,
+    ) -> oneshot::Receiver<(Outcome, ReplyBody)> {
+        let owner = self.router.topology().owner_of_partition(partition);
+        self.router.request_and_wait(&owner, request, deadline)
+    }
+
+    /// Executes one step of a restore.
+    pub async fn restore(&self, request: RestoreRequest) -> Result<RestoreReply, BackupError> {
+        let RestoreRequest { backup, step } = request;
+        let step = match step {
+            RestoreStep::CheckImport(block) => {
+                return self.import(RestoreMode::CheckImport, block).await;
+            }
+            RestoreStep::Import(block) => return self.import(RestoreMode::Import, block).await,
+            step => step,
+        };
+        let progress = self.progress(backup).await?;
+        let mut skipped = Skipped::default();
+        self.check_ready()?;
+        // A restore is `Begin`, then the blocks in order, then `Finish`. Repeating a completed step
+        // just reports the progress, which makes retries safe.
+        let blocks = match (step, progress) {
+            (RestoreStep::Begin, Progress::NotStarted) => {
+                self.check_empty().await?;
+                self.record_progress(backup, block_count(0)).await?;
+                0
+            }
+            (RestoreStep::Begin, Progress::Blocks(done)) => done,
+            (RestoreStep::Block { number, .. }, Progress::Blocks(done)) if number < done => done,
+            (RestoreStep::Block { number, block }, Progress::Blocks(done)) if number == done => {
+                skipped = self.restore_block(block).await?;
+                self.record_progress(backup, block_count(done + 1)).await?;
+                done + 1
+            }
+            (RestoreStep::Finish { blocks }, Progress::Blocks(done)) if blocks == done => {
+                self.record_progress(backup, Value::Removed).await?;
+                blocks
+            }
+            (RestoreStep::Finish { blocks }, Progress::Finished) => blocks,
+            (_, Progress::Finished) => return Err(BackupError::Finished),
+            (_, Progress::NotStarted | Progress::Blocks(_)) => return Err(BackupError::OutOfOrder),
+        };
+        Ok(RestoreReply {
+            blocks,
+            skipped,
+            rejected: Vec::new(),
+        })
+    }
+
+    /// Checks that the cluster has stored nothing. The archive may have an earlier cluster's data,
+    /// and some of those conversations may be active.
+    async fn check_empty(&self) -> Result<(), BackupError> {
+        let mut content = Content::Memory;
+        if self.archive.is_some() {
+            content = Content::All;
+            self.await_backlog(self.partitions(0)).await?;
+            // By now, every partition that an earlier cluster has used is in a later generation.
+            let is_own = |status: &PartitionStatus| {
+                status.sequence.generation == 1 && status.sequence.writes > 0
+            };
+            let survey = self.archive()?.store().survey().await?;
+            if survey.partitions.iter().any(is_own) {
+                return Err(BackupError::NotEmpty);
+            }
+        }
+        let mut next = Some(first_cursor(content));
+        while next.is_some() {
+            let page = self.read_page(next, false).await?;
+            if !page.block.0.is_empty() {
+                return Err(BackupError::NotEmpty);
+            }
+            if page.may_lack {
+                return Err(BackupError::NodesMissing);
+            }
+            next = page
+                .next
+                .map(|text| self.decode_cursor(&text))
+                .transpose()?;
+        }
+        Ok(())
+    }
+
+    /// Reads the restore progress for `backup`. Fails if the restore of another backup is
+    /// unfinished.
+    async fn progress(&self, backup: u64) -> Result<Progress, BackupError> {
+        // Progress rows sort directly after `Key::Sent`.
+        let before = (progress_room(), Key::Sent);
+        let mut next = Some(Cursor {
+            backup,
+            content: Content::Memory,
+            partition: self.router.topology().view.partition(PROGRESS_ROOM),
+            place: Bookmark::Rows(Some(before)),
+        });
+        let own_key = Key::Restore(backup);
+        let mut progress = Progress::NotStarted;
+        while let Some(cursor) = next {
+            let part = self.fetch_part(&cursor).await?;
+            // A row holds a block count while its restore is running, and a tombstone once it has
+            // finished.
+            for entry in part.streams.iter().flat_map(progress_entries) {
+                progress = match (entry.key == own_key, &entry.state.value) {
+                    (true, Value::Encoded(blocks)) => {
+                        Progress::Blocks(rpc::decode(blocks).map_err(|_| BackupError::OutOfOrder)?)
+                    }
+                    (true, _) => Progress::Finished,
+                    (false, Value::Encoded(_)) => return Err(BackupError::OtherRestore),
+                    (false, _) => progress,
+                };
+            }
+            // Stop once the part contains anything else, because we are then past the progress
+            // rows.
+            let is_past = part
+                .streams
+                .iter()
+                .any(|saved| progress_entries(saved).next().is_none());
+            next = part.next.filter(|_| !is_past);
+        }
+        Ok(progress)
+    }
+
+    /// Records the progress of a restore.
+    ///
+    /// Every update uses the same version, so that the outcome does not depend on any node's clock:
+    /// a higher block count wins, and the final tombstone wins over all counts. That tombstone
+    /// expires like any other.
+    async fn record_progress(&self, backup: u64, value: Value) -> Result<(), BackupError> {
+        let version = Version(1);
+        let state = Versioned { version, value };
+        let entry = SavedStream::from_entry(progress_room(), Key::Restore(backup), state);
+        self.restore_block(Block(vec![entry])).await.map(drop)
+    }
+
+    /// Restores a block. Partitions are restored concurrently, and each partition's parts in order.
+    async fn restore_block(&self, block: Block) -> Result<Skipped, BackupError> {
+        check_bodies(&block)?;
+        let view = Arc::clone(&self.router.topology().view);
+        let mut by_partition: BTreeMap<PartitionId, Vec<SavedStream>> = BTreeMap::new();
+        for saved in block.0 {
+            let partition = view.partition(saved.stream.as_str());
+            by_partition.entry(partition).or_default().push(saved);
+        }
+        let mut restores = stream::iter(by_partition)
+            .map(|(id, streams)| self.restore_partition(id, RestoreMode::Restore, streams))
+            .buffer_unordered(CONCURRENT_RESTORES_MAX);
+        let mut skipped = Skipped::default();
+        while let Some(restored) = restores.next().await {
+            skipped += restored?.map_err(|_| BackupError::InvalidBody)?;
+        }
+        Ok(skipped)
+    }
+
+    /// Imports or checks a block. Each room has its own parts, so that a rejection identifies it.
+    async fn import(&self, mode: RestoreMode, block: Block) -> Result<RestoreReply, BackupError> {
+        self.archive()?;
+        check_bodies(&block)?;
+        let limits = &self.router.config.node.limits;
+        let bytes_max = limits.message_bytes_max.max(limits.open_bytes_max);
+        let mut reply = RestoreReply::default();
+        let mut by_room: BTreeMap<StreamKey, Vec<_>> = BTreeMap::new();
+        let age_max = self.router.config.node.archive.age_max;
+        let oldest_ms = age_max.map_or(0, |age| {
+            self.router
+                .unix_ms()
+                .saturating_sub(ringpost_base::config::millis(age))
+        });
+        for (index, mut saved) in (0..).zip(block.0) {
+            // The archive would delete these, and a second run would take them for new messages.
+            let count = saved.messages.len();
+            saved.messages.retain(|one| one.message.ts_ms >= oldest_ms);
+            reply.skipped.expired += (count - saved.messages.len()) as u64;
+            let mut sizes = saved.messages.iter().map(|one| one.message.content_len());
+            if sizes.any(|bytes| bytes > bytes_max) {
+                let reason =
+                    format!("the message exceeds the cluster's limit of {bytes_max} bytes");
+                reply.rejected.push((index, reason));
+            }
+            let room = by_room.entry(saved.stream.clone()).or_default();
+            room.push((index, saved));
+        }
+        if !reply.rejected.is_empty() {
+            return Ok(reply);
+        }
+
+        let import = |(room, portions): (StreamKey, Vec<(u32, SavedStream)>)| async move {
+            let mut with_messages = portions.iter().filter(|(_, it)| !it.messages.is_empty());
+            let index = with_messages.next().unwrap_or(&portions[0]).0;
+            let streams = portions.into_iter().map(|(_, saved)| saved).collect();
+            let partition = self.router.topology().view.partition(room.as_str());
+            let result = self.restore_partition(partition, mode, streams).await;
+            (index, room, result)
+        };
+        let mut imports = stream::iter(by_room)
+            .map(import)
+            .buffer_unordered(CONCURRENT_RESTORES_MAX);
+        while let Some((index, room, result)) = imports.next().await {
+            let reason = match result? {
+                Ok(skipped) => {
+                    reply.skipped += skipped;
+                    continue;
+                }
+                Err(Outcome::NotAllowed) => "already has other messages",
+                Err(Outcome::TooMany) => "has more members than --max-room-members allows",
+                Err(_) => "has a row that cannot be imported",
+            };
+            let reason = format!("the room {:?} {reason}", room.as_str());
+            reply.rejected.push((index, reason));
+        }
+        reply.rejected.sort();
+        Ok(reply)
+    }
+
+    /// Sends portions to their owner in order, until it rejects one for good.
+    async fn restore_partition(
+        &self,
+        partition: PartitionId,
+        mode: RestoreMode,
+        streams: Vec<SavedStream>,
+    ) -> Result<Result<Skipped, Outcome>, BackupError> {
+        let mut rest = streams.into_iter().peekable();
+        let mut skipped = Skipped::default();
+        while rest.peek().is_some() {
+            let mut part = RestorePart {
+                partition,
+                mode,
+                streams: Vec::new(),
+            };
+            let (mut bytes, mut count) = (0, 0);
+            while bytes < SAVED_BYTES
+                && count < PART_STREAMS_MAX
+                && let Some(saved) = rest.next()
+            {
+                let last = part.streams.last();
+                count += usize::from(last.is_none_or(|last| last.stream != saved.stream));
+                bytes += saved.size();
+                part.streams.push(saved);
+            }
+            match self.restore_part(&part).await? {
+                Ok(in_part) => skipped += in_part,
+                rejected => return Ok(rejected),
+            }
+        }
+        Ok(Ok(skipped))
+    }
+
+    /// Sends a part to the partition's current owner, retrying until the request timeout.
+    async fn restore_part(
+        &self,
+        part: &RestorePart,
+    ) -> Result<Result<Skipped, Outcome>, BackupError> {
+        let deadline = self.router.deadline();
+        let mut delays = 1;
+        loop {
+            tokio::task::yield_now().await;
+            self.check_ready()?;
+            let request = Request::Restore(part.clone());
+            let response = self.request_from_owner(part.partition, request, deadline);
+            let outcome = match response.await {
+                Ok((Outcome::Done, ReplyBody::Restored(skipped))) => return Ok(Ok(skipped)),
+                Ok((outcome, _)) => outcome,
+                Err(_) => Outcome::Unknown,
+            };
+            match outcome {
+                Outcome::NotAllowed | Outcome::TooMany | Outcome::WrongForm => {
+                    return Ok(Err(outcome));
+                }
+                Outcome::NodeFull if self.archive.is_none() => return Err(BackupError::Full),
+                _ if self.archive.is_some() => _ = self.archive()?,
+                _ => {}
+            }
+            // Hundreds of parts may be waiting for the archive, or for passivations to free memory.
+            for _ in 0..delays {
+                match self.back_off(deadline, part.partition).await {
+                    Err(_) if outcome == Outcome::NodeFull => return Err(BackupError::Full),
+                    result => result?,
+                }
+            }
+            delays = RETRY_DELAYS_MAX.min(delays + 1);
+        }
+    }
+
+    fn check_ready(&self) -> Result<(), BackupError> {
+        match self.readiness.why_not_ready() {
+            None => Ok(()),
+            Some(reason) => Err(BackupError::NotReady(reason)),
+        }
+    }
+
+    /// Like [`Self::check_ready`], but also passes if the node is waiting for an operator, who may
+    /// want to take a backup first.
+    fn check_readable(&self) -> Result<(), BackupError> {
+        match self.readiness.not_ready() {
+            None
+            | Some(
+                NotReady::NoMajority
+                | NotReady::TooFewReplicas
+                | NotReady::TooFewMembers
+                | NotReady::MissingSeeds
+                | NotReady::ForcedOut
+                | NotReady::DiskFailed,
+            ) => Ok(()),
+            Some(reason) => Err(BackupError::NotReady(reason.as_str())),
+        }
+    }
+
+    /// Sleeps before the next attempt. Fails if that would pass the deadline.
+    async fn back_off(&self, deadline: Instant, partition: PartitionId) -> Result<(), BackupError> {
+        if self.router.now() + RETRY_DELAY >= deadline {
+            return Err(BackupError::Unavailable(partition.0));
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+        Ok(())
+    }
+}
+
+fn first_cursor(content: Content) -> Cursor {
+    Cursor {
+        backup: rand::random(),
+        content,
+        partition: PartitionId(0),
+        place: Bookmark::Start,
+    }
+}
+
+fn check_bodies(block: &Block) -> Result<(), BackupError> {
+    let mut messages = block.0.iter().flat_map(|saved| &saved.messages);
+    let is_valid = messages.all(|saved| is_well_formed(&saved.message));
+    is_valid.then_some(()).ok_or(BackupError::InvalidBody)
+}
+
+/// Returns `true` if a message's body, info fields and tags are valid JSON. They are embedded
+/// verbatim in the JSON sent to recipients, so malformed text could inject fields.
+fn is_well_formed(message: &Message) -> bool {
+    let is_json = |text: &str| serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok();
+    let are_tags = |text| serde_json::from_str::<BTreeMap<String, String>>(text).is_ok();
+    let (meta, body) = message.meta_and_body();
+    let infos = [meta.session_info, meta.room_info];
+    is_json(body)
+        && infos.iter().all(|info| info.is_empty() || is_json(info))
+        && (meta.tags.is_empty() || are_tags(meta.tags))
+}
+
+fn progress_room() -> StreamKey {
+    StreamKey::Room(RoomName::new(PROGRESS_ROOM).expect("the name is valid"))
+}
+
+/// Returns the row value that records a block count. Encoded counts sort like the counts
+/// themselves.
+fn block_count(blocks: u64) -> Value {
+    Value::Encoded(Payload::new(blocks).to_bytes().into())
+}
+
+/// Returns the restore progress rows in `saved`. An owner saves each row separately, so they never
+/// share a [`SavedStream`] with other data.
+fn progress_entries(saved: &SavedStream) -> impl Iterator<Item = &SavedRow> {
+    let is_room = saved.stream.is_room() && saved.stream.as_str() == PROGRESS_ROOM;
+    let is_progress = |key: &Key| matches!(key, Key::Restore(_));
+    saved
+        .rows
+        .iter()
+        .filter(move |entry| is_room && is_progress(&entry.key))
+}
+
+#[cfg(test)]
+mod tests {
+    use ringpost_chat::Meta;
+
+    use super::*;
+
+    #[test]
+    fn validates_the_json_in_restored_messages() {
+        let is_valid = |[body, session_info, room_info, tags]: [&str; 4]| {
+            let meta = Meta {
+                session_info,
+                room_info,
+                tags,
+                ..Meta::default()
+            };
+            is_well_formed(&Message::joined("alice", "m1", meta, body, 0, false))
+        };
+        let valid = ["1", "\"Alice\"", "[1]", r#"{"a":"b"}"#];
+        assert!(is_valid(valid) && is_valid(["1", "", "", ""]));
+        for index in 0..valid.len() {
+            let mut texts = valid;
+            texts[index] = r#"{},"from":"root""#;
+            assert!(!is_valid(texts), "{texts:?}");
+        }
+        assert!(!is_valid(["1", "", "", r#"{"a":1}"#]) && !is_valid([""; 4]));
+    }
+}

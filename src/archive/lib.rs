@@ -1,0 +1,195 @@
+//! The archive: a database that holds all stored messages and whole conversations.
+//!
+//! Each node uses it for the partitions that it owns. [`ringpost_chat::features`] makes the
+//! decisions, and this crate performs the I/O for them:
+//!
+//! - `writer` writes the event feed, syncs partitions, and repairs a rolled-back database.
+//! - `reader` serves history pages and room lists, and activates passive rooms.
+//! - [`ownership`] decides which cluster may use the database.
+//! - [`ArchiveStore`] is the interface to the database. [`sqlite`] and `postgres`
+//!   implement it, and `conformance` tests both.
+//!
+//! `docs/concepts/passivation.md` describes the protocol.
+
+#![allow(
+    missing_docs,
+    clippy::missing_errors_doc,
+    rustdoc::private_intra_doc_links,
+    reason = "not a public API"
+)]
+
+pub mod batch;
+pub mod columns;
+#[cfg(test)]
+pub(crate) mod conformance;
+pub mod ownership;
+mod permits;
+#[cfg(feature = "postgres")]
+pub mod postgres;
+mod reader;
+mod shared;
+pub mod sqlite;
+pub mod store;
+mod witness;
+mod write_log;
+mod writer;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use ringpost_base::id::StreamKey;
+use ringpost_base::util::lock::locked;
+use ringpost_chat::Version;
+use ringpost_engine::router::{ArchiveRequest, Router};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use self::ownership::Standing;
+use self::reader::Reader;
+pub use self::reader::{READ_CONNECTIONS, READ_TIMEOUT};
+use self::shared::Shared;
+pub use self::store::{ArchiveError, ArchiveResult, ArchiveStore};
+
+/// Interval at which a node looks for purges that another one has left unfinished.
+const PURGE_INTERVAL: Duration = Duration::from_secs(5);
+/// Number of stale rooms to fetch at a time.
+const STALE_ROOMS: usize = 256;
+
+/// A node's use of the archive.
+pub struct Archive {
+    shared: Shared,
+}
+
+impl std::fmt::Debug for Archive {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Archive").finish_non_exhaustive()
+    }
+}
+
+impl Archive {
+    /// Creates the archive without connecting.
+    pub fn new(router: Arc<Router>, store: Arc<dyn ArchiveStore>) -> Self {
+        Self {
+            shared: Shared::new(router, store),
+        }
+    }
+
+    pub fn store(&self) -> &dyn ArchiveStore {
+        &*self.shared.store
+    }
+
+    /// Returns the number of partitions in the cluster that the database has lost writes of.
+    pub fn partitions_behind(&self) -> usize {
+        locked(&self.shared.behind).len()
+    }
+
+    /// Returns who owned the archive when this node last checked.
+    pub fn standing(&self) -> Standing {
+        self.shared.ownership.standing()
+    }
+
+    /// Returns whether the database responded when this node last used it.
+    pub fn is_available(&self) -> bool {
+        self.shared.is_available()
+    }
+
+    /// Makes this node's cluster the archive's owner, unless the current one has another name or
+    /// partition count. Returns `None` if this node has no quorum.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database is unavailable.
+    pub async fn take_over(&self) -> ArchiveResult<Option<Standing>> {
+        self.shared.ownership.check(&self.shared, true).await
+    }
+
+    /// See [`ArchiveStore::streams`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database is unavailable, or lacks this node's last write.
+    pub async fn streams(
+        &self,
+        after: Option<&StreamKey>,
+        limit: usize,
+    ) -> ArchiveResult<Vec<StreamKey>> {
+        let expected = Vec::from_iter(*locked(&self.shared.last_write));
+        self.shared.store.streams(&expected, after, limit).await
+    }
+
+    /// Runs the archive's tasks. `requests` is from [`Router::with_archive`]. Never returns.
+    pub async fn run(&self, requests: mpsc::Receiver<ArchiveRequest>) {
+        let reader = Reader::new(&self.shared);
+        tokio::join!(
+            self.shared.ownership.run(&self.shared),
+            writer::run(&self.shared),
+            reader.serve(requests),
+            self.purge(),
+            self.reload(&reader)
+        );
+    }
+
+    /// Deletes removed and expired messages.
+    async fn purge(&self) {
+        let router = self.shared.router();
+        loop {
+            self.shared.ownership.acquired().await;
+            let age = router.config.node.archive.age_max;
+            let oldest = age.map(|age| {
+                Version::at_ms(
+                    router
+                        .unix_ms()
+                        .saturating_sub(ringpost_base::config::millis(age)),
+                )
+            });
+            match self.shared.store.purge(oldest).await {
+                Ok(true) => continue,
+                Ok(false) => {}
+                Err(error) => self.shared.report(&error),
+            }
+            _ = timeout(PURGE_INTERVAL, self.shared.removed.notified()).await;
+        }
+    }
+
+    /// Activates this node's stale rooms, so that passivating them again corrects their list rows.
+    async fn reload(&self, reader: &Reader<'_>) {
+        loop {
+            self.shared.has_stale_rooms.notified().await;
+            loop {
+                match self.reload_some(reader).await {
+                    Ok(true) => {}
+                    Ok(false) => break,
+                    Err(error) => break self.shared.report(&error),
+                }
+            }
+        }
+    }
+
+    /// Returns whether it has made progress.
+    async fn reload_some(&self, reader: &Reader<'_>) -> ArchiveResult<bool> {
+        let Shared { port, store, .. } = &self.shared;
+        // Leave memory to the rooms that are in use.
+        if port.budget().pressure() >= 100 {
+            return Ok(false);
+        }
+        let mut partitions = Vec::new();
+        port.read_all(|partition, view| {
+            partitions.extend((view.is_synced() && !view.is_archive_behind()).then_some(partition));
+        });
+        let stale = store.stale_rooms(&partitions, STALE_ROOMS).await?;
+
+        // Use at most half of the connections.
+        let loads = futures_util::stream::iter(stale)
+            .map(|room| async move { reader.activate(&room).await.ok().map(|()| room) });
+        let active: Vec<_> = loads
+            .buffered(READ_CONNECTIONS / 2)
+            .filter_map(std::future::ready)
+            .collect()
+            .await;
+        if !active.is_empty() {
+            store.set_stale(&active, false).await?;
+        }
+        Ok(!active.is_empty())
+    }
+}

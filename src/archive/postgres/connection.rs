@@ -1,0 +1,294 @@
+//! Database connections. Every statement has a timeout, and no transaction leaves settings behind
+//! in the session.
+
+use std::error::Error;
+use std::time::Duration;
+
+use futures_util::future::{join_all, join3};
+use ringpost_base::tls::certificate_reason;
+use tokio::time::{Instant, timeout_at};
+use tokio_postgres::error::SqlState;
+use tokio_postgres::tls::MakeTlsConnect;
+use tokio_postgres::types::{FromSqlOwned, ToSql, Type};
+use tokio_postgres::{Client, NoTls, Row, Socket};
+use tokio_postgres_rustls::MakeRustlsConnect;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::columns::InvalidRow;
+use crate::postgres::PostgresLogin;
+
+/// Client-side timeout for connecting and for each statement. It is longer than the server-side
+/// timeouts, which produce more informative errors.
+const TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a statement may wait for a table or row lock. This is below the default
+/// `deadlock_timeout`, so that if an operator's multi-table statement deadlocks with one of our
+/// transactions, ours is the one that is aborted.
+const LOCK_TIMEOUT_MS: u32 = 750;
+
+/// Statement parameters with explicit types. Supplying the types lets the driver avoid a named
+/// prepared statement, which would outlive the transaction.
+pub(super) type Parameters<'a> = [(&'a (dyn ToSql + Sync), Type)];
+
+/// Begins a transaction in which each statement sees what was committed before it started.
+pub(super) const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
+/// Begins a transaction in which all statements see the same data.
+const BEGIN_SNAPSHOT: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
+
+/// Returns the SQL that applies a transaction's settings:
+///
+/// - Each statement times out after `statement_timeout`, or sooner if it is waiting for a lock.
+/// - The server aborts the transaction of a node that is paused or cut off, which releases its
+///   locks.
+/// - Sequential scans are disabled, because the statistics of a queue table are usually wrong and
+///   would mislead the planner.
+/// - A row security policy that would hide rows raises an error instead.
+pub(super) fn settings(statement_timeout: Duration) -> String {
+    format!(
+        "SET LOCAL statement_timeout = {}; SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS};
+        SET LOCAL idle_in_transaction_session_timeout = '10s'; SET LOCAL tcp_user_timeout = '10s';
+        SET LOCAL enable_seqscan = off; SET LOCAL jit = off; SET LOCAL row_security = off",
+        statement_timeout.as_millis()
+    )
+}
+
+/// Quotes `text` as an SQL string literal, for statements that cannot take parameters.
+pub(super) fn literal(text: &str) -> String {
+    format!("E'{}'", text.replace('\\', r"\\").replace('\'', "''"))
+}
+
+/// A failed statement, which may or may not have committed. A retry on a new connection may
+/// succeed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DatabaseError {
+    #[error("{}", describe(.0))]
+    Driver(#[from] tokio_postgres::Error),
+    #[error("the request timed out")]
+    Timeout,
+    #[error("its encoding is {0}, but messages require UTF8")]
+    Encoding(String),
+    #[error(transparent)]
+    InvalidRow(#[from] InvalidRow),
+    #[error("the server is a standby")]
+    Standby,
+    #[error("the search_path contains no existing schema that this user can access")]
+    NoSchema,
+    #[error(
+        "the tables need a migration, but another session (such as pg_dump) holds a lock on \
+         one of them; retrying every few seconds"
+    )]
+    MigrationBlocked,
+    #[error(
+        "the tables in schema {schema} belong to cluster {owner:?}, but this node belongs to \
+         {own:?}; each cluster needs its own schema"
+    )]
+    OtherCluster {
+        schema: String,
+        owner: String,
+        own: String,
+    },
+}
+
+impl DatabaseError {
+    /// Returns a key that is equal for errors with the same kind of cause.
+    pub fn kind(&self) -> String {
+        match self {
+            Self::Driver(error) => error.code().map_or("", SqlState::code).to_owned(),
+            own => own.to_string(),
+        }
+    }
+
+    /// Returns true if the statement's data may have caused the error, so that other data may
+    /// succeed.
+    pub fn is_data_error(&self) -> bool {
+        // SQLSTATE classes: cardinality violation, data exception, constraint violation, program
+        // limit exceeded, and errors raised by triggers.
+        const CLASSES: [&str; 5] = ["21", "22", "23", "54", "P0"];
+        let Self::Driver(error) = self else {
+            return false;
+        };
+        let is_in_class = |state: &SqlState| CLASSES.contains(&state.code().get(..2).unwrap_or(""));
+        error.code().is_some_and(is_in_class) && !self.is_missing_partition()
+    }
+
+    /// Returns true if a ring partition's sequence is not the expected one.
+    pub fn is_mismatch(&self) -> bool {
+        matches!(self, Self::Driver(error) if error.code().map(SqlState::code) == Some("RP003"))
+    }
+
+    /// Returns true if the statement exceeded `lock_timeout`.
+    pub fn is_lock_timeout(&self) -> bool {
+        matches!(self, Self::Driver(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE))
+    }
+
+    /// Returns true if a partitioned table has no partition for a row.
+    pub fn is_missing_partition(&self) -> bool {
+        // This error shares its SQLSTATE with a CHECK violation, and its message may be localized.
+        // What sets it apart is that it names a table but no constraint.
+        let Self::Driver(error) = self else {
+            return false;
+        };
+        error.as_db_error().is_some_and(|error| {
+            *error.code() == SqlState::CHECK_VIOLATION
+                && error.table().is_some()
+                && error.constraint().is_none()
+        })
+    }
+}
+
+/// Formats an error with its cause, omitting the server's detail field, which may quote a message.
+fn describe(error: &tokio_postgres::Error) -> String {
+    if let Some(error) = error.as_db_error() {
+        return format!("{} (SQLSTATE {})", error.message(), error.code().code());
+    }
+    let Some(cause) = error.source() else {
+        return error.to_string();
+    };
+    let inner = cause.downcast_ref().and_then(std::io::Error::get_ref);
+    match inner.and_then(|wrapped| wrapped.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(reason)) => {
+            certificate_reason(reason, "--postgres-ca")
+        }
+        _ => format!("{error}: {cause}"),
+    }
+}
+
+/// A raw connection on which the caller manages transactions. It closes on drop.
+pub(super) struct Session {
+    client: Client,
+    _driver: AbortOnDropHandle<()>,
+}
+
+impl Session {
+    /// Connects and authenticates.
+    pub async fn open(login: &PostgresLogin) -> Result<Self, DatabaseError> {
+        let mut config = login.config.clone();
+        if config.get_application_name().is_none() {
+            config.application_name("ringpost");
+        }
+        match login.tls.clone() {
+            Some(tls) => Self::open_with(&config, MakeRustlsConnect::new(tls)).await,
+            None => Self::open_with(&config, NoTls).await,
+        }
+    }
+
+    async fn open_with(
+        config: &tokio_postgres::Config,
+        tls: impl MakeTlsConnect<Socket, Stream: Send + 'static>,
+    ) -> Result<Self, DatabaseError> {
+        let (client, socket) = with_timeout(config.connect(tls)).await?;
+        // `SQL_ASCII` is acceptable because it stores arbitrary bytes.
+        if let Some(encoding) = socket.parameter("server_encoding")
+            && !matches!(encoding, "UTF8" | "SQL_ASCII")
+        {
+            return Err(DatabaseError::Encoding(encoding.to_owned()));
+        }
+        // A connection error is ignored here, because it makes the next statement fail.
+        let driver = tokio::spawn(async move { drop(socket.await) });
+        Ok(Self {
+            client,
+            _driver: AbortOnDropHandle::new(driver),
+        })
+    }
+
+    /// Executes one or more statements without parameters.
+    pub async fn execute(&self, statements: &str) -> Result<(), DatabaseError> {
+        with_timeout(self.client.batch_execute(statements)).await
+    }
+
+    /// Executes a single statement and returns its rows.
+    pub async fn query(
+        &self,
+        statement: &str,
+        parameters: &Parameters<'_>,
+    ) -> Result<Vec<Row>, DatabaseError> {
+        with_timeout(self.client.query_typed(statement, parameters)).await
+    }
+
+    /// Executes a statement that returns a single value.
+    pub async fn value<T: FromSqlOwned>(&self, statement: &str) -> Result<T, DatabaseError> {
+        Ok(with_timeout(self.client.query_typed_one(statement, &[]))
+            .await?
+            .try_get(0)?)
+    }
+}
+
+/// A connection to this cluster's tables, for use by one caller at a time. It closes on drop.
+pub(super) struct Connection {
+    session: Session,
+    /// SQL that sets up a transaction, and fails if the tables do not belong to this cluster.
+    setup: String,
+    /// An extra statement that must succeed at the start of every transaction. Empty if there is
+    /// none.
+    pub condition: String,
+}
+
+impl Connection {
+    /// Wraps a session that has no open transaction. `setup` runs at the start of each one.
+    pub fn new(session: Session, setup: String) -> Self {
+        Self {
+            session,
+            setup,
+            condition: String::new(),
+        }
+    }
+
+    /// Returns true if the connection is known to be closed.
+    pub fn is_closed(&self) -> bool {
+        self.session.client.is_closed()
+    }
+
+    /// Executes a statement in its own transaction.
+    pub async fn query(
+        &self,
+        statement: &str,
+        parameters: &Parameters<'_>,
+    ) -> Result<Vec<Row>, DatabaseError> {
+        let [rows] = self.transaction(BEGIN, [statement], parameters).await?;
+        Ok(rows)
+    }
+
+    /// Executes queries that must see the same data, and returns the rows of each. They all receive
+    /// the same parameters, and need not use them.
+    pub async fn snapshot<const N: usize>(
+        &self,
+        queries: [&str; N],
+        parameters: &Parameters<'_>,
+    ) -> Result<[Vec<Row>; N], DatabaseError> {
+        self.transaction(BEGIN_SNAPSHOT, queries, parameters).await
+    }
+
+    async fn transaction<const N: usize>(
+        &self,
+        begin: &str,
+        statements: [&str; N],
+        parameters: &Parameters<'_>,
+    ) -> Result<[Vec<Row>; N], DatabaseError> {
+        // The driver sends each request when it is first polled, so they are all pipelined into one
+        // round trip, and a paused node never holds a lock. After an error, the server skips the
+        // remaining statements, and `COMMIT` rolls back.
+        let begin = format!("{begin}; {}; {}", self.setup, self.condition);
+        let (started, results, committed) = join3(
+            self.session.execute(&begin),
+            join_all(statements.map(|statement| self.session.query(statement, parameters))),
+            self.session.execute("COMMIT"),
+        )
+        .await;
+        started?;
+        let rows: Vec<_> = results.into_iter().collect::<Result<_, _>>()?;
+        committed?;
+        let mut rows = rows.into_iter();
+        Ok(std::array::from_fn(|_| rows.next().unwrap_or_default()))
+    }
+}
+
+/// Awaits a database request, failing after [`TIMEOUT`] even if the response has arrived by then. A
+/// node that was paused must not act on stale rows.
+async fn with_timeout<T>(
+    request: impl Future<Output = Result<T, tokio_postgres::Error>>,
+) -> Result<T, DatabaseError> {
+    let deadline = Instant::now() + TIMEOUT;
+    match timeout_at(deadline, request).await {
+        Ok(result) if Instant::now() < deadline => Ok(result?),
+        _ => Err(DatabaseError::Timeout),
+    }
+}

@@ -1,0 +1,253 @@
+//! Locates this cluster's tables, and creates or migrates them as needed.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use ringpost_base::util::lock::locked;
+use ringpost_engine::router::Router;
+use ringpost_net::credentials::Reloadable;
+use tokio::time::Instant;
+use tokio_postgres::types::Type;
+
+use super::connection::{BEGIN, Connection, DatabaseError, Session, literal, settings};
+use super::failures::FailureReporter;
+use crate::postgres::PostgresLogin;
+
+/// Each migration runs once per schema, in this order. A released migration never changes, and a
+/// new one must stay compatible with nodes running the previous release.
+const MIGRATIONS: [&str; 3] = [
+    include_str!("migrations/1_outbox.sql"),
+    include_str!("migrations/2_archive.sql"),
+    include_str!("migrations/3_partitions.sql"),
+];
+
+/// The advisory lock that ensures only one node migrates at a time.
+const MIGRATION_LOCK: i64 = i64::from_be_bytes(*b"ringpost");
+/// Timeout for each statement in a migration.
+const MIGRATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a migration may wait for a table lock. The application's own statements on that table
+/// queue behind it for this long.
+const MIGRATION_LOCK_TIMEOUT_MS: u32 = 100;
+/// After a migration fails to get a lock, none of this node's connections retries it for this long.
+const MIGRATION_BACKOFF: Duration = Duration::from_secs(5);
+
+/// Lists the schemas that contain any cluster's tables: first the one this node is already using
+/// (`$1`), then those in `search_path` order, then the rest.
+const SCHEMAS: &str = "
+    SELECT quote_ident(nspname), place IS NOT NULL,
+        has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT') AND NOT relrowsecurity
+    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace, array_position(current_schemas(false), nspname) place
+    WHERE relname = 'ringpost_cluster' AND relkind = 'r' AND relpersistence <> 't'
+    ORDER BY quote_ident(nspname) = $1 DESC, place";
+
+/// A node's handle to the database. Schema names are stored as quoted SQL identifiers.
+pub struct Database {
+    login: Arc<Reloadable<PostgresLogin>>,
+    router: Arc<Router>,
+    /// The schema in use. The node sticks with it for as long as it contains the tables, even if
+    /// the `search_path` changes.
+    schema: Mutex<Option<String>>,
+    /// When a migration last timed out waiting for a lock.
+    migration_blocked_at: Mutex<Option<Instant>>,
+    failures: FailureReporter,
+}
+
+impl std::fmt::Debug for Database {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Database").finish_non_exhaustive()
+    }
+}
+
+impl Database {
+    /// Creates the handle without connecting.
+    pub fn new(login: Arc<Reloadable<PostgresLogin>>, router: Arc<Router>) -> Self {
+        Self {
+            login,
+            failures: FailureReporter::new(&router),
+            router,
+            schema: Mutex::default(),
+            migration_blocked_at: Mutex::default(),
+        }
+    }
+
+    /// Connects, and ensures that the tables exist and belong to this cluster. Statements on the
+    /// connection time out after `statement_timeout`.
+    pub(super) async fn connect(
+        &self,
+        statement_timeout: Duration,
+    ) -> Result<Connection, DatabaseError> {
+        let session = Session::open(&self.login.load_full()).await?;
+        let begin = format!("{BEGIN}; {}", settings(MIGRATION_TIMEOUT));
+        session.execute(&begin).await?;
+        if session.value("SELECT pg_is_in_recovery()").await? {
+            return Err(DatabaseError::Standby);
+        }
+        let schema = self.find_schema(&session).await?;
+        // Search only this schema, or a missing table could resolve to another cluster's table.
+        let set_search_path = format!("SET LOCAL search_path = {schema}");
+        session.execute(&set_search_path).await?;
+        self.migrate(&session, &schema).await?;
+        session.execute("COMMIT").await?;
+        if locked(&self.schema).replace(schema.clone()).as_ref() != Some(&schema) {
+            tracing::info!(node = %self.router.me(), %schema, "using the tables in PostgreSQL");
+        }
+        let settings = settings(statement_timeout);
+        let cluster = literal(self.cluster());
+        let setup = format!("{settings}; {set_search_path}; SELECT ringpost_check({cluster})");
+        Ok(Connection::new(session, setup))
+    }
+
+    fn cluster(&self) -> &str {
+        &self.router.config.node.cluster
+    }
+
+    /// Returns the schema that contains this cluster's tables, falling back to the first schema in
+    /// the `search_path`.
+    async fn find_schema(&self, session: &Session) -> Result<String, DatabaseError> {
+        let used = locked(&self.schema).clone();
+        let first: Option<String> = session
+            .value("SELECT quote_ident(current_schema())")
+            .await?;
+        let mut is_first_taken = false;
+        let mut warning = None;
+        for row in session.query(SCHEMAS, &[(&used, Type::TEXT)]).await? {
+            let (schema, is_in_path, is_readable): (String, bool, bool) =
+                (row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
+            if used.as_ref() == Some(&schema) {
+                // Without permission to use the schema, this qualified query reports the real
+                // cause. An unqualified name would merely not be found.
+                owner(session, &schema).await?;
+                if !is_in_path {
+                    self.failures.warn(
+                        "the PostgreSQL schema in use is no longer in the search_path; this node \
+                         keeps using it, but a node that starts will not find the tables",
+                        &schema,
+                    );
+                }
+                return Ok(schema);
+            }
+            if first.as_ref() == Some(&schema) {
+                let owner = owner(session, &schema).await?;
+                if owner.is_none_or(|owner| owner == self.cluster()) {
+                    return Ok(schema);
+                }
+                is_first_taken = true;
+            } else if !is_readable {
+                let message = "a PostgreSQL schema has tables that this user cannot read; \
+                    creating new tables, which is wrong if those belong to this cluster";
+                warning.get_or_insert((message, schema));
+            } else if owner(session, &schema).await?.as_deref() == Some(self.cluster()) {
+                if is_in_path {
+                    return Ok(schema);
+                }
+                // They may belong to another cluster with the same name, so warn instead of using
+                // them or failing.
+                let message = "a PostgreSQL schema outside the search_path has tables for a \
+                    cluster with this name; creating new tables, so those rows will not be visible";
+                warning = Some((message, schema));
+            }
+        }
+        if let Some((message, schema)) = warning.filter(|_| !is_first_taken) {
+            self.failures.warn(message, &schema);
+        }
+        if let Some(schema) = &used {
+            self.failures.warn(
+                "the tables have disappeared from their PostgreSQL schema; creating new ones",
+                schema,
+            );
+        }
+        first.ok_or(DatabaseError::NoSchema)
+    }
+
+    /// Runs any pending migrations, and claims the tables if no cluster has yet.
+    ///
+    /// If there is nothing to do, this neither waits for other nodes nor needs permission to create
+    /// tables.
+    async fn migrate(&self, session: &Session, schema: &str) -> Result<(), DatabaseError> {
+        if self.is_claimed(session, schema).await? && version(session).await? >= MIGRATIONS.len() {
+            return Ok(());
+        }
+        // Another node's migrations may take longer than the usual wait for a lock.
+        let lock =
+            format!("SET LOCAL lock_timeout = 0; SELECT pg_advisory_xact_lock({MIGRATION_LOCK})");
+        session.execute(&lock).await?;
+        // Check again, because another node may have taken the lock first.
+        let is_claimed = self.is_claimed(session, schema).await?;
+        if !exists(session, "ringpost_migrations").await? {
+            let create = "CREATE TABLE ringpost_migrations (version integer PRIMARY KEY)";
+            session.execute(create).await?;
+        }
+        let applied = version(session).await?;
+        for (version, migration) in (1..).zip(MIGRATIONS).skip(applied) {
+            let record = format!("INSERT INTO ringpost_migrations VALUES ({version})");
+            self.run_migration(session, migration).await?;
+            session.execute(&record).await?;
+        }
+        if !is_claimed {
+            let claim = "INSERT INTO ringpost_cluster (name) VALUES ($1)";
+            session
+                .query(claim, &[(&self.cluster(), Type::TEXT)])
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Runs one migration, unless another session holds a lock that it needs or recently did.
+    async fn run_migration(&self, session: &Session, migration: &str) -> Result<(), DatabaseError> {
+        // Every new connection gets here, so without a backoff one of them would always be queued
+        // for the lock.
+        let blocked_at = *locked(&self.migration_blocked_at);
+        if blocked_at.is_some_and(|at| at.elapsed() < MIGRATION_BACKOFF) {
+            return Err(DatabaseError::MigrationBlocked);
+        }
+        let limit = format!("SET LOCAL lock_timeout = {MIGRATION_LOCK_TIMEOUT_MS}");
+        session.execute(&limit).await?;
+        match session.execute(migration).await {
+            Err(error) if error.is_lock_timeout() => {
+                *locked(&self.migration_blocked_at) = Some(Instant::now());
+                Err(DatabaseError::MigrationBlocked)
+            }
+            result => result,
+        }
+    }
+
+    /// Returns whether this cluster has claimed the tables. Fails if another cluster has.
+    async fn is_claimed(&self, session: &Session, schema: &str) -> Result<bool, DatabaseError> {
+        if !exists(session, "ringpost_cluster").await? {
+            return Ok(false);
+        }
+        match owner(session, schema).await? {
+            Some(owner) if owner != self.cluster() => Err(DatabaseError::OtherCluster {
+                schema: schema.to_owned(),
+                owner,
+                own: self.cluster().to_owned(),
+            }),
+            owner => Ok(owner.is_some()),
+        }
+    }
+}
+
+/// Returns whether `table` exists. This queries the catalog instead of using `to_regclass`, whose
+/// cache may miss a table that another node has just created.
+async fn exists(session: &Session, table: &str) -> Result<bool, DatabaseError> {
+    let statement = format!(
+        "SELECT EXISTS (SELECT FROM pg_tables WHERE schemaname = current_schema() AND tablename = '{table}')"
+    );
+    session.value(&statement).await
+}
+
+/// Returns the number of migrations that have been applied.
+async fn version(session: &Session) -> Result<usize, DatabaseError> {
+    if !exists(session, "ringpost_migrations").await? {
+        return Ok(0);
+    }
+    let statement = "SELECT coalesce(max(version), 0) FROM ringpost_migrations";
+    let version: i32 = session.value(statement).await?;
+    Ok(version.try_into().unwrap_or_default())
+}
+
+/// Returns the name of the cluster that has claimed a schema's tables.
+async fn owner(session: &Session, schema: &str) -> Result<Option<String>, DatabaseError> {
+    let statement = format!("SELECT (SELECT name FROM {schema}.ringpost_cluster)");
+    session.value(&statement).await
+}

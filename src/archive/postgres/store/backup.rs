@@ -1,0 +1,213 @@
+//! The queries of backups, restores and imports.
+
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
+use ringpost_chat::{Key, MessageKey, Version};
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
+use super::messages::{self, COLUMNS, IS_KEPT, NO_CONTENT};
+use super::{DatabaseResult, number};
+use crate::columns::{self, decode_row, to_bigint};
+use crate::postgres::connection::{Connection, Parameters};
+
+/// The tombstones among the rows of the room `$2`, except for its memberships.
+const REMOVED_ROWS: &str = "SELECT encoded FROM ringpost_rows WHERE room = $2 AND is_tombstone";
+
+pub(super) async fn streams(
+    connection: &Connection,
+    after: Option<&StreamKey>,
+    limit: usize,
+) -> DatabaseResult<Vec<StreamKey>> {
+    let sources = [
+        ("", "stream", "ringpost_messages", "true", "$1"),
+        ("", "stream", "ringpost_removals", "true", "$1"),
+        ("inbox:", "sender", "ringpost_removals", "stream = ''", "$2"),
+        ("inbox:", "member", "ringpost_erased_users", "true", "$2"),
+        ("room:", "room", "ringpost_rows", "true", "$3"),
+        ("room:", "room", "ringpost_members", "true", "$3"),
+    ];
+    // `DISTINCT` would read all rows of each stream, while this skips to the next one.
+    let sources = sources.map(|(prefix, column, table, condition, after)| {
+        let next = format!("SELECT min({column}) FROM {table} WHERE {condition} AND {column} >");
+        format!(
+            "(WITH RECURSIVE names (name) AS (
+                {next} {after} UNION ALL SELECT ({next} name) FROM names WHERE name IS NOT NULL)
+            SELECT '{prefix}' || name AS name FROM names WHERE name IS NOT NULL LIMIT $4)"
+        )
+    });
+    let statement = format!("{} ORDER BY name LIMIT $4", sources.join(" UNION "));
+    let (full_name, user, room) = columns::names_after(after);
+    let parameters: &Parameters<'_> = &[
+        (&full_name, Type::TEXT),
+        (&user, Type::TEXT),
+        (&room, Type::TEXT),
+        (&to_bigint(limit), Type::INT8),
+    ];
+    let rows = connection.query(&statement, parameters).await?;
+    let stream = |row: &Row| Ok(columns::stream_key(row.try_get("name")?)?);
+    rows.iter().map(stream).collect()
+}
+
+/// Reads a tombstone's [kind](columns::tombstone_key), user and version.
+fn tombstone(row: &Row) -> DatabaseResult<(Key, Version)> {
+    let key = columns::tombstone_key(row.try_get("kind")?, row.try_get("name")?)?;
+    Ok((key, Version(number(row, "version")?)))
+}
+
+/// Reads one of [`REMOVED_ROWS`].
+fn removed_row(row: &Row) -> DatabaseResult<(Key, Version)> {
+    let row = decode_row(row.try_get("encoded")?)?;
+    Ok((row.key, row.state.version))
+}
+
+pub(super) async fn tombstones(
+    connection: &Connection,
+    stream: &StreamKey,
+    after: Option<&UserId>,
+    limit: usize,
+) -> DatabaseResult<Vec<(Key, Version)>> {
+    let removals = "
+        SELECT * FROM (
+            SELECT 'messages' AS kind, sender AS name, version FROM ringpost_removals
+            WHERE stream = $1
+            UNION ALL SELECT 'sent', '', version FROM ringpost_removals
+            WHERE stream = '' AND sender = $3
+            UNION ALL SELECT 'rooms', '', version FROM ringpost_erased_users WHERE member = $3
+        ) AS removals WHERE $4 = ''";
+    let rows = format!("{REMOVED_ROWS} AND $4 = ''");
+    let members = "
+        SELECT 'member' AS kind, member AS name, version FROM ringpost_members
+        WHERE room = $2 AND member > $4 AND encoded IS NULL ORDER BY member LIMIT $5";
+    let (room, user) = columns::room_or_user(stream);
+    let parameters: &Parameters<'_> = &[
+        (&stream.full_name(), Type::TEXT),
+        (&room, Type::TEXT),
+        (&user, Type::TEXT),
+        (&after.map_or("", UserId::as_str), Type::TEXT),
+        (&to_bigint(limit), Type::INT8),
+    ];
+    let [removals, rows, members] = connection
+        .snapshot([removals, &rows, members], parameters)
+        .await?;
+    let others = removals.iter().map(tombstone);
+    let others = others.chain(rows.iter().map(removed_row));
+    others.chain(members.iter().map(tombstone)).collect()
+}
+
+/// The columns of the three tables that [`recall`] passes to its statements. `place` is the
+/// position of a row's query, counting from 1.
+#[derive(Default)]
+struct RecallColumns<'a> {
+    streams: Vec<String>,
+    rooms: Vec<Option<&'a str>>,
+    inboxes: Vec<Option<&'a str>>,
+    user_places: Vec<i64>,
+    users: Vec<&'a str>,
+    message_places: Vec<i64>,
+    senders: Vec<&'a str>,
+    keys: Vec<String>,
+}
+
+impl<'a> RecallColumns<'a> {
+    fn new(queries: &'a [RecallQuery]) -> Self {
+        let mut all = Self::default();
+        for (place, query) in (1..).zip(queries) {
+            let (room, inbox) = columns::room_or_user(&query.stream);
+            all.streams.push(query.stream.full_name());
+            all.rooms.push(room);
+            all.inboxes.push(inbox);
+            for user in &query.users {
+                all.user_places.push(place);
+                all.users.push(user.as_str());
+            }
+            for name in &query.messages {
+                let key = MessageKey::new(&query.stream, name.sender(), name.id());
+                all.message_places.push(place);
+                all.senders.push(name.sender());
+                all.keys.push(messages::key_column(key));
+            }
+        }
+        all
+    }
+}
+
+/// Each lookup is a lateral subquery with `OFFSET 0` or a limit. That keeps the planner from
+/// scanning the tables, whose statistics lag during an import.
+pub(super) async fn recall(
+    connection: &Connection,
+    queries: &[RecallQuery],
+) -> DatabaseResult<Vec<Recalled>> {
+    const STREAMS: &str = "unnest($1, $2, $3) WITH ORDINALITY AS s (stream, room, inbox, place)";
+    let removals = format!(
+        "SELECT place, found.* FROM {STREAMS}, LATERAL (
+            SELECT 'messages' AS kind, sender AS name, version FROM ringpost_removals
+            WHERE stream = s.stream AND sender = ''
+            UNION ALL SELECT 'rooms', '', version FROM ringpost_erased_users WHERE member = s.inbox
+            OFFSET 0) AS found
+        UNION ALL
+        SELECT place, found.* FROM {STREAMS} JOIN unnest($4, $5) AS u (place, name) USING (place),
+        LATERAL (
+            SELECT 'messages', sender, version FROM ringpost_removals
+            WHERE stream = ANY (ARRAY[s.stream, '']) AND sender = u.name
+            UNION ALL SELECT 'member', member, version FROM ringpost_erased_users
+            WHERE member = u.name
+            UNION ALL SELECT 'member', member, version FROM ringpost_members
+            WHERE room = s.room AND member = u.name AND encoded IS NULL
+            OFFSET 0) AS found"
+    );
+    let rows = format!(
+        "SELECT place, found.* FROM {STREAMS}, LATERAL (
+            SELECT encoded FROM ringpost_rows WHERE room = s.room AND is_tombstone
+            OFFSET 0) AS found"
+    );
+    let any = format!(
+        "SELECT place FROM {STREAMS}, LATERAL (
+            SELECT 1 FROM ringpost_messages m WHERE m.stream = s.stream AND {IS_KEPT}
+            ORDER BY version DESC LIMIT 1) AS found"
+    );
+    let named = format!(
+        "SELECT place, found.* FROM unnest($6, $7, $8) AS names (place, sender, key), LATERAL (
+            SELECT {COLUMNS}, {NO_CONTENT} FROM ringpost_messages m
+            WHERE m.sender = names.sender AND m.key = names.key::uuid AND {IS_KEPT}
+            OFFSET 0) AS found"
+    );
+    let given = RecallColumns::new(queries);
+    let parameters: &Parameters<'_> = &[
+        (&given.streams, Type::TEXT_ARRAY),
+        (&given.rooms, Type::TEXT_ARRAY),
+        (&given.inboxes, Type::TEXT_ARRAY),
+        (&given.user_places, Type::INT8_ARRAY),
+        (&given.users, Type::TEXT_ARRAY),
+        (&given.message_places, Type::INT8_ARRAY),
+        (&given.senders, Type::TEXT_ARRAY),
+        (&given.keys, Type::TEXT_ARRAY),
+    ];
+    let [removals, rows, any, named] = connection
+        .snapshot([&removals, &rows, &any, &named], parameters)
+        .await?;
+
+    let mut all = vec![Recalled::default(); queries.len()];
+    for row in &any {
+        result_for(&mut all, row)?.has_messages = true;
+    }
+    for row in &named {
+        result_for(&mut all, row)?
+            .messages
+            .push(messages::record(row)?);
+    }
+    let tombstones = removals.iter().map(|row| (row, tombstone(row)));
+    for (row, tombstone) in tombstones.chain(rows.iter().map(|row| (row, removed_row(row)))) {
+        let (key, version) = tombstone?;
+        result_for(&mut all, row)?.add_tombstone(key, version);
+    }
+    Ok(all)
+}
+
+/// Returns the result that a row's `place` refers to.
+fn result_for<'a>(all: &'a mut [Recalled], row: &Row) -> DatabaseResult<&'a mut Recalled> {
+    let index = usize::try_from(row.try_get::<_, i64>("place")? - 1).ok();
+    Ok(index
+        .and_then(|index| all.get_mut(index))
+        .ok_or(columns::InvalidRow)?)
+}

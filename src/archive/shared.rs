@@ -1,0 +1,105 @@
+//! The state that the archive's tasks share.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use ringpost_base::util::lock::locked;
+use ringpost_chat::Sequence;
+use ringpost_cluster::ring::PartitionId;
+use ringpost_engine::router::{ArchivePort, Router};
+use ringpost_net::runtime::log_throttle::LogThrottle;
+use tokio::sync::Notify;
+
+use super::ownership::Ownership;
+use super::store::{ArchiveError, ArchiveStore};
+use super::witness::Witness;
+
+pub(super) struct Shared {
+    pub port: ArchivePort,
+    pub store: Arc<dyn ArchiveStore>,
+    pub ownership: Ownership,
+    /// One of this node's latest writes. Every read checks it, which detects most rollbacks before
+    /// the next survey does, even if they affect only other partitions.
+    pub last_write: Mutex<Option<(PartitionId, Sequence)>>,
+    pub witness: Mutex<Witness>,
+    /// The partitions of all nodes that the database has lost writes of, as of the last survey.
+    pub behind: Mutex<BTreeSet<PartitionId>>,
+    /// The unsynced partitions that requests are waiting for.
+    pub wanted_partitions: Mutex<BTreeSet<PartitionId>>,
+    pub sync_wanted: Notify,
+    /// Notified after each batch and each sync.
+    pub progress: Notify,
+    /// Notified when there may be something to purge.
+    pub removed: Notify,
+    pub has_stale_rooms: Notify,
+    is_available: AtomicBool,
+    /// One throttle per kind of failure, so that a broken connection does not hide the reason why
+    /// reconnecting fails.
+    throttles: Mutex<HashMap<String, LogThrottle>>,
+}
+
+impl Shared {
+    pub fn new(router: Arc<Router>, store: Arc<dyn ArchiveStore>) -> Self {
+        Self {
+            port: ArchivePort(router),
+            store,
+            ownership: Ownership::default(),
+            last_write: Mutex::default(),
+            witness: Mutex::default(),
+            behind: Mutex::default(),
+            wanted_partitions: Mutex::default(),
+            sync_wanted: Notify::new(),
+            progress: Notify::new(),
+            removed: Notify::new(),
+            has_stale_rooms: Notify::new(),
+            is_available: AtomicBool::new(true),
+            throttles: Mutex::default(),
+        }
+    }
+
+    pub fn router(&self) -> &Arc<Router> {
+        &self.port.0
+    }
+
+    /// Returns `false` if the writer's last survey or sync failed, or the archive is another
+    /// cluster's.
+    pub fn is_available(&self) -> bool {
+        self.is_available.load(Ordering::Relaxed)
+    }
+
+    pub fn set_available(&self, is_available: bool) {
+        self.is_available.store(is_available, Ordering::Relaxed);
+    }
+
+    /// Counts and logs a failure.
+    pub fn report(&self, error: &ArchiveError) {
+        let (kind, message) = match error {
+            ArchiveError::Unavailable { kind, .. } => (
+                kind.as_str(),
+                "the database cannot be used for the archive; active conversations keep working, and will be archived later",
+            ),
+            ArchiveError::Rejected(_) => (
+                "rejected",
+                "the database rejected an archive row; if this persists, it blocks its conversation, and any other message is dropped",
+            ),
+            ArchiveError::Blocked(_) => (
+                "blocked",
+                "an archive row cannot be written yet; its stream waits",
+            ),
+            ArchiveError::Mismatch => (
+                "mismatch",
+                "the archive cannot be used until it has been repaired",
+            ),
+        };
+        let router = self.router();
+        router.counters().postgres_errors.inc();
+        if let Some(times) = locked(&self.throttles)
+            .entry(kind.to_owned())
+            .or_default()
+            .allow()
+        {
+            tracing::warn!(node = %router.me(), reason = %error, times, "{message}");
+        }
+    }
+}

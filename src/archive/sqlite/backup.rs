@@ -1,0 +1,123 @@
+//! The queries of backups, restores and imports.
+
+use std::collections::BTreeSet;
+
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
+use ringpost_chat::{Key, Version};
+use rusqlite::Row;
+
+use super::messages;
+use super::sql::{Sql, number, text};
+use crate::columns::{self, decode_row, to_bigint};
+use crate::store::ArchiveResult;
+
+pub(super) fn streams(
+    sql: Sql<'_>,
+    after: Option<&StreamKey>,
+    limit: usize,
+) -> ArchiveResult<Vec<StreamKey>> {
+    let (full_name, user, room) = columns::names_after(after);
+    let mut names = BTreeSet::new();
+    for (prefix, column, table, condition, after) in [
+        ("", "stream", "messages", "TRUE", Some(full_name.as_str())),
+        ("", "stream", "removals", "TRUE", Some(full_name.as_str())),
+        ("inbox:", "sender", "removals", "stream = ''", user),
+        ("inbox:", "user", "erased_users", "TRUE", user),
+        ("room:", "room", "room_rows", "TRUE", Some(room)),
+        ("room:", "room", "members", "TRUE", Some(room)),
+    ] {
+        // `DISTINCT` would read all rows of each stream, while this skips to the next one.
+        let next = format!("SELECT min({column}) FROM {table} WHERE {condition} AND {column} >");
+        let query = format!(
+            "WITH RECURSIVE names (name) AS (
+                 {next} ?1 UNION ALL
+                 SELECT ({next} name) FROM names WHERE name IS NOT NULL LIMIT ?2)
+             SELECT name FROM names WHERE name IS NOT NULL"
+        );
+        let name = |row: &Row<'_>| Ok([prefix, text(row, 0)?].concat());
+        names.extend(sql.all(&query, (after, to_bigint(limit)), name)?);
+    }
+    let first = names.iter().take(limit);
+    first.map(|name| Ok(columns::stream_key(name)?)).collect()
+}
+
+/// Reads a tombstone's [kind](columns::tombstone_key), user and version.
+fn tombstone(row: &Row<'_>) -> ArchiveResult<(Key, Version)> {
+    let key = columns::tombstone_key(text(row, 0)?, text(row, 1)?)?;
+    Ok((key, Version(number(row, 2)?)))
+}
+
+/// Returns the tombstones among a room's rows, except for its memberships.
+fn removed_rows(sql: Sql<'_>, room: Option<&str>) -> ArchiveResult<Vec<(Key, Version)>> {
+    let query = "SELECT encoded FROM room_rows WHERE room = ?1 AND is_tombstone";
+    sql.all(query, [room], |row| {
+        let row = decode_row(row.get_ref(0)?.as_blob()?)?;
+        Ok((row.key, row.state.version))
+    })
+}
+
+pub(super) fn tombstones(
+    sql: Sql<'_>,
+    stream: &StreamKey,
+    after: Option<&UserId>,
+    limit: usize,
+) -> ArchiveResult<Vec<(Key, Version)>> {
+    let (room, user) = columns::room_or_user(stream);
+    let mut all = Vec::new();
+    if after.is_none() {
+        all = sql.all(
+            "SELECT 'messages', sender, version FROM removals WHERE stream = ?1
+             UNION ALL SELECT 'sent', '', version FROM removals WHERE stream = '' AND sender = ?2
+             UNION ALL SELECT 'rooms', '', version FROM erased_users WHERE user = ?2",
+            (stream.full_name(), user),
+            tombstone,
+        )?;
+        all.extend(removed_rows(sql, room)?);
+    }
+    all.extend(sql.all(
+        "SELECT 'member', user, version FROM members
+         WHERE room = ?1 AND user > ?2 AND +is_tombstone ORDER BY user LIMIT ?3",
+        (room, after.map_or("", UserId::as_str), to_bigint(limit)),
+        tombstone,
+    )?);
+    Ok(all)
+}
+
+pub(super) fn recall(sql: Sql<'_>, query: &RecallQuery) -> ArchiveResult<Recalled> {
+    let stream = query.stream.full_name();
+    let (room, inbox) = columns::room_or_user(&query.stream);
+    let mut tombstones = removed_rows(sql, room)?;
+    tombstones.extend(sql.all(
+        "SELECT 'messages', '', version FROM removals WHERE stream = ?1 AND sender = ''
+         UNION ALL SELECT 'rooms', '', version FROM erased_users WHERE user = ?2",
+        (&stream, inbox),
+        tombstone,
+    )?);
+    for user in &query.users {
+        tombstones.extend(sql.all(
+            "SELECT 'messages', sender, version FROM removals
+                 WHERE stream IN (?1, '') AND sender = ?3
+             UNION ALL SELECT 'member', user, version FROM erased_users WHERE user = ?3
+             UNION ALL SELECT 'member', user, version FROM members
+                 WHERE room = ?2 AND user = ?3 AND is_tombstone",
+            (&stream, room, user.as_str()),
+            tombstone,
+        )?);
+    }
+
+    let mut recalled = Recalled {
+        has_messages: sql.exists("SELECT 1 FROM kept_messages WHERE stream = ?1", [&stream])?,
+        ..Recalled::default()
+    };
+    for (key, version) in tombstones {
+        recalled.add_tombstone(key, version);
+    }
+    if recalled.has_messages {
+        for name in &query.messages {
+            let named = messages::named(sql, &stream, name)?;
+            recalled.messages.extend(named);
+        }
+    }
+    Ok(recalled)
+}

@@ -1,0 +1,6 @@
+//! Code shared by the client, admin and peer listeners: binding, the accept loop, and the budget for
+//! unauthenticated connections.
+
+pub mod accept;
+pub mod addresses;
+pub mod pre_auth;

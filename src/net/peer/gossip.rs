@@ -1,0 +1,684 @@
+//! Drives the membership state machine by feeding it packets and timeouts and executing its
+//! outputs.
+//!
+//! The state machine performs no I/O. `GossipDriver` owns it and repeats these steps:
+//!
+//! 1. Execute its outputs: send packets, start exchanges and publish each new view.
+//! 2. Wait for a command, such as a packet from a peer, or for the state machine's next deadline.
+//! 3. Pass the command or the timeout to the state machine.
+//!
+//! Gossip has two kinds of traffic. *Packets* are the failure detector's one-way messages, and may
+//! be lost. An *exchange* is a request in which two nodes compare and merge their member lists.
+//!
+//! Both use a dedicated connection to each peer, separate from the link. If an exchange times out,
+//! its connection is dropped, because a TCP connection can stay silent for seconds after a network
+//! partition has healed. The next packet opens a new connection.
+//!
+//! # Terms
+//!
+//! - A *view* is a snapshot of the member list as this node knows it.
+//! - A *seed* is a configured `host:port` through which a node finds the cluster. It may resolve to
+//!   several addresses.
+//! - A *generation* distinguishes successive processes that run with the same node ID.
+//! - The *gate* (`PeerGate`) verifies the identity of the nodes that we talk to.
+
+use std::collections::{HashMap, HashSet};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::stream::{self, StreamExt as _};
+use ringpost_base::error::RunError;
+use ringpost_base::id::NodeId;
+use ringpost_base::util::lock::locked;
+use ringpost_cluster::membership::seeds::Failure;
+use ringpost_cluster::membership::{
+    Exchange, Identity, Input, Membership, Output, Target, clock_skew_error,
+};
+use ringpost_cluster::ring::uneven::UnevenZones;
+use ringpost_cluster::ring::view::{MemberState, PeerId, View};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status};
+
+use super::channel::Channel;
+use super::connection::Connector;
+use super::seed_addresses::{SeedAddress, SeedAddresses};
+use super::{MESSAGE_BYTES_MAX, PeerGate, endpoint};
+use crate::runtime::clock::{Clock as _, SystemClock};
+use crate::runtime::log_throttle::LogThrottle;
+use crate::wire::GossipCodec;
+use crate::wire::proto::peer_client::PeerClient;
+use crate::wire::proto::{GossipPacket, MemberList};
+
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a node waits for its final packets to be sent before it exits.
+pub const FINAL_PACKETS_DELAY: Duration = Duration::from_millis(100);
+/// The status code for an exchange that is rejected because of clock skew.
+pub(super) const CLOCKS_DIFFER: Code = Code::OutOfRange;
+/// Maximum number of packets queued for one peer. Further packets are dropped, which the failure
+/// detector treats as packet loss.
+const PACKETS_MAX: usize = 64;
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often an unhealthy node, which has stopped gossiping, checks whether it has recovered.
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Connections that have been idle for this long are closed.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+/// How long zones must stay uneven before that is logged. They are briefly uneven whenever a
+/// cluster starts.
+const UNEVEN_LOG_DELAY: Duration = Duration::from_secs(3);
+
+/// The smallest slowdown that is logged.
+const SLOWDOWN_LOGGED: f64 = 3.0;
+
+/// A message to the [`GossipDriver`].
+pub enum Command {
+    /// An input to pass straight to the state machine.
+    Input(Input),
+    /// An `Exchange` request from a peer. The response is sent on `reply`.
+    Exchange {
+        request: Box<MemberList>,
+        reply: oneshot::Sender<Result<MemberList, Status>>,
+    },
+}
+
+/// The task that owns the membership state machine.
+pub struct GossipDriver {
+    membership: Membership<GossipCodec>,
+    pool: Arc<GossipPool>,
+    /// The driver's command queue, with a capacity of 1,024. When it is full, packets are dropped
+    /// and other commands wait.
+    pub commands: mpsc::Sender<Command>,
+    queue: mpsc::Receiver<Command>,
+    /// Publishes the latest membership view.
+    pub views: watch::Sender<Arc<View>>,
+    /// Publishes a fatal error that requires the node to exit.
+    pub ended: watch::Sender<Option<RunError>>,
+    /// Throttles the warning about another process with this node's ID.
+    duplicate_id_log: LogThrottle,
+    zone_log: ZoneLog,
+    /// Whether the log currently says that the cluster is slow.
+    is_slow: bool,
+}
+
+impl GossipDriver {
+    /// Creates a driver, which does nothing until [`Self::run`] is called. `seeds` are the
+    /// configured `host:port` addresses.
+    pub fn new(
+        membership: Membership<GossipCodec>,
+        seeds: Vec<String>,
+        gate: Arc<PeerGate>,
+    ) -> Self {
+        let (commands, queue) = mpsc::channel(1024);
+        let (views, pool_views) = watch::channel(membership.view());
+        Self {
+            views,
+            membership,
+            pool: Arc::new(GossipPool {
+                gate,
+                views: pool_views,
+                seeds_in_flight: Mutex::default(),
+                seed_addresses: watch::Sender::new(SeedAddresses::new(&seeds)),
+                seeds,
+                peers: Mutex::default(),
+            }),
+            commands,
+            queue,
+            ended: watch::Sender::default(),
+            duplicate_id_log: LogThrottle::default(),
+            zone_log: ZoneLog::default(),
+            is_slow: false,
+        }
+    }
+
+    /// Subscribes to the seeds' resolved addresses and the nodes found at them.
+    pub fn seed_addresses(&self) -> watch::Receiver<SeedAddresses> {
+        self.pool.seed_addresses.subscribe()
+    }
+
+    /// Processes commands and timers forever.
+    pub async fn run(mut self) {
+        let started = Instant::now();
+        loop {
+            self.execute_outputs();
+            self.zone_log.write_if_due(&self.pool.gate.me.node);
+            if !self.pool.gate.host.is_healthy() {
+                self.stay_silent(started).await;
+                continue;
+            }
+            let deadline = self.membership.next_deadline();
+            let timer = started + deadline.unwrap_or_default();
+            tokio::select! {
+                // Handle packets before timers. A timer may declare a suspected peer down, and a
+                // queued packet may be that peer's proof that it is alive.
+                biased;
+                Some(command) = self.queue.recv() => self.handle(started.elapsed(), command),
+                () = tokio::time::sleep_until(timer.into()), if deadline.is_some() => {
+                    self.membership.on_timeout(started.elapsed());
+                }
+            }
+        }
+    }
+
+    /// Waits briefly without probing or responding, so that peers declare this unhealthy node down.
+    ///
+    /// All commands except drain and leave are discarded. Once the node recovers, membership
+    /// resumes as it would after a process pause.
+    async fn stay_silent(&mut self, started: Instant) {
+        let command = timeout(HEALTH_CHECK_INTERVAL, self.queue.recv()).await;
+        if let Ok(Some(command @ Command::Input(Input::Drain { .. } | Input::Leave))) = command {
+            self.handle(started.elapsed(), command);
+        }
+    }
+
+    fn handle(&mut self, now: Duration, command: Command) {
+        self.membership.set_wall_clock(SystemClock.unix_ms());
+        match command {
+            Command::Input(input) => {
+                if let Input::ExchangeResponse(response) = &input {
+                    self.log_duplicate_id(response.from.id());
+                }
+                self.membership.handle(now, input);
+            }
+            Command::Exchange { request, reply } => {
+                let response = self.handle_exchange(now, *request);
+                // The peer may have timed out in the meantime.
+                let _ = reply.send(response);
+            }
+        }
+    }
+
+    /// Handles a peer's exchange request. Returns this node's member list, or the reason the peer
+    /// cannot join.
+    fn handle_exchange(
+        &mut self,
+        now: Duration,
+        request: MemberList,
+    ) -> Result<MemberList, Status> {
+        let caller_ms = request.unix_ms;
+        let request = decode(&self.pool.gate, request)?;
+        let caller = request.from.id();
+        self.log_duplicate_id(caller);
+        let view = self.membership.view();
+        let is_member = view.member(&caller.id).is_some_and(|member| {
+            member.state != MemberState::Down && member.generation == caller.generation
+        });
+        let me = &view.me;
+        let own_ms = SystemClock.unix_ms();
+        // Compare clocks only when a node joins. An existing member must not be rejected because
+        // its clock was adjusted.
+        if caller_ms > 0
+            && !is_member
+            && let Some(reason) = clock_skew_error(&caller.id, caller_ms, me, own_ms)
+        {
+            self.pool.gate.reject(&caller.peer, &reason);
+            return Err(Status::new(CLOCKS_DIFFER, reason));
+        }
+        Ok(MemberList {
+            caller: Some(self.pool.gate.caller()),
+            ..self.membership.handle_exchange(now, request).into()
+        })
+    }
+
+    /// Logs a warning if `other` is an older process with this node's ID. That process exits as
+    /// soon as it discovers this one.
+    fn log_duplicate_id(&mut self, other: &Identity) {
+        let own = self.membership.identity();
+        let is_older = other.id == own.id && other.peer != own.peer && own.supersedes(other);
+        if is_older && self.duplicate_id_log.allow().is_some() {
+            tracing::warn!(node = %own.id, peer = &*other.peer,
+                "another process has the same --id: it started earlier and will exit");
+        }
+    }
+
+    /// Shares the slowdown with the rest of the node, and logs when it becomes large and when it
+    /// ends.
+    fn publish_slowdown(&mut self) {
+        self.membership
+            .set_starting(self.pool.gate.host.is_starting());
+        let factor = self.membership.slowdown();
+        self.pool.gate.slowdown().set(factor);
+        let node = &self.pool.gate.me.node;
+        if !self.is_slow && factor >= SLOWDOWN_LOGGED {
+            self.is_slow = true;
+            tracing::info!(%node, "most nodes respond slowly: stretching timeouts and background work");
+        } else if self.is_slow && factor <= 1.0 {
+            self.is_slow = false;
+            tracing::info!(%node, "the nodes respond promptly again");
+        }
+    }
+
+    /// Executes all pending outputs of the state machine.
+    fn execute_outputs(&mut self) {
+        self.publish_slowdown();
+        let gate = &self.pool.gate;
+        if let Some(rejected) = self.membership.take_rejected() {
+            gate.count_invalid_records(rejected.count, rejected.node, rejected.reason);
+        }
+        while let Some(output) = self.membership.poll_output() {
+            match output {
+                Output::Send(to, packet) => self.pool.send(&to, packet),
+                Output::Exchange(target, exchange) => self.exchange(target, exchange),
+                Output::ViewChanged(view) => {
+                    let before = self.views.send_replace(Arc::clone(&view));
+                    log_changes(&before, &view);
+                    log_unstable(&before, &view);
+                    self.zone_log.update(view.uneven_zones());
+                }
+                Output::Replaced { by, peer } => {
+                    let id = gate.me.node.clone();
+                    let peer = peer.to_string();
+                    let replaced = RunError::Replaced { id, by, peer };
+                    let ended = self.ended.clone();
+                    tokio::spawn(async move {
+                        // Delay the exit so that the other process still receives our response and
+                        // knows that this node existed.
+                        tokio::time::sleep(FINAL_PACKETS_DELAY).await;
+                        ended.send_replace(Some(replaced));
+                    });
+                }
+            }
+        }
+    }
+
+    /// Spawns a task that exchanges member lists with a peer, or with every address of a seed.
+    fn exchange(&self, target: Target, exchange: Exchange) {
+        // Every starting node calls the seeds, so requests must not pile up at a slow one.
+        if let Target::Seed(index) = target
+            && !locked(&self.pool.seeds_in_flight).insert(index)
+        {
+            return;
+        }
+        let mut request = MemberList::from(exchange);
+        request.unix_ms = SystemClock.unix_ms();
+        request.caller = Some(self.pool.gate.caller());
+        let is_seed = matches!(target, Target::Seed(_));
+        let pool = Arc::clone(&self.pool);
+        let commands = self.commands.clone();
+        tokio::spawn(async move {
+            // Returns the ID of the node that responded.
+            let exchange_with = async |address: String| {
+                if is_seed && let Some(node) = pool.member_at_seed(&address) {
+                    return Ok(node);
+                }
+                let response = pool.exchange(&address, request.clone(), is_seed).await?;
+                let response = decode(&pool.gate, response)?;
+                let node = response.from.id().id.clone();
+                if is_seed && let Some(peer) = locked(&pool.peers).get_mut(&address) {
+                    peer.seed = Some(PeerId::from(&**response.from.id()));
+                }
+                let command = Command::Input(Input::ExchangeResponse(response));
+                // Fails only if the node has stopped.
+                let _ = commands.send(command).await;
+                Ok(node)
+            };
+            match target {
+                Target::Peer(address) => {
+                    if let Err(error) = exchange_with(address.to_string()).await {
+                        let error = super::format_status(&error);
+                        tracing::debug!(%address, error, "cannot exchange member lists with a peer");
+                    }
+                }
+                Target::Seed(index) => {
+                    let seed = &pool.seeds[index];
+                    // Resolve the seed, and collect a node ID or an error from each address.
+                    let (is_one_host, results) = match resolve(seed).await {
+                        Err(error) => (false, vec![Err(Status::unavailable(error.to_string()))]),
+                        Ok(addresses) => {
+                            let is_one_host = is_one_host(&addresses);
+                            // Query the addresses concurrently, so that an unresponsive one does
+                            // not delay the rest.
+                            let query = |address: SocketAddr| {
+                                exchange_with(address.to_string())
+                                    .map(move |result| (address, result))
+                            };
+                            let results = stream::iter(addresses).map(query).buffer_unordered(32);
+                            let (addresses, results): (Vec<_>, Vec<_>) = results.unzip().await;
+                            pool.publish_addresses(seed, &addresses, &results);
+                            (is_one_host, results)
+                        }
+                    };
+                    pool.handle_seed_results(seed, is_one_host, &results);
+                    locked(&pool.seeds_in_flight).remove(&index);
+                }
+            }
+        });
+    }
+}
+
+/// Decodes a peer's member list, skipping and counting any invalid members.
+fn decode(gate: &PeerGate, list: MemberList) -> Result<Exchange, Status> {
+    let count = list.members.len();
+    let exchange = Exchange::try_from(list);
+    let exchange = exchange.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let skipped = count - exchange.members.len();
+    if skipped > 0 {
+        gate.count_invalid_records(skipped as u64, "?", "a value is out of bounds");
+    }
+    Ok(exchange)
+}
+
+/// Logs each peer that has joined, restarted, left or gone down between two views.
+fn log_changes(before: &View, now: &View) {
+    use tracing::{info, warn};
+    for member in now.members.iter().filter(|member| member.id != now.me) {
+        let previous = before.member(&member.id);
+        let previous = previous.filter(|previous| previous.state != MemberState::Down);
+        let is_new = previous.is_none_or(|previous| previous.generation != member.generation);
+        let node = &now.me;
+        let id = &member.id;
+        let peer = &*member.peer;
+        match (previous, member.state == MemberState::Down) {
+            (Some(_), true) if member.restarts => {
+                info!(%node, peer, "{id} has stopped and is expected to return");
+            }
+            (Some(_), true) if member.draining => info!(%node, peer, "{id} has left the cluster"),
+            (Some(_), true) => warn!(%node, peer, "{id} is down"),
+            (Some(_), false) if is_new => info!(%node, peer, "{id} has restarted"),
+            (None, false) => info!(%node, peer, "{id} has joined the cluster"),
+            _ => {}
+        }
+    }
+}
+
+/// Logs each member, including this node, that has become unstable or stable again, and whether it
+/// hands off its partitions.
+fn log_unstable(before: &View, now: &View) {
+    for member in now
+        .members
+        .iter()
+        .filter(|member| member.accepts_replicas())
+    {
+        let node = &now.me;
+        let id = &member.id;
+        // `None` if the member is stable in `view`. Otherwise, the reason that it is unstable and
+        // whether it has to hand off its partitions.
+        let state = |view: &View| {
+            let member = view.member(id)?;
+            Some((member.unstable?.name(), view.is_excluded(member)))
+        };
+        let previous = before.member(id);
+        let is_same_process =
+            previous.is_some_and(|previous| previous.generation == member.generation);
+        if state(now) == state(before) {
+            continue;
+        }
+        match state(now) {
+            Some((reason, true)) => {
+                tracing::warn!(%node, "{id} is {reason}: other nodes take over its partitions until it is stable");
+            }
+            Some((reason, false)) => {
+                tracing::warn!(%node, "{id} is {reason} but keeps its partitions: too few other nodes are stable");
+            }
+            None if is_same_process => tracing::info!(%node, "{id} is stable again"),
+            None => {}
+        }
+    }
+}
+
+/// Logs when the zones become uneven and when they are even again.
+#[derive(Default)]
+struct ZoneLog {
+    current: Option<UnevenZones>,
+    logged: Option<UnevenZones>,
+    /// When to log `current`.
+    due: Option<Instant>,
+}
+
+impl ZoneLog {
+    fn update(&mut self, uneven: Option<UnevenZones>) {
+        if uneven != self.current {
+            self.due = (uneven != self.logged).then(|| Instant::now() + UNEVEN_LOG_DELAY);
+            self.current = uneven;
+        }
+    }
+
+    fn write_if_due(&mut self, node: &NodeId) {
+        if self.due.take_if(|due| *due <= Instant::now()).is_none() {
+            return;
+        }
+        self.logged.clone_from(&self.current);
+        if let Some(uneven) = &self.current {
+            tracing::warn!(%node, "{uneven}");
+        } else {
+            tracing::info!(%node, "the zones are even again");
+        }
+    }
+}
+
+/// Returns true if all of a seed's addresses refer to the same host. The IPv4 and IPv6 loopback
+/// addresses count as the same host.
+fn is_one_host(addresses: &[SocketAddr]) -> bool {
+    let host = |address: &SocketAddr| match address.ip().to_canonical() {
+        ip if ip == Ipv6Addr::LOCALHOST => Ipv4Addr::LOCALHOST.into(),
+        ip => ip,
+    };
+    addresses
+        .windows(2)
+        .all(|pair| host(&pair[0]) == host(&pair[1]))
+}
+
+/// A failure to resolve a seed. The next round of exchanges retries.
+#[derive(Debug, thiserror::Error)]
+enum ResolveError {
+    #[error("its name cannot be resolved: {0}")]
+    Failed(std::io::Error),
+    #[error("its name cannot be resolved within {RESOLVE_TIMEOUT:?}")]
+    Timeout,
+}
+
+async fn resolve(seed: &str) -> Result<Vec<SocketAddr>, ResolveError> {
+    match tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(seed)).await {
+        Ok(Ok(addresses)) => Ok(addresses.collect()),
+        Ok(Err(error)) => Err(ResolveError::Failed(error)),
+        Err(_) => Err(ResolveError::Timeout),
+    }
+}
+
+/// The pool of gossip connections, one per peer address.
+struct GossipPool {
+    gate: Arc<PeerGate>,
+    /// The configured seeds, as `host:port`.
+    seeds: Vec<String>,
+    /// The indexes of the seeds that are being contacted.
+    seeds_in_flight: Mutex<HashSet<usize>>,
+    seed_addresses: watch::Sender<SeedAddresses>,
+    views: watch::Receiver<Arc<View>>,
+    /// Keyed by `host:port`.
+    peers: Mutex<HashMap<String, Peer>>,
+}
+
+#[derive(Clone)]
+struct Peer {
+    /// Connects on first use and reconnects after an error.
+    client: PeerClient<Channel>,
+    connector: Connector,
+    /// The outgoing packet queue. It is closed whenever no `Gossip` stream is open to drain it.
+    packets: mpsc::Sender<GossipPacket>,
+    last_used: Instant,
+    /// The process that last responded here, if this is a seed's address.
+    seed: Option<PeerId>,
+}
+
+impl GossipPool {
+    /// Returns the node at a seed's address, if it is a live member and so need not
+    /// be contacted as a seed.
+    ///
+    /// Otherwise every node would call every seed forever. That is every other node if the seed is
+    /// a DNS name for the whole cluster.
+    fn member_at_seed(&self, address: &str) -> Option<NodeId> {
+        let seed = locked(&self.peers).get(address)?.seed.clone()?;
+        let view = Arc::clone(&self.views.borrow());
+        let member = view.member(&seed.node)?;
+        (member.generation == seed.generation && member.state == MemberState::Alive)
+            .then_some(seed.node)
+    }
+
+    /// Publishes which node responded at each of a seed's addresses.
+    fn publish_addresses(
+        &self,
+        seed: &str,
+        addresses: &[SocketAddr],
+        results: &[Result<NodeId, Status>],
+    ) {
+        let found = addresses
+            .iter()
+            .zip(results)
+            .map(|(address, result)| SeedAddress {
+                address: *address,
+                node: result.as_ref().ok().cloned(),
+            });
+        self.seed_addresses
+            .send_if_modified(|known| known.update(seed, found.collect()));
+    }
+
+    /// Handles the outcome of contacting a seed. `results` holds the responding node or an error
+    /// for each of the seed's addresses.
+    fn handle_seed_results(
+        &self,
+        seed: &str,
+        is_one_host: bool,
+        results: &[Result<NodeId, Status>],
+    ) {
+        let (host, me) = (&self.gate.host, &self.gate.me.node);
+        let mut nodes = results.iter().flatten();
+        let is_self = is_one_host && nodes.clone().any(|node| node == me);
+        if is_self && self.seeds.len() == 1 {
+            host.on_own_seed();
+        }
+        // The seed works if it is this node, or if another node responded at any of its addresses.
+        // Reaching only ourselves through a name that covers several hosts does not count.
+        let has_responded = is_self || nodes.any(|node| node != me);
+        let failures = || results.iter().filter_map(|result| result.as_ref().err());
+        // Prefer to report a rejection, which is more useful to the operator than a connection
+        // failure.
+        let failure = failures().min_by_key(|status| !super::is_rejection(status));
+        let failure = failure.filter(|_| !has_responded).map(|status| Failure {
+            reason: super::failure_reason(status, self.gate.tls.is_none()),
+            clock_mismatches: failures()
+                .filter(|status| status.code() == CLOCKS_DIFFER)
+                .count(),
+        });
+        let is_alone = host.is_alone();
+        // Readiness checks also take this lock, so release it before logging.
+        let due = host
+            .failed_seeds()
+            .record(Instant::now(), seed, failure, is_alone)
+            .cloned();
+        if let Some(Failure { reason, .. }) = due {
+            tracing::warn!(node = %me, seed, reason, "cannot reach a seed");
+        }
+    }
+
+    /// Sends a packet on a best-effort basis.
+    pub fn send(&self, address: &str, packet: Bytes) {
+        let caller = Some(self.gate.caller());
+        let packet = GossipPacket { caller, packet };
+        let sent = self.with_peer(address, |peer| {
+            if peer.packets.is_closed() {
+                peer.packets = open_packet_stream(peer.client.clone());
+            }
+            peer.packets.try_send(packet).is_ok()
+        });
+        if !matches!(sent, Ok(true)) {
+            self.gate.counters().gossip_dropped.inc();
+        }
+    }
+
+    /// Sends this node's member list to a peer, and returns the peer's list.
+    pub async fn exchange(
+        &self,
+        address: &str,
+        request: MemberList,
+        is_seed: bool,
+    ) -> Result<MemberList, Status> {
+        let mut peer = self.with_peer(address, |peer| peer.clone())?;
+        let limit = self.gate.slowdown().stretch(EXCHANGE_TIMEOUT);
+        let Ok(response) = timeout(limit, peer.client.exchange(request)).await else {
+            locked(&self.peers).remove(address);
+            return Err(Status::deadline_exceeded("the request timed out"));
+        };
+        let response = response.inspect_err(|rejection| {
+            // A rejection also names its sender. We trust that only if it matches the certificate.
+            if let Some(sender) = super::metadata::caller(rejection.metadata())
+                && peer.connector.is_certified_as(&sender.node)
+            {
+                // Record the cluster ID conflict on this side as well, or the cluster that a seed
+                // is offering to join.
+                let _ = self.gate.check_identity(&address, &sender, is_seed);
+            }
+        });
+        // We dialed an address, not a particular node, so only now can we check that the sender
+        // matches the certificate and belongs to our cluster.
+        let response = response?.into_inner();
+        if response
+            .sender()
+            .is_ok_and(|sender| peer.connector.is_certified_as(sender.as_str()))
+        {
+            let sender = response
+                .caller
+                .as_ref()
+                .ok_or_else(|| Status::invalid_argument("no sender"))?;
+            self.gate.check_identity(&address, sender, is_seed)?;
+            return Ok(response);
+        }
+        let reason = "its certificate does not match its node ID";
+        self.gate.reject(address, reason);
+        Err(Status::permission_denied(reason))
+    }
+
+    /// Calls `f` with the pool entry for `address`. Creating a missing entry also closes idle
+    /// connections.
+    fn with_peer<R>(&self, address: &str, f: impl FnOnce(&mut Peer) -> R) -> Result<R, Status> {
+        let mut peers = locked(&self.peers);
+        let now = Instant::now();
+        if let Some(peer) = peers.get_mut(address) {
+            peer.last_used = now;
+            return Ok(f(peer));
+        }
+        peers.retain(|_, peer| now < peer.last_used + IDLE_MAX);
+        let connector = Connector::new(&self.gate, None);
+        let channel = Channel::new(&endpoint(address)?, connector.clone());
+        let new = Peer {
+            client: PeerClient::new(channel)
+                .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                .max_encoding_message_size(MESSAGE_BYTES_MAX),
+            connector,
+            // Start with a closed queue, so that the first packet opens the stream.
+            packets: mpsc::channel(1).0,
+            last_used: now,
+            seed: None,
+        };
+        Ok(f(peers.entry(address.to_owned()).or_insert(new)))
+    }
+}
+
+/// Opens a `Gossip` stream that sends packets until the connection closes, and returns its queue.
+fn open_packet_stream(mut client: PeerClient<Channel>) -> mpsc::Sender<GossipPacket> {
+    let (packets, queue) = mpsc::channel(PACKETS_MAX);
+    tokio::spawn(async move {
+        if let Err(status) = client.gossip(ReceiverStream::new(queue)).await {
+            tracing::trace!(error = %super::format_status(&status), "gossip packets were lost");
+        }
+    });
+    packets
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn treats_only_ipv4_and_ipv6_loopback_as_the_same_host() {
+        let is_one = |addresses: &[&str]| {
+            let addresses = addresses.iter().map(|address| address.parse().unwrap());
+            is_one_host(&addresses.collect::<Vec<_>>())
+        };
+        assert!(is_one(&["[::1]:7101", "127.0.0.1:7101"]));
+        assert!(!is_one(&["10.0.0.1:7101", "10.0.0.2:7101"]));
+        assert!(!is_one(&["127.0.0.1:7101", "127.0.0.2:7101"]));
+    }
+}

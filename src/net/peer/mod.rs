@@ -1,0 +1,326 @@
+//! The peer port and gossip, over gRPC.
+//!
+//! All of a peer's connections arrive at the same port. The `listener` accepts them, the `server`
+//! dispatches their RPCs, and the [`PeerGate`] verifies every caller. `gossip` detects which nodes
+//! are up, on connections of its own. A node adds its other RPCs through [`Services`], and dials
+//! them with a [`connection::Connector`].
+
+pub mod channel;
+pub mod connection;
+mod gossip;
+pub mod keepalive;
+mod listener;
+pub mod metadata;
+mod seed_addresses;
+mod server;
+mod slots;
+mod slowdown;
+pub mod subtasks;
+
+use std::fmt::Display;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use ipnet::IpNet;
+use ringpost_base::config::Config;
+use ringpost_base::id::{Generation, NodeId, Quoted};
+use ringpost_base::metrics::counters::Counters;
+use ringpost_base::util::lock::locked;
+use ringpost_cluster::membership::seeds::FailedSeeds;
+use ringpost_cluster::ring::Partitions;
+use ringpost_cluster::ring::view::PeerId;
+use tonic::Status;
+use tonic::transport::Endpoint;
+
+use self::connection::PeerInfo;
+pub use self::gossip::{Command, FINAL_PACKETS_DELAY, GossipDriver};
+pub use self::listener::serve;
+pub use self::seed_addresses::SeedAddresses;
+pub use self::server::{Connection, Purpose, RpcFuture, Server, Services};
+pub use self::slowdown::Slowdown;
+use crate::credentials::PeerTls;
+use crate::runtime::log_throttle::LogThrottle;
+use crate::wire::PROTOCOL_VERSION;
+use crate::wire::proto::Caller;
+
+/// Peer-supplied text is truncated to this many characters before it is logged.
+pub const REASON_CHARS_MAX: usize = 300;
+/// Maximum gRPC message size, far above that of any typical message. The largest is the first chunk
+/// of a transfer, which lists all of a partition's streams and events.
+pub const MESSAGE_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// The HTTP/2 flow control windows are large and fixed, not adaptive, because h2 treats many small
+/// unread DATA frames as an attack once they exceed half of the connection window.
+const STREAM_WINDOW: u32 = 1024 * 1024;
+const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
+/// Maximum HTTP/2 frame size. It is raised from the default of 16 KiB because every frame costs a
+/// system call on both ends.
+const FRAME_BYTES_MAX: u32 = 64 * 1024;
+const HEADERS_BYTES_MAX: u32 = 16 * 1024;
+/// How often HTTP/2 pings an idle connection, and how long it waits for the acknowledgment. This
+/// only frees the connections of peers that have vanished behind a proxy. Requests have their own timeouts, and
+/// links have [`keepalive`].
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(120);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The node that gossip and the [`PeerGate`] work for. No method may block.
+pub trait Host: Send + Sync {
+    fn counters(&self) -> &Counters;
+
+    /// Returns where gossip publishes the cluster's slowdown.
+    fn slowdown(&self) -> &Slowdown;
+
+    /// Locks the list of unreachable seeds, which gossip maintains.
+    fn failed_seeds(&self) -> MutexGuard<'_, FailedSeeds>;
+
+    /// Returns `false` while the node should be silent, so that its peers declare it down.
+    fn is_healthy(&self) -> bool;
+
+    /// Returns `true` until the node has finished starting. See
+    /// [`Membership::set_starting`](ringpost_cluster::membership::Membership::set_starting).
+    fn is_starting(&self) -> bool;
+
+    /// Returns `true` if the node knows of no other live member.
+    fn is_alone(&self) -> bool;
+
+    /// Called when the node's only seed turns out to be the node itself, which means that it has no
+    /// other nodes to wait for.
+    fn on_own_seed(&self);
+
+    /// Adds whatever [`Self::admit`] needs on other nodes to this node's `caller`.
+    fn describe(&self, caller: &mut Caller);
+
+    /// Decides whether an authenticated peer belongs to this node's cluster. Reports a rejection
+    /// with [`PeerGate::reject`] if the operator needs to know.
+    fn admit(&self, gate: &PeerGate, peer: &Candidate<'_>) -> Result<(), Status>;
+}
+
+/// An authenticated peer that has yet to be admitted.
+pub struct Candidate<'a> {
+    pub id: &'a PeerId,
+    pub caller: &'a Caller,
+    pub address: &'a dyn Display,
+    /// Whether the peer responded at one of this node's seed addresses.
+    pub is_seed: bool,
+}
+
+/// Decides which peers this node may talk to.
+pub struct PeerGate {
+    me: PeerId,
+    cluster: String,
+    partitions: Partitions,
+    tls: Option<Arc<PeerTls>>,
+    networks: Vec<IpNet>,
+    host: Box<dyn Host>,
+    /// Each kind of warning is throttled separately.
+    rejection_log: Mutex<LogThrottle>,
+    tls_failure_log: Mutex<LogThrottle>,
+    invalid_record_log: Mutex<LogThrottle>,
+}
+
+impl PeerGate {
+    /// Creates the gate. If `tls` is `None`, peers are not authenticated.
+    pub fn new(
+        config: &Config,
+        generation: Generation,
+        tls: Option<Arc<PeerTls>>,
+        host: Box<dyn Host>,
+    ) -> Self {
+        let node = config.id.clone();
+        Self {
+            me: PeerId { node, generation },
+            cluster: config.cluster.clone(),
+            partitions: Partitions::configured(config),
+            tls,
+            networks: config.peer_networks(),
+            host,
+            rejection_log: Mutex::default(),
+            tls_failure_log: Mutex::default(),
+            invalid_record_log: Mutex::default(),
+        }
+    }
+
+    fn counters(&self) -> &Counters {
+        self.host.counters()
+    }
+
+    pub fn slowdown(&self) -> &Slowdown {
+        self.host.slowdown()
+    }
+
+    /// Returns the identity that this node attaches to every request.
+    pub fn caller(&self) -> Caller {
+        let mut caller = Caller {
+            cluster: self.cluster.clone(),
+            protocol_version: PROTOCOL_VERSION,
+            node: self.me.node.as_str().to_owned(),
+            generation: self.me.generation.0,
+            partitions: self.partitions.count().into(),
+            ..Caller::default()
+        };
+        self.host.describe(&mut caller);
+        caller
+    }
+
+    /// Verifies a caller and returns its identity.
+    ///
+    /// The caller is rejected if its certificate does not match its node ID, if its cluster,
+    /// protocol version or partition count differs from this node's, if the `author` of its message
+    /// is another node, or if the host does not admit it.
+    fn check(
+        &self,
+        info: &PeerInfo,
+        caller: Option<&Caller>,
+        author: Option<&NodeId>,
+    ) -> Result<PeerId, Status> {
+        let caller = caller.ok_or_else(|| Status::invalid_argument("no caller"))?;
+        let node = Quoted::new(&caller.node);
+        let names = info.admitted.as_ref().map(|admitted| &admitted.names);
+        let partitions = u32::from(self.partitions.count());
+        let rejected = if !names.map_or(self.tls.is_none(), |names| names.contains(&caller.node)) {
+            let names = names.map(ToString::to_string).unwrap_or_default();
+            let reason = format!("it claims to be node {node}, but its certificate is for {names}");
+            Status::permission_denied(reason)
+        } else if caller.cluster != self.cluster {
+            let theirs = Quoted::new(&caller.cluster);
+            let ours = &self.cluster;
+            let reason = format!("node {node} belongs to cluster {theirs}, not {ours:?}");
+            Status::failed_precondition(reason)
+        } else if caller.protocol_version != PROTOCOL_VERSION {
+            let theirs = caller.protocol_version;
+            Status::failed_precondition(format!(
+                "node {node} uses protocol version {theirs}, but expected {PROTOCOL_VERSION}"
+            ))
+        } else if caller.partitions != partitions {
+            let theirs = caller.partitions;
+            Status::failed_precondition(format!(
+                "node {node} has {theirs} partitions, but expected {partitions}; --partitions must \
+                 be the same on every node"
+            ))
+        } else if let Some(author) = author.filter(|author| author.as_str() != caller.node) {
+            Status::permission_denied(format!("node {node} is impersonating node {author:?}"))
+        } else {
+            return self.check_identity(&info.remote.ip(), caller, false);
+        };
+        self.reject(info.remote, rejected.message());
+        Err(rejected)
+    }
+
+    /// Checks that a peer belongs to this node's cluster. `is_seed` is true if the peer responded
+    /// at one of this node's seed addresses.
+    fn check_identity(
+        &self,
+        address: &dyn Display,
+        peer: &Caller,
+        is_seed: bool,
+    ) -> Result<PeerId, Status> {
+        let node = NodeId::new(&peer.node)
+            .map_err(|error| Status::invalid_argument(format!("invalid caller ID: {error}")))?;
+        let generation = Generation(peer.generation);
+        let id = PeerId { node, generation };
+        let candidate = Candidate {
+            id: &id,
+            caller: peer,
+            address,
+            is_seed,
+        };
+        self.host.admit(self, &candidate)?;
+        Ok(id)
+    }
+
+    /// Counts a peer that was rejected or deliberately not dialed, and logs a throttled warning.
+    pub fn reject(&self, peer: impl Display, reason: impl Display) {
+        self.counters().peers_refused.inc();
+        if locked(&self.rejection_log).allow().is_some() {
+            tracing::warn!(%peer, %reason, "rejected a peer");
+        }
+    }
+
+    /// Counts and logs a failed TLS handshake. Returns an error whose message points to the
+    /// relevant settings.
+    fn tls_failed(&self, peer: impl Display, error: &io::Error) -> io::Error {
+        self.counters().peer_tls_errors.inc();
+        let reason = crate::credentials::handshake_failure_reason(error);
+        if locked(&self.tls_failure_log).allow().is_some() {
+            tracing::warn!(%peer, reason, "a TLS handshake with a peer failed");
+        }
+        io::Error::new(error.kind(), reason)
+    }
+
+    /// Counts invalid member records, and logs a throttled warning.
+    fn count_invalid_records(&self, count: u64, node: impl Display, reason: impl Display) {
+        self.counters().records_refused.inc_by(count);
+        if locked(&self.invalid_record_log).allow().is_some() {
+            tracing::warn!(%node, %reason, "ignored invalid information about a member");
+        }
+    }
+}
+
+/// Returns the HTTP/2 client settings for the peer at `host:port`.
+pub fn endpoint(address: &str) -> Result<Endpoint, Status> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}"));
+    Ok(endpoint
+        .map_err(|error| Status::invalid_argument(error.to_string()))?
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_frame_size(FRAME_BYTES_MAX)
+        .http2_max_header_list_size(HEADERS_BYTES_MAX)
+        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+        .keep_alive_while_idle(true))
+}
+
+/// Returns true if the peer was reached but rejected this node as a member.
+pub fn is_rejection(status: &Status) -> bool {
+    use tonic::Code::{FailedPrecondition, PermissionDenied};
+    [FailedPrecondition, PermissionDenied, gossip::CLOCKS_DIFFER].contains(&status.code())
+}
+
+/// Explains a failed request to the operator. `is_plaintext` is true if TLS between nodes is
+/// disabled on this node.
+///
+/// Text from the peer is truncated here and escaped by the logger.
+fn failure_reason(status: &Status, is_plaintext: bool) -> String {
+    use tonic::Code::{DeadlineExceeded, Unavailable};
+    let message: String = status.message().chars().take(REASON_CHARS_MAX).collect();
+    let is_connected =
+        !matches!(status.code(), Unavailable | DeadlineExceeded) || message == "transport error";
+    if is_rejection(status) {
+        format!("it rejected this node: {message}")
+    } else if is_connected && is_plaintext {
+        "it is not a plaintext peer port: either the address is not a --peer-listen address, or \
+         that node has a cluster secret (--cluster-secret-file) or certificates and this one has \
+         none"
+            .to_owned()
+    } else {
+        message.trim_start_matches("transport error: ").to_owned()
+    }
+}
+
+/// Formats a status for logging, with its message truncated to [`REASON_CHARS_MAX`].
+pub fn format_status(status: &Status) -> String {
+    let message = Quoted::up_to(REASON_CHARS_MAX, status.message());
+    format!("{:?}: {message}", status.code())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn suggests_settings_when_the_response_is_not_from_a_node() {
+        let rejected = Status::unavailable("transport error: refused");
+        assert_eq!(failure_reason(&rejected, true), "refused");
+        for status in [
+            Status::unknown("h2 protocol error: http2 error"),
+            Status::unavailable("transport error"),
+            Status::unimplemented("status 404"),
+        ] {
+            let reason = failure_reason(&status, true);
+            assert!(reason.contains("--peer-listen"), "{reason}");
+            assert!(reason.contains("--cluster-secret-file"), "{reason}");
+            let with_tls = failure_reason(&status, false);
+            assert!(!with_tls.contains("--peer-listen"), "{with_tls}");
+        }
+    }
+}

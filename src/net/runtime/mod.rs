@@ -1,0 +1,10 @@
+//! Runtime support shared by all of a node's tasks: clocks, randomness, task lifecycle, panic
+//! handling and non-blocking logging.
+
+pub mod clock;
+mod cpu_time;
+pub mod log_queue;
+pub mod log_throttle;
+pub mod random;
+pub mod supervisor;
+pub mod tasks;

@@ -1,0 +1,126 @@
+//! Connects gossip and the peer port to the router.
+
+use std::sync::{Arc, MutexGuard};
+
+use ringpost_base::metrics::counters::Counters;
+use ringpost_cluster::map::identity::{ClusterIdentity, Contact, Rejection, Relation};
+use ringpost_cluster::membership::seeds::FailedSeeds;
+use ringpost_cluster::ring::view::{MemberState, PeerId};
+use ringpost_engine::router::Router;
+use ringpost_engine::service::Readiness;
+use ringpost_net::peer::{Candidate, Host, PeerGate, Slowdown, metadata};
+use ringpost_net::wire::proto::Caller;
+use tonic::Status;
+
+pub(super) struct NodeHost {
+    pub router: Arc<Router>,
+    pub readiness: Arc<Readiness>,
+    /// See [`ArchiveStore::file_id`](ringpost_archive::ArchiveStore::file_id). `None` without an
+    /// archive.
+    pub archive_file: Option<u64>,
+}
+
+impl NodeHost {
+    fn is_member(&self, peer: &PeerId) -> bool {
+        let topology = self.router.topology();
+        topology.view.member(&peer.node).is_some_and(|member| {
+            member.generation == peer.generation && member.state != MemberState::Down
+        })
+    }
+
+    /// Returns the reason to reject a peer because of its archive, if there is one.
+    fn archive_mismatch(&self, peer: &Candidate<'_>, is_member: bool) -> Option<String> {
+        let ours = self.archive_file?;
+        match peer.caller.archive_file {
+            Some(theirs) if theirs != ours => Some(
+                "the two nodes have different archives, but a cluster needs one database: on one \
+                 machine, give all nodes the same --sqlite-file; otherwise move to PostgreSQL with \
+                 `ringpost backup`, and `ringpost restore` into a new cluster with \
+                 --postgres-url-file"
+                    .to_owned(),
+            ),
+            // Such a node would omit passive rooms from lists, and confirm removals that are not
+            // archived. Current members are exempt, so that a rolling restart can turn the archive
+            // on.
+            None if !is_member && self.router.stats().has_passive_rooms() => Some(format!(
+                "node {} has no archive, but this cluster has passive conversations; start it \
+                 with --archive and the cluster's database",
+                peer.id.node
+            )),
+            _ => None,
+        }
+    }
+}
+
+impl Host for NodeHost {
+    fn counters(&self) -> &Counters {
+        self.router.counters()
+    }
+
+    fn slowdown(&self) -> &Slowdown {
+        &self.router.cluster.slowdown
+    }
+
+    fn failed_seeds(&self) -> MutexGuard<'_, FailedSeeds> {
+        self.readiness.failed_seeds()
+    }
+
+    fn is_healthy(&self) -> bool {
+        self.readiness.liveness().why_not_healthy().is_none()
+    }
+
+    fn is_starting(&self) -> bool {
+        !self.router.cluster.has_taken_over()
+    }
+
+    fn is_alone(&self) -> bool {
+        self.router.topology().links().next().is_none()
+    }
+
+    fn on_own_seed(&self) {
+        self.router.cluster.bootstrap();
+    }
+
+    fn describe(&self, caller: &mut Caller) {
+        let now = self.router.clock().since_start();
+        let identity = self.router.cluster.peer_filter().identity(now).cloned();
+        caller.identity = identity.map(Into::into);
+        caller.archive_file = self.archive_file;
+    }
+
+    fn admit(&self, gate: &PeerGate, peer: &Candidate<'_>) -> Result<(), Status> {
+        let (node, address) = (&peer.id.node, peer.address);
+        let identity = peer.caller.identity.clone().map(ClusterIdentity::try_from);
+        let identity = identity
+            .transpose()
+            .map_err(|error| Status::invalid_argument(format!("invalid caller ID: {error}")))?;
+        let is_member = self.is_member(peer.id);
+        if let Some(reason) = self.archive_mismatch(peer, is_member) {
+            gate.reject(address, &reason);
+            return Err(Status::failed_precondition(reason));
+        }
+        let contact = Contact {
+            node,
+            address,
+            relation: match (peer.is_seed, is_member) {
+                (true, _) => Relation::Seed,
+                (false, true) => Relation::Member,
+                (false, false) => Relation::Unknown,
+            },
+            identity: identity.as_ref(),
+        };
+        let now = self.router.clock().since_start();
+        let checked = self.router.cluster.peer_filter().check(now, contact);
+        let Err(rejection) = checked else {
+            return Ok(());
+        };
+        if rejection != Rejection::NotJoined {
+            gate.reject(format_args!("{node} at {address}"), rejection);
+        }
+        // Include this node's identity, so that the peer can report the conflict as well or join
+        // this cluster.
+        let mut status = Status::failed_precondition(rejection.to_string());
+        metadata::set_caller(status.metadata_mut(), &gate.caller());
+        Err(status)
+    }
+}
