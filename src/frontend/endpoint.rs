@@ -37,6 +37,9 @@ pub trait Endpoint: Sync {
     ) -> EndpointResponse;
 }
 
+/// The endpoints of all client protocols.
+pub type Endpoints = &'static [&'static dyn Endpoint];
+
 /// An HTTP response, along with the next step if it upgrades the connection.
 pub struct EndpointResponse {
     pub response: Response<Body>,

@@ -22,7 +22,7 @@ use ringpost_protocol::websocket::handshake::{HandshakeError, set_headers};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admitted::Admitted;
-use super::endpoint::{AfterUpgrade, Endpoint, EndpointResponse, Upgraded};
+use super::endpoint::{AfterUpgrade, EndpointResponse, Endpoints, Upgraded};
 use super::http_stream::SessionEnd;
 use super::response::{TEXT, rejected, response};
 use super::socket::{self, Stream, WebSocket};
@@ -44,10 +44,15 @@ const HEADERS_MAX: usize = 64;
 const LAST_REPLIES_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves one client connection. The first request's headers must arrive before `deadline`.
-pub async fn serve<S: Stream>(client: Box<Admitted>, stream: S, deadline: Instant) {
+pub async fn serve<S: Stream>(
+    client: Box<Admitted>,
+    stream: S,
+    endpoints: Endpoints,
+    deadline: Instant,
+) {
     let client = Arc::from(client);
     // The HTTP future is large, so box it to free its memory as soon as it completes.
-    let http = Box::pin(serve_requests(&client, stream, deadline)).await;
+    let http = Box::pin(serve_requests(&client, stream, endpoints, deadline)).await;
     let Some((mut stream, already_read, Upgraded { next, deflate })) = http else {
         return;
     };
@@ -73,6 +78,7 @@ pub async fn serve<S: Stream>(client: Box<Admitted>, stream: S, deadline: Instan
 async fn serve_requests<S: Stream>(
     client: &Arc<Admitted>,
     stream: S,
+    endpoints: Endpoints,
     deadline: Instant,
 ) -> Option<(S, Bytes, Upgraded)> {
     let accepted = Mutex::new(None);
@@ -90,7 +96,7 @@ async fn serve_requests<S: Stream>(
             let EndpointResponse {
                 mut response,
                 upgraded,
-            } = route(client, &head, body).await;
+            } = route(client, endpoints, &head, body).await;
             *locked(accepted) = upgraded;
             *locked(session_end) = response.extensions_mut().remove::<SessionEnd>();
             if start.elapsed() > limit / 2 && response.status() != StatusCode::SWITCHING_PROTOCOLS {
@@ -138,7 +144,12 @@ async fn serve_requests<S: Stream>(
 }
 
 /// Routes one request.
-async fn route(client: &Arc<Admitted>, head: &Parts, body: Incoming) -> EndpointResponse {
+async fn route(
+    client: &Arc<Admitted>,
+    endpoints: Endpoints,
+    head: &Parts,
+    body: Incoming,
+) -> EndpointResponse {
     client.read_headers(&head.headers);
     let server = &client.server;
     let path = head.uri.path();
@@ -149,11 +160,10 @@ async fn route(client: &Arc<Admitted>, head: &Parts, body: Incoming) -> Endpoint
     let path = relative
         .filter(|rest| rest.starts_with('/'))
         .unwrap_or(path);
-    let mut endpoints = server
-        .endpoints
+    let mut available = endpoints
         .iter()
         .filter(|endpoint| endpoint.serves_raw_handlers() || !server.is_raw());
-    if let Some(endpoint) = endpoints.find(|endpoint| endpoint.paths().contains(&path)) {
+    if let Some(endpoint) = available.find(|endpoint| endpoint.paths().contains(&path)) {
         return endpoint.handle(client, path, head, body).await;
     }
     let result = match path {
@@ -169,18 +179,18 @@ async fn route(client: &Arc<Admitted>, head: &Parts, body: Incoming) -> Endpoint
             None => Ok(response(200, &[TEXT], "ready\n")),
             Some(reason) => Err(HandshakeError::new(503, reason)),
         },
-        _ => Err(not_found(server.endpoints)),
+        _ => Err(not_found(endpoints)),
     };
     result.unwrap_or_else(rejected).into()
 }
 
 /// Returns the paths that clients of `endpoints` use, which a proxy must forward to the nodes.
-pub fn client_paths(endpoints: &[&dyn Endpoint]) -> Vec<&'static str> {
+pub fn client_paths(endpoints: Endpoints) -> Vec<&'static str> {
     let endpoint_paths = endpoints.iter().flat_map(|endpoint| endpoint.paths());
     endpoint_paths.copied().chain([LOCATE]).collect()
 }
 
-fn not_found(endpoints: &[&dyn Endpoint]) -> HandshakeError {
+fn not_found(endpoints: Endpoints) -> HandshakeError {
     let message = format!(
         "this port is for clients: it serves {}, /healthz and /readyz; the API, metrics and \
          dashboard are on the admin port (--admin-listen)",

@@ -17,6 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout_at};
 
 use super::admitted::Admitted;
+use super::endpoint::Endpoints;
 use super::server::Server;
 use super::socket::Stream;
 use super::{http, socket};
@@ -26,23 +27,29 @@ const UNTRUSTED: &str = "a PROXY header is only accepted from addresses in --tru
 
 impl Server {
     /// Serves clients until the node stops.
-    pub async fn run(self: Arc<Self>, listener: TcpListener) {
+    pub async fn run(self: Arc<Self>, listener: TcpListener, endpoints: Endpoints) {
         let counters = self.router.counters();
         accept_all(listener, counters, &self.tasks.stop, |stream, remote| {
             counters.connections.inc();
             limit_unsent_bytes(&stream);
             if let Some(client) = Admitted::new(&self, remote) {
-                self.tasks.spawn(client.serve(stream));
+                self.tasks.spawn(client.serve(stream, endpoints));
             }
         })
         .await;
     }
 
     /// Spawns a task to serve a connection that uses neither the PROXY protocol nor TLS.
-    pub fn accept_plain(self: &Arc<Self>, stream: impl Stream, remote: SocketAddr) {
+    pub fn accept_plain(
+        self: &Arc<Self>,
+        stream: impl Stream,
+        remote: SocketAddr,
+        endpoints: Endpoints,
+    ) {
         if let Some(client) = Admitted::new(self, remote) {
             let deadline = Instant::now() + self.config.limits.handshake_timeout;
-            self.tasks.spawn(http::serve(client, stream, deadline));
+            self.tasks
+                .spawn(http::serve(client, stream, endpoints, deadline));
         }
     }
 
@@ -57,7 +64,7 @@ impl Server {
 }
 
 impl Admitted {
-    async fn serve(mut self: Box<Self>, mut stream: TcpStream) {
+    async fn serve(mut self: Box<Self>, mut stream: TcpStream, endpoints: Endpoints) {
         let server = Arc::clone(&self.server);
         let deadline = Instant::now() + server.config.limits.handshake_timeout;
         if let Ok(true) = timeout_at(deadline, has_proxy_header(&stream)).await {
@@ -81,7 +88,7 @@ impl Admitted {
             }
         }
         let Some(tls) = &server.tls else {
-            return http::serve(self, stream, deadline).await;
+            return http::serve(self, stream, endpoints, deadline).await;
         };
         let tls_errors = &server.router.counters().tls_errors;
         if timeout_at(deadline, speaks_plain_http(&stream)).await == Ok(true) {
@@ -90,7 +97,9 @@ impl Admitted {
         }
         let error = match timeout_at(deadline, tls.accept(stream)).await {
             // Box the large TLS stream, because a session stores its socket inline in its task.
-            Ok(Ok(stream)) => return http::serve(self, Box::new(stream), deadline).await,
+            Ok(Ok(stream)) => {
+                return http::serve(self, Box::new(stream), endpoints, deadline).await;
+            }
             Ok(Err(error)) => error.to_string(),
             Err(elapsed) => elapsed.to_string(),
         };

@@ -19,15 +19,11 @@ use ringpost_protocol::websocket::frame::{Compressor, FrameLimits};
 use ringpost_protocol::websocket::handshake::origin::AllowedOrigin;
 use tokio::time::Instant;
 
-use crate::endpoint::Endpoint;
-
 /// State shared by all of a node's client connections.
 pub struct Server {
     pub router: Arc<Router>,
     pub readiness: Arc<Readiness>,
     pub config: Arc<Config>,
-    /// The endpoints of all client protocols.
-    pub endpoints: &'static [&'static dyn Endpoint],
     /// The embedding application's handler, if any.
     pub handler: Option<NodeHandler>,
     /// The handle that is exposed to the handler.

@@ -12,7 +12,7 @@ use ringpost_net::runtime::tasks::Tasks;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
-use super::parts::Parts;
+use super::parts::{ENDPOINTS, Parts};
 use crate::backend::leases;
 use crate::trust::Trust;
 
@@ -58,7 +58,7 @@ impl ClientSide {
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         remote: SocketAddr,
     ) {
-        self.server.accept_plain(stream, remote);
+        self.server.accept_plain(stream, remote, ENDPOINTS);
     }
 
     /// Returns whether any task has panicked. This includes connection tasks, whose panics a real

@@ -61,7 +61,7 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::drain::Drain;
-use self::parts::Parts;
+use self::parts::{ENDPOINTS, Parts};
 use self::threads::Threads;
 use crate::backend::keys::KeyFetcher;
 use crate::backend::leases;
@@ -320,7 +320,7 @@ impl Node {
         let _guard = sessions.enter();
         let tasks = &node.tasks;
         spawn_fan_out(tasks, router);
-        tasks.spawn_essential("client listener", Arc::new(server).run(clients));
+        tasks.spawn_essential("client listener", Arc::new(server).run(clients, ENDPOINTS));
         tracing::info!(node = %node.ready.id, url = node.ready.url, peer = node.ready.peer,
             admin = node.ready.admin, "started");
         Ok(node)

@@ -8,7 +8,7 @@ use ringpost_base::config::Config;
 use ringpost_base::metrics::gauges::Gauges;
 use ringpost_centrifugo::Centrifugo;
 use ringpost_cluster::ring::view::View;
-use ringpost_frontend::endpoint::Endpoint;
+use ringpost_frontend::endpoint::Endpoints;
 use ringpost_messaging::auth::login::TicketKey;
 use ringpost_messaging::limits::admission::Admission;
 use ringpost_messaging::limits::anonymous::AnonymousIds;
@@ -40,7 +40,7 @@ use ringpost_storage as storage;
 use ringpost_storage::JournalWriter;
 
 /// The endpoints of all client protocols. Register new protocols here.
-const ENDPOINTS: &[&dyn Endpoint] = &[&frontend::Native, &Centrifugo];
+pub(super) const ENDPOINTS: Endpoints = &[&frontend::Native, &Centrifugo];
 
 /// Returns the paths used by all client protocols, which a proxy must forward to the nodes.
 pub fn client_paths() -> Vec<&'static str> {
@@ -209,7 +209,6 @@ impl Parts {
         frontend::Server {
             router: Arc::clone(&self.router),
             readiness: Arc::clone(&self.readiness),
-            endpoints: ENDPOINTS,
             handler,
             handle: self.handle(tasks),
             frames: FrameLimits::for_message_size(limits.message_bytes_max),
