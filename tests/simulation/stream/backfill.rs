@@ -112,6 +112,7 @@ fn repair_after_a_crash_does_not_delay_messages() {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run runs it"]
 fn rebalancing_to_a_new_node_does_not_delay_messages() {
     assert_backfill_yields_after(Fault::Start { machine: 3 });
 }

@@ -97,8 +97,8 @@ use scenario::Workload;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Default number of seeds, chosen so that the tests take a few seconds.
-const RUNS: u64 = if cfg!(debug_assertions) { 8 } else { 100 };
+/// Default number of seeds. Without optimization, one takes up to ten seconds.
+const RUNS: u64 = if cfg!(debug_assertions) { 3 } else { 100 };
 
 /// Minimum average number of checks of each kind per seed. A typical seed runs about five times as
 /// many.
@@ -213,8 +213,14 @@ fn dense_chats_agree_with_their_model_despite_faults() {
 }
 
 #[test]
-fn runs_are_deterministic() {
-    for workload in [Workload::Messages, Workload::Conversations] {
-        assert_eq!(run(workload, 1, false), run(workload, 1, false));
-    }
+fn conversation_runs_are_deterministic() {
+    let run = || run(Workload::Conversations, 1, false);
+    assert_eq!(run(), run());
+}
+
+#[test]
+#[ignore = "slow without optimization; .ci/run runs it"]
+fn message_runs_are_deterministic() {
+    let run = || run(Workload::Messages, 1, false);
+    assert_eq!(run(), run());
 }

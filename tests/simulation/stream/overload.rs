@@ -64,6 +64,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run runs it"]
 fn flood_rejects_greedy_users_promptly_and_serves_quiet_users() {
     const TIME: u64 = 23 * SECOND;
     let scenario = Scenario {
