@@ -55,8 +55,8 @@ impl Claim {
         (self.name == config.cluster && stored != own).then(|| {
             format!(
                 "the archive has {stored} partitions, but --partitions is {own}; start the nodes \
-                 with --partitions {stored}, or restore a backup into a new cluster and database \
-                 to change the count"
+                 with --partitions {stored}, without any data directory that was created with \
+                 {own}, or restore a backup into a new cluster and database to change the count"
             )
         })
     }
