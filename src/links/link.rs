@@ -496,7 +496,7 @@ impl IncomingLink {
         let mut warnings = LogThrottle::default();
         loop {
             // Apply backpressure: stop reading requests while too many replies are queued.
-            while self.replies.len() >= REPLIES_MAX {
+            while self.replies.count() >= REPLIES_MAX {
                 self.replies_taken.notified().await;
             }
             let batch = requests.message().await?;

@@ -253,6 +253,7 @@ impl Router {
             user_work: UserWork::new(node, clock.clone()),
             access: Arc::clone(&config.access),
         };
+        let sessions = Sessions::new(&config, first_session, clock.clone(), services);
         // Reject a client that is waiting for a slot before its handshake times out.
         let slot_wait_max =
             (!node.limits.overload_delay.is_zero()).then_some(node.limits.handshake_timeout / 2);
@@ -271,12 +272,7 @@ impl Router {
             fan_out_queue: FanOutQueue::default(),
             transfers: Mutex::new(Transfers::new(node.repair_rate)),
             cluster: Cluster::new(view, &config, clock.clone(), Arc::clone(&counters)),
-            sessions: Opaque::new(Sessions::new(
-                &config,
-                first_session,
-                clock.clone(),
-                services,
-            )),
+            sessions: Opaque::new(sessions),
             load_shedder: LoadShedder::new(
                 node.limits.overload_delay,
                 clock.clone(),
@@ -316,6 +312,7 @@ impl Router {
     }
 
     /// Installs the hooks through which the router reports to higher layers.
+    #[must_use]
     pub fn with_hooks(self, hooks: Hooks) -> Self {
         Self { hooks, ..self }
     }

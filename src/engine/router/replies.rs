@@ -69,7 +69,7 @@ impl ReplyQueue {
     }
 
     /// Returns the number of queued replies.
-    pub fn len(&self) -> usize {
+    pub fn count(&self) -> usize {
         locked(&self.replies).len()
     }
 

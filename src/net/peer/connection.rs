@@ -229,6 +229,7 @@ impl Connector {
 
     /// Prepares the connection for carrying a link: it uses TCP keepalive, and records its reads in
     /// `activity`.
+    #[must_use]
     pub fn for_link(self, activity: Activity) -> Self {
         let link_activity = Some(activity);
         Self {
@@ -238,6 +239,7 @@ impl Connector {
     }
 
     /// Sets the TCP handshake timeout.
+    #[must_use]
     pub fn with_tcp_timeout(self, limit: Duration) -> Self {
         let source = TransportSource::Tcp(limit);
         Self { source, ..self }
@@ -245,6 +247,7 @@ impl Connector {
 
     /// Connects through `tunnel` instead of dialing TCP. The resulting connector can connect only
     /// once.
+    #[must_use]
     pub fn through(self, tunnel: DuplexStream) -> Self {
         let source = TransportSource::Tunnel(Arc::new(Mutex::new(Some(tunnel))));
         Self { source, ..self }

@@ -583,9 +583,9 @@ impl Driver {
         let unread = unread.filter(|text| !text.1.is_null()).count();
         let room = &list["rooms"][0];
         assert_eq!([&room["unread"], &list["unread"]], [unread; 2], "{list}");
-        let last = room.get("last").map(text_of);
+        let preview = room.get("last").map(text_of);
         assert_eq!(
-            last.as_ref(),
+            preview.as_ref(),
             self.messages[hidden_count..].last(),
             "{list}"
         );
