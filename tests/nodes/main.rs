@@ -12,6 +12,7 @@ mod cli {
 mod cluster {
     pub mod map;
 }
+mod features;
 mod kit;
 mod messaging {
     pub mod messages;

@@ -1,14 +1,15 @@
 //! The dashboard's HTTP responses. `tests/pages` covers its behavior in a browser.
 
-use std::io::{ErrorKind, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 
 use ringpost_testkit::{Cluster, TIMEOUT, http, wait_until};
 
 /// Admin connections are limited, so a stalled client could otherwise lock out health probes.
 #[test]
-fn client_that_never_reads_responses_is_disconnected() {
+fn clients_that_never_send_or_never_read_are_disconnected() {
     let cluster = Cluster::of(1, &[]);
+    let mut idle = TcpStream::connect(cluster.nodes[0].admin).expect("a connection");
     let mut stream = TcpStream::connect(cluster.nodes[0].admin).expect("a connection");
     stream.set_nonblocking(true).expect("a non-blocking socket");
     let request = b"GET /dashboard/style.css HTTP/1.1\r\nHost: localhost\r\n\r\n";
@@ -29,6 +30,9 @@ fn client_that_never_reads_responses_is_disconnected() {
         }
     });
     assert!(is_full, "the node stopped reading requests");
+    idle.set_read_timeout(Some(TIMEOUT))
+        .expect("a valid timeout");
+    assert_eq!(idle.read(&mut [0]).expect("the end of the stream"), 0);
 }
 
 #[test]

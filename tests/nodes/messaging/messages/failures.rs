@@ -110,11 +110,11 @@ fn client_that_stops_reading_is_closed_with_4413_and_uses_little_memory() {
 
 #[test]
 fn client_that_ignores_pings_is_closed_with_4408() {
-    let flags = ["--heartbeat-interval", "3s", "--heartbeat-timeout", "5s"];
+    let flags = ["--heartbeat-interval", "500ms", "--heartbeat-timeout", "3s"];
     let cluster = Cluster::of(1, &flags);
     let connect = |user: &str| Client::welcomed(&cluster.nodes[0].url(user));
     let (mut silent, welcome) = connect("silent");
-    assert_eq!(welcome["heartbeat_ms"], 3_000);
+    assert_eq!(welcome["heartbeat_ms"], 500);
     silent.replies_to_pings = false;
     let ping = silent.event(TIMEOUT);
     assert!(matches!(ping, Some(Event::Ping(_))), "{ping:?}");
@@ -124,7 +124,7 @@ fn client_that_ignores_pings_is_closed_with_4408() {
     let mut chatty = connect("talking").0;
     chatty.replies_to_pings = false;
     let start = Instant::now();
-    while start.elapsed() < Duration::from_secs(10) {
+    while start.elapsed() < Duration::from_millis(4500) {
         // The first client replies to pings as it reads. The second does not, but its own messages
         // prove that it is alive.
         assert_eq!(responsive.text(Duration::from_millis(100)), None);

@@ -1,8 +1,6 @@
-//! API error responses, cross-origin protection, and idle connections.
+//! API error responses and cross-origin protection.
 
-use std::io::Read as _;
-use std::net::TcpStream;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use ringpost_testkit::{Cluster, Node, Response, http};
 use serde_json::json;
@@ -185,17 +183,4 @@ fn a_node_rejects_requests_until_it_has_a_cluster() {
             return;
         }
     }
-}
-
-#[test]
-fn an_idle_connection_is_closed() {
-    let cluster = Cluster::of(1, &[]);
-    let mut idle = TcpStream::connect(cluster.nodes[0].admin).expect("the node listens");
-    let timeout = Duration::from_secs(20);
-    idle.set_read_timeout(Some(timeout))
-        .expect("a valid timeout");
-    let read = idle
-        .read(&mut [0; 100])
-        .expect("the node closes the connection");
-    assert_eq!(read, 0);
 }
