@@ -105,6 +105,8 @@ const RUNS: u64 = if cfg!(debug_assertions) { 3 } else { 100 };
 const CHECKS_MIN: u64 = 20;
 /// The same minimum for dense runs, which are much shorter and check about ten exact counts each.
 const DENSE_CHECKS_MIN: u64 = 4;
+/// The rarer kinds of checks do not occur in every seed, so their minimums apply to this many.
+const RARE_CHECKS_RUNS_MIN: u64 = 8;
 
 fn env_number(name: &str) -> Option<u64> {
     let value = std::env::var(name).ok();
@@ -184,14 +186,15 @@ fn simulate(workload: Workload) {
             notified,
             archived,
         ];
-        assert!(!is_typical || rarer.iter().all(|checks| *checks >= count / 2));
+        let has_rare_checks = is_typical && count >= RARE_CHECKS_RUNS_MIN;
+        assert!(!has_rare_checks || rarer.iter().all(|checks| *checks >= count / 2));
         // A dense run is so short and busy that its rooms are rarely idle.
         let seeds_per_activation = if workload == Workload::DenseConversations {
             8
         } else {
             2
         };
-        assert!(!is_typical || passivations.min(activations) >= count / seeds_per_activation);
+        assert!(!has_rare_checks || passivations.min(activations) >= count / seeds_per_activation);
     }
     println!("exemptions: {:#?}", sum.exemptions);
     assert!(failed.is_empty(), "failed seeds (of {count}): {failed:?}");
