@@ -28,7 +28,7 @@ fn a_token_identifies_the_user_and_the_rules_limit_its_rooms() {
     let mut ann = connect(&issuer).unwrap();
     assert_eq!(ann.expect("welcome")["user"], "ann");
     let mut join = |room| ann.request(&json!({"type": "join", "id": room, "room": room}));
-    assert_eq!(join("home:ann")["type"], "joined");
+    assert_eq!(join("home:ann")["status"], "joined");
     assert_eq!(join("home:bob")["error"]["code"], "not_allowed");
 }
 
