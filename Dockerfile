@@ -16,7 +16,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
     arch=$(uname -m) \
  && env "CC_${arch}_unknown_linux_musl=musl-gcc" \
-    cargo build --profile dist --locked --bin ringpost --target "$arch-unknown-linux-musl" \
+    cargo build --profile dist --locked --package ringpost --bin ringpost --target "$arch-unknown-linux-musl" \
  && install -m 0755 "target/$arch-unknown-linux-musl/dist/ringpost" /ringpost \
  && strip --strip-debug /ringpost \
  && .ci/release licenses /ringpost > /LICENSES-THIRD-PARTY \

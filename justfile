@@ -81,11 +81,11 @@ long:
 
 # Tests the JavaScript client.
 js:
-    .ci/run tools optimized js
+    .ci/run tools build js
 
 # Tests the Python library.
 python:
-    .ci/run tools optimized python
+    .ci/run tools build python
 
 # Tests the web pages in a browser.
 pages:

@@ -23,7 +23,7 @@ from ringpost import Backend, RingpostError
 
 T = TypeVar("T")
 ROOT = Path(__file__).resolve().parents[3]
-BINARY = Path(os.environ.get("RINGPOST_BIN", ROOT / "target/release/ringpost"))
+BINARY = Path(os.environ.get("RINGPOST_BIN", ROOT / "target/debug/ringpost"))
 TIMEOUT_S = 60
 # Used as the API key, the JWT secret and the webhook secret.
 SECRET = base64.b64encode(secrets.token_bytes(32)).decode()

@@ -25,7 +25,7 @@ function findBinary(): string {
   if (process.env.RINGPOST_BIN) return userPath(process.env.RINGPOST_BIN);
   console.log("Building Ringpost. The first build takes a few minutes.");
   try {
-    const flags = ["build", "--release", "--locked", "--message-format=json-render-diagnostics"];
+    const flags = ["build", "--locked", "--message-format=json-render-diagnostics"];
     const output = execFileSync("cargo", flags, { stdio: ["ignore", "pipe", "inherit"], maxBuffer: Infinity });
     return String(output).trim().split("\n").map((line) => JSON.parse(line).executable).find(Boolean);
   } catch {

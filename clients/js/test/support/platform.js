@@ -51,6 +51,6 @@ export function skip(/** @type {string | false} */ reason) {
 }
 
 export const withoutWs = skip(typeof ws === "string" && ws);
-export const withoutCluster = withoutWs || skip(!binary && `${tried} is missing: run cargo build --release`);
+export const withoutCluster = withoutWs || skip(!binary && `${tried} is missing: run cargo build`);
 export const withoutBrowser =
   withoutCluster || skip(!chromium && "no Chromium found: install it, or set RINGPOST_CHROMIUM");
