@@ -74,7 +74,7 @@ fn the_rust_client_connects_over_tls_only_if_it_trusts_the_certificate() {
     };
     let body =
         background_runtime().block_on(async { tokio::time::timeout(3 * TIMEOUT, talk).await });
-    assert_eq!(body.unwrap().to_string(), r#""hello""#);
+    assert_eq!(body.unwrap(), r#""hello""#);
 }
 
 #[test]
