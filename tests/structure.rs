@@ -51,6 +51,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "base",
         &[
+            "limits",
             "config",
             "metrics",
             "error rpc",

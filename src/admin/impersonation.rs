@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_base::limits::rate::{Bucket, Rate};
 use ringpost_base::util::lock::locked;
 use ringpost_chat::SendCondition;
 use ringpost_chat::features::member_check::MemberGrant;
@@ -19,7 +20,6 @@ use ringpost_messaging::auth::access::{AccessVerdict, Action, Callback, Subject}
 use ringpost_messaging::auth::login::{Permissions, SessionClaims};
 use ringpost_messaging::conversations::calls::Requester;
 use ringpost_messaging::delivery::pages::PageReader;
-use ringpost_messaging::limits::rate::{Bucket, Rate};
 use ringpost_protocol::client::SendRequest;
 
 /// Applies users' permissions, moderation and message rates to a backend's requests.

@@ -19,7 +19,6 @@
 )]
 
 mod backup;
-mod browsers;
 mod centrifugo;
 mod http;
 mod impersonation;
@@ -54,7 +53,6 @@ use tokio::sync::Semaphore;
 use tokio_io_timeout::TimeoutStream;
 use tower_service::Service as _;
 
-use self::browsers::reject_foreign_hosts;
 pub use self::centrifugo::CallSlots;
 pub use self::http::MapWriter;
 pub use self::http::openapi_json;
@@ -70,6 +68,7 @@ use ringpost_net::credentials::{
     ApiKeys, KeyPermissions, Reloadable, ServerTls, speaks_plain_http,
 };
 use ringpost_net::listen::accept::accept_all;
+use ringpost_net::listen::browsers::reject_foreign_hosts;
 use ringpost_net::listen::pre_auth::SharedPreAuthBudget;
 use ringpost_net::runtime::tasks::Tasks;
 use ringpost_protocol::api::{Fault, bad, body_bytes_max};
@@ -302,7 +301,7 @@ impl Connection {
         }
         // With TLS, the browser has already checked the host name against the certificate.
         if self.is_loopback && admin.tls.is_none() && admin.api_keys.is_none() {
-            reject_foreign_hosts(&request)?;
+            reject_foreign_hosts(&request).map_err(permissions::forbidden)?;
         }
         if let Some(page) = page::serve(request.method(), request.uri().path()) {
             return Ok(page);

@@ -2,13 +2,14 @@
 
 use hyper::header::AUTHORIZATION;
 use hyper::{Method, Request};
+use ringpost_base::error::ErrorCode;
 use ringpost_net::credentials::KeyPermissions;
+use ringpost_net::listen::browsers::OPEN_PATHS;
+use ringpost_protocol::api::Fault;
 use ringpost_protocol::websocket::handshake::single;
 
 use super::{Admin, centrifugo};
 
-/// The health probes. They reveal nothing about the cluster, so they need no API key.
-pub(super) const OPEN_PATHS: [&str; 2] = ["/healthz", "/readyz"];
 /// The read-only methods of Centrifugo's API. Batches and legacy requests can contain any command,
 /// so they count as writes.
 const CENTRIFUGO_READS: [&str; 5] = ["presence", "presence_stats", "history", "channels", "info"];
@@ -51,4 +52,9 @@ pub(super) fn required<B>(request: &Request<B>) -> KeyPermissions {
         (true, _) => KeyPermissions::ReadOnly,
         (false, _) => KeyPermissions::All,
     }
+}
+
+/// Builds the error for a request that is not allowed for the given reason.
+pub(super) fn forbidden(reason: &'static str) -> Fault {
+    Fault::new(ErrorCode::NotAllowed, reason)
 }

@@ -8,6 +8,7 @@
 //!   requests between nodes.
 //! - `config` declares and validates every node setting. The command-line flags and the
 //!   configuration reference are derived from it.
+//! - `limits` provides token buckets, and admission control for client connections.
 //! - `metrics` declares every Prometheus metric and alert.
 //! - `rpc` defines typed requests between nodes, and their encoding.
 //! - `tls` and `upgrade` contain the TLS and WebSocket handshake helpers that the server shares
@@ -16,7 +17,7 @@
 //!
 //! # Features
 //!
-//! - `server` enables `config`, `metrics` and `rpc`, which the Rust client does not need.
+//! - `server` enables `config`, `limits`, `metrics` and `rpc`, which the Rust client does not need.
 //! - `postgres` lets the PostgreSQL settings pass validation. It implies `server`.
 
 // This crate must not read the clock or generate random numbers; callers pass both in. See
@@ -27,6 +28,9 @@
 pub mod config;
 pub mod error;
 pub mod id;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod limits;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod metrics;

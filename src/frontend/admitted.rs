@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use hyper::HeaderMap;
 use hyper::header::USER_AGENT;
+use ringpost_base::limits::admission::{Admission, AdmissionVerdict, Limit};
 use ringpost_base::util::lock::locked;
 use ringpost_base::util::networks::is_in;
-use ringpost_messaging::limits::admission::{Admission, AdmissionVerdict, Limit};
 use ringpost_protocol::inspect::{ClientInfo, truncate};
 use ringpost_protocol::websocket::handshake::{HandshakeError, forwarded};
 

@@ -7,11 +7,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use proxy_header::{Error as BadHeader, ParseConfig, ProxyHeader};
+use ringpost_base::limits::admission::AdmissionVerdict;
 use ringpost_base::util::lock::locked;
 use ringpost_base::util::networks::is_in;
-use ringpost_messaging::limits::admission::AdmissionVerdict;
 use ringpost_net::credentials::speaks_plain_http;
-use ringpost_net::listen::accept::accept_all;
+use ringpost_net::listen::accept::{accept_all, limit_unsent_bytes};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout_at};
@@ -115,23 +115,6 @@ async fn reject(mut stream: TcpStream, message: &str) {
     );
     socket::end(&mut stream, response.as_bytes()).await;
 }
-
-/// Limits how much unsent data the kernel buffers for a client.
-///
-/// By default, Linux buffers megabytes and reports no progress until a third of the buffer has
-/// drained. A slow client would then look dead, with its pings stuck behind all of that data. With
-/// this limit, the node sees progress in steps of the client's receive window, which is 48-128 KiB
-/// on Linux.
-#[cfg(target_os = "linux")]
-fn limit_unsent_bytes(stream: &TcpStream) {
-    const UNSENT_BYTES_MAX: u32 = 32 * 1024;
-    if let Err(error) = socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX) {
-        tracing::debug!(%error, "cannot set TCP_NOTSENT_LOWAT");
-    }
-}
-
-#[cfg(not(target_os = "linux"))]
-fn limit_unsent_bytes(_: &TcpStream) {}
 
 // ---- PROXY protocol, versions 1 and 2 -----------------------------------------------------------
 // The proxy sends the client's address in a header that precedes the client's own bytes.

@@ -3,14 +3,14 @@
 use std::sync::{Arc, Mutex, Once};
 
 use ringpost_base::config::Config;
+use ringpost_base::limits::admission::Admission;
+use ringpost_base::limits::rate::Bucket;
 use ringpost_engine::handler::{Handle, NodeHandler};
 use ringpost_engine::router::Router;
 use ringpost_engine::service::Readiness;
 use ringpost_engine::session::{CommandRelay, SessionContext};
 use ringpost_engine::token_keys::TokenKeys;
-use ringpost_messaging::limits::admission::Admission;
 use ringpost_messaging::limits::anonymous::AnonymousIds;
-use ringpost_messaging::limits::rate::Bucket;
 use ringpost_net::credentials::ServerTls;
 use ringpost_net::listen::pre_auth::SharedPreAuthBudget;
 use ringpost_net::runtime::log_throttle::LogThrottle;

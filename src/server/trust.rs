@@ -43,10 +43,7 @@ impl Trust {
     /// Loads all configured files. Fails on the first one that is unreadable or invalid.
     pub fn load(config: &Config) -> Result<Self, ConfigError> {
         let mut files = Files::default();
-        let api_keys = config.api_keys.as_ref().map(|path| {
-            let file = [("api-keys-file", path)];
-            files.load(file, |files| files[0].parse(ApiKeys::parse))
-        });
+        let api_keys = ApiKeys::load(config, &mut files);
         let is_enabled = config.peers.is_enabled();
         let users = &config.users;
         let peers = is_enabled.then(|| peers::load(config, &mut files));

@@ -27,6 +27,7 @@ use hyper::{Method, Request};
 use percent_encoding::percent_decode_str;
 use ringpost_base::error::ErrorCode;
 use ringpost_base::util::json::to_vec;
+use ringpost_net::listen::browsers::reject_browsers;
 use ringpost_protocol::api::{Fault, bad};
 use ringpost_protocol::websocket::handshake::single;
 use tokio::sync::{Semaphore, oneshot};
@@ -35,7 +36,7 @@ use self::methods::Call;
 use self::requests::{Batch, Command, Form, LegacyCommand, ParseError};
 use self::results::{BatchReplies, BatchReply, Response};
 use super::Admin;
-use super::browsers::reject_browsers;
+use super::permissions::forbidden;
 use super::request::{check_content_type, trace_context};
 use super::response::{HandlerResult, encoded_json, wrong_method};
 #[cfg(doc)]
@@ -105,7 +106,7 @@ impl Admin {
         if request.method() != Method::POST {
             return Ok(wrong_method("this path", "POST"));
         }
-        reject_browsers(&request)?;
+        reject_browsers(&request).map_err(forbidden)?;
         if self.api_keys.is_none() {
             // Centrifugo accepts any content type. That is only safe when API keys are required,
             // since a cross-site form cannot supply one.

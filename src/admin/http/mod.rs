@@ -39,11 +39,12 @@ use utoipa_axum::routes;
 
 pub use self::cluster_changes::MapWriter;
 use ringpost_base::error::ErrorCode;
+use ringpost_net::listen::browsers::reject_browsers;
 use ringpost_protocol::api::query::check_query;
 use ringpost_protocol::api::{Fault, bad};
 
 use super::Admin;
-use super::browsers::reject_browsers;
+use super::permissions::forbidden;
 use super::response::{HandlerResult, wrong_method};
 
 /// The path prefix of the API proper. The probes and `/metrics` are outside it, and ignore any
@@ -221,7 +222,7 @@ async fn check(
         && checks.trusts_dashboard
         && request.headers().contains_key("x-ringpost-dashboard");
     if path != CROSS_ORIGIN_PATH && !is_from_dashboard {
-        reject_browsers(&request)?;
+        reject_browsers(&request).map_err(forbidden)?;
     }
     if !DIAGNOSTIC_PATHS.contains(&path) {
         checks.admin.check_available()?;

@@ -6,6 +6,7 @@
 
 use std::mem::take;
 
+use ringpost_net::listen::browsers::OPEN_PATHS;
 use ringpost_protocol::api::reply::ErrorBody;
 use utoipa::OpenApi as _;
 use utoipa::openapi::path::{Operation, Parameter};
@@ -14,7 +15,6 @@ use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa::openapi::{Content, OpenApi, Ref, RefOr, Response, Schema};
 
 use super::{API_PREFIX, CROSS_ORIGIN_PATH, DIAGNOSTIC_PATHS, constraints};
-use crate::permissions::OPEN_PATHS;
 
 #[derive(utoipa::OpenApi)]
 #[openapi(

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
+use ringpost_base::limits::rate::{Bucket, Rate};
 use ringpost_base::util::lock::locked;
-use ringpost_messaging::limits::rate::{Bucket, Rate};
 
 use super::session::Session;
 

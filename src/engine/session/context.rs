@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use ringpost_base::config::{Config, UserAuthConfig};
 use ringpost_base::error::Rejection;
+use ringpost_base::limits::rate::Rate;
 use ringpost_messaging::auth::access::{Callback, Lease, ModerationResponse};
 use ringpost_messaging::auth::login::{LoginResponse, SignedClaims, TokenError};
-use ringpost_messaging::limits::rate::Rate;
 use ringpost_protocol::client::RequestLimits;
 use tokio::time::Instant;
 

@@ -30,6 +30,7 @@ use std::time::Duration;
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_base::limits::rate::PAUSE_MAX;
 use ringpost_chat::features::room_index::ListIndex;
 use ringpost_chat::{Permissions, Version};
 use ringpost_protocol::client::Outgoing;
@@ -37,7 +38,6 @@ use ringpost_protocol::link::{Announcement, Request};
 
 use super::inboxes::{Inboxes, Registered};
 use super::member_listeners::{MemberLimit, MemberListeners};
-use crate::limits::rate::PAUSE_MAX;
 use crate::limits::user_work::PAUSE_MIN;
 use crate::limits::work;
 use crate::subsystem::{

@@ -21,12 +21,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ringpost_base::id::UserId;
+use ringpost_base::limits::rate::{Bucket, PAUSE_MAX, Rate};
 use ringpost_base::util::lock::locked;
 use ringpost_base::util::map::{Map, Set};
 
 use super::cpu::CpuCounter;
 use super::overload::RecentWork;
-use super::rate::{Bucket, PAUSE_MAX, Rate};
 use super::work;
 
 /// Shorter pauses are skipped, because their timers would cost more than the work.

@@ -1,8 +1,9 @@
 //! API keys, which authenticate backends and operators on the admin port.
 
 use ring::digest::{self, SHA256};
+use ringpost_base::config::Config;
 
-use super::files::{SecretsError, secrets};
+use super::files::{Files, Loaded, SecretsError, secrets};
 
 const KEY_CHARS_MIN: usize = 16;
 
@@ -20,6 +21,12 @@ pub enum KeyPermissions {
 pub struct ApiKeys(Vec<(digest::Digest, KeyPermissions)>);
 
 impl ApiKeys {
+    /// Loads `--api-keys-file`, or returns `None` if it is not set.
+    pub fn load(config: &Config, files: &mut Files) -> Option<Loaded<Self>> {
+        let file = [("api-keys-file", config.api_keys.as_ref()?)];
+        Some(files.load(file, |files| files[0].parse(Self::parse)))
+    }
+
     /// Parses a file with one key per line, optionally followed by `read-only` or `metrics`. Errors
     /// never include the file's contents.
     pub fn parse(file: &[u8]) -> Result<Self, SecretsError> {

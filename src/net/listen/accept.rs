@@ -50,3 +50,20 @@ pub async fn accept_all(
         }
     }
 }
+
+/// Limits how much unsent data the kernel buffers for a client.
+///
+/// By default, Linux buffers megabytes and reports no progress until a third of the buffer has
+/// drained. A slow client would then look dead, with its pings stuck behind all of that data. With
+/// this limit, the node sees progress in steps of the client's receive window, which is 48-128 KiB
+/// on Linux.
+#[cfg(target_os = "linux")]
+pub fn limit_unsent_bytes(stream: &TcpStream) {
+    const UNSENT_BYTES_MAX: u32 = 32 * 1024;
+    if let Err(error) = socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX) {
+        tracing::debug!(%error, "cannot set TCP_NOTSENT_LOWAT");
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+pub fn limit_unsent_bytes(_: &TcpStream) {}

@@ -109,7 +109,8 @@ impl BoundSocket {
 }
 
 /// A failure to listen on `address`, which comes from the setting named `key`.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("cannot listen on {address} (--{key}): {error}{}", bind_hint(.error))]
 pub struct BindError {
     pub key: &'static str,
     pub address: SocketAddr,
@@ -121,6 +122,17 @@ fn bind_error(key: &'static str, address: SocketAddr) -> impl FnOnce(io::Error) 
         key,
         address,
         error,
+    }
+}
+
+/// Returns a hint to append to the message of a bind error.
+pub fn bind_hint(error: &io::Error) -> &'static str {
+    use io::ErrorKind::{AddrInUse, AddrNotAvailable, PermissionDenied};
+    match error.kind() {
+        AddrInUse => "; another process is using this port: stop it, or choose another port",
+        AddrNotAvailable => "; this machine does not have this address",
+        PermissionDenied => "; choose a port above 1023, or grant CAP_NET_BIND_SERVICE",
+        _ => "",
     }
 }
 

@@ -3,4 +3,5 @@
 
 pub mod accept;
 pub mod addresses;
+pub mod browsers;
 pub mod pre_auth;

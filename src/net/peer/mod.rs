@@ -15,6 +15,7 @@ mod seed_addresses;
 mod server;
 mod slots;
 mod slowdown;
+mod startup;
 pub mod subtasks;
 
 use std::fmt::Display;
@@ -39,6 +40,7 @@ pub use self::listener::serve;
 pub use self::seed_addresses::SeedAddresses;
 pub use self::server::{Connection, Purpose, RpcFuture, Server, Services};
 pub use self::slowdown::Slowdown;
+pub use self::startup::{local_member, membership};
 use crate::credentials::PeerTls;
 use crate::runtime::log_throttle::LogThrottle;
 use crate::wire::PROTOCOL_VERSION;
@@ -111,7 +113,7 @@ pub struct PeerGate {
     partitions: Partitions,
     tls: Option<Arc<PeerTls>>,
     networks: Vec<IpNet>,
-    host: Box<dyn Host>,
+    host: Arc<dyn Host>,
     /// Each kind of warning is throttled separately.
     rejection_log: Mutex<LogThrottle>,
     tls_failure_log: Mutex<LogThrottle>,
@@ -124,7 +126,7 @@ impl PeerGate {
         config: &Config,
         generation: Generation,
         tls: Option<Arc<PeerTls>>,
-        host: Box<dyn Host>,
+        host: Arc<dyn Host>,
     ) -> Self {
         let node = config.id.clone();
         Self {

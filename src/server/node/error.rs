@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use ringpost_base::config::ConfigError;
-use ringpost_net::listen::addresses::BindError;
+use ringpost_net::listen::addresses::{BindError, bind_hint};
 use ringpost_storage as storage;
 
 /// The error returned when a node fails to start. No threads or tasks are left running.
@@ -67,16 +67,5 @@ impl StartError {
     pub(super) fn from_storage(storage::OpenError { path, reason }: storage::OpenError) -> Self {
         let reason = reason.to_string();
         Self::DataDir { path, reason }
-    }
-}
-
-/// Returns a hint to append to the message of a bind error.
-fn bind_hint(error: &io::Error) -> &'static str {
-    use io::ErrorKind::{AddrInUse, AddrNotAvailable, PermissionDenied};
-    match error.kind() {
-        AddrInUse => "; another process is using this port: stop it, or choose another port",
-        AddrNotAvailable => "; this machine does not have this address",
-        PermissionDenied => "; choose a port above 1023, or grant CAP_NET_BIND_SERVICE",
-        _ => "",
     }
 }

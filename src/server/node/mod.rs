@@ -17,8 +17,6 @@ mod drain;
 mod error;
 mod host;
 mod parts;
-mod thread_activity;
-mod threads;
 mod watchdog;
 
 use std::panic::AssertUnwindSafe;
@@ -35,9 +33,8 @@ use ringpost_base::id::{Generation, NodeId};
 use ringpost_base::util::lock::locked;
 use ringpost_chat::Consumer;
 use ringpost_cluster::map::{MapState, Record};
-use ringpost_cluster::membership::{Identity, Input, Membership};
-use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, View};
-use ringpost_cluster::ring::{Partitions, Seed};
+use ringpost_cluster::membership::Input;
+use ringpost_cluster::ring::view::View;
 use ringpost_consensus as consensus;
 use ringpost_consensus::{Directory, MapHandle};
 use ringpost_engine::handler::{Handle, Handler, NodeHandler, RawHandler};
@@ -50,7 +47,7 @@ use ringpost_net::peer::{self, Command, GossipDriver, PeerGate};
 use ringpost_net::runtime::clock::{Clock as _, SystemClock};
 use ringpost_net::runtime::supervisor::{Supervisor, propagate_panic};
 use ringpost_net::runtime::tasks::{Tasks, wait_until};
-use ringpost_net::wire::GossipCodec;
+use ringpost_net::runtime::threads::Threads;
 use ringpost_protocol::websocket::handshake::AllowedOrigin;
 use ringpost_storage as storage;
 use ringpost_storage::keys::KeyFiles;
@@ -62,7 +59,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::drain::Drain;
 use self::parts::{ENDPOINTS, Parts};
-use self::threads::Threads;
 use crate::backend::keys::KeyFetcher;
 use crate::backend::leases;
 use crate::trust::Trust;
@@ -229,8 +225,12 @@ impl Node {
         let trust = prepared.trust;
         // Start the runtimes, and choose the one that serves clients.
         let halt = CancellationToken::new();
-        let [network, control, gossip, map_thread] =
-            Threads::start(config.network_threads(), &halt).map_err(StartError::Threads)?;
+        let threads = |name, count| Threads::start(name, count, &halt).map_err(StartError::Threads);
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let network = threads("ringpost-net", config.network_threads())?;
+        let control = threads("ringpost-ctl", cores)?;
+        let gossip = threads("ringpost-gossip", 1)?;
+        let map_thread = threads("ringpost-map", 1)?;
         let sessions = match handler {
             None => network.handle.clone(),
             Some(_) => runtime::Handle::current(),
@@ -247,13 +247,13 @@ impl Node {
         );
 
         // Build the router and load the data directory, and only then start listening.
-        let me = local_member(&config, &ready, generation);
-        let (parts, journal_writer) = Parts::new(&config, &trust, initial_view(&config, &me))?;
+        let me = peer::local_member(&config, &ready, generation);
+        let membership = peer::membership(&config, me);
+        let (parts, journal_writer) = Parts::new(&config, &trust, membership.view())?;
         let clients = clients.listen(&sessions)?;
         let peer_listener = peer_socket.listen(&control.handle)?;
         let admin_listener = admin_socket.listen(&control.handle)?;
         let router = Arc::clone(&parts.router);
-        let membership = membership(&config, me);
         router.apply_view(membership.view());
         // A node whose only seed is itself has no other node to wait for.
         if config.seeds.iter().all(|seed| *seed == ready.peer) {
@@ -863,28 +863,6 @@ fn start_map(
     MapHandle::start(setup, tasks)
 }
 
-/// Returns this node's initial membership record.
-fn local_member(config: &Config, ready: &Ready, generation: Generation) -> Member {
-    Member {
-        id: config.id.clone(),
-        generation,
-        revision: 0,
-        peer: ready.peer.as_str().into(),
-        url: ready.url.as_str().into(),
-        weight: config.weight,
-        zone: config.zone.clone(),
-        replicas: config.replicas,
-        draining: false,
-        leaving: false,
-        restarts: false,
-        unstable: None,
-        disk: config.data_dir.is_some().then_some(Disk {
-            state: DiskState::Working,
-        }),
-        state: MemberState::Alive,
-    }
-}
-
 /// Spawns the room fan-out, and the probe that measures the backlog of the threads that run it.
 fn spawn_fan_out(tasks: &Tasks, router: Arc<Router>) {
     let probed = Arc::clone(&router);
@@ -893,24 +871,6 @@ fn spawn_fan_out(tasks: &Tasks, router: Arc<Router>) {
         async move { probed.load_shedder.run_probe().await },
     );
     tasks.spawn_essential("fan-out", async move { router.run_fan_out().await });
-}
-
-/// Returns a view that contains only this node.
-fn initial_view(config: &Config, me: &Member) -> Arc<View> {
-    let seed = Seed::for_cluster(&config.cluster);
-    let partitions = Partitions::configured(config);
-    Arc::new(View::new(me.id.clone(), seed, partitions, vec![me.clone()]))
-}
-
-/// Creates the membership state for a node that has not contacted any peers yet.
-fn membership(config: &Config, me: Member) -> Membership<GossipCodec> {
-    let identity = Identity::new(me);
-    let cluster = &config.cluster;
-    let seeds = config.seeds.clone();
-    let random = rand::random();
-    Membership::new(identity, cluster, seeds, config.gossip, GossipCodec, random)
-        .with_partitions(Partitions::configured(config))
-        .with_networks(config.peer_networks())
 }
 
 /// Values parsed from the configuration and its files, which must be valid for the node to start.

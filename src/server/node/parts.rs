@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Once};
 
 use ringpost_base::config::Config;
+use ringpost_base::limits::admission::Admission;
 use ringpost_base::metrics::gauges::Gauges;
 use ringpost_centrifugo::Centrifugo;
 use ringpost_cluster::ring::view::View;
 use ringpost_frontend::endpoint::Endpoints;
 use ringpost_messaging::auth::login::TicketKey;
-use ringpost_messaging::limits::admission::Admission;
 use ringpost_messaging::limits::anonymous::AnonymousIds;
 use ringpost_protocol::websocket::frame::{Compressor, FrameLimits};
 use ringpost_protocol::websocket::handshake::AllowedOrigin;
@@ -175,7 +175,7 @@ impl Parts {
             readiness: Arc::clone(&self.readiness),
             archive_file: store.map(ArchiveStore::file_id),
         };
-        PeerGate::new(config, self.router.generation(), tls, Box::new(host))
+        PeerGate::new(config, self.router.generation(), tls, Arc::new(host))
     }
 
     /// Returns an application [`Handle`] that works until `tasks` is stopped.

@@ -22,9 +22,8 @@ use ringpost_base::id::NodeId;
 use ringpost_base::metrics::counters::Counters;
 use ringpost_engine::service::Liveness;
 use ringpost_net::runtime::tasks::Tasks;
+use ringpost_net::runtime::thread_activity::ThreadActivity;
 use tokio::runtime::Handle;
-
-use super::thread_activity::ThreadActivity;
 
 /// Sampling interval.
 const INTERVAL: Duration = Duration::from_millis(500);

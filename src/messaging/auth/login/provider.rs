@@ -10,10 +10,10 @@
 use std::time::Duration;
 
 use ringpost_base::config::address::{self, AddressError};
+use ringpost_base::limits::rate::{Bucket, Rate};
 use ringpost_base::util::json::parse_value;
 
 use super::key::{KeyError, KeySet};
-use crate::limits::rate::{Bucket, Rate};
 
 /// The path of the discovery document, relative to the issuer URL (`OpenID` Connect Discovery 1.0,
 /// section 4).

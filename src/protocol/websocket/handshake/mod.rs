@@ -19,8 +19,8 @@ use super::frame::Deflate;
 
 pub use self::origin::AllowedOrigin;
 pub use self::request::HandshakeError;
-pub use self::request::single;
 pub use ringpost_base::upgrade::SUBPROTOCOL_JSON;
+pub use ringpost_base::util::headers::single;
 
 const DEFLATE: &str = "permessage-deflate";
 

@@ -6,8 +6,9 @@ use std::str::FromStr;
 
 use hyper::HeaderMap;
 use hyper::header::ORIGIN;
+use ringpost_base::util::headers::single;
 
-use super::request::{HandshakeError, single};
+use super::request::HandshakeError;
 
 /// The error for text that is not a valid origin. Its message describes the syntax of an
 /// `--allowed-origins` entry.

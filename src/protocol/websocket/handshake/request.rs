@@ -1,7 +1,5 @@
-//! The error type and header helper shared by all handshake checks.
+//! The error type shared by all handshake checks.
 
-use hyper::HeaderMap;
-use hyper::header::AsHeaderName;
 use ringpost_base::error::CloseCode;
 
 /// An error response to a request on the client port.
@@ -30,11 +28,4 @@ impl HandshakeError {
             _ => None,
         }
     }
-}
-
-/// Returns a header's trimmed value, if the header appears exactly once.
-pub fn single(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
-    let mut values = headers.get_all(name).iter();
-    let value = values.next()?.to_str().ok()?;
-    values.next().is_none().then_some(value.trim())
 }

@@ -3,26 +3,25 @@
 use std::net::Ipv4Addr;
 
 use hyper::header::ORIGIN;
+use hyper::http::uri::Authority;
 use hyper::{Request, Version};
-use ringpost_base::error::ErrorCode;
-use ringpost_protocol::api::Fault;
-use ringpost_protocol::websocket::handshake::origin::host_and_port;
-use ringpost_protocol::websocket::handshake::single;
+use ringpost_base::util::headers::single;
 
-use super::permissions::OPEN_PATHS;
+/// The health probes. They reveal nothing about the cluster, so they need no API key.
+pub const OPEN_PATHS: [&str; 2] = ["/healthz", "/readyz"];
 
 /// Rejects requests that come from a browser.
 ///
 /// Any website can make a browser send requests to a loopback address. Browsers identify such
 /// requests with `Origin` or `Sec-Fetch-Site`, while backends send neither header.
-pub(super) fn reject_browsers<B>(request: &Request<B>) -> Result<(), Fault> {
+pub fn reject_browsers<B>(request: &Request<B>) -> Result<(), &'static str> {
     // A GET from an `<img>` tag carries no `Origin`. The page cannot read the response, but it
     // could still use up all the tail slots.
     let site = single(request.headers(), "sec-fetch-site").filter(|_| request.method().is_safe());
     if request.headers().contains_key(ORIGIN) || matches!(site, Some("cross-site" | "same-site")) {
         let message = "this API is for backends: requests from browsers, which have an Origin or \
                        come from another site, are not allowed";
-        return Err(Fault::new(ErrorCode::NotAllowed, message));
+        return Err(message);
     }
     Ok(())
 }
@@ -31,7 +30,7 @@ pub(super) fn reject_browsers<B>(request: &Request<B>) -> Result<(), Fault> {
 ///
 /// A website can point its own domain at a loopback address, after which the browser treats the
 /// node as part of that site. HTTP/2 is exempt because browsers only use it over TLS.
-pub(super) fn reject_foreign_hosts<B>(request: &Request<B>) -> Result<(), Fault> {
+pub fn reject_foreign_hosts<B>(request: &Request<B>) -> Result<(), &'static str> {
     if request.version() >= Version::HTTP_2
         || OPEN_PATHS.contains(&request.uri().path())
         // Some old clients omit `Host`, but browsers never do.
@@ -42,11 +41,14 @@ pub(super) fn reject_foreign_hosts<B>(request: &Request<B>) -> Result<(), Fault>
     }
     let message = "on a loopback address without --api-keys-file, the Host header must be \
                    localhost or an IP address";
-    Err(Fault::new(ErrorCode::NotAllowed, message))
+    Err(message)
 }
 
 fn is_local(host: &str) -> bool {
-    let (name, _) = host_and_port(host).unwrap_or_default();
+    let Ok(host) = host.parse::<Authority>() else {
+        return false;
+    };
+    let name = host.host().to_ascii_lowercase();
     let name = name.trim_end_matches('.');
     name.starts_with('[')
         || name.parse::<Ipv4Addr>().is_ok()

@@ -13,7 +13,7 @@ use super::thread_activity::ThreadActivity;
 /// A Tokio runtime on dedicated threads, separate from the application's. Unlike a
 /// [`runtime::Runtime`], it can be dropped from async code.
 #[derive(Debug)]
-pub(super) struct Threads {
+pub struct Threads {
     pub handle: runtime::Handle,
     /// Cancel this token to shut down the runtime. Tasks are dropped at their next await point.
     pub end: CancellationToken,
@@ -23,18 +23,8 @@ pub(super) struct Threads {
 }
 
 impl Threads {
-    /// Starts the network, control, gossip and map runtimes, and returns them in that order. All
-    /// four shut down when `halt` is canceled.
-    pub fn start(network: usize, halt: &CancellationToken) -> io::Result<[Self; 4]> {
-        let cores = thread::available_parallelism().map_or(1, usize::from);
-        let network = Self::named("ringpost-net", network, halt)?;
-        let control = Self::named("ringpost-ctl", cores, halt)?;
-        let gossip = Self::named("ringpost-gossip", 1, halt)?;
-        let map = Self::named("ringpost-map", 1, halt)?;
-        Ok([network, control, gossip, map])
-    }
-
-    fn named(name: &str, count: usize, halt: &CancellationToken) -> io::Result<Self> {
+    /// Starts a runtime with `count` threads, which shuts down when `halt` is canceled.
+    pub fn start(name: &str, count: usize, halt: &CancellationToken) -> io::Result<Self> {
         let mut builder = match count {
             // With a single thread, this scheduler uses about 10% less CPU than the multi-threaded
             // one.

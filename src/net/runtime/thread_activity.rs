@@ -10,7 +10,7 @@ use ringpost_base::util::lock::locked;
 
 /// Tracks the OS-level activity of a runtime's threads.
 #[derive(Debug, Default)]
-pub(crate) struct ThreadActivity {
+pub struct ThreadActivity {
     /// Maps each thread's `/proc` directory to its CPU time at the previous check. The times are
     /// only compared, so they are not parsed.
     threads: Mutex<BTreeMap<PathBuf, String>>,

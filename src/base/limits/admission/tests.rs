@@ -1,7 +1,7 @@
 use std::collections::HashMap;
 
+use crate::id::NodeId;
 use proptest::prelude::*;
-use ringpost_base::id::NodeId;
 
 use super::*;
 

@@ -3,10 +3,10 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use crate::config::Config;
+use crate::util::map::Map;
+use crate::util::networks::{address_key, is_in};
 use ipnet::IpNet;
-use ringpost_base::config::Config;
-use ringpost_base::util::map::Map;
-use ringpost_base::util::networks::{address_key, is_in};
 
 use super::rate::{Bucket, Rate};
 
