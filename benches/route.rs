@@ -35,6 +35,7 @@ fn view() -> View {
         leaving: false,
         restarts: false,
         unstable: None,
+        app: None,
         disk: None,
         state: MemberState::Alive,
     });

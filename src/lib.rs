@@ -39,8 +39,7 @@ pub use {
     async_trait::async_trait,
     ringpost_base::config::{self, Config},
     ringpost_engine::handler::{
-        self, Body, Handle, Handler, Incoming, Message, RawHandler, RawSession, Recipient,
-        Rejection, SendKind, Session, Verdict,
+        self, Body, Handle, Handler, Incoming, Recipient, Rejection, SendKind, Session, Verdict,
     },
     ringpost_server::{Node, Ready, StartError},
 };

@@ -23,6 +23,19 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     ("net", &["peer", "credentials listen wire", "runtime"]),
     (
+        "proxy",
+        &[
+            "node",
+            "ports",
+            "downstream",
+            "forward",
+            "cluster",
+            "upstream",
+            "tunnel config error",
+            "socket rules",
+        ],
+    ),
+    (
         "messaging",
         &[
             "sending delivery presence conversations feed",
@@ -140,15 +153,21 @@ fn replication_does_not_depend_on_chat() {
 }
 
 #[test]
-fn net_knows_nothing_of_chat() {
-    let manifest = include_str!("../src/net/Cargo.toml");
-    let ours = manifest
-        .lines()
-        .filter_map(|line| line.strip_prefix("ringpost-"));
-    let ours: Vec<_> = ours
-        .filter_map(|line| line.split([' ', '.']).next())
-        .collect();
-    assert_eq!(ours, ["base", "cluster"]);
+fn net_and_the_proxy_know_nothing_of_chat() {
+    let ours = |manifest: &'static str| -> Vec<_> {
+        let lines = manifest.lines();
+        let ours = lines.filter_map(|line| line.strip_prefix("ringpost-"));
+        ours.filter_map(|line| line.split([' ', '.']).next())
+            .collect()
+    };
+    assert_eq!(
+        ours(include_str!("../src/net/Cargo.toml")),
+        ["base", "cluster"]
+    );
+    assert_eq!(
+        ours(include_str!("../src/proxy/Cargo.toml")),
+        ["base", "cluster", "net"]
+    );
 }
 
 /// A crate that has other features in the tests is compiled twice, and so is everything above it.

@@ -421,8 +421,6 @@ impl Client {
             },
             Outgoing::Reply(reply) => return self.on_reply(reply, out),
             Outgoing::Event(event) => self.on_event(event, out),
-            // Only sessions of a raw handler receive these.
-            Outgoing::Raw(_) => {}
             Outgoing::Ping => self.inbox.ping(out),
             Outgoing::Pong(payload) => out.send_pong(payload),
             Outgoing::Close(close) => out.close(close, self.connect_id),

@@ -148,7 +148,6 @@ impl Login for Handshake {
             principal,
             onward: Box::default(),
             resume,
-            is_raw: false,
             sees_clients: true,
             needs_subscriptions: true,
             // Centrifugo clients cannot follow redirects.

@@ -36,6 +36,9 @@ Examples:
   ringpost dev &
   ringpost status
 
+  # Put your own WebSocket server on the ring, keyed by the ?user= parameter
+  ringpost proxy --upstream 127.0.0.1:3000 --key query:user
+
   # Find alice's node, send her a message, and check whether it was delivered
   ringpost locate alice
   ringpost send --from bob --to alice 'hi'
@@ -51,6 +54,7 @@ Exit codes: 0 on success, 1 on failure, 2 if the arguments or configuration are 
 )]
 pub enum Cli {
     Serve(Box<ServeArgs>),
+    Proxy(Box<ProxyArgs>),
     Dev(DevArgs),
     Demo(DemoArgs),
     Locate(LocateArgs),
@@ -116,6 +120,51 @@ pub struct ServeArgs {
     #[command(flatten)]
     pub node: Config,
 
+    #[command(flatten)]
+    pub process: ProcessArgs,
+}
+
+/// Put your own HTTP or WebSocket server on the ring.
+///
+/// Run one node beside each instance of your app. All requests with the same key, such as a user or
+/// a room, reach the same instance, whichever node they arrive at. When a key moves to another
+/// instance, its WebSockets are closed with 1012, so that their clients reconnect.
+///
+/// Your app can send a request to any key's instance through /v1/keys/KEY/PATH on the admin port,
+/// and to all instances through /v1/all/PATH.
+///
+/// Logs, the ready line and signals work as for `ringpost serve`. SIGTERM or SIGINT takes the node
+/// out of the ring, and closes its connections within 6 seconds.
+#[derive(Debug, Args)]
+#[command(
+    allow_negative_numbers = true,
+    after_help = "\
+Every flag can also be set with an environment variable (RINGPOST_UPSTREAM) or with a key in the
+--config file (upstream), where lists are arrays.
+
+Examples:
+  # Run two nodes on one machine, for instances of an app on ports 3001 and 3002
+  S=127.0.0.1:7101,127.0.0.1:7102
+  ringpost proxy --upstream 127.0.0.1:3001 --key query:user --seeds $S &
+  ringpost proxy --upstream 127.0.0.1:3002 --key query:user --seeds $S --listen 127.0.0.1:7002 \\
+                 --peer-listen 127.0.0.1:7102 --admin-listen 127.0.0.1:7202 &
+  ringpost status
+  ringpost locate --node http://127.0.0.1:7201 alice
+
+Exit codes: 0 after a drain, 1 if the node fails, 2 if the configuration is invalid."
+)]
+#[command(mut_args(without_backticks))]
+pub struct ProxyArgs {
+    #[command(flatten)]
+    pub node: ringpost_proxy::ProxySettings,
+
+    #[command(flatten)]
+    pub process: ProcessArgs,
+}
+
+// The flags shared by the commands that run a node. A doc comment would replace their own.
+#[derive(Debug, Args)]
+pub struct ProcessArgs {
     /// Format of the log on standard error: text or json. Default: text
     ///
     /// Use RUST_LOG to set log levels. The default level is info.
@@ -222,6 +271,8 @@ pub struct DemoArgs {
 ///
 /// Prints each user's owner and the URL that the user's clients should connect to. All nodes return
 /// the same result once they agree on the cluster's membership.
+///
+/// For a node of `ringpost proxy`, pass its admin address as --node, and keys as the users.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -231,6 +282,10 @@ Exit codes: 0 if all users were located, 1 otherwise.")]
 pub struct LocateArgs {
     #[command(flatten)]
     pub server: ClientAddress,
+
+    /// File whose first line is an API key. Required if a proxy node has --api-keys-file
+    #[arg(long, value_name = "FILE")]
+    pub api_key_file: Option<PathBuf>,
 
     /// Print one line of JSON per user instead of a table
     #[arg(long)]

@@ -21,6 +21,8 @@ mod manual;
 mod open_files;
 mod outcome;
 pub mod output;
+mod process;
+mod proxy;
 mod remove;
 mod request;
 mod serve;
@@ -54,7 +56,8 @@ fn run() -> CommandResult {
     let (command, settings) =
         Settings::read(std::env::args_os(), ringpost::config::memory::limit())?;
     match command {
-        Cli::Serve(args) => run_async(serve::run(*args, &settings, serve::announce)),
+        Cli::Serve(args) => run_async(serve::run(*args, &settings, process::announce)),
+        Cli::Proxy(args) => run_async(proxy::run(*args, &settings)),
         Cli::Dev(args) => run_async(dev::run(args)),
         Cli::Demo(args) => run_async(demo::run(args)),
         Cli::Locate(args) => run_async(request::locate(args)),

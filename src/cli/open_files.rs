@@ -5,7 +5,7 @@
 pub fn raise_open_files(connections: usize) -> Option<String> {
     /// Descriptors reserved for everything else: data files, peer links and API requests.
     const RESERVED: u64 = 1024;
-    let needed = connections as u64 + RESERVED;
+    let needed = (connections as u64).saturating_add(RESERVED);
     let allowed = rlimit::increase_nofile_limit(u64::MAX).ok()?;
     (allowed < needed).then(|| {
         format!(

@@ -43,6 +43,8 @@ pub async fn locate(args: LocateArgs) -> CommandResult {
     let node = args.server.node.with_root_certificates(&roots);
     let token = args.server.token.as_ref().map(Token::authorization);
     let token = token.transpose().map_err(|error| error.to_string())?;
+    let key = args.api_key_file.as_deref().map(authorization);
+    let token = key.transpose()?.or(token);
     let columns = ["user", "node", "url"];
     let mut rows = Vec::new();
     let mut code = ExitCode::SUCCESS;

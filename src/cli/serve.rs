@@ -1,30 +1,14 @@
-//! `ringpost serve`: validates the configuration, runs a node, and drains it on shutdown.
-//!
-//! This module owns the process-level concerns that an embedded [`Node`] leaves to its application:
-//! logging, signals, the file descriptor limit and systemd notifications.
-
-use std::convert::Infallible;
-use std::io::ErrorKind;
-use std::net::TcpListener;
-use std::pin::pin;
-use std::process::ExitCode;
-use std::time::Duration;
+//! `ringpost serve`: validates the configuration, and runs a node.
 
 use ringpost::config::ConfigError;
-use ringpost::{Config, Node, Ready, RunError};
-use tokio::sync::mpsc;
-use tracing::{error, info, warn};
-use tracing_subscriber::filter::LevelFilter;
+use ringpost::{Node, Ready, RunError};
 
 use super::access;
 use super::args::ServeArgs;
 use super::controls::Controls;
-use super::open_files::raise_open_files;
 use super::outcome::{CommandResult, rejected};
-use super::output::{flush_log, log_filter, print, print_in_background, print_stderr, start_log};
-use super::settings::{Settings, unknown_variables};
-use super::signals::{reload_signals, signals};
-use super::terminal;
+use super::process::{self, Signals, Supervised};
+use super::settings::Settings;
 
 /// Validates the configuration and, unless `--check` is set, runs the node until it exits.
 /// `announce` is called once the node is listening.
@@ -33,191 +17,50 @@ pub async fn run(
     settings: &Settings,
     announce: impl FnOnce(&Ready),
 ) -> CommandResult {
-    // Install these handlers before reading any files. By default, the reload signals would kill a
-    // node that is still starting.
-    let hangup = terminal::hangup();
-    let reloads = reload_signals();
+    let signals = Signals::install();
     let config = args.node;
     let rejection =
         |error: ConfigError| rejected(settings.rejection(error.key, &error.value, &error.reason));
     Node::check(&config).map_err(rejection)?;
-    let env_warnings = unknown_variables(std::env::vars_os().map(|(name, _)| name));
-    if args.check {
+    if args.process.check {
         Node::check_environment(&config).map_err(rejection)?;
-        log_filter(LevelFilter::INFO).map_err(rejected)?;
+        let mut warnings = config.warnings();
+        warnings.extend(Node::check_key_urls(&config).await.map_err(rejection)?);
         let rules = config
             .access
             .rules
             .iter()
             .filter_map(|file| access::rules(file).ok());
-        let rule_warnings = rules.flat_map(|rules| rules.warnings(config.users.anonymous));
-        let url_warnings = Node::check_key_urls(&config).await.map_err(rejection)?;
-        let warnings = config
-            .warnings()
-            .into_iter()
-            .chain(env_warnings)
-            .chain(url_warnings);
-        for warning in warnings
-            .chain(rule_warnings)
-            .chain(nonlocal_address_warnings(&config))
-        {
-            // Formatted as a comment, so the output is valid TOML even when merged with stdout.
-            print_stderr("# warning: ", &warning);
-        }
-        let id = &config.id;
-        let toml = settings.to_toml();
-        print(&format!(
-            "# ok: the configuration for {id} is valid\n{toml}"
-        ));
-        return Ok(ExitCode::SUCCESS);
+        warnings.extend(rules.flat_map(|rules| rules.warnings(config.users.anonymous)));
+        return process::print_checked(&config, settings, warnings);
     }
-    let log = start_log(LevelFilter::INFO, args.log_format).map_err(rejected)?;
-    let connections = config.limits.connections_max;
-    let mut file_limit_warning = raise_open_files(connections);
-    // Skip the warning on a developer's machine, where a node never gets near the default
-    // `--max-connections`.
-    let is_default = settings.is_default("max_connections");
-    let is_local = config.listen.ip().to_canonical().is_loopback();
-    if is_default && is_local {
-        file_limit_warning = None;
-    }
-    let warnings = config.conflict_warnings().into_iter().chain(env_warnings);
-    for warning in warnings.chain(file_limit_warning) {
-        warn!("{warning}");
-    }
-    let controls = Controls::new(settings, log);
-    run_node(config, controls, reloads, hangup, announce).await
-}
-
-/// Returns a warning for each listen address whose IP does not belong to this machine.
-///
-/// This is not an error, because the configuration may be meant for another machine. The ports are
-/// not probed, because the node may already be running.
-fn nonlocal_address_warnings(config: &Config) -> impl Iterator<Item = String> {
-    let listeners = [
-        ("listen", config.listen),
-        ("peer-listen", config.peer_listen),
-        ("admin-listen", config.admin_listen),
-    ];
-    listeners.into_iter().filter_map(|(flag, address)| {
-        let error = TcpListener::bind((address.ip(), 0)).err()?;
-        (error.kind() == ErrorKind::AddrNotAvailable).then(|| {
-            format!(
-                "--{flag} = {address}: this machine does not have this address, so the node \
-                 cannot start here"
-            )
-        })
-    })
-}
-
-async fn run_node(
-    config: Config,
-    controls: Controls,
-    mut reloads: mpsc::Receiver<&'static str>,
-    hangup: impl Future<Output = ()>,
-    announce: impl FnOnce(&Ready),
-) -> CommandResult {
-    let mut hangup = pin!(hangup);
-    let mut signals = signals();
-    let started = tokio::select! {
-        started = Node::start(config) => started,
-        _ = signals.recv() => return Ok(ExitCode::SUCCESS),
-        () = &mut hangup => return Ok(ExitCode::SUCCESS),
+    let sockets = config.limits.connections_max;
+    let log = process::prepare(&config, settings, args.process.log_format, sockets)?;
+    let on_start = |node: &Node| {
+        node.offer_controls(Controls::new(settings, log));
+        announce(node.ready());
     };
-    let node = started.map_err(|error| format!("the node cannot start: {error}"))?;
-    node.offer_controls(controls);
-    announce(node.ready());
-    let drained_by_signal = tokio::select! {
-        result = node.wait() => return to_command_result(result),
-        Some((signal, _)) = signals.recv() => {
-            info!(signal, "draining; send a second signal to exit immediately");
-            true
-        }
-        () = hangup => {
-            info!("draining because the terminal was closed");
-            false
-        }
-        () = node.dismissed() => {
-            info!("draining because an operator is removing this node");
-            false
-        }
-        never = notify_readiness(&node) => match never {},
-        never = reload_on(&mut reloads, &node) => match never {},
-    };
-    notify_systemd("STOPPING=1\nSTATUS=draining");
-    let second_signal = async {
-        // If the drain was not started by a signal, ignore the first one. A supervisor that is
-        // scaling down may stop a node that is already being removed, and a logout may send SIGTERM
-        // after the hangup. Neither should cut the drain short.
-        if !drained_by_signal {
-            signals.recv().await;
-        }
-        signals.recv().await
-    };
-    tokio::select! {
-        () = node.drain() => match node.wait().await {
-            // A replacement process with the same ID may start during the drain.
-            Err(RunError::Replaced { .. }) => Ok(ExitCode::SUCCESS),
-            result => to_command_result(result),
-        },
-        never = reload_on(&mut reloads, &node) => match never {},
-        Some((signal, exit_code)) = second_signal => {
-            warn!(signal, "exiting before the drain has finished");
-            flush_log();
-            std::process::exit(exit_code)
-        }
+    process::supervise(Node::start(config), signals, on_start).await
+}
+
+impl Supervised for Node {
+    fn why_not_ready(&self) -> Option<String> {
+        self.why_not_ready().map(str::to_owned)
     }
-}
 
-fn to_command_result(result: Result<(), RunError>) -> CommandResult {
-    result.map(|()| ExitCode::SUCCESS).map_err(|error| {
-        error!(%error, "the node stopped");
-        error.to_string().into()
-    })
-}
-
-/// Reloads the node's keys, certificates and rules on each signal. Never returns.
-async fn reload_on(signals: &mut mpsc::Receiver<&'static str>, node: &Node) -> Infallible {
-    while let Some(signal) = signals.recv().await {
-        info!(
-            signal,
-            "reloading keys, secrets, certificates and rules; other settings require a restart"
-        );
-        node.reload();
+    fn reload(&self) {
+        self.reload();
     }
-    std::future::pending().await
-}
 
-/// Prints the ready line with the bound addresses. They are printable ASCII, so `Debug` formatting
-/// yields valid JSON strings.
-pub fn announce(ready: &Ready) {
-    let id = &ready.id;
-    let url = &ready.url;
-    let peer = &ready.peer;
-    let admin = &ready.admin;
-    print_in_background(format!(
-        r#"{{"ready":true,"id":"{id}","url":{url:?},"peer":{peer:?},"admin":{admin:?}}}"#
-    ));
-}
-
-/// Reports to systemd what the node is waiting for, and then that it is ready. Never returns.
-async fn notify_readiness(node: &Node) -> Infallible {
-    let is_supervised = std::env::var_os("NOTIFY_SOCKET").is_some();
-    let mut reported = None;
-    while is_supervised && let Some(reason) = node.why_not_ready() {
-        if reported.replace(reason) != Some(reason) {
-            notify_systemd(&format!("STATUS={reason}"));
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
+    async fn dismissed(&self) {
+        self.dismissed().await;
     }
-    notify_systemd("READY=1\nSTATUS=ready");
-    std::future::pending().await
-}
 
-/// Sends a state update to systemd. Does nothing unless the service has `Type=notify`.
-fn notify_systemd(state: &str) {
-    #[cfg(unix)]
-    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Custom(state)]) {
-        warn!(%error, "failed to notify systemd");
+    async fn drain(&self) {
+        self.drain().await;
+    }
+
+    async fn wait(&self) -> Result<(), RunError> {
+        self.wait().await
     }
 }

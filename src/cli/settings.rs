@@ -1,24 +1,46 @@
 //! Resolves settings from their sources. In order of precedence, these are flags, environment
 //! variables, the TOML file, and defaults derived from the memory limit.
 //!
-//! [`ringpost::Config`] and [`ServeArgs`] declare the settings, and clap parses flags and
-//! environment variables. Values from the other two sources are appended to the command line as
+//! The commands that run a node declare the settings, and clap parses flags and environment
+//! variables. Values from the other two sources are appended to the command line as
 //! flags, so that clap parses and validates every value in the same way.
 
 use std::error::Error as _;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 
 use super::outcome::{Failure, rejected};
 use clap::error::{ContextKind, ErrorKind};
-use clap::{Arg, ArgMatches, Args as _, Command, CommandFactory as _, FromArgMatches as _};
+use clap::{Arg, ArgMatches, Command, CommandFactory as _, FromArgMatches as _};
 use ringpost::config::{memory, parts};
 use toml::Value;
 
-use super::args::{Cli, ServeArgs, with_common_help};
+use super::args::{Cli, with_common_help};
 use super::output::print_diagnostic;
 
-/// The effective command line, and the source of each `serve` setting.
+/// The commands that have settings.
+const NODE_COMMANDS: [&str; 2] = ["serve", "proxy"];
+/// The command, name and description of each required setting. clap cannot check these, because
+/// they may come from the file.
+const REQUIRED: [(&str, &str, &str); 3] = [
+    (
+        "serve",
+        "id",
+        "choose a unique name for the node, such as n1",
+    ),
+    (
+        "proxy",
+        "upstream",
+        "give your app's address, such as 127.0.0.1:3000",
+    ),
+    (
+        "proxy",
+        "key",
+        "say where a request has its key, such as query:user",
+    ),
+];
+
+/// The effective command line, and the source of each of a node's settings.
 #[derive(Debug, Default)]
 pub struct Settings {
     argv: Vec<OsString>,
@@ -26,11 +48,13 @@ pub struct Settings {
     from_file: Vec<String>,
     /// Keys of the settings whose values were derived from the memory limit.
     from_limit: Vec<&'static str>,
-    serve: ArgMatches,
+    /// One of [`NODE_COMMANDS`].
+    command: &'static str,
+    values: ArgMatches,
 }
 
 impl Settings {
-    /// Parses a command line and, for `serve`, its configuration file. `memory_limit` is the
+    /// Parses a command line and, for a node, its configuration file. `memory_limit` is the
     /// process's memory limit in bytes.
     pub fn read(
         argv: impl IntoIterator<Item = OsString>,
@@ -39,8 +63,17 @@ impl Settings {
         let mut settings = Self::default();
         settings.argv.extend(argv);
         let mut matches = settings.matches()?;
-        if let Some(serve) = matches.subcommand_matches("serve") {
-            if let Some(file) = serve.get_one::<PathBuf>("config") {
+        let name = matches.subcommand_name();
+        if let Some(command) = NODE_COMMANDS
+            .into_iter()
+            .find(|command| Some(*command) == name)
+        {
+            settings.command = command;
+            let values = |matches: &ArgMatches| matches.subcommand_matches(command).cloned();
+            if let Some(file) = values(&matches)
+                .unwrap_or_default()
+                .get_one::<PathBuf>("config")
+            {
                 settings.file.clone_from(file);
                 settings.add_file()?;
             }
@@ -48,12 +81,15 @@ impl Settings {
                 settings.add_from_limit(key, value);
             }
             matches = settings.matches()?;
-        }
-        if let Some(serve) = matches.subcommand_matches("serve") {
-            settings.serve = serve.clone();
-            if !serve.contains_id("id") {
-                let reason = "it is required; choose a unique name for the node, such as n1";
-                return Err(rejected(settings.rejection("id", "", reason)));
+            settings.values = values(&matches).unwrap_or_default();
+            for (_, key, advice) in REQUIRED
+                .into_iter()
+                .filter(|required| required.0 == command)
+            {
+                if !settings.values.contains_id(key) {
+                    let reason = format!("it is required; {advice}");
+                    return Err(rejected(settings.rejection(key, "", &reason)));
+                }
             }
         }
         let command = Cli::from_arg_matches(&matches).map_err(rejected)?;
@@ -96,13 +132,16 @@ impl Settings {
             let location = location.lines().next().unwrap_or_default();
             reject(format!("{location}: {}", error.message()))
         })?;
-        let known = settings();
+        let known = self.declared();
         let known: Vec<_> = known.iter().map(|arg| arg.get_id().to_string()).collect();
         for (key, value) in &table {
             if !known.contains(key) {
                 let suggestion =
                     nearest(key, &known).map(|suggestion| format!("; did you mean {suggestion}?"));
-                let advice = "no such key, see `ringpost serve --help-all`";
+                let advice = match self.command {
+                    "serve" => "no such key, see `ringpost serve --help-all`",
+                    _ => "no such key, see `ringpost proxy --help`",
+                };
                 let file = self.file.display();
                 let suggestion = suggestion.unwrap_or_default();
                 return Err(rejected(format!(
@@ -125,7 +164,7 @@ impl Settings {
 
     /// Appends a default derived from the memory limit, unless the setting has an explicit value.
     fn add_from_limit(&mut self, key: &'static str, value: u64) {
-        if self.source(key).is_none() {
+        if self.declared().iter().any(|arg| arg.get_id() == key) && self.source(key).is_none() {
             self.from_limit.push(key);
             let flag = key.replace('_', "-");
             self.argv.push(format!("--{flag}={value}").into());
@@ -175,26 +214,44 @@ impl Settings {
                 None => format!("# {key}: none\n"),
             }
         };
-        settings().iter().map(line).collect()
+        self.declared().iter().map(line).collect()
     }
 
     /// Returns the key and value of every setting.
     pub fn values(&self) -> impl Iterator<Item = (String, Option<Value>)> {
-        settings()
+        self.declared()
             .into_iter()
             .map(|arg| (arg.get_id().to_string(), self.value(&arg)))
+    }
+
+    /// Returns the settings that are allowed in a configuration file, in `--help` order.
+    fn declared(&self) -> Vec<Arg> {
+        let cli = Cli::command();
+        let arguments = cli
+            .find_subcommand(self.command)
+            .into_iter()
+            .flat_map(Command::get_arguments);
+        let is_setting =
+            |arg: &&Arg| !matches!(arg.get_id().as_str(), "config" | "check" | "help_all");
+        arguments.filter(is_setting).cloned().collect()
     }
 
     /// Returns a setting's value as TOML. The type is inferred from the flag's `value_name`.
     fn value(&self, arg: &Arg) -> Option<Value> {
         let key = arg.get_id().as_str();
-        let text = self.serve.get_raw(key)?.next()?.to_string_lossy();
+        // Only a list can be given more than once.
+        let texts: Vec<_> = self
+            .values
+            .get_raw(key)?
+            .map(OsStr::to_string_lossy)
+            .collect();
+        let text = texts.join(",");
         let name = arg.get_value_names().unwrap_or_default().first()?;
         Some(match (name.as_str(), text.parse::<i64>()) {
-            ("BOOL", _) => (*self.serve.get_one::<bool>(key)?).into(),
+            ("BOOL", _) => (*self.values.get_one::<bool>(key)?).into(),
             ("N" | "BYTES" | "PERCENT", Ok(number)) => number.into(),
             (name, _) if name.ends_with(",...") => parts(&text).into(),
-            _ => text.into_owned().into(),
+            _ => text.into(),
         })
     }
 }
@@ -211,14 +268,6 @@ fn text(value: &Value) -> Option<String> {
         }
         Value::Datetime(_) | Value::Table(_) => None,
     }
-}
-
-/// Returns the settings that are allowed in a configuration file, in `--help` order.
-fn settings() -> Vec<Arg> {
-    let command = ServeArgs::augment_args(Command::new("serve"));
-    let is_setting = |arg: &Arg| !matches!(arg.get_id().as_str(), "config" | "check" | "help_all");
-    let arguments = command.get_arguments().cloned();
-    arguments.filter(is_setting).collect()
 }
 
 fn variable(key: &str) -> String {

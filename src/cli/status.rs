@@ -23,8 +23,8 @@ pub async fn run(args: StatusArgs) -> CommandResult {
 /// Formats the member table. Each column shows the JSON field of the same name.
 fn members_table<const N: usize>(columns: [&str; N], members: &[Value]) -> String {
     let cell = |column, value: &Value| match (column, value) {
-        ("draining", Value::Bool(true)) => "yes".to_owned(),
-        ("draining", _) => "no".to_owned(),
+        ("draining" | "in_ring", Value::Bool(true)) => "yes".to_owned(),
+        ("draining" | "in_ring", _) => "no".to_owned(),
         ("zone", Value::Null) => "-".to_owned(),
         ("share", share) => format!("{:.1}%", 100.0 * share.as_f64().unwrap_or_default()),
         _ => text(value),
@@ -224,10 +224,16 @@ fn render(cluster: &Value, address: &str) -> String {
         "peer",
         "zone",
     ];
+    const PROXY_COLUMNS: [&str; 8] = [
+        "id", "state", "app", "in_ring", "weight", "share", "url", "peer",
+    ];
+    let is_proxy = cluster["mode"] == "proxy";
     let list = |name: &str| cluster[name].as_array().cloned().unwrap_or_default();
     let members = list("members");
     let failed_seeds = list("failed_seeds");
-    let table = if members.iter().any(|member| member["zone"].is_string()) {
+    let table = if is_proxy {
+        members_table(PROXY_COLUMNS, &members)
+    } else if members.iter().any(|member| member["zone"].is_string()) {
         members_table(COLUMNS, &members)
     } else {
         let [without_zone @ .., _] = COLUMNS;
@@ -242,7 +248,8 @@ fn render(cluster: &Value, address: &str) -> String {
         Some(coordinator) => format!("coordinator {coordinator}, voters {}", voters.join(" ")),
         None => format!("no coordinator, voters {}", voters.join(" ")),
     };
-    let mut parts = vec![table, summary, format!("map       {}", printable(&map))];
+    let mut parts = vec![table, summary];
+    parts.extend((!is_proxy).then(|| format!("map       {}", printable(&map))));
     let id = cluster["cluster_id"]
         .as_str()
         .map(|id| format!("cluster   {id}"));

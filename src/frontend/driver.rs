@@ -46,7 +46,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use ringpost_base::error::{CloseCode, ErrorCode};
-use ringpost_engine::handler::Connection;
+use ringpost_engine::handler::{Session as HandlerSession, bind};
 use ringpost_engine::router::{Session, SessionConfig, Slot};
 use ringpost_engine::session::{BACKPRESSURE_BYTES, ClientSession, welcome_delay};
 use ringpost_messaging::subsystem::SessionHandle as _;
@@ -275,7 +275,8 @@ impl<T: Transport> ConnectionDriver<'_, T> {
         {
             let handle = server.handle.clone();
             let remote = self.client.address();
-            let hooks = handler.bind(Connection::new(Arc::clone(session), handle, remote));
+            let session = HandlerSession::new(Arc::clone(session), handle, remote);
+            let hooks = bind(Arc::clone(handler), session);
             self.io.wait_for(self.session.attach(hooks).boxed()).await;
         }
     }

@@ -22,11 +22,6 @@ pub trait Endpoint: Sync {
     /// Returns the paths that this endpoint serves on the client port.
     fn paths(&self) -> &'static [&'static str];
 
-    /// Returns whether this endpoint is available on a node with a raw handler.
-    fn serves_raw_handlers(&self) -> bool {
-        false
-    }
-
     /// Handles a request for one of this endpoint's paths.
     async fn handle(
         &self,

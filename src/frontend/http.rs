@@ -160,10 +160,8 @@ async fn route(
     let path = relative
         .filter(|rest| rest.starts_with('/'))
         .unwrap_or(path);
-    let mut available = endpoints
-        .iter()
-        .filter(|endpoint| endpoint.serves_raw_handlers() || !server.is_raw());
-    if let Some(endpoint) = available.find(|endpoint| endpoint.paths().contains(&path)) {
+    let mut candidates = endpoints.iter();
+    if let Some(endpoint) = candidates.find(|endpoint| endpoint.paths().contains(&path)) {
         return endpoint.handle(client, path, head, body).await;
     }
     let result = match path {

@@ -47,4 +47,6 @@ mod writer;
 pub use self::http::client_paths;
 pub use self::native::Native;
 pub use self::server::Server;
+pub use self::socket::WebSocket;
+pub use self::transport::Transport;
 pub use self::unfinished::pre_auth_budget;

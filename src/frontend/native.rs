@@ -17,9 +17,8 @@ use ringpost_engine::router::{Recovery, SessionConfig, Slot};
 use ringpost_messaging::auth::login::{LoginDetails, Principal};
 use ringpost_protocol::client::json::{self, JsonProtocol};
 use ringpost_protocol::client::query::Query;
-use ringpost_protocol::client::raw::RawProtocol;
 use ringpost_protocol::client::redirect::{self, RedirectMode};
-use ringpost_protocol::client::{ClientProtocol, Close, Event, Reason};
+use ringpost_protocol::client::{Close, Event, Reason};
 use ringpost_protocol::websocket::handshake::{self, HandshakeError, SUBPROTOCOL_JSON};
 
 use super::admitted::Admitted;
@@ -31,18 +30,13 @@ use super::response::{HttpResult, JSON, response};
 
 const NO_TICKET: &str = "the user's node has not been reached yet: connect to any node";
 
-/// The `/ws` endpoint, which speaks [`JsonProtocol`], or [`RawProtocol`] if the node has a raw
-/// handler.
+/// The `/ws` endpoint, which speaks [`JsonProtocol`].
 pub struct Native;
 
 #[async_trait::async_trait]
 impl Endpoint for Native {
     fn paths(&self) -> &'static [&'static str] {
         &["/ws"]
-    }
-
-    fn serves_raw_handlers(&self) -> bool {
-        true
     }
 
     async fn handle(
@@ -85,19 +79,12 @@ async fn websocket(client: &Admitted, head: &Parts) -> Result<EndpointResponse, 
     let rejects_in_frames = mode == RedirectMode::Frame
         || mode == RedirectMode::Never && redirect::is_browser(&head.headers);
     let next = match destination {
-        Ok(Destination::Here(config, slot)) => {
-            let (protocol, protocol_name): (Box<dyn ClientProtocol>, _) = if config.is_raw {
-                (Box::new(RawProtocol), "raw")
-            } else {
-                (Box::new(JsonProtocol), "ringpost")
-            };
-            AfterUpgrade::Session(NewSession {
-                config,
-                protocol,
-                protocol_name,
-                slot,
-            })
-        }
+        Ok(Destination::Here(config, slot)) => AfterUpgrade::Session(NewSession {
+            config,
+            protocol: Box::new(JsonProtocol),
+            protocol_name: "ringpost",
+            slot,
+        }),
         Ok(Destination::Elsewhere { url, .. }) if mode == RedirectMode::Frame => {
             let redirect = Event::Redirect {
                 url,
@@ -187,7 +174,6 @@ async fn destination(
         principal,
         onward: Query::onward_without_position(raw_query).into_boxed_str(),
         resume: query.resume,
-        is_raw: client.server.is_raw(),
         sees_clients: false,
         needs_subscriptions: false,
         may_move,

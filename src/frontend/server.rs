@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, Once};
 use ringpost_base::config::Config;
 use ringpost_base::limits::admission::Admission;
 use ringpost_base::limits::rate::Bucket;
-use ringpost_engine::handler::{Handle, NodeHandler};
+use ringpost_engine::handler::{Handle, Handler};
 use ringpost_engine::router::Router;
 use ringpost_engine::service::Readiness;
 use ringpost_engine::session::{CommandRelay, SessionContext};
@@ -25,7 +25,7 @@ pub struct Server {
     pub readiness: Arc<Readiness>,
     pub config: Arc<Config>,
     /// The embedding application's handler, if any.
-    pub handler: Option<NodeHandler>,
+    pub handler: Option<Arc<dyn Handler>>,
     /// The handle that is exposed to the handler.
     pub handle: Handle,
     /// Limits on incoming client messages.
@@ -58,11 +58,4 @@ pub struct Server {
     pub started: Instant,
     /// The task set that connections and sessions are spawned on.
     pub tasks: Tasks,
-}
-
-impl Server {
-    /// Returns whether the node has a raw handler, which replaces Ringpost's client protocols.
-    pub fn is_raw(&self) -> bool {
-        matches!(self.handler, Some(NodeHandler::Raw(_)))
-    }
 }

@@ -33,7 +33,7 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for S {}
 
 /// An established WebSocket connection.
-pub(super) struct WebSocket<S> {
+pub struct WebSocket<S> {
     stream: S,
     already_read: AlreadyRead,
     decoder: Decoder,

@@ -1,4 +1,4 @@
-//! A single `ringpost serve` process.
+//! A single `ringpost serve` or `ringpost proxy` process.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -116,26 +116,30 @@ impl Node {
         }
     }
 
-    /// Builds the `ringpost serve` command.
+    /// Builds the command: `ringpost proxy` if `args` has `--upstream`, otherwise `ringpost serve`.
     pub fn command(&self) -> Command {
+        let is_proxy = self.args.iter().any(|arg| arg.starts_with("--upstream"));
+        let mode = if is_proxy { "proxy" } else { "serve" };
         let program = match &self.clock {
             Some(clock) => clock.program(),
             None => vec![self.binary.clone()],
         };
         let mut words = self.runner.iter().chain(&program);
         let mut command = Command::new(words.next().expect("the command line has a program"));
-        command.args(words).args(["serve", "--id", &self.id]);
+        command.args(words).args([mode, "--id", &self.id]);
         command.args(["--listen", &self.listen.to_string()]);
         command.args(["--peer-listen", &self.peer.to_string()]);
         command.args(["--admin-listen", &self.admin.to_string()]);
         command.args(["--seeds", &self.seeds]);
-        if !self.args.iter().any(|arg| arg.starts_with("--jwt")) {
+        if !is_proxy && !self.args.iter().any(|arg| arg.starts_with("--jwt")) {
             command.arg("--insecure-users");
         }
         command.args(&self.args);
         clean_environment(&mut command);
-        // The variable yields to a flag in `args`.
-        command.env("RINGPOST_PARTITIONS", partitions().count().to_string());
+        if !is_proxy {
+            // The variable yields to a flag in `args`.
+            command.env("RINGPOST_PARTITIONS", partitions().count().to_string());
+        }
         command.envs(self.env.clone());
         // Nodes must ignore proxy variables. If they did not, this dead proxy would fail every test
         // that involves a backend or an identity provider.

@@ -30,14 +30,22 @@ impl Config {
     /// Returns the first setting that is invalid, conflicts with another setting, or is insecure
     /// without the corresponding `insecure_*` option.
     pub fn check(&self) -> CheckResult {
+        self.check_node()?;
+        self.check_authentication()?;
+        self.users.check_key_urls()?;
+        self.check_postgres()?;
+        self.check_archive()
+    }
+
+    /// Like [`Self::check`], but skips client authentication and the database, which a proxy node
+    /// does not have.
+    #[doc(hidden)]
+    pub fn check_node(&self) -> CheckResult {
         self.check_numbers()?;
         self.check_durations()?;
         self.check_addresses()?;
-        self.check_authentication()?;
-        self.users.check_key_urls()?;
+        self.check_admin()?;
         self.check_peers()?;
-        self.check_postgres()?;
-        self.check_archive()?;
         self.check_files()
     }
 
@@ -250,7 +258,7 @@ impl Config {
         Ok(())
     }
 
-    /// Checks that clients and backends must authenticate, unless the operator has opted out.
+    /// Checks that clients must authenticate, unless the operator has opted out.
     fn check_authentication(&self) -> CheckResult {
         let users = &self.users;
         self.check_login_headers("login-headers", &users.login_headers)?;
@@ -275,6 +283,11 @@ impl Config {
                           or run `ringpost serve` without --insecure-optional-tokens";
             return reject("listen", self.listen, reason);
         }
+        Ok(())
+    }
+
+    /// Checks that backends must authenticate, unless they are local or the operator has opted out.
+    fn check_admin(&self) -> CheckResult {
         if self.api_keys.is_none() && !is_local(self.admin_listen) && !self.insecure_peers {
             let reason = "anyone who can reach it could send as any user; set --api-keys-file, use \
                           a loopback address, or set --insecure-peers if the network is dedicated \

@@ -1104,8 +1104,7 @@ pub struct Limits {
     /// are counted in `ringpost_rate_limited_total`.
     ///
     /// A session is closed with 4429 (`ringpost_sessions_over_rate_total`) if it sends at more than
-    /// twice this rate or accumulates 2,048 failed appends. A session with a raw handler is closed
-    /// as soon as it exceeds the rate.
+    /// twice this rate or accumulates 2,048 failed appends.
     ///
     /// Raising the rate also raises each user's CPU budget, which defaults to 10% of a core.
     #[arg(value_name = "N", value_parser = number::<u32>, default_value_t = 200)]

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use clap::ValueEnum as _;
 
-use super::exposition::Exposition;
+use super::exposition::{Exposition, Sample};
 use crate::error::ErrorCode;
 
 /// Declares [`Counters`] with one field per counter. The field `NAME` is exported as
@@ -334,15 +334,20 @@ counters! {
 impl Counters {
     /// Adds every counter to `exposition`.
     pub fn expose(&self, exposition: &mut Exposition) {
-        for (name, help, count) in self.all() {
-            exposition.counter(&format!("ringpost_{name}"), help, &count);
-        }
+        self.expose_some(exposition, |_| true);
         let codes = ErrorCode::value_variants().iter();
         exposition.counters(
             "ringpost_refusals",
             "Total number of failed client requests and backend messages, by error code.",
             codes.map(|&code| (("code", code.as_str()), self.rejections(code).get())),
         );
+    }
+
+    /// Adds the counters whose field names `is_wanted` selects to `exposition`.
+    pub fn expose_some(&self, exposition: &mut Exposition, is_wanted: impl Fn(&str) -> bool) {
+        for (name, help, count) in self.all().filter(|(name, ..)| is_wanted(name)) {
+            exposition.counter(&format!("ringpost_{name}"), help, &count);
+        }
     }
 
     /// Returns the counter for requests that failed with `code`.
@@ -383,5 +388,11 @@ impl Counter {
     /// Returns the current value.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
+    }
+}
+
+impl Sample for Counter {
+    fn value(&self) -> Option<f64> {
+        self.get().value()
     }
 }

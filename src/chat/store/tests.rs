@@ -56,6 +56,7 @@ fn view(me: &str, members: &[(&str, MemberState)], partitions: Partitions) -> Vi
         leaving: false,
         restarts: false,
         unstable: None,
+        app: None,
         disk: None,
         state: *state,
     });

@@ -4,12 +4,14 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use clap::Args as _;
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence::SourceParallel;
 use ringpost::config::{InboxConfig, Shares, parse_duration};
 use ringpost::{Config, Node};
 
 use super::*;
+use crate::cli::args::ServeArgs;
 
 /// Name prefix of the temporary configuration files.
 const FILE_PREFIX: &str = "ringpost-settings-";

@@ -19,6 +19,7 @@ pub(super) fn view(live: &[&str]) -> View {
         leaving: false,
         restarts: false,
         unstable: None,
+        app: None,
         disk: None,
         state: MemberState::Alive,
     };

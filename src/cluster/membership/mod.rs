@@ -70,7 +70,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use self::health::{Health, WITNESSES};
 use self::latency::{ProbeId, RoundTrips};
-use crate::ring::view::{Disk, DiskState, Member, MemberState, View};
+use crate::ring::view::{AppState, Disk, DiskState, Member, MemberState, View};
 use crate::ring::{Partitions, Seed};
 
 pub use self::health::HealthFeedback;
@@ -480,6 +480,8 @@ pub enum Input {
     },
     /// The state of this node's disk.
     Disk(DiskState),
+    /// The health of the app behind this proxy node.
+    App(AppState),
     /// Leave the cluster. All later events are ignored.
     Leave,
 }
@@ -732,6 +734,11 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                     self.gossip();
                 }
             }
+            Input::App(state) => {
+                let own = self.foca.identity().revised(|own| own.app = Some(state));
+                self.change_identity(own);
+                self.gossip();
+            }
             Input::Leave => {
                 let peers = self
                     .foca
@@ -806,7 +813,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
         let unstable = self.runtime.health.evaluate(now, &self.view);
         let own = self.foca.identity();
-        if own.unstable != unstable && !own.draining && !self.left {
+        // A proxy has no data to protect from churn, so only its app's health takes it off the ring.
+        if own.unstable != unstable && own.app.is_none() && !own.draining && !self.left {
             let own = own.revised(|own| own.unstable = unstable);
             self.change_identity(own);
             self.gossip();

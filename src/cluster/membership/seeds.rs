@@ -11,6 +11,8 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
     pub reason: String,
+    /// Whether something is running there, but did not accept this node as a peer.
+    pub is_refusal: bool,
     /// The number of nodes that rejected this one because of clock skew.
     pub clock_mismatches: usize,
 }
@@ -59,6 +61,7 @@ mod tests {
         let reason = reason.to_owned();
         Failure {
             reason,
+            is_refusal: clock_mismatches > 0,
             clock_mismatches,
         }
     }

@@ -72,6 +72,7 @@ pub fn node(id: &str, generation: u64) -> Identity {
         leaving: false,
         restarts: false,
         unstable: None,
+        app: None,
         disk: None,
         state: MemberState::Alive,
     })

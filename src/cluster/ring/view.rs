@@ -41,7 +41,20 @@ pub struct Member {
     pub unstable: Option<Unstable>,
     /// The node's data directory, if it has one.
     pub disk: Option<Disk>,
+    /// The health of the app behind the node, if it is a proxy.
+    pub app: Option<AppState>,
     pub state: MemberState,
+}
+
+/// The health of the app behind a proxy node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AppState {
+    /// It passed its last check.
+    Passing,
+    /// It failed its last check, but the node is still on the ring.
+    Failing,
+    /// The node is off the ring, because it is starting or its app has failed for too long.
+    Down,
 }
 
 /// Why a member should hold no partitions until it has been stable for a while.
@@ -101,9 +114,14 @@ impl Member {
         }
     }
 
+    /// Returns true if the node and its app, if any, are up, and the node is not draining.
+    fn is_serving(&self) -> bool {
+        self.state != MemberState::Down && !self.draining && self.app != Some(AppState::Down)
+    }
+
     /// Returns true if the node is up, is not draining, and can store messages.
     pub fn accepts_replicas(&self) -> bool {
-        self.state != MemberState::Down && !self.draining && !self.rejects_replicas()
+        self.is_serving() && !self.rejects_replicas()
     }
 
     /// Returns true if the node cannot acknowledge messages because its disk has failed under
@@ -190,8 +208,8 @@ impl View {
     /// Creates the view of node `me`.
     ///
     /// The ring consists of the members that are neither down nor draining. It omits
-    /// [excluded](Self::is_excluded) members, and members that reject replicas unless all of them
-    /// do.
+    /// [excluded](Self::is_excluded) members, proxies whose app is down, and members that reject
+    /// replicas unless all of them do.
     ///
     /// # Panics
     ///
@@ -203,9 +221,8 @@ impl View {
         let all_reject = !members.iter().any(Member::accepts_replicas);
         let excludes_unstable = can_exclude_unstable(&members);
         for (index, member) in members.iter().enumerate() {
-            let stays = member.state != MemberState::Down && !member.draining;
             let is_left_off = excludes_unstable && member.unstable.is_some();
-            if stays && !is_left_off && (all_reject || !member.rejects_replicas()) {
+            if member.is_serving() && !is_left_off && (all_reject || !member.rejects_replicas()) {
                 member_indexes.push(index);
                 nodes.push(RingNode {
                     id: member.id.clone(),

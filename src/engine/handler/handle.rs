@@ -27,9 +27,8 @@ use crate::session::Permissions;
 
 /// A handle for sending messages and managing users and rooms from anywhere in an application.
 ///
-/// Obtain one from `Node::handle` or
-/// [`Connection::handle`](super::Connection::handle). Handles are cheap to clone. Message IDs,
-/// ordering and limits work as they do in the HTTP API.
+/// Obtain one from `Node::handle` or [`Session::handle`](super::Session::handle). Handles are cheap
+/// to clone. Message IDs, ordering and limits work as they do in the HTTP API.
 ///
 /// Once the node has stopped, every operation fails with [`ErrorCode::Unreachable`] or
 /// [`ErrorCode::Unknown`].

@@ -4,46 +4,26 @@ use std::sync::Arc;
 
 use ringpost_base::error::Rejection;
 use ringpost_base::id::RoomName;
-use ringpost_protocol::client::{RawMessage, SendRequest};
+use ringpost_protocol::client::SendRequest;
 
-use super::session::{Connection, RawSession, Session};
-use super::traits::{Handler, RawHandler};
+use super::session::Session;
+use super::traits::Handler;
 use super::verdict::{Body, Incoming, SessionError, Verdict};
 use crate::session::{Decision, Hooks};
 
-/// The handler that the application started the node with.
-#[doc(hidden)]
-pub enum NodeHandler {
-    /// Intercepts requests in Ringpost's client protocol.
-    Standard(Arc<dyn Handler>),
-    /// Implements a custom protocol on raw WebSocket messages.
-    Raw(Arc<dyn RawHandler>),
-}
-
-impl NodeHandler {
-    /// Binds the handler to `connection`, and returns the hooks for that session to call.
-    pub fn bind(&self, connection: Connection) -> Arc<dyn Hooks> {
-        match self {
-            Self::Standard(handler) => Arc::new(BoundHandler {
-                handler: Arc::clone(handler),
-                session: Session(connection),
-            }),
-            Self::Raw(handler) => Arc::new(BoundHandler {
-                handler: Arc::clone(handler),
-                session: RawSession(connection),
-            }),
-        }
-    }
+/// Binds `handler` to `session`, and returns the hooks for that session to call.
+pub fn bind(handler: Arc<dyn Handler>, session: Session) -> Arc<dyn Hooks> {
+    Arc::new(BoundHandler { handler, session })
 }
 
 /// A handler paired with the session that is passed to each of its methods.
-struct BoundHandler<H: ?Sized, S> {
-    handler: Arc<H>,
-    session: S,
+struct BoundHandler {
+    handler: Arc<dyn Handler>,
+    session: Session,
 }
 
 #[async_trait::async_trait]
-impl Hooks for BoundHandler<dyn Handler, Session> {
+impl Hooks for BoundHandler {
     async fn on_open(&self) {
         self.handler.on_open(&self.session).await;
     }
@@ -75,7 +55,10 @@ impl Hooks for BoundHandler<dyn Handler, Session> {
     }
 
     async fn on_close_code(&self, code: u16) {
-        if let Some(error) = session_error(&self.session, code) {
+        // There is no error if the application closed the session itself, whatever code it used.
+        if let Some(error) = SessionError::from_close_code(code)
+            && !self.session.was_closed_by_application()
+        {
             self.handler.on_error(&self.session, error).await;
         }
     }
@@ -83,31 +66,4 @@ impl Hooks for BoundHandler<dyn Handler, Session> {
     async fn on_close(&self) {
         self.handler.on_close(&self.session).await;
     }
-}
-
-#[async_trait::async_trait]
-impl Hooks for BoundHandler<dyn RawHandler, RawSession> {
-    async fn on_open(&self) {
-        self.handler.on_open(&self.session).await;
-    }
-
-    async fn on_raw(&self, message: RawMessage) {
-        self.handler.on_message(&self.session, message).await;
-    }
-
-    async fn on_close_code(&self, code: u16) {
-        if let Some(error) = session_error(&self.session, code) {
-            self.handler.on_error(&self.session, error).await;
-        }
-    }
-
-    async fn on_close(&self) {
-        self.handler.on_close(&self.session).await;
-    }
-}
-
-/// Maps a close code to the error to report. There is no error if the application closed the
-/// connection itself, whatever code it used.
-fn session_error(connection: &Connection, code: u16) -> Option<SessionError> {
-    SessionError::from_close_code(code).filter(|_| !connection.was_closed_by_application())
 }

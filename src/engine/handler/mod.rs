@@ -21,9 +21,8 @@
 //! }
 //! ```
 //!
-//! To define your own protocol instead, implement [`RawHandler`], which receives WebSocket messages
-//! unmodified. To send messages from anywhere in the application, such as a handler, an HTTP server
-//! or a timer, use a [`Handle`].
+//! To send messages from anywhere in the application, such as a handler, an HTTP server or a timer,
+//! use a [`Handle`].
 //!
 //! # Execution model
 //!
@@ -63,9 +62,9 @@ mod verdict;
 
 pub use self::handle::{Change, Handle, Room, SendOptions, Sent};
 #[doc(hidden)]
-pub use self::hooks::NodeHandler;
-pub use self::session::{Claims, Connection, RawSession, Session};
-pub use self::traits::{Handler, RawHandler};
+pub use self::hooks::bind;
+pub use self::session::{Claims, Session};
+pub use self::traits::Handler;
 pub use self::verdict::{Body, Incoming, InvalidBody, Rejection, SendKind, SessionError, Verdict};
 pub use ringpost_chat::{
     Alerts, Data, EpochId as EpochNumber, Message as MessageContent, MessageName, Permissions,
@@ -77,6 +76,4 @@ pub use ringpost_protocol::client::conversation::{
     RoomCursor, RoomsQuery,
 };
 pub use ringpost_protocol::client::room::RosterPage;
-pub use ringpost_protocol::client::{
-    Messages, Page, Qos, RawMessage as Message, Receipt, Recipient, StoredMessage,
-};
+pub use ringpost_protocol::client::{Messages, Page, Qos, Receipt, Recipient, StoredMessage};

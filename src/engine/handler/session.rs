@@ -1,9 +1,8 @@
-//! The session types that are passed to handlers.
+//! The session type that is passed to handlers.
 
 use std::any::Any;
 use std::fmt;
 use std::net::SocketAddr;
-use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -16,16 +15,16 @@ use super::handle::{Handle, new_message_id};
 use super::verdict::Body;
 pub use ringpost_messaging::auth::login::Claims;
 use ringpost_messaging::subsystem::SessionHandle as _;
-use ringpost_protocol::client::{Close, Outgoing, RawMessage as Message};
+use ringpost_protocol::client::Close;
 
 use crate::router;
 
-/// A client connection. Both [`Session`] and [`RawSession`] dereference to this type.
+/// A client session, as passed to a [`Handler`](super::Handler).
 ///
-/// Clones refer to the same connection. It is safe to keep one after the connection has ended, at
-/// which point operations on it have no effect.
+/// Clones refer to the same session. It is safe to keep one after the session has ended, at which
+/// point operations on it have no effect.
 #[derive(Clone)]
-pub struct Connection(Arc<Shared>);
+pub struct Session(Arc<Shared>);
 
 struct Shared {
     session: Arc<router::Session>,
@@ -37,7 +36,7 @@ struct Shared {
     closed_by_application: AtomicBool,
 }
 
-impl Connection {
+impl Session {
     #[doc(hidden)]
     pub fn new(session: Arc<router::Session>, handle: Handle, remote: SocketAddr) -> Self {
         Self(Arc::new(Shared {
@@ -90,7 +89,7 @@ impl Connection {
 
     /// Attaches a value to the session, and returns the previous value of the same type, if any.
     ///
-    /// Attached values are dropped along with the last clone of the connection.
+    /// Attached values are dropped along with the last clone of the session.
     pub fn insert<T: Any + Send + Sync>(&self, value: T) -> Option<Arc<T>> {
         locked_ignoring_poison(&self.0.values).insert(Arc::new(value))
     }
@@ -98,6 +97,49 @@ impl Connection {
     /// Returns the value of type `T` that was attached with [`Self::insert`], if any.
     pub fn get<T: Any + Send + Sync>(&self) -> Option<Arc<T>> {
         locked_ignoring_poison(&self.0.values).get().cloned()
+    }
+
+    /// Queues a message for this session only. To reach all of the user's sessions, use
+    /// [`Handle::send`].
+    ///
+    /// The client receives a transient (QoS 0) `message` on its `inbox` stream. `from` can be any
+    /// user ID, even one that never connects.
+    ///
+    /// Returns `false` if the session is closing, or if the message was dropped because the client
+    /// is reading too slowly.
+    pub fn send(&self, from: &UserId, body: impl Into<Body>) -> bool {
+        let router = &self.handle().router;
+        let body = body.into();
+        router.send_to_session(&self.0.session, from, &new_message_id(), body.as_str())
+    }
+
+    /// Joins a room on the client's behalf, without sending the client a receipt.
+    ///
+    /// Once this method returns, the session is in the room and receives its messages.
+    ///
+    /// # Errors
+    /// - [`ErrorCode::NotAllowed`] if the session is already in the maximum number of rooms.
+    /// - [`ErrorCode::Unreachable`] if the room's owner does not respond in time.
+    /// - [`ErrorCode::Unknown`] if the session has ended, or the client's own request to join the
+    ///   room is in progress.
+    pub async fn join(&self, room: &RoomName) -> Result<(), ErrorCode> {
+        if !self.is_open() {
+            return Err(ErrorCode::Unknown);
+        }
+        let handle = self.handle();
+        let joined = handle.permissions.join_for_handler(&self.0.session, room)?;
+        let joined = async { joined.await.unwrap_or(Err(ErrorCode::Unknown)) };
+        handle.unless_stopped(joined, ErrorCode::Unknown).await
+    }
+
+    /// Leaves a room on the client's behalf, without sending the client a receipt. Returns `true`
+    /// if the session was in the room.
+    pub fn leave(&self, room: &RoomName) -> bool {
+        let handle = self.handle();
+        let session = &self.0.session;
+        let was_in_room = handle.router.leave(session, room);
+        handle.permissions.after_leaving(session, room);
+        was_in_room
     }
 
     /// Closes the connection once its queued messages have been written. Returns `false` if it was
@@ -130,98 +172,12 @@ impl Connection {
     }
 }
 
-impl fmt::Debug for Connection {
+impl fmt::Debug for Session {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Connection")
+        f.debug_struct("Session")
             .field("user", self.user())
             .field("id", &self.id())
             .field("remote", &self.0.remote)
             .finish_non_exhaustive()
-    }
-}
-
-/// A client session that speaks Ringpost's protocol, as passed to a [`Handler`](super::Handler).
-///
-/// Dereferences to [`Connection`].
-#[derive(Debug, Clone)]
-pub struct Session(pub(crate) Connection);
-
-impl Session {
-    /// Queues a message for this session only. To reach all of the user's sessions, use
-    /// [`Handle::send`].
-    ///
-    /// The client receives a transient (QoS 0) `message` on its `inbox` stream. `from` can be any
-    /// user ID, even one that never connects.
-    ///
-    /// Returns `false` if the session is closing, or if the message was dropped because the client
-    /// is reading too slowly.
-    pub fn send(&self, from: &UserId, body: impl Into<Body>) -> bool {
-        let router = &self.handle().router;
-        let body = body.into();
-        router.send_to_session(&self.0.0.session, from, &new_message_id(), body.as_str())
-    }
-
-    /// Joins a room on the client's behalf, without sending the client a receipt.
-    ///
-    /// Once this method returns, the session is in the room and receives its messages.
-    ///
-    /// # Errors
-    /// - [`ErrorCode::NotAllowed`] if the session is already in the maximum number of rooms.
-    /// - [`ErrorCode::Unreachable`] if the room's owner does not respond in time.
-    /// - [`ErrorCode::Unknown`] if the session has ended, or the client's own request to join the
-    ///   room is in progress.
-    pub async fn join(&self, room: &RoomName) -> Result<(), ErrorCode> {
-        if !self.is_open() {
-            return Err(ErrorCode::Unknown);
-        }
-        let handle = self.handle();
-        let joined = handle
-            .permissions
-            .join_for_handler(&self.0.0.session, room)?;
-        let joined = async { joined.await.unwrap_or(Err(ErrorCode::Unknown)) };
-        handle.unless_stopped(joined, ErrorCode::Unknown).await
-    }
-
-    /// Leaves a room on the client's behalf, without sending the client a receipt. Returns `true`
-    /// if the session was in the room.
-    pub fn leave(&self, room: &RoomName) -> bool {
-        let handle = self.handle();
-        let session = &self.0.0.session;
-        let was_in_room = handle.router.leave(session, room);
-        handle.permissions.after_leaving(session, room);
-        was_in_room
-    }
-}
-
-impl Deref for Session {
-    type Target = Connection;
-
-    fn deref(&self) -> &Connection {
-        &self.0
-    }
-}
-
-/// A client session that speaks a custom protocol, as passed to a
-/// [`RawHandler`](super::RawHandler).
-///
-/// Dereferences to [`Connection`].
-#[derive(Debug, Clone)]
-pub struct RawSession(pub(crate) Connection);
-
-impl RawSession {
-    /// Queues a WebSocket message for the client.
-    ///
-    /// Returns `false` if the session is closing, for example because the client has stopped
-    /// reading (close code 4413).
-    pub fn send(&self, message: &Message) -> bool {
-        self.0.0.session.push(Outgoing::Raw(message.clone()))
-    }
-}
-
-impl Deref for RawSession {
-    type Target = Connection;
-
-    fn deref(&self) -> &Connection {
-        &self.0
     }
 }

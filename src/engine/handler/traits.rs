@@ -1,9 +1,8 @@
-//! The handler traits that applications implement.
+//! The handler trait that applications implement.
 
 use ringpost_base::id::RoomName;
-use ringpost_protocol::client::RawMessage as Message;
 
-use super::session::{RawSession, Session};
+use super::session::Session;
 use super::verdict::{Body, Incoming, Rejection, SessionError, Verdict};
 
 /// Callbacks that run at each stage of a client session.
@@ -58,28 +57,4 @@ pub trait Handler: Send + Sync + 'static {
 
     /// Called when a session has ended for any reason. The session can no longer receive messages.
     async fn on_close(&self, session: &Session) {}
-}
-
-/// Callbacks that replace Ringpost's client protocol with your own.
-///
-/// The handler receives every WebSocket message unmodified. The node still provides the ring,
-/// handshake redirects, heartbeats and limits, but no rooms, inboxes or receipts. When the node
-/// drains, it closes raw sessions with code 1012.
-///
-/// The execution model in the [module documentation](super) also applies to this trait.
-#[allow(unused_variables, reason = "default methods")]
-#[async_trait::async_trait]
-pub trait RawHandler: Send + Sync + 'static {
-    /// Called when a session starts.
-    async fn on_open(&self, session: &RawSession) {}
-
-    /// Called for each message from the client. The next message is not read until this method
-    /// returns.
-    async fn on_message(&self, session: &RawSession, message: Message);
-
-    /// Called when a session ends with an error, just before [`Self::on_close`].
-    async fn on_error(&self, session: &RawSession, error: SessionError) {}
-
-    /// Called when a session has ended for any reason.
-    async fn on_close(&self, session: &RawSession) {}
 }

@@ -87,7 +87,6 @@ impl From<Outgoing> for Entry {
         // Copy the payload. It may be a slice of a large buffer, which it would keep alive without
         // being charged for it.
         let outgoing = match outgoing {
-            Outgoing::Raw(message) => Outgoing::Raw(message.copied()),
             Outgoing::Pong(payload) => Outgoing::Pong(Bytes::copy_from_slice(&payload)),
             other => other,
         };
@@ -114,7 +113,7 @@ impl OutboxBatch {
             Outgoing::Reply(_) | Outgoing::Pong(_) => true,
             Outgoing::Stored(batch) => batch.messages.iter().all(|stored| is_own(&stored.message)),
             Outgoing::Transient(batch) => batch.from == *user,
-            Outgoing::Event(_) | Outgoing::Raw(_) | Outgoing::Ping | Outgoing::Close(_) => false,
+            Outgoing::Event(_) | Outgoing::Ping | Outgoing::Close(_) => false,
         });
         2 * caused.map(|entry| entry.bytes).sum::<usize>() > self.bytes
     }
@@ -444,12 +443,13 @@ impl Inner {
 
 #[cfg(test)]
 mod tests {
-    use ringpost_protocol::client::{RawMessage, Recipient, Shared, TransientMessages, json};
+    use ringpost_protocol::client::{Recipient, Shared, TransientMessages, json};
 
     use super::*;
 
+    /// Returns an entry that carries `text`. A pong is the simplest one with a payload.
     fn text(text: &str) -> Outgoing {
-        Outgoing::Raw(RawMessage::Text(text.to_owned().into()))
+        Outgoing::Pong(text.to_owned().into())
     }
 
     fn end(code: u16) -> Close {
@@ -529,14 +529,8 @@ mod tests {
     fn queued_payload_does_not_pin_its_source_buffer() {
         let outbox = Outbox::default();
         let buffer = Bytes::from(vec![b'x'; 65_536]);
-        let part = || buffer.slice(..12);
-        for outgoing in [
-            Outgoing::Raw(RawMessage::Text(part())),
-            Outgoing::Raw(RawMessage::Binary(part())),
-            Outgoing::Pong(part()),
-        ] {
-            assert_eq!(outbox.queue(outgoing, Kind::Reply, 100), Queued::Yes);
-        }
+        let pong = Outgoing::Pong(buffer.slice(..12));
+        assert_eq!(outbox.queue(pong, Kind::Reply, 100), Queued::Yes);
         assert!(buffer.is_unique());
     }
 

@@ -69,7 +69,6 @@ pub struct Session {
     /// See [`Self::info`].
     info: Mutex<Option<Arc<str>>>,
     pub(super) onward: Box<str>,
-    is_raw: bool,
     needs: ProtocolNeeds,
     pub(super) may_move: bool,
     gone: AtomicBool,
@@ -113,15 +112,11 @@ pub struct Session {
 
 /// The session parameters established by the handshake.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "independent switches")]
 pub struct SessionConfig {
     /// The authenticated user, with the token's expiry and claims.
     pub principal: Principal,
     /// The query string for redirect URLs, without a position.
     pub onward: Box<str>,
-    /// Whether the application's handler speaks its own protocol. A raw session has no inbox and
-    /// receives no messages from other users.
-    pub is_raw: bool,
     /// Whether presence events describe individual clients rather than users. See
     /// [`ringpost_protocol::client::presence`].
     pub sees_clients: bool,
@@ -141,7 +136,7 @@ pub struct SessionConfig {
 impl SessionConfig {
     /// Returns whether the session reads an inbox, which is a prerequisite for memberships.
     pub(super) fn has_inbox(&self) -> bool {
-        !self.is_raw && !self.principal.user.is_anonymous()
+        !self.principal.user.is_anonymous()
     }
 }
 
@@ -162,7 +157,6 @@ impl Session {
             info: Mutex::new(config.principal.info().cloned()),
             principal: Mutex::new(config.principal),
             onward: config.onward,
-            is_raw: config.is_raw,
             needs: ProtocolNeeds {
                 sees_clients: config.sees_clients,
                 needs_subscriptions: config.needs_subscriptions,
@@ -259,15 +253,10 @@ impl Session {
         self.recheck.load(Ordering::Relaxed) && self.recheck.swap(false, Ordering::Relaxed)
     }
 
-    /// Returns whether the application's handler speaks its own protocol on this session.
-    pub fn is_raw(&self) -> bool {
-        self.is_raw
-    }
-
-    /// Returns whether the session can be redirected. It cannot if it is raw, uses
-    /// `redirect=never`, or has too many claims to fit in a ticket.
+    /// Returns whether the session can be redirected. It cannot if it uses `redirect=never`, or has
+    /// too many claims to fit in a ticket.
     pub fn can_be_redirected(&self) -> bool {
-        self.may_move && !self.is_raw() && self.principal().fits_in_ticket()
+        self.may_move && self.principal().fits_in_ticket()
     }
 
     /// Returns the counter for CPU time spent on the user's requests.
@@ -516,11 +505,8 @@ impl Session {
             == Queued::Yes
     }
 
-    /// Queues traffic from other users, unless the session is raw.
+    /// Queues traffic from other users.
     fn queue(&self, outgoing: Outgoing, kind: Kind) -> Queued {
-        if self.is_raw {
-            return Queued::Closed;
-        }
         self.outbox.queue(outgoing, kind, self.outbound_bytes_max)
     }
 

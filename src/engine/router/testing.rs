@@ -154,7 +154,6 @@ pub fn session(router: &Router, user: &UserId) -> Arc<Session> {
     router.open(SessionConfig {
         principal: Principal::without_token(user.clone()),
         onward: "user=u".into(),
-        is_raw: false,
         sees_clients: false,
         needs_subscriptions: false,
         resume: Resume::Unread,

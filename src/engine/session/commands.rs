@@ -180,7 +180,7 @@ impl SessionCommands {
         terms: &Arc<Subscription>,
         answer: &Arc<CommandReply>,
     ) {
-        if session.is_raw() || session.outbox().is_closing() {
+        if session.outbox().is_closing() {
             return;
         }
         let mut joining = None;

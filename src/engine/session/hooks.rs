@@ -2,33 +2,23 @@
 
 use ringpost_base::error::Rejection;
 use ringpost_base::id::RoomName;
-use ringpost_protocol::client::{RawMessage, Recipient, SendRequest};
+use ringpost_protocol::client::{Recipient, SendRequest};
 
-/// An application's handler, bound to one session. Calls never overlap. The default implementations
-/// have no effect.
+/// An application's handler, bound to one session. Calls never overlap.
 #[async_trait::async_trait]
 pub trait Hooks: Send + Sync {
     /// Called when the session starts.
     async fn on_open(&self);
 
     /// Called when the client sends a message that its permissions allow.
-    async fn on_send(&self, _send: &SendRequest<'_>) -> Decision {
-        Decision::Pass
-    }
+    async fn on_send(&self, send: &SendRequest<'_>) -> Decision;
 
     /// Called when the client joins a room that its permissions allow.
-    async fn on_join(&self, _room: &RoomName) -> Result<(), Rejection> {
-        Ok(())
-    }
+    async fn on_join(&self, room: &RoomName) -> Result<(), Rejection>;
 
     /// Called when the client calls a method. The argument and the result are both validated JSON.
     /// Returning `None` forwards the call to the backend.
-    async fn on_call(&self, _method: &str, _argument: &str) -> Option<Result<Box<str>, Rejection>> {
-        None
-    }
-
-    /// Called when the client sends a message in the application's own protocol.
-    async fn on_raw(&self, _message: RawMessage) {}
+    async fn on_call(&self, method: &str, argument: &str) -> Option<Result<Box<str>, Rejection>>;
 
     /// Called before [`Self::on_close`] if the node closed the session, with the close code.
     async fn on_close_code(&self, code: u16);

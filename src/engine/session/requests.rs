@@ -35,8 +35,7 @@ use ringpost_messaging::presence::Query;
 use ringpost_messaging::subsystem::{SessionHandle as _, Subscriptions, WATCHED_MEMBERS_MAX};
 use ringpost_protocol::client::conversation::RoomSelection;
 use ringpost_protocol::client::{
-    Call, Input, Join, JoinRoom, Page, RawMessage, Receipt, Reply, Request, SendKind, SendRequest,
-    check_qos,
+    Call, Input, Join, JoinRoom, Page, Receipt, Reply, Request, SendKind, SendRequest, check_qos,
 };
 use tokio::sync::oneshot;
 
@@ -95,9 +94,6 @@ impl ClientSession<'_> {
             Input::Request(request) if self.admit(&request) => {
                 return self.execute(request);
             }
-            Input::Raw(message) if self.admit_raw(message.payload().len()) => {
-                return Some(self.pass_raw(message).boxed());
-            }
             // The remaining requests were rate limited or shed, and already have their replies. If
             // one was part of an open message, the router must also reject the later parts, or the
             // text would have a gap.
@@ -106,7 +102,7 @@ impl ClientSession<'_> {
                 self.router()
                     .record_rate_limited(self.session.user(), Some(self.session), &send);
             }
-            Input::Request(_) | Input::Raw(_) => {}
+            Input::Request(_) => {}
             Input::Fatal(close) => {
                 self.flush();
                 self.router().counters().protocol_errors.inc();
@@ -895,11 +891,5 @@ impl ClientSession<'_> {
             Callback::call(&subject, &call.method, &call.body)
         };
         self.wait_unless_revoked(backend.call(&question)).await
-    }
-
-    async fn pass_raw(&mut self, message: RawMessage) {
-        if let Some(hooks) = self.hooks.clone() {
-            self.call_handler(hooks.on_raw(message)).await;
-        }
     }
 }

@@ -209,18 +209,6 @@ impl ClientSession<'_> {
         }
     }
 
-    /// Counts a raw message of `bytes` bytes. The application's protocol has no way to reject a
-    /// message, so a client that exceeds the rate is disconnected immediately, and this returns
-    /// `false`.
-    pub(super) fn admit_raw(&mut self, bytes: usize) -> bool {
-        self.add_estimate(work::message_cost(bytes));
-        let is_admitted = self.take_from_rate();
-        if !is_admitted {
-            self.close_over_rate();
-        }
-        is_admitted
-    }
-
     /// Counts a message against the rate limit, and returns `false` if it exceeds it. A client that
     /// keeps sending at more than twice its rate is disconnected once it is two bursts over.
     fn take_from_rate(&mut self) -> bool {

@@ -55,6 +55,7 @@ pub fn view_of(me: &str, names: &[&str]) -> Arc<View> {
         leaving: false,
         restarts: false,
         unstable: None,
+        app: None,
         disk: None,
         state: MemberState::Alive,
     });

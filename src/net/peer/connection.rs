@@ -70,7 +70,8 @@ impl PeerStream {
     /// Wraps a socket. Reads and writes fail once the certificate in `info` is no longer trusted.
     pub(super) fn new(io: Socket, gate: Arc<PeerGate>, info: PeerInfo) -> Self {
         let admitted = info.admitted.as_ref();
-        let revoked = admitted.map(|admitted| Box::pin(admitted.revoked.clone().cancelled_owned()));
+        // Polling a token takes its lock, so give each connection its own.
+        let revoked = admitted.map(|peer| Box::pin(peer.revoked.child_token().cancelled_owned()));
         Self {
             io,
             activity: Activity::default(),
@@ -79,6 +80,18 @@ impl PeerStream {
             head: &[],
             revoked,
             destination: None,
+        }
+    }
+
+    /// Returns the TCP socket, or `None` if the connection runs through a tunnel.
+    pub fn tcp(&self) -> Option<&TcpStream> {
+        let transport = match &self.io {
+            Socket::Left(transport) => transport,
+            Socket::Right(stream) => stream.get_ref().0,
+        };
+        match transport {
+            Transport::Left(stream) => Some(stream),
+            Transport::Right(_) => None,
         }
     }
 
@@ -288,8 +301,13 @@ impl Connector {
         }
     }
 
-    async fn dial(self, uri: &Uri) -> io::Result<PeerStream> {
-        let address = uri.authority().map_or("", |authority| authority.as_str());
+    /// Connects to `host:port`, and completes the TLS handshake, if any.
+    pub(super) async fn connect(self, address: &str) -> io::Result<PeerStream> {
+        let limit = self.gate.slowdown().stretch(CONNECT_TIMEOUT);
+        timeout(limit, self.dial(address)).await?
+    }
+
+    async fn dial(self, address: &str) -> io::Result<PeerStream> {
         let (stream, remote) = self.transport(address).await?;
         let (io, admitted) = match &self.gate.tls {
             None => (Socket::Left(stream), None),
@@ -336,8 +354,9 @@ impl Service<Uri> for Connector {
 
     fn call(&mut self, uri: Uri) -> Self::Future {
         let connector = self.clone();
-        let limit = self.gate.slowdown().stretch(CONNECT_TIMEOUT);
-        let dialing = async move { connector.dial(&uri).await.map(TokioIo::new) };
-        Box::pin(async move { timeout(limit, dialing).await? })
+        Box::pin(async move {
+            let address = uri.authority().map_or("", |authority| authority.as_str());
+            connector.connect(address).await.map(TokioIo::new)
+        })
     }
 }

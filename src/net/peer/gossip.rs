@@ -555,9 +555,11 @@ impl GossipPool {
         let failures = || results.iter().filter_map(|result| result.as_ref().err());
         // Prefer to report a rejection, which is more useful to the operator than a connection
         // failure.
-        let failure = failures().min_by_key(|status| !super::is_rejection(status));
+        let failure = failures()
+            .min_by_key(|status| (!super::is_rejection(status), !super::is_refusal(status)));
         let failure = failure.filter(|_| !has_responded).map(|status| Failure {
             reason: super::failure_reason(status, self.gate.tls.is_none()),
+            is_refusal: failures().any(super::is_refusal),
             clock_mismatches: failures()
                 .filter(|status| status.code() == CLOCKS_DIFFER)
                 .count(),

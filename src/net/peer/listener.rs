@@ -13,6 +13,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::connection::{PeerInfo, PeerStream, Socket, Transport};
 use super::keepalive::enable_slow_tcp_keepalive;
+use super::raw;
 use super::server::Server;
 use super::slots::{Slot, Slots};
 use crate::listen::accept::accept_all;
@@ -48,6 +49,12 @@ struct Listener {
     server: Server,
 }
 
+/// A connection that has completed its handshake.
+enum Accepted {
+    Grpc(PeerStream),
+    Raw(PeerStream),
+}
+
 impl Listener {
     /// Performs the handshake, then hands the connection to the server.
     async fn accept(self: Arc<Self>, stream: TcpStream, remote: SocketAddr, slot: Slot) {
@@ -58,7 +65,8 @@ impl Listener {
             reason = slot.evicted() => return gate.reject(remote, reason),
         };
         match handshake {
-            Ok(Some(stream)) => self.server.serve(stream, slot).await,
+            Ok(Some(Accepted::Grpc(stream))) => self.server.serve(stream, slot).await,
+            Ok(Some(Accepted::Raw(stream))) => Arc::clone(&self.server.services).serve_raw(stream),
             // `handshake` has already logged any reason worth reporting.
             Ok(None) => {}
             Err(_) => {
@@ -68,9 +76,8 @@ impl Listener {
         }
     }
 
-    /// Authenticates the remote end and reads the HTTP/2 preface. Returns `None` if it is not a
-    /// peer.
-    async fn handshake(&self, stream: TcpStream, remote: SocketAddr) -> Option<PeerStream> {
+    /// Authenticates the remote end and reads its preface. Returns `None` if it is not a peer.
+    async fn handshake(&self, stream: TcpStream, remote: SocketAddr) -> Option<Accepted> {
         let gate = &self.server.gate;
         // Fails only if the connection has already closed.
         enable_slow_tcp_keepalive(&stream).ok()?;
@@ -93,7 +100,10 @@ impl Listener {
         // Port scans and health checks disconnect at this point, which does not merit a warning.
         let mut preface = [0; PREFACE.len()];
         stream.read_exact(&mut preface).await.ok()?;
-        if preface != *PREFACE {
+        if preface == *raw::PREFACE {
+            let is_admitted = raw::admit(gate, &mut stream).await.ok()?;
+            return is_admitted.then_some(Accepted::Raw(stream));
+        } else if preface != *PREFACE {
             let reason = if preface[0] == TLS_RECORD {
                 "it speaks TLS: it has a cluster secret or certificates, but this node has neither \
                  --cluster-secret-file nor --peer-ca"
@@ -104,6 +114,6 @@ impl Listener {
             return None;
         }
         stream.head = PREFACE;
-        Some(stream)
+        Some(Accepted::Grpc(stream))
     }
 }

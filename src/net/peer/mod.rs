@@ -3,7 +3,7 @@
 //! All of a peer's connections arrive at the same port. The `listener` accepts them, the `server`
 //! dispatches their RPCs, and the [`PeerGate`] verifies every caller. `gossip` detects which nodes
 //! are up, on connections of its own. A node adds its other RPCs through [`Services`], and dials
-//! them with a [`connection::Connector`].
+//! them with a [`connection::Connector`]. Traffic that does not suit gRPC uses a [`raw`] connection.
 
 pub mod channel;
 pub mod connection;
@@ -11,6 +11,7 @@ mod gossip;
 pub mod keepalive;
 mod listener;
 pub mod metadata;
+pub mod raw;
 mod seed_addresses;
 mod server;
 mod slots;
@@ -18,6 +19,7 @@ mod slowdown;
 mod startup;
 pub mod subtasks;
 
+use std::error::Error as _;
 use std::fmt::Display;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -67,6 +69,9 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The node that gossip and the [`PeerGate`] work for. No method may block.
 pub trait Host: Send + Sync {
+    /// Returns `true` for a node of `ringpost proxy`, and `false` for one of `ringpost serve`.
+    fn is_proxy(&self) -> bool;
+
     fn counters(&self) -> &Counters;
 
     /// Returns where gossip publishes the cluster's slowdown.
@@ -158,6 +163,7 @@ impl PeerGate {
             node: self.me.node.as_str().to_owned(),
             generation: self.me.generation.0,
             partitions: self.partitions.count().into(),
+            is_proxy: self.host.is_proxy(),
             ..Caller::default()
         };
         self.host.describe(&mut caller);
@@ -167,8 +173,8 @@ impl PeerGate {
     /// Verifies a caller and returns its identity.
     ///
     /// The caller is rejected if its certificate does not match its node ID, if its cluster,
-    /// protocol version or partition count differs from this node's, if the `author` of its message
-    /// is another node, or if the host does not admit it.
+    /// protocol version, kind or partition count differs from this node's, if the `author` of its
+    /// message is another node, or if the host does not admit it.
     fn check(
         &self,
         info: &PeerInfo,
@@ -192,6 +198,12 @@ impl PeerGate {
             let theirs = caller.protocol_version;
             Status::failed_precondition(format!(
                 "node {node} uses protocol version {theirs}, but expected {PROTOCOL_VERSION}"
+            ))
+        } else if caller.is_proxy != self.host.is_proxy() {
+            let command = |is_proxy| if is_proxy { "proxy" } else { "serve" };
+            let (theirs, ours) = (command(caller.is_proxy), command(!caller.is_proxy));
+            Status::failed_precondition(format!(
+                "node {node} runs `ringpost {theirs}`, but this cluster runs `ringpost {ours}`"
             ))
         } else if caller.partitions != partitions {
             let theirs = caller.partitions;
@@ -278,18 +290,31 @@ pub fn is_rejection(status: &Status) -> bool {
     [FailedPrecondition, PermissionDenied, gossip::CLOCKS_DIFFER].contains(&status.code())
 }
 
+/// Returns true if the request failed although its address is reachable, for example because the
+/// two nodes have different secrets.
+fn is_refusal(status: &Status) -> bool {
+    let mut causes = std::iter::successors(status.source(), |&cause| cause.source());
+    // The operating system reports an unreachable address, and our own errors a failed handshake.
+    let is_ours = |error: &io::Error| error.get_ref().is_some();
+    is_connected(status) || causes.any(|cause| cause.downcast_ref().is_some_and(is_ours))
+}
+
+/// Returns true if the request failed after its connection had been established.
+fn is_connected(status: &Status) -> bool {
+    use tonic::Code::{DeadlineExceeded, Unavailable};
+    !matches!(status.code(), Unavailable | DeadlineExceeded)
+        || status.message() == "transport error"
+}
+
 /// Explains a failed request to the operator. `is_plaintext` is true if TLS between nodes is
 /// disabled on this node.
 ///
 /// Text from the peer is truncated here and escaped by the logger.
 fn failure_reason(status: &Status, is_plaintext: bool) -> String {
-    use tonic::Code::{DeadlineExceeded, Unavailable};
     let message: String = status.message().chars().take(REASON_CHARS_MAX).collect();
-    let is_connected =
-        !matches!(status.code(), Unavailable | DeadlineExceeded) || message == "transport error";
     if is_rejection(status) {
         format!("it rejected this node: {message}")
-    } else if is_connected && is_plaintext {
+    } else if is_connected(status) && is_plaintext {
         "it is not a plaintext peer port: either the address is not a --peer-listen address, or \
          that node has a cluster secret (--cluster-secret-file) or certificates and this one has \
          none"

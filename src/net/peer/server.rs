@@ -53,7 +53,7 @@ pub struct Server {
     pub tasks: Tasks,
 }
 
-/// A node's gRPC services other than gossip.
+/// What a node serves on its peer port, other than gossip.
 pub trait Services: Send + Sync {
     /// Handles an RPC for the service named `service`. It must verify the caller with
     /// [`Connection::check_caller`], and then call [`Connection::dedicate`].
@@ -63,6 +63,9 @@ pub trait Services: Send + Sync {
         service: &str,
         call: hyper::Request<Incoming>,
     ) -> RpcFuture;
+
+    /// Takes over a [`raw`](super::raw) connection from an admitted peer, or closes it.
+    fn serve_raw(self: Arc<Self>, _: PeerStream) {}
 }
 
 /// The response to an RPC, as returned by tonic's generated servers.

@@ -24,6 +24,7 @@ pub fn local_member(config: &Config, ready: &Ready, generation: Generation) -> M
         leaving: false,
         restarts: false,
         unstable: None,
+        app: None,
         disk: config.data_dir.is_some().then_some(Disk {
             state: DiskState::Working,
         }),

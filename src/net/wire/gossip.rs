@@ -8,7 +8,7 @@ use prost::Message;
 use ringpost_base::config::Config;
 use ringpost_base::id::{Generation, NodeId, ZoneName};
 use ringpost_cluster::membership::{Exchange, HealthFeedback, Identity, Record};
-use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, Unstable};
+use ringpost_cluster::ring::view::{AppState, Disk, DiskState, Member, MemberState, Unstable};
 
 use super::proto::gossip_header::{IndirectProbe, Kind};
 use super::{WireError, ensure, number, proto, required};
@@ -120,6 +120,12 @@ impl From<Identity> for proto::Member {
                 Some(Unstable::Flapping) => proto::Unstable::Flapping,
             }),
             disk: value.disk.map(Into::into),
+            app: i32::from(match value.app {
+                None => proto::AppState::Unspecified,
+                Some(AppState::Passing) => proto::AppState::Passing,
+                Some(AppState::Failing) => proto::AppState::Failing,
+                Some(AppState::Down) => proto::AppState::Down,
+            }),
         }
     }
 }
@@ -135,6 +141,12 @@ impl TryFrom<proto::Member> for Identity {
             proto::Unstable::Slow => Some(Unstable::Slow),
             proto::Unstable::Flapping => Some(Unstable::Flapping),
         };
+        let app = match proto.app() {
+            proto::AppState::Unspecified => None,
+            proto::AppState::Passing => Some(AppState::Passing),
+            proto::AppState::Failing => Some(AppState::Failing),
+            proto::AppState::Down => Some(AppState::Down),
+        };
         let member = Member {
             id: NodeId::new(&proto.id).map_err(|_| WireError::Invalid("node id"))?,
             generation: Generation(number(proto.generation)?),
@@ -148,6 +160,7 @@ impl TryFrom<proto::Member> for Identity {
             leaving: proto.leaving,
             restarts: proto.restarts,
             unstable,
+            app,
             disk: proto.disk.map(Disk::try_from).transpose()?,
             state: MemberState::Alive,
         };

@@ -64,6 +64,7 @@ fn node(id: &str) -> Member {
         leaving: false,
         restarts: false,
         unstable: None,
+        app: None,
         disk: None,
         state: MemberState::Alive,
     }

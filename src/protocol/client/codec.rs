@@ -106,8 +106,6 @@ pub enum Input<'m> {
     },
     /// Invalid input that the protocol can reject only by closing the session.
     Fatal(Close),
-    /// A message for an application handler that implements its own protocol.
-    Raw(RawMessage),
 }
 
 impl<'m> From<Result<Request<'m>, InvalidRequest>> for Input<'m> {

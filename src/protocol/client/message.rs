@@ -26,15 +26,6 @@ impl RawMessage {
         let (Self::Text(payload) | Self::Binary(payload)) = self;
         payload
     }
-
-    /// Returns a deep copy that does not share the original's buffer.
-    #[must_use]
-    pub fn copied(&self) -> Self {
-        match self {
-            Self::Text(text) => Self::Text(Bytes::copy_from_slice(text)),
-            Self::Binary(bytes) => Self::Binary(Bytes::copy_from_slice(bytes)),
-        }
-    }
 }
 
 /// The recipient of a message.

@@ -9,9 +9,8 @@
 //! The session and the router see only the types, never an encoding. The *outbox* is the session's
 //! bounded queue of [`Outgoing`] items.
 //!
-//! [`json`] implements Ringpost's native protocol, and [`raw`] passes messages through to an
-//! application's handler. Protocols that need their own endpoints, such as Centrifugo's, are
-//! implemented in `ringpost-centrifugo`.
+//! [`json`] implements Ringpost's native protocol. Protocols that need their own endpoints, such as
+//! Centrifugo's, are implemented in `ringpost-centrifugo`.
 //!
 //! *Invariant:* a message body is never decoded and re-encoded. It travels from [`Request`] to
 //! [`Outgoing`] exactly as the sender wrote it. The one exception is that [`SendRequest::prepare`]
@@ -29,7 +28,6 @@ mod outgoing;
 mod page;
 pub mod presence;
 pub mod query;
-pub mod raw;
 pub mod redirect;
 mod reply;
 mod request;

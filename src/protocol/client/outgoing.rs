@@ -4,7 +4,7 @@ use bytes::Bytes;
 use ringpost_base::error::ErrorCode;
 
 use super::event::Event;
-use super::message::{RawMessage, StoredMessages, TransientMessages};
+use super::message::{StoredMessages, TransientMessages};
 use super::reply::Reply;
 use super::shared::Shared;
 use crate::websocket::frame;
@@ -24,8 +24,6 @@ pub enum Outgoing {
     Reply(Box<Reply>),
     /// A server-initiated event.
     Event(Shared<Event>),
-    /// A message from an application that implements its own protocol.
-    Raw(RawMessage),
     /// A heartbeat, to which the client must respond.
     Ping,
     /// The response to a Ping frame, echoing its payload.
@@ -46,7 +44,6 @@ impl Outgoing {
             Self::Transient(messages) => messages.size(),
             Self::Reply(reply) => reply.size(),
             Self::Event(event) => event.size(),
-            Self::Raw(message) => message.payload().len(),
             Self::Ping => 0,
             Self::Pong(payload) => payload.len(),
             Self::Close(close) => close.reason.len(),

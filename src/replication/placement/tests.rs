@@ -24,6 +24,7 @@ fn view(members: &[(&str, MemberState)]) -> View {
         leaving: false,
         restarts: false,
         unstable: None,
+        app: None,
         disk: None,
         state: *state,
     });

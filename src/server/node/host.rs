@@ -53,6 +53,10 @@ impl NodeHost {
 }
 
 impl Host for NodeHost {
+    fn is_proxy(&self) -> bool {
+        false
+    }
+
     fn counters(&self) -> &Counters {
         self.router.counters()
     }

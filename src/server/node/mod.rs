@@ -37,7 +37,7 @@ use ringpost_cluster::membership::Input;
 use ringpost_cluster::ring::view::View;
 use ringpost_consensus as consensus;
 use ringpost_consensus::{Directory, MapHandle};
-use ringpost_engine::handler::{Handle, Handler, NodeHandler, RawHandler};
+use ringpost_engine::handler::{Handle, Handler};
 use ringpost_engine::router::{ProcessControls, Router, TICK, Topology};
 use ringpost_links::{LinkServices, Peers, spawn_links};
 use ringpost_messaging::feed::QUEUES;
@@ -156,21 +156,7 @@ impl Node {
     /// # Errors
     /// See [`Node::start`].
     pub async fn start_with(config: Config, handler: impl Handler) -> Result<Self, StartError> {
-        Self::launch(
-            config.into(),
-            Some(NodeHandler::Standard(Arc::new(handler))),
-        )
-        .await
-    }
-
-    /// Starts a node whose clients speak a custom protocol implemented by `handler`.
-    ///
-    /// Client sessions, and therefore the handler, run on the current Tokio runtime.
-    ///
-    /// # Errors
-    /// See [`Node::start`].
-    pub async fn start_raw(config: Config, handler: impl RawHandler) -> Result<Self, StartError> {
-        Self::launch(config.into(), Some(NodeHandler::Raw(Arc::new(handler)))).await
+        Self::launch(config.into(), Some(Arc::new(handler))).await
     }
 
     /// Validates the configuration and the files that it refers to. This performs the same checks
@@ -218,7 +204,10 @@ impl Node {
         clippy::unused_async,
         reason = "a node with a handler needs the caller's runtime"
     )]
-    async fn launch(config: Arc<Config>, handler: Option<NodeHandler>) -> Result<Self, StartError> {
+    async fn launch(
+        config: Arc<Config>,
+        handler: Option<Arc<dyn Handler>>,
+    ) -> Result<Self, StartError> {
         // The generation distinguishes this process from earlier ones with the same node ID.
         let generation = Generation(SystemClock.unix_ms());
         let prepared = Prepared::new(&config)?;

@@ -26,7 +26,7 @@ use crate::trust::Trust;
 use ringpost_archive::postgres;
 use ringpost_archive::sqlite::{self, SqliteStore};
 use ringpost_archive::{Archive, ArchiveStore};
-use ringpost_engine::handler::{Handle, NodeHandler};
+use ringpost_engine::handler::{Handle, Handler};
 use ringpost_engine::router::{ArchiveRequest, Hooks, Router, RouterConfig};
 use ringpost_engine::service::{BackendService, Readiness};
 use ringpost_engine::session::{CommandRelay, Permissions, SessionCommands, SessionContext};
@@ -192,7 +192,7 @@ impl Parts {
     pub fn client_server(
         &self,
         config: Arc<Config>,
-        handler: Option<NodeHandler>,
+        handler: Option<Arc<dyn Handler>>,
         tokens: Option<Arc<TokenKeys>>,
         tls: Option<ServerTls>,
         allowed_origins: Vec<AllowedOrigin>,

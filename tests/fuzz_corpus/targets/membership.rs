@@ -116,6 +116,7 @@ fn identity(id: &str) -> Identity {
         leaving: false,
         restarts: false,
         unstable: None,
+        app: None,
         disk: None,
         state: MemberState::Alive,
     })

@@ -12,6 +12,7 @@ mod membership;
 mod origin;
 mod peer;
 mod peer_wire;
+mod proxy;
 mod requests;
 
 pub use api::api;
@@ -23,13 +24,14 @@ pub use membership::membership;
 pub use origin::origin;
 pub use peer::peer;
 pub use peer_wire::peer_wire;
+pub use proxy::{proxy_frames, proxy_request};
 pub use requests::json_request;
 
 /// A corpus name and its target function.
 pub type Target = (&'static str, fn(&[u8]));
 
 /// Every fuzz target.
-pub const TARGETS: [Target; 11] = [
+pub const TARGETS: [Target; 13] = [
     ("api", api),
     ("config", config),
     ("frame", frame),
@@ -39,6 +41,8 @@ pub const TARGETS: [Target; 11] = [
     ("origin", origin),
     ("peer", peer),
     ("peer_wire", peer_wire),
+    ("proxy_frames", proxy_frames),
+    ("proxy_request", proxy_request),
     ("ticket", ticket),
     ("token", token),
 ];

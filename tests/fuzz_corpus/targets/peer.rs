@@ -229,7 +229,6 @@ impl Node {
             self.sessions.push_back(self.router.open(SessionConfig {
                 principal: Principal::without_token(user),
                 onward: "hop=1".into(),
-                is_raw: false,
                 sees_clients: false,
                 needs_subscriptions: false,
                 resume: Resume::Unread,
@@ -463,6 +462,7 @@ fn view(count: usize) -> Arc<View> {
         leaving: false,
         restarts: false,
         unstable: None,
+        app: None,
         disk: None,
         state: MemberState::Alive,
     };

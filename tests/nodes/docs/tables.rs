@@ -6,13 +6,16 @@ use std::process::Command;
 
 use clap::ValueEnum as _;
 use ringpost::error::{CloseCode, ErrorCode, close_means_reconnect};
+use ringpost_base::metrics::exposition::Exposition;
+use ringpost_base::metrics::proxy::{ProxyMetrics, ProxyReadings};
 use ringpost_testkit::Cluster;
 use ringpost_testkit::node::built_binary;
 
 use super::markdown::{documents, read};
 
-const COMMANDS: [&str; 21] = [
+const COMMANDS: [&str; 22] = [
     "serve",
+    "proxy",
     "dev",
     "demo",
     "backup",
@@ -177,8 +180,12 @@ fn protocol_reference_lists_all_close_codes() {
 fn every_documented_metric_and_table_exists() {
     let cluster = Cluster::of(1, &[]);
     let metrics = cluster.nodes[0].get_admin("/metrics").text();
+    let mut proxy = Exposition::new();
+    ProxyMetrics::default().expose(&mut proxy);
+    ProxyReadings::default().expose(&mut proxy);
     // PostgreSQL tables and the crates in log targets share the `ringpost_` prefix with metrics.
     let known = metrics
+        + &proxy.finish()
         + &include_str!("../../../Cargo.toml").replace('-', "_")
         + include_str!("../../../src/archive/postgres/schema.rs")
         + include_str!("../../../src/archive/postgres/migrations/1_outbox.sql")

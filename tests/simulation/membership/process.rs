@@ -52,6 +52,7 @@ impl Process {
             leaving: false,
             restarts: false,
             unstable: None,
+            app: None,
             disk: None,
             state: MemberState::Alive,
         });

@@ -83,6 +83,7 @@ pub fn view_of(me: usize, rumors: &[Rumor]) -> View {
         leaving: rumor.phase == Phase::Leaving,
         restarts: rumor.restarts,
         unstable: None,
+        app: None,
         disk: None,
         state: if rumor.is_down {
             MemberState::Down

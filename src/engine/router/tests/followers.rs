@@ -102,7 +102,6 @@ fn too_many_changes_in_a_tick_report_a_gap_to_followers() {
     let follower = router.open(SessionConfig {
         principal: Principal::without_token(user("alice")),
         onward: "".into(),
-        is_raw: false,
         sees_clients: true,
         needs_subscriptions: false,
         resume: Resume::Unread,

@@ -662,7 +662,6 @@ impl Chat {
         let session = node.open(SessionConfig {
             principal: Principal::without_token(self.user.clone()),
             onward: "".into(),
-            is_raw: false,
             sees_clients: true,
             needs_subscriptions: true,
             resume: Resume::Unread,

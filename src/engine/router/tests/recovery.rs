@@ -34,7 +34,6 @@ fn open(router: &Router, name: &str, resume: Resume) -> Arc<Session> {
     router.open(SessionConfig {
         principal: Principal::without_token(user(name)),
         onward: "".into(),
-        is_raw: false,
         sees_clients: true,
         needs_subscriptions: false,
         resume,

@@ -144,7 +144,6 @@ fn session_with_an_unknown_position_must_reconnect_after_an_outage() {
         let bob = node.router.open(SessionConfig {
             principal: Principal::without_token(user("bob")),
             onward: Box::default(),
-            is_raw: false,
             sees_clients: false,
             needs_subscriptions: false,
             resume: Resume::Unknown,

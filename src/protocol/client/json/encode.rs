@@ -33,7 +33,6 @@ pub fn encode(outgoing: &Outgoing) -> Bytes {
         }
         Outgoing::Reply(boxed) => reply(boxed),
         Outgoing::Event(shared) => shared.encoded(FORMAT, event),
-        Outgoing::Raw(_) => Bytes::new(),
         Outgoing::Ping => frame::ping(b""),
         Outgoing::Pong(payload) => frame::pong(payload),
         Outgoing::Close(close) => {

@@ -190,6 +190,7 @@ impl Caller {
             partitions: partitions().count().into(),
             identity: None,
             archive_file: None,
+            is_proxy: false,
         })
     }
 
@@ -216,6 +217,7 @@ impl Caller {
             leaving: false,
             restarts: false,
             unstable: None,
+            app: None,
             disk: None,
             state: MemberState::Alive,
         }

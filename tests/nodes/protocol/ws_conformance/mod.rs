@@ -1,4 +1,4 @@
-//! WebSocket conformance tests against the echo server in `examples/echo.rs`, over a real socket.
+//! WebSocket conformance tests against `tests/autobahn/echo.rs`, over a real socket.
 //!
 //! The cases follow sections 1 to 7, 9 and 10 of the Autobahn test suite, and add coverage of
 //! masking, length encodings and size limits. Each case lists the bytes to send, the expected

@@ -1,14 +1,11 @@
 //! Session shutdown, slow handlers and handler panics.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use ringpost::Node;
 use ringpost::error::{CloseCode, ErrorCode};
-use ringpost::handler::{Message, RawHandler, RawSession, SessionError};
+use ringpost::{Handler, Node, Session};
 use ringpost_testkit::client::Event;
 use ringpost_testkit::frames::{CLOSE, PING, TEXT};
-use ringpost_testkit::herd::{assert_no_herd, closes};
 use ringpost_testkit::raw_ws::RawWs;
 use ringpost_testkit::{Client, TIMEOUT, scaled};
 use serde_json::json;
@@ -80,21 +77,20 @@ fn client_is_pinged_but_not_timed_out_while_its_handler_is_blocked() {
     struct Stuck;
 
     #[ringpost::async_trait]
-    impl RawHandler for Stuck {
-        async fn on_open(&self, _: &RawSession) {
+    impl Handler for Stuck {
+        async fn on_open(&self, _: &Session) {
             std::future::pending::<()>().await;
         }
-
-        async fn on_message(&self, _: &RawSession, _: Message) {}
     }
 
     let ring = Ring::of(1, async |mut config: ringpost::Config| {
         config.limits.heartbeat_interval = Duration::from_secs(1);
         config.limits.heartbeat_timeout = Duration::from_secs(1);
-        Node::start_raw(config, Stuck).await.unwrap()
+        Node::start_with(config, Stuck).await.unwrap()
     });
     let address = ring.url(0).strip_prefix("ws://").unwrap();
     let mut client = RawWs::connect(address, "/ws?user=alice").unwrap();
+    client.read_frame().unwrap().expect("the welcome");
     // The client ignores every ping, and the third arrives after the first would have timed out.
     for _ in 0..3 {
         let frame = client.read_frame_within(TIMEOUT).unwrap().unwrap();
@@ -222,64 +218,6 @@ fn closed_session_cannot_send_or_join() {
     assert_eq!(joined, Err(ErrorCode::Unknown));
 }
 
-/// Greets the client and echoes its messages, except for the commands `panic`, `end` and `where`.
-struct Raw;
-
-#[ringpost::async_trait]
-impl RawHandler for Raw {
-    async fn on_open(&self, session: &RawSession) {
-        session.insert::<SocketAddr>(session.remote_addr());
-        let welcome = format!("hello {}", session.user());
-        session.send(&Message::Text(welcome.into()));
-    }
-
-    async fn on_message(&self, session: &RawSession, message: Message) {
-        match &message {
-            Message::Text(text) if text == "panic" => panic!("the client requested a panic"),
-            Message::Text(text) if text == "end" => {
-                session.close_with(4001, "bye");
-            }
-            Message::Text(text) if text == "where" => {
-                let address = session.get::<SocketAddr>().unwrap().to_string();
-                session.send(&Message::Text(address.into()));
-            }
-            Message::Text(_) | Message::Binary(_) => {
-                session.send(&message);
-            }
-        }
-    }
-
-    async fn on_error(&self, _: &RawSession, error: SessionError) {
-        assert_eq!(error, SessionError::Panicked);
-    }
-}
-
-#[test]
-fn raw_handler_defines_its_own_protocol() {
-    let ring = Ring::raw(Raw);
-    let connect = || {
-        let mut client = Client::connect_following(&format!("{}/ws?user=alice", ring.url(0)));
-        let hello = client.text(TIMEOUT);
-        assert_eq!(hello.as_deref(), Some("hello alice"));
-        client
-    };
-    let mut alice = connect();
-    let mut unlucky = connect();
-    alice.send_text("x");
-    assert_eq!(alice.text(TIMEOUT).as_deref(), Some("x"));
-    alice.send_text("where");
-    assert!(alice.text(TIMEOUT).unwrap().starts_with("127.0.0.1:"));
-    unlucky.send_text("panic");
-    assert_eq!(unlucky.read_to_close(TIMEOUT).1, Some(1011));
-    alice.send_text("end");
-    assert_eq!(alice.read_to_close(TIMEOUT).1, Some(4001));
-    assert_eq!(
-        ring.metric(0, "handler_panics"),
-        1,
-        "on_error must not panic"
-    );
-}
-
 #[test]
 fn drain_redirects_clients_or_closes_their_sessions() {
     let (ring, _, calls) = Script::start(1);
@@ -307,50 +245,4 @@ fn drain_closes_every_connection_on_a_node_without_a_handler() {
     // A session that was still running would wait two seconds for a reply to its Close frame.
     let timeout = scaled(Duration::from_millis(400));
     while alice.read_frame_within(timeout).unwrap().is_some() {}
-}
-
-#[test]
-fn drain_staggers_the_closes_of_raw_sessions() {
-    let ring = Ring::raw_at(25, 2, || Raw);
-    let connect = |n| Client::connect(&format!("{}/ws?user=u{n}", ring.url(0)));
-    // The node only accepts users that it owns.
-    let owned = (0..).filter_map(|n| connect(n).ok());
-    let clients = owned.take(100).collect();
-    std::thread::scope(|scope| {
-        let closes = scope.spawn(|| closes(clients, Duration::from_secs(40)));
-        ring.drain();
-        let closes = closes.join().unwrap();
-        assert_no_herd(&closes, Duration::from_secs(4));
-    });
-}
-
-#[test]
-fn raw_client_that_sends_too_fast_is_closed_with_4429() {
-    struct Silent;
-
-    #[ringpost::async_trait]
-    impl RawHandler for Silent {
-        async fn on_message(&self, _: &RawSession, _: Message) {}
-    }
-
-    let ring = Ring::raw(Silent);
-    let connect = |user| {
-        let url = format!("{}/ws?user={user}", ring.url(0));
-        Client::connect(&url).unwrap()
-    };
-    let mut client = connect("alice");
-    let mut other = connect("bob");
-    // The node allows a burst of 1,000 frames. Beyond that it closes the session, because a raw
-    // protocol has no receipts with which to reject individual messages.
-    for _ in 0..3_000 {
-        if client.try_send_frame(true, TEXT, b"x").is_err() {
-            break;
-        }
-    }
-    assert_eq!(client.read_to_close(TIMEOUT).1, Some(4429));
-    assert_eq!(ring.metric(0, "sessions_over_rate"), 1);
-    other.send_frame(true, TEXT, b"x");
-    other.send_frame(true, ringpost_testkit::frames::PING, b"alive?");
-    let pong = other.event(TIMEOUT);
-    assert_eq!(pong, Some(Event::Pong(b"alive?".to_vec())));
 }

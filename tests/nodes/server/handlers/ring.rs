@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ringpost::handler::{Handle, Handler, RawHandler};
+use ringpost::handler::{Handle, Handler};
 use ringpost::{Config, Node};
 use ringpost_testkit::cluster::embedded_configs;
 use ringpost_testkit::{Client, ClusterPermit, cluster_permit, http, wait_until};
@@ -21,26 +21,6 @@ impl Ring {
     /// Starts `count` nodes, and waits until they have formed a cluster and are ready.
     pub fn start<H: Handler>(count: usize, handler: impl Fn() -> H) -> Self {
         let start = async |config| Node::start_with(config, handler()).await.unwrap();
-        Self::of(count, start)
-    }
-
-    /// Starts a single node with a raw handler, which implements its own client protocol.
-    pub fn raw(handler: impl RawHandler) -> Self {
-        let handler = std::cell::Cell::new(Some(handler));
-        let start = async |config| {
-            let handler = handler.take().unwrap();
-            Node::start_raw(config, handler).await.unwrap()
-        };
-        Self::of(1, start)
-    }
-
-    /// Starts `count` nodes with raw handlers. When draining, each node closes `rate` sessions per
-    /// second.
-    pub fn raw_at<H: RawHandler>(rate: u32, count: usize, handler: impl Fn() -> H) -> Self {
-        let start = async |mut config: Config| {
-            config.rebalance_rate = rate;
-            Node::start_raw(config, handler()).await.unwrap()
-        };
         Self::of(count, start)
     }
 

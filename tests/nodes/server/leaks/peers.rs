@@ -31,6 +31,7 @@ fn caller(cluster: &str, node: &str) -> proto::Caller {
         partitions: partitions().count().into(),
         identity: None,
         archive_file: None,
+        is_proxy: false,
     }
 }
 
@@ -49,6 +50,7 @@ fn exchange(peer: &str, url: &str) -> proto::MemberList {
         leaving: false,
         restarts: false,
         unstable: None,
+        app: None,
         disk: None,
         state: MemberState::Alive,
     });

@@ -1,0 +1,234 @@
+//! The process-level concerns of `serve` and `proxy`, which an embedded node leaves to its
+//! application: `--check`, logging, signals, the file descriptor limit and systemd notifications.
+
+use std::convert::Infallible;
+use std::fmt::Display;
+use std::io::ErrorKind;
+use std::net::TcpListener;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use futures_util::future::LocalBoxFuture;
+use ringpost::{Config, Ready, RunError};
+use tokio::sync::mpsc;
+use tracing::{error, info, warn};
+use tracing_subscriber::filter::LevelFilter;
+
+use super::open_files::raise_open_files;
+use super::outcome::{CommandResult, Failure, rejected};
+use super::output::{
+    LogFilter, LogFormat, flush_log, log_filter, print, print_in_background, print_stderr,
+    start_log,
+};
+use super::settings::{Settings, unknown_variables};
+use super::signals::{reload_signals, signals};
+use super::terminal;
+
+/// A running node of either kind. See [`ringpost::Node`] for the methods.
+pub trait Supervised {
+    fn why_not_ready(&self) -> Option<String>;
+    fn reload(&self);
+    async fn dismissed(&self);
+    async fn drain(&self);
+    async fn wait(&self) -> Result<(), RunError>;
+}
+
+fn variable_warnings() -> Vec<String> {
+    unknown_variables(std::env::vars_os().map(|(name, _)| name))
+}
+
+/// Prints the outcome of `--check` for a valid configuration.
+pub fn print_checked(config: &Config, settings: &Settings, warnings: Vec<String>) -> CommandResult {
+    log_filter(LevelFilter::INFO).map_err(rejected)?;
+    let warnings = warnings.into_iter().chain(variable_warnings());
+    for warning in warnings.chain(nonlocal_address_warnings(config)) {
+        // Formatted as a comment, so the output is valid TOML even when merged with stdout.
+        print_stderr("# warning: ", &warning);
+    }
+    let id = &config.id;
+    let toml = settings.to_toml();
+    print(&format!(
+        "# ok: the configuration for {id} is valid\n{toml}"
+    ));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Starts the log, raises the open file limit for this many `sockets`, and logs any warnings.
+pub fn prepare(
+    config: &Config,
+    settings: &Settings,
+    format: LogFormat,
+    sockets: usize,
+) -> Result<LogFilter, Failure> {
+    let log = start_log(LevelFilter::INFO, format).map_err(rejected)?;
+    let mut file_limit_warning = raise_open_files(sockets);
+    // Skip the warning on a developer's machine, where a node never gets near the default
+    // `--max-connections`.
+    let is_default = settings.is_default("max_connections");
+    let is_local = config.listen.ip().to_canonical().is_loopback();
+    if is_default && is_local {
+        file_limit_warning = None;
+    }
+    let warnings = config
+        .conflict_warnings()
+        .into_iter()
+        .chain(variable_warnings());
+    for warning in warnings.chain(file_limit_warning) {
+        warn!("{warning}");
+    }
+    Ok(log)
+}
+
+/// Returns a warning for each listen address whose IP does not belong to this machine.
+///
+/// This is not an error, because the configuration may be meant for another machine. The ports are
+/// not probed, because the node may already be running.
+fn nonlocal_address_warnings(config: &Config) -> impl Iterator<Item = String> {
+    let listeners = [
+        ("listen", config.listen),
+        ("peer-listen", config.peer_listen),
+        ("admin-listen", config.admin_listen),
+    ];
+    listeners.into_iter().filter_map(|(flag, address)| {
+        let error = TcpListener::bind((address.ip(), 0)).err()?;
+        (error.kind() == ErrorKind::AddrNotAvailable).then(|| {
+            format!(
+                "--{flag} = {address}: this machine does not have this address, so the node \
+                 cannot start here"
+            )
+        })
+    })
+}
+
+/// The signals that a node's process handles. Install them before reading any files: by default,
+/// the reload signals would kill a node that is still starting.
+pub struct Signals {
+    hangup: LocalBoxFuture<'static, ()>,
+    reloads: mpsc::Receiver<&'static str>,
+}
+
+impl Signals {
+    pub fn install() -> Self {
+        Self {
+            hangup: Box::pin(terminal::hangup()),
+            reloads: reload_signals(),
+        }
+    }
+}
+
+/// Starts a node, and runs it until it fails or has drained. `announce` is called once it is
+/// listening.
+pub async fn supervise<N: Supervised>(
+    start: impl Future<Output = Result<N, impl Display>>,
+    Signals {
+        mut hangup,
+        mut reloads,
+    }: Signals,
+    announce: impl FnOnce(&N),
+) -> CommandResult {
+    let mut signals = signals();
+    let started = tokio::select! {
+        started = start => started,
+        _ = signals.recv() => return Ok(ExitCode::SUCCESS),
+        () = &mut hangup => return Ok(ExitCode::SUCCESS),
+    };
+    let node = started.map_err(|error| format!("the node cannot start: {error}"))?;
+    announce(&node);
+    let drained_by_signal = tokio::select! {
+        result = node.wait() => return to_command_result(result),
+        Some((signal, _)) = signals.recv() => {
+            info!(signal, "draining; send a second signal to exit immediately");
+            true
+        }
+        () = hangup => {
+            info!("draining because the terminal was closed");
+            false
+        }
+        () = node.dismissed() => {
+            info!("draining because an operator is removing this node");
+            false
+        }
+        never = notify_readiness(&node) => match never {},
+        never = reload_on(&mut reloads, &node) => match never {},
+    };
+    notify_systemd("STOPPING=1\nSTATUS=draining");
+    let second_signal = async {
+        // If the drain was not started by a signal, ignore the first one. A supervisor that is
+        // scaling down may stop a node that is already being removed, and a logout may send SIGTERM
+        // after the hangup. Neither should cut the drain short.
+        if !drained_by_signal {
+            signals.recv().await;
+        }
+        signals.recv().await
+    };
+    tokio::select! {
+        () = node.drain() => match node.wait().await {
+            // A replacement process with the same ID may start during the drain.
+            Err(RunError::Replaced { .. }) => Ok(ExitCode::SUCCESS),
+            result => to_command_result(result),
+        },
+        never = reload_on(&mut reloads, &node) => match never {},
+        Some((signal, exit_code)) = second_signal => {
+            warn!(signal, "exiting before the drain has finished");
+            flush_log();
+            std::process::exit(exit_code)
+        }
+    }
+}
+
+fn to_command_result(result: Result<(), RunError>) -> CommandResult {
+    result.map(|()| ExitCode::SUCCESS).map_err(|error| {
+        error!(%error, "the node stopped");
+        error.to_string().into()
+    })
+}
+
+/// Reloads the node's keys, certificates and rules on each signal. Never returns.
+async fn reload_on(
+    signals: &mut mpsc::Receiver<&'static str>,
+    node: &impl Supervised,
+) -> Infallible {
+    while let Some(signal) = signals.recv().await {
+        info!(
+            signal,
+            "reloading keys, secrets, certificates and rules; other settings require a restart"
+        );
+        node.reload();
+    }
+    std::future::pending().await
+}
+
+/// Prints the ready line with the bound addresses. They are printable ASCII, so `Debug` formatting
+/// yields valid JSON strings.
+pub fn announce(ready: &Ready) {
+    let id = &ready.id;
+    let url = &ready.url;
+    let peer = &ready.peer;
+    let admin = &ready.admin;
+    print_in_background(format!(
+        r#"{{"ready":true,"id":"{id}","url":{url:?},"peer":{peer:?},"admin":{admin:?}}}"#
+    ));
+}
+
+/// Reports to systemd what the node is waiting for, and then that it is ready. Never returns.
+async fn notify_readiness(node: &impl Supervised) -> Infallible {
+    let is_supervised = std::env::var_os("NOTIFY_SOCKET").is_some();
+    let mut reported = None;
+    while is_supervised && let Some(reason) = node.why_not_ready() {
+        if reported.as_ref() != Some(&reason) {
+            notify_systemd(&format!("STATUS={reason}"));
+            reported = Some(reason);
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    notify_systemd("READY=1\nSTATUS=ready");
+    std::future::pending().await
+}
+
+/// Sends a state update to systemd. Does nothing unless the service has `Type=notify`.
+fn notify_systemd(state: &str) {
+    #[cfg(unix)]
+    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Custom(state)]) {
+        warn!(%error, "failed to notify systemd");
+    }
+}

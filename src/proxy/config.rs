@@ -1,0 +1,234 @@
+//! The settings of a proxy node: a few of its own, and those of `serve` that concern any node.
+
+#![expect(clippy::doc_markdown, reason = "the doc comments are also help text")]
+
+use std::net::SocketAddr;
+
+use clap::error::ErrorKind;
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
+use hyper::Uri;
+use ringpost_base::config::address::{AddressError, dialable_host};
+use ringpost_base::config::{Config, ConfigError, Redirect, parts};
+use ringpost_base::id::{NODE_ID_BYTES_MAX, NodeId};
+use ringpost_cluster::ring::Partitions;
+
+use crate::rules::key::{InvalidSource, KeySource};
+
+/// The settings that `proxy` shares with `serve`.
+const SHARED: [&str; 31] = [
+    "cluster",
+    "listen",
+    "peer_listen",
+    "admin_listen",
+    "seeds",
+    "advertise_url",
+    "advertise_peer",
+    "weight",
+    "threads",
+    "peer_ca",
+    "peer_cert",
+    "peer_key",
+    "cluster_secret_file",
+    "peer_networks",
+    "insecure_peers",
+    "api_keys_file",
+    "tls_cert",
+    "tls_key",
+    "admin_tls_cert",
+    "admin_tls_key",
+    "trusted_proxies",
+    "probe_period",
+    "probe_timeout",
+    "suspicion_timeout",
+    "handshake_timeout",
+    "max_header_bytes",
+    "max_connections",
+    "max_connections_per_address",
+    "handshake_rate",
+    "handshake_burst",
+    "exempt_networks",
+];
+
+/// The flags of `ringpost proxy`.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Your app")]
+pub struct ProxySettings {
+    /// Address of your app, which must speak HTTP/1.1 without TLS. Required
+    #[arg(long, env = "RINGPOST_UPSTREAM", value_name = "HOST:PORT", value_parser = upstream,
+          required = false)]
+    upstream: String,
+
+    /// Where to find a request's key: query:NAME, header:NAME, cookie:NAME, or path:N for the Nth
+    /// path segment. If you give several, the first that is present wins. Required
+    #[arg(long, env = "RINGPOST_KEY", value_name = "SOURCE,...", value_parser = key_sources)]
+    key: Vec<KeySources>,
+
+    /// Path that your app answers with 2xx or 3xx while it is healthy. Default: none (the app only
+    /// has to accept connections)
+    #[arg(long, env = "RINGPOST_HEALTH_PATH", value_name = "PATH", value_parser = health_path)]
+    health_path: Option<Uri>,
+
+    /// Unique name of this node in the cluster. Default: HOST-PORT of its peer address
+    #[arg(long, env = "RINGPOST_ID", value_name = "NAME", value_parser = NodeId::new,
+          help_heading = "Node")]
+    id: Option<NodeId>,
+
+    #[command(flatten)]
+    shared: SharedArgs,
+}
+
+/// The value of one `--key` flag.
+#[derive(Debug, Clone)]
+struct KeySources(Vec<KeySource>);
+
+fn key_sources(text: &str) -> Result<KeySources, InvalidSource> {
+    let sources = parts(text).into_iter().map(str::parse);
+    let sources: Vec<_> = sources.collect::<Result<_, _>>()?;
+    (!sources.is_empty())
+        .then_some(KeySources(sources))
+        .ok_or(InvalidSource)
+}
+
+fn upstream(text: &str) -> Result<String, AddressError> {
+    dialable_host(text).map(|_| text.to_owned())
+}
+
+fn health_path(text: &str) -> Result<Uri, &'static str> {
+    let path = text.parse().ok().filter(|_| text.starts_with('/'));
+    path.ok_or("it must be a path, such as /healthz")
+}
+
+/// Accepts the flags in [`SHARED`], and leaves the rest of the [`Config`] at its defaults.
+#[derive(Debug)]
+struct SharedArgs(Config);
+
+fn serve_command() -> Command {
+    Config::augment_args(Command::new("serve"))
+}
+
+impl Args for SharedArgs {
+    fn augment_args(command: Command) -> Command {
+        let serve = serve_command();
+        let is_shared = |arg: &&Arg| SHARED.contains(&arg.get_id().as_str());
+        let shared = serve.get_arguments().filter(is_shared).cloned();
+        // Only the first paragraph of each flag's help applies to both commands.
+        let flags = shared.map(|arg| arg.long_help(None).display_order(None));
+        let url = "URL to report for this node. Default: the --listen address";
+        let weight = "This node's share of the keys, relative to other nodes (1-64). Default: 1";
+        let command = command.next_help_heading(None).args(flags);
+        command.mut_args(|arg| match arg.get_id().as_str() {
+            "advertise_url" => arg.help(url),
+            "weight" => arg.help(weight),
+            _ => arg,
+        })
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for SharedArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        // clap can only build a `Config` from a command that has all of its flags.
+        let mut words = vec!["serve".into(), "--id=unnamed".into()];
+        for id in SHARED {
+            for value in matches.get_raw(id).into_iter().flatten() {
+                let mut word = std::ffi::OsString::from(format!("--{}=", id.replace('_', "-")));
+                word.push(value);
+                words.push(word);
+            }
+        }
+        let serve = serve_command().mut_args(|arg| arg.env(None::<&str>));
+        Config::from_arg_matches(&serve.try_get_matches_from(words)?).map(Self)
+    }
+
+    fn update_from_arg_matches(&mut self, _: &ArgMatches) -> Result<(), clap::Error> {
+        Err(clap::Error::new(ErrorKind::ArgumentConflict))
+    }
+}
+
+/// The configuration of a proxy node.
+#[derive(Debug, Clone)]
+pub struct ProxyConfig {
+    /// The app's `host:port`.
+    pub upstream: String,
+    pub keys: Vec<KeySource>,
+    pub health_path: Option<Uri>,
+    /// The value of `--id`. [`Self::resolve_id`] sets the ID that the node uses.
+    id: Option<NodeId>,
+    pub node: Config,
+}
+
+impl From<ProxySettings> for ProxyConfig {
+    fn from(args: ProxySettings) -> Self {
+        let node = Config {
+            redirect: Redirect::Never,
+            replicas: 1,
+            // A partition without state costs nothing to move. With many of them, the ring's load
+            // bound rarely applies, which would move keys between nodes that have not changed.
+            partitions: Partitions::MAX.count().into(),
+            ..args.shared.0
+        };
+        Self {
+            upstream: args.upstream,
+            keys: args.key.into_iter().flat_map(|sources| sources.0).collect(),
+            health_path: args.health_path,
+            id: args.id,
+            node,
+        }
+    }
+}
+
+impl ProxyConfig {
+    /// Validates the settings, without reading any files.
+    pub(crate) fn check(&self) -> Result<(), ConfigError> {
+        self.node.check_node()?;
+        let upstream = self.upstream.replace("localhost:", "127.0.0.1:");
+        let is_own = |own: &SocketAddr| {
+            upstream.parse().is_ok_and(|upstream: SocketAddr| {
+                let is_covered = own.ip().is_unspecified() && upstream.ip().is_loopback();
+                upstream.port() == own.port() && (upstream.ip() == own.ip() || is_covered)
+            })
+        };
+        let node = &self.node;
+        if [node.listen, node.peer_listen, node.admin_listen]
+            .iter()
+            .any(is_own)
+        {
+            let reason = "this node listens there itself; the app needs a port of its own";
+            return Err(ConfigError::new("upstream", &self.upstream, reason));
+        }
+        Ok(())
+    }
+
+    /// Sets the node's ID, given the address that the peer port is bound to.
+    pub(crate) fn resolve_id(&mut self, bound: SocketAddr) {
+        let advertised = self.node.advertise_peer.clone();
+        let peer = advertised.unwrap_or_else(|| bound.to_string());
+        self.node.id = self.id.clone().unwrap_or_else(|| default_id(&peer));
+    }
+}
+
+/// Turns `host:port` into `HOST-PORT`. A long name keeps its start, which identifies the machine.
+fn default_id(peer: &str) -> NodeId {
+    let (host, port) = peer.rsplit_once(':').expect("the address was validated");
+    let is_allowed = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-');
+    let host = host.trim_matches(['[', ']']).chars();
+    let host = host.map(|c| Some(c).filter(is_allowed).unwrap_or('_'));
+    let host: String = host.take(NODE_ID_BYTES_MAX - 1 - port.len()).collect();
+    NodeId::new(&format!("{host}-{port}")).expect("its characters and length are valid")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_peer_address_makes_a_valid_id() {
+        assert_eq!(default_id("10.0.0.1:7101").as_str(), "10.0.0.1-7101");
+        assert_eq!(default_id("[fd00::1]:7101").as_str(), "fd00__1-7101");
+        let long = default_id(&format!("pod-7.{}:7101", "a".repeat(100)));
+        assert!(long.as_str().starts_with("pod-7.") && long.as_str().ends_with("a-7101"));
+    }
+}

@@ -1,0 +1,136 @@
+//! Serves an incoming HTTP/1.1 connection, on any of the three ports.
+//!
+//! hyper parses each request, and each is routed by itself. Raw bytes pass only once the app has
+//! answered a WebSocket handshake with 101, when the connection becomes a [`Tunnel`].
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Poll, ready};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use hyper::Request;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use ringpost_base::util::lock::locked;
+use tokio::io::AsyncWriteExt as _;
+use tokio::time::{Instant, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use crate::error::Error;
+use crate::forward::{Forwarder, Reply};
+use crate::rules::target::is_stopping;
+use crate::socket::Socket;
+use crate::tunnel::{GRACE, Tunnel, Upgraded};
+
+/// How long a connection may wait for a further request. Load balancers commonly give up on theirs
+/// after 60 s, and must be the first to do so. nginx has the same default.
+const KEEP_ALIVE: Duration = Duration::from_secs(75);
+
+/// Responds to the requests of one connection. It is dropped when that connection closes.
+pub trait Handler: Send + Sync {
+    /// Canceling `reset` resets the connection.
+    fn handle<'a>(
+        &'a self,
+        request: Request<Incoming>,
+        reset: &'a CancellationToken,
+    ) -> BoxFuture<'a, Result<Reply, Error>>;
+}
+
+/// How a port treats its connections.
+pub struct Policy {
+    /// When the head of the first request must have arrived.
+    pub deadline: Instant,
+    pub header_bytes_max: usize,
+    pub headers_max: usize,
+    /// Whether a stopping node closes the connection after its current request.
+    pub closes_on_stop: bool,
+}
+
+/// Serves requests until the connection closes, or hands it to a new task as a tunnel.
+pub async fn serve(
+    node: &Arc<Forwarder>,
+    socket: Socket,
+    handler: Box<dyn Handler>,
+    policy: Policy,
+) {
+    let upgrade = Mutex::new(None);
+    let (has_request, reset) = (CancellationToken::new(), CancellationToken::new());
+    let service = service_fn(|request| {
+        has_request.cancel();
+        handler.handle(request, &reset).map(|result| {
+            let reply = result.unwrap_or_else(|error| error.into_response().into());
+            *locked(&upgrade) = reply.upgrade;
+            Ok::<_, Infallible>(reply.response)
+        })
+    });
+    let mut connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(KEEP_ALIVE)
+        .max_header_size(policy.header_bytes_max)
+        .max_buf_size(policy.header_bytes_max)
+        .max_headers(policy.headers_max)
+        .preserve_header_case(true)
+        .title_case_headers(true)
+        .serve_connection(TokioIo::new(socket), service);
+
+    let mut stopping = pin!(node.cluster.until(is_stopping).fuse());
+    let mut first_request = pin!(timeout_at(policy.deadline, has_request.cancelled()).fuse());
+    let is_intact = loop {
+        tokio::select! {
+            result = poll_fn(|cx| {
+                ready!(connection.poll_without_shutdown(cx))?;
+                // hyper may still hold the end of a response, which only its shutdown flushes.
+                let is_upgraded = locked(&upgrade).is_some();
+                if is_upgraded { Poll::Ready(Ok(())) } else { connection.poll_unpin(cx) }
+            }) => {
+                // hyper has already responded to a request that it could not parse.
+                break result.err().is_none_or(|error| error.is_parse() || error.is_timeout());
+            }
+            () = &mut stopping, if policy.closes_on_stop => {
+                std::pin::Pin::new(&mut connection).graceful_shutdown();
+            }
+            Err(_) = &mut first_request => return,
+            () = reset.cancelled() => break false,
+        }
+    };
+
+    let parts = connection.into_parts();
+    let (socket, already_read) = (parts.io.into_inner(), parts.read_buf);
+    let upgrade = locked(&upgrade).take();
+    match upgrade {
+        // A clean close could make a truncated response look complete.
+        _ if !is_intact => socket.reset_on_drop(),
+        None => linger(socket).await,
+        Some((server, lease)) => {
+            let mut tunnel = Tunnel::new(
+                Upgraded {
+                    socket,
+                    already_read,
+                },
+                server,
+            );
+            // This task is large, so let it end. The handler counts the connection toward its limits.
+            let forwarder = Arc::clone(node);
+            node.tasks.spawn(async move {
+                forwarder.relay(&mut tunnel, &lease).await;
+                drop(handler);
+            });
+        }
+    }
+}
+
+/// Closes a connection in stages (RFC 9112, section 9.6). If the client is still uploading, closing
+/// at once would reset it, and it could lose the response.
+async fn linger(mut socket: Socket) {
+    let closing = async {
+        socket.shutdown().await?;
+        tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
+    };
+    let _ = timeout(GRACE, closing).await;
+}

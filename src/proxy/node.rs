@@ -1,0 +1,271 @@
+//! Starts a proxy node, and stops it.
+//!
+//! All connections are served on the *network* threads. Gossip and the app's checks have a thread
+//! of their own, so that load does not make a healthy node look dead.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ringpost_base::config::{Config, ConfigError};
+use ringpost_base::error::RunError;
+use ringpost_base::id::Generation;
+use ringpost_base::metrics::proxy::ProxyMetrics;
+use ringpost_cluster::membership::Input;
+use ringpost_cluster::ring::view::{AppState, Member};
+use ringpost_net::credentials::{self, ApiKeys, Files, PeerTls, Reloadable, ServerTls};
+use ringpost_net::listen::addresses::{BindError, BoundSocket, Ready};
+use ringpost_net::peer::{self, Command, GossipDriver, PeerGate};
+use ringpost_net::runtime::clock::{Clock as _, SystemClock};
+use ringpost_net::runtime::supervisor::Supervisor;
+use ringpost_net::runtime::tasks::Tasks;
+use ringpost_net::runtime::threads::Threads;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::cluster::Cluster;
+use crate::config::ProxyConfig;
+use crate::forward::Forwarder;
+use crate::ports::admin::AdminPort;
+use crate::ports::client::ClientPort;
+use crate::ports::listener::{Listener, Port};
+use crate::ports::peer::PeerPort;
+use crate::rules::target::is_stopping;
+use crate::tunnel::GRACE;
+use crate::upstream::Peers;
+
+/// How long a stopping node waits for its connections: their grace period, and time to act on it.
+const DRAIN_TIMEOUT: Duration = GRACE.saturating_add(Duration::from_millis(500));
+
+/// Why a node could not start. No threads or tasks are left running.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Bind(#[from] BindError),
+    #[error("cannot start the node's threads: {0}")]
+    Threads(#[from] io::Error),
+}
+
+/// A running proxy node. Dropping it stops it immediately.
+pub struct ProxyNode {
+    _threads: [Threads; 2],
+    ready: Ready,
+    forwarder: Arc<Forwarder>,
+    supervisor: Arc<Supervisor>,
+    gossip: mpsc::Sender<Command>,
+    /// Set if another process has taken this node's ID.
+    replaced: watch::Receiver<Option<RunError>>,
+    /// Closes the client port.
+    stop_accepting: CancellationToken,
+    reloads: watch::Sender<()>,
+}
+
+impl ProxyNode {
+    /// Validates the configuration and the files that it refers to, without binding any address.
+    pub fn check(config: &mut ProxyConfig) -> Result<(), ConfigError> {
+        config.check()?;
+        config.resolve_id(config.node.peer_listen);
+        Trust::load(&config.node).map(drop)
+    }
+
+    /// Starts a node. When this returns, it is listening, but may not have joined its cluster.
+    pub fn start(mut config: ProxyConfig) -> Result<Self, StartError> {
+        config.check()?;
+        let clients = BoundSocket::new("listen", config.node.listen)?;
+        let peers = BoundSocket::new("peer-listen", config.node.peer_listen)?;
+        let admin = BoundSocket::new("admin-listen", config.node.admin_listen)?;
+        config.resolve_id(peers.address);
+        let ready = Ready::new(&config.node, clients.address, peers.address, admin.address);
+        let trust = Trust::load(&config.node)?;
+        let halt = CancellationToken::new();
+        let network = Threads::start("ringpost-net", config.node.network_threads(), &halt)?;
+        let control = Threads::start("ringpost-gossip", 1, &halt)?;
+        let clients = clients.listen(&network.handle)?;
+        let peers = peers.listen(&network.handle)?;
+        let admin = admin.listen(&network.handle)?;
+
+        let generation = Generation(SystemClock.unix_ms());
+        let me = Member {
+            app: Some(AppState::Down),
+            ..peer::local_member(&config.node, &ready, generation)
+        };
+        let membership = peer::membership(&config.node, me);
+        let cluster = Arc::new(Cluster::new(membership.view()));
+        let gate = PeerGate::new(
+            &config.node,
+            generation,
+            trust.peers,
+            Arc::clone(&cluster) as _,
+        );
+        let gate = Arc::new(gate);
+        let driver = GossipDriver::new(membership, config.node.seeds.clone(), Arc::clone(&gate));
+        let counters = Arc::clone(&cluster.counters);
+        let supervisor = Arc::new(Supervisor::new(ready.id.clone(), counters, halt));
+        let tasks = Tasks::supervised(&supervisor);
+        let forwarder = Arc::new(Forwarder {
+            config,
+            cluster,
+            peers: Peers::new(Arc::clone(&gate)),
+            metrics: ProxyMetrics::default(),
+            gauges: Arc::default(),
+            tasks: tasks.clone(),
+            in_progress: TaskTracker::new(),
+        });
+        let [on_network, on_control] = [&network, &control].map(|threads| threads.handle.clone());
+        let node = Self {
+            _threads: [control, network],
+            ready,
+            forwarder: Arc::clone(&forwarder),
+            supervisor,
+            gossip: driver.commands.clone(),
+            replaced: driver.ended.subscribe(),
+            stop_accepting: tasks.stop.child_token(),
+            reloads: watch::Sender::default(),
+        };
+        {
+            let _guard = on_control.enter();
+            node.spawn_background(driver, trust.files);
+        }
+
+        let _guard = on_network.enter();
+        let server = peer::Server {
+            gate,
+            commands: node.gossip.clone(),
+            gossip: on_control,
+            services: Arc::new(PeerPort(Arc::clone(&forwarder))),
+            tasks: tasks.clone(),
+        };
+        peer::serve(peers, server);
+        let port = Port::Admin(AdminPort {
+            api_keys: trust.api_keys,
+        });
+        let listener = Listener::new(Arc::clone(&forwarder), port, trust.admin_tls);
+        tasks.spawn_essential("admin listener", listener.run(admin, tasks.stop.clone()));
+        let listener = Listener::new(forwarder, Port::Client(ClientPort::default()), trust.tls);
+        tasks.spawn_essential(
+            "client listener",
+            listener.run(clients, node.stop_accepting.clone()),
+        );
+        let Ready {
+            id,
+            url,
+            peer,
+            admin,
+        } = &node.ready;
+        tracing::info!(node = %id, url, peer, admin, "started");
+        Ok(node)
+    }
+
+    /// Spawns gossip and the other background tasks on the current runtime.
+    fn spawn_background(&self, driver: GossipDriver, files: Files) {
+        let forwarder = Arc::clone(&self.forwarder);
+        if let Err(error) = credentials::check_certificates(&forwarder.config.node) {
+            tracing::warn!(node = %self.ready.id, %error, "a certificate will not be accepted");
+        }
+        let views = driver.views.subscribe();
+        let (gossip, reloads) = (self.gossip.clone(), self.reloads.subscribe());
+        let tasks = &self.forwarder.tasks;
+        tasks.spawn_essential("gossip", driver.run());
+        tasks.spawn_essential("background", async move {
+            let Forwarder {
+                config,
+                cluster,
+                peers,
+                gauges,
+                ..
+            } = &*forwarder;
+            tokio::join!(
+                cluster.follow(views),
+                cluster.watch_app(config, gossip),
+                peers.expire(),
+                files.follow(&cluster.counters, gauges, reloads, async || {}),
+            );
+        });
+    }
+
+    pub fn ready(&self) -> &Ready {
+        &self.ready
+    }
+
+    /// Returns the reason that `/readyz` gives, or `None` if the node is ready.
+    pub fn why_not_ready(&self) -> Option<String> {
+        self.forwarder.cluster.why_not_ready()
+    }
+
+    /// Reloads the key, secret and certificate files now, rather than at the next periodic check.
+    pub fn reload(&self) {
+        self.reloads.send_replace(());
+    }
+
+    /// Waits until the node stops. Returns an error unless that is the end of [`Self::drain`].
+    pub async fn wait(&self) -> Result<(), RunError> {
+        let mut replaced = self.replaced.clone();
+        tokio::select! {
+            Ok(error) = replaced.wait_for(Option::is_some) => error.clone().map_or(Ok(()), Err),
+            () = self.forwarder.tasks.stop.cancelled() => {
+                self.supervisor.failure().cloned().map_or(Ok(()), Err)
+            }
+        }
+    }
+
+    /// Leaves the ring, waits for the connections to close, and stops the node.
+    pub async fn drain(&self) {
+        let Forwarder {
+            cluster,
+            in_progress,
+            tasks,
+            ..
+        } = &*self.forwarder;
+        // Fails only if the node has stopped.
+        let announce = async |input| drop(self.gossip.send(Command::Input(input)).await);
+        self.stop_accepting.cancel();
+        // Every connection watches the view, so this is also what closes them.
+        announce(Input::Drain {
+            is_leaving: false,
+            restarts: false,
+        })
+        .await;
+        in_progress.close();
+        let closing = async {
+            cluster.until(is_stopping).await;
+            in_progress.wait().await;
+        };
+        let _ = timeout(DRAIN_TIMEOUT, closing).await;
+        announce(Input::Leave).await;
+        sleep(peer::FINAL_PACKETS_DELAY).await;
+        tasks.stop.cancel();
+        tracing::info!(node = %self.ready.id, "stopped");
+    }
+}
+
+/// The keys, secrets and certificates, each `None` unless it is configured.
+struct Trust {
+    peers: Option<Arc<PeerTls>>,
+    api_keys: Option<Arc<Reloadable<ApiKeys>>>,
+    tls: Option<ServerTls>,
+    admin_tls: Option<ServerTls>,
+    files: Files,
+}
+
+impl Trust {
+    fn load(config: &Config) -> Result<Self, ConfigError> {
+        const PROTOCOLS: &[&[u8]] = &[b"http/1.1"];
+        let mut files = Files::default();
+        let has_peer_tls = config.peers.is_enabled();
+        let peers = has_peer_tls.then(|| credentials::peers::load(config, &mut files));
+        let tls = [("tls-cert", &config.tls_cert), ("tls-key", &config.tls_key)];
+        let admin_cert = ("admin-tls-cert", &config.admin_tls_cert);
+        let admin_tls = [admin_cert, ("admin-tls-key", &config.admin_tls_key)];
+        Ok(Self {
+            peers: peers.transpose()?,
+            api_keys: ApiKeys::load(config, &mut files).transpose()?,
+            tls: ServerTls::load(tls, PROTOCOLS, &mut files)?,
+            admin_tls: ServerTls::load(admin_tls, PROTOCOLS, &mut files)?,
+            files,
+        })
+    }
+}

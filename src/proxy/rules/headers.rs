@@ -1,0 +1,285 @@
+//! Rewrites the head of a request or response for its next hop (RFC 9110, section 7.6).
+//!
+//! The app trusts `Ringpost-From` and the forwarding headers, so a client must have no way to set
+//! them: not under another spelling, not in a trailer, and not in a second request that the app
+//! finds where we saw a body.
+
+use std::net::IpAddr;
+
+use hyper::header::{
+    CONNECTION, CONTENT_LENGTH, HOST, HeaderName, HeaderValue, TRANSFER_ENCODING, UPGRADE,
+};
+use hyper::http::{request, response};
+use hyper::{HeaderMap, Method, StatusCode, Uri, Version};
+
+/// Marks a request that came through an admin port, and names that node.
+pub const FROM: HeaderName = HeaderName::from_static("ringpost-from");
+const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+
+/// Headers that apply to one connection only, besides those that `Connection` lists. Without
+/// `Trailer`, hyper sends no trailers. It answers `Expect` itself.
+const HOP_BY_HOP: [&str; 8] = [
+    "connection",
+    "expect",
+    "keep-alive",
+    "proxy-connection",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
+
+/// The other end of the connection on which a request arrived.
+#[derive(Debug, Clone, Copy)]
+pub struct Sender {
+    pub ip: IpAddr,
+    /// Whether it is in `--trusted-proxies`.
+    pub is_trusted: bool,
+    pub has_tls: bool,
+}
+
+/// Prepares a request for the app. If it still has an `Upgrade` header afterward, it is a WebSocket
+/// handshake. Returns the reason if the request cannot be forwarded.
+pub fn prepare_request(head: &mut request::Parts, sender: Sender) -> Result<(), &'static str> {
+    let headers = &mut head.headers;
+    let encodings: Vec<_> = headers.get_all(TRANSFER_ENCODING).iter().collect();
+    let is_chunked = match encodings[..] {
+        [] => false,
+        [only] if only.as_bytes().eq_ignore_ascii_case(b"chunked") => true,
+        _ => return Err("the only supported transfer encoding is chunked"),
+    };
+    let has_body = is_chunked
+        || headers
+            .get(CONTENT_LENGTH)
+            .is_some_and(|length| length != "0");
+    let is_handshake = head.method == Method::GET
+        && head.version == Version::HTTP_11
+        && !has_body
+        && has_token(headers, &CONNECTION, "upgrade")
+        && has_token(headers, &UPGRADE, "websocket");
+    let host = host(&head.uri, head.version, headers)?;
+    if head.method == Method::CONNECT {
+        return Err("CONNECT is not supported");
+    }
+
+    remove_hop_by_hop(headers);
+    remove_reserved(headers, sender.is_trusted);
+    headers.insert(HOST, host);
+    add_forwarding(headers, sender);
+    if is_chunked {
+        headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+    }
+    if is_handshake {
+        add_upgrade(headers);
+    }
+    head.version = Version::HTTP_11;
+    head.uri = origin_form(&head.uri);
+    Ok(())
+}
+
+/// Prepares a response for the client. Returns the reason if it cannot be forwarded.
+pub fn prepare_response(
+    head: &mut response::Parts,
+    is_handshake: bool,
+) -> Result<(), &'static str> {
+    let headers = &mut head.headers;
+    let is_switch = head.status == StatusCode::SWITCHING_PROTOCOLS;
+    if is_switch && !(is_handshake && has_token(headers, &UPGRADE, "websocket")) {
+        return Err("it switched to a protocol that was not offered");
+    }
+    if headers.contains_key(TRANSFER_ENCODING) {
+        headers.remove(CONTENT_LENGTH);
+    }
+    remove_hop_by_hop(headers);
+    if is_switch {
+        add_upgrade(headers);
+    }
+    head.version = Version::HTTP_11;
+    Ok(())
+}
+
+/// Returns the host that a request is for (RFC 9112, section 3.2).
+fn host(uri: &Uri, version: Version, headers: &HeaderMap) -> Result<HeaderValue, &'static str> {
+    const INVALID: &str = "a request must have exactly one Host header";
+    let lines: Vec<_> = headers.get_all(HOST).iter().collect();
+    match (uri.authority(), &lines[..]) {
+        (Some(authority), [] | [_]) => authority.as_str().parse().map_err(|_| INVALID),
+        (None, [host]) => Ok((*host).clone()),
+        // The health checks of some load balancers omit it.
+        (None, []) if version == Version::HTTP_10 => Ok(HeaderValue::from_static("localhost")),
+        _ => Err(INVALID),
+    }
+}
+
+/// Strips the scheme and the host from a request target.
+fn origin_form(uri: &Uri) -> Uri {
+    match (uri.authority(), uri.query()) {
+        (None, _) => uri.clone(),
+        (Some(_), None) => uri.path().parse().unwrap_or_default(),
+        (Some(_), Some(query)) => format!("{}?{query}", uri.path())
+            .parse()
+            .unwrap_or_default(),
+    }
+}
+
+/// Returns the comma-separated items on all lines of a header.
+fn tokens<'a>(
+    headers: &'a HeaderMap,
+    name: &HeaderName,
+) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    let lines = headers.get_all(name).iter();
+    let items = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    items.map(<[u8]>::trim_ascii)
+}
+
+fn has_token(headers: &HeaderMap, name: &HeaderName, wanted: &str) -> bool {
+    tokens(headers, name).any(|token| token.eq_ignore_ascii_case(wanted.as_bytes()))
+}
+
+fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    let listed = tokens(headers, &CONNECTION).filter_map(|name| HeaderName::from_bytes(name).ok());
+    for name in listed.collect::<Vec<_>>() {
+        headers.remove(name);
+    }
+    for name in HOP_BY_HOP {
+        headers.remove(name);
+    }
+}
+
+/// Removes our own headers, and the forwarding headers unless the sender is a trusted proxy.
+fn remove_reserved(headers: &mut HeaderMap, is_trusted: bool) {
+    let is_reserved = |name: &&HeaderName| {
+        // Servers in the CGI tradition turn all punctuation in a name into underscores. A trusted
+        // proxy replaces only the standard spelling, so it vouches for no other.
+        let standard = name
+            .as_str()
+            .replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+        let is_forwarding = standard.starts_with("x-forwarded-")
+            || ["forwarded", "x-real-ip"].contains(&standard.as_str());
+        standard.starts_with("ringpost") || is_forwarding && !(is_trusted && **name == *standard)
+    };
+    for name in headers
+        .keys()
+        .filter(is_reserved)
+        .cloned()
+        .collect::<Vec<_>>()
+    {
+        headers.remove(name);
+    }
+}
+
+fn add_forwarding(headers: &mut HeaderMap, sender: Sender) {
+    let ip = sender.ip.to_canonical().to_string();
+    let chain: Vec<_> = tokens(headers, &FORWARDED_FOR)
+        .chain([ip.as_bytes()])
+        .collect();
+    let chain = HeaderValue::from_bytes(&chain.join(&b", "[..]));
+    headers.insert(FORWARDED_FOR, chain.expect("its parts are header values"));
+    let scheme = HeaderValue::from_static(if sender.has_tls { "https" } else { "http" });
+    headers.entry(FORWARDED_PROTO).or_insert(scheme);
+}
+
+fn add_upgrade(headers: &mut HeaderMap) {
+    headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::{Request, Response};
+
+    use super::*;
+
+    const HANDSHAKE: [&str; 2] = ["connection: keep-alive, upgrade", "upgrade: h2c, WebSocket"];
+
+    /// Prepares a request with `Host: a` from 10.0.0.1, and returns its target and sorted headers.
+    fn prepare(line: &str, headers: &[&str], is_trusted: bool) -> Result<String, &'static str> {
+        let (method, target) = line.split_once(' ').unwrap();
+        let mut request = Request::builder()
+            .method(method)
+            .uri(target)
+            .header(HOST, "a");
+        for (name, value) in headers.iter().filter_map(|line| line.split_once(": ")) {
+            request = request.header(name, value);
+        }
+        let (mut head, ()) = request.body(()).unwrap().into_parts();
+        let sender = Sender {
+            ip: "::ffff:10.0.0.1".parse().unwrap(),
+            is_trusted,
+            has_tls: false,
+        };
+        prepare_request(&mut head, sender)?;
+        let line =
+            |(name, value): (_, &HeaderValue)| format!("{name}: {}", value.to_str().unwrap());
+        let mut lines: Vec<_> = head.headers.iter().map(line).collect();
+        lines.sort();
+        Ok(format!("{}|{}", head.uri, lines.join("|")))
+    }
+
+    #[test]
+    fn a_client_cannot_set_or_remove_what_the_app_trusts() {
+        let forged = [
+            "Ringpost-From: n1",
+            "ringpost_from: n1",
+            "x-forwarded-for: 1.1.1.1",
+            "x_forwarded_proto: https",
+            "forwarded: for=1.1.1.1",
+            "x-real-ip: 1.1.1.1",
+            "trailer: ringpost-from",
+            "connection: host, x-forwarded-for, x-private",
+            "x-private: 1",
+        ];
+        let expected = "/|host: a|x-forwarded-for: 10.0.0.1|x-forwarded-proto: http";
+        assert_eq!(prepare("GET /", &forged, false).unwrap(), expected);
+    }
+
+    #[test]
+    fn a_trusted_proxy_keeps_only_its_forwarding_headers() {
+        let headers = [
+            "ringpost-from: n1",
+            "x-forwarded-for: 1.1.1.1",
+            "x-forwarded-for: 2.2.2.2",
+            "x_forwarded_for: 3.3.3.3",
+            "x-forwarded-proto: https",
+        ];
+        let expected =
+            "/|host: a|x-forwarded-for: 1.1.1.1, 2.2.2.2, 10.0.0.1|x-forwarded-proto: https";
+        assert_eq!(prepare("GET /", &headers, true).unwrap(), expected);
+    }
+
+    #[test]
+    fn only_a_bodiless_get_can_upgrade_and_only_to_websocket() {
+        let upgrades = |line, headers: &[&str]| {
+            prepare(line, headers, false)
+                .unwrap()
+                .contains("|upgrade: websocket|")
+        };
+        assert!(upgrades("GET /", &HANDSHAKE));
+        assert!(!upgrades("POST /", &HANDSHAKE));
+        assert!(!upgrades(
+            "GET /",
+            &[HANDSHAKE[0], HANDSHAKE[1], "content-length: 1"]
+        ));
+        assert!(!upgrades("GET /", &[HANDSHAKE[0], "upgrade: h2c"]));
+    }
+
+    #[test]
+    fn a_request_that_the_app_could_read_differently_is_rejected() {
+        assert!(prepare("POST /", &["transfer-encoding: identity, chunked"], false).is_err());
+        assert!(prepare("GET /", &["host: b"], false).is_err());
+        assert!(prepare("CONNECT b:80", &[], false).is_err());
+        let absolute = prepare("GET http://b?c", &[], false).unwrap();
+        assert!(absolute.starts_with("/?c|host: b|"), "{absolute}");
+    }
+
+    #[test]
+    fn an_app_can_switch_protocols_only_after_a_handshake() {
+        let switches = |protocol, is_handshake| {
+            let response = Response::builder().status(101).header(UPGRADE, protocol);
+            prepare_response(&mut response.body(()).unwrap().into_parts().0, is_handshake).is_ok()
+        };
+        assert!(switches("WebSocket", true));
+        assert!(!switches("websocket", false) && !switches("h2c", true));
+    }
+}

@@ -1,0 +1,88 @@
+//! Turns the results of the app's health checks into the state that the node gossips.
+
+use std::time::Duration;
+
+use ringpost_cluster::ring::view::AppState;
+
+/// How long checks must fail before the node leaves the ring. Keys stay put through a quick restart
+/// of the app.
+const LEAVE_AFTER: Duration = Duration::from_secs(5);
+/// How long checks must pass before the node returns. Each return disconnects its share of the
+/// clients, so an app that keeps crashing must stay out.
+const RETURN_AFTER: Duration = Duration::from_secs(10);
+
+/// Times are measured from an arbitrary common origin.
+#[derive(Debug, Default)]
+pub enum Health {
+    /// No check has passed yet.
+    #[default]
+    Starting,
+    Passing,
+    Failing {
+        since: Duration,
+    },
+    Down,
+    Recovering {
+        since: Duration,
+    },
+}
+
+impl Health {
+    /// Records a check that ran from `started` until `now`, and returns the resulting state.
+    pub fn record(&mut self, has_passed: bool, started: Duration, now: Duration) -> AppState {
+        *self = match (&*self, has_passed) {
+            (Self::Starting, false) => Self::Starting,
+            (Self::Starting | Self::Passing | Self::Failing { .. }, true) => Self::Passing,
+            (Self::Passing, false) => Self::Failing { since: started },
+            (&Self::Failing { since }, false) if now < since + LEAVE_AFTER => {
+                Self::Failing { since }
+            }
+            (_, false) => Self::Down,
+            (Self::Down, true) => Self::Recovering { since: now },
+            (&Self::Recovering { since }, true) if now < since + RETURN_AFTER => {
+                Self::Recovering { since }
+            }
+            (Self::Recovering { .. }, true) => Self::Passing,
+        };
+        match self {
+            Self::Passing => AppState::Passing,
+            Self::Failing { .. } => AppState::Failing,
+            Self::Starting | Self::Down | Self::Recovering { .. } => AppState::Down,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs one check per second, which passes for a `+`. Returns each state's initial.
+    fn states(checks: &str) -> String {
+        let mut health = Health::default();
+        let record = |(second, check)| {
+            let now = Duration::from_secs(second);
+            match health.record(check == '+', now, now) {
+                AppState::Passing => 'P',
+                AppState::Failing => 'F',
+                AppState::Down => 'D',
+            }
+        };
+        (0..).zip(checks.chars()).map(record).collect()
+    }
+
+    #[test]
+    fn one_pass_is_enough_at_startup() {
+        assert_eq!(states("-------+"), "DDDDDDDP");
+    }
+
+    #[test]
+    fn a_node_leaves_after_five_seconds_of_failures_in_a_row() {
+        assert_eq!(states("+-----+------"), "PFFFFFPFFFFFD");
+    }
+
+    #[test]
+    fn a_node_returns_after_ten_seconds_of_passes_in_a_row() {
+        let states = states("+------+++-+++++++++++");
+        assert_eq!(states, "PFFFFFDDDDDDDDDDDDDDDP");
+    }
+}

@@ -1,0 +1,101 @@
+//! One socket type for clients, peers and the app, and the TCP options of each.
+
+use std::io;
+use std::time::Duration;
+
+use ringpost_net::listen::accept::limit_unsent_bytes;
+use ringpost_net::peer::connection::PeerStream;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, lookup_host};
+
+/// The kernel's receive buffer, which Linux doubles. It would otherwise grow to megabytes on every
+/// hop behind a stalled reader. This size allows about 5 MB/s at a round trip time of 25 ms.
+const RECEIVE_BUFFER_BYTES: usize = 128 * 1024;
+
+/// A TCP connection, with or without TLS.
+pub type Socket = Box<dyn Stream>;
+
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
+    fn tcp(&self) -> Option<&TcpStream>;
+
+    /// Makes dropping the socket reset its connection, which discards unsent data.
+    fn reset_on_drop(&self) {
+        if let Some(tcp) = self.tcp() {
+            // Fails only if the connection has already closed.
+            let _ = SockRef::from(tcp).set_linger(Some(Duration::ZERO));
+        }
+    }
+}
+
+impl Stream for ringpost_base::tls::Socket {
+    fn tcp(&self) -> Option<&TcpStream> {
+        match self {
+            Self::Left(tcp) => Some(tcp),
+            Self::Right(tls) => Some(tls.get_ref().0),
+        }
+    }
+}
+
+impl Stream for PeerStream {
+    fn tcp(&self) -> Option<&TcpStream> {
+        self.tcp()
+    }
+}
+
+fn limit_buffers(tcp: &TcpStream) -> io::Result<()> {
+    limit_unsent_bytes(tcp);
+    SockRef::from(tcp).set_recv_buffer_size(RECEIVE_BUFFER_BYTES)
+}
+
+/// Connects to the app at `host:port`. The caller is responsible for applying a timeout.
+pub async fn connect_to_app(address: &str) -> io::Result<Socket> {
+    let mut errors = Vec::new();
+    for address in lookup_host(address).await? {
+        match TcpStream::connect(address).await {
+            Ok(tcp) => {
+                tcp.set_nodelay(true)?;
+                limit_buffers(&tcp)?;
+                return Ok(Box::new(ringpost_base::tls::Socket::Left(tcp)));
+            }
+            Err(error) => errors.push(error),
+        }
+    }
+    // On a machine without IPv6, the second address of `localhost` looks like exhaustion.
+    let error = errors.into_iter().min_by_key(is_exhaustion);
+    Err(error.unwrap_or_else(|| io::ErrorKind::NotFound.into()))
+}
+
+/// Returns whether connecting failed because this machine is out of ports or file descriptors.
+pub fn is_exhaustion(error: &io::Error) -> bool {
+    /// `ENFILE` and `EMFILE`, which have no `ErrorKind`. The numbers are the same on every Unix.
+    const OUT_OF_FILES: [Option<i32>; 2] = [Some(23), Some(24)];
+    error.kind() == io::ErrorKind::AddrNotAvailable || OUT_OF_FILES.contains(&error.raw_os_error())
+}
+
+/// Sets up a client's socket.
+pub fn configure_client(tcp: &TcpStream) -> io::Result<()> {
+    keep_alive(tcp, Duration::from_secs(60), Duration::from_secs(15))?;
+    limit_buffers(tcp)
+}
+
+/// Sets up a socket between two nodes.
+///
+/// A reset can get lost in a network partition, and the owner would then keep a dead session at its
+/// app. Frequent probes find that out soon after the network heals. Gossip is no help, because an
+/// entry node that it declares down may only be paused.
+pub fn configure_peer(stream: PeerStream) -> io::Result<Socket> {
+    let tcp = stream.tcp().ok_or(io::ErrorKind::Unsupported)?;
+    keep_alive(tcp, Duration::from_secs(10), Duration::from_secs(1))?;
+    limit_buffers(tcp)?;
+    Ok(Box::new(stream))
+}
+
+/// Makes the kernel probe an idle connection, because we send no pings of our own. Linux closes it
+/// once the other end has vanished, or has read nothing, for two minutes.
+fn keep_alive(tcp: &TcpStream, idle: Duration, interval: Duration) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    SockRef::from(tcp).set_tcp_user_timeout(Some(Duration::from_secs(120)))?;
+    let keepalive = TcpKeepalive::new().with_time(idle).with_interval(interval);
+    SockRef::from(tcp).set_tcp_keepalive(&keepalive.with_retries(4))
+}

@@ -1,0 +1,143 @@
+//! The app behind a node.
+//!
+//! It responds with its name, echoes WebSocket frames, and records requests and Close codes. A test
+//! handles requests for `/manual` itself, through [`App::accept`].
+
+use std::io::{self, Write as _};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use ringpost_testkit::raw_ws::{CLOSE, ClientFrame};
+use ringpost_testkit::wait::retry;
+use ringpost_testkit::{TIMEOUT, scaled, wait_until};
+
+use crate::wire::{Message, SWITCH, Wire, close_code};
+
+/// Survives a restart of the app.
+#[derive(Default)]
+pub struct State {
+    /// Every request whose head arrived, except for health checks.
+    pub requests: Vec<Message>,
+    pub close_codes: Vec<u16>,
+    /// Makes `/health` respond with 500.
+    pub is_failing: bool,
+    is_stopped: bool,
+    manual: Vec<(Message, Wire)>,
+    connections: Vec<Weak<TcpStream>>,
+}
+
+pub struct App {
+    pub address: SocketAddr,
+    name: String,
+    state: Arc<Mutex<State>>,
+    acceptor: Option<JoinHandle<()>>,
+}
+
+impl App {
+    pub fn started(name: &str, address: SocketAddr) -> Self {
+        let (name, state) = (name.to_owned(), Arc::default());
+        let mut app = Self {
+            address,
+            name,
+            state,
+            acceptor: None,
+        };
+        app.start();
+        app
+    }
+
+    pub fn start(&mut self) {
+        // A child that another test is spawning can hold the previous listener until its `exec`.
+        let listener = retry(Duration::from_millis(10), TIMEOUT, || {
+            TcpListener::bind(self.address)
+        });
+        self.state().is_stopped = false;
+        let (name, state) = (self.name.clone(), Arc::clone(&self.state));
+        self.acceptor = Some(thread::spawn(move || {
+            let streams = listener.incoming().flatten();
+            for stream in streams
+                .take_while(|_| !lock(&state).is_stopped)
+                .map(Arc::new)
+            {
+                lock(&state).connections.push(Arc::downgrade(&stream));
+                let (name, state) = (name.clone(), Arc::clone(&state));
+                thread::spawn(move || serve(&name, &state, &stream));
+            }
+        }));
+    }
+
+    /// Closes the port and all connections, like a crash.
+    pub fn stop(&mut self) {
+        let Some(acceptor) = self.acceptor.take() else {
+            return;
+        };
+        self.state().is_stopped = true;
+        // Wakes the acceptor.
+        let _ = TcpStream::connect(self.address);
+        let _ = acceptor.join();
+        for stream in self.state().connections.iter().filter_map(Weak::upgrade) {
+            let _ = stream.shutdown(Shutdown::Both);
+        }
+    }
+
+    pub fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+
+    #[track_caller]
+    pub fn last_request(&self) -> Message {
+        self.state().requests.last().expect("a request").clone()
+    }
+
+    /// Waits for a request for `/manual`. Returns its head, and the app's end of the connection.
+    #[track_caller]
+    pub fn accept(&self) -> (Message, Wire) {
+        let has_arrived = || !self.state().manual.is_empty();
+        wait_until(scaled(TIMEOUT), "the app gets a request", has_arrived);
+        self.state().manual.remove(0)
+    }
+}
+
+impl Drop for App {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn serve(name: &str, state: &Mutex<State>, mut stream: &TcpStream) -> io::Result<()> {
+    let mut wire = Wire::new(stream.try_clone()?);
+    let mut request = wire.head()?;
+    if request.target() == "/health" {
+        let status = if lock(state).is_failing { 500 } else { 204 };
+        return stream.write_all(format!("HTTP/1.1 {status} Health\r\n\r\n").as_bytes());
+    }
+    if request.target().starts_with("/manual") {
+        lock(state).requests.push(request.clone());
+        lock(state).manual.push((request, wire));
+        return Ok(());
+    }
+    let body = wire.body(&mut request);
+    lock(state).requests.push(request.clone());
+    body?;
+    if request.header("upgrade") != "websocket" {
+        let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n", name.len());
+        return stream.write_all(format!("{head}\r\n{name}").as_bytes());
+    }
+    stream.write_all(format!("{SWITCH}App: {name}\r\n\r\n").as_bytes())?;
+    stream.set_read_timeout(None)?;
+    loop {
+        let (opcode, payload) = wire.frame(true)?;
+        let echo = ClientFrame::new(opcode, &payload).mask(None).encode();
+        if opcode == CLOSE {
+            lock(state).close_codes.extend(close_code(&payload));
+            return stream.write_all(&echo);
+        }
+        stream.write_all(&echo)?;
+    }
+}

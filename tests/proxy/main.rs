@@ -1,0 +1,14 @@
+//! Tests of `ringpost proxy` with real processes, each beside a small app that runs in this one.
+//!
+//! Checks that wait for the same timer share a test, which keeps the program short.
+
+mod admin;
+mod app;
+mod faults;
+#[path = "../nodes/cluster/peer_trust/files.rs"]
+mod files;
+mod forwarding;
+mod lifecycle;
+mod proxies;
+mod security;
+mod wire;

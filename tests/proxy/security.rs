@@ -1,0 +1,178 @@
+//! Forged headers, request smuggling, TLS and limits.
+
+use std::io::{BufReader, Write as _};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use ringpost_testkit::raw_ws::{ClientFrame, TEXT};
+use ringpost_testkit::{TIMEOUT, http, scaled, wait_until};
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+
+use crate::files::{Ca, set_certificate};
+use crate::proxies::{Proxies, assert_echoes, ring};
+use crate::wire::{CHUNKED, SWITCH, UPGRADE, Wire};
+
+/// CGI and its descendants read an underscore in a header name as a hyphen.
+const FORGED: &str = "Ringpost-From: forged\r\nringpost_from: forged\r\nRINGPOSTKEY: forged\r\n\
+    X-Forwarded-For: forged\r\nX_Forwarded_For: forged\r\nX-Forwarded-Proto: forged\r\n\
+    X-Forwarded-Host: forged\r\nForwarded: for=forged\r\nX-Real-IP: forged\r\n";
+
+#[test]
+fn a_client_cannot_forge_headers_or_smuggle_a_request() {
+    let mut proxies = Proxies::reserve(3, &[]);
+    proxies.flag(2, "--trusted-proxies=127.0.0.0/8");
+    let proxies = proxies.started();
+    let key = proxies.key_of(1);
+    let target = format!("/?room={key}");
+    let address = proxies.connect(0).0.get_ref().local_addr().unwrap().ip();
+    for entry in [0, 1] {
+        let route = (entry, key.as_str(), 1);
+        let hop_by_hop = "Connection: X-Forwarded-For, X-Forwarded-Proto, Host\r\n";
+        for extra in ["", hop_by_hop, UPGRADE] {
+            proxies
+                .connect(entry)
+                .get(&target, &format!("{FORGED}{extra}"));
+            let seen = proxies.apps[1].last_request();
+            let values = ["host", "x-forwarded-for", "x-forwarded-proto"].map(|n| seen.header(n));
+            assert_eq!(
+                values,
+                ["app.example", &address.to_string(), "http"],
+                "{extra}"
+            );
+        }
+
+        let mut client = proxies.connect(entry);
+        let trailers = "Trailer: Ringpost-From, X-Forwarded-For\r\nTE: trailers\r\n";
+        client.request(&format!("POST {target}"), &format!("{CHUNKED}{trailers}"));
+        client.send(format!("1\r\na\r\n0\r\n{FORGED}\r\n"));
+        assert_eq!(client.response().body, "n2");
+
+        // None of these exchanges may open a tunnel.
+        let h2c = "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AA\r\n";
+        let to_h2c = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n";
+        for (headers, reply, status) in [
+            (UPGRADE, "HTTP/1.1 401 Log In\r\nContent-Length: 0\r\n", 401),
+            (h2c, to_h2c, 502),
+            (&UPGRADE.replace("websocket", "websocket, h2c"), to_h2c, 502),
+            ("", SWITCH, 502),
+        ] {
+            let (mut client, mut app) = proxies.manual(route, "GET", headers);
+            client.request(&format!("GET {target}"), FORGED);
+            app.send(format!("{reply}\r\n"));
+            assert_eq!(client.response().status(), status, "{headers}");
+            app.expect_end();
+            // The node may serve the second request or close the connection.
+            let _ = client.head();
+        }
+    }
+
+    let reported = "X-Forwarded-For: 203.0.113.7\r\nX-Forwarded-Proto: https\r\n";
+    proxies
+        .connect(2)
+        .get(&target, &format!("{reported}Ringpost-From: forged\r\n"));
+    let seen = proxies.apps[1].last_request();
+    assert!(
+        seen.header("x-forwarded-for").starts_with("203.0.113.7"),
+        "{seen:?}"
+    );
+    assert_eq!(seen.header("x-forwarded-proto"), "https");
+
+    for request in proxies.requests() {
+        for (name, value) in &request.headers {
+            let is_clean = !name.starts_with("ringpost") && !value.contains("forged");
+            assert!(is_clean, "{request:?}");
+        }
+    }
+}
+
+#[test]
+fn the_client_admin_and_peer_ports_use_tls() {
+    let mut proxies = Proxies::reserve(2, &[]);
+    let ca = Ca::new("nodes");
+    let issued = rcgen::generate_simple_self_signed([proxies.cluster.ip.to_string()]).unwrap();
+    for (index, flag) in ["--tls", "--admin-tls"].into_iter().enumerate() {
+        set_certificate(&mut proxies.cluster, index, &ca, &ca);
+        proxies.flag_file(0, &format!("{flag}-cert"), &issued.cert.pem());
+        proxies.flag_file(
+            0,
+            &format!("{flag}-key"),
+            &issued.signing_key.serialize_pem(),
+        );
+    }
+    let mut roots = RootCertStore::empty();
+    roots.add(issued.cert.der().clone()).unwrap();
+    let config =
+        ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+    let config = config.with_safe_default_protocol_versions().unwrap();
+    let config = Arc::new(config.with_root_certificates(roots).with_no_client_auth());
+    let connect = |address: SocketAddr| {
+        let tls = ClientConnection::new(Arc::clone(&config), address.ip().into()).unwrap();
+        let stream = Wire::connect(address).0.into_inner();
+        Wire(BufReader::new(StreamOwned::new(tls, stream)))
+    };
+    proxies.cluster.start_in_order(&[0, 1]);
+    let (n1, n2) = (proxies.node(0), proxies.node(1));
+    wait_until(scaled(TIMEOUT), "both nodes are in both rings", || {
+        let metrics = connect(n1.admin).get("/metrics", "").body;
+        metrics.contains("\nringpost_proxy_ring_members 2\n") && ring(n2).len() == 2
+    });
+
+    let key = proxies.key_of(1);
+    let target = format!("/?room={key}");
+    for address in [n1.listen, n2.peer] {
+        assert!(!http::get(address, &target).is_ok_and(|response| response.status == 200));
+    }
+    assert!(proxies.requests().is_empty());
+    assert_eq!(
+        connect(n1.admin).get(&format!("/v1/keys/{key}/"), "").body,
+        "n2"
+    );
+    let mut client = connect(n1.listen);
+    assert_eq!(client.get(&target, UPGRADE).header("app"), "n2");
+    assert_eq!(
+        proxies.apps[1].last_request().header("x-forwarded-proto"),
+        "https"
+    );
+    client.send(ClientFrame::text("hi").encode());
+    assert_eq!(client.frame(false).unwrap(), (TEXT, b"hi".to_vec()));
+}
+
+#[test]
+fn connections_headers_and_handshakes_are_bounded() {
+    let mut proxies = Proxies::reserve(3, &["--exempt-networks=192.0.2.0/24"]);
+    proxies.flag(0, "--max-connections=2");
+    proxies.flag(1, "--max-connections-per-address=2");
+    proxies.flag(2, "--max-header-bytes=8192");
+    proxies.flag(2, "--handshake-timeout=1s");
+    let proxies = proxies.started();
+    for (entry, status) in [(0, 503), (1, 429)] {
+        let get = || http::get(proxies.node(entry).listen, "/").unwrap().status;
+        let sockets = [(); 2].map(|()| proxies.websocket(entry, "", entry));
+        assert_eq!(get(), status);
+        drop(sockets);
+        wait_until(scaled(TIMEOUT), "a slot is free again", || get() == 200);
+    }
+
+    // The headers that the entry node adds must not push a request over the owner's limit.
+    let target = format!("/?room={}", proxies.key_of(0));
+    for (size, status) in [(8100, 200), (8200, 431)] {
+        let response = proxies
+            .connect(2)
+            .get(&target, &format!("A: {}\r\n", "a".repeat(size)));
+        assert_eq!(response.status(), status);
+    }
+
+    let mut established = proxies.websocket(2, "", 2);
+    let (mut polling, mut app) = proxies.manual((2, "", 2), "GET", "");
+    let (mut silent, mut slow) = (proxies.connect(2), proxies.connect(2));
+    slow.send("GET / HTTP/1.1\r\nA: ");
+    wait_until(scaled(TIMEOUT / 2), "the slow client is cut off", || {
+        slow.0.get_mut().write_all(b"a").is_err()
+    });
+    if !silent.head().is_ok_and(|head| head.status() == 408) {
+        silent.expect_end();
+    }
+    assert_echoes(&mut established);
+    app.send("HTTP/1.1 204 No Content\r\n\r\n");
+    assert_eq!(polling.response().status(), 204);
+}
