@@ -3,6 +3,7 @@
 import json
 import os
 import select
+import signal
 import socket
 import subprocess
 import time
@@ -56,6 +57,7 @@ class Cluster:
         self.folder = folder
         self.servers = []
         self.generators = []
+        self._killed = []
         self._client_flags = [f"--protocol={protocol}"]
         self._hosts = IPv4Network("127.1.0.0/16").hosts()
         self.nodes = [self.new_address() for _ in range(size)]
@@ -77,6 +79,16 @@ class Cluster:
         with open(self.folder / f"{len(self.servers)}.log", "w") as log:
             server = subprocess.Popen(list(map(str, command)), stdout=log, stderr=log, env=inherited | environment)
         self.servers.append(server)
+        return server
+
+    def kill(self, processes):
+        """Sends SIGKILL to each process and its children, and waits for the former."""
+        for pid in _pids(processes):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        for process in processes:
+            process.wait()
+        self._killed += processes
 
     def secure_clients(self, ca_file, tokens):
         """Makes generators connect with TLS, and log in with `tokens`, which is indexed by user."""
@@ -97,8 +109,8 @@ class Cluster:
         while time.monotonic() < deadline:
             self._check_servers()
             with suppress(OSError):
-                if condition():
-                    return
+                if result := condition():
+                    return result
             time.sleep(0.05 * scale**2)
         raise BenchError(f"timed out after {TIMEOUT_SECONDS * scale} s waiting until {what}")
 
@@ -111,17 +123,21 @@ class Cluster:
 
     def cpu_seconds(self):
         self._check_servers()
-        return sum(machine.cpu_seconds(server.pid) for server in self.servers)
+        return sum(map(machine.cpu_seconds, _pids(self.servers)))
 
     def resident_bytes(self):
         self._check_servers()
-        return sum(machine.resident_bytes(server.pid) for server in self.servers)
+        return sum(map(machine.resident_bytes, _pids(self.servers)))
 
     def _check_servers(self):
         for index, server in enumerate(self.servers):
-            if server.poll() is not None:
+            if server.poll() is not None and server not in self._killed:
                 log = (self.folder / f"{index}.log").read_text()
                 raise BenchError(f"{Path(server.args[0]).name} exited with {server.returncode}:\n{log[-1000:]}")
+
+
+def _pids(processes):
+    return [pid for process in processes if process.poll() is None for pid in machine.with_children(process.pid)]
 
 
 @contextmanager
@@ -136,7 +152,6 @@ def running(system, size):
             yield cluster
         finally:
             processes = [generator.process for generator in cluster.generators] + cluster.servers
-            for process in processes:
-                process.kill()
+            cluster.kill(processes)
             for process in processes:
                 process.communicate()

@@ -1,4 +1,4 @@
-"""Compares Ringpost with the other installed systems, on three nodes each."""
+"""Compares Ringpost with the other installed systems, on three nodes each. Without --systems, also proxies."""
 
 import importlib.util
 import tempfile

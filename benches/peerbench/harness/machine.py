@@ -12,6 +12,11 @@ def _bytes(path, field):
     return int(re.search(rf"^{field}:\s+(\d+) kB", Path(path).read_text(), re.MULTILINE)[1]) * 1024
 
 
+def with_children(pid):
+    """Returns the IDs of a process and of its direct children, such as the workers of nginx."""
+    return [pid, *map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())]
+
+
 def cpu_seconds(pid):
     """Returns a process's user and system time. The 10 ms resolution of /proc is too coarse for an idle node."""
     clock = (~pid << 3) | 2  # Equivalent to clock_getcpuclockid(3), which Python does not expose.

@@ -25,13 +25,16 @@ def broadcast(cluster, options):
 def _traffic(cluster, options, workload, **load):
     times = {"warmup_ms": round(options.warmup * 1000), "measure_ms": round(options.seconds * 1000)}
     generator = cluster.start_generator(workload, **times, **load)
+    return sample_traffic(cluster, generator, options)
 
+
+def sample_traffic(cluster, generator, options):
     def counters_at(stage, after_seconds):
         return {
             "delivered": generator.reach(stage, after_seconds)["delivered"],
             "seconds": time.monotonic(),
             "servers": cluster.cpu_seconds(),
-            "generator": machine.cpu_seconds(generator.process.pid),
+            "generator": sum(machine.cpu_seconds(each.process.pid) for each in cluster.generators),
             "machine": machine.busy_seconds(),
         }
 

@@ -19,7 +19,8 @@ class Case(NamedTuple):
     measurement: Callable
 
     def __str__(self):
-        return f"{self.system.label}, {self.nodes} nodes, {self.measurement.__name__.replace('_', ' ')}"
+        nodes = f"{self.nodes} nodes, " if self.nodes > 1 else ""
+        return f"{self.system.label}, {nodes}{self.measurement.__name__.replace('_', ' ')}"
 
 
 class Spread(NamedTuple):
@@ -55,7 +56,7 @@ class Results:
         try:
             with running(case.system, case.nodes) as cluster:
                 self.record(case, case.measurement(cluster, options))
-        except BenchError as error:
+        except (BenchError, ConnectionError, TimeoutError) as error:
             log(error)
             self.problems[case].append(str(error).splitlines()[0])
         log(f"  {case}: took {time.monotonic() - start:.1f} s")

@@ -37,7 +37,7 @@ class Program:
         """Returns None if the program is not installed."""
         command = [os.path.expandvars(word) for word in self.version_command]
         try:
-            output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+            output = subprocess.check_output(command, stderr=subprocess.STDOUT, text=True)
         except (OSError, subprocess.CalledProcessError):
             return None
         number = re.search(r"\d+\.\d+\.\d+", output)
@@ -61,7 +61,7 @@ class System:
         return RINGPOST in self.programs
 
 
-def _get(address, path):
+def get(address, path):
     without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with without_proxy.open(f"http://{address}{path}", timeout=5) as response:
         return response.read()
@@ -92,8 +92,8 @@ def start_ringpost(cluster, flags=(), deployed=False):
         )
 
     def is_settled(admin):
-        _get(admin, "/readyz")
-        members = json.loads(_get(admin, "/v1/cluster"))["members"]
+        get(admin, "/readyz")
+        members = json.loads(get(admin, "/v1/cluster"))["members"]
         return all(member["state"] == "alive" and not member.get("under_replicated") for member in members)
 
     # A node's view includes every member's report, so a few views are enough. Each one costs CPU.
@@ -104,7 +104,7 @@ def start_ringpost(cluster, flags=(), deployed=False):
 
 
 def _is_ready(admin):
-    _get(admin, "/readyz")
+    get(admin, "/readyz")
     return True
 
 
@@ -160,12 +160,12 @@ def start_nats(cluster, jetstream=False, deployed=False):
         cluster.wait_for_listener(routes[index])
 
     def sees_all(monitor):
-        links = json.loads(_get(monitor, "/routez"))["routes"]
+        links = json.loads(get(monitor, "/routez"))["routes"]
         return len({link["remote_id"] for link in links}) == len(routes) - 1
 
     cluster.wait_until("all nodes have routes", lambda: all(map(sees_all, monitors)))
     if jetstream:
-        cluster.wait_until("JetStream has a leader", lambda: _get(monitors[0], "/healthz"))
+        cluster.wait_until("JetStream has a leader", lambda: get(monitors[0], "/healthz"))
         storage = "file" if deployed else "memory"
         cluster.wait_until("the stream exists", lambda: _create_stream(plain[0], login, storage))
 

@@ -5,6 +5,7 @@
 //! parsing JSON. This is safe because bodies are alphanumeric.
 
 mod centrifuge;
+mod echo;
 mod nats;
 mod ringpost;
 mod socketio;
@@ -55,6 +56,7 @@ pub enum ProtocolName {
     Jetstream,
     Centrifuge,
     Socketio,
+    Echo,
 }
 
 /// Whether the server stores messages and acknowledges them to the sender.
@@ -76,6 +78,7 @@ impl ProtocolName {
             Self::Jetstream => Box::new(nats::Nats::new(user, token, Delivery::Stored)),
             Self::Centrifuge => Box::new(centrifuge::Centrifuge::new(user)),
             Self::Socketio => Box::new(socketio::SocketIo::new(user)),
+            Self::Echo => Box::new(echo::Echo::new(user)),
         }
     }
 }

@@ -1,11 +1,14 @@
 //! The workloads. Each ends with the `finished` stage, which reports the ledger's summary.
 
+pub mod app;
 mod broadcast;
 mod direct;
+mod echo;
 mod failover;
 mod idle;
 mod traffic;
 
+use std::net::SocketAddrV4;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -30,6 +33,14 @@ pub enum Workload {
     Idle(idle::Idle),
     /// Reconnect the users of a killed node, and deliver a stored message to each
     Failover(failover::Failover),
+    /// Send messages through a proxy to the echo app
+    Echo(echo::Echo),
+    /// Run the echo app instead of clients
+    App {
+        /// Address to listen on
+        #[arg(long)]
+        listen: SocketAddrV4,
+    },
 }
 
 impl Workload {
@@ -39,6 +50,8 @@ impl Workload {
             Self::Broadcast(workload) => workload.run(clients).await?,
             Self::Idle(workload) => workload.run(clients).await?,
             Self::Failover(workload) => workload.run(clients).await?,
+            Self::Echo(workload) => workload.run(clients).await?,
+            Self::App { listen } => return app::serve(listen).await,
         }
         drain(clients, 0).await;
         tokio::time::sleep(QUIET_TIME).await;

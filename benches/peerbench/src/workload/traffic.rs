@@ -54,6 +54,11 @@ struct Schedule {
 impl Traffic {
     pub async fn run(&self, clients: &Rc<Clients>, senders: Vec<Sender>) -> Result<(), Error> {
         probe(clients, &senders).await?;
+        self.send(clients, senders).await
+    }
+
+    /// Like [`run`](Self::run), for routes that are already known to work.
+    pub async fn send(&self, clients: &Rc<Clients>, senders: Vec<Sender>) -> Result<(), Error> {
         let start = Instant::now();
         let warm = start + Duration::from_millis(self.warmup_ms);
         let end = warm + Duration::from_millis(self.measure_ms);

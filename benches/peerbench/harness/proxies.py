@@ -1,0 +1,168 @@
+"""Configures `ringpost proxy`, nginx and HAProxy alike: one thread, no access log, and consistent hashing.
+
+Clients connect to an entry proxy. With one hop, it leads straight to an app. With two hops, it has
+no app of its own, and picks one of several nodes, each of which is a proxy in front of an app.
+
+Each class starts one product. `start_node` starts a proxy in front of an app, and `route` starts or
+updates the entry proxy so that it hashes over the given nodes.
+"""
+
+import json
+import os
+import secrets
+import signal
+from pathlib import Path
+
+from . import ROOT
+from .credentials import issue_certificate
+from .systems import RINGPOST, Program, get
+
+# The limit of each nginx and HAProxy process. A client takes two file descriptors.
+MAX_CLIENTS = 8000
+INSTALL_HINT = "run `just tools`, or put it on the PATH"
+
+
+def use_unpacked_programs():
+    """Makes the packages that `.ci/run tools` unpacks available to child processes."""
+    folder = Path(os.environ.get("RINGPOST_PROXIES", ROOT / "target/proxies")).resolve()
+    os.environ["PATH"] = f"{folder}/usr/sbin:{os.environ['PATH']}:/usr/sbin"
+    if libraries := [*folder.glob("usr/lib"), *folder.glob("usr/lib/*-linux-*")]:
+        os.environ["LD_LIBRARY_PATH"] = ":".join(map(str, libraries))
+
+
+class Ringpost:
+    program = RINGPOST
+
+    def __init__(self, cluster, tls):
+        self.cluster = cluster
+        self.flags = [f"--cluster-secret-file={cluster.write('secret', secrets.token_hex())}"] if tls else []
+        self.peers, self.admins = [], []
+        self.entry = None
+
+    def start_node(self, address, app):
+        server = self._start(address, app)
+        self._wait_for_ring(self.admins[-1], lambda members: members > 0)
+        return server
+
+    def route(self, nodes):
+        # Nothing listens at this node's upstream, so it stays off the ring and forwards everything.
+        self.entry = self.entry or self._start(self.cluster.nodes[0], self.cluster.new_address())
+        for admin in self.admins:
+            self._wait_for_ring(admin, lambda members: members == len(nodes))
+
+    def _start(self, address, app):
+        seeds = [f"--seeds={self.peers[0]}"] if self.peers else []
+        self.peers.append(self.cluster.new_address())
+        self.admins.append(self.cluster.new_address())
+        ports = [f"--listen={address}", f"--peer-listen={self.peers[-1]}", f"--admin-listen={self.admins[-1]}"]
+        command = [os.environ["RINGPOST_BIN"], "proxy", f"--upstream={app}", "--key=query:key", "--threads=1"]
+        return self.cluster.start_server(*command, *ports, *seeds, *self.flags)
+
+    def _wait_for_ring(self, admin, is_complete):
+        def is_settled():
+            get(admin, "/readyz")
+            return is_complete(sum(member["in_ring"] for member in json.loads(get(admin, "/v1/cluster"))["members"]))
+
+        self.cluster.wait_until("the nodes agree on the ring", is_settled)
+
+
+class Nginx:
+    program = Program("nginx", ("nginx", "-v"), INSTALL_HINT)
+
+    def __init__(self, cluster, tls):
+        self.cluster = cluster
+        self.certificate = issue_certificate(cluster.folder, cluster.nodes) if tls else None
+        self.entry = None
+
+    def start_node(self, address, app):
+        return self._start(self._configure(address, [app], accepts_tls=bool(self.certificate)))
+
+    def route(self, nodes):
+        config = self._configure(self.cluster.nodes[0], nodes, sends_tls=bool(self.certificate))
+        if self.entry:
+            self.entry.send_signal(signal.SIGHUP)
+        else:
+            self.entry = self._start(config)
+
+    def _start(self, config):
+        return self.cluster.start_server("nginx", "-e", "stderr", "-p", self.cluster.folder, "-c", config)
+
+    def _configure(self, address, upstreams, accepts_tls=False, sends_tls=False):
+        keys = accepts_tls and "ssl_certificate {}; ssl_certificate_key {};".format(*self.certificate)
+        config = f"""
+            daemon off;
+            pid {address}.pid;
+            worker_processes 1;
+            events {{ worker_connections {2 * MAX_CLIENTS}; }}
+            http {{
+                access_log off;
+                {" ".join(f"{kind}_temp_path temp;" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))}
+                ssl_protocols TLSv1.3;
+                ssl_buffer_size 4k;
+                proxy_ssl_protocols TLSv1.3;
+                upstream next {{
+                    hash $arg_key consistent;
+                    {" ".join(f"server {upstream};" for upstream in upstreams)}
+                }}
+                server {{
+                    listen {address} backlog=4096 {"ssl" if accepts_tls else ""};
+                    {keys or ""}
+                    location / {{
+                        proxy_pass {"https" if sends_tls else "http"}://next;
+                        proxy_http_version 1.1;
+                        proxy_set_header Host $http_host;
+                        proxy_set_header Upgrade $http_upgrade;
+                        proxy_set_header Connection upgrade;
+                        proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;
+                        proxy_read_timeout 1h;
+                    }}
+                }}
+            }}
+        """
+        return self.cluster.write(f"{address.host}.conf", config)
+
+
+class HAProxy:
+    program = Program("HAProxy", ("haproxy", "-v"), INSTALL_HINT)
+
+    def __init__(self, cluster, tls):
+        self.cluster = cluster
+        self.bind_flags = self.server_flags = ""
+        if tls:
+            issued = issue_certificate(cluster.folder, cluster.nodes)
+            bundle = cluster.write("bundle.pem", issued.cert_file.read_text() + issued.key_file.read_text())
+            self.bind_flags, self.server_flags = f"ssl crt {bundle}", "ssl verify none"
+        self.entry = None
+
+    def start_node(self, address, app):
+        return self._start(f"{address} {self.bind_flags}", [app])
+
+    def route(self, nodes):
+        # To reload, a new process takes over the port, and the old one keeps its connections.
+        reload = ["-sf", self.entry.pid] if self.entry else []
+        self.entry = self._start(self.cluster.nodes[0], [f"{node} {self.server_flags}" for node in nodes], *reload)
+
+    def _start(self, bind, upstreams, *flags):
+        config = f"""
+            global
+                nbthread 1
+                maxconn {MAX_CLIENTS}
+            listen proxy
+                bind {bind}
+                mode http
+                option forwardfor
+                option redispatch 1
+                timeout connect 5s
+                timeout client 30s
+                timeout server 30s
+                timeout tunnel 1h
+                balance url_param key
+                hash-type consistent
+                default-server weight 100 check inter 1s
+        """
+        config += "".join(f"server n{index} {upstream}\n" for index, upstream in enumerate(upstreams))
+        path = self.cluster.write(f"{len(self.cluster.servers)}.cfg", config)
+        return self.cluster.start_server("haproxy", "-db", "-f", path, *flags)
+
+
+PROXIES = {"ringpost": Ringpost, "nginx": Nginx, "haproxy": HAProxy}
