@@ -99,6 +99,10 @@ assistant:
 integrations:
     .ci/run tools optimized integrations
 
+# Tests the servers in examples/proxy, their guide, and the files in deploy/proxy.
+proxied:
+    CI_PART=quick .ci/run tools optimized proxied
+
 # Runs every fuzz target for the given number of seconds.
 fuzz seconds="60":
     RINGPOST_FUZZ_SECONDS={{seconds}} .ci/run fuzz
@@ -148,7 +152,7 @@ operations *scenarios:
 peerbench:
     .ci/run optimized peerbench
 
-# Benchmarks Ringpost against the installed alternatives, and updates docs/concepts/comparison.md.
+# Benchmarks the installed alternatives (`proxy`: only proxies) for docs/concepts/comparison.md.
 compare *options:
     benches/peerbench/run compare {{options}}
 

@@ -5,7 +5,7 @@ use std::path::{Component, Path, PathBuf};
 use super::markdown::{Document, documents, read, root};
 
 /// Markdown files whose links are checked in addition to [`documents`].
-const OTHERS: [&str; 10] = [
+const OTHERS: [&str; 11] = [
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
     "RELEASING.md",
@@ -15,6 +15,7 @@ const OTHERS: [&str; 10] = [
     "clients/js/README.md",
     "examples/assistant/README.md",
     "examples/integrations/README.md",
+    "examples/proxy/README.md",
     "examples/support-desk/README.md",
 ];
 

@@ -17,7 +17,7 @@ const HIGH_LIMITS = [
  * Returns free ports for the peer listeners, which every node must know up front. The ports are
  * below the ephemeral range, so the OS cannot assign them to another process in the meantime.
  */
-async function freePorts(count) {
+export async function freePorts(count) {
   const servers = [];
   while (servers.length < count) {
     const server = createServer();

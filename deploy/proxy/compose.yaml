@@ -1,0 +1,84 @@
+# Two instances of your own server, each behind a `ringpost proxy` node. Generate the cluster secret
+# as described in ../README.md, adjust the `x-app` section and `--key`, then run:
+#   APP_IMAGE=my-app docker compose -f deploy/proxy/compose.yaml up --build
+name: ringpost-proxy
+
+# Holds the network namespace that an app and its node share, like a Kubernetes pod. If the app held
+# it, restarting the app would disconnect the node for good.
+x-pod: &pod
+  image: registry.k8s.io/pause:3.10
+  restart: unless-stopped
+
+x-app: &app
+  image: ${APP_IMAGE:?set APP_IMAGE to the image of your server}
+  restart: unless-stopped
+  # Rename these to suit your server. It must listen only on loopback, because anyone who can reach
+  # it directly can forge Ringpost-From.
+  environment:
+    HOST: 127.0.0.1
+    PORT: "3000"
+    ADMIN_URL: http://127.0.0.1:7201
+
+x-node: &node
+  image: ringpost:0.4.0
+  # node1 builds the image locally. Never pull it: a registry image with this name is not ours.
+  pull_policy: never
+  restart: unless-stopped
+  command: [proxy, "--upstream=127.0.0.1:3000", "--key=query:user"]
+  # A node needs about 6 s to close its connections.
+  stop_grace_period: 15s
+  healthcheck:
+    test: [CMD, /usr/local/bin/ringpost, health, --ready]
+    interval: 2s
+    timeout: 3s
+    start_period: 1m
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+  ulimits:
+    nofile: 210000
+  secrets: [cluster_secret]
+
+x-settings: &settings
+  RINGPOST_SEEDS: pod1:7101,pod2:7101
+  RINGPOST_CLUSTER_SECRET_FILE: /run/secrets/cluster_secret
+  # Only the app can reach the admin port, so it needs no API key.
+  RINGPOST_ADMIN_LISTEN: 127.0.0.1:7201
+  RINGPOST_LOG_FORMAT: json
+
+services:
+  pod1:
+    <<: *pod
+    ports: ["127.0.0.1:7001:7001"]
+  app1:
+    <<: *app
+    network_mode: service:pod1
+  node1:
+    <<: *node
+    # Only node1 builds. Concurrent builds of the same tag fail with "image already exists".
+    build:
+      context: ../..
+    network_mode: service:pod1
+    # Compose stops a service before those that it depends on.
+    depends_on: [app1]
+    environment:
+      <<: *settings
+      RINGPOST_ADVERTISE_PEER: pod1:7101
+
+  pod2:
+    <<: *pod
+    ports: ["127.0.0.1:7002:7001"]
+  app2:
+    <<: *app
+    network_mode: service:pod2
+  node2:
+    <<: *node
+    network_mode: service:pod2
+    depends_on: [app2]
+    environment:
+      <<: *settings
+      RINGPOST_ADVERTISE_PEER: pod2:7101
+
+secrets:
+  cluster_secret:
+    file: ../secrets/cluster

@@ -1,0 +1,20 @@
+// A chat server for a single process. It has no adapter, and knows nothing of Ringpost.
+
+import { readFileSync } from "node:fs";
+import { createServer } from "node:http";
+
+import { Server } from "socket.io";
+
+const page = readFileSync(new URL("index.html", import.meta.url));
+const http = createServer((request, response) => {
+  response.setHeader("Content-Type", "text/html").end(page);
+});
+const io = new Server(http);
+
+io.on("connection", (socket) => {
+  const { room } = socket.handshake.query;
+  socket.join(room);
+  socket.on("chat", (text) => io.to(room).emit("chat", text));
+});
+
+http.listen(process.env.PORT ?? 3000, "127.0.0.1");

@@ -1,0 +1,207 @@
+// Runs instances of an app, each behind a `ringpost proxy` node, and moves a key between them.
+
+import assert from "node:assert/strict";
+import { spawn, spawnSync } from "node:child_process";
+import { once } from "node:events";
+import { cpSync, existsSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { connect, createServer } from "node:net";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { pipeline } from "node:stream";
+
+import { chromium } from "playwright-core";
+
+import { freePorts } from "../../../clients/js/test/support/cluster.js";
+import * as platform from "../../../clients/js/test/support/platform.js";
+import { START_MS, TIMEOUT_MS, until, within } from "../../../clients/js/test/support/wait.js";
+
+export { freePorts, platform, START_MS, until };
+export const ROOT = join(import.meta.dirname, "..");
+export const PYTHON = process.env.RINGPOST_PYTHON ?? "python3";
+export const TOMCAT = ["embed-core", "embed-websocket", "annotations-api"].map(
+  (name) => `/usr/share/java/tomcat10-${name}.jar`,
+);
+
+/** Reads a file, given its path from the repository's root. */
+export const read = (path) => readFileSync(join(ROOT, "../..", path), "utf8");
+
+const succeeds = (program, ...args) => spawnSync(program, args).status === 0;
+
+export function withoutJava() {
+  const found = TOMCAT.every(existsSync) && succeeds("javac", "-version");
+  return platform.skip(!found && "install a JDK, libtomcat10-java and libtomcat10-embed-java");
+}
+
+export function withoutPython(module) {
+  const found = succeeds(PYTHON, "-c", `import ${module}`);
+  return platform.skip(!found && `no Python with ${module}: set RINGPOST_PYTHON`);
+}
+
+/** Returns a directory that is deleted after the test, with a copy of `source` if that is given. */
+export function scratch(t, source) {
+  const directory = mkdtempSync(join(tmpdir(), "ringpost-proxy-"));
+  t.after(() => rmSync(directory, { recursive: true, force: true, maxRetries: 5 }));
+  if (source) cpSync(join(ROOT, source), directory, { recursive: true });
+  return directory;
+}
+
+/** Starts a process. After the test, kills it, and shows its output if the test failed. */
+export function start(t, [program, ...args], { cwd = ROOT, env } = {}) {
+  const child = spawn(program, args, { cwd, env: { ...process.env, ...env } });
+  let output = "";
+  for (const stream of [child.stdout, child.stderr]) stream.on("data", (text) => (output += text));
+  const exit = once(child, "exit");
+  const stop = (signal) => (child.kill(signal), within(`${program} exits`, exit));
+  t.after(async () => {
+    await stop("SIGKILL");
+    if (t.passed === false && output) t.diagnostic(`${program} ${args.join(" ")}\n${output.slice(-3000)}`);
+  });
+  return { stop };
+}
+
+/** Returns a function that opens a URL in Chromium, with cookies and connections of its own. */
+export async function browser(t) {
+  const chromiumSandbox = process.getuid?.() !== 0;
+  const running = await chromium.launch({ executablePath: platform.chromium, chromiumSandbox });
+  t.after(() => running.close());
+  return async (url) => {
+    const page = await running.newPage();
+    page.setDefaultTimeout(TIMEOUT_MS);
+    await page.goto(url);
+    return page;
+  };
+}
+
+/** Waits until the nodes with these admin ports are ready, and are exactly each other's ring. */
+export function agreement(adminPorts) {
+  const agrees = async (port) => {
+    const get = (path) => fetch(`http://127.0.0.1:${port}${path}`);
+    const { members } = await (await get("/v1/cluster")).json();
+    const inRing = members.filter((member) => member.in_ring);
+    return inRing.length === adminPorts.length && (await get("/readyz")).ok;
+  };
+  const allAgree = async () => (await Promise.all(adminPorts.map(agrees))).every(Boolean);
+  return until("the nodes agree on the ring", () => allAgree().catch(() => false), START_MS);
+}
+
+/** Returns the ID of the node that owns `key`, according to the node with this admin port. */
+async function locate(adminPort, key) {
+  const url = `http://127.0.0.1:${adminPort}/locate?user=${encodeURIComponent(key)}`;
+  return (await (await fetch(url)).json()).node;
+}
+
+/** Returns a name that starts with `prefix`, and that node `id` owns. */
+export function keyOf(adminPort, id, prefix) {
+  let number = 0;
+  const isOwned = async (key) => (await locate(adminPort, key)) === id && key;
+  return until(`${id} owns a key`, () => isOwned(prefix + number++));
+}
+
+/** Nodes named n1, n2 and so on, with their apps, behind a round-robin TCP load balancer. */
+export class Cluster {
+  /** The load balancer's HOST:PORT. */
+  address;
+  #t;
+  #app;
+  #nodes = [];
+  #started = 0;
+
+  /**
+   * `app` has the `key` to route by, a `command`, and optionally its `cwd` and `env`. The command
+   * must listen on PORT. It finds its node at ADMIN_URL.
+   */
+  static async start(t, app, size = 3) {
+    const cluster = new Cluster();
+    cluster.#t = t;
+    cluster.#app = app;
+    await cluster.#balance();
+    await cluster.#add(size);
+    return cluster;
+  }
+
+  async #balance() {
+    let turn = 0;
+    const balancer = createServer({ noDelay: true }, (client) => {
+      const { port } = this.#nodes[turn++ % this.#nodes.length];
+      pipeline(client, connect({ host: "127.0.0.1", port, noDelay: true }), client, () => {});
+    });
+    await once(balancer.listen(0, "127.0.0.1"), "listening");
+    this.#t.after(() => balancer.close());
+    this.address = `127.0.0.1:${balancer.address().port}`;
+  }
+
+  async #add(count) {
+    const ports = await freePorts(4 * count);
+    const nodes = [...this.#nodes];
+    while (ports.length > 0) {
+      const [appPort, port, peer, admin] = ports.splice(0, 4);
+      const id = `n${++this.#started}`;
+      const env = { ...this.#app.env, PORT: appPort, ADMIN_URL: `http://127.0.0.1:${admin}` };
+      const app = start(this.#t, this.#app.command, { cwd: this.#app.cwd, env });
+      const addresses = {
+        upstream: appPort,
+        listen: port,
+        "peer-listen": peer,
+        "admin-listen": admin,
+        seeds: nodes[0]?.peer ?? peer,
+      };
+      const flags = Object.entries(addresses).map(([name, port]) => `--${name}=127.0.0.1:${port}`);
+      const command = [platform.binary, "proxy", `--id=${id}`, `--key=${this.#app.key}`, ...flags];
+      nodes.push({ id, port, peer, admin, app, proxy: start(this.#t, command) });
+    }
+    await agreement(nodes.map((node) => node.admin));
+    this.#nodes = nodes;
+  }
+
+  /** Signals a node, and kills its app once the node has exited. Returns the node's exit code. */
+  async #stop(node, signal) {
+    this.#nodes = this.#nodes.filter((other) => other !== node);
+    const [code] = await node.proxy.stop(signal);
+    await node.app.stop("SIGKILL");
+    return code;
+  }
+
+  async #ownerOf(key) {
+    await agreement(this.#nodes.map((node) => node.admin));
+    const ids = new Set(await Promise.all(this.#nodes.map((node) => locate(node.admin, key))));
+    assert.equal(ids.size, 1, `${key} has one owner`);
+    return this.#nodes.find((node) => ids.has(node.id));
+  }
+
+  /**
+   * Given `{ ID: PREFIX }`, returns for each entry a key that the node will own once n4 has joined.
+   * The ring depends only on the IDs, so a throwaway cluster can tell.
+   */
+  static async findKeys(t, prefixesById) {
+    const script = "http.createServer().listen(process.env.PORT, '127.0.0.1')";
+    const app = { key: "path:1", command: [process.execPath, "-e", script] };
+    const cluster = await Cluster.start(t, app, 4);
+    const find = ([id, prefix]) => keyOf(cluster.#nodes[0].admin, id, prefix);
+    const keys = await Promise.all(Object.entries(prefixesById).map(find));
+    await Promise.all(cluster.#nodes.map((node) => cluster.#stop(node, "SIGKILL")));
+    return keys;
+  }
+
+  /**
+   * Moves `key`, which must be one of n4's, three times: adds n4, stops it with SIGTERM, and kills
+   * the next owner. Calls `check` with a unique label before the first move and after each.
+   */
+  async moveThreeTimes(key, check) {
+    const moves = {
+      "a node joined": () => this.#add(1),
+      "the owner stopped": async (owner) => assert.equal(await this.#stop(owner, "SIGTERM"), 0),
+      "the owner crashed": (owner) => this.#stop(owner, "SIGKILL"),
+    };
+    await check("at the start");
+    for (const [label, move] of Object.entries(moves)) {
+      const owner = await this.#ownerOf(key);
+      const startedAt = performance.now();
+      await move(owner);
+      const next = await this.#ownerOf(key);
+      assert.notEqual(next.id, owner.id, `${key} moved after ${label}`);
+      await check(`after ${label}`);
+      const seconds = ((performance.now() - startedAt) / 1000).toFixed(1);
+      this.#t.diagnostic(`${label}: ${owner.id} to ${next.id}, checked after ${seconds} s`);
+    }
+  }
+}
