@@ -1,7 +1,5 @@
 //! The settings of a proxy node: a few of its own, and those of `serve` that concern any node.
 
-#![expect(clippy::doc_markdown, reason = "the doc comments are also help text")]
-
 use std::net::SocketAddr;
 
 use clap::error::ErrorKind;

@@ -4,14 +4,12 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use clap::Args as _;
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence::SourceParallel;
 use ringpost::config::{InboxConfig, Shares, parse_duration};
 use ringpost::{Config, Node};
 
 use super::*;
-use crate::cli::args::ServeArgs;
 
 /// Name prefix of the temporary configuration files.
 const FILE_PREFIX: &str = "ringpost-settings-";
@@ -33,6 +31,15 @@ fn load(line: &str, toml: &str) -> Result<(Config, Settings), Failure> {
     let load = Node::check(&args.node);
     load.map_err(|error| settings.rejection(error.key, &error.value, &error.reason))?;
     Ok((args.node, settings))
+}
+
+/// Returns the settings of `ringpost serve`.
+fn settings() -> Vec<Arg> {
+    let serve = Settings {
+        command: "serve",
+        ..Settings::default()
+    };
+    serve.declared()
 }
 
 /// The flags that a node needs in order to pass validation.
@@ -246,7 +253,9 @@ fn the_printed_configuration_round_trips() {
 
 #[test]
 fn every_setting_has_a_flag_and_an_environment_variable() {
-    for argument in ServeArgs::augment_args(Command::new("serve")).get_arguments() {
+    let cli = Cli::command();
+    let commands = NODE_COMMANDS.map(|name| cli.find_subcommand(name).unwrap());
+    for argument in commands.into_iter().flat_map(Command::get_arguments) {
         let key = argument.get_id().as_str();
         assert_eq!(argument.get_long(), Some(&*key.replace('_', "-")));
         let has_variable = argument.get_env() == Some(variable(key).as_ref());

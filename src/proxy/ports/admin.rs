@@ -47,8 +47,8 @@ impl AdminPort {
         let uri = request.uri().clone();
         let segments: Vec<_> = uri.path().splitn(4, '/').skip(1).collect();
         match segments[..] {
-            ["v1", "keys", rest] => {
-                let (key, path) = rest.split_once('/').unwrap_or((rest, ""));
+            ["v1", "keys", tail] => {
+                let (key, path) = tail.split_once('/').unwrap_or((tail, ""));
                 if key.is_empty() {
                     return Err(Error::BadRequest("the key is empty"));
                 }

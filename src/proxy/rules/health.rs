@@ -32,7 +32,6 @@ impl Health {
     pub fn record(&mut self, has_passed: bool, started: Duration, now: Duration) -> AppState {
         *self = match (&*self, has_passed) {
             (Self::Starting, false) => Self::Starting,
-            (Self::Starting | Self::Passing | Self::Failing { .. }, true) => Self::Passing,
             (Self::Passing, false) => Self::Failing { since: started },
             (&Self::Failing { since }, false) if now < since + LEAVE_AFTER => {
                 Self::Failing { since }
@@ -42,7 +41,7 @@ impl Health {
             (&Self::Recovering { since }, true) if now < since + RETURN_AFTER => {
                 Self::Recovering { since }
             }
-            (Self::Recovering { .. }, true) => Self::Passing,
+            (_, true) => Self::Passing,
         };
         match self {
             Self::Passing => AppState::Passing,

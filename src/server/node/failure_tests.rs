@@ -8,6 +8,7 @@ use std::thread::{self, JoinHandle};
 
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::{POISONED, locked};
+use ringpost_cluster::ring::view::MemberState;
 
 use super::*;
 

@@ -119,6 +119,7 @@ impl Rings {
             restarts: record.restarts,
             unstable: record.unstable.then_some(Unstable::Slow),
             disk: self.has_disks.then_some(DISK),
+            app: None,
             state: if record.down {
                 MemberState::Down
             } else {
