@@ -57,7 +57,8 @@ pub struct ClientAddress {
 pub fn explain(error: &Error, has_credential: bool) -> String {
     const ADDRESS_HINT: &str = "returned 404 Not Found: locate, send and bench need the node's \
                                 client address (--listen), and other commands need its admin \
-                                address (--admin-listen), as does locate for a proxy node";
+                                address (--admin-listen). A proxy node supports only status, \
+                                health and locate, all on its admin address";
     const CREDENTIAL_HINT: &str = "returned 401 Unauthorized: pass a user token with --token or \
                                    RINGPOST_TOKEN, or, for the admin port, an API key with \
                                    --api-key-file";

@@ -51,7 +51,7 @@ pub async fn locate(args: LocateArgs) -> CommandResult {
     for user in &args.users {
         let path = format!("/locate?user={}", percent_encode(user));
         let response = get(&node, &path, token.clone(), args.timeout).await;
-        match response.and_then(|text| Ok((parse_json(&node, &text)?, text))) {
+        match response.and_then(|text| Ok((parse_from_node(&node, &text)?, text))) {
             Ok((_, text)) if args.json => print(&text),
             Ok((located, _)) => rows.push(columns.map(|field| match field {
                 // A node with redirects disabled may not know its own URL.
@@ -156,6 +156,16 @@ pub fn authorization(path: &Path) -> Result<HeaderValue, Failure> {
 pub fn parse_json(node: &Target, response: &str) -> Result<Value, Failure> {
     parse_value(response.as_bytes())
         .map_err(|error| format!("invalid response from {node}: {error}").into())
+}
+
+/// Like [`parse_json`], but fails unless the response names a node. Behind a proxy node's client
+/// port, the app may answer any path.
+pub fn parse_from_node(node: &Target, response: &str) -> Result<Value, Failure> {
+    let value = parse_json(node, response)
+        .ok()
+        .filter(|value| value["node"].is_string());
+    let hint = "for `ringpost proxy`, pass its admin address, as in --node 127.0.0.1:7201";
+    value.ok_or_else(|| format!("invalid response from {node}; {hint}").into())
 }
 
 /// Formats a JSON value for display, without quotes if it is a string.

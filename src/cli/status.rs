@@ -4,6 +4,7 @@
 //! in `docs/operations` refer to these labels.
 
 use std::collections::BTreeSet;
+use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::Value;
@@ -11,13 +12,20 @@ use serde_json::Value;
 use super::archive;
 use super::args::StatusArgs;
 use super::outcome::CommandResult;
-use super::output::{printable, table};
-use super::request::{show, text};
+use super::output::{print, printable, table};
+use super::request::{get_admin, parse_from_node, text};
 
 /// Prints one node's view of the cluster.
 pub async fn run(args: StatusArgs) -> CommandResult {
-    let node = args.query.server.node().to_string();
-    show(&args.query, "/v1/cluster", |cluster| render(cluster, &node)).await
+    let node = args.query.server.node();
+    let response = get_admin(&args.query, "/v1/cluster").await?;
+    let cluster = parse_from_node(&node, &response)?;
+    print(&if args.query.json {
+        response
+    } else {
+        render(&cluster, &node.to_string())
+    });
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Formats the member table. Each column shows the JSON field of the same name.

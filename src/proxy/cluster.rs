@@ -20,6 +20,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tracing::{info, warn};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::ProxyConfig;
 use crate::rules::health::Health;
@@ -44,10 +45,13 @@ pub struct Cluster {
     refusal: Mutex<Option<String>>,
     /// Whether the node has joined, and has announced the result of its first check.
     has_started: AtomicBool,
+    /// A hash of `--key`.
+    key_sources: u64,
+    key_mismatch_log: Mutex<LogThrottle>,
 }
 
 impl Cluster {
-    pub fn new(view: Arc<View>) -> Self {
+    pub fn new(config: &ProxyConfig, view: Arc<View>) -> Self {
         Self {
             views: watch::Sender::new(view),
             counters: Arc::default(),
@@ -55,6 +59,8 @@ impl Cluster {
             failed_seeds: Mutex::default(),
             refusal: Mutex::default(),
             has_started: AtomicBool::new(false),
+            key_sources: xxh3_64(format!("{:?}", config.keys).as_bytes()),
+            key_mismatch_log: Mutex::default(),
         }
     }
 
@@ -201,10 +207,18 @@ impl Host for Cluster {
     /// The only seed must wait too: after a restart, the other nodes are about to call it.
     fn on_own_seed(&self) {}
 
-    fn describe(&self, _: &mut Caller) {}
+    fn describe(&self, caller: &mut Caller) {
+        caller.key_sources = self.key_sources;
+    }
 
-    /// Without stored data, any two clusters of the same name can merge.
-    fn admit(&self, _: &PeerGate, _: &Candidate<'_>) -> Result<(), Status> {
+    /// Rejecting a peer for its `--key` would split the cluster during a rolling change of it.
+    fn admit(&self, _: &PeerGate, peer: &Candidate<'_>) -> Result<(), Status> {
+        if peer.caller.key_sources != self.key_sources
+            && locked(&self.key_mismatch_log).allow().is_some()
+        {
+            warn!(node = %self.view().me, peer = %peer.id.node,
+                "a peer has a different --key, so a user or room can end up on two instances");
+        }
         Ok(())
     }
 }

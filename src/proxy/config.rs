@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use hyper::Uri;
-use ringpost_base::config::address::{AddressError, dialable_host};
+use ringpost_base::config::address::dialable_host;
 use ringpost_base::config::{Config, ConfigError, Redirect, parts};
 use ringpost_base::id::{NODE_ID_BYTES_MAX, NodeId};
 use ringpost_cluster::ring::Partitions;
@@ -87,8 +87,9 @@ fn key_sources(text: &str) -> Result<KeySources, InvalidSource> {
         .ok_or(InvalidSource)
 }
 
-fn upstream(text: &str) -> Result<String, AddressError> {
-    dialable_host(text).map(|_| text.to_owned())
+fn upstream(text: &str) -> Result<String, &'static str> {
+    let address = dialable_host(text).map(|_| text.to_owned());
+    address.map_err(|_| "it must be host:port without a scheme or path, such as 127.0.0.1:3000")
 }
 
 fn health_path(text: &str) -> Result<Uri, &'static str> {

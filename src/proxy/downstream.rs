@@ -17,20 +17,21 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use ringpost_base::util::lock::locked;
+use ringpost_base::util::lock::{POISONED, locked};
 use tokio::io::AsyncWriteExt as _;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::Error;
 use crate::forward::{Forwarder, Reply};
 use crate::rules::target::is_stopping;
-use crate::socket::Socket;
+use crate::socket::{Lent, Socket};
 use crate::tunnel::{GRACE, Tunnel, Upgraded};
 
 /// How long a connection may wait for a further request. Load balancers commonly give up on theirs
 /// after 60 s, and must be the first to do so. nginx has the same default.
 const KEEP_ALIVE: Duration = Duration::from_secs(75);
+const HANG_UP_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Responds to the requests of one connection. It is dropped when that connection closes.
 pub trait Handler: Send + Sync {
@@ -59,7 +60,7 @@ pub async fn serve(
     handler: Box<dyn Handler>,
     policy: Policy,
 ) {
-    let upgrade = Mutex::new(None);
+    let (socket, upgrade) = (Mutex::new(socket), Mutex::new(None));
     let (has_request, reset) = (CancellationToken::new(), CancellationToken::new());
     let service = service_fn(|request| {
         has_request.cancel();
@@ -77,7 +78,7 @@ pub async fn serve(
         .max_headers(policy.headers_max)
         .preserve_header_case(true)
         .title_case_headers(true)
-        .serve_connection(TokioIo::new(socket), service);
+        .serve_connection(TokioIo::new(Lent(&socket)), service);
 
     let mut stopping = pin!(node.cluster.until(is_stopping).fuse());
     let mut first_request = pin!(timeout_at(policy.deadline, has_request.cancelled()).fuse());
@@ -95,13 +96,18 @@ pub async fn serve(
             () = &mut stopping, if policy.closes_on_stop => {
                 std::pin::Pin::new(&mut connection).graceful_shutdown();
             }
+            // hyper stops reading once it holds bytes of the next request or of an unread body. It
+            // would then keep a long poll open forever for a client that has gone.
+            () = sleep(HANG_UP_CHECK_INTERVAL) => if locked(&socket).has_hung_up() {
+                break false;
+            },
             Err(_) = &mut first_request => return,
             () = reset.cancelled() => break false,
         }
     };
 
-    let parts = connection.into_parts();
-    let (socket, already_read) = (parts.io.into_inner(), parts.read_buf);
+    let already_read = connection.into_parts().read_buf;
+    let socket = socket.into_inner().expect(POISONED);
     let upgrade = locked(&upgrade).take();
     match upgrade {
         // A clean close could make a truncated response look complete.
@@ -115,7 +121,7 @@ pub async fn serve(
                 },
                 server,
             );
-            // This task is large, so let it end. The handler counts the connection toward its limits.
+            // This task is large, so let it end. The handler keeps the connection counted.
             let forwarder = Arc::clone(node);
             node.tasks.spawn(async move {
                 forwarder.relay(&mut tunnel, &lease).await;

@@ -94,7 +94,7 @@ impl ProxyNode {
             ..peer::local_member(&config.node, &ready, generation)
         };
         let membership = peer::membership(&config.node, me);
-        let cluster = Arc::new(Cluster::new(membership.view()));
+        let cluster = Arc::new(Cluster::new(&config, membership.view()));
         let gate = PeerGate::new(
             &config.node,
             generation,

@@ -1,12 +1,17 @@
 //! One socket type for clients, peers and the app, and the TCP options of each.
 
 use std::io;
+use std::pin::Pin;
+use std::sync::Mutex;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+use ringpost_base::util::lock::locked;
 use ringpost_net::listen::accept::limit_unsent_bytes;
 use ringpost_net::peer::connection::PeerStream;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready};
 use tokio::net::{TcpStream, lookup_host};
 
 /// The kernel's receive buffer, which Linux doubles. It would otherwise grow to megabytes on every
@@ -16,8 +21,18 @@ const RECEIVE_BUFFER_BYTES: usize = 128 * 1024;
 /// A TCP connection, with or without TLS.
 pub type Socket = Box<dyn Stream>;
 
+type Polled<T> = Poll<io::Result<T>>;
+
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
     fn tcp(&self) -> Option<&TcpStream>;
+
+    /// Returns whether the other end has closed or reset the connection, even if data is unread.
+    fn has_hung_up(&self) -> bool {
+        let ready = self
+            .tcp()
+            .and_then(|tcp| tcp.ready(Interest::READABLE).now_or_never());
+        ready.is_some_and(|ready| ready.is_ok_and(Ready::is_read_closed))
+    }
 
     /// Makes dropping the socket reset its connection, which discards unsent data.
     fn reset_on_drop(&self) {
@@ -98,4 +113,58 @@ fn keep_alive(tcp: &TcpStream, idle: Duration, interval: Duration) -> io::Result
     SockRef::from(tcp).set_tcp_user_timeout(Some(Duration::from_secs(120)))?;
     let keepalive = TcpKeepalive::new().with_time(idle).with_interval(interval);
     SockRef::from(tcp).set_tcp_keepalive(&keepalive.with_retries(4))
+}
+
+/// A socket that hyper uses while its owner can still inspect it.
+pub struct Lent<'a>(pub &'a Mutex<Socket>);
+
+impl AsyncRead for Lent<'_> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Polled<()> {
+        Pin::new(&mut *locked(self.0)).poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for Lent<'_> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Polled<usize> {
+        Pin::new(&mut *locked(self.0)).poll_write(cx, buf)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
+        Pin::new(&mut *locked(self.0)).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
+        Pin::new(&mut *locked(self.0)).poll_shutdown(cx)
+    }
+}
+
+/// A socket whose failed writes appear to succeed, so that only reads report a broken connection.
+///
+/// An app that rejects an upload responds and hangs up without reading it. hyper would report the
+/// failed write, and the client would get our 502 in place of the app's 413.
+pub struct IgnoreWriteErrors(pub Socket);
+
+impl AsyncRead for IgnoreWriteErrors {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Polled<()> {
+        Pin::new(&mut self.0).poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for IgnoreWriteErrors {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Polled<usize> {
+        let written = Pin::new(&mut self.0).poll_write(cx, buf);
+        written.map(|result| Ok(result.unwrap_or(buf.len())))
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
+        Pin::new(&mut self.0).poll_flush(cx).map(|_| Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
+        Pin::new(&mut self.0).poll_shutdown(cx).map(|_| Ok(()))
+    }
 }

@@ -12,9 +12,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper::body::Incoming;
@@ -27,7 +25,6 @@ use ringpost_base::util::lock::locked;
 use ringpost_cluster::ring::view::Member;
 use ringpost_cluster::ring::{PartitionId, Partitions};
 use ringpost_net::peer::{PeerGate, raw};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -35,7 +32,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::config::ProxyConfig;
 use crate::error::{Body, full};
 use crate::rules::target::Target;
-use crate::socket::{Socket, configure_peer, connect_to_app};
+use crate::socket::{IgnoreWriteErrors, Socket, configure_peer, connect_to_app};
 use crate::tunnel::Upgraded;
 
 /// Timeout for connecting to the app, which only expires if its listen backlog is full.
@@ -222,38 +219,5 @@ impl Peers {
                 !peer.idle.is_empty() || Arc::strong_count(&peer.dials) > 1
             });
         }
-    }
-}
-
-/// A socket whose failed writes appear to succeed, so that only reads report a broken connection.
-///
-/// An app that rejects an upload responds and hangs up without reading it. hyper would report the
-/// failed write, and the client would get our 502 in place of the app's 413.
-struct IgnoreWriteErrors(Socket);
-
-type Polled<T> = Poll<io::Result<T>>;
-
-impl AsyncRead for IgnoreWriteErrors {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Polled<()> {
-        Pin::new(&mut self.0).poll_read(cx, buf)
-    }
-}
-
-impl AsyncWrite for IgnoreWriteErrors {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Polled<usize> {
-        let written = Pin::new(&mut self.0).poll_write(cx, buf);
-        written.map(|result| Ok(result.unwrap_or(buf.len())))
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
-        Pin::new(&mut self.0).poll_flush(cx).map(|_| Ok(()))
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
-        Pin::new(&mut self.0).poll_shutdown(cx).map(|_| Ok(()))
     }
 }

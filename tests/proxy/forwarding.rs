@@ -164,6 +164,22 @@ fn a_slow_client_gets_all_of_a_response_that_ends_its_upload() {
 }
 
 #[test]
+fn an_abandoned_request_ends_at_the_app_even_if_more_bytes_follow_it() {
+    let proxies = Proxies::reserve(2, &[]).started();
+    let key = proxies.key_of(1);
+    let apps = [(0, ""), (0, "X"), (1, "X")].map(|(entry, extra)| {
+        let mut client = proxies.connect(entry);
+        client.send(format!(
+            "GET /manual?room={key} HTTP/1.1\r\nHost: a\r\n\r\n{extra}"
+        ));
+        proxies.apps[1].accept().1
+    });
+    for mut app in apps {
+        app.expect_end();
+    }
+}
+
+#[test]
 fn a_request_is_retried_only_until_an_app_may_have_seen_it() {
     let mut proxies = Proxies::reserve(2, &[]).started();
     let key = proxies.key_of(1);

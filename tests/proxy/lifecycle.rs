@@ -157,6 +157,26 @@ fn connections_stay_open_when_all_apps_fail_at_once() {
 }
 
 #[test]
+fn the_older_of_two_nodes_with_one_id_exits() {
+    let mut proxies = Proxies::reserve(2, &[]);
+    let nodes = &mut proxies.cluster.nodes;
+    nodes[1].id = nodes[0].id.clone();
+    nodes[0].start();
+    nodes[1].start();
+    assert_eq!(nodes[0].wait_exit(scaled(TIMEOUT)).code(), Some(1));
+}
+
+#[test]
+fn nodes_with_different_key_sources_join_with_a_warning() {
+    let mut proxies = Proxies::reserve(2, &[]);
+    proxies.flag(1, "--key=cookie:room");
+    let proxies = proxies.started();
+    wait_until(scaled(TIMEOUT), "n1 warns", || {
+        proxies.node(0).log_text().contains("different --key")
+    });
+}
+
+#[test]
 fn sigterm_leaves_the_ring_and_then_closes_all_connections() {
     let mut proxies = Proxies::reserve(2, &[]).started();
     let (of_n1, of_n2) = (proxies.key_of(0), proxies.key_of(1));

@@ -935,7 +935,10 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
         let by = record.id().generation;
         let peer = Arc::clone(&record.id().peer);
-        let is_predecessor = peer == own.peer || record.state() == State::Down || !self.accepted;
+        // Two proxies that are each other's only seed would otherwise both serve every key.
+        let is_rival = first_hand && own.app.is_some();
+        let is_predecessor =
+            peer == own.peer || record.state() == State::Down || !self.accepted && !is_rival;
         // `by.next()` is `None` for the maximum generation. No clock produces that value, so it
         // comes from another process, which then keeps the ID forever.
         if let Some(next) = by.next()
