@@ -74,18 +74,14 @@ def echo(cluster, options):
     times = {"warmup_ms": round(options.warmup * 1000), "measure_ms": round(options.seconds * 1000)}
     # Thousands of TLS handshakes would take most of the run.
     connections = options.connections // 8 if cluster.deployment.tls else options.connections
+    before = cluster.resident_bytes()
     generator = cluster.start_generator("echo", users=connections, rate=options.rate, **times)
-
-    def memory_after_batch():
-        users = generator.reach("connected")["users"]
-        resident = cluster.resident_bytes()
-        generator.proceed()
-        return users, resident
-
-    (few, before), (all_users, after) = memory_after_batch(), memory_after_batch()
+    generator.reach("connected")
+    after = cluster.resident_bytes()
+    generator.proceed()
     figures = sample_traffic(cluster, generator, options)
     # An echo is two messages: one in each direction.
-    return figures | {"cpu_us": figures["cpu_us"] / 2, "kib": (after - before) / (all_users - few) / 1024}
+    return figures | {"cpu_us": figures["cpu_us"] / 2, "kib": (after - before) / connections / 1024}
 
 
 def add_node(cluster, options):

@@ -1,14 +1,11 @@
 //! The echo workload, in which every user sends messages to itself.
-//!
-//! Users connect in two batches, and the harness samples memory after each. The first batch absorbs
-//! one-time costs, such as the buffers of concurrent handshakes.
 
 use std::rc::Rc;
 
 use serde_json::json;
 
 use super::traffic::{Sender, Traffic};
-use crate::client::Clients;
+use crate::client::{Clients, Connection};
 use crate::error::Error;
 use crate::stage;
 
@@ -23,16 +20,14 @@ pub struct Echo {
 
 impl Echo {
     pub async fn run(self, clients: &Rc<Clients>) -> Result<(), Error> {
-        let mut senders = Vec::new();
-        for users in [0..self.users / 4, self.users / 4..self.users] {
-            let connections = clients.connect_all(users).await?;
-            senders.extend(connections.into_iter().map(|connection| Sender {
-                receivers: vec![connection.user],
-                connection,
-                fanout: 1,
-            }));
-            stage::report_and_wait("connected", &json!({ "users": senders.len() })).await?;
-        }
+        let connections = clients.connect_all(0..self.users).await?;
+        stage::report_and_wait("connected", &json!({ "users": self.users })).await?;
+        let to_itself = |connection: Connection| Sender {
+            receivers: vec![connection.user],
+            connection,
+            fanout: 1,
+        };
+        let senders = connections.into_iter().map(to_itself).collect();
         self.traffic.send(clients, senders).await
     }
 }

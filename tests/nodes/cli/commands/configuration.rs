@@ -28,7 +28,7 @@ const CHECK: &str = "serve --check --id n1 --insecure-users";
 fn help_has_an_example_for_each_command_and_a_default_for_each_flag() {
     let (code, text, _) = output(&mut ringpost("--help"));
     assert_eq!(code, 0);
-    for command in ["serve", "dev", "demo", "locate", "status", "send"] {
+    for command in ["serve", "proxy", "dev", "demo", "locate", "status", "send"] {
         assert!(text.contains(command), "{command}");
         let (code, text, _) = output(&mut ringpost(&format!("{command} --help")));
         assert_eq!(code, 0);
@@ -48,7 +48,7 @@ fn help_has_an_example_for_each_command_and_a_default_for_each_flag() {
     }
     assert_eq!(
         text.matches("Default: ").count(),
-        113,
+        114,
         "every flag except --id and --check has a default"
     );
 }
