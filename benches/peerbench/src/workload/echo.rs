@@ -22,7 +22,7 @@ impl Echo {
     pub async fn run(self, clients: &Rc<Clients>) -> Result<(), Error> {
         let connections = clients.connect_all(0..self.users).await?;
         stage::report_and_wait("connected", &json!({ "users": self.users })).await?;
-        let to_itself = |connection: Connection| Sender {
+        let to_itself = |connection: Rc<Connection>| Sender {
             receivers: vec![connection.user],
             connection,
             fanout: 1,
