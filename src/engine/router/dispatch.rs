@@ -2059,7 +2059,7 @@ impl Router {
         }
     }
 
-    /// Serializes a partition's replicas as journal records. See [`Journal::checkpoint`].
+    /// Serializes a partition's replicas as journal records. See `Journal::checkpoint`.
     pub fn checkpoint_of(&self, id: PartitionId) -> Vec<JournalRecord> {
         let now = millis(self.since_start());
         let clock = self.wall_clock_at_zero();

@@ -59,7 +59,7 @@ type Permit = Mutex<Option<Permits>>;
 
 /// Permission for one session to have a login, lists or pages in progress.
 ///
-/// A slot is released when it is dropped, when it [times out](SlotUse::time), or when its user
+/// A slot is released when it is dropped, when it times out, or when its user
 /// acquires another. One user's sessions therefore cannot take all the slots, and the user's CPU
 /// budget bounds their work instead.
 #[derive(Debug)]
