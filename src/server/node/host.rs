@@ -90,6 +90,8 @@ impl Host for NodeHost {
         let identity = self.router.cluster.peer_filter().identity(now).cloned();
         caller.identity = identity.map(Into::into);
         caller.archive_file = self.archive_file;
+        // Gossip raises the generation if the clock has gone backward since the last run.
+        caller.generation = self.router.generation().0;
     }
 
     fn admit(&self, gate: &PeerGate, peer: &Candidate<'_>) -> Result<(), Status> {
