@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 use std::time::Duration;
 
+use ringpost_base::id::Generation;
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::membership::Input;
@@ -175,6 +176,12 @@ fn log_app_state(config: &ProxyConfig, state: AppState, reason: Option<&str>) {
 impl Host for Cluster {
     fn is_proxy(&self) -> bool {
         true
+    }
+
+    fn generation(&self) -> Generation {
+        let view = self.view();
+        view.me()
+            .map_or_else(Generation::default, |me| me.generation)
     }
 
     fn counters(&self) -> &Counters {

@@ -95,12 +95,7 @@ impl ProxyNode {
         };
         let membership = peer::membership(&config.node, me);
         let cluster = Arc::new(Cluster::new(&config, membership.view()));
-        let gate = PeerGate::new(
-            &config.node,
-            generation,
-            trust.peers,
-            Arc::clone(&cluster) as _,
-        );
+        let gate = PeerGate::new(&config.node, trust.peers, Arc::clone(&cluster) as _);
         let gate = Arc::new(gate);
         let driver = GossipDriver::new(membership, config.node.seeds.clone(), Arc::clone(&gate));
         let counters = Arc::clone(&cluster.counters);

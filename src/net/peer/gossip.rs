@@ -144,7 +144,7 @@ impl GossipDriver {
         let started = Instant::now();
         loop {
             self.execute_outputs();
-            self.zone_log.write_if_due(&self.pool.gate.me.node);
+            self.zone_log.write_if_due(&self.pool.gate.me);
             if !self.pool.gate.host.is_healthy() {
                 self.stay_silent(started).await;
                 continue;
@@ -241,7 +241,7 @@ impl GossipDriver {
             .set_starting(self.pool.gate.host.is_starting());
         let factor = self.membership.slowdown();
         self.pool.gate.slowdown().set(factor);
-        let node = &self.pool.gate.me.node;
+        let node = &self.pool.gate.me;
         if !self.is_slow && factor >= SLOWDOWN_LOGGED {
             self.is_slow = true;
             tracing::info!(%node, "most nodes respond slowly: stretching timeouts and background work");
@@ -269,7 +269,7 @@ impl GossipDriver {
                     self.zone_log.update(view.uneven_zones());
                 }
                 Output::Replaced { by, peer } => {
-                    let id = gate.me.node.clone();
+                    let id = gate.me.clone();
                     let peer = peer.to_string();
                     let replaced = RunError::Replaced { id, by, peer };
                     let ended = self.ended.clone();
@@ -543,7 +543,7 @@ impl GossipPool {
         is_one_host: bool,
         results: &[Result<NodeId, Status>],
     ) {
-        let (host, me) = (&self.gate.host, &self.gate.me.node);
+        let (host, me) = (&self.gate.host, &self.gate.me);
         let mut nodes = results.iter().flatten();
         let is_self = is_one_host && nodes.clone().any(|node| node == me);
         if is_self && self.seeds.len() == 1 {

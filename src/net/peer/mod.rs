@@ -72,6 +72,9 @@ pub trait Host: Send + Sync {
     /// Returns `true` for a node of `ringpost proxy`, and `false` for one of `ringpost serve`.
     fn is_proxy(&self) -> bool;
 
+    /// Returns the node's current generation, which gossip raises if the clock has gone backward.
+    fn generation(&self) -> Generation;
+
     fn counters(&self) -> &Counters;
 
     /// Returns where gossip publishes the cluster's slowdown.
@@ -113,7 +116,7 @@ pub struct Candidate<'a> {
 
 /// Decides which peers this node may talk to.
 pub struct PeerGate {
-    me: PeerId,
+    me: NodeId,
     cluster: String,
     partitions: Partitions,
     tls: Option<Arc<PeerTls>>,
@@ -127,15 +130,9 @@ pub struct PeerGate {
 
 impl PeerGate {
     /// Creates the gate. If `tls` is `None`, peers are not authenticated.
-    pub fn new(
-        config: &Config,
-        generation: Generation,
-        tls: Option<Arc<PeerTls>>,
-        host: Arc<dyn Host>,
-    ) -> Self {
-        let node = config.id.clone();
+    pub fn new(config: &Config, tls: Option<Arc<PeerTls>>, host: Arc<dyn Host>) -> Self {
         Self {
-            me: PeerId { node, generation },
+            me: config.id.clone(),
             cluster: config.cluster.clone(),
             partitions: Partitions::configured(config),
             tls,
@@ -160,8 +157,8 @@ impl PeerGate {
         let mut caller = Caller {
             cluster: self.cluster.clone(),
             protocol_version: PROTOCOL_VERSION,
-            node: self.me.node.as_str().to_owned(),
-            generation: self.me.generation.0,
+            node: self.me.as_str().to_owned(),
+            generation: self.host.generation().0,
             partitions: self.partitions.count().into(),
             is_proxy: self.host.is_proxy(),
             ..Caller::default()

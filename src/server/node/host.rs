@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, MutexGuard};
 
+use ringpost_base::id::Generation;
 use ringpost_base::metrics::counters::Counters;
 use ringpost_cluster::map::identity::{ClusterIdentity, Contact, Rejection, Relation};
 use ringpost_cluster::membership::seeds::FailedSeeds;
@@ -57,6 +58,10 @@ impl Host for NodeHost {
         false
     }
 
+    fn generation(&self) -> Generation {
+        self.router.generation()
+    }
+
     fn counters(&self) -> &Counters {
         self.router.counters()
     }
@@ -90,8 +95,6 @@ impl Host for NodeHost {
         let identity = self.router.cluster.peer_filter().identity(now).cloned();
         caller.identity = identity.map(Into::into);
         caller.archive_file = self.archive_file;
-        // Gossip raises the generation if the clock has gone backward since the last run.
-        caller.generation = self.router.generation().0;
     }
 
     fn admit(&self, gate: &PeerGate, peer: &Candidate<'_>) -> Result<(), Status> {

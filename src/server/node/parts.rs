@@ -175,7 +175,7 @@ impl Parts {
             readiness: Arc::clone(&self.readiness),
             archive_file: store.map(ArchiveStore::file_id),
         };
-        PeerGate::new(config, self.router.generation(), tls, Arc::new(host))
+        PeerGate::new(config, tls, Arc::new(host))
     }
 
     /// Returns an application [`Handle`] that works until `tasks` is stopped.
