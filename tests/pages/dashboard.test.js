@@ -115,6 +115,19 @@ describe("cluster stats", () => {
     }
   });
 
+  it("show one alert for a dead node, with its critical effects", () => {
+    const stats = new Stats();
+    const alert = (name, severity) => ({ name: `Ringpost${name}`, severity, summary: `${name} on this node`, firing: false });
+    const symptoms = [alert("MembersSuspect", "warning"), alert("HoldersPassedOver", "warning"), alert("UnderReplicated", "critical")];
+    const alerts = [...symptoms, alert("DiskFailed", "critical")];
+    stats.add({ now: NOW, nodes: { a: { ...report(0), alerts } }, missing: [] });
+    const collect = (state) => collectAlerts({ node: "a", members: [{ id: "b", state }] }, stats);
+    const [down, ...others] = collect("down");
+    assert.match(`${down.summary}: ${down.description}`, /^b is down: .* UnderReplicated on a\.$/);
+    assert.deepEqual(others.map(({ name }) => name), ["RingpostDiskFailed"]);
+    assert.equal(collect("alive").length, 4);
+  });
+
   it("raise cluster-wide alerts with the same wording as the Prometheus rules", async () => {
     const [stats, other] = [new Stats(), { ...report(0), version: "2.0.0" }];
     for (const sample of other.samples) sample.members_alive = 1;

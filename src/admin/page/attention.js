@@ -55,6 +55,11 @@ const RULES = {
 // End of the generated part.
 
 const SEVERITIES = ["critical", "warning", "info"];
+/** The alerts that a node causes on the other nodes by failing. */
+const SYMPTOMS = [
+  "MembersSuspect", "ViewsDiffer", "LinkDown", "LinkRelayed", "PeerQueueFull", "HoldersPassedOver", "UnderReplicated",
+  "PartitionsUnavailable", "NoMajority", "MessagesFail", "DeliverySlow", "ReplicationSlow",
+].map((name) => `Ringpost${name}`);
 const VIEWS_DIFFER_STEPS = (RULES.RingpostViewsDiffer.minutes * 60_000) / STEP_MS;
 
 /** @param {Member} member */
@@ -71,7 +76,26 @@ export function displayState({ state, draining }) {
 export function collectAlerts(cluster, stats) {
   const rank = (/** @type {Alert} */ it) => SEVERITIES.indexOf(it.severity) + (it.firing === false ? SEVERITIES.length : 0);
   const alerts = [...incidents(cluster), ...clusterAlerts(cluster, stats), ...nodeAlerts(stats)];
-  return alerts.sort((a, b) => rank(a) - rank(b));
+  return withoutSymptoms(alerts.sort((a, b) => rank(a) - rank(b)));
+}
+
+/**
+ * If a node is down, folds the alerts that this causes into its own. The critical ones remain
+ * visible in its description.
+ * @param {Alert[]} alerts
+ */
+function withoutSymptoms(alerts) {
+  const cause = alerts.find(({ name }) => name === RULES.RingpostNodeDown.name);
+  if (!cause) return alerts;
+  const hasNoQuorum = alerts.some(({ name }) => name === "RingpostNoMajority");
+  const symptoms = alerts.filter(({ name = "" }) => SYMPTOMS.includes(name) || (hasNoQuorum && name === "RingpostNotReady"));
+  const effects = symptoms.filter(({ severity }) => severity === "critical").map(({ summary }) => `${summary}.`);
+  const folded = {
+    ...cause,
+    firing: cause.firing !== false || symptoms.some(({ firing }) => firing !== false),
+    description: [cause.description, ...effects].join(" "),
+  };
+  return alerts.filter((alert) => !symptoms.includes(alert)).map((alert) => (alert === cause ? folded : alert));
 }
 
 /**
