@@ -286,7 +286,7 @@ impl RaftInstance {
         let is_failover = summary
             .elected
             .keys()
-            .any(|reason| matches!(reason, Reason::Down(_)));
+            .any(|reason| matches!(reason, Reason::Replaced(_)));
         {
             let mut unlogged = locked(&self.unlogged);
             let (sum, due) = unlogged.get_or_insert_with(|| {

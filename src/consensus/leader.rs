@@ -408,7 +408,7 @@ fn describe(before: &Electorate, voters: &BTreeSet<Voter>, candidates: &[Candida
         let reason = match (was_voter, voters.contains(&candidate.voter)) {
             (false, true) => "becomes a voter",
             (true, false) if matches!(candidate.health, Health::Dead | Health::Away) => {
-                "has lost its log or is down"
+                "has stopped or lost its log"
             }
             (true, false) if candidate.eligibility == Eligibility::Retires => "is leaving",
             (true, false) => "makes room for another zone",

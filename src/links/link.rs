@@ -221,7 +221,7 @@ impl OutgoingLink {
             ended.message()
         };
         let reason = Quoted::up_to(REASON_CHARS_MAX, reason);
-        tracing::info!(%reason, "link is down");
+        tracing::info!(%reason, "link has closed");
     }
 
     fn record_route(&self, route: &Route) {

@@ -98,7 +98,7 @@ fn a_killed_node_is_down_everywhere_within_five_seconds() {
         assert!(!view.on_ring("n2"), "{view:?}");
         let log = node.wait_for_log("n2 is down");
         // Exclude the lines in which the coordinator cites the crash as its reason for an election.
-        let reports = log.matches("n2 is down").count() - log.matches("n2 is down: n").count();
+        let reports = log.matches("n2 is down").count();
         assert_eq!(reports, 1, "{log}");
     }
     for user in &users {

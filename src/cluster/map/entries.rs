@@ -442,7 +442,7 @@ pub enum Reason {
     /// The partition had no owner in this generation of the map.
     NoOwner,
     /// The coordinator replaced the owner on this node.
-    Down(NodeId),
+    Replaced(NodeId),
     /// The owner on this node requested a handoff.
     HandOver(NodeId),
 }
@@ -483,7 +483,7 @@ impl EntriesSummary {
             let reason = match (node_of(old), kind) {
                 (None, _) => Reason::NoOwner,
                 (Some(old), EntryChangeKind::HandOver(_)) => Reason::HandOver(old),
-                (Some(old), _) => Reason::Down(old),
+                (Some(old), _) => Reason::Replaced(old),
             };
             *self
                 .elected
@@ -554,8 +554,8 @@ impl fmt::Display for EntriesSummary {
         let election = |(reason, counts)| {
             let new_owners = format_counts(counts, "takes over");
             match reason {
-                &Reason::NoOwner => format!("the map is new: {new_owners}"),
-                Reason::Down(node) => format!("{node} is down: {new_owners}"),
+                &Reason::NoOwner => format!("the cluster starts: {new_owners}"),
+                Reason::Replaced(node) => format!("{node} has stopped or restarted: {new_owners}"),
                 Reason::HandOver(node) => format!("{node} hands off: {new_owners}"),
             }
         };

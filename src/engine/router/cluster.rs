@@ -454,31 +454,22 @@ impl Cluster {
         self.majority.is_cut_off()
     }
 
-    /// Returns whether this node once had a quorum and is now cut off. A draining node does not
-    /// count, because it resigns as a voter deliberately.
-    pub(super) fn has_lost_majority(&self) -> bool {
-        self.is_cut_off() && self.majority.was_ever_reached() && !self.is_draining()
-    }
-
-    /// Returns whether this node has been cut off long enough that its clients should try other
-    /// nodes.
-    pub(super) fn should_clients_leave(&self) -> bool {
-        self.majority.is_lost(self.clock.since_start())
-    }
-
     /// Samples the quorum status and logs transitions. Returns `true` if it changed.
     pub(super) fn observe_majority(&self) -> bool {
         let was_cut_off = self.is_cut_off();
+        let was_reached = self.majority.was_ever_reached();
         let has_changed = self
             .majority
             .observe(self.clock.since_start(), self.has_majority());
         let voters = &self.topology().map_state.voters;
         match (was_cut_off, self.is_cut_off()) {
+            // A draining node resigns as a voter deliberately.
+            (false, true) if self.is_draining() => {}
+            (false, true) if !was_reached => tracing::info!(node = %self.me, ?voters,
+                "waiting for a quorum: this node cannot store messages until a majority of the voters has started"),
             (false, true) => tracing::warn!(node = %self.me, ?voters,
                 "lost quorum: this node cannot store messages until a majority of the voters is reachable"),
-            (true, false) => {
-                tracing::info!(node = %self.me, "regained quorum");
-            }
+            (true, false) => tracing::info!(node = %self.me, "this node has a quorum"),
             _ => {}
         }
         has_changed

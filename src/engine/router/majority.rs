@@ -14,9 +14,6 @@ use ringpost_base::util::lock::locked;
 const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
 /// Like [`CUT_OFF_AFTER`], for a node that has just started.
 const STARTUP_CUT_OFF_AFTER: Duration = Duration::from_secs(5);
-/// How long a node keeps its sessions after being cut off. If the other nodes are merely restarting
-/// or paused, no node is better off, and reconnecting every client would be pointless.
-const SESSION_GRACE: Duration = Duration::from_secs(7);
 
 /// This node's lease, and its quorum status as sampled by the tick.
 #[derive(Debug)]
@@ -65,12 +62,6 @@ impl Majority {
     /// Returns whether the node has ever had a quorum.
     pub fn was_ever_reached(&self) -> bool {
         self.was_ever_reached.load(Ordering::Relaxed)
-    }
-
-    /// Returns whether the node has been cut off long enough that its clients should try other
-    /// nodes.
-    pub fn is_lost(&self, now: Duration) -> bool {
-        locked(&self.cut_off_at).is_some_and(|at| now >= at + SESSION_GRACE)
     }
 
     /// Returns whether the node has been without a quorum for at least [`CUT_OFF_AFTER`].

@@ -16,7 +16,7 @@ use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
 use ringpost_protocol::client::{
-    Event, Message, Outgoing, Receipt, Reply, StoredMessage, TransientMessages,
+    CallError, Event, Message, Outgoing, Receipt, Reply, StoredMessage, TransientMessages,
 };
 use ringpost_protocol::inspect::{
     Activity, ActivityKind, Observation, RecentActivity, TailBatch, TailRequest, Tails,
@@ -213,7 +213,10 @@ impl Observer {
         match outgoing {
             Outgoing::Reply(reply) => match &**reply {
                 Reply::Failed { id, rejection }
-                | Reply::CallFailed { id, rejection }
+                | Reply::CallFailed {
+                    id,
+                    error: CallError { rejection, .. },
+                }
                 | Reply::TokenExpired { id, rejection }
                 | Reply::OverLimit { id, rejection }
                 | Reply::Disabled { id, rejection } => rejected(Some(id), None, rejection),

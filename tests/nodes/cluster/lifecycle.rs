@@ -196,3 +196,32 @@ fn the_last_node_logs_why_it_waits_and_exits_promptly_despite_sighup() {
     let log = node.wait_for_log("drain is waiting: no other node can take");
     assert!(log.contains("stopped node=n1"), "{log}");
 }
+
+#[test]
+fn a_slow_start_and_graceful_restarts_log_no_failure() {
+    for has_disks in [false, true] {
+        let mut cluster = Cluster::reserve(3);
+        if has_disks {
+            cluster = cluster.with_disks("always");
+        }
+        for nodes in [&[0, 1, 2][..], &[1]] {
+            cluster.nodes[0].start();
+            cluster.nodes[0].wait_for_log(if has_disks {
+                "waiting for a quorum"
+            } else {
+                ""
+            });
+            cluster.start_in_order(&[1, 2]);
+            cluster.wait_settled(TIMEOUT);
+            cluster.drain(nodes, 3 * TIMEOUT);
+        }
+        cluster.nodes[1].start();
+        cluster.wait_settled(TIMEOUT);
+        for log in cluster.nodes.iter().map(ringpost_testkit::Node::log_text) {
+            assert!(
+                !log.contains("is down") && !log.contains("lost quorum"),
+                "{log}"
+            );
+        }
+    }
+}

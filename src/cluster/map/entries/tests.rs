@@ -264,7 +264,7 @@ fn each_change_is_logged_with_its_reason() {
     let mut cluster = Cluster::new();
     let [a, b, c] = ["a", "b", "c"].map(|name| cluster.incarnation(name));
     for (kind, line) in [
-        (Elect(a), "the map is new: a takes over 1 partition"),
+        (Elect(a), "the cluster starts: a takes over 1 partition"),
         (Rebuilt { is_loss: false }, "a is in sync for 1 partition"),
         (
             cluster.proposal(&[("a", 0), ("b", 0)]),
@@ -282,7 +282,7 @@ fn each_change_is_logged_with_its_reason() {
     cluster.end_leases();
     assert_eq!(
         cluster.logged(Elect(c)),
-        "b is down: c takes over 1 partition"
+        "b has stopped or restarted: c takes over 1 partition"
     );
     let line = cluster.logged(Rebuilt { is_loss: true });
     assert!(line.contains("unclean recovery"), "{line}");
@@ -304,7 +304,7 @@ fn elections_from_several_records_are_logged_as_one_line() {
     let mut summary = elect("n3", 0..681);
     summary.extend(elect("n1", 681..1000));
     summary.extend(elect("n1", 1000..1364));
-    let line = "n2 is down: n1 takes over 683 partitions, n3 681";
+    let line = "n2 has stopped or restarted: n1 takes over 683 partitions, n3 681";
     assert_eq!(
         (summary.to_string().as_str(), summary.elections()),
         (line, 1364)

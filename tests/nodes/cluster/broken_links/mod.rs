@@ -90,9 +90,8 @@ impl User {
 fn assert_no_node_was_down(cluster: &Cluster) {
     for node in cluster.running() {
         let log = node.log_text();
-        let is_about_a_node = |line: &&str| !line.contains("link is down");
-        let mut lines = log.lines().filter(is_about_a_node);
-        assert!(!lines.any(|line| line.contains(" is down")), "{log}");
+        assert!(!log.contains(" is down"), "{log}");
+        assert!(!log.contains(" has stopped or restarted"), "{log}");
     }
 }
 

@@ -238,7 +238,7 @@ fn a_link_to_a_silent_peer_closes_while_it_is_still_a_member() {
     let mut cluster = Cluster::of(2, &["--suspicion-timeout", "10m"]);
     cluster.nodes[0].wait_for_log("link is up");
     cluster.nodes[1].signal(Signal::Stop);
-    let log = cluster.nodes[0].wait_for_log("link is down");
+    let log = cluster.nodes[0].wait_for_log("link has closed");
     assert!(!log.contains("n2 is down"), "{log}");
 }
 
@@ -262,11 +262,11 @@ fn a_request_reveals_a_silent_peer_promptly_in_a_large_cluster() {
     add_unreachable_members(&cluster.nodes[0]);
     // The ping that was scheduled for a cluster of two is sent during this time.
     holds_for(Duration::from_secs(5), "the link stays up", || {
-        !cluster.nodes[0].log_text().contains("link is down")
+        !cluster.nodes[0].log_text().contains("link has closed")
     });
     cluster.nodes[1].signal(Signal::Stop);
     client.send_text(&send_text(&recipient, "m1", "1"));
-    cluster.nodes[0].wait_for_log("link is down");
+    cluster.nodes[0].wait_for_log("link has closed");
 }
 
 /// In a large cluster, only the kernel watches an idle link's path closely.
