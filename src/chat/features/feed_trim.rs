@@ -1,13 +1,13 @@
 //! Drops events when the feed exceeds its quota, and replaces them with a gap event that notifies
 //! the consumer of the loss.
 //!
-//! The node totals the events in all its replicas by account, repeatedly picks the next event of
+//! The node totals the events in all its replicas by account, repeatedly picks the oldest event of
 //! the largest account, and sends a [`FeedTrim`] to each owner. The owner adds a gap event, or
 //! extends the pending one, before it drops anything. While gaps and other events that cannot be
 //! dropped take more than a quarter of the quota, further streams share an existing gap.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::sync::Arc;
 
 use ringpost_base::id::StreamKey;
@@ -27,9 +27,6 @@ const GAPS_MAX: usize = 8;
 /// An oversized feed is trimmed to 1/8 below its quota. Each survey scans all events, so surveys
 /// should be rare.
 const STEPS: usize = 8;
-/// The number of users whose combined allowance all anonymous clients share. One person can use
-/// many addresses, and therefore many anonymous accounts.
-const ANONYMOUS_USERS: usize = 16;
 /// While undroppable events take more than 1/4 of the feed's quota, all of a partition's streams
 /// share one gap.
 const UNDROPPABLE_FRACTION: usize = 4;
@@ -53,58 +50,21 @@ fn sorted_offsets<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Offs
     })
 }
 
-/// The order in which an account's events are dropped.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum DropClass {
-    /// Amendments for readers are dropped first, because readers can fetch the history again.
-    ForReaders,
-    Ordinary,
-    /// `unread` events are dropped last, because they also cover other senders' later messages.
-    Unread,
-}
-
-impl DropClass {
-    fn of(consumer: Consumer, event: &FeedEvent) -> Self {
-        match (consumer, &event.kind) {
-            (Consumer::Readers, _) => Self::ForReaders,
-            (_, EventKind::Unread { .. }) => Self::Unread,
-            _ => Self::Ordinary,
-        }
-    }
-}
-
-/// An event that may be dropped.
-#[derive(Debug)]
+/// An event that may be dropped. The order is by age.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate {
-    account: FeedAccount,
-    class: DropClass,
     at: Version,
     partition: PartitionId,
-    consumer: Consumer,
     offset: Offset,
+    consumer: Consumer,
     bytes: usize,
-    /// The size of this event plus the later ones in its stream. Within a class, an account loses
-    /// the event with the largest backlog first. This matters for a backend that replies to all
-    /// users under one name: one user could make it write endlessly, and that must not displace
-    /// other users' events.
-    backlog: usize,
-    /// The account's remaining bytes when this event is its next to be dropped. The heaviest event
-    /// across all accounts is dropped first.
-    weight: usize,
 }
 
-impl Candidate {
-    /// Returns a unique sort key by age. It ignores accounts, to keep simulations deterministic.
-    fn age(&self) -> (Version, PartitionId, Offset, Consumer) {
-        (self.at, self.partition, self.offset, self.consumer)
-    }
-}
-
-/// Selects events to drop from all of a node's replicas, always taking the next one from the
+/// Selects events to drop from all of a node's replicas, always taking the oldest one of the
 /// [`FeedAccount`] with the most bytes left.
 #[derive(Debug, Default)]
 pub struct FeedSurvey {
-    candidates: Vec<Candidate>,
+    accounts: BTreeMap<FeedAccount, Vec<Reverse<Candidate>>>,
     ends: BTreeMap<PartitionId, Position>,
 }
 
@@ -112,27 +72,16 @@ impl FeedSurvey {
     /// Adds the expendable events of a replica.
     pub fn read(&mut self, partition: PartitionId, replica: &Replica) {
         for consumer in Consumer::ALL {
-            for (_, lane) in replica.feed().lanes(consumer) {
-                let mut backlog = 0;
-                for (offset, event) in lane
-                    .iter()
-                    .rev()
-                    .filter(|(_, event)| event.is_expendable(consumer))
-                {
-                    let bytes = event.size();
-                    backlog += bytes;
-                    self.candidates.push(Candidate {
-                        account: event.account(),
-                        class: DropClass::of(consumer, event),
-                        at: event.at,
-                        partition,
-                        consumer,
-                        offset: *offset,
-                        bytes,
-                        backlog,
-                        weight: 0,
-                    });
-                }
+            let events = replica.feed().lanes(consumer).flat_map(|(_, lane)| lane);
+            for (&offset, event) in events.filter(|(_, event)| event.is_expendable(consumer)) {
+                let own = self.accounts.entry(event.account()).or_default();
+                own.push(Reverse(Candidate {
+                    at: event.at,
+                    partition,
+                    offset,
+                    consumer,
+                    bytes: event.size(),
+                }));
             }
         }
         if !replica.feed().is_empty() {
@@ -143,26 +92,34 @@ impl FeedSurvey {
 
     /// Returns the number of expendable events found.
     pub fn events(&self) -> usize {
-        self.candidates.len()
+        self.accounts.values().map(Vec::len).sum()
     }
 
     /// Returns the requests that shrink the feed to below `bytes_max`.
-    pub fn finish(mut self, bytes_max: usize) -> Vec<FeedTrim> {
-        let mut bytes: usize = self.candidates.iter().map(|event| event.bytes).sum();
+    pub fn finish(self, bytes_max: usize) -> Vec<FeedTrim> {
+        // Equally large accounts are ordered by their oldest events, because the order of accounts
+        // is random, and simulations must be deterministic.
+        let with_size = |mut events: Vec<Reverse<Candidate>>| {
+            events.sort_unstable_by(|a, b| b.cmp(a));
+            let size: usize = events.iter().map(|event| event.0.bytes).sum();
+            (size, VecDeque::from(events))
+        };
+        let mut accounts: BinaryHeap<_> = self.accounts.into_values().map(with_size).collect();
+        let mut bytes: usize = accounts.iter().map(|(size, _)| size).sum();
         // The budget also counts former replicas, which are not surveyed, so the surveyed events
         // may be within the limit.
         if bytes <= bytes_max {
             return Vec::new();
         }
-        self.sort_by_drop_order();
         let mut chosen = BTreeMap::<_, Vec<Offset>>::new();
-        for event in self.candidates {
-            if bytes <= bytes_max - bytes_max / STEPS {
-                break;
-            }
-            bytes -= event.bytes;
-            let key = (event.partition, event.consumer);
-            chosen.entry(key).or_default().push(event.offset);
+        while bytes > bytes_max - bytes_max / STEPS
+            && let Some((size, mut events)) = accounts.pop()
+            && let Some(Reverse(oldest)) = events.pop_front()
+        {
+            bytes -= oldest.bytes;
+            accounts.push((size - oldest.bytes, events));
+            let key = (oldest.partition, oldest.consumer);
+            chosen.entry(key).or_default().push(oldest.offset);
         }
         let trim = |((partition, consumer), mut offsets): (_, Vec<Offset>)| {
             offsets.sort_unstable();
@@ -177,38 +134,6 @@ impl FeedSurvey {
             }
         };
         chosen.into_iter().map(trim).collect()
-    }
-
-    fn sort_by_drop_order(&mut self) {
-        let all = &mut self.candidates;
-        // Sort each account's events, and weight each by its own size plus that of the later ones.
-        all.sort_unstable_by_key(|event| {
-            (
-                event.account,
-                event.class,
-                Reverse(event.backlog),
-                event.age(),
-            )
-        });
-        for own in all.chunk_by_mut(|one, next| one.account == next.account) {
-            let mut left = 0;
-            for event in own.iter_mut().rev() {
-                left += event.bytes;
-                event.weight = left;
-            }
-        }
-        all.sort_unstable_by_key(|event| (Reverse(event.weight), event.age()));
-        // Also weight anonymous clients collectively, so that using many addresses gains no quota.
-        let mut anonymous = 0;
-        for event in all.iter_mut().rev() {
-            if matches!(event.account, FeedAccount::Client(author) if author.is_anonymous()) {
-                anonymous += event.bytes;
-                event.weight = event.weight.max(anonymous / ANONYMOUS_USERS);
-            }
-        }
-        if anonymous > 0 {
-            all.sort_by_key(|event| Reverse(event.weight));
-        }
     }
 }
 

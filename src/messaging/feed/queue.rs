@@ -1,4 +1,4 @@
-//! Ordered event queues with batching, retries and poison message isolation.
+//! Ordered event queues with batching and retries.
 //!
 //! An [`EventQueue`] performs no I/O. Its caller drives it:
 //!
@@ -16,34 +16,18 @@
 //! only a few requests.
 //!
 //! *Invariant:* an event is sent only after every earlier event in its lane has left the queue.
-//! [`EventQueue::probe`] is the only exception.
 //!
-//! # Poison messages
+//! # Failures
 //!
-//! A *poison* event is one that the receiver can never handle. Retrying it forever would block its
-//! lane, but a failed request does not reveal whether the receiver is down or one event is at
-//! fault. We find out as follows:
+//! A failed request does not reveal whether the receiver is down or one event is at fault. So the
+//! queue backs off, and bisects: it resends the events in two halves, until a failing event is
+//! alone and blocks only its own lane. The queue gives up on that event if the receiver keeps
+//! rejecting it while accepting others. A node's queues share one [`Health`], so a success in any
+//! of them counts. During an outage nothing is accepted, and only the limits in [`QueueConfig`]
+//! drop events.
 //!
-//! 1. When a request fails, its events and their senders become *suspect*. We send them separately
-//!    from all others, so a suspect event blocks only its own lane.
-//! 2. We retry suspect events in small batches. An event that has failed twice is sent *alone*, in
-//!    a request of its own.
-//! 3. If it is rejected alone while the receiver is accepting other events, it gets a *strike*. A
-//!    node's queues share one [`Health`], so a success in any of them counts.
-//! 4. After `STRIKES_MAX` strikes, we drop the event and put its sender on *probation*, during
-//!    which one strike is enough.
-//!
-//! During an outage nothing is accepted, so there are no strikes, and events are retried for
-//! [`QueueConfig::retry_for`]. On a quiet node, however, a poison event looks just like an outage,
-//! because no other event is being sent. We then send a later event from the same lane ahead of it,
-//! as a *probe*.
-//!
-//! # Terms
-//!
-//! - *Sender:* the user who caused an event and controls its content.
-//! - *Suspicion:* a per-sender count of failed requests. Events from a sender with none are
-//!   *clean*.
-//! - *Head:* the oldest queued event in a lane.
+//! One user could spoil every batch with a flood of bad events. While requests fail, the sender
+//! with the largest backlog therefore goes last, in batches of its own.
 
 use std::collections::{HashSet, VecDeque};
 use std::fmt::Debug;
@@ -62,23 +46,12 @@ const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 /// Upper bound for both the backoff and the receiver's `Retry-After`.
 const RETRY_MAX: Duration = Duration::from_secs(30);
-/// An event is dropped after this many *strikes*. A strike is a rejection of the event alone while
-/// the receiver is accepting others. With 8, a receiver that randomly fails half of all requests
-/// loses about one event in 500.
-const STRIKES_MAX: u32 = 8;
-/// Number of accepted events that ends a sender's probation. If this were small, a sender could
-/// interleave good events with bad ones, and each bad one would block its lane for the full number
-/// of strikes. Probation also ends when the sender has no queued events.
-const PROBATION_EVENTS: usize = 100;
-/// Delay before retrying an event after a strike. In total, these delays outlast a brief rollout to
-/// some of the receiver's instances.
-const STRIKE_PAUSE: Duration = Duration::from_secs(1);
-/// A probe may overtake an event once it has been failing for this long, and has been rejected
-/// alone this many times.
-const PROBE_AFTER: (Duration, u32) = (Duration::from_secs(8), 3);
-/// A probe must start within this time of the rejected request's start. If the receiver recovers in
-/// between, the two events are reordered.
-const PROBE_WITHIN: Duration = Duration::from_millis(500);
+/// An event is dropped after this many rejections of it alone, while the receiver is accepting
+/// others. With 8, a receiver that randomly fails half of all requests loses about one event in 500.
+const REJECTIONS_MAX: u32 = 8;
+/// The delay between those attempts. In total, they outlast a brief rollout to some of the
+/// receiver's instances.
+const REJECTION_PAUSE: Duration = Duration::from_secs(1);
 /// Minimum interval between [throttled](Queueable::is_throttled) events in one lane.
 const THROTTLE_TIME: Duration = Duration::from_secs(10);
 /// Rough cap on the number of lanes tracked for throttling. Lanes beyond it are not throttled.
@@ -137,22 +110,21 @@ impl QueueConfig {
 pub struct Health {
     /// The latest start time of any request that the receiver accepted.
     accepted_at: Option<Instant>,
-    /// Whether any request has failed since the last success.
-    has_failed: bool,
-    /// Whether a connection or an event's first attempt has failed since the last success, which
-    /// suggests that the receiver may be down.
+    /// Whether a connection or an event's first attempt has failed since the last success, or an
+    /// event was given up, which suggests that the receiver is down.
     is_in_doubt: bool,
 }
 
 impl Health {
-    /// Returns whether the receiver accepted other events while the event with these `failures` was
-    /// failing, and still appears to be up.
-    fn accepts_others_than(&self, failures: &Failures) -> bool {
-        // A success since the event's latest failure is enough. An earlier one, since its first
-        // failure, counts only if nothing has suggested an outage in the meantime.
-        self.accepted_at.is_some_and(|at| {
-            at >= failures.last_at || at >= failures.first_at && !self.is_in_doubt
-        })
+    /// Returns whether the receiver has accepted a request since an event first failed, and still
+    /// appears to be up.
+    fn accepts_others(&self, failures: &Failures) -> bool {
+        let since = if self.is_in_doubt {
+            failures.last_at
+        } else {
+            failures.first_at
+        };
+        self.accepted_at >= Some(since)
     }
 }
 
@@ -162,26 +134,17 @@ pub struct EventQueue<E: Queueable> {
     config: QueueConfig,
     events: VecDeque<Queued<E>>,
     bytes: usize,
-    /// Per-sender state for the queued events.
-    senders: Map<UserId, SenderState>,
-    in_flight: Option<InFlight>,
-    /// Backoff for events that are not suspect. It grows only when such events fail.
-    clean_pause: Pause,
-    /// Backoff for suspect events. It grows with every failure.
-    suspect_pause: Pause,
+    /// The total size of each sender's events.
+    senders: Map<UserId, usize>,
+    /// When the request in flight started.
+    in_flight: Option<Instant>,
+    backoff: Backoff,
+    /// When the last request ended, if it failed.
+    failed_at: Option<Instant>,
+    /// The end of the backoff.
+    paused_until: Option<Instant>,
     /// No request may start before this time, as set by the receiver's `Retry-After`.
     not_before: Option<Instant>,
-    /// The queue is not scanned for a batch before this time. This bounds the work when every event
-    /// is backing off and many new ones arrive.
-    search_at: Option<Instant>,
-    /// Until this time after a failure, the least suspect events are sent first instead of the
-    /// oldest.
-    cautious_until: Option<Instant>,
-    /// Maximum batch size for events that have failed once. It resets to 1 after a failure, and
-    /// doubles with each successful retry.
-    retry_batch_max: usize,
-    /// The lane whose next request should be a probe, and the deadline for starting it.
-    probe: Option<(E::Lane, Instant)>,
     /// The time of each lane's last throttled event.
     throttled: Map<E::Lane, Instant>,
 }
@@ -196,89 +159,29 @@ struct Queued<E> {
 }
 
 impl<E> Queued<E> {
-    fn failure_count(&self) -> u32 {
-        self.failures.as_ref().map_or(0, |failures| failures.count)
+    /// Returns the largest batch that the event may be sent in.
+    fn batch_max(&self) -> usize {
+        self.failures.as_ref().map_or(usize::MAX, |it| it.batch_max)
     }
 
-    fn rejections_alone(&self) -> u32 {
-        self.failures
-            .as_ref()
-            .map_or(0, |failures| failures.rejections_alone)
+    fn ready_at(&self) -> Instant {
+        self.failures.as_ref().map_or(self.at, |it| it.retry_at)
     }
 }
 
 /// An event's failure history.
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 struct Failures {
     first_at: Instant,
-    /// When the event last failed alone. If it never has, when it first failed.
     last_at: Instant,
     /// The event is not retried before this time.
     retry_at: Instant,
-    count: u32,
-    rejections_alone: u32,
-    /// See [`STRIKES_MAX`].
-    strikes: u32,
-}
-
-#[derive(Debug, Default)]
-struct SenderState {
-    /// Total size of the sender's queued events.
-    bytes: usize,
-    /// Number of the sender's queued events that have failed.
-    failed_events: usize,
-    /// Number of failed requests that contained this sender's events. Zero means not suspect.
-    suspicion: u32,
-    /// Number of events that must be accepted before the sender is trusted again. Set when one of
-    /// its events is dropped for too many strikes. During probation a single strike drops an event,
-    /// so that a run of bad events cannot block their lane for long.
-    probation: usize,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct InFlight {
-    started_at: Instant,
-    events: usize,
-    /// Whether the request contains no suspect events or senders.
-    is_clean: bool,
-    /// Whether the events have failed before.
-    is_retry: bool,
-    is_probe: bool,
-}
-
-/// An exponential backoff, and the pause that it last produced.
-#[derive(Debug)]
-struct Pause {
-    backoff: Backoff,
-    /// The start and end of the latest pause.
-    span: Option<(Instant, Instant)>,
-}
-
-impl Pause {
-    fn new(max: Duration) -> Self {
-        Self {
-            backoff: Backoff::spread(RETRY_MIN, RETRY_FIRST, max),
-            span: None,
-        }
-    }
-
-    fn start(&mut self, now: Instant, random: u32) -> Instant {
-        let end = now + self.backoff.next(random);
-        self.span = Some((now, end));
-        end
-    }
-
-    /// Shortens the current pause to at most `length`, and resets the backoff.
-    fn shorten(&mut self, length: Duration) {
-        self.backoff.reset();
-        self.span = self
-            .span
-            .map(|(start, end)| (start, end.min(start + length)));
-    }
-
-    fn end(&self) -> Option<Instant> {
-        self.span.map(|(_, end)| end)
-    }
+    /// Half the size of the batch in which the event last failed, rounded up.
+    batch_max: usize,
+    /// How often the event has failed in a batch of its own.
+    alone: u32,
+    /// See [`REJECTIONS_MAX`].
+    rejections: u32,
 }
 
 /// The result of [`EventQueue::push`].
@@ -310,7 +213,7 @@ pub enum Response {
     /// The receiver rejected the request, failed to process it, or did not respond. One of the
     /// events may be the cause.
     Rejected,
-    /// The receiver asked for a retry after at least this delay. This never counts as a strike.
+    /// The receiver asked for a retry after at least this delay. This never drops an event.
     Retry(Duration),
     /// The connection failed, so the events are not the cause.
     Unreachable,
@@ -340,7 +243,7 @@ pub struct Settled {
     pub dropped: usize,
     /// Whether some of the events will be retried.
     pub will_retry: bool,
-    /// Whether this is the node's first success after a failure. If so, call `resume` on all
+    /// Whether the receiver appeared to be down until this success. If so, call `resume` on all
     /// queues.
     pub has_recovered: bool,
 }
@@ -354,13 +257,10 @@ impl<E: Queueable> EventQueue<E> {
             bytes: 0,
             senders: Map::default(),
             in_flight: None,
-            clean_pause: Pause::new(config.pause_max),
-            suspect_pause: Pause::new(config.pause_max),
+            backoff: Backoff::spread(RETRY_MIN, RETRY_FIRST, config.pause_max),
+            failed_at: None,
+            paused_until: None,
             not_before: None,
-            search_at: None,
-            cautious_until: None,
-            retry_batch_max: 1,
-            probe: None,
             throttled: Map::default(),
         }
     }
@@ -396,7 +296,7 @@ impl<E: Queueable> EventQueue<E> {
             },
         };
         self.bytes += bytes;
-        self.senders.entry(sender.clone()).or_default().bytes += bytes;
+        *self.senders.entry(sender.clone()).or_default() += bytes;
         self.events.push_back(Queued {
             at: now,
             event: Arc::new(event),
@@ -407,30 +307,10 @@ impl<E: Queueable> EventQueue<E> {
         pushed
     }
 
-    /// Returns the queued events.
-    pub fn events(&self) -> impl Iterator<Item = &E> {
-        self.events.iter().map(|queued| &*queued.event)
-    }
-
-    /// Removes events that are blocked behind an event that has failed more than once. The caller
-    /// must be able to queue them again later.
-    pub fn shed_blocked(&mut self) {
-        let mut blocked = HashSet::new();
-        let mut indexes = Vec::new();
-        for (index, queued) in self.events.iter().enumerate() {
-            if blocked.contains(queued.event.lane()) {
-                indexes.push(index);
-            } else if queued.failure_count() > 1 {
-                blocked.insert(queued.event.lane());
-            }
-        }
-        indexes.reverse();
-        self.remove(&indexes);
-    }
-
-    /// Returns `true` if any queued event has failed, and so may be blocking its lane.
-    pub fn has_suspects(&self) -> bool {
-        self.senders.values().any(|sender| sender.failed_events > 0)
+    /// Returns the queued events, each with whether it has failed.
+    pub fn events(&self) -> impl Iterator<Item = (&E, bool)> {
+        let events = self.events.iter();
+        events.map(|queued| (&*queued.event, queued.failures.is_some()))
     }
 
     /// Cancels the batch in flight, which must not have been sent, and removes the events that
@@ -446,7 +326,12 @@ impl<E: Queueable> EventQueue<E> {
     }
 
     fn bytes_of(&self, sender: &UserId) -> usize {
-        self.senders.get(sender).map_or(0, |state| state.bytes)
+        self.senders.get(sender).copied().unwrap_or(0)
+    }
+
+    /// Returns the sender whose events take the most space.
+    fn heaviest(&self) -> Option<&UserId> {
+        Some(self.senders.iter().max_by_key(|(_, bytes)| **bytes)?.0)
     }
 
     /// Frees `bytes` by dropping the newest events of the sender that is using the most space.
@@ -455,8 +340,7 @@ impl<E: Queueable> EventQueue<E> {
     /// `own_bytes` is what the new event's sender would be using with the event. A sender that is
     /// using less than this never loses events.
     fn displace(&mut self, bytes: usize, own_bytes: usize) -> usize {
-        let heaviest = self.senders.iter().max_by_key(|(_, state)| state.bytes);
-        let Some((heaviest, _)) = heaviest.filter(|(_, state)| state.bytes >= own_bytes) else {
+        let Some(heaviest) = self.heaviest().filter(|it| self.bytes_of(it) >= own_bytes) else {
             return 0;
         };
         let mut indexes = Vec::new();
@@ -501,23 +385,19 @@ impl<E: Queueable> EventQueue<E> {
         if self.events.is_empty() {
             return Next::Nothing;
         }
-        let probe = self.probe(now);
-        let indexes = if let Some(index) = probe {
-            vec![index]
-        } else {
-            match self.first_of_batch(now) {
-                Ok(index) => self.batch_from(index),
-                Err(until) => return Next::Wait(until),
-            }
-        };
-        let first = &self.events[indexes[0]];
-        self.in_flight = Some(InFlight {
-            started_at: now,
-            events: indexes.len(),
-            is_clean: self.suspicion(first) == 0,
-            is_retry: first.failures.is_some(),
-            is_probe: probe.is_some(),
-        });
+        if let Some(until) = self
+            .paused_until
+            .max(self.not_before)
+            .filter(|at| now < *at)
+        {
+            return Next::Wait(until);
+        }
+        let start = self.first_of_batch(now);
+        if now < self.events[start].ready_at() {
+            return Next::Wait(self.events[start].ready_at());
+        }
+        self.in_flight = Some(now);
+        let indexes = self.batch_from(start, now);
         let send = |index: usize| {
             self.events[index].is_in_flight = true;
             Arc::clone(&self.events[index].event)
@@ -525,105 +405,47 @@ impl<E: Queueable> EventQueue<E> {
         Next::Send(indexes.into_iter().map(send).collect())
     }
 
-    /// Returns the suspicion level of an event's sender. It is nonzero if the event has failed.
-    fn suspicion(&self, queued: &Queued<E>) -> u32 {
-        let state = self.senders.get(&queued.sender);
-        state.map_or(0, |state| state.suspicion)
-    }
-
-    /// Returns the index of the *probe*, if one is due.
+    /// Returns the index of the event that has been ready for longest, among the oldest of each
+    /// lane. If none is ready, returns the one that will be first.
     ///
-    /// A probe is a later event that overtakes the head of its lane, which has just been rejected
-    /// again. On a node with no other events, this is the only way to find out whether the receiver
-    /// still accepts any. If it does, the head is almost always dropped, so the receiver observes
-    /// no reordering.
-    fn probe(&mut self, now: Instant) -> Option<usize> {
-        let (lane, _) = self.probe.take().filter(|(_, until)| now < *until)?;
-        let events = self.events.iter().enumerate();
-        let later = events
-            .filter(|(_, queued)| *queued.event.lane() == lane)
-            .skip(1);
-        // Prefer the very next event, which disturbs the order least. If it was also rejected, its
-        // sender may have sent a run of bad events, so pick the least suspect one instead.
-        let (next_index, next) = later.clone().next()?;
-        if next.rejections_alone() == 0 {
-            return Some(next_index);
+    /// After a failure, the events that are least likely to fail go first. Otherwise, many bad
+    /// events would keep the receiver from ever showing that it is up.
+    fn first_of_batch(&self, now: Instant) -> usize {
+        if self.failed_at.is_none() && self.events[0].failures.is_none() {
+            return 0;
         }
-        let least =
-            later.min_by_key(|(_, queued)| (self.suspicion(queued), queued.rejections_alone()));
-        least.map(|(index, _)| index)
-    }
-
-    /// Returns the index of the next batch's first event, or the time to try again.
-    fn first_of_batch(&mut self, now: Instant) -> Result<usize, Instant> {
-        let clean_at = self.clean_pause.end();
-        let suspect_at = self.suspect_pause.end();
-        // Skip the scan if both backoffs are still running, or if `not_before` or `search_at` is in
-        // the future. `None` means no wait, and sorts before any time.
-        let earliest = clean_at
-            .min(suspect_at)
-            .max(self.not_before)
-            .max(self.search_at);
-        if let Some(at) = earliest.filter(|at| now < *at) {
-            return Err(at);
-        }
-        // Normally we pick the oldest head that is ready. Shortly after a failure we are cautious,
-        // and pick the ready head with the lowest `rank` (the least suspect) instead.
-        let is_cautious = self.cautious_until.is_some_and(|until| now < until);
         let mut lanes = HashSet::new();
-        let mut best = None;
-        let mut soonest = now + RETRY_MAX;
-        for (index, queued) in self.events.iter().enumerate() {
-            // Only the head of a lane can start a batch.
-            if !lanes.insert(queued.event.lane()) {
-                continue;
-            }
-            let rank = (self.suspicion(queued), queued.failure_count());
-            let ready_at = match rank {
-                (0, _) => clean_at,
-                _ => suspect_at.max(queued.failures.as_ref().map(|failures| failures.retry_at)),
-            };
-            if let Some(at) = ready_at.filter(|at| now < *at) {
-                soonest = soonest.min(at);
-            } else if !is_cautious || rank == (0, 0) {
-                return Ok(index);
-            } else if best.is_none_or(|(least, _)| rank < least) {
-                best = Some((rank, index));
-            }
-        }
-        // Nothing is ready. If the queue is long, avoid scanning it again right away.
-        if best.is_none() && self.events.len() > self.config.batch_events_max {
-            self.search_at = Some(now + RETRY_MIN);
-        }
-        best.map(|(_, index)| index).ok_or(soonest)
+        let events = self.events.iter().enumerate();
+        let heads = events.filter(|(_, queued)| lanes.insert(queued.event.lane()));
+        let first = heads.min_by_key(|(_, queued)| {
+            let alone = queued.failures.as_ref().map_or(0, |it| it.alone);
+            let caution = self
+                .failed_at
+                .map(|_| (alone, self.bytes_of(&queued.sender)));
+            (queued.ready_at().max(now), caution, queued.ready_at())
+        });
+        first.map_or(0, |(index, _)| index)
     }
 
-    /// Returns the indexes of a batch: the event at `start`, plus later events that are equally
-    /// suspect.
-    fn batch_from(&self, start: usize) -> Vec<usize> {
+    /// Returns the indexes of a batch: the event at `start`, plus later events that are equally far
+    /// into a bisection.
+    fn batch_from(&self, start: usize, now: Instant) -> Vec<usize> {
         let first = &self.events[start];
-        let failures = first.failure_count();
-        // An event that has failed twice is sent alone, to find out whether it is the cause.
-        let events_max = match failures {
-            0 => self.config.batch_events_max,
-            1 => self.retry_batch_max,
-            _ => return vec![start],
-        };
-        // Keep senders apart if one is more suspect than these events' own failures explain, since
-        // it probably has other events that fail. For example, one failed batch gives each event
-        // one failure and each sender a suspicion of 1, so those senders can still share a batch.
-        let may_mix = self.suspicion(first) <= failures;
-        let is_alike = |queued: &Queued<E>| {
-            queued.failure_count() == failures
-                && (queued.sender == first.sender || may_mix && self.suspicion(queued) <= failures)
-        };
+        let batch_max = first.batch_max();
+        let is_failing = self.failed_at.is_some() || first.failures.is_some();
+        let heaviest = is_failing.then(|| self.heaviest()).flatten();
+        let is_heaviest = |queued: &Queued<E>| heaviest == Some(&queued.sender);
+        let events_max = batch_max.min(self.config.batch_events_max);
         let mut indexes = Vec::new();
         let mut bytes = 0;
         let mut skipped = HashSet::new();
         for (index, queued) in self.events.iter().enumerate() {
             // Once an event is skipped, the rest of its lane must also be skipped to preserve
             // order.
-            if index < start || skipped.contains(queued.event.lane()) || !is_alike(queued) {
+            let is_alike = queued.batch_max() == batch_max
+                && queued.ready_at() <= now
+                && is_heaviest(queued) == is_heaviest(first);
+            if index < start || !is_alike || skipped.contains(queued.event.lane()) {
                 skipped.insert(queued.event.lane());
                 continue;
             }
@@ -646,40 +468,30 @@ impl<E: Queueable> EventQueue<E> {
         health: &mut Health,
         random: u32,
     ) -> Settled {
-        let Some(request) = self.in_flight.take() else {
+        let Some(started_at) = self.in_flight.take() else {
             return Settled::default();
         };
-        // Find the batch's events, and clear their in-flight flags.
-        let mut indexes = Vec::with_capacity(request.events);
-        let events = self.events.iter_mut().enumerate();
-        for (index, queued) in events
-            .filter(|(_, queued)| queued.is_in_flight)
-            .take(request.events)
-        {
-            queued.is_in_flight = false;
-            indexes.push(index);
-        }
-        indexes.reverse();
+        // `remove` needs the indexes in descending order.
+        let mut indexes: Vec<_> = (0..self.events.len()).rev().collect();
+        indexes.retain(|index| std::mem::take(&mut self.events[*index].is_in_flight));
         if response == Response::Accepted {
-            return self.accept(request, &indexes, health);
+            self.backoff.reset();
+            self.failed_at = None;
+            health.accepted_at = health.accepted_at.max(Some(started_at));
+            return Settled {
+                sent: self.remove(&indexes),
+                has_recovered: std::mem::take(&mut health.is_in_doubt),
+                ..Settled::default()
+            };
         }
-        // The request failed. Unless we could not even connect, its events may be the cause.
-        health.has_failed = true;
-        health.is_in_doubt |= !request.is_retry || response == Response::Unreachable;
-        let is_poison = if response == Response::Unreachable {
-            false
-        } else {
-            self.mark_suspect(now, &indexes);
-            indexes.len() == 1 && self.fail_alone(now, indexes[0], request, response, health)
-        };
-        self.pause(now, request, response, random);
-        // Drop the expired events, which are at the front, and the poison event, if any. `remove`
-        // needs the indexes in descending order.
+        let is_hopeless = self.bisect(now, &indexes, response, health);
+        self.back_off(now, response, health, random);
+        // Drop the expired events, which are at the front, and the hopeless one.
         let is_expired =
             |queued: &&Queued<E>| now.saturating_duration_since(queued.at) >= self.config.retry_for;
         let expired = self.events.iter().take_while(is_expired).count();
-        let will_retry = !is_poison && indexes.iter().any(|index| *index >= expired);
-        indexes.retain(|index| is_poison && *index >= expired);
+        let will_retry = !is_hopeless && indexes.iter().any(|index| *index >= expired);
+        indexes.retain(|index| is_hopeless && *index >= expired);
         indexes.extend((0..expired).rev());
         Settled {
             dropped: self.remove(&indexes),
@@ -688,123 +500,61 @@ impl<E: Queueable> EventQueue<E> {
         }
     }
 
-    /// Removes the events of a successful request.
-    fn accept(&mut self, request: InFlight, indexes: &[usize], health: &mut Health) -> Settled {
-        for index in indexes {
-            if let Some(sender) = self.senders.get_mut(&self.events[*index].sender) {
-                sender.suspicion = sender.suspicion.min(1);
-                sender.probation = sender.probation.saturating_sub(1);
-            }
-        }
-        if request.is_retry {
-            self.retry_batch_max = (2 * self.retry_batch_max).min(self.config.batch_events_max);
-        }
-        self.resume();
-        health.accepted_at = health.accepted_at.max(Some(request.started_at));
-        health.is_in_doubt = false;
-        Settled {
-            sent: self.remove(indexes),
-            has_recovered: std::mem::take(&mut health.has_failed),
-            ..Settled::default()
-        }
-    }
-
-    /// Records a failed request against its events and their senders.
-    fn mark_suspect(&mut self, now: Instant, indexes: &[usize]) {
-        self.retry_batch_max = 1;
-        let mut senders = HashSet::new();
-        for index in indexes {
-            let queued = &mut self.events[*index];
-            if let Some(sender) = self.senders.get_mut(&queued.sender) {
-                if queued.failures.is_none() {
-                    sender.failed_events += 1;
-                }
-                if senders.insert(queued.sender.clone()) {
-                    sender.suspicion += 1;
-                }
-            }
-            let failures = queued.failures.get_or_insert_with(|| {
-                Box::new(Failures {
-                    first_at: now,
-                    last_at: now,
-                    retry_at: now,
-                    count: 0,
-                    rejections_alone: 0,
-                    strikes: 0,
-                })
-            });
-            failures.count += 1;
-        }
-    }
-
-    /// Records that an event failed in a request of its own. Returns whether to drop it.
-    fn fail_alone(
+    /// Records that the events at `indexes` have failed together. Returns whether it was a single
+    /// event that should be dropped.
+    fn bisect(
         &mut self,
         now: Instant,
-        index: usize,
-        request: InFlight,
+        indexes: &[usize],
         response: Response,
-        health: &Health,
+        health: &mut Health,
     ) -> bool {
-        let queued = &mut self.events[index];
-        let sender = self.senders.get_mut(&queued.sender);
-        let (Some(failures), Some(sender)) = (&mut queued.failures, sender) else {
+        // If we could not even connect, the events are not the cause.
+        if response == Response::Unreachable {
+            health.is_in_doubt = true;
             return false;
-        };
-        // Blame the event only if this was a retry, and the receiver is accepting other events.
-        let accepts_others = request.is_retry && health.accepts_others_than(failures);
-        failures.last_at = now;
-        // A request to retry is not a strike. If the receiver is accepting other events, only this
-        // one backs off.
-        if response != Response::Rejected {
-            if accepts_others {
-                let pause = RETRY_MIN * 2_u32.pow(failures.count.min(16));
-                failures.retry_at = now + pause.min(RETRY_MAX);
+        }
+        let mut rejections = 0;
+        for index in indexes {
+            let slot = &mut self.events[*index].failures;
+            let before = slot.as_deref().copied();
+            let is_at_fault =
+                indexes.len() == 1 && before.is_some_and(|it| health.accepts_others(&it));
+            rejections = before.map_or(0, |it| it.rejections)
+                + u32::from(is_at_fault && response == Response::Rejected);
+            health.is_in_doubt |= before.is_none();
+            *slot = Some(Box::new(Failures {
+                first_at: before.map_or(now, |it| it.first_at),
+                last_at: now,
+                retry_at: now + REJECTION_PAUSE * u32::from(is_at_fault),
+                batch_max: indexes.len().div_ceil(2),
+                alone: before.map_or(0, |it| it.alone) + u32::from(indexes.len() == 1),
+                rejections,
+            }));
+            if is_at_fault {
+                self.backoff.reset();
             }
-            return false;
         }
-        failures.rejections_alone += 1;
-        if !accepts_others {
-            // This could be an outage, so it is not a strike. If it has gone on for long enough,
-            // schedule a probe to find out.
-            let (time, rejections) = PROBE_AFTER;
-            let is_stuck =
-                now >= failures.first_at + time && failures.rejections_alone >= rejections;
-            if is_stuck && !request.is_probe {
-                self.probe = Some((
-                    queued.event.lane().clone(),
-                    request.started_at + PROBE_WITHIN,
-                ));
-            }
-            return false;
-        }
-        // The receiver is up, so the queue's backoff does not need to grow.
-        self.suspect_pause.shorten(RETRY_FIRST);
-        failures.strikes += 1;
-        failures.retry_at = now + STRIKE_PAUSE;
-        // Drop the event if it is out of strikes or its sender is on probation. Either case starts
-        // a new probation period.
-        if failures.strikes >= STRIKES_MAX || sender.probation > 0 {
-            sender.probation = PROBATION_EVENTS;
-        }
-        sender.probation > 0
+        // One success is evidence against one event. Otherwise, a receiver that accepts a single
+        // request in the middle of an outage would lose its whole backlog.
+        let is_hopeless = rejections >= REJECTIONS_MAX;
+        health.is_in_doubt |= is_hopeless;
+        is_hopeless
     }
 
-    /// Starts backing off after a failed request.
-    fn pause(&mut self, now: Instant, request: InFlight, response: Response, random: u32) {
+    /// Pauses the queue after a failure, unless the receiver has merely rejected these events and
+    /// has accepted others since this queue's previous failure.
+    fn back_off(&mut self, now: Instant, response: Response, health: &Health, random: u32) {
         if let Response::Retry(wait) = response {
             self.not_before = Some(now + wait);
         }
-        // Suspect events are expected to fail, so their failures do not delay clean events. A
-        // connection failure delays both kinds.
-        if request.is_clean && !request.is_probe || response == Response::Unreachable {
-            self.clean_pause.start(now, random);
+        let is_up = health.accepted_at > self.failed_at.replace(now);
+        if is_up {
+            self.backoff.reset();
         }
-        let end = self.suspect_pause.start(now, random);
-        // Prefer less suspect events for at least as long as this request took. That way, requests
-        // that time out use at most half of the queue's time while other events are waiting.
-        let elapsed = now.saturating_duration_since(request.started_at);
-        self.cautious_until = Some(end + elapsed.max(RETRY_FIRST));
+        if !is_up || response != Response::Rejected {
+            self.paused_until = Some(now + self.backoff.next(random));
+        }
     }
 
     /// Removes the events at `indexes`, which must be in descending order. Returns how many there
@@ -815,39 +565,24 @@ impl<E: Queueable> EventQueue<E> {
             .filter_map(|index| self.events.remove(*index))
         {
             self.bytes -= queued.event.size();
-            let Some(sender) = self.senders.get_mut(&queued.sender) else {
-                continue;
-            };
-            sender.bytes -= queued.event.size();
-            if queued.failures.is_some() {
-                sender.failed_events -= 1;
-            }
-            if sender.bytes == 0 {
+            self.senders[&queued.sender] -= queued.event.size();
+            if self.senders[&queued.sender] == 0 {
                 self.senders.swap_remove(&queued.sender);
-            } else if sender.failed_events == 0 && sender.probation == 0 {
-                sender.suspicion = 0;
             }
         }
         indexes.len()
     }
 
-    /// Shortens the backoff, because the receiver is accepting events again.
+    /// Ends the backoff, because the receiver is accepting events again.
     pub fn resume(&mut self) {
-        self.clean_pause.shorten(RETRY_FIRST);
-        self.suspect_pause.shorten(RETRY_FIRST);
+        self.paused_until = None;
     }
 
-    /// Cancels all backoff, so that the next batch can be sent immediately.
+    /// Cancels all delays, so that the next batch can be sent immediately.
     pub fn cancel_backoff(&mut self) {
-        self.clean_pause.shorten(Duration::ZERO);
-        self.suspect_pause.shorten(Duration::ZERO);
-        self.not_before = None;
-        self.search_at = None;
-        for failures in self
-            .events
-            .iter_mut()
-            .filter_map(|queued| queued.failures.as_mut())
-        {
+        (self.paused_until, self.not_before) = (None, None);
+        let events = self.events.iter_mut();
+        for failures in events.filter_map(|queued| queued.failures.as_mut()) {
             failures.retry_at = failures.last_at;
         }
     }

@@ -19,8 +19,6 @@
 //! # Terms
 //!
 //! - *Lane:* the events of one stream, which must be sent in order.
-//! - *Suspect:* an event that was in a failed batch, or its sender. While a suspect event waits for
-//!   its retry, the rest of its lane is *blocked*.
 //! - *Account:* whoever caused an event. The round-robin (see `turns`) serves accounts in turn, so
 //!   that a busy one cannot starve the others.
 //! - *Part:* an event for many users is sent as one [part](FeedEvent::part) per user, and leaves
@@ -61,7 +59,7 @@ impl EventRef {
         let sender = match (event.record(), &event.kind) {
             (Some(record), _) => record.message.sender(),
             (_, EventKind::Member { user, .. } | EventKind::Read { user, .. }) => user.clone(),
-            // No user controls the content, so only the stream itself can be suspect.
+            // No user controls the content, so the stream takes the sender's place.
             _ => UserId::new(event.stream.as_str()).expect("every room name is a valid user ID"),
         };
         Self {
@@ -240,32 +238,30 @@ impl Reader {
 
     /// Adds roughly one batch of events to the queue.
     fn refill(&mut self, now: Instant, shards: &impl Shards) {
-        // If the queue is filling up, evict references that are stuck behind a failing event. Their
-        // events stay in the feed, so we can queue them again later.
-        if self.queue.len() >= QUEUED_MAX / 2 {
-            self.queue.shed_blocked();
-        }
-        let queued = self.queue.len();
-        let queued_bytes = self.queue.bytes();
         let batch = self.config.batch_events_max;
         let batch_bytes = self.config.batch_bytes_max;
-        // The queue is FIFO, so we normally stop at one batch and let the round-robin decide whose
-        // events go next. But if some events are suspect, the queued ones may all be blocked, so we
-        // keep adding more.
-        let has_batch = queued >= batch || queued_bytes > batch_bytes;
-        if queued >= QUEUED_MAX || has_batch && !self.queue.has_suspects() {
+        // Note which parts are already queued for each stream, so that we do not queue them twice,
+        // and which streams are blocked by an event that has failed.
+        let mut lanes = HashMap::<_, HashSet<_>>::new();
+        let mut blocked = HashSet::new();
+        let (mut ready, mut ready_bytes) = (0, 0);
+        for (event, has_failed) in self.queue.events() {
+            if has_failed {
+                blocked.insert(event.stream.clone());
+            } else if !blocked.contains(&event.stream) {
+                (ready, ready_bytes) = (ready + 1, ready_bytes + event.size);
+                let known = lanes.entry(event.stream.clone()).or_default();
+                known.insert((event.at, event.part));
+            }
+        }
+        // The queue is FIFO, so stop at one batch and let the round-robin decide who goes next.
+        let queued = self.queue.len();
+        let queued_bytes = self.queue.bytes();
+        if queued >= QUEUED_MAX || ready >= batch || ready_bytes > batch_bytes {
             return;
         }
         if self.turns.wants_streams(now) {
             self.find_streams(now, shards);
-        }
-        // Note which parts are already queued for each stream, so that we do not queue them twice.
-        let mut lanes = HashMap::<_, HashSet<_>>::new();
-        for event in self.queue.events() {
-            lanes
-                .entry(event.stream.clone())
-                .or_default()
-                .insert((event.at, event.part));
         }
         // Take streams in turn until we have added a batch's worth of events or bytes.
         let has_capacity = |queue: &EventQueue<_>| queue.bytes() <= queued_bytes + batch_bytes;
@@ -274,17 +270,12 @@ impl Reader {
             && has_capacity(&self.queue)
             && let Some(stream) = self.turns.pop()
         {
-            // We drop a failing event only if the consumer accepts other events. So even if a
-            // stream is blocked, queue its later events too, to tell a bad event from an outage.
-            // Stop once the stream has a full batch queued, or any event if the queue is a quarter
-            // full.
-            let known = lanes.remove(&stream).unwrap_or_default();
-            let has_enough = known.len() >= batch || !known.is_empty() && queued >= QUEUED_MAX / 4;
             // A stream can be scheduled twice if its first event's account has changed since the
             // last scan.
-            if has_enough || !served.insert(stream.clone()) {
+            if blocked.contains(&stream) || !served.insert(stream.clone()) {
                 continue;
             }
+            let known = lanes.remove(&stream).unwrap_or_default();
             shards.with_stream(&stream, |partitions, ctx| {
                 // List the stream's unsent parts in order. `waiting` is `None` if it has no events,
                 // or if this node may not send them right now.
@@ -370,6 +361,15 @@ impl Reader {
         let settled = self.queue.settle(now, response, health, random);
         let batch = std::mem::take(&mut self.in_flight);
         if settled.will_retry {
+            // An event that fails alone may block its stream for long. The later ones are still in
+            // the feed, so they need not take up the queue.
+            if let [failed] = &batch[..] {
+                let is_later = |event: &EventRef| {
+                    event.stream == failed.stream
+                        && (event.at, event.part) != (failed.at, failed.part)
+                };
+                self.queue.withdraw(is_later);
+            }
             return settled;
         }
         // The queue is finished with the batch: it was either accepted or dropped. Update the feed.

@@ -185,7 +185,7 @@ fn outage_loses_no_events_and_causes_few_requests() {
 
 #[test]
 fn drops_only_the_poison_event() {
-    for (failure, seconds) in [(REJECTED, 2), (TIMEOUT, 25)] {
+    for (failure, seconds) in [(REJECTED, 2), (TIMEOUT, 35)] {
         for mut node in Node::each() {
             for number in 0..500 {
                 let body = if number == 200 { BAD } else { GOOD };
@@ -232,28 +232,45 @@ fn poison_flood_does_not_block_other_senders() {
 }
 
 #[test]
-fn new_event_does_not_wait_for_poison_event_backoff() {
+fn new_event_waits_for_one_backoff_however_many_poison_events_are_queued() {
     for mut node in Node::each() {
         (0..100).for_each(|number| node.push("mallory", &format!("a{number}"), BAD));
         node.run(60, ACCEPTED, REJECTED);
         assert_eq!(node.dropped, 0, "the receiver may be down");
         node.push("shop", "bob", GOOD);
-        node.run(1, ACCEPTED, REJECTED);
+        node.run(31, ACCEPTED, REJECTED);
         assert_eq!(node.accepted_in_order(), 1);
-        node.run(40, ACCEPTED, REJECTED);
+        for _ in 0..150 {
+            node.push("shop", "bob", GOOD);
+            node.run(1, ACCEPTED, REJECTED);
+        }
         assert_eq!(node.dropped, 100);
     }
 }
 
 #[test]
-fn probes_unblock_lane_on_otherwise_idle_node() {
-    for (bad, seconds) in [(1, 35), (20, 90)] {
-        for mut node in Node::each() {
-            (0..bad).for_each(|_| node.push("mallory", "bob", BAD));
-            (0..3).for_each(|_| node.push("shop", "bob", GOOD));
-            node.run(seconds, ACCEPTED, REJECTED);
-            assert_eq!((node.accepted_in_order(), node.dropped), (3, bad));
+fn a_poison_event_is_kept_until_the_receiver_accepts_another() {
+    for mut node in Node::each() {
+        node.push("mallory", "bob", BAD);
+        node.push("shop", "bob", GOOD);
+        node.run(120, ACCEPTED, REJECTED);
+        assert_eq!((node.accepted_in_order(), node.dropped), (0, 0));
+        node.push("shop", "carol", GOOD);
+        node.run(45, ACCEPTED, REJECTED);
+        assert_eq!((node.accepted_in_order(), node.dropped), (2, 1));
+    }
+}
+
+#[test]
+fn one_success_during_an_outage_costs_at_most_one_event() {
+    for mut node in Node::each() {
+        for user in 0..50 {
+            node.push("shop", &format!("user{user}"), BAD);
         }
+        node.run(240, ACCEPTED, REJECTED);
+        node.push("shop", "carol", GOOD);
+        node.run(240, ACCEPTED, REJECTED);
+        assert_eq!((node.accepted_in_order(), node.dropped), (1, 1));
     }
 }
 
@@ -269,20 +286,5 @@ fn brief_failure_or_busy_receiver_drops_nothing() {
             node.run(31, ACCEPTED, ACCEPTED);
             assert_eq!(node.accepted_in_order() as u64, node.pushed, "{failure:?}");
         }
-    }
-}
-
-#[test]
-fn interleaving_good_events_does_not_end_probation() {
-    for mut node in Node::each() {
-        for body in [BAD, GOOD].repeat(30) {
-            node.push("mallory", "bob", body);
-        }
-        node.push("shop", "bob", GOOD);
-        for _ in 0..90 {
-            node.push("shop", "carol", GOOD);
-            node.run(1, ACCEPTED, REJECTED);
-        }
-        assert_eq!((node.accepted_in_order(), node.dropped), (121, 30));
     }
 }

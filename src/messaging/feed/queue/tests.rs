@@ -124,6 +124,26 @@ fn unreachable_receiver_is_retried_with_exponential_backoff() {
 }
 
 #[test]
+fn a_rejected_batch_is_bisected() {
+    let mut now = Instant::now();
+    let mut queue = queue_with_events(CONFIG, now, 8);
+    let mut batches = Vec::new();
+    for _ in 0..6 {
+        let batch = take_batch(&mut queue, now);
+        let is_bad = batch.contains(&5);
+        let response = if is_bad {
+            Response::Rejected
+        } else {
+            Response::Accepted
+        };
+        settle(&mut queue, now, response, 0);
+        batches.push(batch.iter().map(u64::to_string).collect::<String>());
+        now += RETRY_MAX;
+    }
+    assert_eq!(batches, ["01234567", "0123", "4567", "45", "4", "5"]);
+}
+
+#[test]
 fn honors_retry_after_within_bounds() {
     assert_eq!(Response::from_status(204, None), Response::Accepted);
     for status in [301, 307, 400, 401, 404, 410, 413] {
@@ -216,7 +236,7 @@ fn heaviest_sender_loses_events_even_after_it_stops() {
     let left = ["eve", "mallory"].map(|from| {
         queue
             .events()
-            .filter(|event| event.from.as_str() == from)
+            .filter(|(event, _)| event.from.as_str() == from)
             .count()
     });
     // The remaining 20 - 16 = 4 slots are split evenly between the two heavy senders.
@@ -288,7 +308,7 @@ fn shutdown_skips_backoff_and_counts_dropped_events() {
     take_batch(&mut queue, now);
     settle(&mut queue, now, Response::Retry(RETRY_MAX), 0);
     assert!(matches!(queue.next(now), Next::Wait(_)));
-    // After a failure, retries start with a batch of one. Both events still count as dropped.
+    // After a failure, the batch is halved. Both events still count as dropped.
     queue.cancel_backoff();
     assert_eq!(take_batch(&mut queue, now), [0]);
     assert_eq!(queue.drop_all(), 2);
@@ -329,7 +349,7 @@ proptest! {
                 let mut waiting = HashSet::new();
                 for queued in &queue.events {
                     let overtakes = queued.is_in_flight && waiting.contains(&queued.event.user);
-                    prop_assert!(!overtakes || queue.in_flight.unwrap().is_probe);
+                    prop_assert!(!overtakes);
                     waiting.extend((!queued.is_in_flight).then_some(&queued.event.user));
                 }
                 let verdicts = [Response::Accepted, Response::Rejected, RETRY, Response::Unreachable];
@@ -338,8 +358,7 @@ proptest! {
             }
             prop_assert_eq!(queue.len(), pushed - removed);
             prop_assert!(queue.bytes <= config.bytes_max);
-            prop_assert_eq!(queue.bytes, queue.senders.values().map(|sender| sender.bytes).sum::<usize>());
-            prop_assert!(queue.events.iter().all(|queued| queued.failures.is_none() || queue.suspicion(queued) > 0));
+            prop_assert_eq!(queue.bytes, queue.senders.values().sum::<usize>());
         }
     }
 }

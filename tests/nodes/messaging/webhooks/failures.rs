@@ -214,6 +214,8 @@ fn event_rejected_with_400_becomes_a_gap_and_the_rest_are_sent() {
     for id in ["m2", "m3"] {
         alice.store_accepted(&bob, id, "1");
     }
+    // Only the acceptance of another stream's event shows that the receiver is up.
+    alice.store_accepted(&cluster.user_of(1, "carol"), "other", "1");
     let events = receiver.wait_for(&format!("inbox:{bob}"), 4);
     let (gaps, others): (Vec<_>, Vec<_>) =
         events.into_iter().partition(|event| event["type"] == "gap");

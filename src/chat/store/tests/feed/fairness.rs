@@ -94,31 +94,11 @@ fn a_backend_flood_spares_its_other_sender_names_and_the_user_it_sends_as() {
 }
 
 #[test]
-fn a_backend_flood_in_one_stream_spares_its_other_streams() {
-    let other = StreamKey::Room(RoomName::new("other").unwrap());
-    assert_survives_flood(400, |number| {
-        (other.clone(), from_backend(message("bot0", number, 1)))
-    });
-}
-
-#[test]
 fn anonymous_clients_from_one_address_share_an_account() {
     let from = |number| UserId::anonymous(7, number as u64);
     assert_survives_flood(400, |number| {
         (room(), message(from(number).as_str(), number, 1))
     });
-}
-
-#[test]
-fn many_anonymous_addresses_do_not_displace_a_users_events() {
-    let mut node = large(&MESSAGE_EVENTS, 100);
-    node.append(&room(), message("ann", "kept", 1500));
-    for number in 0..400 {
-        let from = UserId::anonymous(number, 1);
-        node.append(&room(), message(from.as_str(), number, 1));
-    }
-    node.trim_to(FEED_QUOTA);
-    assert_eq!(node.take_webhooks(&room())[1][..12], *"message kept");
 }
 
 #[test]
@@ -189,19 +169,6 @@ fn an_unread_event_for_many_members_stores_its_text_once() {
         other => panic!("{other:?}"),
     });
     assert_eq!(users.collect::<BTreeSet<_>>().len(), 1000);
-}
-
-#[test]
-fn unread_events_are_trimmed_last() {
-    let mut node = large(&[WebhookEvent::Unread], 100);
-    add_members(&mut node, 1);
-    node.send(&room(), "a");
-    node.advance(10);
-    for number in 0..30 {
-        node.append(&room(), message("ann", number, 10_000));
-    }
-    node.trim_to(FEED_QUOTA);
-    assert_eq!(node.take_webhooks(&room()), ["u0 a 1"]);
 }
 
 #[test]
