@@ -83,18 +83,24 @@ export interface RelayOptions extends CopyOptions {
   waitUntil?: (ended: Promise<void>) => void;
   /** Seconds after this process dies until its response is `timed_out`, 1-3,600. Default: 10. */
   timeoutS?: number;
+  /**
+   * If no node accepts connections, or the room has no quorum or owner, run the route without any
+   * checks and without a copy, instead of responding with 503. Set this only if your route
+   * authorizes its requests. It does not apply to approvals. Default: false.
+   */
+  runIfUnavailable?: boolean;
 }
 
 /**
  * Returns `stream` as an HTTP response, and copies the turn into a room.
  *
  * `stream` is the AI SDK's chunks, or a response that contains them. If it is a function, it is
- * called once the user's message has been accepted, and its signal is aborted by Stop. If Ringpost
- * is down, it is called anyway after a few seconds. Whatever it throws is rethrown.
+ * called once the user's message has been accepted, and its signal is aborted by Stop. Whatever it
+ * throws is rethrown.
  *
  * A rejection has one of these statuses, and a text that becomes the `error` of `useChat`:
  * 400 (malformed), 403 (not allowed), 409 (a duplicate), 413 (too large), 429 (over a quota) or
- * 503 (a callback keeps failing, or Ringpost has rejected the backend's own request).
+ * 503 (the checks could not be completed).
  */
 export declare function relay(
   backend: Backend,
@@ -105,7 +111,9 @@ export declare function relay(
     | ((abortSignal: AbortSignal) => Chunks | Response | PromiseLike<Chunks | Response>),
 ): Promise<Response>;
 
-export interface RespondOptions extends RelayOptions, Omit<HistoryOptions, "user"> {
+export interface RespondOptions
+  extends Omit<RelayOptions, "runIfUnavailable">,
+    Omit<HistoryOptions, "user"> {
   /**
    * Calls the model, at most once per turn. `messages` come from the room, and Stop aborts
    * `abortSignal`. If this is omitted, the user's message is stored without a response.
@@ -118,6 +126,6 @@ export interface RespondOptions extends RelayOptions, Omit<HistoryOptions, "user
 
 /**
  * Like `relay`, but builds the prompt from the room, for apps that have no database. It also fails
- * with 409 if the request contradicts the room, and with 503 if Ringpost is unavailable.
+ * with 409 if the request contradicts the room.
  */
 export declare function respond(backend: Backend, options: RespondOptions): Promise<Response>;

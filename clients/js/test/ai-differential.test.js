@@ -7,6 +7,7 @@ import { after, before, describe, test } from "node:test";
 import { Cluster } from "./support/cluster.js";
 import { play } from "./support/differential.js";
 import { withoutCluster } from "./support/platform.js";
+import { BODIES } from "./support/scenario.js";
 import { createBackend } from "ringpost/backend";
 
 const { RINGPOST_SIM_RUNS = 6, RINGPOST_SIM_SEED } = process.env;
@@ -20,11 +21,14 @@ describe("a room and the default transport", { skip: withoutCluster, concurrency
   after(() => cluster?.stop());
 
   for (const seed of SEEDS) {
-    for (const api of ["relay", "respond"]) {
-      test(`with ${api}, prompts and messages are equal on every device, with seed ${seed}`, (t) => {
+    for (const [index, api] of ["relay", "respond", "relay"].entries()) {
+      const body = Object.keys(BODIES)[(seed + index) % Object.keys(BODIES).length];
+      const hasHistory = index === 2;
+      const setup = `${api}, ${body}${hasHistory ? " and an older history" : ""}`;
+      test(`with ${setup}, prompts and messages are equal everywhere, with seed ${seed}`, (t) => {
         const [{ url, adminAddress }] = cluster.running;
         const backend = createBackend({ nodes: [`http://${adminAddress}`] });
-        return play(t, { backend, url, seed, api });
+        return play(t, { backend, url, seed, api, body, hasHistory });
       });
     }
   }

@@ -7,7 +7,7 @@ import { createInterface } from "node:readline";
 import { after, before, describe, test } from "node:test";
 
 import { createUIMessageStreamResponse } from "ai";
-import { relay, textOf } from "ringpost/ai/backend";
+import { relay, respond, textOf } from "ringpost/ai/backend";
 
 import { toResponse } from "../src/ai/events.js";
 import { OMITTED, OMITTED_OUTPUT } from "../src/ai/fit.js";
@@ -91,6 +91,9 @@ async function strictCluster(t, flags = []) {
   const [line] = await within("the node is ready", ready, START_MS);
   return { nodes: [{ adminAddress: JSON.parse(line).admin }] };
 }
+
+const failWith = (code) => Promise.reject(new TypeError("fetch failed", { cause: { code } }));
+const refuse = () => failWith("ECONNREFUSED");
 
 let rooms = 0;
 
@@ -197,12 +200,11 @@ describe("relay", { skip: withoutCluster }, () => {
     assert.ok(isComplete);
   });
 
-  test("still answers if Ringpost is down", async () => {
-    const intercept = () => Promise.reject(new TypeError("fetch failed"));
-    const chat = await chatOn(cluster, { intercept, timeoutMs: 200 });
-    assert.deepEqual(await chat.ask(submit(prompt("u1")), modelOf(HELLO)), HELLO);
-    await chat.ended();
-    assert.equal(chat.errors.length, 1);
+  test("responds with 503 if Ringpost is down", async () => {
+    const chat = await chatOn(cluster, { intercept: refuse, timeoutMs: 200 });
+    const model = modelOf(HELLO);
+    assert.equal((await chat.post(submit(prompt("u1")), model)).status, 503);
+    assert.equal(model.signals.length, 0);
   });
 
   test("still answers if Ringpost goes down during the response", async () => {
@@ -226,24 +228,58 @@ describe("relay", { skip: withoutCluster }, () => {
     assert.deepEqual(await chunksIn(response), HELLO);
   });
 
-  test("does not mistake a failing moderation callback for an outage", async () => {
-    const error = { code: "unreachable", message: "the callback has failed", retry: true };
-    const intercept = ({ json }, forward) =>
-      json[0].as_user ? Response.json([{ status: "failed", error }]) : forward();
-    const chat = await chatOn(cluster, { intercept, timeoutMs: 200 });
-    const model = modelOf(HELLO);
-    assert.equal((await chat.post(submit(prompt("u1")), model)).status, 503);
-    assert.equal(model.signals.length, 0);
-    assert.deepEqual(await chat.stored(), []);
-  });
+  describe("with runIfUnavailable", { concurrency: true }, () => {
+    const runIfUnavailable = true;
+    const failed = (code, more) =>
+      Response.json([{ status: "failed", error: { code, message: code, retry: true, ...more } }]);
 
-  test("aborts the model if the client disconnects while Ringpost is down", async () => {
-    const intercept = () => Promise.reject(new TypeError("fetch failed"));
-    const chat = await chatOn(cluster, { intercept, timeoutMs: 10_000 });
-    const model = stalledModel();
-    await (await chat.post(submit(prompt("u1")), model)).body.cancel();
-    await until("the model is aborted", () => model.signals[0].aborted);
-    assert.deepEqual(chat.errors, [], "the copy has not given up yet");
+    test("answers if Ringpost is down, but accepts no approval", async () => {
+      const chat = await chatOn(cluster, { intercept: refuse, timeoutMs: 200 });
+      const [body, model] = [submit(prompt("u1")), modelOf(HELLO)];
+      assert.deepEqual(await chat.ask(body, model, { runIfUnavailable }), HELLO);
+      await chat.ended();
+      assert.equal(chat.errors.length, 1);
+      assert.equal((await chat.post(approve(), model, { runIfUnavailable })).status, 503);
+    });
+
+    test("answers if the cluster has lost its quorum, until the client disconnects", async (t) => {
+      const three = await Cluster.start(3);
+      t.after(() => three.stop());
+      const chat = await chatOn(three, { timeoutMs: 600_000 });
+      for (const { process } of three.nodes.slice(1)) process.kill("SIGKILL");
+      const model = stalledModel();
+      const posted = chat.post(submit(prompt("u1")), model, { runIfUnavailable });
+      await (await within("the route runs", posted, START_MS)).body.cancel();
+      await until("the model is aborted", () => model.signals[0].aborted);
+    });
+
+    const provoked = {
+      "a failing callback": ({ json }, forward) => (json ? failed("unreachable") : forward()),
+      "an overloaded node": () => failed("rate_limited", { retry_after_ms: 10 }),
+      "an error from a proxy": () => new Response("", { status: 503 }),
+      "a lack of file descriptors": () => failWith("EMFILE"),
+      "a request that is never answered": async ({ signal }) => {
+        await once(signal, "abort");
+        throw signal.reason;
+      },
+    };
+    for (const [cause, intercept] of Object.entries(provoked)) {
+      test(`does not mistake ${cause} for an outage`, async () => {
+        const chat = await chatOn(cluster, { intercept, timeoutMs: 2500, attemptTimeoutMs: 3000 });
+        const model = modelOf(HELLO);
+        const { status } = await chat.post(submit(prompt("u1")), model, { runIfUnavailable });
+        assert.deepEqual([status, model.signals.length], [503, 0]);
+      });
+    }
+
+    test("does not mistake one dead node for an outage", async () => {
+      const intercept = (request, forward) =>
+        request.json || request.url.hostname === "dead" ? refuse() : forward();
+      const nodes = ["http://dead", `http://${cluster.nodes[0].adminAddress}`];
+      const chat = await chatOn(cluster, { intercept, nodes, timeoutMs: 200 });
+      const response = await chat.post(submit(prompt("u1")), modelOf(HELLO), { runIfUnavailable });
+      assert.equal(response.status, 503);
+    });
   });
 
   test("accepts requests without a prompt or a usable parent", async () => {
@@ -275,10 +311,12 @@ describe("relay", { skip: withoutCluster }, () => {
 
   test("calls the model once if two devices have decided different approvals", async () => {
     const chat = await chatOn(cluster);
+    const other = [{ ...CALL, toolCallId: "d" }, { ...ASK, toolCallId: "d", approvalId: "q" }];
+    await chat.ask(submit(prompt("u1")), modelOf([START, ...other, CALL, ASK, FINISH]));
     const model = modelOf([START, FINISH]);
     for (const state of ["approval-requested", "approval-responded"]) {
       const body = approve();
-      body.messages[1].parts.unshift({ toolCallId: "other", state, approval: { id: "q" } });
+      body.messages[1].parts.unshift({ toolCallId: "d", state, approval: { id: "q" } });
       await chat.post(body, model);
     }
     assert.equal(model.signals.length, 1);
@@ -297,13 +335,18 @@ describe("relay", { skip: withoutCluster }, () => {
     await chat.admin.addMember(chat.room, "assistant", {});
     const model = modelOf(HELLO);
     const [old, fresh] = [prompt("u1"), prompt("u2")];
-    const bodies = [submit(old), submit(fresh), regenerate(old), approve()];
+    const large = prompt("u3", [image(100_000)]);
+    const bodies = [submit(old), submit(fresh), submit(large), regenerate(old), approve()];
+    const upload = t.mock.fn(() => "https://files.example/1");
     for (const user of ["alice", "stranger", "assistant", "", undefined]) {
       for (const body of bodies) {
-        assert.equal((await chat.post(body, model, { user })).status, 403, `user: ${user}`);
+        const options = { room: chat.room, user, body, upload };
+        assert.equal((await chat.post(body, model, options)).status, 403, `user: ${user}`);
+        assert.equal((await respond(chat.backend, options)).status, 403, `user: ${user}`);
       }
     }
-    assert.equal(model.signals.length, 0);
+    assert.deepEqual([model.signals.length, upload.mock.callCount()], [0, 0]);
+    assert.ok(chat.backend.requests.every(({ method }) => method === "POST"), "nothing is read");
     assert.equal((await chat.stored()).length, 2);
   });
 
@@ -376,21 +419,45 @@ describe("relay", { skip: withoutCluster }, () => {
     const history = numbers(1000).map((number) => prompt(`old${number}`));
     await chat.ask(submit(...history, prompt("u1")), modelOf(HELLO));
     await chat.ask(regenerate(...history, prompt("u1")), modelOf([START, CALL, ASK, FINISH]));
-    await chat.ask(approve(), modelOf([START, output("paid"), FINISH]));
     const calls = chat.backend.requests.map(({ method, url }) => `${method} ${url.pathname}`);
     assert.deepEqual(new Set(calls), new Set(["POST /v1/send"]));
     assert.deepEqual((await chat.path()).map(({ id }) => id), ["u1", "a1"]);
   });
 
-  test("does not let a member decide another user's tool call in the room", async () => {
+  test("lets only the user who asked decide a tool call", async () => {
     const chat = await chatOn(cluster);
     await chat.ask(submit(prompt("u1")), modelOf([START, CALL, ASK, FINISH]));
-    const expected = await chat.messages();
-    await chat.post(approve(), modelOf([START, ...say("Forged"), FINISH]), { user: "sam" });
-    await chat.ended();
-    assert.deepEqual(await chat.messages(), expected);
-    const response = await chat.post(approve(), modelOf(HELLO));
-    assert.match(await response.text(), /Another member/);
+    // More than the first read covers.
+    await chat.admin.send(Array(12).fill({ from: "sam", to: { room: chat.room }, body: 1 }));
+    const [question, approved] = approve().messages;
+    const withPart = (fields) => ({ ...approved, parts: [{ ...approved.parts[0], ...fields }] });
+    const result = withPart({ state: "output-available", output: 1, approval: undefined });
+    const bodies = [
+      approve(),
+      approve("renamed"),
+      { message: approved },
+      { messages: [prompt("s1")], message: approved },
+      regenerate(question, approved),
+      { ...submit(question, approved), messageId: "u1" },
+      submit(question, { ...withPart({ state: "input-available" }), id: "renamed" }),
+      submit(question, approved, { id: "empty", role: "assistant", parts: [] }),
+      submit(question, approved, prompt("s1")),
+      submit(question, result),
+      regenerate(question, result),
+    ];
+    const model = modelOf([START, output("paid"), FINISH]);
+    const before = await chat.stored();
+    for (const body of bodies) {
+      const { status } = await chat.post(body, model, { user: "sam" });
+      assert.equal(status, 403, JSON.stringify(body));
+    }
+    const invented = submit(question, withPart({ approval: { id: "q", approved: true } }));
+    assert.equal((await chat.post(invented, model)).status, 403);
+    assert.deepEqual([model.signals.length, await chat.stored()], [0, before]);
+
+    await chat.ask(approve(), model);
+    // The approval is now part of everyone's history.
+    await chat.ask(submit(question, approved, prompt("s1")), modelOf([FINISH]), { user: "sam" });
   });
 
   test("does not let a member edit or regenerate another user's turn away", async () => {

@@ -145,6 +145,46 @@ describe("an open page", { skip: withoutCluster }, () => {
     assert.deepEqual(page.texts(), ["Redacted", "a", "Two", "b"]);
   });
 
+  test("does not get replaced turns back if the route keeps only the last message", async (t) => {
+    const app = await assistant(t, cluster);
+    const message = (id, role, text) => ({ id, role, parts: [{ type: "text", text }] });
+    const bodyOf = ({ messages }) => ({ message: messages.at(-1) });
+    const open = (messages) => app.open({ messages, bodyOf });
+    const saved = [message("q", "user", "Paris"), message("a", "assistant", "a")];
+    const [page, other] = [await open(saved), await open(saved)];
+    await converse(page, "Hotels", "b");
+    await other.shows("ready", "Paris", "a", "Hotels", "b");
+    page.chat.setMessages([message("q", "user", "Rome")]);
+    page.chat.regenerate();
+    (await app.nextCall()).say("c").end();
+    await page.shows("ready", "Rome", "c");
+    const reloaded = await open(structuredClone(page.chat.messages));
+    await converse(reloaded, "Trains", "d");
+    await converse(page, "Cars", "e");
+    for (const device of [page, other, reloaded]) {
+      await device.shows("ready", "Rome", "c", "Trains", "d", "Cars", "e");
+    }
+  });
+
+  test("shows one response if it loses the HTTP response before the ID arrives", async (t) => {
+    const app = await assistant(t, cluster);
+    const chunks = [{ type: "data-title", data: 1 }, { type: "start", messageId: "a" }];
+    app.options.answer = () => ReadableStream.from(chunks);
+    const { post } = app;
+    app.post = async (...values) => {
+      const events = (await (await post(...values)).text()).split(/(?<=\n\n)/);
+      async function* body() {
+        yield new TextEncoder().encode(events.slice(0, 2).join(""));
+        await page.has(2, () => page.chat.messages.length);
+        throw new TypeError("network error");
+      }
+      return new Response(ReadableStream.from(body()));
+    };
+    const page = await app.open();
+    await page.chat.sendMessage({ text: "One" });
+    await page.has(["a"], () => page.chat.messages.slice(1).map(({ id }) => id));
+  });
+
   test("shows all turns of an older page", async (t) => {
     const { app } = await twoTurns(t);
     const page = await app.open({ pageSize: 2 });

@@ -3,13 +3,16 @@
 import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
 
-import { assistant } from "./support/assistant.js";
+import { assistant, OLDEST } from "./support/assistant.js";
 import { Cluster } from "./support/cluster.js";
 import { WebSocket, withoutCluster } from "./support/platform.js";
 import { until } from "./support/wait.js";
 import { loadMessages, loadText, originOf, textOf } from "ringpost/ai/backend";
 
 const lastState = (page) => (originOf(page.chat.messages.at(-1)) ?? { state: "none" }).state;
+
+/** The status of `useChat` after a `start` chunk. */
+const BEFORE_CONTENT = OLDEST ? "streaming" : "submitted";
 
 describe("an assistant", { skip: withoutCluster }, () => {
   let cluster;
@@ -121,7 +124,7 @@ describe("an assistant", { skip: withoutCluster }, () => {
     for (const page of [laptop, phone]) await page.shows("ready", "Hi", "a");
     laptop.chat.regenerate();
     await app.nextCall();
-    await phone.shows("submitted", "Hi", "");
+    await phone.shows(BEFORE_CONTENT, "Hi", "");
     await phone.chat.stop();
     for (const page of [laptop, phone, await app.open()]) await page.shows("ready", "Hi", "");
   });
@@ -130,7 +133,7 @@ describe("an assistant", { skip: withoutCluster }, () => {
     const app = await assistant(t, cluster);
     const [laptop, phone] = [await app.open(), await app.open()];
     await laptop.ask("Hi");
-    await phone.shows("submitted", "Hi", "");
+    await phone.shows(BEFORE_CONTENT, "Hi", "");
     await laptop.chat.stop();
     await phone.shows("ready", "Hi", "");
     // Once the laptop shows this edit, it has also merged the stopped response.
@@ -150,6 +153,17 @@ describe("an assistant", { skip: withoutCluster }, () => {
     call.say("b");
     await sam.shows("streaming", "Hi", "ab");
     call.end();
+  });
+
+  test("Stop reaches a request that has replaced a followed response", async (t) => {
+    const app = await assistant(t, cluster);
+    const pages = [await app.open(), await app.open()];
+    (await pages[0].ask("One")).say("a");
+    await pages[1].shows("streaming", "One", "a");
+    const call = (await pages[1].ask("Two")).say("b");
+    await pages[1].shows("streaming", "One", "a", "Two", "b");
+    await pages[1].chat.stop();
+    await until("the model is aborted", () => call.signal.aborted);
   });
 
   test("a new question stops the response in progress", async (t) => {

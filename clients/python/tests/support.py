@@ -113,7 +113,10 @@ def server(handle: Handler) -> Iterator[str]:
 
         do_GET = do_POST = do_PUT = do_PATCH = do_DELETE = serve
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Adapter) as listener:
+    class Listener(ThreadingHTTPServer):
+        request_queue_size = 128
+
+    with Listener(("127.0.0.1", 0), Adapter) as listener:
         threading.Thread(target=listener.serve_forever, args=(0.01,)).start()
         try:
             yield f"http://127.0.0.1:{listener.server_port}"

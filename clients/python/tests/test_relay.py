@@ -2,17 +2,23 @@
 
 import asyncio
 import contextlib
+import errno
 import functools
 import json
-from collections.abc import AsyncIterator, Callable, Coroutine
+import socket
+import threading
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from pathlib import Path
 from typing import Any, ParamSpec
 
 import httpx
 import pytest
-from support import SECRET, TIMEOUT_S, Node, Proxy, until
+from support import SECRET, TIMEOUT_S, Node, Proxy, cluster, server, until
 
 from ringpost import AsyncBackend, Backend, Rejection, drain_relays, relay, text_of
+from ringpost._ai.chunks import pick
 from ringpost._ai.fit import OMITTED, OMITTED_OUTPUT
+from ringpost._ai.relay import USER_CLAIMS_MAX
 
 P = ParamSpec("P")
 QUESTION = {"id": "q", "role": "user", "parts": [{"type": "text", "text": "Où? 🙂"}]}
@@ -28,6 +34,10 @@ def delta(text: str) -> dict[str, str]:
 
 
 ANSWER = [START, TEXT_START, delta("Pa"), delta("ris\u2028🙂"), {"type": "text-end", "id": "t"}, FINISH]
+APPROVAL_REQUEST = {"type": "tool-approval-request", "toolCallId": "c", "approvalId": "p"}
+DECISION = {"toolCallId": "c", "state": "approval-responded", "approval": {"id": "p", "approved": True}}
+APPROVED = {"id": "a", "role": "assistant", "parts": [{"type": "tool-pay", "input": 1, **DECISION}]}
+APPROVAL = {"trigger": "submit-message", "messageId": "a", "messages": [QUESTION, APPROVED]}
 
 
 def asynchronous(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
@@ -96,6 +106,14 @@ def chat(node: Node, observer: Backend, room: str) -> Chat:
     return Chat(node.admin, observer, room)
 
 
+@pytest.fixture
+def dead_url() -> Iterator[str]:
+    """The URL of a port that refuses connections."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"http://127.0.0.1:{reserved.getsockname()[1]}"
+
+
 @asynchronous
 async def test_passes_chunks_through_and_stores_the_turn_like_javascript(chat: Chat) -> None:
     link = {"type": "file", "mediaType": "text/html", "url": " java\tscript:alert(1)"}
@@ -160,12 +178,53 @@ async def test_a_failed_turn_ends_in_an_error_and_can_be_retried(chat: Chat) -> 
 
 @asynchronous
 async def test_an_approved_tool_runs_once_even_if_the_response_fails(chat: Chat) -> None:
-    decision = {"toolCallId": "c", "state": "approval-responded", "approval": {"id": "p", "approved": True}}
-    answer = {"id": "a", "role": "assistant", "parts": [{"type": "tool-pay", "input": 1, **decision}]}
-    body = {"trigger": "submit-message", "messageId": "a", "messages": [QUESTION, answer]}
-    assert await chat.ask({"type": "start"}, RuntimeError(), body=body) == [START, FAILURE]
-    assert chat.messages()[0]["body"] == {"continues": "a", "decisions": [decision]}
-    assert await chat.rejection(body=body) == 409
+    await chat.ask(START, APPROVAL_REQUEST)
+    assert await chat.ask({"type": "start"}, RuntimeError(), body=APPROVAL) == [START, FAILURE]
+    assert chat.messages()[2]["body"] == {"continues": "a", "decisions": [DECISION]}
+    assert await chat.rejection(body=APPROVAL) == 409
+
+
+@asynchronous
+async def test_only_the_user_who_asked_can_decide_a_tool_call(chat: Chat) -> None:
+    chat.observer.add_member(chat.room, "bob")
+    assert await chat.rejection(body=APPROVAL) == 403, "no response has asked for this approval"
+    await chat.ask(START, {**APPROVAL_REQUEST, "signature": "a" * 9000})
+    # Bob imitates a response, and pushes Ann's response off the first page.
+    header = {"type": "ringpost-answer", "askedBy": "bob"}
+    for _ in range(12):
+        chat.observer.send({"from": "bob", "to": {"room": chat.room}, "body": [header, START, APPROVAL_REQUEST]})
+    stored = chat.messages()
+
+    later = {**QUESTION, "id": "r"}
+    output = {"type": "tool-pay", "toolCallId": "c", "state": "output-available", "output": 1}
+    for body in [
+        APPROVAL,
+        {"message": {**APPROVED, "id": "renamed"}},
+        {"message": {**APPROVED, "parts": [output]}},
+        {"message": {**APPROVED, "id": "b", "parts": [{**DECISION, "toolCallId": {}}]}},
+        {**APPROVAL, "trigger": "regenerate-message"},
+        {**APPROVAL, "messageId": "q"},
+        {"messages": [], "message": APPROVED},
+        {"messages": [APPROVED, later]},
+        {"messages": [{**APPROVED, "parts": [{**DECISION, "toolCallId": "invented"}]}, later]},
+    ]:
+        assert await chat.rejection(user="bob", body=body) == 403, body
+    assert chat.messages() == stored
+
+    assert await chat.ask(*ANSWER, body=APPROVAL) == ANSWER
+    # pydantic-ai would run her call again, unless Bob's history has its outcome.
+    assert await chat.rejection(user="bob", body={"messages": [APPROVED, later]}) == 403
+    settled = {**APPROVED, "parts": [{**DECISION, **output}]}
+    assert await chat.ask(*ANSWER, user="bob", body={"messages": [settled, later]}) == ANSWER
+
+
+@asynchronous
+async def test_nothing_is_uploaded_or_read_before_the_permission_check(chat: Chat, proxy: Proxy) -> None:
+    chat.url = proxy.url
+    file = {"type": "file", "mediaType": "image/png", "url": "data:," + "a" * 20_000}
+    for body in ({"message": {**QUESTION, "parts": [file]}}, APPROVAL):
+        assert await chat.rejection(user="eve", body=body, upload=lambda _: never_called()) == 403
+    assert [request.method for request in proxy.requests] == ["POST", "POST"]
 
 
 @pytest.mark.parametrize("is_started", [True, False])
@@ -216,32 +275,121 @@ async def test_draining_waits_for_a_response_whose_browser_has_disconnected(chat
     assert (answer.get("state"), answer["body"][-1]) == (None, FINISH)
 
 
-@pytest.mark.parametrize("user", ["ann", "eve"])
 @asynchronous
-async def test_the_model_starts_during_an_outage_and_the_claim_follows(chat: Chat, proxy: Proxy, user: str) -> None:
-    chat.url, proxy.faults = proxy.url, [lambda _: httpx.Response(503)] * 100
-    finish = asyncio.Event()
-    events = await chat.start(model(START, finish, FINISH), user=user)
-    assert "start" in await anext(events)
-    proxy.faults = []
-    if user == "ann":
-        finish.set()
-        assert await read(events) == [FINISH]
-        await drain_relays()
-        assert chat.messages()[1]["body"][1:] == [START, FINISH]
-    else:
-        assert await read(events) == [FAILURE, {"type": "abort"}]
-
-
-@asynchronous
-async def test_a_failing_moderation_callback_is_not_an_outage(chat: Chat, proxy: Proxy) -> None:
-    def fail_as_user(request: httpx.Request) -> httpx.Response:
-        return httpx.Response(503) if b"as_user" in request.content else proxy.forward(request)
-
-    proxy.faults = [fail_as_user] * 1000
-    chat.backend = AsyncBackend(proxy.url, api_key=SECRET).with_timeout(0.2)
+async def test_an_outage_rejects_a_request_unless_the_app_opts_in(chat: Chat, dead_url: str) -> None:
+    chat.backend = AsyncBackend([dead_url, dead_url.replace("127.0.0.1", "localhost")], timeout_s=0.2)
     assert await chat.rejection() == 503
+    assert await chat.rejection(body=APPROVAL, run_if_unavailable=True) == 503
+    assert await chat.rejection(user="assistant", run_if_unavailable=True) == 403
+    chat.errors.clear()
+    assert await chat.ask(*ANSWER, run_if_unavailable=True) == ANSWER
+    assert len(chat.errors) == 1
+
+
+@asynchronous
+async def test_a_lost_owner_or_quorum_is_an_outage(tmp_path: Path) -> None:
+    flags = ("--partitions=256", "--replicas=1", "--min-copies=1")
+    with cluster(tmp_path, 3, *flags) as nodes, Backend(nodes[0].admin, api_key=SECRET) as observer:
+
+        def chat_on(owner: str) -> Chat:
+            rooms = (f"room{number}" for number in range(1000))
+            room = next(room for room in rooms if observer.get_room(room, details=True).get("owner") == owner)
+            return Chat(nodes[0].admin, observer, room)
+
+        kept, lost = chat_on("n1"), chat_on("n3")
+        nodes[2].process.kill()
+        until(lambda: observer.cluster()["partitions"]["unavailable"])
+        assert await lost.ask(*ANSWER, run_if_unavailable=True) == ANSWER
+        assert await kept.rejection(user="eve", run_if_unavailable=True) == 403
+        nodes[1].process.kill()
+        until(lambda: not observer.cluster()["majority"])
+        assert await kept.ask(*ANSWER, run_if_unavailable=True) == ANSWER
+        assert lost.errors and kept.errors
+
+
+@pytest.mark.parametrize(("unavailable", "room_status"), [(1, 404), (1, None), (0, 503)])
+@asynchronous
+async def test_a_busy_room_is_not_an_outage(chat: Chat, unavailable: int, room_status: int | None) -> None:
+    def respond(request: httpx.Request) -> httpx.Response | None:
+        if request.url.path == "/v1/cluster":
+            return httpx.Response(200, json={"majority": True, "partitions": {"unavailable": unavailable}})
+        status = room_status if request.method == "GET" else 503
+        error = {"code": "unreachable" if status == 503 else "not_found", "message": "", "retry": status == 503}
+        return httpx.Response(status, json={"error": error}) if status else None
+
+    with server(respond) as url:
+        chat.backend = AsyncBackend(url, timeout_s=0.2)
+        assert await chat.rejection(run_if_unavailable=True) == 503
+
+
+@asynchronous
+async def test_failures_that_a_user_can_provoke_are_not_an_outage(chat: Chat, proxy: Proxy, dead_url: str) -> None:
+    async def assert_rejected(*urls: str, **options: Any) -> None:
+        chat.backend = AsyncBackend(urls, api_key=SECRET, timeout_s=0.2, **options)
+        assert await chat.rejection(run_if_unavailable=True) == 503
+
+    # A failing callback, an overload and a dropped request, while another node is really down.
+    failed = {"code": "unreachable", "message": "", "retry": True}
+    overload = {**failed, "code": "rate_limited", "retry_after_ms": 10}
+    for failure in (httpx.Response(503, json={"error": failed}), httpx.Response(429, json={"error": overload}), None):
+
+        def fail_sends(request: httpx.Request, failure: httpx.Response | None = failure) -> httpx.Response | None:
+            return failure if request.method == "POST" else proxy.forward(request)
+
+        proxy.faults = [fail_sends] * 100
+        await assert_rejected(dead_url, proxy.url)
+
+    # A proxy that sheds load.
+    proxy.faults = [lambda _: httpx.Response(503)] * 100
+    await assert_rejected(proxy.url)
+
+    def run_out_of_files(_: httpx.Request) -> httpx.Response:
+        raise httpx.ConnectError("") from OSError(errno.EMFILE, "Too many open files")
+
+    await assert_rejected(chat.url, http=lambda: httpx.AsyncClient(transport=httpx.MockTransport(run_out_of_files)))
     assert not chat.messages()
+
+
+@asynchronous
+async def test_a_full_pool_is_not_an_outage(chat: Chat, proxy: Proxy) -> None:
+    resumed = threading.Event()
+
+    def hold(request: httpx.Request) -> httpx.Response:
+        resumed.wait(TIMEOUT_S)
+        return httpx.Response(200)
+
+    proxy.faults = [hold] * 32
+    backend = AsyncBackend(proxy.url, api_key=SECRET, attempt_timeout_s=TIMEOUT_S)
+    calls = asyncio.gather(*(backend.healthz() for _ in range(32)))
+    await asyncio.to_thread(until, lambda: not proxy.faults)
+    chat.backend = backend.with_timeout(0.2)
+    try:
+        assert await chat.rejection(run_if_unavailable=True) == 503
+    finally:
+        resumed.set()
+        await calls
+
+
+@asynchronous
+async def test_a_burst_of_one_user_does_not_hold_up_another(chat: Chat) -> None:
+    held: list[httpx.Request] = []
+    resumed = asyncio.Event()
+
+    async def hold_eve(request: httpx.Request) -> None:
+        if b'"eve"' in request.content:
+            held.append(request)
+            await resumed.wait()
+
+    async with httpx.AsyncClient(event_hooks={"request": [hold_eve]}, trust_env=False) as http:
+        chat.backend = AsyncBackend(chat.url, api_key=SECRET, http=http)
+        burst = asyncio.gather(*(chat.rejection(user="eve") for _ in range(40)))
+        await asyncio.to_thread(until, lambda: held)
+        assert await chat.ask(*ANSWER) == ANSWER
+        chat.backend = chat.backend.with_timeout(0.1)
+        assert await chat.rejection(user="eve", run_if_unavailable=True) == 503
+        assert len(held) == USER_CLAIMS_MAX
+        resumed.set()
+        assert set(await burst) == {403}
 
 
 @asynchronous
@@ -271,6 +419,26 @@ async def test_accepts_requests_without_a_prompt_or_a_usable_parent(chat: Chat) 
     assert bodies[::2] == [{"parts": []}, {"id": "q", "parts": QUESTION["parts"]}, {"parts": []}]
     places = [{key: body[0][key] for key in ("parent", "regenerates") if key in body[0]} for body in bodies[1::2]]
     assert places == [{}, {"parent": "q"}, {"regenerates": None}]
+
+
+@asynchronous
+async def test_the_transport_places_a_request_that_lacks_its_history(chat: Chat) -> None:
+    edit = {"trigger": "submit-message", "messageId": "q", "last": "q"}
+    regeneration = {"trigger": "regenerate-message", "last": "q", "base": None}
+    cases: list[tuple[object, object, object]] = [
+        ({"message": QUESTION, "ringpost": {**edit, "parent": None}}, {"parent": None}, {}),
+        # The hint overrides the rest, so this is an edit and not a duplicate of the first request.
+        *[({**BODY, "ringpost": {**edit, "parent": "p", "base": "b"}}, {"parent": "p", "base": "b"}, {"base": "b"})]
+        * 2,
+        ({**BODY, "ringpost": {**edit, "parent": 1, "base": ""}}, {}, {}),
+        ({**BODY, "ringpost": {**edit, "last": "other", "parent": "p", "base": "b"}}, {"parent": None}, {}),
+        ({"ringpost": regeneration}, {"base": None}, {"base": None}),
+    ]
+    for body, prompt_place, response_place in cases:
+        await chat.ask(*ANSWER, body=body)
+        prompt, response = (message["body"] for message in chat.messages()[-2:])
+        assert (prompt["id"], pick(prompt, "parent", "base")) == ("q", prompt_place)
+        assert (response[0]["parent"], pick(response[0], "base", "regenerates")) == ("q", response_place)
 
 
 @asynchronous

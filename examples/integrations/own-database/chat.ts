@@ -20,7 +20,8 @@ const model = createOpenAICompatible({ name: "model", baseURL: MODEL_URL!, apiKe
 export async function handleChat(request: Request, user: string) {
   const body = (await request.json()) as { id: string; messages: UIMessage[] };
   if (!openChat(body.id, user)) return new Response("Not your chat.", { status: 403 });
-  return relay(ringpost, { room: body.id, user, body, waitUntil }, async (abortSignal) => {
+  const options = { room: body.id, user, body, waitUntil, runIfUnavailable: true };
+  return relay(ringpost, options, async (abortSignal) => {
     const result = streamText({
       model,
       messages: await convertToModelMessages(body.messages),

@@ -3,9 +3,9 @@
 // The response's ID is the lock on the turn. It derives from the request, and a room accepts an ID
 // only once. Of all copies of a request, at any number of backends, one therefore calls the model.
 
-import { fitRequest } from "./fit.js";
+import { fitRequest, requestFits } from "./fit.js";
 import { loadOne } from "./history.js";
-import { ALREADY_CLAIMED, approvalsIn, decisionsIn, Rejection } from "./request.js";
+import { ALREADY_CLAIMED, approvalsIn, decisionsIn, NOT_ALLOWED, Rejection } from "./request.js";
 import { headerOf, partsOf } from "./turns.js";
 
 /** @import { Backend } from "../../backend.d.ts" */
@@ -17,9 +17,26 @@ import { headerOf, partsOf } from "./turns.js";
 const ATTEMPTS_MAX = 10;
 
 /**
- * One call's attempt to claim a turn. Its methods are idempotent, so they can be retried after an
- * outage.
+ * Rejects unless the user may write in the room. Storing the request checks that too, so this is
+ * only needed before costly work.
+ * @param {Backend} backend
+ * @param {Settings} settings
+ * @param {AbortSignal} [signal]
  */
+export async function authorize(backend, { user, room }, signal) {
+  // Cancelling a message that does not exist needs the permission, and changes nothing.
+  const probe = { from: user, to: { room }, target: crypto.randomUUID(), as_user: true };
+  await backend.send({ ...probe, type: "cancel" }, { signal }).catch((error) => {
+    if (error?.code !== "not_found") throw error;
+  });
+}
+
+/** @param {Settings} settings */
+export function checkUser({ user, assistant }) {
+  if (!user || user === assistant) throw new Rejection(403, NOT_ALLOWED);
+}
+
+/** One call's attempt to claim a turn. */
 export class Claim {
   #backend;
   #request;
@@ -43,48 +60,56 @@ export class Claim {
     this.#settings = settings;
   }
 
+  /** Whether `store` has to shrink the request, which can mean uploading its files. */
+  get isOversized() {
+    return !requestFits(this.#fullBody(), this.#settings);
+  }
+
   /** Returns the body of the user's message in the room. */
   body() {
-    const { message, parent, isContinuation } = this.#request;
+    return (this.#body ??= fitRequest(this.#fullBody(), this.#settings));
+  }
+
+  #fullBody() {
+    const { message, parent, base, isContinuation } = this.#request;
     const { id, parts, metadata, role, ...rest } = message;
     const extra = Object.keys(rest).length ? rest : undefined;
     // A regeneration may follow a greeting. The user must not become its author.
     const written = role === "assistant" ? [] : partsOf(message);
-    const prompt = { id, parent, parts: written, metadata, extra };
-    const body = isContinuation ? { continues: id, decisions: decisionsIn(parts) } : prompt;
-    return (this.#body ??= fitRequest(body, this.#settings));
+    const prompt = { id, parent, base, parts: written, metadata, extra };
+    return isContinuation ? { continues: id, decisions: decisionsIn(parts) } : prompt;
   }
 
   /**
    * Stores the request with the user's permissions, and returns its ID in the room.
-   * @param {number} [timeoutMs]
+   * @param {AbortSignal} [signal]
    */
-  async store(timeoutMs) {
-    const { user, room, assistant } = this.#settings;
-    if (!user || user === assistant) throw new Rejection(403, "You may not write in this chat.");
+  async store(signal) {
+    const { user, room } = this.#settings;
     const { isContinuation, isRegeneration } = this.#request;
     const id = isContinuation ? this.#run : await this.#key();
     const message = { from: user, to: { room }, id, body: await this.body() };
     const silent = isContinuation || isRegeneration;
-    await this.#backend.send({ ...message, silent, as_user: true }, { timeoutMs });
+    await this.#backend.send({ ...message, silent, as_user: true }, { signal });
     return id;
   }
 
   /**
    * Opens the response, and returns its ID in the room.
    * @param {string} request the result of `store`
-   * @param {number} [timeoutMs]
+   * @param {AbortSignal} [signal]
    * @throws {Rejection} 409 if another call has claimed the turn
    */
-  async open(request, timeoutMs) {
+  async open(request, signal) {
     const { user, room, assistant, timeoutS } = this.#settings;
-    const { message, isContinuation, regenerates } = this.#request;
-    const place = isContinuation ? { continues: message.id } : { parent: message.id, regenerates };
+    const { message, isContinuation, base, regenerates } = this.#request;
+    const after = { parent: message.id, base, regenerates };
+    const place = isContinuation ? { continues: message.id } : after;
     /** @type {Header} */
     const header = { type: "ringpost-answer", askedBy: user, request, run: this.#run, ...place };
     const opening = { from: assistant, to: { room }, body: [header], timeout_s: timeoutS };
     const send = (/** @type {string} */ id) =>
-      this.#backend.send({ ...opening, id, open: true }, { timeoutMs });
+      this.#backend.send({ ...opening, id, open: true }, { signal });
 
     let id = await this.#key();
     for (let attempt = 1; (await send(id)).duplicate; attempt += 1) {

@@ -51,10 +51,15 @@ export class Exchange {
   /** Whether the user has pressed Stop on this page. */
   isStopped = false;
   /**
-   * The response's ID, from its `start` chunk.
+   * The response's ID, from its latest `start` chunk.
    * @type {string | undefined}
    */
   messageId;
+  /**
+   * The ID from the first `start` chunk, which identifies the copy even while that lags behind.
+   * @type {string | undefined}
+   */
+  #firstId;
   /**
    * The copy's key, once it has ended. Another device can regenerate or continue the same turn.
    * @type {string | undefined}
@@ -100,8 +105,8 @@ export class Exchange {
     if (this.#request.isContinuation) return header.continues === this.promptId;
     const isMine = header.askedBy === this.#transport.store.client()?.user;
     const hasOtherPrompt = header.parent !== undefined && header.parent !== this.promptId;
-    if (!this.messageId || id === keyOf(last)) return isMine && !hasOtherPrompt;
-    return messageIdsOf(segments[0].stored).includes(this.messageId);
+    if (!this.#firstId || id === keyOf(last)) return isMine && !hasOtherPrompt;
+    return messageIdsOf(segments[0].stored).includes(this.#firstId);
   }
 
   copy() {
@@ -137,9 +142,9 @@ export class Exchange {
         this.isComplete = done;
         if (done) return this.#warnIfNotCopied();
         isEmpty = false;
-        if (value.type === "start") this.messageId ??= value.messageId;
+        if (value.type === "start" && value.messageId) await this.#name(value.messageId);
         if (start && isShown(value)) {
-          yield start;
+          yield { ...start, messageId: this.messageId };
           start = undefined;
         }
         if (value.type === "start" && !isShown(value)) start = value;
@@ -158,6 +163,32 @@ export class Exchange {
       // The response may not have arrived yet, and a custom `fetch` may ignore the signal.
       opened.then((reader) => reader.cancel()).catch(() => {});
     }
+  }
+
+  /**
+   * A `start` can follow data parts, or come again in a merged stream. If it changes the ID,
+   * `useChat` would add a second message and leave the first behind.
+   * @param {string} id
+   */
+  async #name(id) {
+    this.#firstId ??= id;
+    if (this.messageId && this.messageId !== id && !this.#request.isContinuation) {
+      // `useChat` is still processing the chunks before it.
+      await new Promise((resolve) => setTimeout(resolve));
+      if (!this.isReading) throw stopped();
+      this.#transport.rename(this.messageId, id);
+    }
+    this.messageId = id;
+  }
+
+  /** Returns, once, the ID under which `useChat` stopped reading, if the copy has a later one. */
+  takeOutdatedId() {
+    const id = this.messageId;
+    const copy = this.isReading || this.#request.isContinuation ? undefined : this.copy();
+    const ids = copy ? messageIdsOf(copy.segments[0].stored) : [];
+    if (!id || !ids.includes(id) || ids.at(-1) === id) return undefined;
+    this.messageId = ids.at(-1);
+    return id;
   }
 
   /** Stops reading. The backend finishes the copy. */

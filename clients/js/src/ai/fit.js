@@ -35,13 +35,19 @@ async function uploaded(part, { upload, onError }) {
   }
 }
 
+/** @param {CopyOptions} options */
+const requestBytesMax = (options) => (options.messageBytesMax ?? MESSAGE_BYTES_MAX) - RESERVE_BYTES;
+
+/** @type {(body: object, options: CopyOptions) => boolean} */
+export const requestFits = (body, options) => sizeOf(body) <= requestBytesMax(options);
+
 /**
  * Returns the body of a user's message, with as few of its largest items replaced as necessary.
  * @param {{parts?: Part[], decisions?: Part[], metadata?: unknown, extra?: unknown}} body
  * @param {CopyOptions} options
  */
 export async function fitRequest(body, options) {
-  const bytesMax = (options.messageBytesMax ?? MESSAGE_BYTES_MAX) - RESERVE_BYTES;
+  const bytesMax = requestBytesMax(options);
   if (sizeOf([body.metadata, body.extra]) > bytesMax / 2 && sizeOf(body) > bytesMax) {
     body = { ...body, metadata: undefined, extra: undefined };
   }

@@ -8,11 +8,13 @@ import { generateId } from "ai";
 
 import { Deltas } from "../backend/deltas.js";
 import { isTransient } from "../backend/nodes.js";
+import { IS_UNAVAILABLE } from "../backend/outage.js";
 import { Reader, write } from "../backend/pipe.js";
 import { sleep } from "../backend/sleep.js";
 import { RingpostError } from "../errors.js";
+import { checkDecisions } from "./approvals.js";
 import { ADDED_ID, toParts } from "./chunks.js";
-import { Claim } from "./claim.js";
+import { authorize, checkUser, Claim } from "./claim.js";
 import { chunksOf, toResponse } from "./events.js";
 import { fitResponse } from "./fit.js";
 import { NOT_ALLOWED, parse, Rejection } from "./request.js";
@@ -27,11 +29,8 @@ import { ASSISTANT } from "./turns.js";
  *   Required<Pick<Api.RelayOptions, "assistant" | "onError" | "timeoutS">>} Settings
  */
 
-/** How long each step of a claim may take before we check whether Ringpost is down. */
-const CLAIM_TIMEOUT_MS = 2000;
-/** The timeout of that check, and the interval at which it is repeated. */
-const PROBE_MS = 1000;
-const PROBE_ID = "ringpost-probe";
+/** With `runIfUnavailable`, how often a pending claim checks whether Ringpost is unavailable. */
+const PROBE_MS = 2000;
 /** How long the end of the HTTP response waits for the copy, so that a shutdown waits for both. */
 const DRAIN_MS = 5000;
 /** Minimum and maximum interval between appends. The maximum is the latency of Stop. */
@@ -45,15 +44,11 @@ export async function relay(backend, options, stream) {
   const settings = withDefaults(options);
   try {
     const request = parse(settings.body);
-    const claim = new Claim(backend, request, settings);
-    const open = async (/** @type {number | undefined} */ ms) => claim.open(await claim.store(ms), ms);
-    let opened = open(CLAIM_TIMEOUT_MS);
-    await opened.catch((error) => {
-      if (!isOutage(error)) throw error;
-      opened = open(undefined);
-      return waitWhileUp(backend, opened, settings);
-    });
-    return await transmit(backend, { request, opened, settings }, stream);
+    checkUser(settings);
+    // Only the room knows who may approve.
+    const isOptional = settings.runIfUnavailable && !request.approvals.length;
+    const id = await (isOptional ? claimIfAvailable : claim)(backend, request, settings);
+    return await transmit(backend, { request, id, settings }, stream);
   } catch (error) {
     if (stream instanceof Response) stream.body?.cancel().catch(() => {});
     if (stream instanceof ReadableStream) stream.cancel().catch(() => {});
@@ -62,20 +57,42 @@ export async function relay(backend, options, stream) {
 }
 
 /**
- * Waits for a claim for as long as the room accepts the backend's own writes. A slow or failing
- * moderation callback is not an outage, and must not let the request through.
+ * Runs the checks, and returns the response's ID in the room.
  * @param {Backend} backend
- * @param {Promise<string>} opened
+ * @param {Request} request
+ * @param {Settings} settings
+ * @param {AbortSignal} [signal]
+ */
+async function claim(backend, request, settings, signal) {
+  const turn = new Claim(backend, request, settings);
+  const decides = request.continued.length > 0 || request.approvals.length > 0;
+  if (decides || turn.isOversized) await authorize(backend, settings, signal);
+  if (decides) await checkDecisions(backend, request, settings);
+  return turn.open(await turn.store(signal), signal);
+}
+
+/**
+ * Like `claim`, but gives up and returns `undefined` once Ringpost has proved to be unavailable.
+ * The claim's own errors prove nothing: a failing callback is `unreachable` too.
+ * @param {Backend} backend
+ * @param {Request} request
  * @param {Settings} settings
  */
-async function waitWhileUp(backend, opened, { assistant: from, room }) {
-  const settled = Promise.allSettled([opened]);
-  // Cancelling a message that does not exist needs the room's replicas, and changes nothing.
-  const probe = () =>
-    backend.send({ type: "cancel", from, to: { room }, target: PROBE_ID }, { timeoutMs: PROBE_MS });
-  while (!isOutage(await probe().catch((error) => error))) {
-    if (await Promise.race([settled, sleep(PROBE_MS)])) return opened;
-  }
+async function claimIfAvailable(backend, request, settings) {
+  const done = new AbortController();
+  const { room, onError } = settings;
+  const isUnavailable = () => /** @type {any} */ (backend)[IS_UNAVAILABLE](room, done.signal);
+  const claimed = claim(backend, request, settings, done.signal).catch(async (error) => {
+    if (!isInconclusive(error) || !(await isUnavailable())) throw error;
+  });
+  const watch = async () => {
+    do await sleep(PROBE_MS, done.signal);
+    while (!done.signal.aborted && !(await isUnavailable()));
+  };
+  const id = await Promise.race([claimed, watch()]).finally(() => done.abort());
+  if (id) return id;
+  const message = "Ringpost is unavailable, so the route runs without checks and without a copy";
+  onError(new RingpostError("unreachable", message, { retry: true }));
 }
 
 /**
@@ -90,11 +107,11 @@ export function withDefaults(options) {
 }
 
 /**
- * Returns whether a request failed for a reason that has nothing to do with its user. Only an
- * overloaded cluster says when to retry.
+ * Returns whether a request failed without a verdict on its user. Unlike a user's rate limit, an
+ * overload says when to retry.
  * @param {unknown} error
  */
-const isOutage = (error) =>
+const isInconclusive = (error) =>
   error instanceof RingpostError &&
   isTransient(error) &&
   (error.code !== "rate_limited" || error.retryAfterMs !== undefined);
@@ -111,7 +128,9 @@ export function errorResponse(error, { onError }) {
     new Response(text, { status });
   if (error.code === "not_allowed") return reject(403, NOT_ALLOWED);
   if (error.code === "too_large") return reject(413, "The message is too large.");
-  if (error.retry && !isOutage(error)) return reject(429, "Too many messages. Try again later.");
+  if (error.retry && !isInconclusive(error)) {
+    return reject(429, "Too many messages. Try again later.");
+  }
   onError(error);
   if (error.code === "bad_request") return reject(400, "The request is malformed.");
   return reject(503, "The chat is not available. Try again.");
@@ -120,26 +139,18 @@ export function errorResponse(error, { onError }) {
 /**
  * Starts the model, and returns the HTTP response.
  * @param {Backend} backend
- * @param {{request: Request, opened: Promise<string>, settings: Settings}} turn `opened` is the
- *   response's ID in the room, which is still pending during an outage
+ * @param {{request: Request, id: string | undefined, settings: Settings}} turn `id` is the
+ *   response's ID in the room. Without one, there is no copy.
  * @param {Parameters<typeof Api.relay>[2]} stream
  */
-export async function transmit(backend, { request, opened, settings }, stream) {
+export async function transmit(backend, { request, id, settings }, stream) {
   const model = new AbortController();
-  let isCopying = false;
+  let isCopying = id !== undefined;
   const client = new Queue(() => isCopying || model.abort());
   const room = new Queue(() => {});
 
-  opened.then(
-    () => (isCopying = true),
-    (error) => {
-      if (isOutage(error)) return;
-      // A rejection that arrives after an outage still ends the response.
-      client.push(FAILURE);
-      model.abort();
-    },
-  );
-  const copied = copy(backend, opened, room.stream, settings).then(
+  if (!isCopying) room.close();
+  const copied = Promise.resolve(id && copy(backend, id, room.stream, settings)).then(
     (isStopped) => void (isStopped && model.abort()),
     (error) => {
       settings.onError(error);
@@ -199,13 +210,12 @@ export async function transmit(backend, { request, opened, settings }, stream) {
  *
  * After a failure, the response is left to time out. Cancelling it would look like Stop.
  * @param {Backend} backend
- * @param {Promise<string>} opened
+ * @param {string} target
  * @param {ReadableStream<Part>} chunks
  * @param {Settings} settings
  */
-async function copy(backend, opened, chunks, settings) {
+async function copy(backend, target, chunks, settings) {
   const { assistant: from, room, timeoutS } = settings;
-  const target = await opened;
   const reader = new Reader(new Deltas([]));
   reader.start((signal) => toParts(fitResponse(read(chunks, signal), settings)));
   const append = (/** @type {object} */ fields) =>

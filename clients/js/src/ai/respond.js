@@ -3,11 +3,11 @@
 
 import { createUIMessageStreamResponse } from "ai";
 
-import { Claim } from "./claim.js";
+import { authorize, checkUser, Claim } from "./claim.js";
 import { loadStored } from "./history.js";
 import { canContinue, isAllowedFile, toPrompt } from "./prompt.js";
 import { errorResponse, transmit, withDefaults } from "./relay.js";
-import { ALREADY_CLAIMED, parse, Rejection } from "./request.js";
+import { ALREADY_CLAIMED, NOT_THE_ASKER, parse, Rejection } from "./request.js";
 import { copyOf, decisionOf, isWaiting, withDecisions } from "./tools.js";
 import { origins, originOfTurn, partsOf, toMessage, treeOf } from "./turns.js";
 
@@ -25,7 +25,8 @@ export async function respond(backend, options) {
   const { room, user, assistant, answer, messagesMax, onError } = settings;
   try {
     const request = parse(settings.body);
-    if (!user || user === assistant) throw new Rejection(403, "You may not write in this chat.");
+    checkUser(settings);
+    await authorize(backend, settings);
     const load = () => loadStored(backend, room, messagesMax, user);
     const before = treeOf(await load(), assistant);
     let continued;
@@ -50,7 +51,7 @@ export async function respond(backend, options) {
       const messages = await promptFor(stored, id, isAsSent ? request : undefined, settings);
       yield* /** @type {AsyncIterable<any>} */ (await answer({ messages, abortSignal }));
     };
-    return await transmit(backend, { request, opened: Promise.resolve(id), settings }, chunks);
+    return await transmit(backend, { request, id, settings }, chunks);
   } catch (error) {
     return errorResponse(error, { ...settings, onError });
   }
@@ -88,9 +89,7 @@ function checkPrompt({ message, isNew, isRegeneration }, { path }, settings) {
 async function checkContinuation({ message }, path, { user, answer }) {
   const turn = path.at(-1);
   if (!answer || !turn?.header || turn.id !== message.id) throw movedOn();
-  if (turn.owner !== user) {
-    throw new Rejection(403, "Only the user who sent the prompt may decide this.");
-  }
+  if (turn.owner !== user) throw new Rejection(403, NOT_THE_ASKER);
   const stored = await toMessage(turn);
   const waiting = stored.parts.filter(isWaiting);
   const isBehind = turn.segments.length > 1 && stored.parts.length > message.parts.length;
@@ -145,7 +144,7 @@ async function promptFor(stored, id, request, settings) {
   // A response that has lost a race must not end the prompt, or the model would extend its text.
   while (earlier.at(-1)?.header && earlier.at(-1)?.last.state === "open") earlier.pop();
   const prompt = earlier.find(({ id, header }) => !header && id === request?.message.id);
-  if (request && prompt && prompt.last.from === settings.user) {
+  if (request?.message.role === "user" && prompt && prompt.last.from === settings.user) {
     const { parts, metadata, ...extra } = request.message;
     prompt.last = { ...prompt.last, body: { parts, metadata, extra } };
   }

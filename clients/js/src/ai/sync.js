@@ -59,6 +59,16 @@ export class Sync {
    * @type {Set<string>}
    */
   #usurped = new Set();
+  /**
+   * The keys of the turns that the app has replaced without telling the room.
+   * @type {Set<string>}
+   */
+  #replaced = new Set();
+  /**
+   * The key of the last finished turn that has ended the room's branch, even if it is not shown.
+   * @type {string | undefined}
+   */
+  #tip;
   #updates = 0;
 
   /** @param {Transport} transport */
@@ -98,22 +108,22 @@ export class Sync {
     if (transport.store.snapshot().status === "loading") return;
     const tree = transport.tree();
     this.#loadBeginning(tree.path);
-    // The exchange must see its copy end, even if that is never shown.
-    transport.exchange?.copy();
+    // An exchange must see its copy end, even if that is never shown.
+    for (const exchange of [transport.previous, transport.exchange]) exchange?.copy();
     const reading = this.#reading();
     const path = this.#visible(tree.path);
     const converted = await Promise.all(path.map((turn) => this.#convert(turn)));
     if (update !== this.#updates || reading !== this.#reading()) return;
     const branch = new Map(path.map((turn, at) => [turn.id, { turn, message: converted[at] }]));
-    this.#apply(chat, branch, tree.turns);
+    this.#apply(chat, branch, tree.turns, this.#cutOff(chat, tree.path.at(-1)));
 
     const isIdle = !reading && (chat.status === "ready" || chat.status === "error");
     const open = isIdle && transport.openResponse();
     if (!open || keyOf(open.last) === transport.dismissed) return;
-    const { exchange } = transport;
+    const { exchange, previous } = transport;
     // If the route has failed, its HTTP error says more than the copy does.
     const hasBegun = open.last.body.length > 1 && open.last.body[1].type !== "error";
-    if (!exchange?.isCopy(open) || (exchange.isBroken && hasBegun)) {
+    if (exchange?.isCopy(open) ? exchange.isBroken && hasBegun : !previous?.isCopy(open)) {
       this.rewind(chat, open);
       chat.resumeStream();
     }
@@ -132,6 +142,17 @@ export class Sync {
       const earlier = index < 0 ? messages : messages.slice(0, index);
       return [...earlier, { id, role: "assistant", parts: [] }];
     });
+  }
+
+  /**
+   * @param {Chat} chat
+   * @param {string} id
+   * @param {string} newId
+   */
+  rename(chat, id, newId) {
+    chat.setMessages((messages) =>
+      messages.map((message) => (message.id === id ? { ...message, id: newId } : message)),
+    );
   }
 
   #reading() {
@@ -173,26 +194,73 @@ export class Sync {
    * @param {Chat} chat
    * @param {Branch} branch
    * @param {Map<string, Turn>} known the turns of all branches
+   * @param {string[]} cutOff
    */
-  #apply(chat, branch, known) {
+  #apply(chat, branch, known, cutOff) {
+    const { following, exchange } = this.#transport;
     for (const entry of this.#entriesOf(branch)) {
       if (isImpostor(entry, chat.messages)) this.#usurped.add(entry.message.id);
     }
     for (const id of this.#usurped) branch.delete(id);
+    this.#removeReplaced(chat, branch);
     const entries = this.#entriesOf(branch);
     const follows = this.#hasMovedElsewhere([...branch.values()].at(-1)?.turn);
     const abandoned = follows ? [...known.keys()].filter((id) => !branch.has(id)) : [];
     const dropped = new Set([...abandoned, ...this.#deleted(known), ...this.#void(chat, known)]);
+    for (const id of [...cutOff, exchange?.takeOutdatedId()]) if (id) dropped.add(id);
     for (const id of this.#usurped) dropped.delete(id);
     const update = { entries, dropped, follows, isFirst: !this.#merged };
 
-    const { following, exchange } = this.#transport;
     this.#merged = branch;
     this.#streamed = this.#reading() && (following?.turn ?? exchange?.copy() ?? this.#streamed);
     if (!dropped.size && entries.every(({ status }) => status === "same")) return;
     chat.setMessages((ofPage) =>
       merge(ofPage, update).map((message) => withOrigin(message, branch.get(message.id)?.message)),
     );
+  }
+
+  /**
+   * Returns the IDs of the messages that another device has replaced with a response that came to
+   * nothing. Any other response replaces them when it is merged.
+   * @param {Chat} chat
+   * @param {Turn | undefined} tip
+   */
+  #cutOff({ messages }, tip) {
+    const { exchange, store } = this.#transport;
+    if (tip?.last.state === "open") return [];
+    const isNew = this.#merged && tip && keyOf(tip.last) !== this.#tip;
+    this.#tip = tip && keyOf(tip.last);
+    if (!isNew || !isVoid(tip) || tip.owner !== store.client()?.user) return [];
+    const index = messages.findIndex(({ id }) => id === tip.parentId);
+    if (index < 0 || this.#reading() || exchange?.isCopy(tip)) return [];
+    // A turn cannot leave another user's behind, so those are still on the branch.
+    const kept = new Set(this.#transport.tree().path.map(({ id }) => id));
+    return messages.slice(index + 1).flatMap(({ id }) => (kept.has(id) ? [] : [id]));
+  }
+
+  /**
+   * A prompt has no parent if the route has dropped the transport's hint, and then follows the end
+   * of the room's branch. If the app has it earlier, this removes the user's turns in between.
+   * @param {Chat} chat
+   * @param {Branch} branch
+   */
+  #removeReplaced(chat, branch) {
+    const { exchange, store } = this.#transport;
+    const turns = [...branch.values()].map(({ turn }) => turn);
+    const ofPage = new Map(chat.messages.map(({ id }, index) => [id, index]));
+    // The app cannot have replaced what it has not received.
+    const isReceived = (/** @type {Turn} */ { id }) => this.#merged?.has(id) ?? !exchange;
+    for (const [position, prompt] of turns.entries()) {
+      const index = ofPage.get(prompt.id);
+      const isUnplaced = prompt.role === "user" && prompt.parentId === undefined;
+      if (!isUnplaced || index === undefined || this.#merged?.has(prompt.id)) continue;
+      for (const turn of turns.slice(0, position)) {
+        const isBefore = (ofPage.get(turn.id) ?? Infinity) < index;
+        const isOwn = turn.owner === store.client()?.user && turn.owner === prompt.owner;
+        if (isOwn && !isBefore && isReceived(turn)) this.#replaced.add(keyOf(turn.last));
+      }
+    }
+    for (const { id, last } of turns) if (this.#replaced.has(keyOf(last))) branch.delete(id);
   }
 
   /**

@@ -3,6 +3,7 @@
 
 import { Exchange } from "./exchange.js";
 import { follow } from "./follow.js";
+import { withHint } from "./hint.js";
 import { keyOf, treeOf } from "./turns.js";
 
 /** @import { UIMessageChunk } from "ai" */
@@ -13,7 +14,12 @@ import { keyOf, treeOf } from "./turns.js";
  * @typedef {object} Page the mounted `useRoomSync`
  * @property {() => void} update
  * @property {(turn: Turn) => void} rewind empties a response, so that it can be replayed
+ * @property {(metadata: object) => void} send makes `useChat` send its messages as they are
+ * @property {(id: string, newId: string) => void} rename changes the ID of a message
  */
+
+/** @returns {Promise<never>} */
+const never = () => new Promise(() => {});
 
 export class Transport {
   resumeStreamIsReplay = true;
@@ -23,8 +29,13 @@ export class Transport {
    */
   exchange;
   /**
+   * The request before that, if the page has read its whole response. The copy can lag behind.
+   * @type {Exchange | undefined}
+   */
+  previous;
+  /**
    * The response that `useChat` is reading from the room.
-   * @type {{turn: Turn, controller: AbortController} | undefined}
+   * @type {{turn: Turn, controller: AbortController, isReplaced?: boolean} | undefined}
    */
   following;
   /**
@@ -40,6 +51,11 @@ export class Transport {
   /** @type {Page | undefined} */
   #page;
   #settings;
+  /**
+   * The responses to follow, by the `metadata` of the request that stands in for a resume.
+   * @type {WeakMap<any, Turn>}
+   */
+  #resumes = new WeakMap();
   /** @type {Set<() => void>} */
   #watchers = new Set();
   /** @type {Set<string>} */
@@ -70,7 +86,7 @@ export class Transport {
     return () => {
       this.#page = this.dismissed = undefined;
       this.endReading();
-      this.exchange = undefined;
+      this.exchange = this.previous = undefined;
       this.notify();
     };
   }
@@ -95,6 +111,11 @@ export class Transport {
     for (const watcher of this.#watchers) watcher();
   }
 
+  /** @type {Page["rename"]} */
+  rename(id, newId) {
+    this.#page?.rename(id, newId);
+  }
+
   /** @param {string} text */
   warn(text) {
     if (!this.#warnings.has(text)) console.warn(`Ringpost: ${text}`);
@@ -115,11 +136,17 @@ export class Transport {
 
   /** @param {import("./exchange.js").SendOptions} options */
   async sendMessages(options) {
+    if (this.following) this.following.isReplaced = true;
+    this.following?.controller.abort();
+    const resumed = this.#resumes.get(options.metadata);
+    // An automatic request after the response repeats the metadata.
+    this.#resumes.delete(options.metadata);
+    if (resumed) return this.#follow(resumed, options.abortSignal, true);
     if (!this.#page) this.warn("call `useRoomSync(chat, transport)`, or the room is not used.");
     if (this.store.snapshot().hasNewer) this.store.actions.jumpTo();
-    this.following?.controller.abort();
+    this.previous = this.exchange?.isComplete ? this.exchange : undefined;
     const exchange = (this.exchange = new Exchange(this, options));
-    const chunks = exchange.read(this.#withParent(options), this.#settings());
+    const chunks = exchange.read(options, withHint(this.#settings(), this, options));
     this.#onStop(options.abortSignal, () => exchange.isReading && exchange.stop());
     return this.#toStream(chunks, () => {
       // On Stop, `useChat` cancels the stream before `#onStop` has run.
@@ -127,35 +154,52 @@ export class Transport {
     });
   }
 
-  /**
-   * A request with one message starts the chat over. If the page has not loaded the beginning of
-   * the chat, this names the message that precedes the page's instead.
-   * @param {import("./exchange.js").SendOptions} options
-   */
-  #withParent(options) {
-    if (options.messages.length !== 1 || !this.store.snapshot().hasOlder) return options;
-    const parentId = this.tree().turns.get(this.firstId ?? "")?.parentId;
-    return parentId ? { ...options, body: { ...options.body, ringpostParent: parentId } } : options;
-  }
-
   /** @param {{abortSignal?: AbortSignal}} options */
   async reconnectToStream({ abortSignal }) {
+    const turn = this.exchange?.isReading ? undefined : this.openResponse();
+    if (turn && !abortSignal && this.#page) {
+      // Older releases of the AI SDK report Stop only to `sendMessages`, so the response is read
+      // there. This call must not end, or `useChat` would forget that request.
+      const metadata = {};
+      this.#resumes.set(metadata, turn);
+      this.#page.rewind(turn);
+      this.#page.send(metadata);
+      return never();
+    }
     // `useChat` has just aborted its previous resume, which was not a Stop.
     this.following?.controller.abort();
-    const turn = this.exchange?.isReading ? undefined : this.openResponse();
     if (!turn) return null;
+    this.#page?.rewind(turn);
+    return this.#follow(turn, abortSignal, false);
+  }
+
+  /**
+   * @param {Turn} turn
+   * @param {AbortSignal | undefined} abortSignal
+   * @param {boolean} isRequest whether `useChat` takes this for a request. If one ends after the
+   *   next has begun, it forgets the next, which Stop then cannot reach.
+   */
+  #follow(turn, abortSignal, isRequest) {
     const controller = new AbortController();
+    /** @type {NonNullable<Transport["following"]>} */
     const following = (this.following = { turn, controller });
     this.dismissed = keyOf(turn.last);
     controller.signal.addEventListener("abort", () => {
       if (this.following === following) this.following = undefined;
     });
-    this.#page?.rewind(turn);
     this.#onStop(abortSignal, () => {
       if (!controller.signal.aborted) this.cancel(turn);
       controller.abort();
     });
-    return this.#toStream(follow(this.store, turn, controller.signal), () => {
+    const chunks = follow(this.store, turn, controller.signal);
+    async function* untilReplaced() {
+      try {
+        yield* chunks;
+      } catch (error) {
+        throw isRequest && following.isReplaced ? await never() : error;
+      }
+    }
+    return this.#toStream(untilReplaced(), () => {
       if (!abortSignal?.aborted) controller.abort();
     });
   }

@@ -25,6 +25,7 @@ import { withDecisions } from "./tools.js";
  * @property {string} [request] the room ID of the user's message that caused the response
  * @property {string} [run] identifies the call of `relay` that writes the response
  * @property {string} [parent] the ID of the preceding `UIMessage`
+ * @property {string | null} [base] the ID of the turn to follow if the room lacks `parent`
  * @property {string | null} [regenerates] replaces `parent` if the request named only the message to
  *   regenerate; `null` means the last one
  * @property {string} [continues] the ID of the `UIMessage` that the response extends
@@ -91,13 +92,13 @@ export function treeOf(messages, assistant) {
       const id = messageIdsOf(stored).at(-1);
       const parentId = header.parent ?? tree.promptOf(header.regenerates)?.id;
       const names = { id: id ?? keyOf(stored), parentId, owner: header.askedBy };
-      tree.add({ ...names, role, header }, stored);
+      tree.add({ ...names, role, header }, stored, header.base);
     } else if (partsOf(stored.body).length) {
       const { id, parent } = stored.body;
       const hasId = typeof id === "string" && id !== "";
       const parentId = hasId && (parent === null || typeof parent === "string") ? parent : undefined;
       const names = { id: hasId ? id : keyOf(stored), parentId, owner: stored.from };
-      tree.add({ ...names, role, header: undefined }, stored);
+      tree.add({ ...names, role, header: undefined }, stored, stored.body.base);
     }
   }
   return tree;
@@ -112,8 +113,9 @@ class Tree {
   /**
    * @param {Pick<Turn, "id" | "role" | "owner" | "parentId" | "header">} fields
    * @param {Stored} stored
+   * @param {unknown} base
    */
-  add(fields, stored) {
+  add(fields, stored, base) {
     /** @type {Turn} */
     const turn = { ...fields, parent: undefined, segments: [{ stored }], last: stored };
     const known = this.turns.get(turn.id);
@@ -129,7 +131,7 @@ class Tree {
 
     // An edit from a page that has not loaded the whole chat may lack its parent.
     if (turn.parentId === null) turn.parentId = this.turns.get(turn.id)?.parent?.id ?? null;
-    const branch = this.#branchFor(turn);
+    const branch = this.#branchFor(turn, base);
     const earlier = branch.find(({ id }) => id === turn.id);
     if (earlier) {
       Object.assign(earlier, { ...turn, parent: earlier.parent, parentId: earlier.parentId });
@@ -182,16 +184,21 @@ class Tree {
   /**
    * Returns the branch that a new turn follows.
    * @param {Turn} turn
+   * @param {unknown} base
    */
-  #branchFor({ parentId, owner }) {
+  #branchFor({ parentId, owner }, base) {
     if (parentId === undefined) return this.path;
     if (parentId === null) return this.#checkOut(undefined, owner);
-    const renamed = this.turns.get(keyOf({ from: owner, id: parentId }));
-    const parent = renamed?.owner === owner ? renamed : this.turns.get(parentId);
+    const find = (/** @type {string} */ id) => {
+      const renamed = this.turns.get(keyOf({ from: owner, id }));
+      return renamed?.owner === owner ? renamed : this.turns.get(id);
+    };
+    const parent = find(parentId);
     if (parent) return this.#checkOut(parent, owner);
     // Only the app has the parent, or it is not loaded. It may still have a child here.
     const sibling = [...this.turns.values()].find((turn) => turn.parentId === parentId);
-    return sibling ? this.#checkOut(sibling.parent, owner) : this.path;
+    const tip = sibling ? sibling.parent : typeof base === "string" ? find(base) : undefined;
+    return sibling || tip || base === null ? this.#checkOut(tip, owner) : this.path;
   }
 
   /**
@@ -288,7 +295,8 @@ async function replay(before, chunks) {
   const valid = error < 0 ? chunks : chunks.slice(0, error);
   // `useChat` does not show a step until it has content, unless the message has none at all.
   const shown = valid.findLastIndex(isShown);
-  const isEmpty = !before.parts.length && valid[shown]?.type === "start";
+  const isOnlyNamed = valid[shown]?.type === "start" && valid.findIndex(isShown) === shown;
+  const isEmpty = !before.parts.length && isOnlyNamed;
   /** @param {{writer: import("ai").UIMessageStreamWriter}} options */
   const execute = ({ writer }) => {
     for (const chunk of isEmpty ? valid : valid.slice(0, shown + 1)) {

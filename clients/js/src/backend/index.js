@@ -2,6 +2,7 @@
 
 import { RingpostError } from "../errors.js";
 import { connectionError, Nodes } from "./nodes.js";
+import { IS_UNAVAILABLE, isUnavailable } from "./outage.js";
 import { pipe } from "./pipe.js";
 import { send } from "./send.js";
 
@@ -22,6 +23,7 @@ export function createBackend(options) {
   return {
     send: sendAny,
     pipe: (source, options) => pipe(sendAny, source, options),
+    ...{ [IS_UNAVAILABLE]: isUnavailable.bind(undefined, nodes) },
 
     getUser: call("GET", "/v1/users/{user}"),
     getUserRooms: call("GET", "/v1/users/{user}/rooms"),

@@ -103,6 +103,17 @@ export class Nodes {
   }
 
   /**
+   * Returns, for each node, a function that reads a path from it without retries.
+   * @param {AbortSignal} signal
+   * @returns {((path: string) => Promise<any>)[]}
+   */
+  each(signal) {
+    return this.#urls.map(
+      (url) => (path) => this.#request(url, { method: "GET", path }, Infinity, signal),
+    );
+  }
+
+  /**
    * Switches to the next node, unless a concurrent request has already failed over from `index`.
    * @param {number} index
    */

@@ -20,6 +20,9 @@ const MockLanguageModel = mocks.MockLanguageModelV4 ?? mocks.MockLanguageModelV3
 const toChunks = (result, options) =>
   ai.toUIMessageStream?.({ stream: result.stream, ...options }) ?? result.toUIMessageStream(options);
 
+/** The major version, if the tests run on its oldest supported release. */
+export const OLDEST = process.env.RINGPOST_AI_MAJOR;
+
 /** One model invocation. The test writes its output. */
 class Call {
   #controller;
@@ -120,7 +123,7 @@ export async function assistant(t, cluster, backendOptions) {
 }
 
 /** Mounts `useChat` and waits until the room has loaded. */
-async function openPage(t, app, { user = "alice", url, pageSize, WebSocket, ...chatOptions }) {
+async function openPage(t, app, { user = "alice", url, pageSize, WebSocket, bodyOf, ...chatOptions }) {
   const page = {
     renders: 0,
     texts: () => page.chat.messages.map(textOf),
@@ -140,7 +143,7 @@ async function openPage(t, app, { user = "alice", url, pageSize, WebSocket, ...c
   };
   function fetch(_, { body }) {
     app.requests.push(JSON.parse(body));
-    return app.post(user, JSON.parse(body));
+    return app.post(user, bodyOf?.(JSON.parse(body)) ?? JSON.parse(body));
   }
   const sendAutomaticallyWhen = (chat) =>
     ai.lastAssistantMessageIsCompleteWithApprovalResponses(chat) ||

@@ -4,7 +4,6 @@
 import { mount } from "./react.js";
 
 import assert from "node:assert/strict";
-import { createRequire } from "node:module";
 import { isDeepStrictEqual } from "node:util";
 
 import { Chat, useChat } from "@ai-sdk/react";
@@ -16,10 +15,10 @@ import { RingpostProvider } from "ringpost/react";
 
 import { WebSocket } from "./platform.js";
 import { expectedPrompt } from "./prompt.js";
-import { PAUSE, Scenario, THROW } from "./scenario.js";
+import { BODIES, PAUSE, Scenario, THROW } from "./scenario.js";
 import { until, within } from "./wait.js";
 
-const IS_AI_6 = createRequire(import.meta.url)("ai/package.json").version.startsWith("6.");
+const IS_AI_6 = process.env.RINGPOST_AI_MAJOR === "6";
 const USER = "alice";
 const STEPS = 6;
 /** The prefix of the IDs that the reference generates. Only these may differ in the room. */
@@ -87,6 +86,17 @@ async function* streamOf(chunks, hold) {
   }
 }
 
+/**
+ * If a `start` changes the ID of a message that has content, `useChat` adds a second message, which
+ * the app's database does not get. The room shows one, as if the last ID had come first.
+ */
+function withOneId(chunks) {
+  const messageId = chunks.findLast((chunk) => chunk.messageId)?.messageId;
+  const first = chunks.find(({ transient }) => !transient);
+  const named = chunks.map((chunk) => (chunk.messageId ? { ...chunk, messageId } : chunk));
+  return !messageId || first.messageId ? named : [{ type: "start", messageId }, ...named];
+}
+
 /** A chat without Ringpost. It records everything that the room must reproduce. */
 class Reference {
   requests = [];
@@ -97,13 +107,17 @@ class Reference {
   #responseOf = new Map();
   #finished = 0;
 
-  constructor(id, scenario) {
-    let ids = 0;
+  constructor(id, scenario, bodyOf) {
+    let [ids, request] = [0, undefined];
+    const prepareSendMessagesRequest = (options) => {
+      request = asJson(options);
+      return { body: bodyOf?.(options) };
+    };
     const fetch = async (_, { body, signal }) => {
       this.requests.push(JSON.parse(body));
-      const response = scenario.response(JSON.parse(body));
+      const response = scenario.response(request);
       this.responses.push(response);
-      response.prompt = this.#promptFor(JSON.parse(body).messages);
+      response.prompt = this.#promptFor(request.messages);
       // An exception discards the chunks that are still on their way.
       const hold = async (type) => {
         await until("the marker arrives", () => response.marker === type);
@@ -111,11 +125,12 @@ class Reference {
         await this.chat.stop();
         signal.throwIfAborted();
       };
-      return toHttp(response, ReadableStream.from(streamOf(asJson(response.chunks), hold)));
+      const chunks = withOneId(asJson(response.chunks));
+      return toHttp(response, ReadableStream.from(streamOf(chunks, hold)));
     };
     this.chat = new Chat({
       id,
-      transport: new ai.DefaultChatTransport({ fetch }),
+      transport: new ai.DefaultChatTransport({ fetch, prepareSendMessagesRequest }),
       generateId: () => `${GENERATED}${++ids}`,
       sendAutomaticallyWhen,
       onToolCall: ({ toolCall }) => void this.callbacks.push(asJson(toolCall)),
@@ -139,6 +154,11 @@ class Reference {
       return later.map(endingOf).join().includes("failed,failed");
     };
     return expectedPrompt(messages, endingOf, hasLostFiles);
+  }
+
+  /** Forgets the requests so far, which the room is not to repeat. */
+  migrate() {
+    [this.requests, this.responses, this.callbacks, this.#finished] = [[], [], [], 0];
   }
 
   async perform(action) {
@@ -173,8 +193,12 @@ class Run {
   /** The functions that resume paused responses. */
   #paused = new Map();
   #pages = new Set();
+  #bodyOf;
+  /** The messages in the app's database, if it has one. Pages begin with them. */
+  saved;
 
-  constructor(t, { backend, url, room, api }, reference) {
+  constructor(t, { backend, url, room, api, bodyOf }, reference) {
+    this.#bodyOf = bodyOf;
     this.#api = api;
     this.#t = t;
     this.#backend = backend;
@@ -189,9 +213,12 @@ class Run {
     const fetch = (_, { body }) => this.#route(JSON.parse(body));
     const onToolCall = ({ toolCall }) => void this.#callbacks.push(asJson(toolCall));
     const onData = (part) => void (page.isActing && this.#callbacks.push(asJson(part)));
+    const prepareSendMessagesRequest = this.#bodyOf && ((all) => ({ body: this.#bodyOf(all) }));
+    const messages = structuredClone(this.saved);
     function Page() {
-      const transport = useRoomTransport(room, { fetch });
-      page.chat = useChat({ id: room, transport, sendAutomaticallyWhen, onToolCall, onData });
+      const transport = useRoomTransport(room, { fetch, prepareSendMessagesRequest });
+      const callbacks = { sendAutomaticallyWhen, onToolCall, onData };
+      page.chat = useChat({ id: room, messages, transport, ...callbacks });
       page.conversation = useRoomSync(page.chat, transport);
     }
     const { unmount } = mount(
@@ -210,12 +237,15 @@ class Run {
   }
 
   async #route(body) {
-    const index = this.#requests.push(body) - 1;
+    const { ringpost, ...ofApp } = body;
+    // The standard body needs a hint only for messages that the room lacks.
+    const index = this.#requests.push(this.#bodyOf || this.saved ? ofApp : body) - 1;
+    const last = body.message ?? body.messages?.at(-1);
     const response = this.#reference.responses[index];
     assert.ok(response, "the reference has not sent this request");
     const chunks = asJson(response.chunks);
     for (const chunk of chunks) {
-      if (chunk.messageId && response.isContinuation) chunk.messageId = body.messages.at(-1).id;
+      if (chunk.messageId && response.isContinuation) chunk.messageId = last.id;
     }
     const isHttp = response.isHttp && this.#api === "relay";
     const seen = this.#callbacks.length;
@@ -286,6 +316,7 @@ class Run {
       isBusy: !["ready", "error"].includes(chat.status),
     });
     await this.#expect("the second device", () => idleViewOf(other), idle);
+    this.saved &&= asJson(page.chat.messages);
     const reloaded = await this.open();
     await this.#expect("the reloaded page", () => idleViewOf(reloaded), idle);
     // By now, the room has been merged into the asking page too.
@@ -300,6 +331,7 @@ class Run {
   async #compareMidStream(response, page, other) {
     const { paused, isThrottled, stopOn } = response;
     await this.#expect("the asking page, mid-stream,", () => page.chat.messages, paused);
+    this.saved &&= asJson(page.chat.messages.slice(0, response.isContinuation ? undefined : -1));
     const reloaded = await this.open();
     for (const [name, follower] of [["second device", other], ["reloaded page", reloaded]]) {
       await this.#expect(`the ${name}'s status`, () => follower.chat.status, "streaming");
@@ -307,19 +339,22 @@ class Run {
       const read = () => asFollowed(follower.chat.messages);
       await this.#expect(`the ${name}, mid-stream,`, read, asFollowed(paused));
     }
-    reloaded.close();
     const resume = await until("the response is paused", () => this.#paused.get(response));
-    if (stopOn) await { page, other }[stopOn].chat.stop();
+    if (stopOn) await { page, other, reloaded }[stopOn].chat.stop();
     else resume();
+    if (stopOn === "reloaded") await within("the model is stopped", Promise.all(this.#copies));
+    reloaded.close();
   }
 }
 
 /**
  * Removes what differs until a followed response ends. Its calls are `providerExecuted`, so that
- * the page runs no tools, and `ai` 6 has no chunk that could carry the user's approval.
+ * the page runs no tools, and `ai` 6 has no chunk that could carry the user's approval. It keeps
+ * the ID that it had when the page began to follow it.
  */
 function asFollowed(messages) {
   const copy = asJson(messages);
+  delete copy.at(-1)?.id;
   for (const part of copy.at(-1)?.parts ?? []) {
     delete part.providerExecuted;
     if (IS_AI_6 && part.approval) part.approval = { id: part.approval.id };
@@ -327,15 +362,26 @@ function asFollowed(messages) {
   return copy;
 }
 
-/** Plays the scenario of a seed. Rejects at the first difference. */
-export async function play(t, { backend, url, seed, api }) {
-  const room = `${api}-${seed}`;
-  const scenario = new Scenario(seed);
-  const reference = new Reference(room, scenario);
-  const run = new Run(t, { backend, url, room, api }, reference);
+/**
+ * Plays the scenario of a seed. Rejects at the first difference. `body` is a key of `BODIES`. With
+ * `hasHistory`, the app has a database, and the chat has begun before it had a room.
+ */
+export async function play(t, { backend, url, seed, api, body, hasHistory }) {
+  const room = crypto.randomUUID();
+  const bodyOf = BODIES[body];
+  const scenario = new Scenario(seed, { hasPrompt: body !== "a body for each trigger" });
+  const reference = new Reference(room, scenario, bodyOf);
+  const run = new Run(t, { backend, url, room, api, bodyOf }, reference);
   const steps = [];
   await backend.addMember(room, USER);
   try {
+    if (hasHistory) {
+      for (const _ of [1, 2, 3]) {
+        await reference.perform(scenario.action(reference.chat.messages, "send").action);
+      }
+      for (const side of [reference, scenario]) side.migrate();
+      run.saved = asJson(reference.chat.messages);
+    }
     let [page, other] = await Promise.all([run.open(), run.open()]);
     while (steps.length < STEPS) {
       const { name, action } = scenario.action(reference.chat.messages);

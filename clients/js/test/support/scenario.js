@@ -11,12 +11,33 @@ export const THROW = { type: "data-throw", data: null, transient: true };
 /** The chunks after which a response can be paused or stopped. */
 const PAUSABLE = /^(text-delta|reasoning-delta|tool-input-delta|tool-input-available)$/;
 
+const DEVICES = ["page", "other", "reloaded"];
 const WORDS = ["Paris", "Rome ", " ", "\n\n", "é", "日本語", "🙂", '"quoted"', "\\", "\u2028"];
 const FILES = [
   { type: "file", mediaType: "image/png", url: "data:image/png;base64,iVBORw0KGgo=" },
   { type: "file", mediaType: "application/pdf", url: "https://example.com/report.pdf" },
   { type: "file", mediaType: "image/png", url: `data:image/png;base64,${"QUJD".repeat(3000)}` },
 ];
+
+/** The values of `prepareSendMessagesRequest` in the AI SDK's documentation and templates. */
+export const BODIES = {
+  "the standard body": undefined,
+  "the last message": ({ id, messages }) => ({ id, message: messages.at(-1) }),
+  "the last message in a list": ({ id, messages }) => ({ id, messages: messages.slice(-1) }),
+  "the last few messages": ({ messages, trigger, messageId }) => {
+    return { messages: messages.slice(-3), trigger, messageId };
+  },
+  "a body for each trigger": ({ id, messages, trigger, messageId }) =>
+    trigger === "submit-message"
+      ? { trigger: "submit-user-message", id, message: messages.at(-1), messageId }
+      : { trigger: "regenerate-assistant-message", id, messageId },
+  "the chatbot template's body": ({ id, messages, body }) => {
+    const isDecided = ({ state }) => ["approval-responded", "output-denied"].includes(state);
+    const last = messages.at(-1);
+    const sendsAll = last.role !== "user" || messages.some(({ parts }) => parts.some(isDecided));
+    return { id, ...(sendsAll ? { messages } : { message: last }), ...body };
+  },
+};
 
 export class Scenario {
   #state;
@@ -27,9 +48,13 @@ export class Scenario {
   #roomBranches = [];
   #hasFailed = false;
   #throttled = new WeakSet();
+  /** The actions that the app does not offer. */
+  #without;
 
-  constructor(seed) {
+  /** Without `hasPrompt`, a regeneration does not send its prompt, and so cannot change it. */
+  constructor(seed, { hasPrompt }) {
     this.#state = seed;
+    this.#without = hasPrompt ? [] : ["edit and regenerate"];
   }
 
   /** Mulberry32. */
@@ -76,12 +101,14 @@ export class Scenario {
    * Returns a user's next action, which sends at least one request. It refers to messages by
    * position, because each side generates its own IDs.
    */
-  action(messages) {
+  action(messages, chosen) {
     const step = this.#branches.push(structuredClone(messages)) - 1;
     const waiting = (messages.at(-1)?.parts ?? []).filter(isWaiting);
     const canDecide = waiting.length > 0 && !this.#hasFailed;
     const names = ["send", "send", "edit", "edit and regenerate", "regenerate", "switch branch"];
-    const name = step === 0 ? "send" : canDecide && !this.#oneIn(5) ? "decide" : this.pick(names);
+    const offered = names.map((name) => (this.#without.includes(name) ? "regenerate" : name));
+    if (step === 0) chosen = "send";
+    const name = chosen ?? (canDecide && !this.#oneIn(5) ? "decide" : this.pick(offered));
     const perform = this.#actions(messages, waiting)[name]();
     const action = (chat) => {
       const side = chat.setMessages ? this.#roomBranches : this.#branches;
@@ -90,6 +117,13 @@ export class Scenario {
       return perform(chat, setMessages, side);
     };
     return { name, action };
+  }
+
+  /** Continues as an app whose database has the chat so far, and keeps no other branches. */
+  migrate() {
+    this.#without.push("switch branch");
+    // Only the room could prove who may approve.
+    this.#hasFailed = true;
   }
 
   #actions(messages, waiting) {
@@ -174,6 +208,10 @@ export class Scenario {
     const metadata = () => this.#sometimes({ messageMetadata: this.#value() });
     const start = { type: "start", ...(this.#oneIn(2) && { messageId }), ...metadata() };
     const chunks = this.#oneIn(8) ? [] : [start];
+    // What `createUIMessageStream` writes before it merges the model's stream.
+    const hasPrefix = this.#oneIn(3);
+    if (hasPrefix) chunks.unshift(...this.#several(3, () => this.#annotation()).flat());
+    if (!continued && this.#oneIn(8)) chunks.unshift({ type: "start", messageId: this.#id("own") });
     for (const { state, toolCallId, approval } of continued?.parts ?? []) {
       if (state !== "approval-responded") continue;
       const result = { type: "tool-output-available", output: this.#value() };
@@ -182,19 +220,27 @@ export class Scenario {
     const steps = this.#several(2, () => this.#several(3, () => this.#content()).flat());
     if (this.#oneIn(3)) steps.push(this.#several(2, () => this.#waitingCall()).flat());
     else if (!this.#oneIn(4)) steps.push(this.#block("text"));
-    for (const step of steps) chunks.push({ type: "start-step" }, ...step, { type: "finish-step" });
+    // Each of several merged streams has its own `start` and `finish`.
+    const isMerged = chunks.includes(start) && this.#oneIn(3);
+    for (const step of steps) {
+      if (isMerged && step !== steps[0]) chunks.push({ type: "finish" }, { ...start });
+      chunks.push({ type: "start-step" }, ...step, { type: "finish-step" });
+    }
     chunks.push({ type: "finish", finishReason: "stop", ...metadata() });
+    if (this.#oneIn(4)) chunks.push(...this.#annotation());
 
     this.#hasFailed = this.#oneIn(6);
     if (this.#hasFailed) {
       chunks.length = this.#below(this.#oneIn(3) ? 3 : chunks.length);
+      // Whether `useChat` shows an empty last step depends on how often it has copied the message.
+      if (hasPrefix && chunks.at(-1)?.type === "start-step") chunks.pop();
       chunks.push(this.pick([{ type: "error", errorText: "The model is overloaded." }, THROW]));
     }
     const pauses = [...chunks.keys()].filter((index) => PAUSABLE.test(chunks[index].type));
     const pause = pauses.length && this.#oneIn(2) ? this.pick(pauses) + 1 : 0;
     if (pause) chunks.splice(pause, 0, PAUSE);
     const isThrottled = chunks.slice(0, pause).some((chunk) => this.#throttled.has(chunk));
-    const stopOn = pause && !isThrottled && this.#oneIn(3) && this.pick(["page", "other"]);
+    const stopOn = pause && !isThrottled && this.#oneIn(3) && this.pick(DEVICES);
     const ending = stopOn ? "stopped" : this.#hasFailed ? "failed" : undefined;
     this.#hasFailed = Boolean(ending);
     const isHttp = this.#oneIn(2);
@@ -207,12 +253,21 @@ export class Scenario {
   }
 
   #content() {
-    const sourceId = this.#id("source");
-    const data = (fields) => ({ type: "data-artifact", data: this.#value(), ...fields });
     return this.pick([
       () => this.#block("text"),
       () => this.#block("reasoning"),
       () => this.#throttle(this.#interleave(this.#block("text"), this.#block("reasoning"))),
+      () => this.#serverCall(),
+      () => this.#serverCall(),
+      ...Array(7).fill(() => this.#annotation()),
+    ])();
+  }
+
+  /** Returns chunks that an app writes itself, and that need no step. */
+  #annotation() {
+    const sourceId = this.#id("source");
+    const data = (fields) => ({ type: "data-artifact", data: this.#value(), ...fields });
+    return this.pick([
       () => [data()],
       () => [data({ transient: true })],
       () => this.#throttle(this.#several(3, () => data({ id: this.pick(["chart", "table"]) }))),
@@ -220,8 +275,6 @@ export class Scenario {
       () => [{ type: "source-url", sourceId, url: "https://example.com/", ...this.#provider() }],
       () => [{ type: "source-document", sourceId, mediaType: "text/plain", title: this.#text() }],
       () => [{ type: "message-metadata", messageMetadata: this.#value() }],
-      () => this.#serverCall(),
-      () => this.#serverCall(),
     ])();
   }
 

@@ -4,6 +4,7 @@ The response's ID is the lock on the turn. It derives from the request, and a ro
 only once. Of all copies of a request, at any number of backends, one therefore calls the model.
 """
 
+import functools
 import hashlib
 from typing import Any, cast
 
@@ -12,8 +13,9 @@ from .._error import RingpostError
 from .._http import encode
 from .._retries import new_id
 from ..types import Message
+from .approvals import check_decisions
 from .chunks import Part, omit, pick
-from .fit import fit_request
+from .fit import fit_request, request_fits
 from .options import Options
 from .request import ALREADY_CLAIMED, Rejection, Request, approvals_in, as_dict, decisions_in, is_user_part
 
@@ -28,27 +30,42 @@ class Claim:
         self._request = request
         self._options = options
         self._run = new_id()
-        self._body: Part | None = None
         self._decisions = decisions_in(request.message["parts"]) if request.is_continuation else []
         self._approvals = approvals_in(request.message["parts"]) if request.is_continuation else []
-        self._key = self._derive_key()
 
     async def acquire(self, backend: AsyncBackend) -> Message:
-        """Returns the message that opened the response. It is safe to retry after an outage.
+        """Runs the checks, and returns the message that opened the response.
 
         Raises:
-            Rejection: The user's name is reserved, or another call has claimed the turn.
+            Rejection: The request decides another user's tool call, or another call has claimed
+                the turn.
         """
-        return await self._open(backend, await self._store(backend))
+        request, options, body = self._request, self._options, self._full_body()
+        decides, fits = request.continued or request.approvals, request_fits(body, options)
+        if decides or not fits:
+            await self._authorize(backend)
+        if decides:
+            await check_decisions(backend, request, options)
+        body = body if fits else await fit_request(body, options)
+        return await self._open(backend, await self._store(backend, body))
 
-    async def _store(self, backend: AsyncBackend) -> str:
+    async def _authorize(self, backend: AsyncBackend) -> None:
+        """Checks the user's permission before costly work. Storing the request checks it too."""
+        user, room = self._options.user, self._options.room
+        try:
+            # Cancelling a message that does not exist needs the permission, and changes nothing.
+            await backend.send(
+                {"type": "cancel", "from": user, "to": {"room": room}, "target": new_id(), "as_user": True}
+            )
+        except RingpostError as error:
+            if error.code != "not_found":
+                raise
+
+    async def _store(self, backend: AsyncBackend, body: Part) -> str:
         """Stores the request with the user's permissions, and returns its ID in the room."""
         request, options = self._request, self._options
-        if not options.user or options.user == options.assistant:
-            raise Rejection(403, "You may not write in this chat.")
-        self._body = self._body or await fit_request(self._full_body(), options)
         id = self._run if request.is_continuation else self._key
-        message = {"from": options.user, "to": {"room": options.room}, "id": id, "body": self._body}
+        message = {"from": options.user, "to": {"room": options.room}, "id": id, "body": body}
         silent = request.is_continuation or request.is_regeneration
         await backend.send(cast(Message, {**message, "silent": silent, "as_user": True}))
         return id
@@ -102,7 +119,8 @@ class Claim:
             return {}
         return dict(page["messages"][0]) if page["messages"] else {}
 
-    def _derive_key(self) -> str:
+    @functools.cached_property
+    def _key(self) -> str:
         """Two edits or regenerations can have equal bodies, so those are never duplicates."""
         id, parts = self._request.message.get("id"), self._request.message["parts"]
         if self._request.is_continuation:

@@ -43,6 +43,10 @@ async def uploaded(part: Part, options: Options) -> Part | None:
         return None
 
 
+def request_fits(body: Part, options: Options) -> bool:
+    return size_of(body) <= options.message_bytes_max - RESERVE_BYTES
+
+
 async def fit_request(body: Part, options: Options) -> Part:
     """Returns the body of a user's message, with as few of its largest items replaced as needed."""
     bytes_max = options.message_bytes_max - RESERVE_BYTES

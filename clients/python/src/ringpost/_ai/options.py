@@ -15,4 +15,5 @@ class Options:
     message_bytes_max: int
     response_bytes_max: int
     upload: Callable[[Part], Awaitable[str]] | None
+    run_if_unavailable: bool
     on_error: Callable[[Exception], object]

@@ -10,28 +10,30 @@ import inspect
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from typing import Generic, TypeAlias, TypeVar
+from weakref import WeakValueDictionary
 
 from .._async.backend import AsyncBackend
 from .._async.pipe import Pipe
 from .._deltas import Ended
 from .._error import RingpostError
 from .._retries import RETRYABLE_CODES, new_id
-from .._tasks import Background, close_source, scope
+from .._tasks import Background, Slots, close_source, scope
 from ..types import Message
 from .chunks import ADDED_ID, Chunks, Decoder, Part, to_json, to_parts
 from .claim import Claim
 from .fit import fit_response
 from .options import Options
-from .request import Rejection, parse
+from .outage import is_down
+from .request import NOT_ALLOWED, Rejection, Request, parse
 
 T = TypeVar("T")
 Source: TypeAlias = Chunks | Callable[[], Chunks | Awaitable[Chunks]]
 
-# How long each step of a claim may take before we check whether Ringpost is down.
-CLAIM_TIMEOUT_S = 2
-# The timeout of that check, and the interval at which it is repeated.
-PROBE_S = 1
-PROBE_ID = "ringpost-probe"
+# A claim holds one of the backend's 32 request slots for as long as a callback takes. A user's
+# further claims wait, up to the backend's timeout, so that a burst leaves slots for everyone else.
+USER_CLAIMS_MAX = 4
+# With `run_if_unavailable`, how often a pending claim checks whether Ringpost is down.
+PROBE_S = 2
 # How long the end of the HTTP response waits for the copy, so that a shutdown waits for both.
 DRAIN_S = 5
 # Minimum and maximum interval between appends. The maximum is the latency of Stop.
@@ -42,9 +44,12 @@ APPEND_S_MAX = 1
 KEEP_ALIVE_S = 3
 # The AI SDK's wording. An exception's own message may contain secrets.
 FAILURE = {"type": "error", "errorText": "An error occurred."}
+UNAVAILABLE = "Ringpost is unavailable, so the route runs without checks and without a copy"
 
 # The turns in progress, each with its event loop's `scope` and the task that outlasts its work.
 turns: dict["Turn", tuple[object, Background[None]]] = {}
+# The slots of each user who has a claim in progress, by event loop.
+user_slots: WeakValueDictionary[tuple[object, str], Slots] = WeakValueDictionary()
 
 
 def log_error(error: Exception) -> None:
@@ -63,12 +68,13 @@ async def relay(
     upload: Callable[[Part], Awaitable[str]] | None = None,
     message_bytes_max: int = 64 * 1024,
     response_bytes_max: int = 512 * 1024,
+    run_if_unavailable: bool = False,
     on_error: Callable[[Exception], object] = log_error,
 ) -> AsyncGenerator[str]:
     """Returns `stream` as server-sent events for an HTTP response, and copies the turn into a room.
 
-    The stream is read once the user's message has been accepted, or after a few seconds if Ringpost
-    is down. Stop cancels it at its current `await`. A disconnect does so only if there is no copy.
+    The stream is read once the user's message has been accepted. Stop cancels it at its current
+    `await`. A disconnect does so only if there is no copy.
 
     Args:
         stream: The AI SDK's chunks, as dicts or as server-sent events. It can also be a function
@@ -81,6 +87,9 @@ async def relay(
         upload: Stores a file part that is too large for the room, and returns its URL.
         message_bytes_max: The nodes' `--max-message-bytes`.
         response_bytes_max: The nodes' `--max-open-message-bytes`.
+        run_if_unavailable: If no node can be connected to, or the room has no quorum or owner, read
+            the stream without any checks and without a copy, instead of rejecting with 503. Set it
+            only if your route authorizes the request itself. It does not apply to approvals.
         on_error: Receives errors from the stream, and failures of Ringpost. They are logged by
             default.
 
@@ -95,13 +104,16 @@ async def relay(
         message_bytes_max=message_bytes_max,
         response_bytes_max=response_bytes_max,
         upload=upload,
+        run_if_unavailable=run_if_unavailable,
         on_error=on_error,
     )
     try:
         if not room:
             raise ValueError("room must be the name of the chat's room")
         request = parse(body)
-        opening = await acquire_unless_down(backend, Claim(request, options), options)
+        if not user or user == assistant:
+            raise Rejection(403, NOT_ALLOWED)
+        opening = await acquire(backend, request, options)
     except RingpostError as error:
         await close_source(stream)
         raise rejection_for(error, options) from error
@@ -123,42 +135,52 @@ async def drain_relays() -> None:
             await task.wait()
 
 
-async def acquire_unless_down(backend: AsyncBackend, claim: Claim, options: Options) -> Message | Background[Message]:
-    """Waits for a claim for as long as the room accepts the backend's own writes.
-
-    A slow or failing moderation callback is not an outage, and must not let the request through.
-    During an outage, this returns the task that keeps trying.
-    """
+async def acquire(backend: AsyncBackend, request: Request, options: Options) -> Message | None:
+    """Returns the message that opened the response, or `None` if the route may run without one."""
+    slots = user_slots.setdefault((scope(), options.user), Slots(USER_CLAIMS_MAX))
+    if not await slots.take(backend._timeout_s):
+        raise RingpostError("rate_limited", "a user has too many requests in flight", retry=True, retry_after_s=1)
     try:
-        return await claim.acquire(backend.with_timeout(CLAIM_TIMEOUT_S))
+        claim = Claim(request, options)
+        # Only the room knows who may approve.
+        if not options.run_if_unavailable or request.approvals:
+            return await claim.acquire(backend)
+        if not (opening := await acquire_unless_down(backend, claim, options.room)):
+            options.on_error(RingpostError("unreachable", UNAVAILABLE, retry=True))
+        return opening
+    finally:
+        slots.release()
+
+
+async def acquire_unless_down(backend: AsyncBackend, claim: Claim, room: str) -> Message | None:
+    """Gives up on a claim, and returns `None`, once Ringpost has proved to be down."""
+    claiming = Background(lambda: claim.acquire(backend))
+    try:
+        while not await claiming.wait(PROBE_S):
+            # A verdict that has arrived in the meantime takes precedence.
+            if await is_down(backend, room) and not await claiming.wait(0):
+                return None
+        return claiming.result()
     except RingpostError as error:
-        if not is_outage(error):
-            raise
-    opening = Background(lambda: claim.acquire(backend))
-    # Cancelling a message that does not exist needs the room's replicas, and changes nothing.
-    probe: Message = {"type": "cancel", "from": options.assistant, "to": {"room": options.room}, "target": PROBE_ID}
-    while True:
-        try:
-            await backend.with_timeout(PROBE_S).send(probe)
-        except RingpostError as error:
-            if is_outage(error):
-                return opening
-        if await opening.wait(PROBE_S):
-            return opening.result()
+        if is_inconclusive(error) and await is_down(backend, room):
+            return None
+        raise
+    finally:
+        claiming.abandon()
 
 
-def is_outage(error: RingpostError) -> bool:
-    """Returns whether a request failed for a reason that has nothing to do with its user."""
+def is_inconclusive(error: RingpostError) -> bool:
+    """Returns whether a request failed without a verdict on its user, such as a rate limit."""
     # Only an overloaded cluster or client says when to retry.
     return error.code in RETRYABLE_CODES and (error.code != "rate_limited" or error.retry_after_s > 0)
 
 
 def rejection_for(error: RingpostError, options: Options) -> Rejection:
     if error.code == "not_allowed":
-        return Rejection(403, "You may not write this in this chat.")
+        return Rejection(403, NOT_ALLOWED)
     if error.code == "too_large":
         return Rejection(413, "The message is too large.")
-    if error.retry and not is_outage(error):
+    if error.retry and not is_inconclusive(error):
         return Rejection(429, "Too many messages. Try again later.")
     options.on_error(error)
     if error.code == "bad_request":
@@ -179,9 +201,9 @@ class Turn:
         self._is_copying = False
         self._aborted = asyncio.Event()
 
-    async def start(self, stream: Source, opening: Message | Background[Message]) -> AsyncGenerator[str]:
-        """Starts the model. During an outage, `opening` is the claim that is still being made."""
-        self._is_copying = not isinstance(opening, Background)
+    async def start(self, stream: Source, opening: Message | None) -> AsyncGenerator[str]:
+        """Starts the model. Without an `opening`, there is no copy."""
+        self._is_copying = opening is not None
         copy, abort = Background(lambda: self._copy(opening)), Background(self._aborted.wait)
         chunks: Chunks | None = None
 
@@ -269,18 +291,14 @@ class Turn:
         self._push(chunk)
 
     def _push(self, chunk: Part) -> None:
-        self._send(chunk)
+        self._client.push(f"data: {to_json(chunk)}\n\n")
         self._room.push(chunk)
 
-    def _send(self, chunk: Part) -> None:
-        self._client.push(f"data: {to_json(chunk)}\n\n")
-
-    async def _copy(self, opening: Message | Background[Message]) -> None:
+    async def _copy(self, opening: Message | None) -> None:
+        if opening is None:
+            self._room.close()
+            return
         try:
-            if isinstance(opening, Background):
-                await opening.wait()
-                opening = opening.result()
-                self._is_copying = True
             pipe = OpenPipe(
                 self._backend, opening, join_s=JOIN_S, keep_alive_s=APPEND_S_MAX, on_stop=None, traceparent=None
             )
@@ -292,13 +310,8 @@ class Turn:
             if code == "closed" and state != "timed_out":
                 self._aborted.set()
                 return
-            # A rejection that arrives after an outage still ends the response.
-            is_down = isinstance(error, RingpostError) and is_outage(error)
-            is_rejected = not self._is_copying and not is_down
             self._is_copying = False
-            if is_rejected:
-                self._send(FAILURE)
-            if is_rejected or self._client.is_closed:
+            if self._client.is_closed:
                 self._aborted.set()
             self._options.on_error(error)
 

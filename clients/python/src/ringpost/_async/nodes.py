@@ -41,7 +41,7 @@ class Nodes:
         # Validate the key here, because httpx would include it in its error message.
         if not (key.isascii() and key.isprintable()):
             raise ValueError("api_key must be a single line of ASCII")
-        self._urls = [url.rstrip("/") for url in urls]
+        self.urls = [url.rstrip("/") for url in urls]
         self._current = 0
         self._headers = {"Authorization": f"Bearer {key}"} if key else {}
         self._attempt_timeout_s = attempt_timeout_s
@@ -94,6 +94,10 @@ class Nodes:
             failures[0].definite = all(failure.definite for failure in failures)
             raise failures[0]
 
+    async def probe(self, url: str, call: Call, timeout_s: float) -> httpx.Response:
+        """Sends `call` to one node, once. It takes no slot, because an outage can occupy them all."""
+        return await self._request(url, call, httpx.Timeout(timeout_s))
+
     @contextlib.asynccontextmanager
     async def _slot(self, deadline: Deadline) -> AsyncIterator[int]:
         """Acquires a request slot, and yields the index of the node to use.
@@ -116,14 +120,14 @@ class Nodes:
         # Concurrent calls tend to fail together. Only the first failure advances the index, so
         # that a late failure cannot switch back to a bad node.
         if node == self._current and any(error.code in ("unreachable", "unknown") for error in errors):
-            self._current = (node + 1) % len(self._urls)
+            self._current = (node + 1) % len(self.urls)
 
     def _attempt_limit_s(self, deadline: Deadline) -> float:
         # A timeout of 0 would put the socket in non-blocking mode.
         return max(min(self._attempt_timeout_s, deadline.remaining_s), 0.001)
 
     async def _attempt(self, node: int, call: Call, deadline: Deadline) -> httpx.Response:
-        url, limit_s = self._urls[node], self._attempt_limit_s(deadline)
+        url, limit_s = self.urls[node], self._attempt_limit_s(deadline)
         if not call.is_mutation and not call.is_stream:
             return await self._request(url, call, httpx.Timeout(limit_s))
         # A slow node would still apply an abandoned mutation, possibly after the caller's next one,
