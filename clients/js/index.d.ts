@@ -398,6 +398,8 @@ export interface State {
   state: "connecting" | "connected" | "closed";
   /** The ID of the connected node. */
   node?: string;
+  /** The ID of the current session. */
+  session?: string;
   /** Present if the client resumed from a position. `false` if messages since then were lost. */
   recovered?: boolean;
   /** Why the client is not connected. */
@@ -479,6 +481,8 @@ export interface Client<Body = any> extends AsyncIterable<Message<Body>> {
   readonly url: Options["url"];
   /** The ID of the connected node. */
   readonly node: string | undefined;
+  /** The ID of the current session, as your backend sees it. Each connection has a new one. */
+  readonly session: string | undefined;
   /** The inbox position of the last consumed message. Persist it to pass as `resume` later. */
   readonly position: Position | undefined;
   readonly stats: { reconnects: number; redirects: number; repeatsDropped: number };
@@ -585,8 +589,9 @@ export interface Client<Body = any> extends AsyncIterable<Message<Body>> {
     History<(StoredMessage<Body> & { type: "message" }) | (Changed<Body> & { type: "changed" })>
   >;
   /**
-   * Calls a method on your backend and returns its result. Calls are never retried. On failure, the
-   * error's `definite` indicates whether the call is known to have had no effect.
+   * Calls a method on your backend and returns its result. Calls run concurrently, time out after
+   * the node's `--call-timeout`, and are never retried. If the backend responds with an error, the
+   * call rejects with its `code` and `message`. The code `unknown` means that it may have run.
    */
   call(method: string, body?: unknown): Promise<unknown>;
   /**
@@ -637,7 +642,9 @@ export type ErrorCode =
   | "session_limit"
   | "disconnected"
   | "replaced"
-  | "not_understood";
+  | "not_understood"
+  // A `call` can fail with any code that your backend chooses.
+  | (string & {});
 
 /** A request or connection error. */
 export declare class RingpostError extends Error {

@@ -52,6 +52,11 @@ export interface Storage {
    * operations when it connects.
    */
   onSaved?(listener: (operation: SavedOperation) => void): () => void;
+  /**
+   * Calls the listener when saved operations may have been lost, for example because the browser
+   * cleared the site's data. The outbox then saves all of its operations again.
+   */
+  onLost?(listener: () => void): () => void;
 }
 
 export interface IndexedStorageOptions {

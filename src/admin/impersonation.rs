@@ -1,7 +1,8 @@
 //! Authorizes the requests that a backend makes on behalf of a user, with `as_user`.
 //!
-//! The user is treated like a client whose token has only `sub`, and who has joined no room. There
-//! is no session that tracks memberships, so each request asks the room's owner.
+//! The user is treated like a client whose token grants nothing, and who has joined no room. The
+//! token's claims are unknown, so an action must be allowed whatever they are. There is no session
+//! that tracks memberships, so each request asks the room's owner.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -17,7 +18,7 @@ use ringpost_engine::router::Router;
 use ringpost_engine::service::BackendService;
 use ringpost_engine::session::{Backend, moderation, required_action};
 use ringpost_messaging::auth::access::{AccessVerdict, Action, Callback, Subject};
-use ringpost_messaging::auth::login::{Permissions, SessionClaims};
+use ringpost_messaging::auth::login::SessionClaims;
 use ringpost_messaging::conversations::calls::Requester;
 use ringpost_messaging::delivery::pages::PageReader;
 use ringpost_protocol::client::SendRequest;
@@ -32,6 +33,7 @@ pub struct Impersonation {
 }
 
 /// What an allowed action relies on.
+#[derive(Default)]
 struct Allowed {
     /// Set if only the membership allows the action.
     grant: Option<MemberGrant>,
@@ -95,7 +97,7 @@ impl Impersonation {
 
     /// Returns the user as the requester of a member or room list, which does its own checks.
     pub fn requester(user: UserId) -> Requester {
-        let claims = Arc::new(claims_of(&user));
+        let claims = Arc::new(SessionClaims::partial(&user));
         Requester::new(user, Some(claims))
     }
 
@@ -104,35 +106,40 @@ impl Impersonation {
             Some(room) => self.service.membership(room, user).await?,
             None => None,
         };
-        let callback = {
+        let mut allowed = Allowed::default();
+        let mut callbacks = Vec::new();
+        {
             let access = self.router.config.access.load();
-            let claims = claims_of(user);
+            let claims = SessionClaims::partial(user);
             let permissions = grant.map(|grant| grant.permissions);
             let subject = Subject::new(user, Some(&claims)).with_membership(permissions);
-            let decision = access.decide(&subject, action);
-            match decision.verdict {
-                AccessVerdict::Allowed => {
-                    return Ok(Allowed {
-                        grant: grant.filter(|_| decision.depends_on_membership()),
-                        condition: access.send_condition(&decision, grant.is_some(), false),
-                    });
+            for decision in access.decisions(&subject, action) {
+                match decision.verdict {
+                    AccessVerdict::Allowed => {
+                        let needed = grant.filter(|_| decision.depends_on_membership());
+                        let condition = access.send_condition(&decision, grant.is_some(), false);
+                        allowed.grant = allowed.grant.or(needed);
+                        allowed.condition = allowed.condition.max(condition);
+                    }
+                    AccessVerdict::Rejected => return Err(self.deny(decision.to_string())),
+                    AccessVerdict::AskBackend => {
+                        callbacks.push(Callback::new(&subject, &decision.action));
+                    }
                 }
-                AccessVerdict::Rejected => return Err(self.deny(decision.to_string())),
-                AccessVerdict::AskBackend => Callback::new(&subject, &decision.action),
             }
-        };
-        let backend = self.backend.as_ref().ok_or_else(|| callback.unanswered())?;
-        let lease = backend.ask(&callback).await;
-        lease.inspect_err(|_| self.router.counters().not_allowed.inc())?;
-        Ok(Allowed {
-            grant: None,
-            condition: SendCondition::Always,
-        })
+        }
+        callbacks.dedup();
+        for callback in callbacks {
+            let backend = self.backend.as_ref().ok_or_else(|| callback.unanswered())?;
+            let lease = backend.ask(&callback).await;
+            lease.inspect_err(|_| self.router.counters().not_allowed.inc())?;
+        }
+        Ok(allowed)
     }
 
     async fn moderate(&self, user: &UserId, send: &mut SendRequest<'_>) -> Result<(), Rejection> {
         let callback = {
-            let claims = claims_of(user);
+            let claims = SessionClaims::partial(user);
             let subject = Subject::new(user, Some(&claims));
             moderation::callback(&self.router, &subject, send)
         };
@@ -161,19 +168,6 @@ fn history_of(room: &RoomName) -> Action<'_> {
     Action::History {
         room,
         is_subscriber: false,
-    }
-}
-
-/// Returns the claims of a token that has only `sub`.
-fn claims_of(user: &UserId) -> SessionClaims {
-    SessionClaims {
-        json: serde_json::json!({"sub": user.as_str()}).to_string().into(),
-        rooms: Permissions::default(),
-        users: Permissions::default(),
-        channels: Box::default(),
-        has_malformed_channels: false,
-        option_error: None,
-        info: None,
     }
 }
 

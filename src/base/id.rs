@@ -317,6 +317,14 @@ macro_rules! impl_string_id {
 }
 impl_string_id!(NodeId, ZoneName, UserId, RoomName);
 
+impl SessionId {
+    /// Parses the output of `Display`, and no other spelling.
+    pub fn parse(text: &str) -> Option<Self> {
+        let id = Self(u64::from_str_radix(text, 16).ok()?);
+        (id.to_string() == text).then_some(id)
+    }
+}
+
 impl fmt::Display for SessionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)

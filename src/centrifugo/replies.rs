@@ -1,5 +1,7 @@
 //! Translates the session replies that do not affect the client's state.
 
+use std::ops::RangeInclusive;
+
 use ringpost_base::error::ErrorCode;
 use ringpost_protocol::client::centrifugo::{error_number, proto};
 use ringpost_protocol::client::json::conversations::RoomList;
@@ -11,6 +13,9 @@ use super::messages::{
     subscribed,
 };
 use super::pending::Method;
+
+/// The error numbers that Centrifugo leaves to applications.
+const APP_ERRORS: RangeInclusive<u32> = 400..=1999;
 
 /// Builds the reply to the command `id`, which invoked `method`.
 pub(super) fn translate(id: u32, method: &Method, reply: &Reply) -> proto::Reply {
@@ -31,15 +36,12 @@ pub(super) fn translate(id: u32, method: &Method, reply: &Reply) -> proto::Reply
         Reply::Disabled { rejection, .. } => {
             rejected(id, ErrorCode::Unsupported, &rejection.message)
         }
-        Reply::CallFailed { rejection, .. } => {
-            // A call with an unknown outcome may have taken effect, so it is not safe to retry.
-            let is_temporary = rejection.code.retry() && rejection.code != ErrorCode::Unknown;
-            failed(
-                id,
-                error_number(rejection.code),
-                &rejection.message,
-                is_temporary,
-            )
+        Reply::CallFailed { error, .. } => {
+            let rejection = &error.rejection;
+            let own = error.app_code.as_ref().and_then(|code| code.parse().ok());
+            let number = own.filter(|number| APP_ERRORS.contains(number));
+            let number = number.unwrap_or_else(|| error_number(rejection.code));
+            failed(id, number, &rejection.message, error.retry())
         }
         Reply::TokenExpired { rejection, .. } => {
             // After a failed `sub_refresh`, the SDKs fetch a new token only if the error is

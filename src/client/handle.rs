@@ -640,7 +640,7 @@ impl Client {
         argument: &(impl Serialize + ?Sized),
     ) -> Result<String, SendError> {
         let body = &*to_raw_json(argument)?;
-        let reply = self.query(RequestKind::AtMostOnce, |id| {
+        let reply = self.query(RequestKind::Call, |id| {
             Request::Call { id, method, body }.encode()
         });
         reply.await?.body.ok_or_else(unexpected_reply)

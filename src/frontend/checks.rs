@@ -1,11 +1,12 @@
-//! Request checks shared by all endpoints: readiness, login slots, origins and CORS.
+//! Request checks shared by all endpoints: readiness, login slots, hosts, origins and CORS.
 
-use hyper::header::ORIGIN;
+use hyper::header::{HOST, ORIGIN};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Response};
 use ringpost_base::id::{Quoted, UserId};
 use ringpost_base::util::lock::locked;
 use ringpost_engine::router::Slot;
+use ringpost_net::listen::browsers;
 use ringpost_protocol::websocket::handshake::{self, HandshakeError, origin, set_headers};
 
 use super::admitted::Admitted;
@@ -51,6 +52,36 @@ impl Admitted {
             return Err(STOPPING);
         }
         Ok(slot)
+    }
+
+    /// Rejects a `Host` that is not this node's, if only the loopback address keeps strangers from
+    /// acting as any user.
+    ///
+    /// A website can point its own domain at that address (DNS rebinding). Its requests are then
+    /// same-origin, so they pass [`Self::check_origin`]. With TLS, the certificate prevents that.
+    pub fn check_host(&self, headers: &HeaderMap) -> Result<(), HandshakeError> {
+        let server = &self.server;
+        let config = &server.config;
+        let is_exposed = (config.insecure_users || config.insecure_optional_tokens)
+            && config.listen.ip().to_canonical().is_loopback()
+            && server.tls.is_none();
+        let name_of = |authority: &str| Some(origin::host_and_port(authority)?.0);
+        let advertised = config.advertise_url.as_deref();
+        let is_configured = |name: String| {
+            let mut allowed = server.allowed_origins.iter();
+            allowed.any(|entry| entry.matches_host(&name))
+                || advertised.and_then(|url| name_of(url.split('/').nth(2)?)) == Some(name)
+        };
+        let is_own =
+            |host: &str| browsers::is_local(host) || name_of(host).is_some_and(is_configured);
+        // A browser always sends exactly one. Any other number is an invalid handshake.
+        let has_one = headers.get_all(HOST).iter().count() == 1;
+        if is_exposed && has_one && !handshake::host(headers).is_some_and(is_own) {
+            let message = "this node trusts ?user=, so the Host header must be localhost, an IP \
+                           address, or a host in --advertise-url or --allowed-origins";
+            return Err(HandshakeError::new(403, message));
+        }
+        Ok(())
     }
 
     /// Rejects a request from a disallowed origin. Otherwise returns the request's origin, if any.

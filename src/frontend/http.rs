@@ -17,6 +17,7 @@ use hyper::{Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use ringpost_base::config::address;
 use ringpost_base::util::lock::locked;
+use ringpost_net::listen::browsers::OPEN_PATHS;
 use ringpost_protocol::websocket::frame::Decoder;
 use ringpost_protocol::websocket::handshake::{HandshakeError, set_headers};
 use tokio::time::{Instant, sleep, timeout};
@@ -160,6 +161,11 @@ async fn route(
     let path = relative
         .filter(|rest| rest.starts_with('/'))
         .unwrap_or(path);
+    if !OPEN_PATHS.contains(&path)
+        && let Err(rejection) = client.check_host(&head.headers)
+    {
+        return client.reject_handshake(rejection).into();
+    }
     let mut candidates = endpoints.iter();
     if let Some(endpoint) = candidates.find(|endpoint| endpoint.paths().contains(&path)) {
         return endpoint.handle(client, path, head, body).await;

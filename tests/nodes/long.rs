@@ -22,6 +22,7 @@ mod cluster {
     pub mod broken_links;
     pub mod lifecycle;
     pub mod peer_trust;
+    pub mod rebalance;
     pub mod unstable;
     pub mod zones;
 }

@@ -11,9 +11,9 @@ import esbuild from "esbuild";
  * import them do not pay for them.
  */
 const BYTES_MAX = {
-  "index.js": 12.25 * 1024,
+  "index.js": 12.5 * 1024,
   "live/index.js": 10.5 * 1024,
-  "storage.js": 1.375 * 1024,
+  "storage.js": 1.5 * 1024,
 };
 
 for (const [entry, bytesMax] of Object.entries(BYTES_MAX)) {

@@ -64,6 +64,10 @@ class Client {
     return this.#state.node;
   }
 
+  get session() {
+    return this.#state.session;
+  }
+
   get user() {
     return this.#shell.machine.user();
   }

@@ -16,7 +16,7 @@ import {
 import { Heartbeat } from "./heartbeat.js";
 import { Link } from "./link.js";
 import { createRoute } from "./route.js";
-import { locateUrl, resolve, withQuery } from "./urls.js";
+import { hostOf, locateUrl, resolve, withQuery } from "./urls.js";
 import { toJson } from "./wire.js";
 
 /** @typedef {import("../index.d.ts").Position} Position */
@@ -49,12 +49,17 @@ const REDIRECTS_MAX = 5;
 const STABLE_MS = 10_000;
 /** Minimum time to keep the previous connection open after a move, for messages still in flight. */
 const LINGER_MIN_MS = 500;
-/** Maximum time to keep the previous connection open for a reply that can only arrive there. */
-const LINGER_MAX_MS = 5_000;
+/**
+ * Maximum time to keep the previous connection open for a reply that can only arrive there. It
+ * exceeds the default `--call-timeout`.
+ */
+const LINGER_MAX_MS = 35_000;
 /** Close code: a newer session of the same user replaced this one. */
 const REPLACED = 4511;
 /** Close code: the node is restarting. */
 const RESTART = 1012;
+/** Close code: the node cannot serve the client right now, for example without a quorum. */
+const TRY_LATER = 1013;
 /** Close code: the token is invalid or has expired. */
 const UNAUTHORIZED = 4501;
 
@@ -76,6 +81,11 @@ export function createConnections(settings, host, session) {
   let redirects = 0;
   /** Number of consecutive connections that timed out. */
   let timeouts = 0;
+  /**
+   * The host that has just closed the connection with `TRY_LATER`.
+   * @type {string | undefined}
+   */
+  let unavailable;
 
   /** Returns the time of the next attempt, honoring any retry-after delay from the target node. */
   const nextAttemptAt = () =>
@@ -344,7 +354,13 @@ export function createConnections(settings, host, session) {
      */
     located(link, url) {
       if (link !== candidate) return;
-      link.located = url !== undefined && settings.followRedirects;
+      // A node without a quorum keeps a client that comes straight back, and the configured URL may
+      // be another name for it. Ask one other node first.
+      const isFollowed = url !== undefined && settings.followRedirects;
+      const leadsBack = isFollowed && hostOf(`${url}`) === unavailable && settings.nodes.length > 1;
+      unavailable = undefined;
+      if (leadsBack) return onAttemptFailed(brokenError(link, "led back to the same node"), false);
+      link.located = isFollowed;
       if (link.located) follow(link, /** @type {string} */ (url));
       else openConfigured(link);
     },
@@ -395,6 +411,8 @@ export function createConnections(settings, host, session) {
       const reconnect = shouldReconnect(code);
       if (link === current) {
         if (code === RESTART) route.backoff.reset();
+        if (code === RESTART || code === TRY_LATER) route.avoid(link.host);
+        if (code === TRY_LATER) unavailable = link.host;
         // Two normally final codes are recoverable: the session that replaced this one may be our
         // own candidate, and a token function may still supply a valid token.
         const isRecoverable =

@@ -173,7 +173,7 @@ export function createMachine(settings, host) {
    * @param {any} welcome
    */
   function onWelcome(welcome) {
-    const { node, recovered } = welcome;
+    const { node, session, recovered } = welcome;
     if (user && user !== welcome.user) {
       const error = new RingpostError("unauthorized", "reconnected as another user");
       // The position, pending ack and requests all belong to the previous user. Only an anonymous
@@ -195,7 +195,7 @@ export function createMachine(settings, host) {
     // Anonymous users are never members.
     if (settings.catchUp && !user.startsWith(ANONYMOUS_PREFIX)) catchUp.onWelcome();
     host.emitFrame?.(welcome);
-    host.emit("state", { state: "connected", node, recovered });
+    host.emit("state", { state: "connected", node, session, recovered });
     const position = positionOf(welcome);
     if (position) inbox.advanceTo(position);
     if (recovered === false) host.emit("gap", { stream: "inbox" });
@@ -525,7 +525,8 @@ export function createMachine(settings, host) {
     if (request.noEchoRoom) noEcho.add(request.noEchoRoom, user, id);
     request.isRetry = !!sentOn;
     request.sentOn = link;
-    request.sequence = pace.onWrite();
+    // A call's reply waits for the backend, so it must not hold up the requests behind it.
+    if (kind !== "call") request.sequence = pace.onWrite();
     request.overloadError = undefined;
     connections.write(text, { type: kind, id, bytes });
   }

@@ -90,8 +90,8 @@ export function createRoute({ nodes, token, backoffMinMs, backoffFirstMs, backof
     },
 
     /**
-     * Starts the next round at a different node than this unresponsive one, which would cost a full
-     * connect timeout.
+     * Starts the next round at a different node than this one, which is unresponsive or has sent
+     * the client away.
      * @param {string} host
      */
     avoid(host) {

@@ -4,6 +4,10 @@
 // All of a user's tabs share one database. Each outbox operation is a separate record, so that tabs
 // do not overwrite each other's operations, and every outbox write is broadcast to the other tabs.
 // For the cached lists, the last write wins.
+//
+// The browser can close the connection at any time, with or without a `close` event: when site data
+// is cleared, after a disk error, or when Safari loses its database process. The next transaction
+// then reopens it, and the outbox saves its operations again if they may be missing.
 
 import { clearOutboxes } from "./live/memory.js";
 
@@ -28,11 +32,13 @@ const CHARACTERS_MAX = 1024 * 1024;
 
 /**
  * A cross-tab notification that an operation was saved or dropped, or that the user logged out.
+ * `isLost` stays within this tab, and means that the database may lack saved operations.
  * @typedef {{
  *   saved?: import("../storage.d.ts").SavedOperation,
  *   dropped?: string,
  *   outcome?: import("../storage.d.ts").Outcome,
  *   isCleared?: boolean,
+ *   isLost?: boolean,
  * }} Change
  */
 
@@ -58,8 +64,10 @@ export function indexedStorage({ user, name = "ringpost", onError }) {
    * @type {Promise<IDBDatabase | void> | undefined}
    */
   let opening;
-  /** Set once any tab deletes or upgrades the database. It is never reopened. */
+  /** Set once any tab deletes the database, as on logout. It is never reopened. */
   let isClosed = false;
+  /** The last attempt to open the database failed, and was reported. */
+  let isUnavailable = false;
   /**
    * Lists waiting to be written, by key. Values are computed lazily.
    * @type {Map<string, () => unknown>}
@@ -117,39 +125,61 @@ export function indexedStorage({ user, name = "ringpost", onError }) {
   function open() {
     return new Promise((resolve, reject) => {
       const request = indexedDB.open(databaseName, VERSION);
+      let isLost = isUnavailable;
       request.onupgradeneeded = ({ oldVersion }) => {
         // Version 1 has the same stores. The bump only locks out old tabs, which would treat every
         // operation as a message.
         if (oldVersion) return;
+        isLost = true;
         request.result.createObjectStore(OUTBOX);
         request.result.createObjectStore(LISTS).createIndex("savedAt", "savedAt");
       };
       request.onerror = () => reject(request.error);
       request.onsuccess = () => {
-        request.result.onversionchange = () => {
-          end();
-          request.result.close();
+        const database = request.result;
+        database.onclose = () => receive({ isLost: true });
+        database.onversionchange = ({ newVersion }) => {
+          if (!newVersion) end();
+          database.close();
         };
-        resolve(request.result);
+        isUnavailable = false;
+        resolve(database);
+        if (isLost) receive({ isLost });
       };
     });
   }
 
+  /** @param {unknown} error */
+  function onOpenFailed(error) {
+    opening = undefined;
+    if (!isUnavailable) report(error);
+    isUnavailable = true;
+  }
+
   /**
    * Runs a transaction and returns the result of the request that `use` returns. Transactions run
-   * in call order.
+   * in call order, except that a failed one is retried once on a new connection.
    * @param {string} store
    * @param {IDBTransactionMode} mode
    * @param {(store: IDBObjectStore) => IDBRequest | void} use
+   * @returns {Promise<any>}
    */
-  async function transact(store, mode, use) {
-    const database = isClosed ? undefined : await (opening ??= open().catch(report));
+  async function transact(store, mode, use, isRetry = false) {
+    if (isClosed) return;
+    const opened = (opening ??= open().catch(open).catch(onOpenFailed));
+    const database = await opened;
     if (!database || isClosed) return;
     return new Promise((resolve, reject) => {
       const transaction = database.transaction(store, mode);
       const request = use(transaction.objectStore(store));
       transaction.oncomplete = () => resolve(request?.result);
       transaction.onabort = () => reject(transaction.error);
+    }).catch((error) => {
+      // Browsers disagree on the error for a lost connection, so rule out only a full disk.
+      if (isRetry || error?.name === "QuotaExceededError") throw error;
+      database.close();
+      if (opening === opened) opening = undefined;
+      return transact(store, mode, use, true);
     });
   }
 
@@ -224,17 +254,22 @@ export function indexedStorage({ user, name = "ringpost", onError }) {
       // After a logout, the other tabs may already belong to the next login.
       if (isClosed) return;
       const { id } = operation;
-      const put = () => transact(OUTBOX, "readwrite", (outbox) => outbox.put(operation, id));
-      saving.set(id, operation);
+      // Copied, so that saving the same object again supersedes this attempt.
+      const record = { ...operation };
+      const put = () =>
+        transact(OUTBOX, "readwrite", (outbox) => {
+          // A retry must not resurrect an operation that was dropped or changed in the meantime.
+          if (saving.get(id) === record) outbox.put(record, id);
+        });
+      saving.set(id, record);
       put()
         .catch(async () => {
           // The disk may be full. Evict the cached lists and try once more.
           await transact(LISTS, "readwrite", (lists) => lists.clear());
-          // Do not resurrect an operation that was dropped in the meantime.
-          if (saving.get(id) === operation) await put();
+          await put();
         })
         .catch(report)
-        .finally(() => saving.get(id) === operation && saving.delete(id));
+        .finally(() => saving.get(id) === record && saving.delete(id));
       broadcast({ saved: operation });
     },
 
@@ -246,7 +281,10 @@ export function indexedStorage({ user, name = "ringpost", onError }) {
 
     onSaved: (listener) => listen(({ saved }) => saved && listener(saved)),
     onDropped: (listener) =>
-      listen(({ saved, dropped, outcome }) => saved || listener(dropped, outcome)),
+      listen(({ dropped, isCleared, outcome }) => {
+        if (dropped !== undefined || isCleared) listener(dropped, outcome);
+      }),
+    onLost: (listener) => listen(({ isLost }) => isLost && listener()),
 
     async clear() {
       clearOutboxes(user);

@@ -8,6 +8,7 @@ export async function calls(backend: Backend) {
   if (receipt.status === "failed") receipt.error.retry satisfies boolean;
   (await backend.getRoomMessages("r", { limit: 1, timeoutMs: 1 })).messages[0].from satisfies string;
   await backend.pipe(async () => new ReadableStream<string>(), { from: "a", to: { room: "r" } });
+  await backend.send({ from: "a", to: { room: "r" }, body: 1, session: "s", echo: false });
   // @ts-expect-error: no such parameter
   await backend.getUser("a", { limit: 1 });
   // @ts-expect-error: no such permission
@@ -22,7 +23,9 @@ export async function posts(request: Request): Promise<Answer<"call">> {
   // @ts-expect-error: not all events have a user
   event.user;
   const question = await verifyQuestion(request, ["new", "old"]);
-  if (question.action === "call") return { result: question.method };
+  if (question.action === "call") {
+    return question.body ? { result: question.session } : { error: { code: "a", message: "b" } };
+  }
   // @ts-expect-error: this is the response to a different action
   return { allow: true };
 }

@@ -8,6 +8,7 @@ import { join } from "node:path";
 import { after, before, describe, it } from "node:test";
 
 import { connect, RingpostError } from "../src/index.js";
+import { backendOf } from "./support/backend.js";
 import { bodies, listen, numbers } from "./support/clients.js";
 import { Cluster } from "./support/cluster.js";
 import { WebSocket, withoutCluster } from "./support/platform.js";
@@ -21,10 +22,14 @@ describe("in a cluster", { skip: withoutCluster }, () => {
   let cluster;
   const clients = [];
   let users = 0;
-  /** A backend that handles `call` by doubling numbers and rejecting anything else. */
+  /** Calls of `hold` that await a response, in order of arrival. */
+  const held = [];
+  /** A backend that handles other calls by doubling numbers and rejecting anything else. */
   const backend = createServer(async (request, response) => {
-    const { body } = JSON.parse((await request.toArray()).join(""));
-    response.end(JSON.stringify(typeof body === "number" ? { result: 2 * body } : { error: "no number" }));
+    const { method, body, session } = JSON.parse((await request.toArray()).join(""));
+    const respond = (answer) => response.end(JSON.stringify(answer));
+    if (method === "hold") held.push({ session, respond });
+    else respond(typeof body === "number" ? { result: 2 * body } : { error: "no number" });
   });
   let directory = "";
 
@@ -70,7 +75,7 @@ describe("in a cluster", { skip: withoutCluster }, () => {
       const client = await connected({ user });
       assert.equal(client.node, owner.id);
       assert.equal(client.stats.redirects, 0);
-      assert.deepEqual(client.recorded.states, [{ state: "connected", node: owner.id, recovered: undefined }]);
+      assert.deepEqual(client.recorded.states, [{ state: "connected", node: owner.id, session: client.session, recovered: undefined }]);
     }
   });
 
@@ -242,6 +247,34 @@ describe("in a cluster", { skip: withoutCluster }, () => {
     const client = await connected({ user: newUser("calls") });
     assert.equal(await client.call("double", 4), 8);
     await assert.rejects(client.call("double"), { code: "not_allowed", message: "no number", definite: true });
+  });
+
+  it("a pending call blocks nothing, and fails with the backend's code even if that is a built-in one", async () => {
+    const client = await connected({ user: newUser("calls") });
+    for (const code of ["out_of_stock", "rate_limited", "unreachable", "closed"]) {
+      const call = client.call("hold");
+      const { respond } = await until("the call arrives", () => held.shift());
+      await within("other requests", Promise.all([client.call("double", 1), client.send({ room: "calls" }, code)]));
+      respond({ error: { code, message: "no" } });
+      await assert.rejects(call, { code, message: "no", retry: false, retryAfterMs: undefined });
+    }
+    assert.deepEqual([held, client.stats.reconnects], [[], 0]);
+  });
+
+  it("a backend's message with `echo: false` skips only the session that called", async () => {
+    const [user, room] = [newUser("echo"), newUser("echo")];
+    const [caller, other] = [await connected({ user }), await connected({ user })];
+    await Promise.all([caller.join(room), other.join(room)]);
+    const call = caller.call("hold");
+    const { session, respond } = await until("the call arrives", () => held.shift());
+    assert.equal(session, caller.session);
+    const message = { from: "shop", to: { room }, session };
+    await backendOf(cluster.nodes).send([{ ...message, body: 1, echo: false }, { ...message, body: 2 }]);
+    respond({ result: null });
+    await call;
+    const received = () => [caller, other].map((client) => bodies(client, `room:${room}`));
+    await until("the second message arrives", () => received().every((list) => list.includes(2)));
+    assert.deepEqual(received(), [[2], [1, 2]]);
   });
 
   it("a message to everyone reaches all connected clients", async () => {

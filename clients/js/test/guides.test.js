@@ -1,18 +1,19 @@
 // Type-checks and runs the code in docs/guides/assistant.md and docs/guides/react.md, with Next.js
-// stubbed out.
+// stubbed out, and runs the commands in docs/guides/handlers.md.
 
 import assert from "node:assert/strict";
-import { spawnSync } from "node:child_process";
-import { mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
-import { dirname, join } from "node:path";
+import { spawn, spawnSync } from "node:child_process";
+import { mkdir, mkdtemp, readFile, rm, symlink, writeFile } from "node:fs/promises";
+import { dirname, join, resolve } from "node:path";
 import { after, before, describe, test } from "node:test";
 import { fileURLToPath } from "node:url";
 
 import { scriptedModel } from "./support/assistant.js";
-import { withoutCluster } from "./support/platform.js";
+import { freePorts } from "./support/cluster.js";
+import { binary, withoutCluster } from "./support/platform.js";
 import { mount } from "./support/react.js";
 import { startTokenNode } from "./support/token_node.js";
-import { until } from "./support/wait.js";
+import { START_MS, until } from "./support/wait.js";
 import { customProvider } from "ai";
 import esbuild from "esbuild";
 import { createElement } from "react";
@@ -142,6 +143,40 @@ describe("the guides", { skip: withoutCluster }, () => {
     delete document.hidden;
     document.dispatchEvent(new window.Event("visibilitychange"));
     await shows(page, "Our team (0)cy: Lunch?alice: Yescy: Now?");
+  });
+
+  test("the auction answers signed calls, and its room message skips the caller", async (t) => {
+    const [documented, ports] = [["7001", "7101", "7201", "7005"], await freePorts(4)];
+    const localized = (text) => text.replace(/\b7[012]0[15]\b/g, (port) => ports[documented.indexOf(port)]);
+    const { text, files } = await guide("guides/handlers.md");
+    for (const [name, code] of Object.entries(files)) await writeFile(join(folder, name), localized(code));
+    await symlink(resolve(binary), join(folder, "ringpost"));
+    let output = "";
+    function start(commands) {
+      const env = { PATH: `${folder}:${dirname(process.execPath)}:${process.env.PATH}` };
+      const shell = spawn("bash", ["-c", `${localized(commands)}\nwait`], { cwd: folder, env, detached: true });
+      shell.stderr.resume();
+      t.after(() => shell.exitCode ?? process.kill(-shell.pid, "SIGKILL"));
+      return shell.stdout;
+    }
+    const post = (url, body, headers) => fetch(localized(url), { method: "POST", body: JSON.stringify(body), headers });
+
+    const listen = "--listen 127.0.0.1:7001 --peer-listen 127.0.0.1:7101 --admin-listen 127.0.0.1:7201";
+    start(text.match(/^```sh\n(.*?)^```/ms)[1].replace("ringpost dev", `$& ${listen}`)).resume();
+    const headers = { "webhook-id": "m", "webhook-timestamp": Math.floor(Date.now() / 1000), "webhook-signature": `v1,${"A".repeat(43)}=` };
+    const forge = () => post("http://127.0.0.1:7005", { action: "call", method: "bid", body: { amount: 99 } }, headers);
+    assert.equal((await until("the backend listens", () => forge().catch(() => {}), START_MS)).status, 401);
+
+    const [command, ...expected] = text.match(/^```console.*?\n\$ (.*?)\n```/ms)[1].split("\n");
+    start(command).on("data", (data) => (output += data));
+    await until("the last call fails", () => output.includes("bob fails"), START_MS);
+    // Once both have received a later message, an echo would have arrived too.
+    const message = { from: "a", to: { room: "lot:7" }, id: "m", body: { user: "cy", amount: 30 } };
+    const sent = await post("http://127.0.0.1:7201/v1/send", message, { "content-type": "application/json" });
+    assert.ok(sent.ok, await sent.text());
+    const later = ["alice sees cy bid 30", "bob sees cy bid 30"];
+    await until("the later message arrives", () => later.every((line) => output.includes(line)));
+    assert.deepEqual(output.trim().split("\n").sort(), [...expected, ...later].sort());
   });
 
   test("the backend entry point does not import React", async () => {

@@ -92,6 +92,25 @@ describe("connecting", () => {
     assert.equal(script.machine.deadline(), 1_000);
   });
 
+  for (const [code, host] of [[1006, "n2:2"], [1012, "n1:1"], [1013, "n1:1"]]) {
+    it(`after n2:2 closes with ${code}, the client tries ${host} first`, () => {
+      const script = scripted({ url: ["ws://n2:2", "ws://n1:1"] });
+      script.closed(script.connect(), code);
+      assert.equal(script.at(script.machine.deadline()).actions("locate")[0][1].host, host);
+    });
+  }
+
+  it("after 1013, the client asks a second node before it returns to the same one under another name", () => {
+    const script = scripted({ url: ["ws://alias", "ws://n1"] });
+    script.closed(script.connect(), 1013);
+    const [[, link]] = script.at(script.machine.deadline()).actions("locate");
+    script.machine.connections.located(link, "ws://n2:2/ws?hop=1");
+    const [[, next]] = script.at(script.now).actions("locate");
+    assert.deepEqual([link.host, next.host], ["alias", "n1"]);
+    script.machine.connections.located(next, "ws://n2:2/ws?hop=1");
+    assert.equal(script.actions("open").length, 1);
+  });
+
   it("the client abandons a node that does not respond in time", () => {
     const script = scripted({ connectTimeoutMs: 500 }).at(0);
     const [[, link]] = script.actions("locate");
@@ -164,9 +183,29 @@ describe("redirects", () => {
     script.receive(old, { type: "receipt", id: "kept", status: "accepted", copies: 2 });
     assert.equal((await kept).reply.copies, 2);
     assert.deepEqual(script.at(350 + 500).actions("close"), []);
-    assert.deepEqual(script.at(350 + 5_000).actions("close"), [["close", old]]);
+    script.at(25_350).receive(link, { type: "pong" });
+    assert.deepEqual(script.at(350 + 35_000).actions("close"), [["close", old]]);
     assert.equal((await lost).error.code, "unknown");
   });
+
+  for (const rejection of [1006, 1013]) {
+    it(`a redirect target that fails with ${rejection} is forgotten, and the client tries each configured node`, () => {
+      const script = scripted({ url: ["ws://n1", "ws://n2"] });
+      const old = script.connect();
+      script.receive(old, { type: "redirect", url: "ws://n3/ws?hop=1", reason: "moved", after_ms: 1_000 });
+      script.closed(old, 1013);
+      const hosts = [];
+      for (let attempts = 0; attempts < 5; attempts += 1) {
+        const [kind, link] = script.actions().find(([kind]) => kind === "locate" || kind === "open");
+        if (kind === "locate") script.machine.connections.located(link);
+        hosts.push(link.host);
+        script.closed(link, rejection);
+        script.actions();
+        script.at(script.machine.deadline());
+      }
+      assert.deepEqual(hosts, ["n3", "n2", "n1", "n2", "n1"]);
+    });
+  }
 
   it("a transient message is delivered once if the user is removed from its room during a redirect", () => {
     const script = scripted();
@@ -401,15 +440,6 @@ describe("messages", () => {
     assert.deepEqual(script.actions("emit"), [["emit", "gap", { stream: "room:a" }]]);
   });
 
-  it("a call is not retried after its connection is lost", async () => {
-    const script = scripted();
-    const link = script.connect();
-    const call = outcomeOf(script.machine.request({ type: "call", method: "pay", body: 1 }, { retryable: false }));
-    script.closed(link, 1006);
-    const { code, retry, definite } = (await call).error;
-    assert.deepEqual([code, retry, definite], ["unknown", false, false]);
-  });
-
   it("losing access to a room is reported, and the room is not rejoined", () => {
     const script = scripted();
     const link = script.connect();
@@ -477,6 +507,42 @@ describe("messages", () => {
     assert.equal(item.dropped, true);
     script.message(link, 2, { stream: "room:a", epoch: "r" });
     assert.deepEqual(script.actions("message"), []);
+  });
+});
+
+describe("calls", () => {
+  const call = (script, id) => outcomeOf(script.machine.request({ type: "call", method: "pay", body: 1 }, { id, retryable: false }));
+
+  it("a call is not retried after its connection is lost", async () => {
+    const script = scripted();
+    const link = script.connect();
+    const outcome = call(script, "c");
+    script.closed(link, 1006);
+    const { code, retry, definite } = (await outcome).error;
+    assert.deepEqual([code, retry, definite], ["unknown", false, false]);
+  });
+
+  it("a call that takes 30 s succeeds, even if the client moves to another node", async () => {
+    const script = scripted();
+    const old = script.connect();
+    const outcome = call(script, "c");
+    script.receive(old, { type: "redirect", url: "ws://n3/ws?hop=1", reason: "moved", after_ms: 0 });
+    const [[, link]] = script.at(0).actions("open");
+    script.welcome(link);
+    script.at(25_000).receive(link, { type: "pong" });
+    assert.deepEqual(script.at(30_000).actions("close"), []);
+    script.receive(old, { type: "result", id: "c", body: 2 });
+    assert.equal((await outcome).reply.body, 2);
+    assert.deepEqual(script.at(30_000).actions("close"), [["close", old]]);
+  });
+
+  it("a pending call does not hold up other requests after an overload", () => {
+    const script = scripted();
+    const link = script.connect();
+    script.receive(link, { type: "error", code: "rate_limited", retry: true, retry_after_ms: 100 });
+    void call(script, "c");
+    void send(script, "m");
+    assert.deepEqual(script.at(150).written().map(({ id }) => id), ["c", "m"]);
   });
 });
 

@@ -250,6 +250,108 @@ describe("the storage in a browser", { skip: withoutBrowser }, () => {
     assert.deepEqual(kept, [false, true, false]);
   });
 
+  describe("after the browser closes the database", () => {
+    const hasBodies = (user, ...bodies) => reads(user, "loadOutbox().then((all) => all.map(({ body }) => body).sort())", bodies);
+
+    /** Opens a tab with one saved message, and records the page's `connections` to IndexedDB. */
+    async function offlineTab(user) {
+      await page.reload();
+      await page.run(`{
+        const { open } = IDBFactory.prototype;
+        Object.assign(window, { connections: [], isDown: false });
+        IDBFactory.prototype.open = function (...options) {
+          if (isDown) throw new DOMException("connection lost", "UnknownError");
+          const request = open.apply(this, options);
+          request.addEventListener("success", () => connections.push(request.result));
+          return request;
+        };
+      }`);
+      await tab("one", UNREACHABLE, user);
+      await page.run(`one.chat.send("a")`);
+      await hasBodies(user, "a");
+    }
+    const closeSilently = () => page.run("connections.forEach((database) => database.close())");
+
+    it("cleared site data is replaced by the unsent messages, which are sent after a reload", async () => {
+      await offlineTab("nat");
+      await page.call("Storage.clearDataForOrigin", { origin: await page.run("origin"), storageTypes: "indexeddb" });
+      await hasBodies("nat", "a");
+      await page.run(`one.chat.send("b")`);
+      await hasBodies("nat", "a", "b");
+      assert.deepEqual(await page.run("one.errors"), []);
+      await page.reload();
+      await seedRoom("nat");
+      await tab("one", node.url, "nat");
+      await shows("one", "live", "hello", "a", "b");
+    });
+
+    it("saves, drops and loads reopen it, even without a close event", async () => {
+      await offlineTab("ola");
+      await closeSilently();
+      await page.run(`one.chat.send("b", { id: "b" })`);
+      await hasBodies("ola", "a", "b");
+      await closeSilently();
+      await page.run(`one.storage.dropUnsent("b")`);
+      await hasBodies("ola", "a");
+      await closeSilently();
+      assert.equal(await page.run("one.storage.loadOutbox().then(({ length }) => length)"), 1);
+      await closeSilently();
+      await page.run(`one.storage.saveList([{ room: "ola" }])`);
+      await reads("ola", "loadList()", [{ room: "ola" }]);
+      assert.deepEqual(await page.run("one.errors"), []);
+    });
+
+    it("a database that vanished without a close event is refilled by the next write", async () => {
+      await offlineTab("pia");
+      await closeSilently();
+      await page.run(`new Promise((resolve) => (indexedDB.deleteDatabase('["ringpost","pia"]').onsuccess = resolve)).then(() => {})`);
+      await page.run(`one.chat.send("b"), one.storage.loadOutbox()`);
+      await hasBodies("pia", "a", "b");
+    });
+
+    it("an aborted save is retried, unless its message was dropped in the meantime", async () => {
+      await offlineTab("quy");
+      await page.run(`(async () => {
+        const { put } = IDBObjectStore.prototype;
+        IDBObjectStore.prototype.put = function (record, id) {
+          const request = put.call(this, record, id);
+          this.transaction.abort();
+          if (id === "c") one.storage.dropUnsent(id), (IDBObjectStore.prototype.put = put);
+          return request;
+        };
+        one.chat.send("b"), one.chat.send("c", { id: "c" });
+      })()`);
+      await hasBodies("quy", "a", "b");
+      await page.run("one.storage.loadOutbox()");
+      await hasBodies("quy", "a", "b");
+    });
+
+    it("messages written while it cannot be reopened are reported, and saved once it can", async () => {
+      await offlineTab("ray");
+      await closeSilently();
+      await page.run(`isDown = true, one.chat.send("b")`);
+      await becomes("one.errors", ["UnknownError"]);
+      await page.run(`isDown = false, one.chat.send("c")`);
+      await hasBodies("ray", "a", "b", "c");
+    });
+
+    it("a logout is still final", async () => {
+      await offlineTab("sam");
+      await closeSilently();
+      await page.run(`(async () => ${freshStorage("sam")}.clear())()`);
+      await shows("one", "loading");
+      await page.run(`one.chat.send("b"), one.storage.loadOutbox()`);
+      await hasBodies("sam");
+    });
+
+    it("a tab lets a newer version upgrade the database, and reports that it cannot save", async () => {
+      await offlineTab("tia");
+      await page.run(`new Promise((resolve) => (indexedDB.open('["ringpost","tia"]', 99).onsuccess = resolve)).then(() => {})`);
+      await page.run(`one.chat.send("b")`);
+      await becomes("one.errors", ["VersionError"]);
+    });
+  });
+
   it("on a full disk, lists are evicted to save a message, and a message that does not fit is still sent", async () => {
     await seedRoom("gus");
     await tab("one", node.url, "gus");

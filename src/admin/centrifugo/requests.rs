@@ -343,7 +343,7 @@ impl Target {
             .into_iter()
             .filter_map(|id| non_empty(id.as_deref()))
         {
-            match session_id(text) {
+            match SessionId::parse(text) {
                 Some(id) if selection.includes(id) => selection.only = Some(id),
                 _ => return Ok(None),
             }
@@ -449,7 +449,7 @@ impl Disconnect {
             .whitelist
             .iter()
             .flatten()
-            .filter_map(|id| session_id(id))
+            .filter_map(|id| SessionId::parse(id))
             .collect();
         if ids.len() > SPARED_MAX {
             return Err(ApiError::LIMIT_EXCEEDED
@@ -606,12 +606,6 @@ fn payload<'a>(
         );
     }
     Ok(Some(json))
-}
-
-/// Parses a client ID, accepting only its canonical spelling.
-fn session_id(text: &str) -> Option<SessionId> {
-    let id = SessionId(u64::from_str_radix(text, 16).ok()?);
-    (id.to_string() == text).then_some(id)
 }
 
 /// Converts a Unix time from seconds to milliseconds. Zero and negative values mean "never".

@@ -100,7 +100,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct AsUser {
-    /// Read as this user, like a client whose token has only `sub`. The response omits what is
+    /// Read as this user, like a client whose token grants nothing. The response omits what is
     /// hidden from the user, and the request fails with `not_allowed` if they may not read it.
     #[param(value_type = Option<Name>)]
     as_user: Option<String>,

@@ -33,7 +33,7 @@ pub(super) struct Message {
     /// The sender, as shown to the recipient. Can be any name.
     from: Name,
     /// Apply the permissions, moderation, message rate and quotas of `from`, as for a client whose
-    /// token has only `sub`.
+    /// token grants nothing and may have any claims.
     as_user: Option<bool>,
     /// The recipient.
     to: Target,
@@ -53,8 +53,11 @@ pub(super) struct Message {
     /// `target` identifies, and require `qos` 1.
     #[schema(inline)]
     r#type: Option<MessageType>,
-    /// Accepted but ignored, because a backend has no session to echo the message to.
+    /// Set to `false` to keep a room message from being sent to `session`.
     echo: Option<bool>,
+    /// The session that caused this message, as given in its `call` callback or its `welcome`.
+    #[schema(pattern = "^[0-9a-f]{16}$")]
+    session: Option<String>,
     /// For `send`: create an open message, which later `append` requests can extend. The body must
     /// be a string or an array of parts.
     open: Option<bool>,

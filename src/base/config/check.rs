@@ -153,6 +153,7 @@ impl Config {
             ("heartbeat-timeout", limits.heartbeat_timeout, ONE_MS),
             ("request-timeout", limits.request_timeout, ONE_MS),
             ("access-timeout", self.access.timeout, ONE_MS),
+            ("call-timeout", self.access.call_timeout, ONE_MS),
             ("webhook-timeout", self.webhook.timeout, ONE_MS),
             ("webhook-retry-for", self.webhook.retry_for, Duration::ZERO),
             ("unread-after", self.webhook.unread_after, Duration::ZERO),

@@ -303,8 +303,9 @@ pub struct Config {
     /// Maximum number of sessions per second to redirect to other nodes. Default: 100
     ///
     /// A session is redirected when the ring changes, when it has been connected for two seconds to
-    /// a node that does not own its user, or when the node drains. A drain exceeds this rate if
-    /// necessary to finish within `--drain-timeout`.
+    /// a node that does not own its user, or when the node drains. Behind a single URL, it is asked
+    /// to reconnect instead. A drain exceeds this rate if necessary to finish within
+    /// `--drain-timeout`.
     #[arg(value_name = "N", value_parser = number::<u32>, default_value_t = 100,
           help_heading = REDIRECTS)]
     pub rebalance_rate: u32,
@@ -633,12 +634,18 @@ pub struct AccessConfig {
     #[arg(id = "access_url", value_name = "URL")]
     pub url: Option<String>,
 
-    /// Timeout for requests to `--access-url`. Default: 2s
+    /// Timeout for requests to `--access-url`, other than calls. Default: 2s
     ///
     /// On a timeout, the client's request fails with `unreachable`.
     #[arg(id = "access_timeout", value_name = "TIME", value_parser = parse_duration,
           default_value = "2s")]
     pub timeout: Duration,
+
+    /// How long the backend may take to respond to a client's `call`. Default: 30s
+    ///
+    /// On a timeout, the call fails with `unknown`.
+    #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "30s")]
+    pub call_timeout: Duration,
 }
 
 /// Limits on stored (`qos` 1) messages to users, and on the memory for all stored data.

@@ -41,7 +41,8 @@ counters! {
     /// Total number of handshakes rejected for any reason, whether with an HTTP status or in
     /// `frame` mode, including sessions rejected after the handshake.
     handshakes_refused,
-    /// Total number of open sessions redirected because of a ring change or a drain.
+    /// Total number of open sessions redirected because of a ring change or a drain, or asked to
+    /// reconnect because another node has fewer.
     moves,
     /// Total number of messages received from clients.
     messages_in,

@@ -321,7 +321,7 @@ fn restore_checkpoint(
             continue;
         }
         let changes = [
-            outline.edited.as_ref().map(|edit| edit.0),
+            outline.edited.map(|edit| edit.0),
             outline.reacted.map(|reaction| reaction.0),
         ];
         activation.low_watermark = changes
@@ -354,11 +354,11 @@ fn outlined_entry(record: &MessageRecord, outline: &Outline) -> Entry {
     entry.number = outline.number;
     let (offset, version) = outline.reacted.unwrap_or_default();
     entry.set_reactions(record.reactions.clone(), offset, version);
-    if let Some((offset, version, id)) = &outline.edited {
+    if let Some((offset, version)) = outline.edited {
         let compacted = Compacted {
-            offset: *offset,
-            version: *version,
-            id: id.as_str().into(),
+            offset,
+            version,
+            except: None,
         };
         entry.set_changes(
             compacted,

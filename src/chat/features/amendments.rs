@@ -345,7 +345,7 @@ pub(crate) fn amended(
             record.reactions = replica
                 .rows()
                 .visible_reactions(key, &record.reactions, |_, _| false);
-            entry.replacement("", &record.shown(reader))
+            entry.replacement(None, &record.shown(reader))
         });
         (offset, entry, change)
     };

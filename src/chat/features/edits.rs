@@ -234,7 +234,7 @@ pub(crate) fn replace_operation(
     message: &Message,
     version: Version,
 ) -> Operation {
-    change_operation(entry, stream, entry.replacement("", message), version)
+    change_operation(entry, stream, entry.replacement(None, message), version)
 }
 
 fn change_operation(

@@ -320,7 +320,7 @@ fn outline_of(entry: &Entry) -> Outline {
         offset: entry.offset,
         number: entry.number,
         is_restored: entry.is_restored(),
-        edited: edited.map(|last| (last.offset, last.version, last.id.to_string())),
+        edited: edited.map(|last| (last.offset, last.version)),
         ended: entry.ending().map(|ending| (ending.offset, ending.version)),
         reacted: entry.reaction_log().map(|log| (log.offset, log.version)),
         reactions: reactions

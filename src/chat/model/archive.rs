@@ -111,8 +111,8 @@ pub struct Outline {
     pub offset: Offset,
     pub number: u64,
     pub is_restored: bool,
-    /// The last change to the text, and its sender's ID for it.
-    pub edited: Option<(Offset, Version, String)>,
+    /// The last change to the text.
+    pub edited: Option<(Offset, Version)>,
     pub ended: Option<(Offset, Version)>,
     pub reacted: Option<(Offset, Version)>,
     /// The name and user of each reaction. An activation tells readers about those that an erasure

@@ -4,7 +4,7 @@
 //! show a message. A `through` parameter is the offset of the last change to take into account.
 
 use ringpost_base::error::MessageState;
-use ringpost_base::id::UserId;
+use ringpost_base::id::{SessionId, UserId};
 use ringpost_replication::{Millis, Offset};
 
 use crate::model::budget::Usage;
@@ -397,7 +397,7 @@ impl Entry {
         let compacted = Compacted {
             offset: last.offset,
             version: last.version,
-            id: last.edit_or_delete_id().into(),
+            except: last.except(),
         };
         let later = self.steps()[done.len()..].to_vec();
         let last_index = done.len() - 1;
@@ -428,12 +428,17 @@ impl Entry {
         }
     }
 
-    /// Builds a change with the given ID that replaces this entry's message with `message`.
-    pub(crate) fn replacement(&self, id: &str, message: &Message) -> Message {
+    /// Builds a change that replaces this entry's message with `message`, for all sessions but
+    /// `except`.
+    pub(crate) fn replacement(&self, except: Option<SessionId>, message: &Message) -> Message {
         let (meta, body) = message.meta_and_body();
         let change = Some(self.target(ChangeKind::Replace));
-        let id = if id.is_empty() { NO_ID } else { id };
-        message.rebuilt(id, Meta { change, ..meta }, body)
+        let meta = Meta {
+            except,
+            change,
+            ..meta
+        };
+        message.rebuilt(NO_ID, meta, body)
     }
 
     /// Returns whether a reader can receive the changes after `cursor` individually instead of the
@@ -480,21 +485,21 @@ impl Entry {
             return None;
         }
         let step = self.steps_through(offset).last();
-        let id = match step.filter(|step| step.offset == offset) {
+        let except = match step.filter(|step| step.offset == offset) {
             Some(step) if is_stepwise && step.kind() == Some(ChangeKind::Append) => {
+                let append = &step.change;
                 let meta = Meta {
+                    except: append.except(),
                     change: Some(self.target(ChangeKind::Append)),
                     ..Meta::default()
                 };
-                let append = &step.change;
                 return Some(append.rebuilt(append.id(), meta, append.body()));
             }
-            Some(step) => step.edit_or_delete_id(),
-            None if offset == self.compacted_offset() => &self.revision()?.compacted.id,
-            None => "",
+            Some(step) => step.except(),
+            None if offset == self.compacted_offset() => self.revision()?.compacted.except,
+            None => None,
         };
-        // Omit the ID if the replacement carries new reactions, because the sender needs those even
-        // if it has disabled the echo of its own edit.
+        // The sender needs any new reactions, even if it has disabled the echo of its own edit.
         let included = |log: &ReactionLog| {
             if is_live {
                 log.offset
@@ -505,9 +510,9 @@ impl Entry {
         let has_reactions = self
             .reaction_log()
             .is_some_and(|log| included(log) > cursor);
-        let id = if has_reactions { "" } else { id };
+        let except = except.filter(|_| !has_reactions);
         let message = self.as_of(offset).with_reactions(&reactions(), reader);
-        Some(self.replacement(id, &message))
+        Some(self.replacement(except, &message))
     }
 
     // ---- Reactions ------------------------------------------------------------------------------

@@ -42,8 +42,9 @@ pub enum Permissions {
 }
 
 /// The membership condition under which a client may send a message. The room's owner checks it,
-/// because the client's node may have stale membership data.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+/// because the client's node may have stale membership data. `Always` is the least, and `Writer`
+/// the greatest.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SendCondition {
     /// The permission does not depend on membership.
     #[default]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use ring::digest::{Context, SHA256};
 use ringpost_base::error::{MessageState, Outcome};
-use ringpost_base::id::{StreamKey, UserId};
+use ringpost_base::id::{SessionId, StreamKey, UserId};
 use ringpost_base::rpc::{invalid, safe_integer};
 use ringpost_base::util::json_text::truncate_json;
 use ringpost_replication::Offset;
@@ -119,6 +119,12 @@ impl Message {
     /// Returns whether the message never counts as unread.
     pub fn is_silent(&self) -> bool {
         self.parts.is_silent(&self.text[self.meta_at()..])
+    }
+
+    /// Returns the session that must not receive the message. See [`Meta::except`].
+    pub fn except(&self) -> Option<SessionId> {
+        let has_one = self.parts.has_except(&self.text[self.meta_at()..]);
+        has_one.then(|| self.meta_and_body().0.except)?
     }
 
     /// Returns the mentioned users. For an edit, these are the target's new mentions.
@@ -352,6 +358,7 @@ impl Message {
                 count: count.try_into().expect("reactions are bounded"),
             });
             let meta = Meta {
+                except: self.except(),
                 change,
                 ..Meta::default()
             };

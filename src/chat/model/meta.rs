@@ -12,8 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 const NUMBER_DIGITS: usize = 10;
 /// Number of digits in a packed string's length prefix.
 const LENGTH_DIGITS: usize = 3;
-/// The ID of a change that does not correspond to a single request. Using the target's ID instead
-/// would hide the change from a sender that requested `echo:false`.
+/// The ID of a change that does not correspond to a single request.
 pub(crate) const NO_ID: &str = "\0";
 
 /// A message's metadata. Most messages have the default, which takes no memory. It is not part of
@@ -24,6 +23,9 @@ pub struct Meta<'a> {
     /// The sending session, if its protocol distinguishes sessions.
     #[serde(skip_serializing_if = "is_default")]
     pub session: Option<SessionId>,
+    /// The session that must not receive the message, because it was sent with `echo:false`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub except: Option<SessionId>,
     /// The info from the session's token, as a JSON value, or empty.
     #[serde(skip_serializing_if = "is_default")]
     pub session_info: &'a str,
@@ -244,13 +246,14 @@ impl MetaFlags {
     const TEXTS: [u8; 3] = [4, 8, 16];
     const STATE: u8 = 32;
     const CHANGE: u8 = 64;
-    /// The packed string starts with an extension byte that holds the four flags below. Storing
+    /// The packed string starts with an extension byte that holds the five flags below. Storing
     /// that byte in the struct would make every message eight bytes larger.
     const MORE: u8 = 128;
     const TRUNCATED: u8 = 1;
     const SILENT: u8 = 2;
     const MENTIONS: u8 = 4;
     const REACTIONS: u8 = 8;
+    const EXCEPT: u8 = 16;
 
     fn has(self, bit: u8) -> bool {
         self.0 & bit != 0
@@ -281,6 +284,10 @@ impl MetaFlags {
         self.more(text).has(Self::MENTIONS)
     }
 
+    pub fn has_except(self, text: &str) -> bool {
+        self.more(text).has(Self::EXCEPT)
+    }
+
     /// Decodes the output of [`Meta::pack`] at the start of `text`, and also returns the remainder.
     pub fn unpack(self, text: &str) -> (Meta<'_>, &str) {
         if self == Self::default() {
@@ -289,10 +296,12 @@ impl MetaFlags {
         let more = self.more(text);
         let mut rest = Packed(&text[self.has(Self::MORE).into()..]);
         let session = self.has(Self::SESSION).then(|| SessionId(rest.number()));
+        let except = more.has(Self::EXCEPT).then(|| SessionId(rest.number()));
         let [session_info, room_info, tags] =
             Self::TEXTS.map(|bit| if self.has(bit) { rest.text() } else { "" });
         let meta = Meta {
             session,
+            except,
             session_info,
             room_info,
             tags,
@@ -410,13 +419,17 @@ impl<'a> Meta<'a> {
         let more = (u8::from(self.is_truncated) * MetaFlags::TRUNCATED)
             | (u8::from(self.is_silent) * MetaFlags::SILENT)
             | (u8::from(self.mentions.is_some()) * MetaFlags::MENTIONS)
-            | (u8::from(!self.reactions.is_empty()) * MetaFlags::REACTIONS);
+            | (u8::from(!self.reactions.is_empty()) * MetaFlags::REACTIONS)
+            | (u8::from(self.except.is_some()) * MetaFlags::EXCEPT);
         if more != 0 {
             parts |= MetaFlags::MORE;
             out.push(char::from(more));
         }
         if let Some(SessionId(id)) = self.session {
             parts |= MetaFlags::SESSION;
+            pack_number(out, id);
+        }
+        if let Some(SessionId(id)) = self.except {
             pack_number(out, id);
         }
         for (text, bit) in self.texts().into_iter().zip(MetaFlags::TEXTS) {
@@ -461,6 +474,7 @@ mod tests {
             let text = |bit: u8, text| if bits & bit == 0 { "" } else { text };
             let meta = Meta {
                 session: (bits & 1 != 0).then_some(SessionId(u64::MAX >> (bits % 64))),
+                except: (bits % 11 == 1).then_some(SessionId(bits.into())),
                 session_info: text(2, "\"Zoë\""),
                 room_info: text(4, &longest),
                 tags: text(8, r#"{"a":"b"}"#),

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ringpost_base::error::MessageState;
+use ringpost_base::id::SessionId;
 use ringpost_replication::Offset;
 
 use crate::model::limits::{Author, ENTRY_BYTES, REVISION_BYTES};
@@ -46,13 +47,11 @@ impl ChangeStep {
         }
     }
 
-    /// Returns the sender's ID for an edit or delete, and an empty string otherwise. Only these two
-    /// kinds fully determine their target's new state.
-    pub(crate) fn edit_or_delete_id(&self) -> &str {
-        match self.kind() {
-            Some(ChangeKind::Edit | ChangeKind::Delete) => self.change.id(),
-            _ => "",
-        }
+    /// Returns the session that needs no notice of the target's new state. Only an edit or a delete
+    /// can have one, because only they fully determine that state.
+    pub(crate) fn except(&self) -> Option<SessionId> {
+        let is_whole = matches!(self.kind(), Some(ChangeKind::Edit | ChangeKind::Delete));
+        self.change.except().filter(|_| is_whole)
     }
 
     /// Returns whether the step writes text that came from a user rather than a backend.
@@ -85,8 +84,8 @@ pub struct Compacted {
     pub offset: Offset,
     /// Every later change has a higher version.
     pub version: Version,
-    /// The sender's ID for the change if it was an edit or delete, and empty otherwise.
-    pub id: Box<str>,
+    /// The session that made the change with `echo:false`, if it was an edit or delete.
+    pub except: Option<SessionId>,
 }
 
 /// The change that closed an open message.
@@ -208,7 +207,7 @@ impl Revision {
 
     /// Returns the memory usage excluding reactions, in bytes.
     pub(crate) fn text_size(&self) -> usize {
-        REVISION_BYTES + self.compacted.id.len() + self.step_bytes + self.excerpt_bytes
+        REVISION_BYTES + self.step_bytes + self.excerpt_bytes
     }
 
     /// Returns the total memory usage, in bytes.

@@ -84,10 +84,13 @@ const GATEWAY_RETRY_PERIOD: Duration = Duration::from_secs(5);
 /// A connection that lasts this long resets the backoff, regardless of how it ends.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 const REPLACED: u16 = CloseCode::Replaced.number();
+const RESTART: u16 = CloseCode::Restart.number();
+const TRY_LATER: u16 = CloseCode::TryLater.number();
 /// The minimum time to keep reading the old connection after a move, to receive in-flight messages.
 const LINGER_MIN: Duration = Duration::from_millis(500);
-/// The maximum time to keep the old connection while waiting for receipts and rejoins.
-const LINGER_MAX: Duration = Duration::from_secs(5);
+/// The maximum time to keep the old connection while waiting for replies and rejoins. It exceeds
+/// the nodes' default `--call-timeout`.
+const LINGER_MAX: Duration = Duration::from_secs(35);
 /// The node's assumed ping interval if its `welcome` does not specify one.
 const DEFAULT_HEARTBEAT: Duration = Duration::from_secs(25);
 /// How long a node has to respond to a ping. Matches the nodes' default `--heartbeat-timeout`.
@@ -165,8 +168,10 @@ pub type Caller = (oneshot::Sender<RequestResult>, OwnedSemaphorePermit);
 /// Classifies a request by how it is retried and how it affects the client's state.
 #[derive(Debug, PartialEq, Eq)]
 pub enum RequestKind {
-    /// A transient message or a call. Never resent on another connection.
+    /// A transient message. Never resent on another connection.
     AtMostOnce,
+    /// Like [`Self::AtMostOnce`], but later requests do not wait for its reply, which can be slow.
+    Call,
     /// A stored message. Resent after a reconnect, unless the client's user ID has changed.
     AtLeastOnce,
     /// A change other than an append. Like [`Self::AtLeastOnce`], but never resent after the nodes'
@@ -211,9 +216,14 @@ struct Pending {
 }
 
 impl Pending {
+    /// Returns `true` if the request may be sent again on another connection.
+    fn may_resend(&self) -> bool {
+        !matches!(self.kind, RequestKind::AtMostOnce | RequestKind::Call)
+    }
+
     /// Returns `true` if the reply can only arrive on `connection`.
     fn depends_on(&self, connection: ConnectionId) -> bool {
-        self.kind == RequestKind::AtMostOnce && self.sent_on == Some(connection)
+        !self.may_resend() && self.sent_on == Some(connection)
     }
 
     /// Returns `true` for a change that may have been accepted before the dedupe window, in which
@@ -735,9 +745,7 @@ impl Machine {
         self.send_queue = self
             .requests
             .iter()
-            .filter(|(_, request)| {
-                request.sent_on.is_none() || request.kind != RequestKind::AtMostOnce
-            })
+            .filter(|(_, request)| request.sent_on.is_none() || request.may_resend())
             .map(|(id, request)| (request.number, id.clone()))
             .collect();
         self.flush_send_queue();
@@ -1018,7 +1026,7 @@ impl Machine {
             })
         };
         match &request.kind {
-            RequestKind::AtMostOnce => false,
+            RequestKind::AtMostOnce | RequestKind::Call => false,
             RequestKind::Join { room, .. } => {
                 !is_followed_by(&|kind| matches!(kind, RequestKind::Leave(name) if name == room))
             }
@@ -1092,7 +1100,9 @@ impl Machine {
                     request.earliest_accept =
                         request.earliest_accept.max(Some(current.last_activity));
                 }
-                request.sequence = self.pace.on_write();
+                if request.kind != RequestKind::Call {
+                    request.sequence = self.pace.on_write();
+                }
                 request.rejection = None;
             }
             return;
@@ -1217,17 +1227,22 @@ impl Machine {
         };
         if has_event_capacity && current.response_deadline.is_some() {
             let error = Error::broken(&current.node, "ping timed out");
-            // Try the other nodes first. An attempt on the unresponsive one would take the full
-            // connect timeout.
-            if self.nodes[0].authority == current.node.authority {
-                self.nodes.rotate_left(1);
-            }
+            // An attempt on the unresponsive node would take the full connect timeout.
+            self.prefer_other_nodes();
             return self.connection_lost(now, error);
         }
         // Set no deadline while reading is paused, because the response would go unread.
         current.last_activity = now;
         current.response_deadline = has_event_capacity.then_some(now + PING_TIMEOUT);
         self.write(Request::Ping.encode());
+    }
+
+    /// Makes the current connection's node the last one to try.
+    fn prefer_other_nodes(&mut self) {
+        let current = self.current.as_ref().map(|it| &it.node.authority);
+        if current == Some(&self.nodes[0].authority) {
+            self.nodes.rotate_left(1);
+        }
     }
 
     /// Connects to the next configured node that has not asked the client to back off.
@@ -1393,6 +1408,13 @@ impl Machine {
         // Codes from 1012 upward come from a node that is restarting or gives a specific reason,
         // and do not indicate flapping.
         self.is_flapping = !is_stable && matches!(error, Error::Closed { code: ..1012, .. });
+        if let Error::Closed {
+            code: RESTART | TRY_LATER,
+            ..
+        } = error
+        {
+            self.prefer_other_nodes();
+        }
         // If a move was scheduled for later, start it now.
         self.start_move(now);
         if let Some(current) = self.current.take() {

@@ -602,6 +602,7 @@ impl Router {
             self.flush(session, batches);
         }
         if send.qos == Qos::AtLeastOnce {
+            meta.except = (!send.echo).then(|| session.id());
             let message = self.stored_message(session.user(), send, meta);
             session.add_pending(message.content_len());
             if batches.add_stored(to, message, send.meta.condition) {
@@ -665,6 +666,7 @@ impl Router {
             self.broadcast(from, &send.id, meta, &send.body);
             return pending.settle(Receipt::Sent);
         };
+        let except = send.meta.session.filter(|_| !send.echo);
         if send.qos == Qos::AtMostOnce {
             let message = self.transient_message(from, send.to.clone(), &send.id, meta, &send.body);
             let sender = TransientSender {
@@ -673,6 +675,7 @@ impl Router {
                 path: Path::Local,
             };
             let envelope = Envelope {
+                except,
                 trace: trace.map(|context| {
                     Box::new(Traced {
                         context,
@@ -693,7 +696,7 @@ impl Router {
                 .rejected(&observation, rejection.code, &rejection.message);
             return pending.settle(rejection.into());
         }
-        let mut message = self.stored_message(from, send, meta);
+        let mut message = self.stored_message(from, send, Meta { except, ..meta });
         if quota == Quota::Backends {
             message.set_from_backend();
         }

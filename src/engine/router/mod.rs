@@ -33,6 +33,7 @@ mod cluster;
 mod command_reply;
 mod config;
 mod continuation;
+mod cut_off;
 mod dispatch;
 mod fan_out_queue;
 mod feed_reader;

@@ -350,9 +350,6 @@ impl Session {
         if !self.may_use_id(&send.id, to) {
             return Err(ErrorCode::IdReused.into());
         }
-        if !send.echo {
-            self.change_subscriptions(|all| all.mute(to, &send.id));
-        }
         Ok(())
     }
 

@@ -22,6 +22,7 @@ use ringpost_protocol::inspect::Observation;
 
 use super::cluster::Cluster;
 use super::config::RouterConfig;
+use super::cut_off::CutOff;
 use super::guests::GuestQueue;
 use super::redirects::Redirects;
 use super::session::{Session, SessionConfig, SessionServices};
@@ -47,8 +48,8 @@ pub struct Sessions {
     anonymous: Mutex<AnonymousSessions>,
     pub redirects: Redirects,
     pub(super) guests: GuestQueue,
-    /// The sessions that were open when this node was cut off. They are closed if it stays cut off.
-    cut_off: Mutex<Option<Vec<Arc<Session>>>>,
+    /// `None` while this node has a quorum.
+    cut_off: Mutex<Option<CutOff>>,
 }
 
 impl Sessions {
@@ -92,6 +93,9 @@ impl Sessions {
             Arc::clone(&self.services),
         ));
         counters.sessions_opened.inc();
+        if let Some(cut_off) = &mut *locked(&self.cut_off) {
+            cut_off.add(self.clock.since_start(), &session);
+        }
         if !session.user().is_anonymous() {
             return Ok(session);
         }
@@ -313,36 +317,31 @@ impl Sessions {
         })
     }
 
-    /// Closes the sessions that were open when this node was cut off, once that has lasted long
-    /// enough, so that their clients try other nodes. Sessions opened afterward are admitted and
-    /// left open. `open` lists the currently open sessions.
+    /// Closes the sessions that are due while this node is cut off. See [`CutOff`]. `open` lists
+    /// the currently open sessions.
     pub(super) fn close_if_cut_off(
         &self,
         cluster: &Cluster,
         open: impl FnOnce() -> Vec<Arc<Session>>,
     ) {
-        if !cluster.has_lost_majority() {
+        // A drain closes the sessions itself.
+        if !cluster.is_cut_off() || cluster.is_draining() {
             *locked(&self.cut_off) = None;
             return;
         }
-        // We have just been cut off, so remember which sessions are open.
-        if locked(&self.cut_off).is_none() {
-            let sessions = open();
-            *locked(&self.cut_off) = Some(sessions);
-        }
-        if cluster.should_clients_leave() {
-            let reason = "this node has lost the majority of its cluster: try another";
-            // Leave an empty list rather than `None`, or the next call would collect the sessions
-            // that have opened since, and close those too.
-            let sessions = locked(&self.cut_off).replace(Vec::new());
-            for session in sessions
-                .iter()
-                .flatten()
-                .filter(|session| !session.is_gone())
-            {
-                if session.outbox().finish(CloseCode::TryLater, reason) {
-                    self.services.counters.sessions_cut_off.inc();
-                }
+        let now = self.clock.since_start();
+        // Start recording new sessions before listing the open ones, so that none is missed.
+        let is_new = locked(&self.cut_off).is_none();
+        locked(&self.cut_off).get_or_insert_default();
+        let open = if is_new { open() } else { Vec::new() };
+        let due = locked(&self.cut_off).as_mut().map(|cut_off| {
+            open.iter().for_each(|session| cut_off.add(now, session));
+            cut_off.take_due(now)
+        });
+        for session in due.unwrap_or_default() {
+            let reason = "this node cannot reach the majority of its cluster: try another";
+            if session.outbox().finish(CloseCode::TryLater, reason) {
+                self.services.counters.sessions_cut_off.inc();
             }
         }
     }

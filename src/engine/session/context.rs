@@ -10,7 +10,7 @@ use ringpost_base::error::Rejection;
 use ringpost_base::limits::rate::Rate;
 use ringpost_messaging::auth::access::{Callback, Lease, ModerationResponse};
 use ringpost_messaging::auth::login::{LoginResponse, SignedClaims, TokenError};
-use ringpost_protocol::client::RequestLimits;
+use ringpost_protocol::client::{CallError, RequestLimits};
 use tokio::time::Instant;
 
 use super::permissions::Permissions;
@@ -34,7 +34,7 @@ pub trait Backend: Send + Sync {
     async fn check(&self, question: &Callback) -> Result<ModerationResponse, Rejection>;
 
     /// Forwards a client's method call. Returns the result as validated JSON.
-    async fn call(&self, question: &Callback) -> Result<Box<str>, Rejection>;
+    async fn call(&self, question: &Callback) -> Result<Box<str>, CallError>;
 
     /// Makes a login callback for a client that has no token. `address` is the address whose limits
     /// apply to the client, if any. Returns `None` if there is no valid response in time.

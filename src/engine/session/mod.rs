@@ -27,9 +27,10 @@
 //! - The *backend* is the operator's service at `--access-url`.
 //!
 //! *Invariant:* a session's requests are executed in order, one at a time, and each has a single
-//! permission check.
+//! permission check. Only `calls` to the backend continue in the background.
 
 mod authorization;
+mod calls;
 mod commands;
 mod context;
 mod hooks;

@@ -35,7 +35,7 @@ use ringpost_messaging::presence::Query;
 use ringpost_messaging::subsystem::{SessionHandle as _, Subscriptions, WATCHED_MEMBERS_MAX};
 use ringpost_protocol::client::conversation::RoomSelection;
 use ringpost_protocol::client::{
-    Call, Input, Join, JoinRoom, Page, Receipt, Reply, Request, SendKind, SendRequest, check_qos,
+    Input, Join, JoinRoom, Page, Receipt, Reply, Request, SendKind, SendRequest, check_qos,
 };
 use tokio::sync::oneshot;
 
@@ -191,7 +191,7 @@ impl ClientSession<'_> {
                 self.run_workflow(conversations::mark_read(self.session, &id, room, position));
                 return None;
             }
-            Request::Call(call) => self.handle_call(call).boxed(),
+            Request::Call(call) => self.call(call).boxed(),
             Request::Auth { id, token } => {
                 async move { self.renew_token(&id, &token).await }.boxed()
             }
@@ -845,51 +845,5 @@ impl ClientSession<'_> {
                 .fail(id, Rejection::new(ErrorCode::Unreachable, message));
         }
         self.router().history(self.session, id, room, page, grant);
-    }
-
-    async fn handle_call(&mut self, call: Call<'_>) {
-        let Some(result) = self.call_method(&call).await else {
-            return;
-        };
-        let id = call.id.into();
-        self.session.send_reply(match result {
-            Ok(body) if self.is_too_large(&body) => {
-                let message = "the result is larger than a message may be";
-                let rejection = Rejection::new(ErrorCode::TooLarge, message);
-                Reply::CallFailed { id, rejection }
-            }
-            Ok(body) => Reply::Result { id, body },
-            Err(rejection) => Reply::CallFailed { id, rejection },
-        });
-    }
-
-    /// Returns the handler's result for a call, falling back to the backend. Returns `None` if the
-    /// session is closed in the meantime.
-    async fn call_method(&mut self, call: &Call<'_>) -> Option<Result<Box<str>, Rejection>> {
-        // No rule can open a method to `public`, and methods expect an authenticated user.
-        if self.session.user().is_anonymous()
-            && (self.hooks.is_some() || self.context.backend.is_some())
-        {
-            self.router().counters().not_allowed.inc();
-            let message = "an anonymous client may not call methods";
-            return Some(Err(Rejection::new(ErrorCode::NotAllowed, message)));
-        }
-        if let Some(hooks) = self.hooks.clone()
-            && let Some(result) = self
-                .call_handler(hooks.on_call(&call.method, &call.body))
-                .await?
-        {
-            return Some(result);
-        }
-        let Some(backend) = &self.context.backend else {
-            let message = "this server has no such method";
-            return Some(Err(Rejection::new(ErrorCode::Unsupported, message)));
-        };
-        let question = {
-            let claims = self.session.claims();
-            let subject = Subject::new(self.session.user(), claims.as_deref());
-            Callback::call(&subject, &call.method, &call.body)
-        };
-        self.wait_unless_revoked(backend.call(&question)).await
     }
 }

@@ -26,6 +26,7 @@ use ringpost_chat::Position;
 use ringpost_messaging::auth::access::{Basis, Lease};
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client::{Event, Join, JoinRoom, RequestId};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tracing::Span;
 
@@ -88,6 +89,8 @@ pub struct ClientSession<'a> {
     pub(super) warn_at: Option<Instant>,
     /// The permit held while a login, list or page request is in progress.
     pub(super) slot: Option<Slot>,
+    /// The permits for calls to the backend. `None` until the first call, to save memory.
+    pub(super) calls: Option<Arc<Semaphore>>,
     pub(super) usage: Usage,
 }
 
@@ -153,6 +156,7 @@ impl<'a> ClientSession<'a> {
             ack: None,
             warn_at: None,
             slot,
+            calls: None,
             usage: Usage::default(),
         }
     }

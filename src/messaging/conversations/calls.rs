@@ -57,7 +57,7 @@ impl Requester {
         let subject = Subject::new(&self.user, self.claims.as_deref());
         let mut decisions = actions
             .iter()
-            .map(|action| access.decide(&subject, *action));
+            .flat_map(|action| access.decisions(&subject, *action));
         let decision = decisions.find(Decision::is_for_nobody)?;
         Some(Rejection::new(ErrorCode::NotAllowed, decision.to_string()))
     }

@@ -35,7 +35,7 @@ impl<'a> Distributor<'a> {
                     let key = StreamKey::Room(self.room.clone());
                     Shared::new(StoredMessages::one(&key, position, message.clone()))
                 });
-                if !session.is_muted(&shared.stream, message.from(), message.id())
+                if message.except() != Some(session.id())
                     && session.push_paced(Outgoing::Stored(shared.clone()))
                 {
                     self.messages += 1;

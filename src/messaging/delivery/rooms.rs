@@ -730,7 +730,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         let key = StreamKey::Room(name.clone());
         let epoch = page.upto.epoch;
         for (offset, message) in page.messages {
-            if !session.is_muted(&key, message.from(), message.id()) {
+            if message.except() != Some(session.id()) {
                 let bytes = message.body_len();
                 let stored = StoredMessages::one(&key, Position { epoch, offset }, message);
                 let is_queued = session.push_paced(Outgoing::Stored(Shared::new(stored)));

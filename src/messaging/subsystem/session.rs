@@ -186,11 +186,6 @@ pub trait SessionHandle: Debug + Send + Sync + 'static {
         self.is_in(room) && !self.has_joined_as_member(room)
     }
 
-    /// Returns whether the session sent this message itself with `echo` disabled.
-    fn is_muted(&self, stream: &StreamKey, from: &str, id: &str) -> bool {
-        self.user().as_str() == from && self.subscriptions(|all| all.is_muted(stream, id))
-    }
-
     /// Returns the session's presence entry for its user's inbox.
     fn entry(&self) -> ClientEntry {
         let profile = ProfileFields {

@@ -12,22 +12,18 @@
 //!   concept of membership. Each membership is *offered* such a subscription only once.
 //! - A *turn* is a room's place in the session's queue for catch-up pages.
 
-use std::collections::VecDeque;
 use std::hash::Hash;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ringpost_base::error::Rejection;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_base::util::map::{Map, Set, secret_hash};
+use ringpost_base::util::map::{Map, Set};
 use ringpost_chat::features::member_check::MemberGrant;
 use ringpost_chat::{Position, Resume};
 
 use crate::auth::access::{Basis, Lease, Leased};
 
-/// Number of recent sends with `echo` disabled to remember. This is an estimate of how many sends
-/// can be awaiting a receipt.
-const MUTED_MAX: usize = 1024;
 /// Maximum number of room members whose presence a session can watch. A user counts once per room.
 pub const WATCHED_MEMBERS_MAX: usize = 8192;
 
@@ -65,7 +61,7 @@ pub struct SubscriptionCount {
     pub watched: usize,
 }
 
-/// A session's rooms, memberships, presence subscriptions and muted messages.
+/// A session's rooms, memberships and presence subscriptions.
 #[derive(Debug, Default)]
 pub struct Subscriptions {
     /// Rooms that the session has joined or is joining.
@@ -86,8 +82,6 @@ pub struct Subscriptions {
     leases: Map<Leased, Lease>,
     /// See [`JoinRoom::data`](ringpost_protocol::client::JoinRoom::data).
     data: Map<RoomName, Arc<str>>,
-    /// Hashes of the stream and ID of recent messages that must not be echoed to the session.
-    muted: VecDeque<u64>,
     /// Allocated when a room first needs to catch up, to save memory.
     turns: Option<Box<RoundRobin>>,
 }
@@ -155,7 +149,6 @@ impl Subscriptions {
             && self.watched.is_empty()
             && self.watched_members.is_empty()
             && self.data.is_empty()
-            && self.muted.is_empty()
     }
 
     pub fn count(&self) -> SubscriptionCount {
@@ -551,20 +544,6 @@ impl Subscriptions {
             *replay_at = None;
         }
         is_ready
-    }
-
-    // Echo suppression.
-
-    /// Prevents the session's own message `id` in `stream` from being echoed back to it.
-    pub fn mute(&mut self, stream: &StreamKey, id: &str) {
-        if self.muted.len() >= MUTED_MAX {
-            self.muted.pop_front();
-        }
-        self.muted.push_back(secret_hash(&(stream, id)));
-    }
-
-    pub fn is_muted(&self, stream: &StreamKey, id: &str) -> bool {
-        !self.muted.is_empty() && self.muted.contains(&secret_hash(&(stream, id)))
     }
 }
 

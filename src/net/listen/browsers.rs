@@ -1,4 +1,4 @@
-//! Protects the admin port against requests that a website triggers in a visitor's browser.
+//! Protects loopback ports against requests that a website triggers in a visitor's browser.
 
 use std::net::Ipv4Addr;
 
@@ -44,7 +44,8 @@ pub fn reject_foreign_hosts<B>(request: &Request<B>) -> Result<(), &'static str>
     Err(message)
 }
 
-fn is_local(host: &str) -> bool {
+/// Returns whether a `Host` header is `localhost` or an IP address, which no website can own.
+pub fn is_local(host: &str) -> bool {
     let Ok(host) = host.parse::<Authority>() else {
         return false;
     };

@@ -45,7 +45,7 @@ pub use self::message::{
 };
 pub use self::outgoing::{Close, Outgoing};
 pub use self::page::{Messages, PAGE_MESSAGES_MAX, Page};
-pub use self::reply::{JoinedRoom, Receipt, Reply, RequestId, RequestIds};
+pub use self::reply::{CallError, JoinedRoom, Receipt, Reply, RequestId, RequestIds};
 pub use self::request::{
     Byline, Call, InvalidRequest, JOIN_DATA_BYTES_MAX, Join, JoinRoom, Qos, REQUEST_ID_BYTES_MAX,
     Request, RequestLimits, SendKind, SendMeta, SendRequest, bad, check_qos, checked_around,

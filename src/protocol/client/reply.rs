@@ -28,6 +28,31 @@ pub type RequestId = SmolStr;
 /// The IDs of requests that share an outcome. A single ID is stored inline.
 pub type RequestIds = SmallVec<[RequestId; 1]>;
 
+/// Why a call failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CallError {
+    pub rejection: Rejection,
+    /// The application's own error code, which the client receives instead of the rejection's.
+    pub app_code: Option<Box<str>>,
+}
+
+impl CallError {
+    /// Returns whether the call is safe to retry. Calls are not deduplicated, so one whose outcome
+    /// is unknown is not.
+    pub fn retry(&self) -> bool {
+        self.rejection.code.retry() && self.rejection.code != ErrorCode::Unknown
+    }
+}
+
+impl From<Rejection> for CallError {
+    fn from(rejection: Rejection) -> Self {
+        Self {
+            rejection,
+            app_code: None,
+        }
+    }
+}
+
 /// The result of sending a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Receipt {
@@ -95,9 +120,8 @@ pub enum Reply {
     Receipts { ids: RequestIds, receipt: Receipt },
     /// A request failed, and none of the more specific variants applies.
     Failed { id: RequestId, rejection: Rejection },
-    /// A call failed. Calls are not deduplicated, so one that fails with [`ErrorCode::Unknown`]
-    /// must not be retried.
-    CallFailed { id: RequestId, rejection: Rejection },
+    /// A call failed.
+    CallFailed { id: RequestId, error: CallError },
     /// The request's token has expired. The client can retry with a new one.
     TokenExpired { id: RequestId, rejection: Rejection },
     /// A `join` failed because the session or its user would exceed the room limit.
@@ -203,7 +227,10 @@ impl Reply {
             | Self::Renewed { .. }
             | Self::Pong { .. } => 0,
             Self::Failed { rejection, .. }
-            | Self::CallFailed { rejection, .. }
+            | Self::CallFailed {
+                error: CallError { rejection, .. },
+                ..
+            }
             | Self::OverLimit { rejection, .. }
             | Self::Disabled { rejection, .. }
             | Self::TokenExpired { rejection, .. } => DETAIL_BYTES + rejection.message.len(),

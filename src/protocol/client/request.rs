@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::util::hidden::Hidden;
 use ringpost_base::util::json_text::unescaped;
 use ringpost_chat::{
@@ -195,7 +195,7 @@ pub struct SendRequest<'a> {
     /// Whether to notify the sender when the recipient acknowledges the message. Requires a user as
     /// the recipient, and [`Qos::AtLeastOnce`].
     pub notify: bool,
-    /// Whether a sender who is in the room also receives the message.
+    /// Whether the sending session also receives the message, if it is in the room.
     pub echo: bool,
     pub meta: SendMeta,
 }
@@ -212,6 +212,8 @@ pub struct SendMeta {
     pub is_silent: bool,
     /// The condition under which the client may send. Set by the session.
     pub condition: SendCondition,
+    /// The session that a backend names as the sending one. See [`SendRequest::echo`].
+    pub session: Option<SessionId>,
 }
 
 /// Whether a request creates a message or changes something.

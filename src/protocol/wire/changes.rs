@@ -1,6 +1,7 @@
 //! Conversions for the message changes in `store.proto`, such as edits and appends.
 
 use bytes::Bytes;
+use ringpost_base::id::SessionId;
 use ringpost_chat::{
     ChangeKind, ChangeStep, Compacted, Ending, Entry, Message, MessageChange, MessageState,
     Revision,
@@ -10,7 +11,6 @@ use super::field::{ensure, list, number, required, text};
 use super::proto::message_change::Kind;
 use super::proto::revision;
 use super::{Wire, WireError, proto};
-use crate::client::is_request_id;
 
 impl Wire for MessageState {
     type Proto = i32;
@@ -115,7 +115,7 @@ pub(super) fn write_revision(revision: &Revision) -> proto::Revision {
         reacted_version: reacted.map_or(0, |log| log.version.into_proto()),
         offset: revision.compacted.offset,
         version: revision.compacted.version.into_proto(),
-        id: revision.compacted.id.to_string(),
+        except: revision.compacted.except.map(|session| session.0),
         steps: revision.all_steps().map(step).collect(),
         ending_offset: revision.ending.map_or(0, |ending| ending.offset),
         ending_version: revision
@@ -126,11 +126,10 @@ pub(super) fn write_revision(revision: &Revision) -> proto::Revision {
 
 /// Reads a message's changes into its entry.
 pub(super) fn read_revision(proto: proto::Revision, entry: &mut Entry) -> Result<(), WireError> {
-    ensure(proto.id.is_empty() || is_request_id(&proto.id), "change ID")?;
     let compacted = Compacted {
         offset: number(proto.offset)?,
         version: Wire::from_proto(proto.version)?,
-        id: proto.id.into(),
+        except: proto.except.map(SessionId),
     };
     let steps = list(proto.steps, |step| {
         Ok(ChangeStep {

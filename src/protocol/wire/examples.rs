@@ -1285,7 +1285,7 @@ fn snapshot_with_changes() -> ReplicaMessage {
     let compacted = Compacted {
         offset: 19,
         version: VERSION,
-        id: "e1".into(),
+        except: Some(SESSION),
     };
     let step = ringpost_chat::ChangeStep {
         offset: 21,

@@ -103,6 +103,7 @@ pub(super) fn write_meta(meta: Meta<'_>, text: &Bytes) -> Option<Box<proto::Meta
             room_info,
             tags,
             is_unsigned: meta.is_unsigned,
+            except: meta.except.map(|session| session.0),
             state: meta.state.map(Wire::into_proto),
             timeout_s: (meta.timeout != OpenTimeout::default())
                 .then(|| meta.timeout.seconds().into()),
@@ -136,6 +137,7 @@ pub(super) fn read_meta(
         });
     Ok(Meta {
         session,
+        except: proto.except.map(SessionId),
         session_info: text(&proto.session_info)?,
         room_info: text(&proto.room_info)?,
         tags: text(&proto.tags)?,

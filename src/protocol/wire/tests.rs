@@ -170,7 +170,15 @@ fn encoding_matches_the_golden_file() {
             line + "\n"
         });
     let found: String = lines.collect();
-    assert!(found == include_str!("golden.txt"), "found:\n{found}");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/wire/golden.txt");
+    if std::env::var_os("RINGPOST_TEST_WRITE").is_some() {
+        std::fs::write(path, &found).unwrap();
+    }
+    let is_same = found == std::fs::read_to_string(path).unwrap();
+    assert!(
+        is_same,
+        "if the change is intended, run this with RINGPOST_TEST_WRITE=1"
+    );
 }
 
 #[test]

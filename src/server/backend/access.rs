@@ -13,7 +13,6 @@
 //! 4. Convert the response into a rejection, or into a *lease*: a permission that may expire unless
 //!    the `leases` module renews it.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::net::IpAddr;
@@ -21,6 +20,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use reqwest::StatusCode;
 use ringpost_base::config::Config;
 use ringpost_base::error::{ErrorCode, Rejection};
@@ -31,14 +31,13 @@ use ringpost_engine::session::AccessCache;
 use ringpost_engine::session::{Backend, CALLBACKS_PER_USER_MAX};
 use ringpost_messaging::auth::access::{
     AuthorizationResponse, Callback, Lease, ModerationResponse, ModerationResponseError,
-    ResponseCache, TimedResponse,
+    ResponseCache, TimedResponse, parse_call_response,
 };
 use ringpost_messaging::auth::login::LoginResponse;
 use ringpost_net::runtime::log_throttle::LogThrottle;
-use ringpost_protocol::client::check_body;
-use serde_json::value::RawValue;
+use ringpost_protocol::client::CallError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::JoinError;
+use tokio::task::{JoinError, unconstrained};
 use tokio::time::{Instant, timeout};
 
 use super::http::{Connections, RESPONSE_BYTES_MAX, RequestError, read_at_most};
@@ -54,6 +53,10 @@ const GROUPS: u64 = 1024;
 /// Maximum number of concurrent login callbacks per client address. This is an eighth of the total,
 /// so a few addresses cannot take every permit.
 const LOGINS_PER_ADDRESS_MAX: usize = 8;
+/// Maximum number of concurrent calls, per node and per user. A call can take long, so further
+/// calls are rejected instead of waiting. Each call has a connection of its own.
+const CALLS_MAX: usize = 1024;
+const CALLS_PER_USER_MAX: usize = 64;
 /// How long a callback may wait for a permit, as a multiple of `--access-timeout`.
 const WAIT_TIMEOUTS: u32 = 4;
 
@@ -63,8 +66,8 @@ pub(crate) struct Permit {
     _group_and_node: Arc<[OwnedSemaphorePermit; 2]>,
 }
 
-/// The reason the backend did not produce a valid response. A callback is always safe to retry. A
-/// client's call may be retried only after [`Self::Overloaded`].
+/// The reason the backend did not produce a valid response. A callback is always safe to retry, but
+/// a client's call only if it was not sent.
 #[derive(Debug, thiserror::Error)]
 enum BackendError {
     /// No permit became available in time. The request was not sent.
@@ -79,7 +82,7 @@ enum BackendError {
     Status(StatusCode),
     #[error("its response is not valid: {0}")]
     InvalidResponse(serde_json::Error),
-    #[error("its response to a call has neither \"result\" nor \"error\"")]
+    #[error("its response to a call has no valid \"result\" or \"error\"")]
     InvalidResult,
     #[error("its login response is not {{\"allow\":true,\"claims\":{{…}}}} or {{\"allow\":false}}")]
     InvalidLogin,
@@ -105,15 +108,16 @@ pub(crate) struct AccessBackend {
     requester: Arc<Requester>,
     /// Permits for authorization callbacks.
     permits: Arc<Semaphore>,
-    /// Permits for clients' calls, which can be slow and must not delay authorization.
+    /// Node-wide and per-group permits for clients' calls, which can be slow and must not delay
+    /// authorization.
     calls: Arc<Semaphore>,
+    call_groups: Vec<Arc<Semaphore>>,
     /// Permits for moderation callbacks, which are separate for the same reason.
     moderation: Arc<Semaphore>,
     /// Permits for moderating anonymous clients. Anyone can trigger these callbacks, so they must
     /// not exhaust the permits of authenticated users.
     anonymous_moderation: Arc<Semaphore>,
-    /// Per-group permits, which authorization callbacks, moderation callbacks and calls all need in
-    /// addition to the above.
+    /// Per-group permits, which authorization and moderation callbacks need in addition.
     groups: Vec<Arc<Semaphore>>,
     /// Node-wide and per-group permits for scheduled lease renewals (see `for_ms`). They are
     /// separate so that client requests cannot delay a renewal.
@@ -132,6 +136,11 @@ impl AccessBackend {
     pub fn new(config: &Config, trust: &Trust, counters: &Arc<Counters>) -> Option<Self> {
         let url = config.access.url.as_ref()?;
         let timeout = config.access.timeout;
+        let groups = |permits| {
+            (0..GROUPS)
+                .map(|_| Arc::new(Semaphore::new(permits)))
+                .collect()
+        };
         Some(Self {
             cache: Mutex::default(),
             counters: Arc::clone(counters),
@@ -139,23 +148,19 @@ impl AccessBackend {
                 pooled: SigningClient::new(url, trust, Connections::Reused, timeout),
                 single_use: SigningClient::new(url, trust, Connections::SingleUse, timeout),
                 timeout,
+                call_timeout: config.access.call_timeout,
                 message_bytes_max: config.limits.message_bytes_max,
             }),
             permits: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
-            calls: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
+            calls: Arc::new(Semaphore::new(CALLS_MAX)),
+            call_groups: groups(CALLS_PER_USER_MAX),
             moderation: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
             anonymous_moderation: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
-            groups: (0..GROUPS)
-                .map(|_| Arc::new(Semaphore::new(CALLBACKS_PER_USER_MAX)))
-                .collect(),
+            groups: groups(CALLBACKS_PER_USER_MAX),
             renewals: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
-            renewal_groups: (0..GROUPS)
-                .map(|_| Arc::new(Semaphore::new(CALLBACKS_PER_USER_MAX)))
-                .collect(),
+            renewal_groups: groups(CALLBACKS_PER_USER_MAX),
             logins: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
-            login_groups: (0..GROUPS)
-                .map(|_| Arc::new(Semaphore::new(LOGINS_PER_ADDRESS_MAX)))
-                .collect(),
+            login_groups: groups(LOGINS_PER_ADDRESS_MAX),
             hasher: RandomState::new(),
             warnings: Mutex::default(),
         })
@@ -300,6 +305,7 @@ struct Requester {
     pooled: SigningClient,
     single_use: SigningClient,
     timeout: Duration,
+    call_timeout: Duration,
     message_bytes_max: usize,
 }
 
@@ -307,7 +313,13 @@ impl Requester {
     /// Sends a request and returns the response body. A call always uses a new connection, because
     /// it could not be retried if an idle connection turned out to be dead.
     async fn post(&self, callback: &Bytes, kind: RequestKind) -> Result<Bytes, BackendError> {
-        let deadline = Instant::now() + self.timeout;
+        let is_call = kind == RequestKind::Call;
+        let deadline = Instant::now()
+            + if is_call {
+                self.call_timeout
+            } else {
+                self.timeout
+            };
         let bytes_max = match kind {
             RequestKind::Authorization | RequestKind::Call => RESPONSE_BYTES_MAX,
             // JSON escaping can expand each character to six bytes. Allow for that, so that an
@@ -315,7 +327,7 @@ impl Requester {
             RequestKind::Moderation => RESPONSE_BYTES_MAX + 6 * self.message_bytes_max,
         };
         let id = WebhookId::random();
-        let response = if kind == RequestKind::Call {
+        let response = if is_call {
             self.single_use.post(id, callback.clone(), deadline).await
         } else {
             match self.pooled.post(id, callback.clone(), deadline).await {
@@ -380,34 +392,30 @@ impl Backend for AccessBackend {
     }
 
     /// Forwards a client's call to the backend, and returns the JSON result.
-    async fn call(&self, callback: &Callback) -> Result<Box<str>, Rejection> {
-        let permit = self.client_permit(&callback.user, &self.calls).await;
-        let permit = permit.map_err(|reason| {
-            self.report_failure(&reason);
+    async fn call(&self, callback: &Callback) -> Result<Box<str>, CallError> {
+        let permit = self.permit(&callback.user, &self.call_groups, &self.calls);
+        let Some(permit) = unconstrained(permit).now_or_never() else {
+            self.counters.rate_limited.inc();
             let message = "too many calls are waiting for the backend; this one was not sent";
-            Rejection::new(ErrorCode::Unreachable, message)
-        })?;
+            return Err(Rejection::new(ErrorCode::RateLimited, message).into());
+        };
         let response = self.post(&permit, &callback.body, RequestKind::Call).await;
-        let outcome = response.and_then(|response| {
-            // The response must have either a string `error`, which we pass on as a rejection, or a
-            // valid `result`. A missing `error` is the same as `null`.
-            let fields: HashMap<String, &RawValue> =
-                serde_json::from_slice(&response).unwrap_or_default();
-            let error = fields.get("error").map_or("null", |error| error.get());
-            let error: Result<Option<String>, _> = serde_json::from_str(error);
-            let outcome = match (error, fields.get("result")) {
-                (Ok(Some(message)), _) => Some(Err(Rejection::new(ErrorCode::NotAllowed, message))),
-                (Ok(None), Some(result)) => {
-                    check_body(result.get()).ok().map(|body| Ok(body.into()))
-                }
-                _ => None,
-            };
-            outcome.ok_or(BackendError::InvalidResult)
-        });
-        outcome.unwrap_or_else(|reason| {
+        let parse = |body: Bytes| parse_call_response(&body).ok_or(BackendError::InvalidResult);
+        response.and_then(parse).unwrap_or_else(|reason| {
             self.report_failure(&reason);
-            let message = "the backend gave no valid response; it may have executed the call";
-            Err(Rejection::new(ErrorCode::Unknown, message))
+            let (code, message) = match reason {
+                BackendError::Transport(
+                    RequestError::Connect { .. } | RequestError::ConnectTimeout { .. },
+                ) => (
+                    ErrorCode::Unreachable,
+                    "the backend is unreachable; the call was not sent",
+                ),
+                _ => (
+                    ErrorCode::Unknown,
+                    "the backend gave no valid response; it may have executed the call",
+                ),
+            };
+            Err(Rejection::new(code, message).into())
         })
     }
 

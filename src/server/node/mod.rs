@@ -17,6 +17,7 @@ mod drain;
 mod error;
 mod host;
 mod parts;
+mod rebalance;
 mod watchdog;
 
 use std::panic::AssertUnwindSafe;
@@ -386,6 +387,8 @@ impl Node {
         tasks.spawn_essential("session commands", async move {
             orders.run_anonymous_commands().await;
         });
+        let rebalancing = rebalance::run(Arc::clone(router), Arc::clone(&self.parts.service));
+        tasks.spawn_essential("rebalancing", rebalancing);
         let logging = log_two_voters(self.ready.id.clone(), self.map.map_states());
         tasks.spawn_essential("two voters", logging);
         if let Some(webhooks) = &self.parts.webhooks {

@@ -14,7 +14,8 @@
 //! `text` blocks are never run.
 //!
 //! These tests require Python (`RINGPOST_PYTHON`), `node` with the dependencies of `clients/js`,
-//! `go`, Chromium (`RINGPOST_CHROMIUM`), the proxies (`RINGPOST_PROXIES`), PostgreSQL and `garage`.
+//! `go`, `java`, Chromium (`RINGPOST_CHROMIUM`), the proxies (`RINGPOST_PROXIES`), PostgreSQL and
+//! `garage`.
 
 mod browser;
 mod commands;
@@ -60,7 +61,7 @@ fn every_block_is_tested_or_marked_as_no_test() {
             "sh" | "console" | "json" | "text" => true,
             "rust" => compiled(block),
             "python" | "js" | "go" | "html" | "toml" | "nginx" | "haproxy" | "caddy" | "yaml"
-            | "sql" => block.has("no-test") || block.value("file").is_some(),
+            | "sql" | "java" => block.has("no-test") || block.value("file").is_some(),
             // clients/js/test/guides.test.js and examples/integrations/test/ check these.
             "ts" | "tsx" | "diff" => block.value("file").or(block.value("alternative")).is_some(),
             "" => block.looks_like_a_figure(),

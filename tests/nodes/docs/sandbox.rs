@@ -165,6 +165,8 @@ impl Sandbox {
                 .then_some("no node with the packages ws and centrifuge (from clients/js)")
         } else if has_word("go") {
             (!has_go()).then_some("no go with gorilla/websocket")
+        } else if has_word("java") {
+            (!succeeds("javac", &["-version"])).then_some("no JDK")
         } else {
             None
         };

@@ -339,6 +339,7 @@ fn guide_contains_all_snippets() {
         "with_gorilla.go",
         "index.html",
         "page.js",
+        "Connect.java",
     ];
     assert_eq!(files, expected, "{}", root().display());
 }

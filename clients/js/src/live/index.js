@@ -134,6 +134,7 @@ export function conversations(client, { storage, user } = {}) {
         model.outbox.droppedElsewhere(id, outcome);
         runSoon();
       }),
+      next?.onLost?.(() => model.outbox.use(next)),
     ];
     unmirror = () => removers.splice(0).forEach((remove) => remove?.());
   }

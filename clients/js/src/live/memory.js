@@ -4,8 +4,9 @@
 /** @import { Outcome, SavedOperation, Storage } from "../../storage.d.ts" */
 /** @typedef {import("../../index.d.ts").Options["url"]} Url */
 /**
- * @typedef {Pick<Storage, "loadOutbox" | "saveUnsent" | "dropUnsent" | "onSaved" | "onDropped">
- * } OutboxStorage
+ * @typedef {Pick<Storage,
+ *   "loadOutbox" | "saveUnsent" | "dropUnsent" | "onSaved" | "onDropped" | "onLost"
+ * >} OutboxStorage
  */
 /**
  * @typedef {{

@@ -276,9 +276,10 @@ class CallResult(TypedDict):
     """Any JSON value of up to 64 KB."""
 
 
-class CallRefusal(TypedDict):
-    error: str
-    """Returned to the client as the message of a `not_allowed` error."""
+class CallError(TypedDict):
+    code: str | int
+    """The application's error code: an integer, or 1 to 64 ASCII letters, digits, `_`, `-` and `.`."""
+    message: NotRequired[str]
 
 
 Event: TypeAlias = (
@@ -367,13 +368,16 @@ class CallQuestion(TypedDict):
     action: Literal["call"]
     user: str
     claims: Claims
+    session: str
+    """The calling session. A send that names it with `echo` set to false skips that session."""
     method: str
     body: Any
     """The argument: any JSON value."""
 
 
-CallAnswer: TypeAlias = CallResult | CallRefusal
-"""The response to a `call` callback."""
+class CallRefusal(TypedDict):
+    error: str | CallError
+    """A string is returned to the client as the message of a `not_allowed` error."""
 
 
 class Events(TypedDict):
@@ -385,6 +389,10 @@ class Events(TypedDict):
 Question: TypeAlias = (
     JoinQuestion | HistoryQuestion | SendQuestion | PresenceQuestion | CheckQuestion | ConnectQuestion | CallQuestion
 )
+
+
+CallAnswer: TypeAlias = CallResult | CallRefusal
+"""The response to a `call` callback."""
 
 
 Answer: TypeAlias = AccessAnswer | CheckAnswer | ConnectAnswer | CallAnswer

@@ -126,6 +126,18 @@ fn node_restarts_do_not_increase_the_backoff() {
 }
 
 #[test]
+fn a_node_that_restarts_or_is_cut_off_is_tried_last() {
+    for (code, next) in [(1012, "b:1"), (1013, "b:1"), (1006, "a:1")] {
+        let mut script = Script::new(&["a:1", "b:1"], |_| {});
+        let connection = script.expect_attempt_at("a:1");
+        script.welcome(connection, "n1");
+        script.receive_close(connection, code);
+        script.advance_to_deadline();
+        script.expect_attempt_at(next);
+    }
+}
+
+#[test]
 fn flapping_increases_the_backoff_until_a_connection_is_stable() {
     let (mut script, mut connection) = Script::welcomed(|_| {});
     let mut longest = Duration::ZERO;

@@ -78,7 +78,9 @@ fn outcome_is_unknown_if_the_receipt_misses_the_linger_deadline() {
     script.welcome(new, "n2");
     script.take_outputs();
     // The old connection lingers for at most `LINGER_MAX`.
-    script.advance(5 * SECOND);
+    script.advance(25 * SECOND);
+    script.input(new, Input::Activity);
+    script.advance(10 * SECOND);
     let outputs = script.take_outputs();
     assert!(
         matches!(&outputs[..], [Output::Settle(n, Err(SendError::Unknown(_))), Output::Close(c)]

@@ -68,6 +68,20 @@ impl Script {
 }
 
 #[test]
+fn a_slow_call_does_not_fill_the_window() {
+    let (mut script, connection) = Script::sending(&["a"]);
+    script.reject_as_overloaded(connection, "a");
+    script.advance(DELAY_MAX + MILLISECOND);
+    assert_eq!(script.take_texts(), ["a"]);
+    script.receive_sent_receipt(connection, "a");
+    for id in ["b", "c"] {
+        script.try_submit_request(id, RequestKind::Call).unwrap();
+    }
+    script.submit_request("d", true);
+    assert_eq!(script.take_texts(), ["b", "c", "d"]);
+}
+
+#[test]
 fn retries_rejected_sends_in_order_with_a_growing_window() {
     let (mut script, connection) = Script::sending(&["a", "b", "c"]);
     script.reject_as_overloaded(connection, "a");

@@ -2,7 +2,6 @@ use std::sync::Arc;
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{StreamKey, UserId};
-use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client;
 use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
 use ringpost_protocol::link::{Contents, Envelope};
@@ -177,34 +176,4 @@ fn large_batches_are_split() {
     let batch = link.take_batch(100, 1 << 20);
     let sizes = batch.iter().map(|(_, request)| request.size());
     assert!(batch.len() > 1 && sizes.max().unwrap() < 20_000);
-}
-
-#[test]
-fn reused_id_does_not_mute_the_earlier_message() {
-    let (router, _, remote, sender) = node_with_connected_peer();
-    let to = [Recipient::from(&remote), Recipient::from(sender.user())];
-    // Use the ID `m` twice: with echo for the remote user, then without echo for the sender.
-    for (to, echo) in to.into_iter().zip([true, false]) {
-        let send = SendRequest {
-            echo,
-            meta: SendMeta::default(),
-            ..message("m", to, Qos::AtLeastOnce)
-        };
-        router.send(&sender, &send);
-    }
-    assert!(!sender.is_muted(&StreamKey::from(&remote), sender.user().as_str(), "m"));
-}
-
-#[test]
-fn disabling_echo_does_not_mute_the_id_in_other_streams() {
-    let (router, _, _, sender) = node_with_connected_peer();
-    let room = |name| StreamKey::Room(ringpost_base::id::RoomName::new(name).unwrap());
-    let send = SendRequest {
-        echo: false,
-        meta: SendMeta::default(),
-        ..message("m", Recipient::Stream(room("a")), Qos::AtLeastOnce)
-    };
-    router.send(&sender, &send);
-    let is_muted = |name| sender.is_muted(&room(name), sender.user().as_str(), "m");
-    assert!(is_muted("a") && !is_muted("b"));
 }

@@ -100,20 +100,26 @@ fn drain_field(session: &Session, pointer: &str) -> Vec<Value> {
 }
 
 #[test]
-fn quorum_loss_closes_existing_sessions_once() {
+fn without_a_quorum_sessions_are_closed_unless_their_user_has_just_come_back() {
     let node = Node::new();
-    let existing_session = node.session("alice");
+    let is_turned_away =
+        |session: &Session| session.outbox().close_code() == Some(CloseCode::TryLater.number());
+    let alice = node.session("alice");
     node.lose_majority();
-    let new_session = node.session("bob");
-    // The existing session is closed only after a grace period.
-    assert!(!existing_session.outbox().is_closing());
+    assert!(!is_turned_away(&alice));
     node.run(7 * SECOND);
-    let try_later = CloseCode::TryLater.number();
-    assert_eq!(existing_session.outbox().close_code(), Some(try_later));
-    // The session opened during the outage stays open, so only one close is counted.
-    node.run(20 * SECOND);
-    assert!(!new_session.outbox().is_held() && !new_session.outbox().is_closing());
-    assert_eq!(node.router.counters().sessions_cut_off.get(), 1);
+    assert!(is_turned_away(&alice));
+    // Alice has found no better node. Bob has not tried one yet.
+    let [alice, bob] = ["alice", "bob"].map(|user| node.session(user));
+    node.run(8 * SECOND);
+    assert!(!is_turned_away(&alice) && is_turned_away(&bob));
+    // By now, Bob has probably been elsewhere.
+    node.run(31 * SECOND);
+    let bob = node.session("bob");
+    node.run(8 * SECOND);
+    assert!(!is_turned_away(&alice) && is_turned_away(&bob));
+    node.run(260 * SECOND);
+    assert!(is_turned_away(&alice));
 }
 
 #[test]
@@ -210,7 +216,10 @@ fn subscriber_to_an_unavailable_room_receives_transient_messages_then_a_gap() {
 #[test]
 fn unavailable_room_stays_joined_if_other_rooms_take_until_the_deadline() {
     let node = Node::new();
+    // Only a user who has been turned away before may stay that long.
+    node.session("bob");
     node.lose_majority();
+    node.run(7 * SECOND);
     let bob = node.session("bob");
     let rooms = ["a", "b"].map(|name| RoomName::new(name).unwrap());
     node.join(&bob, &rooms.each_ref(), None);

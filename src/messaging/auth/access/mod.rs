@@ -25,6 +25,7 @@
 //!   whether or not they are connected.
 //! - A *subscription token* is a token, signed by the backend, that admits a client to one room.
 
+mod call;
 mod lease;
 mod moderation;
 mod name;
@@ -39,12 +40,13 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::Value;
 
+pub use self::call::parse_call_response;
 pub use self::lease::{Basis, Change, Lease, Leased};
 pub use self::moderation::{Check, ModerationResponse, ModerationResponseError};
 
 use ringpost_base::config::{InboxConfig, NOTHING_PUBLIC, millis, parse_duration};
 use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::util::json::Verbatim;
 use ringpost_base::util::map::Map;
 use ringpost_chat::Mentions;
@@ -68,7 +70,7 @@ pub struct Access {
 }
 
 /// The client whose action is being authorized.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Subject<'a> {
     user: &'a UserId,
     claims: Option<&'a SessionClaims>,
@@ -76,6 +78,8 @@ pub struct Subject<'a> {
     parsed: OnceCell<Claims>,
     /// The user's permissions as a member of the action's room.
     membership: Option<ringpost_chat::Permissions>,
+    /// The pattern of a rule that is taken to match. See [`Rules::readings`].
+    assumed: Option<&'a str>,
 }
 
 /// An operation that requires permission. `is_subscriber` indicates whether the client's session
@@ -163,6 +167,13 @@ impl Access {
     /// token if none does. The user's membership can change the verdict.
     pub fn decide<'a>(&'a self, subject: &Subject<'_>, action: Action<'a>) -> Decision<'a> {
         self.decide_on(Basis::Request, subject, action)
+    }
+
+    /// Returns every decision that [`Self::decide`] could make if all of the subject's claims were
+    /// known. An action is allowed only if each of them allows it. See [`SessionClaims::partial`].
+    pub fn decisions<'a>(&'a self, subject: &Subject<'a>, action: Action<'a>) -> Vec<Decision<'a>> {
+        let readings = self.rules.readings(subject, action.grant());
+        readings.map(|it| self.decide(&it, action)).collect()
     }
 
     /// Returns whether a rule bars everyone from joining `room`, including its members.
@@ -406,6 +417,7 @@ impl<'a> Subject<'a> {
             claims,
             parsed: OnceCell::new(),
             membership: None,
+            assumed: None,
         }
     }
 
@@ -813,7 +825,7 @@ impl Rules {
             check.is_some() && (qos == Qos::AtLeastOnce || check_transient != Some(false))
         };
         let applies_to_user = |rule: &UserRule| applies(rule.check, rule.check_transient);
-        let is_checked = |subject| match to {
+        let is_checked = |subject: Option<&Subject<'_>>| match to {
             Recipient::Stream(StreamKey::Inbox(user)) => self
                 .user
                 .iter()
@@ -826,7 +838,42 @@ impl Rules {
                 .is_some_and(|rule| applies(rule.check, rule.check_transient)),
             Recipient::Everyone => self.user.iter().any(applies_to_user),
         };
-        is_checked(None) || is_checked(Some(subject))
+        let target = to.key().map(|key| Grant {
+            is_room: key.is_room(),
+            name: key.as_str(),
+            is_write: true,
+        });
+        let mut readings = self.readings(subject, target);
+        is_checked(None) || readings.any(|reading| is_checked(Some(&reading)))
+    }
+
+    /// Returns `subject`. If its claims are partial, also returns one subject for each rule that
+    /// could match `target` with the unknown claims, and for which that rule does match.
+    fn readings<'a>(
+        &'a self,
+        subject: &Subject<'a>,
+        target: Option<Grant<'a>>,
+    ) -> impl Iterator<Item = Subject<'a>> {
+        let is_partial = subject.claims.is_some_and(|claims| claims.is_partial);
+        let possible = target
+            .filter(|_| is_partial)
+            .map(|Grant { is_room, name, .. }| {
+                let rooms = self.room.iter().map(|rule| (true, &*rule.name));
+                let rules = rooms.chain(self.user.iter().map(|rule| (false, &*rule.name)));
+                let public = name::strip_private_prefix(name).filter(|_| is_room);
+                let could_match = move |rule| {
+                    let mut names = [name].into_iter().chain(public);
+                    names.any(|name| pattern::could_match(rule, name, subject))
+                };
+                let possible =
+                    rules.filter(move |&(kind, rule)| kind == is_room && could_match(rule));
+                possible.map(|(_, rule)| Some(rule))
+            });
+        let assumptions = [None].into_iter().chain(possible.into_iter().flatten());
+        assumptions.map(|assumed| Subject {
+            assumed,
+            ..subject.clone()
+        })
     }
 
     /// Returns whether any rule enables moderation with `check`.
@@ -998,6 +1045,7 @@ enum TargetJson<'a> {
         to: &'a str,
     },
     Call {
+        session: String,
         method: &'a str,
         body: Verbatim<'a>,
     },
@@ -1055,9 +1103,12 @@ impl Callback {
     }
 
     /// Creates a callback that invokes a method on the backend. `argument` must be JSON.
-    pub fn call(subject: &Subject<'_>, method: &str, argument: &str) -> Self {
-        let body = Verbatim(argument);
-        let object = Some(TargetJson::Call { method, body });
+    pub fn call(subject: &Subject<'_>, session: SessionId, method: &str, argument: &str) -> Self {
+        let object = Some(TargetJson::Call {
+            session: session.to_string(),
+            method,
+            body: Verbatim(argument),
+        });
         Self::build(subject, "call", object, "call a method".to_owned())
     }
 

@@ -29,6 +29,9 @@ pub fn check(pattern: &str) -> Result<(), UnknownPlaceholder> {
 /// Returns whether `pattern` matches `name`. Placeholders take their values from `subject`, or act
 /// as wildcards if it is `None`.
 pub fn matches(pattern: &str, name: &str, subject: Option<&Subject<'_>>) -> bool {
+    if subject.is_some_and(|subject| subject.assumed == Some(pattern)) {
+        return true;
+    }
     // Most patterns fail on their literal prefix, before any claim is looked up.
     let start = pattern.split(['*', '{']).next().unwrap_or_default();
     name.starts_with(start)
@@ -37,6 +40,18 @@ pub fn matches(pattern: &str, name: &str, subject: Option<&Subject<'_>>) -> bool
             None => substitute(pattern, None).and_then(|pattern| match_glob(&pattern, name, None)),
         }
         .is_some()
+}
+
+/// Returns whether `pattern` could match `name` if `subject` had the claims that it lacks.
+pub fn could_match(pattern: &str, name: &str, subject: &Subject<'_>) -> bool {
+    let mut widened = pattern.to_owned();
+    for (at, _) in pattern.match_indices('{') {
+        let claim = placeholder(&pattern[at + 1..]).and_then(|(it, _)| it.strip_prefix("claim:"));
+        if let Some(claim) = claim.filter(|claim| subject.claim(claim).is_none()) {
+            widened = widened.replace(&format!("{{claim:{claim}}}"), "*");
+        }
+    }
+    matches(&widened, name, Some(subject))
 }
 
 /// Returns `Some` if `pattern` matches `name`. Each `*` matches as little as possible and never

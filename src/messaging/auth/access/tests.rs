@@ -739,3 +739,18 @@ fn only_an_explicit_key_disables_history_or_presence() {
         );
     }
 }
+
+#[test]
+fn partial_claims_are_moderated_if_any_value_would_be() {
+    let rules = "[[room]]\nname = '{claim:a}-*'\n[[room]]\nname = '*-{claim:b}'\ncheck = 'backend'";
+    let access = access(rules);
+    let alice = user("alice");
+    let claims = SessionClaims::partial(&alice);
+    let is_moderated = |claims, name| {
+        let to = Recipient::from(&room(name));
+        let subject = Subject::new(&alice, claims);
+        access.rules.is_moderated(&subject, &to, Qos::AtLeastOnce)
+    };
+    assert!(is_moderated(Some(&claims), "x-y"));
+    assert!(!is_moderated(Some(&claims), "x") && !is_moderated(None, "x-y"));
+}

@@ -53,6 +53,8 @@ pub struct SessionClaims {
     pub option_error: Option<OptionError>,
     /// See [`Principal::info`].
     pub info: Option<Arc<str>>,
+    /// Whether only `sub` is known, so that any other claim could have any value.
+    pub is_partial: bool,
 }
 
 /// A parsed `rooms` or `users` claim.
@@ -74,6 +76,15 @@ pub struct PermissionEntry {
 }
 
 impl SessionClaims {
+    /// Returns what is known about a user whose token the node has not seen.
+    pub fn partial(user: &UserId) -> Self {
+        let claims = Claims::from_iter([("sub".to_owned(), user.as_str().into())]);
+        Self {
+            is_partial: true,
+            ..Self::new(&claims)
+        }
+    }
+
     /// Parses the permissions in `claims`, and stores the full set as JSON.
     pub fn new(claims: &Claims) -> Self {
         let permissions = |name| {
@@ -92,6 +103,7 @@ impl SessionClaims {
             json,
             rooms,
             users,
+            is_partial: false,
             channels: channels(claims, subs_error.is_none()),
             has_malformed_channels: options::present(claims, "channels").is_some_and(|claim| {
                 claim

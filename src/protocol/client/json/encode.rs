@@ -72,11 +72,7 @@ fn reply(reply: &Reply) -> Bytes {
         | Reply::TokenExpired { id, rejection }
         | Reply::Disabled { id, rejection }
         | Reply::OverLimit { id, rejection } => failed(id.as_str(), rejection.into()),
-        Reply::CallFailed { id, rejection } => {
-            let mut error = ErrorFields::from(rejection);
-            error.retry &= rejection.code != ErrorCode::Unknown;
-            failed(id, error)
-        }
+        Reply::CallFailed { id, error } => failed(id, error.into()),
         Reply::Joined { id, start } => receipt(id.as_str(), Status::Joined((*start).into())),
         Reply::JoinedAll { id, rooms, .. } => {
             let rooms = rooms.iter().map(Into::into).collect();

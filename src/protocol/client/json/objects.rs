@@ -20,7 +20,7 @@ use super::schemas;
 use crate::client::event::Reason;
 use crate::client::message::Message;
 use crate::client::page::Messages;
-use crate::client::reply::JoinedRoom;
+use crate::client::reply::{CallError, JoinedRoom};
 use crate::client::room::{RosterPage, Start};
 
 /// Serializes `object` as compact JSON and appends it to `out`.
@@ -427,7 +427,7 @@ impl<'a> From<&'a JoinedRoom> for RoomEntry<'a> {
 #[schema(as = Error)]
 pub struct ErrorFields<'a> {
     #[schema(schema_with = schemas::error_code)]
-    code: &'static str,
+    code: &'a str,
     message: &'a str,
     /// Whether the same request may succeed later.
     pub retry: bool,
@@ -471,6 +471,17 @@ fn millis_rounded_up(wait: Duration) -> u64 {
 impl<'a> From<&'a Rejection> for ErrorFields<'a> {
     fn from(rejection: &'a Rejection) -> Self {
         Self::new(rejection.code, &rejection.message).with_retry_after(rejection.retry_after)
+    }
+}
+
+impl<'a> From<&'a CallError> for ErrorFields<'a> {
+    fn from(error: &'a CallError) -> Self {
+        let fields = Self::from(&error.rejection);
+        Self {
+            code: error.app_code.as_deref().unwrap_or(fields.code),
+            retry: error.retry(),
+            ..fields
+        }
     }
 }
 

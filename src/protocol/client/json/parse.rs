@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 
 use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{StreamKey, UserId};
+use ringpost_base::id::{SessionId, StreamKey, UserId};
 use ringpost_base::util::hidden::Hidden;
 use ringpost_chat::{Addition, MessageName, Resume};
 use serde_json::value::RawValue;
@@ -84,8 +84,7 @@ pub fn parse_react<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Reje
     Ok(Request::Send(send))
 }
 
-/// Returns the fields allowed in a backend message of the given `type`. `echo` is accepted but has
-/// no effect, because a backend has no session.
+/// Returns the fields allowed in a backend message of the given `type`.
 pub fn backend_fields(kind: &str) -> Result<&'static [&'static str], Rejection> {
     Ok(match kind {
         "send" => &[
@@ -100,23 +99,27 @@ pub fn backend_fields(kind: &str) -> Result<&'static [&'static str], Rejection> 
             "mentions",
             "silent",
             "echo",
+            "session",
             "as_user",
             "type",
         ],
         "edit" => &[
-            "from", "to", "id", "target", "body", "mentions", "qos", "echo", "as_user", "type",
+            "from", "to", "id", "target", "body", "mentions", "qos", "echo", "session", "as_user",
+            "type",
         ],
         "delete" => &[
-            "from", "to", "id", "target", "qos", "echo", "as_user", "type",
+            "from", "to", "id", "target", "qos", "echo", "session", "as_user", "type",
         ],
         "append" => &[
-            "from", "to", "id", "target", "text", "parts", "done", "qos", "echo", "as_user", "type",
+            "from", "to", "id", "target", "text", "parts", "done", "qos", "echo", "session",
+            "as_user", "type",
         ],
         "cancel" => &[
-            "from", "to", "id", "target", "author", "qos", "echo", "as_user", "type",
+            "from", "to", "id", "target", "author", "qos", "echo", "session", "as_user", "type",
         ],
         "react" => &[
-            "from", "to", "id", "target", "author", "name", "on", "qos", "echo", "as_user", "type",
+            "from", "to", "id", "target", "author", "name", "on", "qos", "echo", "session",
+            "as_user", "type",
         ],
         _ => {
             return Err(bad(
@@ -162,11 +165,16 @@ pub(crate) fn parse_backend_message(text: &str) -> BackendMessage<'_> {
             to.allow_only(&["user", "users", "room"])?;
             as_user = fields.flag("as_user")?.unwrap_or(false);
             let from = checked_user(&fields.string("from")?)?;
-            let send = match (to.get("users")?, users) {
+            let mut send = match (to.get("users")?, users) {
                 (None, _) => send(&kind, &fields)?,
                 (_, Some(_)) if to.count() == 1 => send_to(&kind, &fields, Recipient::from(&from))?,
                 _ => return Err(bad("`users` must be a list, and the only field of `to`")),
             };
+            if fields.get("session")?.is_some() {
+                let session = SessionId::parse(&fields.string("session")?);
+                send.meta.session =
+                    Some(session.ok_or_else(|| bad("`session` must be 16 hexadecimal digits"))?);
+            }
             Ok((from, send))
         };
         read().map_err(|rejection| reject(&fields, rejection))

@@ -777,7 +777,7 @@ fn encodes_receipts_in_the_documented_format() {
         (
             Reply::CallFailed {
                 id: id(),
-                rejection: rejection(ErrorCode::Unknown),
+                error: rejection(ErrorCode::Unknown).into(),
             },
             r#"{"type":"receipt","id":"m\n1","status":"failed","error":{"code":"unknown","message":"no","retry":false}}"#,
         ),

@@ -92,7 +92,12 @@ pub fn check_upgrade(head: &Parts, supported: &[&'static str]) -> Result<Upgrade
     } else if has_body {
         (400, "a WebSocket handshake must not have a body")
     } else if !has_token(&UPGRADE, "websocket") || !has_token(&CONNECTION, "upgrade") {
-        let message = "this address is for WebSocket clients: connect with ws:// or wss://";
+        let message = if key.is_some() {
+            "the handshake lacks Upgrade or Connection: a proxy removed them, or the client did \
+             when it followed a redirect (in Java, do not set followRedirects)"
+        } else {
+            "this address is for WebSocket clients: connect with ws:// or wss://"
+        };
         (426, message)
     } else if single(headers, SEC_WEBSOCKET_VERSION) != Some("13") {
         (426, "Sec-WebSocket-Version must be 13")

@@ -64,15 +64,18 @@ pub struct AllowedOrigin {
 }
 
 impl AllowedOrigin {
+    /// Returns whether the entry covers a normalized host name, on any scheme and port.
+    pub fn matches_host(&self, host: &str) -> bool {
+        if !self.subdomains {
+            return self.origin.host == host;
+        }
+        let prefix = host.strip_suffix(&*self.origin.host);
+        let labels = prefix.and_then(|prefix| prefix.strip_suffix('.'));
+        labels.is_some_and(|labels| !labels.is_empty())
+    }
+
     fn matches(&self, origin: &Origin) -> bool {
-        let is_host_allowed = if self.subdomains {
-            let prefix = origin.host.strip_suffix(&*self.origin.host);
-            let labels = prefix.and_then(|prefix| prefix.strip_suffix('.'));
-            labels.is_some_and(|labels| !labels.is_empty())
-        } else {
-            self.origin.host == origin.host
-        };
-        is_host_allowed
+        self.matches_host(&origin.host)
             && self.origin.scheme == origin.scheme
             && (self.any_port || self.origin.port == origin.port)
     }

@@ -446,67 +446,6 @@ fn rule_can_delegate_to_a_backend_whose_responses_are_cached() {
 }
 
 #[test]
-fn backend_handles_client_calls() {
-    let issuer = Issuer::new("k");
-    let keys = KeyFile::of(&[&issuer]);
-    let (address, received) = backend(|callback| match callback["method"].as_str() {
-        Some("price") => json!({"result": {"of": callback["body"]}}).to_string(),
-        Some("closed") => r#"{"error":"not today"}"#.to_owned(),
-        Some("odd") => "{}".to_owned(),
-        Some("nothing") => r#"{"result":null}"#.to_owned(),
-        _ => String::new(),
-    });
-    let cluster = with_join_callbacks(&keys, address, &["--access-timeout", "500ms"]);
-    let mut alice = session(&cluster, 0, &issuer, "alice", &json!({"team": "red"}));
-    let mut call = |method| {
-        send_request(
-            &mut alice,
-            json!({"type": "call", "method": method, "body": 3}),
-        )
-    };
-    let reply = call("price");
-    assert_eq!(
-        (&reply["type"], &reply["body"]),
-        (&json!("result"), &json!({"of": 3}))
-    );
-    assert_rejected(&call("closed"), "not today");
-    let nothing = call("nothing");
-    assert_eq!(
-        (&nothing["type"], &nothing["body"]),
-        (&json!("result"), &json!(null))
-    );
-    // The outcome is unknown, because the backend may have executed the call.
-    for method in ["silent", "odd"] {
-        let error = &call(method)["error"];
-        assert_eq!(
-            (&error["code"], &error["retry"]),
-            (&json!("unknown"), &json!(false))
-        );
-    }
-    let callback = received.lock().expect("no thread has panicked")[0].clone();
-    let callback = [
-        &callback["action"],
-        &callback["user"],
-        &callback["claims"]["team"],
-    ];
-    assert_eq!(callback, [&json!("call"), &json!("alice"), &json!("red")]);
-    // Centrifugo clients can call the same methods.
-    let url = format!("ws://{}/connection/websocket", cluster.nodes[0].listen);
-    let mut client = Client::connect(&url).expect("101");
-    let token = issuer.token("bob", 60);
-    client.send_json(&json!({"id": 1, "connect": {"token": token}}));
-    client.recv_json(TIMEOUT);
-    client.send_json(&json!({"id": 2, "rpc": {"method": "price", "data": [1]}}));
-    assert_eq!(client.recv_json(TIMEOUT)["rpc"]["data"], json!({"of": [1]}));
-    client.send_json(&json!({"id": 3, "rpc": {"method": "odd"}}));
-    let error = &client.recv_json(TIMEOUT)["error"];
-    assert_eq!(
-        (&error["code"], &error["temporary"]),
-        (&json!(100), &json!(null))
-    );
-}
-
-#[test]
 fn reauthorizes_after_a_claim_change_until_the_backend_responds() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);

@@ -55,9 +55,9 @@ fn members(cluster: &Cluster, room: &str) -> Value {
     room.json()["count"].clone()
 }
 
-/// Blocks a session on a call that the backend never responds to.
+/// Blocks a session on a callback that the backend never responds to.
 fn keep_busy(client: &mut Client) {
-    client.send_json(&json!({"type": "call", "id": "busy", "method": "silent", "body": 1}));
+    client.send_json(&json!({"type": "join", "id": "busy", "room": "ask-busy"}));
 }
 
 /// Calls `prepare` with an `exp` a few seconds away, waits until that time, and returns the result.
@@ -131,7 +131,7 @@ fn only_refreshed_subscriptions_outlive_their_token_in_a_blocked_session() {
         let longer = &subscribe(&issuer, "refreshed", exp + 600)["subscribe"];
         command(&mut alice, &json!({"id": 6, "sub_refresh": longer}));
         command(&mut alice, &subscribe(&issuer, "expiring", exp + 1));
-        alice.send_json(&json!({"id": 7, "rpc": {"method": "silent"}}));
+        alice.send_json(&json!({"id": 7, "subscribe": {"channel": "ask-busy"}}));
         alice
     });
     assert_eq!(unsubscribed(&mut alice), (json!("expiring"), json!(2501)));
@@ -161,7 +161,10 @@ fn http_stream_session_expires_while_a_callback_is_pending() {
     let keys = KeyFile::of(&[&issuer]);
     let cluster = with_join_callbacks(&keys, backend(|_| String::new()).0, &NO_TIMEOUT);
     let connect = json!({"id": 1, "connect": {"token": issuer.token("alice", 3)}});
-    let body = format!("{connect}{}", json!({"id": 2, "rpc": {"method": "silent"}}));
+    let body = format!(
+        "{connect}{}",
+        json!({"id": 2, "subscribe": {"channel": "ask-busy"}})
+    );
     let head = "POST /connection/http_stream HTTP/1.1\r\nHost: a\r\nContent-Length";
     let mut stream = TcpStream::connect(cluster.nodes[0].listen).expect("the node is listening");
     stream
@@ -176,8 +179,8 @@ fn http_stream_session_expires_while_a_callback_is_pending() {
 fn rules_apply_to_the_channels_claim_and_nobody_overrides_subscription_tokens() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
-    let (address, _) = backend(|callback| match callback["action"].as_str() {
-        Some("call") => String::new(),
+    let (address, _) = backend(|callback| match callback["room"].as_str() {
+        Some("ask-busy") => String::new(),
         _ => json!({"allow": callback["room"] == "ask-yes"}).to_string(),
     });
     let cluster = with_join_callbacks(&keys, address, &NO_TIMEOUT);
@@ -201,7 +204,7 @@ fn rules_apply_to_the_channels_claim_and_nobody_overrides_subscription_tokens() 
     assert_eq!(channels, ["#alice", "a", "ask-yes"]);
     command(&mut alice, &subscribe(&issuer, "paid", now() + 600));
     // New rules take effect even while the session is blocked.
-    alice.send_json(&json!({"id": 7, "rpc": {"method": "silent"}}));
+    alice.send_json(&json!({"id": 7, "subscribe": {"channel": "ask-busy"}}));
     cluster.write_rules(&rule("*", "nobody"));
     let ended = [(); 3].map(|()| unsubscribed(&mut alice).0);
     for channel in ["a", "ask-yes", "paid"] {
@@ -210,8 +213,8 @@ fn rules_apply_to_the_channels_claim_and_nobody_overrides_subscription_tokens() 
 }
 
 /// Starts a node whose backend grants Alice everything for `for_ms` while the returned flag is set,
-/// and responds with `later` once it is cleared. The backend never responds to calls or to other
-/// users.
+/// and responds with `later` once it is cleared. The backend never responds to [`keep_busy`] or to
+/// other users.
 fn start_with_revocable_grants(
     keys: &KeyFile,
     for_ms: u64,
@@ -220,7 +223,7 @@ fn start_with_revocable_grants(
     let allows = Arc::new(AtomicBool::new(true));
     let flag = Arc::clone(&allows);
     let (address, received) = backend(move |callback| {
-        if callback["user"] != "alice" || callback["action"] == "call" {
+        if callback["user"] != "alice" || callback["room"] == "ask-busy" {
             String::new()
         } else if flag.load(Ordering::SeqCst) {
             json!({"allow": true, "for_ms": for_ms}).to_string()

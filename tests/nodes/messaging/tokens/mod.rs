@@ -2,6 +2,7 @@
 
 mod access;
 mod algorithms;
+mod calls;
 mod embedded;
 mod expiry;
 mod libraries;

@@ -192,3 +192,54 @@ fn a_moderated_room_accepts_nothing_from_a_user_while_the_moderator_is_down() {
         assert_eq!(outcome(&send(node, &request).1), expected, "{request}");
     }
 }
+
+#[test]
+fn a_rule_that_depends_on_a_claim_can_forbid_but_not_allow() {
+    let rules = r#"
+        [[room]]
+        name = "{claim:tenant}:news"
+        send = "nobody"
+        [[room]]
+        name = "{claim:tenant}:vault"
+        join = "nobody"
+        [[room]]
+        name = "{claim:tenant}:open"
+        send = "anyone"
+        [[room]]
+        name = "{claim:tenant}:{user}"
+        send = "nobody"
+        [[user]]
+        name = "{claim:tenant}-boss"
+        send = "nobody"
+        [[user]]
+        name = "*"
+        send = "anyone"
+    "#;
+    let (cluster, _keys) = start(Cluster::reserve(1), rules);
+    let node = &cluster.nodes[0];
+    for room in [
+        "acme:news",
+        "$acme:news",
+        "acme:vault",
+        "acme:ann",
+        "acme:bob",
+    ] {
+        add(node, room, "ann", &json!({}));
+    }
+    for (request, expected) in [
+        (to_room("ann", "acme:news", "m"), "not_allowed"),
+        (to_room("ann", "$acme:news", "m"), "not_allowed"),
+        (to_room("ann", "acme:open", "m"), "not_allowed"),
+        (to_room("ann", "acme:ann", "m"), "not_allowed"),
+        (to_room("ann", "acme:bob", "m"), "accepted"),
+        (to_user("ann", "acme-boss", "m"), "not_allowed"),
+        (to_user("ann", "bob", "m"), "accepted"),
+    ] {
+        let request = as_user(request);
+        assert_eq!(outcome(&send(node, &request).1), expected, "{request}");
+    }
+    assert_forbidden(node, "/v1/rooms/acme:vault/messages?as_user=ann");
+    assert_forbidden(node, "/v1/rooms/acme:vault/members?as_user=ann");
+    let list = node.call_admin("GET", "/v1/users/ann/rooms?as_user=ann", "");
+    assert!(list.to_string().contains("acme:bob"), "{list}");
+}

@@ -66,7 +66,7 @@ fn a_redirect_keeps_the_query_and_ignores_client_headers() {
     assert!(location.contains(own), "{location}");
 
     for header in [
-        ("Host", "evil.example"),
+        ("Host", "203.0.113.9"),
         ("X-Forwarded-Host", "evil.example"),
         ("X-Forwarded-Proto", "https"),
         ("X-Forwarded-For", "192.0.2.1"),

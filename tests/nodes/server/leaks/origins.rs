@@ -138,3 +138,34 @@ fn overly_broad_origin_patterns_are_rejected_at_startup() {
         );
     }
 }
+
+#[test]
+fn a_node_that_trusts_user_names_on_loopback_rejects_foreign_hosts() {
+    let args = [
+        "--allowed-origins",
+        LIST,
+        "--advertise-url",
+        "ws://n1.test:80",
+    ];
+    let cluster = Cluster::of(1, &args);
+    let status = |path: &str, host: &str| {
+        let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+        let response = exchange(cluster.nodes[0].listen, request.as_bytes());
+        response.expect("the node responds").status
+    };
+    for host in [
+        "localhost:1",
+        "[::1]",
+        "10.0.0.1",
+        "N1.test:2",
+        "a.example.com",
+    ] {
+        assert_eq!(status("/locate?user=alice", host), 200, "{host}");
+    }
+    for host in ["rebound.example", "localhost.evil:1", "example.com", ""] {
+        for path in ["/locate", "/ws", "/connection/sse", "/connection/websocket"] {
+            assert_eq!(status(&format!("{path}?user=alice"), host), 403, "{host}");
+        }
+        assert_eq!(status("/healthz", host), 200);
+    }
+}

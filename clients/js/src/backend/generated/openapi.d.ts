@@ -965,7 +965,7 @@ export interface components {
         Message: {
             /** @description The sender, as shown to the recipient. Can be any name. */
             from: components["schemas"]["Name"];
-            /** @description Apply the permissions, moderation, message rate and quotas of `from`, as for a client whose token has only `sub`. */
+            /** @description Apply the permissions, moderation, message rate and quotas of `from`, as for a client whose token grants nothing and may have any claims. */
             as_user?: boolean;
             /** @description The recipient. */
             to: components["schemas"]["Target"];
@@ -985,8 +985,10 @@ export interface components {
              * @enum {string}
              */
             type?: "send" | "edit" | "delete" | "append" | "cancel" | "react";
-            /** @description Accepted but ignored, because a backend has no session to echo the message to. */
+            /** @description Set to `false` to keep a room message from being sent to `session`. */
             echo?: boolean;
+            /** @description The session that caused this message, as given in its `call` callback or its `welcome`. */
+            session?: string;
             /** @description For `send`: create an open message, which later `append` requests can extend. The body must be a string or an array of parts. */
             open?: boolean;
             /**
@@ -1715,7 +1717,7 @@ export interface operations {
                 after?: string;
                 /** @description The maximum number of rooms to return. */
                 limit?: number;
-                /** @description Read as this user, like a client whose token has only `sub`. The response omits what is hidden from the user, and the request fails with `not_allowed` if they may not read it. */
+                /** @description Read as this user, like a client whose token grants nothing. The response omits what is hidden from the user, and the request fails with `not_allowed` if they may not read it. */
                 as_user?: components["schemas"]["Name"];
             };
             header?: never;
@@ -1864,7 +1866,7 @@ export interface operations {
                 around_id?: string;
                 /** @description The maximum number of messages to return. A page is also limited to about 64 KB. */
                 limit?: number;
-                /** @description Read as this user, like a client whose token has only `sub`. The response omits what is hidden from the user, and the request fails with `not_allowed` if they may not read it. */
+                /** @description Read as this user, like a client whose token grants nothing. The response omits what is hidden from the user, and the request fails with `not_allowed` if they may not read it. */
                 as_user?: components["schemas"]["Name"];
             };
             header?: never;
@@ -2332,7 +2334,7 @@ export interface operations {
                 after?: components["schemas"]["Name"];
                 /** @description The maximum number of users to return. */
                 limit?: number;
-                /** @description Read as this user, like a client whose token has only `sub`. The response omits what is hidden from the user, and the request fails with `not_allowed` if they may not read it. */
+                /** @description Read as this user, like a client whose token grants nothing. The response omits what is hidden from the user, and the request fails with `not_allowed` if they may not read it. */
                 as_user?: components["schemas"]["Name"];
             };
             header?: never;
@@ -3038,7 +3040,7 @@ export interface operations {
                 around_id?: string;
                 /** @description The maximum number of messages to return. A page is also limited to about 64 KB. */
                 limit?: number;
-                /** @description Read as this user, like a client whose token has only `sub`. The response omits what is hidden from the user, and the request fails with `not_allowed` if they may not read it. */
+                /** @description Read as this user, like a client whose token grants nothing. The response omits what is hidden from the user, and the request fails with `not_allowed` if they may not read it. */
                 as_user?: components["schemas"]["Name"];
             };
             header?: never;

@@ -518,6 +518,8 @@ export interface components {
             action: "call";
             user: string;
             claims: components["schemas"]["Claims"];
+            /** @description The calling session. A send that names it with `echo` set to false skips that session. */
+            session: string;
             method: string;
             /** @description The argument: any JSON value. */
             body: unknown;
@@ -564,8 +566,13 @@ export interface components {
             result: unknown;
         };
         CallRefusal: {
-            /** @description Returned to the client as the message of a `not_allowed` error. */
-            error: string;
+            /** @description A string is returned to the client as the message of a `not_allowed` error. */
+            error: string | components["schemas"]["CallError"];
+        };
+        CallError: {
+            /** @description The application's error code: an integer, or 1 to 64 ASCII letters, digits, `_`, `-` and `.`. */
+            code: string | number;
+            message?: string;
         };
     };
     responses: never;
