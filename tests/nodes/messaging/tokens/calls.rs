@@ -1,6 +1,7 @@
 //! Calls from clients to the backend.
 
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock};
 
 use ringpost_testkit::client::{Client, outcome};
@@ -125,7 +126,10 @@ fn slow_calls_run_concurrently_up_to_a_limit_and_delay_no_other_request() {
     let gate = Arc::new(RwLock::new(()));
     let closed = gate.write().expect("no thread has panicked");
     let waiting = Arc::clone(&gate);
-    let (address, received) = backend(move |_| {
+    let arrived = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&arrived);
+    let (address, _) = backend(move |_| {
+        counter.fetch_add(1, Ordering::Relaxed);
         drop(waiting.read());
         r#"{"result":1}"#.to_owned()
     });
@@ -135,7 +139,7 @@ fn slow_calls_run_concurrently_up_to_a_limit_and_delay_no_other_request() {
     for id in 0..16 {
         alice.send_json(&json!({"type": "call", "id": format!("c{id}"), "method": "m"}));
     }
-    let count = || received.lock().expect("no thread has panicked").len();
+    let count = || arrived.load(Ordering::Relaxed);
     wait_until(TIMEOUT, "the backend has all calls", || count() == 16);
     let surplus = call(&mut alice, &json!(1));
     assert_eq!(code_and_retry(&surplus), json!(["rate_limited", true]));
