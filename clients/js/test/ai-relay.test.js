@@ -442,6 +442,7 @@ describe("relay", { skip: withoutCluster }, () => {
       submit(question, { ...withPart({ state: "input-available" }), id: "renamed" }),
       submit(question, approved, { id: "empty", role: "assistant", parts: [] }),
       submit(question, approved, prompt("s1")),
+      submit(question, withPart({ approval: { id: "other", approved: true } }), prompt("s1")),
       submit(question, result),
       regenerate(question, result),
     ];
