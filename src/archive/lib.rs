@@ -30,7 +30,6 @@ mod reader;
 mod shared;
 pub mod sqlite;
 pub mod store;
-mod witness;
 mod write_log;
 mod writer;
 

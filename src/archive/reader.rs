@@ -463,31 +463,16 @@ impl<'a> Reader<'a> {
 
     // ---- Room lists -----------------------------------------------------------------------------
 
-    /// Returns the partitions whose list rows may be from before a rollback.
-    fn suspect_partitions(&self) -> BTreeSet<PartitionId> {
-        let mut partitions = locked(&self.shared.behind).clone();
-        partitions.extend(locked(&self.shared.witness).suspects());
-        partitions
-    }
-
     async fn list(&self, query: ListQuery) -> UserRooms {
         let inbox = StreamKey::from(&query.user);
-        let since = locked(&self.shared.witness).settled_before();
-        let unindexed = self.shared.port.read_stream(&inbox, |_, view| {
-            Ok(view.replica.unindexed_sequences(since))
-        });
-        let Ok(mut expected) = unindexed else {
-            return UserRooms::without_archive(query);
-        };
-        expected.extend(self.expected(&inbox));
-        expected.extend_from_slice(locked(&self.shared.witness).recent());
-        let mut behind = self.suspect_partitions();
+        let expected = self.expected(&inbox);
+        let mut behind = locked(&self.shared.behind).clone();
         let list = async { Ok(self.shared.store.list(&expected, &query).await?) };
         let Ok(list) = self.with_limits(Some(&query.user), list).await else {
             return UserRooms::without_archive(query);
         };
         // The query may have run either before a repair or after a rollback.
-        behind.extend(self.suspect_partitions());
+        behind.extend(locked(&self.shared.behind).iter());
         let is_partial = !behind.is_empty() || list.unlisted.len() >= UNLISTED_MAX;
         // An index entry or its tombstone means that the room has been activated. Its list row is
         // deleted only once the change has been archived.

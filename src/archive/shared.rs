@@ -13,7 +13,6 @@ use tokio::sync::Notify;
 
 use super::ownership::Ownership;
 use super::store::{ArchiveError, ArchiveStore};
-use super::witness::Witness;
 
 pub(super) struct Shared {
     pub port: ArchivePort,
@@ -22,7 +21,6 @@ pub(super) struct Shared {
     /// One of this node's latest writes. Every read checks it, which detects most rollbacks before
     /// the next survey does, even if they affect only other partitions.
     pub last_write: Mutex<Option<(PartitionId, Sequence)>>,
-    pub witness: Mutex<Witness>,
     /// The partitions of all nodes that the database has lost writes of, as of the last survey.
     pub behind: Mutex<BTreeSet<PartitionId>>,
     /// The unsynced partitions that requests are waiting for.
@@ -46,7 +44,6 @@ impl Shared {
             store,
             ownership: Ownership::default(),
             last_write: Mutex::default(),
-            witness: Mutex::default(),
             behind: Mutex::default(),
             wanted_partitions: Mutex::default(),
             sync_wanted: Notify::new(),

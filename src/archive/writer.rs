@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::config::millis;
 use ringpost_base::util::lock::locked;
 use ringpost_chat::features::archive_sync;
 use ringpost_chat::{Consumer, FeedEvent, Sequence};
@@ -401,7 +400,6 @@ impl Writer<'_> {
         // From here on, the flags keep readers away from whatever is missing.
         locked(&self.shared.last_write)
             .take_if(|(partition, sequence)| found.of(*partition) < *sequence);
-        locked(&self.shared.witness).observe(millis(router.since_start()), found.sequences);
         if survey.has_stale_rooms {
             self.shared.has_stale_rooms.notify_one();
         }

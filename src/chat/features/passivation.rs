@@ -235,8 +235,7 @@ impl Passivation {
             .committing
             .partition_point(|(offset, ..)| *offset <= tx.committed());
         for (offset, room, members) in self.committing.drain(..count) {
-            let sequence = tx.replica().sync_state().sequence;
-            tx.emit(Event::Passivated(room, members, offset, sequence));
+            tx.emit(Event::Passivated(room, members, offset));
         }
     }
 }

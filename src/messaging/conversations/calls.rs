@@ -15,7 +15,7 @@ use ringpost_chat::features::room_data::ReadRoomData;
 use ringpost_chat::features::room_index::Unindex;
 use ringpost_chat::features::room_index::{Release, Reserve};
 use ringpost_chat::features::summary::{Summarize, Summary};
-use ringpost_chat::{Command, Data, Grant, MessageKey, Position, Prefs, Sequence, Version};
+use ringpost_chat::{Command, Data, Grant, MessageKey, Position, Prefs, Version};
 use ringpost_protocol::client::conversation::MemberUpdate;
 
 use super::workflow::{Round, Workflow};
@@ -277,14 +277,12 @@ pub fn unindex(
     room: RoomName,
     members: Vec<UserId>,
     passivated_at: Offset,
-    sequence: Sequence,
 ) -> Workflow {
     Workflow::new(move |ctx| {
         let commands = members.into_iter().map(|user| Unindex {
             user,
             room: room.clone(),
             passivated_at,
-            sequence,
         });
         Some(Round::all(commands, ctx.deadline(), |_, _| None))
     })

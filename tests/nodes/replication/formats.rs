@@ -99,8 +99,9 @@ fn each_releases_backup_can_be_restored() {
 
 #[test]
 fn a_node_starts_on_each_releases_data_directory() {
-    // The disk format has been frozen since 0.4.0.
-    for release in &RELEASES[1..] {
+    // Only a published release has one, because the disk format may change until then.
+    let has_directory = |release: &&str| file(release, "directory.tar.gz").exists();
+    for release in RELEASES.into_iter().filter(has_directory) {
         let recording = Recording::load(release, "directory-answers.json");
         let Some(cluster) = recording.reserve_node() else {
             return;

@@ -97,7 +97,6 @@ fn operations() -> Vec<Operation> {
         Operation::Unindex {
             inbox: inbox("bob"),
             room: RoomName::new("lobby").unwrap(),
-            archived: None,
         },
         Operation::Activate(Arc::new(activation)),
     ];
@@ -132,26 +131,7 @@ pub fn requests() -> Vec<(&'static str, Request)> {
             ..SnapshotChunk::default()
         })))
     };
-    let unindex = ReplicaMessage::Append {
-        attempt: 2,
-        before: 300,
-        committed: 300,
-        operations: vec![Operation::Unindex {
-            inbox: inbox("bob"),
-            room: RoomName::new("lobby").unwrap(),
-            archived: Some((PartitionId(7), SEQUENCE)),
-        }],
-    };
-    let unindexed = SnapshotMeta {
-        unindexed: vec![(PartitionId(7), SEQUENCE)],
-        ..super::meta()
-    };
     vec![
-        ("unindexed", Request::Replica(partition, unindex.into())),
-        (
-            "unindexed",
-            Request::Replica(partition, snapshot(unindexed).into()),
-        ),
         ("archive", Request::Replica(partition, append.into())),
         (
             "archive",

@@ -17,7 +17,7 @@ use ringpost_chat::features::room_index::{
     IndexPage, ListIndex, Release, Reserve, Unindex, WriteIndex,
 };
 use ringpost_chat::features::summary::{Recency, Summarize, Summary};
-use ringpost_chat::{Grant, ListKey, ListSelection, Sequence};
+use ringpost_chat::{Grant, ListKey, ListSelection};
 
 use super::*;
 use crate::link::commands::RunCommands;
@@ -156,10 +156,6 @@ pub fn archive_requests() -> Vec<(&'static str, Request)> {
             user: user("bob"),
             room: lobby(),
             passivated_at: 300,
-            sequence: Sequence {
-                generation: 2,
-                writes: 7,
-            },
         }),
         request(RequestPassivation { room: lobby() }),
         request(ActivateRoom { room: lobby() }),
