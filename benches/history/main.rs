@@ -2,9 +2,10 @@
 //! activating one, listing a user's rooms, and recovering from the database alone.
 //!
 //! ```text
-//! just history             # both parts
-//! just history capacity    # everything except the CPU cost
+//! just history             # all parts
+//! just history capacity    # more conversations than fit in memory
 //! just history cpu         # the CPU cost of a message to an active conversation
+//! just history database    # the cost to PostgreSQL
 //! ```
 //!
 //! It runs three nodes on PostgreSQL, and then one node on SQLite. Each node has a data directory
@@ -22,6 +23,7 @@
 
 mod capacity;
 mod cpu;
+mod database;
 mod memory;
 mod recovery;
 mod tickets;
@@ -64,6 +66,9 @@ fn main() {
     }
     if is_selected("cpu") {
         cpu::measure(is_test);
+    }
+    if is_selected("database") {
+        database::measure(is_test);
     }
 }
 

@@ -154,6 +154,16 @@ impl Batch {
             ..builder.batch
         }
     }
+
+    /// Returns whether the batch only continues its own partitions, so that batches of other
+    /// partitions may be applied at the same time. A removal may cover their rows, and a rewrite or
+    /// a batch without partitions may be out of order.
+    pub fn is_confined(&self) -> bool {
+        !self.partitions.is_empty()
+            && self.partitions.iter().all(|advance| advance.to.is_none())
+            && self.removals.is_empty()
+            && self.erased_users.is_empty()
+    }
 }
 
 #[derive(Default)]

@@ -118,7 +118,7 @@ pub fn position(epoch: &str, offset: i64) -> Result<Position, InvalidRow> {
 }
 
 /// A message, without its stream and key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MessageColumns<'a> {
     pub sender: &'a str,
     /// Escaped, so that it has no NUL.

@@ -34,6 +34,7 @@ mod write_log;
 mod writer;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -45,8 +46,8 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use self::ownership::Standing;
-use self::reader::Reader;
 pub use self::reader::{READ_CONNECTIONS, READ_TIMEOUT};
+use self::reader::{Reader, Wanted};
 use self::shared::Shared;
 pub use self::store::{ArchiveError, ArchiveResult, ArchiveStore};
 
@@ -91,6 +92,11 @@ impl Archive {
     /// Returns whether the database responded when this node last used it.
     pub fn is_available(&self) -> bool {
         self.shared.is_available()
+    }
+
+    /// Returns whether the database has rejected or failed this node's last write.
+    pub fn is_write_failing(&self) -> bool {
+        self.shared.is_write_failing.load(Ordering::Relaxed)
     }
 
     /// Makes this node's cluster the archive's owner, unless the current one has another name or
@@ -178,9 +184,10 @@ impl Archive {
         });
         let stale = store.stale_rooms(&partitions, STALE_ROOMS).await?;
 
-        // Use at most half of the connections.
-        let loads = futures_util::stream::iter(stale)
-            .map(|room| async move { reader.activate(&room).await.ok().map(|()| room) });
+        let loads = futures_util::stream::iter(stale).map(|room| async move {
+            let activated = reader.activate(Wanted::from(&room)).await;
+            activated.ok().map(|()| room)
+        });
         let active: Vec<_> = loads
             .buffered(READ_CONNECTIONS / 2)
             .filter_map(std::future::ready)

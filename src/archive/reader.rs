@@ -1,12 +1,13 @@
 //! Serves the owners' requests: history pages, lookups of old messages, room lists, activations,
 //! and the reads of backups and restores.
 
-use std::collections::BTreeSet;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
@@ -20,25 +21,24 @@ use ringpost_chat::features::passive_list::{ListUserRooms, UserRooms};
 use ringpost_chat::features::{archive_sync, events};
 use ringpost_chat::{
     ArchivePage, ArchivedRoom, Bookmark, Coverage, Cursor, Key, ListQuery, MessageName,
-    MessageRecord, Offset, PageQuery, Part, Replica, RestorePart, SAVED_BYTES, Section, Sequence,
-    Version,
+    MessageRecord, Offset, PageQuery, Part, Replica, RestorePart, RoomHash, SAVED_BYTES, Section,
+    Sequence, Version,
 };
 use ringpost_cluster::ring::PartitionId;
 use ringpost_engine::router::ArchiveRequest;
 use ringpost_engine::router::Continuation;
 use ringpost_messaging::delivery::pages::{ReadHistory, archive_answer};
+use ringpost_messaging::limits::cpu::CpuCounter;
 use ringpost_messaging::limits::work;
 use ringpost_messaging::subsystem::Response;
-use ringpost_protocol::link::ReplyBody;
-use tokio::sync::{Semaphore, mpsc};
+use ringpost_protocol::link::{GiveUpRooms, LostRooms, ReplyBody};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
 use super::batch::Batch;
 use super::permits::{PermitError, Permits};
 use super::shared::Shared;
-use super::store::Expected;
-use super::store::UNLISTED_MAX;
-use super::store::{ArchiveError, Side};
+use super::store::{ACCOUNT, ArchiveError, ArchiveResult, Expected, LoadQuery, Side, UNLISTED_MAX};
 
 /// Maximum number of concurrent reads.
 pub const READ_CONNECTIONS: usize = 4;
@@ -50,6 +50,12 @@ const REQUESTS_MAX: usize = 1024;
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time that requests wait for a room to become active, excluding the last load.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of rooms that one query loads.
+const LOADED_ROOMS: usize = 16;
+/// Maximum number of names in [`Reader::failed`].
+const FAILED_MAX: usize = 1000;
+/// Number of room names per query, when looking for missing rooms.
+const NAMES: usize = 10_000;
 /// Maximum time that writes wait for an activated room to reach its members' indexes. After that,
 /// the background repair continues, and late listeners catch up.
 const INDEX_TIMEOUT: Duration = Duration::from_secs(1);
@@ -83,6 +89,28 @@ impl From<Outcome> for ReadError {
     }
 }
 
+/// A room to activate.
+pub(super) struct Wanted {
+    query: LoadQuery,
+    /// Who pays for the load.
+    account: CpuCounter,
+    /// Whether to make do with what the archive has of the room.
+    is_loss_accepted: bool,
+}
+
+impl From<&RoomName> for Wanted {
+    fn from(room: &RoomName) -> Self {
+        Self {
+            query: room.into(),
+            account: CpuCounter::default(),
+            is_loss_accepted: false,
+        }
+    }
+}
+
+/// A load that waits to share a query, and where to send its result. `None` is a failure.
+type WaitingLoad = (LoadQuery, CpuCounter, oneshot::Sender<Option<ArchivedRoom>>);
+
 pub(super) struct Reader<'a> {
     shared: &'a Shared,
     /// Requests wait here rather than for a connection. Otherwise one could get a connection just
@@ -93,6 +121,14 @@ pub(super) struct Reader<'a> {
     /// The parts that are waiting for a permit from `bulk`. Each has a request in flight, so there
     /// are at most [`REQUESTS_MAX`].
     restores: Mutex<VecDeque<(RestorePart, Continuation)>>,
+    /// Limits activations to half of the permits.
+    loading: Semaphore,
+    /// The loads that are waiting for a permit from `loading`. Also at most [`REQUESTS_MAX`].
+    loads: Mutex<VecDeque<WaitingLoad>>,
+    /// How many of them the next query takes.
+    batch_size: AtomicUsize,
+    /// The passive rooms that could not be activated. They may be missing, and a stub has no name.
+    failed: Mutex<BTreeSet<RoomName>>,
 }
 
 impl<'a> Reader<'a> {
@@ -102,6 +138,10 @@ impl<'a> Reader<'a> {
             permits: Permits::new(READ_CONNECTIONS),
             bulk: Semaphore::new(READ_CONNECTIONS / 2),
             restores: Mutex::default(),
+            loading: Semaphore::new(READ_CONNECTIONS / 2),
+            loads: Mutex::default(),
+            batch_size: LOADED_ROOMS.into(),
+            failed: Mutex::default(),
         }
     }
 
@@ -133,8 +173,8 @@ impl<'a> Reader<'a> {
                 let account = reply_to.account().cloned().unwrap_or_default();
                 account.add(Duration::from_micros(work::ARCHIVE_US.into()));
                 let read = {
-                    let read =
-                        std::pin::pin!(self.with_limits(user.as_ref(), self.complete(&mut page)));
+                    let read = self.with_limits(user.as_ref(), self.complete(&mut page));
+                    let read = std::pin::pin!(ACCOUNT.scope(account.clone(), read));
                     router.clock().charge_polls(&account, read).await
                 };
                 let response = match read {
@@ -158,10 +198,9 @@ impl<'a> Reader<'a> {
                 router.complete_lookup(&lookup.stream, lookup.change, target);
             }
             ArchiveRequest::List { query, reply_to } => {
-                if let Some(account) = reply_to.account() {
-                    account.add(Duration::from_micros(work::ARCHIVE_US.into()));
-                }
-                let rooms = self.list(*query).await;
+                let account = reply_to.account().cloned().unwrap_or_default();
+                account.add(Duration::from_micros(work::ARCHIVE_US.into()));
+                let rooms = ACCOUNT.scope(account, self.list(*query)).await;
                 router.resume(reply_to, Response::of::<ListUserRooms>(Ok(rooms)));
             }
             ArchiveRequest::Save { cursor, reply_to } => {
@@ -175,9 +214,25 @@ impl<'a> Reader<'a> {
                 locked(&self.restores).push_back((part, reply_to));
                 self.restore_some().await;
             }
-            ArchiveRequest::Activate(room) => {
-                let result = self.activate(&room).await;
+            ArchiveRequest::Activate {
+                room,
+                member,
+                account,
+            } => {
+                let wanted = Wanted {
+                    query: LoadQuery {
+                        room: room.clone(),
+                        member,
+                    },
+                    account: account.unwrap_or_default(),
+                    is_loss_accepted: false,
+                };
+                let result = self.activate(wanted).await;
                 self.shared.port.end_activation(&room, result);
+            }
+            ArchiveRequest::GiveUp(reply_to) => {
+                let lost = self.give_up().await.map_err(|_| Outcome::Unreachable);
+                router.resume(reply_to, Response::of::<GiveUpRooms>(lost));
             }
         }
     }
@@ -188,8 +243,18 @@ impl<'a> Reader<'a> {
         user: Option<&UserId>,
         read: impl Future<Output = Result<T, ReadError>>,
     ) -> Result<T, ReadError> {
+        self.with_permit(user, PERMIT_TIMEOUT, read).await
+    }
+
+    /// Like [`Self::with_limits`], but waits for the permit for up to `wait`.
+    async fn with_permit<T>(
+        &self,
+        user: Option<&UserId>,
+        wait: Duration,
+        read: impl Future<Output = Result<T, ReadError>>,
+    ) -> Result<T, ReadError> {
         let timed_out = || Err(ArchiveError::timeout().into());
-        let result = match self.permits.acquire(user, PERMIT_TIMEOUT).await {
+        let result = match self.permits.acquire(user, wait).await {
             Ok(_permit) => timeout(READ_TIMEOUT, read)
                 .await
                 .unwrap_or_else(|_| timed_out()),
@@ -232,29 +297,41 @@ impl<'a> Reader<'a> {
     /// # Errors
     ///
     /// Returns the outcome for the requests that need the room.
-    pub async fn activate(&self, room: &RoomName) -> Result<(), Outcome> {
+    pub async fn activate(&self, wanted: Wanted) -> Result<(), Outcome> {
         let Shared { port, .. } = self.shared;
+        let LoadQuery { room, member } = &wanted.query;
+        let partition = self.partition_of(room.as_str());
         let deadline = Instant::now() + ACTIVATION_TIMEOUT;
         let mut pause = POLL_INTERVAL;
         loop {
             match port.begin_load(room)? {
                 Load::Done => return Ok(()),
+                _ if locked(&self.shared.behind).contains(&partition) => break,
                 Load::Wait if !self.shared.is_available() => break,
                 Load::Wait => {
-                    let partition = self.partition_of(room.as_str());
-                    if locked(&self.shared.behind).contains(&partition) {
-                        break;
-                    }
                     if port.read(partition, archive_sync::begin).is_some() {
                         locked(&self.shared.wanted_partitions).insert(partition);
                         self.shared.sync_wanted.notify_one();
                     }
                 }
                 Load::Read(ticket) => {
-                    let Ok(archived) = self.with_limits(None, self.load(room)).await else {
+                    let Some(archived) = self.load_in_batch(&wanted).await else {
                         break;
                     };
-                    let partition = self.partition_of(room.as_str());
+                    let is_missing = archived.is_missing() && !wanted.is_loss_accepted;
+                    if is_missing || member.as_ref().is_some_and(|it| !archived.has_member(it)) {
+                        let is_overtaken = port.begin_load(room)? != Load::Read(ticket);
+                        if is_overtaken && Instant::now() < deadline {
+                            continue;
+                        } else if is_overtaken {
+                            break;
+                        } else if is_missing {
+                            self.shared.report(&ArchiveError::Missing(room.clone()));
+                            break;
+                        }
+                        return Err(Outcome::NoMember);
+                    }
+                    locked(&self.failed).remove(room);
                     let passive_at = port.read(partition, |view| Some(view.committed));
                     let outcome =
                         timeout(INDEX_TIMEOUT, port.finish_load(room, ticket, archived)).await;
@@ -279,6 +356,11 @@ impl<'a> Reader<'a> {
             pause = (2 * pause).min(ACTIVATION_TIMEOUT / 10);
         }
         self.shared.router().counters().activations_failed.inc();
+        let mut failed = locked(&self.failed);
+        if failed.len() == FAILED_MAX {
+            failed.pop_first();
+        }
+        failed.insert(room.clone());
         Err(Outcome::Unreachable)
     }
 
@@ -295,19 +377,135 @@ impl<'a> Reader<'a> {
         _ = self.with_limits(None, write).await;
     }
 
-    async fn load(&self, room: &RoomName) -> Result<ArchivedRoom, ReadError> {
-        let expected = self.expected(&StreamKey::Room(room.clone()));
-        let archived = self.shared.store.load(&expected, room).await?;
+    /// Loads a room together with the others that are waiting, so that a burst of activations takes
+    /// few round trips. Returns `None` if the database fails.
+    async fn load_in_batch(&self, wanted: &Wanted) -> Option<ArchivedRoom> {
+        let (sender, mut result) = oneshot::channel();
+        locked(&self.loads).push_back((wanted.query.clone(), wanted.account.clone(), sender));
+        loop {
+            let _turn = tokio::select! {
+                biased;
+                room = &mut result => return room.ok()?,
+                turn = self.loading.acquire() => turn,
+            };
+            let waiting = std::iter::from_fn(|| locked(&self.loads).pop_front());
+            let size = self.batch_size.load(Ordering::Relaxed);
+            let batch: Vec<_> = waiting.take(size).collect();
+            if batch.is_empty() {
+                break;
+            }
+            let queries: Vec<_> = batch.iter().map(|(query, ..)| query.clone()).collect();
+            let total = CpuCounter::default();
+            // This outlasts every read that is ahead in the queue.
+            let loaded = self.with_permit(None, PERMIT_TIMEOUT + READ_TIMEOUT, self.load(&queries));
+            let rooms = match ACCOUNT.scope(total.clone(), loaded).await {
+                Ok(rooms) => rooms,
+                Err(ReadError::Database(error)) if error == ArchiveError::timeout() => {
+                    // Large rooms may fit one at a time. If even that fails, the others must not
+                    // wait for one timeout after another.
+                    self.batch_size.store(1, Ordering::Relaxed);
+                    match batch.len() {
+                        1 => locked(&self.loads).clear(),
+                        _ => locked(&self.loads).extend(batch),
+                    }
+                    continue;
+                }
+                Err(_) => continue,
+            };
+            self.batch_size
+                .store((size + 1).min(LOADED_ROOMS), Ordering::Relaxed);
+            let share = Duration::from_micros(u64::from(total.take_us()) / batch.len() as u64);
+            for ((_, account, sender), room) in batch.into_iter().zip(rooms) {
+                account.add(share);
+                _ = sender.send(room.inspect_err(|error| self.shared.report(error)).ok());
+            }
+        }
+        result.await.ok()?
+    }
+
+    async fn load(
+        &self,
+        queries: &[LoadQuery],
+    ) -> Result<Vec<ArchiveResult<ArchivedRoom>>, ReadError> {
+        let expected = |query: &LoadQuery| self.expected(&StreamKey::Room(query.room.clone()));
+        let expected: BTreeSet<_> = queries.iter().flat_map(expected).collect();
+        let rooms = self
+            .shared
+            .store
+            .load(&Vec::from_iter(expected), queries)
+            .await?;
         // The erasure of a member is archived by that user's partition, not by the room's.
         let behind = locked(&self.shared.behind);
         let may_be_erased = |key: &Key| match key {
             Key::Member(user) => behind.contains(&self.partition_of(user.as_str())),
             _ => false,
         };
-        if !behind.is_empty() && archived.rows.iter().any(|row| may_be_erased(&row.key)) {
-            return Err(ArchiveError::Mismatch.into());
+        let check = |room: ArchivedRoom| {
+            if !behind.is_empty() && room.rows.iter().any(|row| may_be_erased(&row.key)) {
+                return Err(ArchiveError::Mismatch);
+            }
+            Ok(room)
+        };
+        Ok(rooms.into_iter().map(|room| check(room?)).collect())
+    }
+
+    /// Serves [`GiveUpRooms`].
+    async fn give_up(&self) -> Result<LostRooms, ReadError> {
+        let Shared { port, store, .. } = self.shared;
+        // A whole survey must rewrite what it can, and flag the partitions that stay behind.
+        for _ in 0..2 {
+            let surveyed = timeout(ACTIVATION_TIMEOUT, self.shared.surveyed.notified());
+            surveyed.await.map_err(|_| ArchiveError::timeout())?;
         }
-        Ok(archived)
+        // A room that is only partly there continues with that part.
+        let requested = std::mem::take(&mut *locked(&self.failed));
+        let salvage = async |room: RoomName| {
+            self.activate(Wanted::from(&room)).await.err()?;
+            let forced = Wanted {
+                is_loss_accepted: true,
+                ..Wanted::from(&room)
+            };
+            self.activate(forced).await.ok().map(|()| room)
+        };
+        let salvaged = join_all(requested.iter().cloned().map(salvage)).await;
+        let mut names: Vec<_> = salvaged.into_iter().flatten().collect();
+
+        // Take the stubs first, so that a room that is passivated meanwhile does not seem absent.
+        let mut absent = BTreeMap::new();
+        port.read_all(|partition, view| {
+            let stubs = archive_sync::archived_stubs(view).into_iter();
+            absent.extend(stubs.map(|stub| (stub.room, (partition, stub))));
+        });
+        let hash = |room: &RoomName| RoomHash::of(&StreamKey::Room(room.clone()));
+        let mut after = None;
+        loop {
+            let mut page = store.rooms(after.as_ref(), NAMES).await?;
+            page.iter().for_each(|room| _ = absent.remove(&hash(room)));
+            after = page.pop();
+            if after.is_none() {
+                break;
+            }
+        }
+
+        let count = (names.len() + absent.len()).try_into().unwrap_or(u32::MAX);
+        names.extend(
+            requested
+                .into_iter()
+                .filter(|room| absent.contains_key(&hash(room))),
+        );
+        let mut by_partition = BTreeMap::<_, BTreeSet<_>>::new();
+        for (partition, stub) in absent.into_values() {
+            by_partition.entry(partition).or_default().insert(stub);
+        }
+        for (partition, lost) in by_partition {
+            port.write(partition, |tx| archive_sync::give_up(tx, &lost));
+        }
+        if count > 0 {
+            let rooms: Vec<_> = names.iter().map(RoomName::as_str).collect();
+            tracing::warn!(node = %self.shared.router().me(), count, ?rooms,
+                "an operator gave up conversations that the archive lacks");
+        }
+        Ok(LostRooms { count, names })
     }
 
     // ---- Backups --------------------------------------------------------------------------------
@@ -340,7 +538,10 @@ impl<'a> Reader<'a> {
         let unpacked = match (load, stream) {
             (Load::Done, _) => None,
             (Load::Read(_), StreamKey::Room(room)) => {
-                let loaded = self.load(room).await?;
+                let loaded = self.load(&[room.into()]).await?.remove(0)?;
+                if loaded.is_missing() {
+                    return Err(ArchiveError::Missing(room.clone()).into());
+                }
                 Some(port.read_stream(stream, |ctx, view| {
                     Ok(archived::unpack(ctx, stream, loaded, view.replica.end()))
                 })?)

@@ -31,6 +31,10 @@ pub(super) struct Shared {
     /// Notified when there may be something to purge.
     pub removed: Notify,
     pub has_stale_rooms: Notify,
+    /// Notified after each successful survey.
+    pub surveyed: Notify,
+    /// Whether the last batch has failed, and is still waiting.
+    pub is_write_failing: AtomicBool,
     is_available: AtomicBool,
     /// One throttle per kind of failure, so that a broken connection does not hide the reason why
     /// reconnecting fails.
@@ -50,6 +54,8 @@ impl Shared {
             progress: Notify::new(),
             removed: Notify::new(),
             has_stale_rooms: Notify::new(),
+            surveyed: Notify::new(),
+            is_write_failing: AtomicBool::new(false),
             is_available: AtomicBool::new(true),
             throttles: Mutex::default(),
         }
@@ -80,9 +86,13 @@ impl Shared {
                 "rejected",
                 "the database rejected an archive row; if this persists, it blocks its conversation, and any other message is dropped",
             ),
-            ArchiveError::Blocked(_) => (
+            ArchiveError::Blocked(_) | ArchiveError::Locked => (
                 "blocked",
                 "an archive row cannot be written yet; its stream waits",
+            ),
+            ArchiveError::Missing(_) => (
+                "missing",
+                "a passive conversation is unreachable until the database has been restored, or an operator runs `ringpost archive --accept-loss`",
             ),
             ArchiveError::Mismatch => (
                 "mismatch",

@@ -12,6 +12,7 @@ use ringpost_chat::{
     Position, Sequence, SortKey, Version,
 };
 use ringpost_cluster::ring::PartitionId;
+use ringpost_messaging::limits::cpu::CpuCounter;
 
 use super::batch::Batch;
 use super::ownership::{Claim, Owner};
@@ -27,6 +28,11 @@ pub const LOAD_TOMBSTONES_MAX: usize = 1000;
 pub const LIST_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Maximum number of rooms in [`ArchivedList::unlisted`]. A list that reaches it is partial.
 pub const UNLISTED_MAX: usize = 1000;
+
+tokio::task_local! {
+    /// Where an embedded database adds the CPU time of the calls in this scope.
+    pub(crate) static ACCOUNT: CpuCounter;
+}
 
 /// Why a call to the database failed. A failed call has changed nothing, except after
 /// [`Self::Unavailable`], when its outcome is unknown.
@@ -45,6 +51,12 @@ pub enum ArchiveError {
     /// One of the batch's rows must wait for an operator, for example to add a table partition.
     #[error("{0}")]
     Blocked(String),
+    /// The database lacks some or all of a passive room.
+    #[error("it lacks the conversation {0}")]
+    Missing(RoomName),
+    /// Another session has locked one of the batch's rows.
+    #[error("another session has locked a row")]
+    Locked,
     /// A partition's sequence is not what the caller expects. A survey reveals which, and why.
     #[error("the database and this node disagree on how much has been archived")]
     Mismatch,
@@ -96,6 +108,23 @@ pub struct Survey {
     pub has_stale_rooms: bool,
 }
 
+/// A room to [load](ArchiveStore::load).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LoadQuery {
+    pub room: RoomName,
+    /// Skips the messages unless this user has a live membership.
+    pub member: Option<UserId>,
+}
+
+impl From<&RoomName> for LoadQuery {
+    fn from(room: &RoomName) -> Self {
+        Self {
+            room: room.clone(),
+            member: None,
+        }
+    }
+}
+
 /// Where a page of messages is read.
 #[derive(Debug, Clone, Copy)]
 pub enum Side {
@@ -130,8 +159,15 @@ pub trait ArchiveStore: Send + Sync {
     /// claim's own. Returns whether it did. `None` matches a database that has no owner.
     async fn claim(&self, previous: Option<u64>, claim: &Claim) -> ArchiveResult<bool>;
 
-    /// Applies a batch. Writing a batch twice, or after a later one, gives the same data as
-    /// writing it once and in order. See [`Batch`] for what each field does.
+    /// Creates the tables that are missing, even if the cluster has used the archive before, and
+    /// returns their number. If there are any, it accepts a loss in every partition. An embedded
+    /// database has created its tables when it was opened.
+    async fn create_tables(&self) -> ArchiveResult<u64> {
+        Ok(0)
+    }
+
+    /// Applies a batch. Writing it again, even after later ones, changes no data. A batch without
+    /// partitions may also arrive before earlier ones. See [`Batch`] for what each field does.
     async fn write(&self, batch: &Batch) -> ArchiveResult<Written>;
 
     /// Starts a new generation of each partition: increments `generation`, and resets `writes`.
@@ -153,12 +189,16 @@ pub trait ArchiveStore: Send + Sync {
     /// flag, and sets [`Fence::is_loss_accepted`] until its next write. Returns their number.
     async fn accept_loss(&self) -> ArchiveResult<u64>;
 
-    /// Reads a room for its activation.
+    /// Reads rooms for their activation, and returns one result for each query.
     ///
     /// The rows include the room's removals, as tombstones with the key `Messages` or
     /// `MessagesFrom`. The messages are those with the highest offsets, starting no lower than the
     /// checkpoint's `window_start`, plus the last one in that range that has a number.
-    async fn load(&self, expected: Expected<'_>, room: &RoomName) -> ArchiveResult<ArchivedRoom>;
+    async fn load(
+        &self,
+        expected: Expected<'_>,
+        queries: &[LoadQuery],
+    ) -> ArchiveResult<Vec<ArchiveResult<ArchivedRoom>>>;
 
     /// Lists a user's memberships, except for those that an erasure of the user covers. The cost
     /// must not grow with the number of passive rooms that are neither on the page nor unread.

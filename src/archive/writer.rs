@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ringpost_base::util::lock::locked;
@@ -83,6 +84,11 @@ impl Writer<'_> {
         if Instant::now() >= self.next_survey {
             self.survey().await?;
             self.next_survey = Instant::now() + SURVEY_INTERVAL;
+            self.shared.surveyed.notify_waiters();
+            // The failed events may have moved to another owner.
+            self.shared
+                .is_write_failing
+                .fetch_and(!self.reader.is_idle(), Ordering::Relaxed);
         }
         let has_more_to_sync = self.sync().await?;
         self.shared.set_available(true);
@@ -134,7 +140,14 @@ impl Writer<'_> {
             .map(logged)
             .collect();
 
-        let sequences = match self.commit(&events).await {
+        let committed = self.commit(&events).await;
+        let is_failing = committed
+            .as_ref()
+            .is_err_and(|error| !matches!(error, ArchiveError::Mismatch | ArchiveError::Locked));
+        self.shared
+            .is_write_failing
+            .store(is_failing, Ordering::Relaxed);
+        let sequences = match committed {
             Ok(sequences) => sequences,
             Err(error) => {
                 let response = response_to(&error, &events);
@@ -473,9 +486,12 @@ impl Found {
 fn response_to(error: &ArchiveError, events: &[Logged]) -> Response {
     let is_expendable = |logged: &Logged| logged.event.is_expendable(Consumer::Archive);
     match error {
-        ArchiveError::Unavailable { .. } | ArchiveError::Mismatch => Response::Unreachable,
+        ArchiveError::Unavailable { .. } | ArchiveError::Mismatch | ArchiveError::Missing(_) => {
+            Response::Unreachable
+        }
         ArchiveError::Rejected(_) if events.iter().all(is_expendable) => Response::Rejected,
         // The queue isolates the failing event, so that only its stream waits.
+        ArchiveError::Locked => Response::Blocked,
         ArchiveError::Rejected(_) | ArchiveError::Blocked(_) => Response::Retry(REJECTED_BACKOFF),
     }
 }

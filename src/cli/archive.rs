@@ -38,15 +38,24 @@ async fn accept(query: &AdminQuery) -> CommandResult {
         Attempt::Done(body) => body,
         Attempt::Retry(reason) | Attempt::Unreachable(reason) => return Err(reason.into()),
     };
-    let partitions = parse_json(&query.server.node(), &body)?["partitions"].as_u64();
-    print(&match partitions {
-        _ if query.json => body,
-        Some(count @ 1..) => format!(
-            "accepted the loss in {count} partitions; reissue the removals and erasures from the \
-             lost period"
-        ),
-        _ => "nothing to do: no partition is behind".to_owned(),
-    });
+    let loss = parse_json(&query.server.node(), &body)?;
+    let (partitions, count) = (&loss["partitions"], &loss["room_count"]);
+    if query.json {
+        print(&body);
+    } else if partitions == 0 && count == 0 && loss["tables"] == 0 {
+        print("nothing to do: no partition is behind, and no conversation is missing");
+    } else {
+        print(&format!(
+            "accepted the loss in {partitions} partitions, and gave up {count} conversations; \
+             reissue the removals and erasures from the lost period"
+        ));
+        if let Some(tables @ 1..) = loss["tables"].as_u64() {
+            print(&format!("created   {tables} missing tables"));
+        }
+        for room in loss["rooms"].as_array().into_iter().flatten() {
+            print(&printable(&format!("gave up   {}", text(room))));
+        }
+    }
     Ok(ExitCode::SUCCESS)
 }
 

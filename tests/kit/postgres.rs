@@ -97,8 +97,9 @@ impl Postgres {
         command
     }
 
+    /// Runs one of PostgreSQL's programs, such as `pg_dump`, which must succeed.
     #[track_caller]
-    fn run(&self, line: &str) {
+    pub fn run(&self, line: &str) {
         let output = self.command(line).output().expect("the command starts");
         assert!(output.status.success(), "{output:?}\n{}", self.log());
     }

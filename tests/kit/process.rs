@@ -62,12 +62,21 @@ pub fn has_stopped(pid: u32) -> bool {
 
 /// Returns the CPU time that a process has used, with 10 ms resolution. Linux only.
 pub fn cpu_time(pid: u32) -> Duration {
+    user_and_system_time(pid, 0)
+}
+
+/// Like [`cpu_time`], but for the children that have exited and that the process has waited for.
+pub fn reaped_cpu_time(pid: u32) -> Duration {
+    user_and_system_time(pid, 2)
+}
+
+fn user_and_system_time(pid: u32, skipped_fields: usize) -> Duration {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"));
     let stat = stat.expect("the process is running");
     // proc_pid_stat(5): `utime` and `stime` are the 12th and 13th fields after the command name, in
-    // units of 10 ms.
+    // units of 10 ms. `cutime` and `cstime` follow them.
     let fields = stat.rsplit(')').next().unwrap_or_default();
-    let ticks = fields.split_whitespace().skip(11).take(2);
+    let ticks = fields.split_whitespace().skip(11 + skipped_fields).take(2);
     let ticks = ticks.map(|field| field.parse::<u64>().expect("a number"));
     Duration::from_millis(10 * ticks.sum::<u64>())
 }

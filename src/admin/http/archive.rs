@@ -5,6 +5,7 @@ use ringpost_archive::ownership::Standing;
 use ringpost_archive::{Archive, ArchiveError};
 use ringpost_base::config::Config;
 use ringpost_base::error::ErrorCode;
+use ringpost_base::id::RoomName;
 use ringpost_protocol::api::Fault;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -13,14 +14,18 @@ use super::extract::AdminState;
 use crate::Admin;
 use crate::response::{HandlerResult, json};
 
+/// See [`ArchiveLoss::rooms`].
+const NAMES_MAX: usize = 200;
+
 /// The archive, as this node last saw it.
 #[derive(Serialize, ToSchema)]
 pub(super) struct ArchiveStatus {
     /// The kind of database.
     #[schema(inline)]
     database: Database,
-    /// `ok` if this node can use the database. `starting` until it has first tried. `unavailable`
-    /// if the last attempt failed. `other_cluster` if the database belongs to another cluster.
+    /// `ok` if this node can read and write. `starting` until it has first tried. `unavailable` if
+    /// the last attempt failed. `behind` if the database has lost writes. `other_cluster` if it
+    /// belongs to another cluster.
     #[schema(inline)]
     state: ArchiveState,
     /// The cluster that the database belongs to. Absent unless `state` is `other_cluster`.
@@ -45,6 +50,7 @@ enum ArchiveState {
     Ok,
     Starting,
     Unavailable,
+    Behind,
     OtherCluster,
 }
 
@@ -79,7 +85,10 @@ impl ArchiveStatus {
                 };
                 (ArchiveState::OtherCluster, Some(owner))
             }
-            _ if !archive.is_available() => (ArchiveState::Unavailable, None),
+            _ if !archive.is_available() || archive.is_write_failing() => {
+                (ArchiveState::Unavailable, None)
+            }
+            _ if archive.partitions_behind() > 0 => (ArchiveState::Behind, None),
             Standing::Unknown => (ArchiveState::Starting, None),
             Standing::Ours => (ArchiveState::Ok, None),
         };
@@ -128,15 +137,23 @@ pub(super) async fn take_over(archive: &Archive, config: &Config) -> Result<bool
 /// The result of accepting the archive's loss.
 #[derive(Serialize, ToSchema)]
 struct ArchiveLoss {
+    /// The number of missing tables that were created.
+    tables: u64,
     /// The number of partitions that the database was behind on.
     partitions: u64,
+    /// The number of passive conversations that the database lacked, in whole or in part.
+    room_count: u64,
+    /// The names of up to 200 of them. Nodes know only those that a request has asked for.
+    #[schema(value_type = Vec<String>)]
+    rooms: Vec<RoomName>,
 }
 
 /// Accept the archive's loss
 ///
 /// Continues with a database that has lost writes which no node can repeat, for example after it
-/// was restored from a backup. The nodes write what they have in memory. All other changes in the
-/// lost period stay lost, including removals. It has no effect if no partition is behind.
+/// was restored from a backup. The nodes create missing tables, give up missing conversations, and
+/// write what they have in memory. All other changes in the lost period stay lost, including
+/// removals. It has no effect if nothing is missing.
 #[utoipa::path(
     post,
     path = "/v1/cluster/archive/accept-loss",
@@ -150,11 +167,27 @@ struct ArchiveLoss {
     ),
 )]
 pub(super) async fn accept_loss(State(admin): AdminState) -> HandlerResult {
-    let accepted = required(&admin)?.store().accept_loss().await;
+    let store = required(&admin)?.store();
+    let created = store.create_tables().await;
+    let tables = created.map_err(|error| unavailable(&error))?;
+    let lost =
+        admin.service.give_up_rooms().await.map_err(|code| {
+            Fault::new(code, "a node cannot use the archive: see the nodes' logs")
+        })?;
+    let accepted = store.accept_loss().await;
     let partitions = accepted.map_err(|error| unavailable(&error))?;
-    if partitions > 0 {
-        tracing::warn!(node = %admin.router.me(), partitions,
+    let room_count = lost.iter().map(|(_, lost)| u64::from(lost.count)).sum();
+    let mut rooms: Vec<_> = lost.into_iter().flat_map(|(_, lost)| lost.names).collect();
+    rooms.sort_unstable();
+    if partitions > 0 || tables > 0 {
+        tracing::warn!(node = %admin.router.me(), partitions, tables,
             "an operator accepted the loss of writes to the archive");
     }
-    Ok(json(&ArchiveLoss { partitions }))
+    rooms.truncate(NAMES_MAX);
+    Ok(json(&ArchiveLoss {
+        tables,
+        partitions,
+        room_count,
+        rooms,
+    }))
 }

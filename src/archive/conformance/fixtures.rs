@@ -225,7 +225,12 @@ pub async fn find(store: Store<'_>, room: &str, from: &str, id: &str) -> Option<
 
 /// Loads a room, and sorts its rows and messages.
 pub async fn load(store: Store<'_>, room: &str) -> ArchivedRoom {
-    let mut room = store.load(&[], &name(room)).await.unwrap();
+    let mut room = store
+        .load(&[], &[(&name(room)).into()])
+        .await
+        .unwrap()
+        .remove(0)
+        .unwrap();
     room.rows.sort_by(|one, other| one.key.cmp(&other.key));
     room.messages.sort_by_key(|record| record.position.offset);
     room

@@ -180,7 +180,7 @@ pub async fn every_read_checks_the_expected_sequences(store: Store<'_>) {
     ] {
         let expected = [(PARTITION, sequence(1, 0)), expected];
         let errors = [
-            store.load(&expected, &name("r")).await.err(),
+            store.load(&expected, &[(&name("r")).into()]).await.err(),
             store.list(&expected, &list_query("ann", 1)).await.err(),
             store.page(&expected, &page, Side::Before(None)).await.err(),
             store.near(&expected, &room, 0, 1).await.err(),
@@ -258,7 +258,7 @@ pub async fn only_the_owner_can_use_the_archive(store: Store<'_>) {
             store.write(&Batch::default()).await.err(),
             store.fence(&[(OTHER, sequence(0, 0))]).await.err(),
             store.survey().await.err(),
-            store.load(&[], &name("r")).await.err(),
+            store.load(&[], &[(&name("r")).into()]).await.err(),
             store.rooms(None, 1).await.err(),
             store.purge(None).await.err(),
         ]

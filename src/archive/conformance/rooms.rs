@@ -52,6 +52,7 @@ pub async fn a_row_keeps_its_highest_version_and_offset(store: Store<'_>) {
 
 pub async fn a_room_is_a_conversation_while_it_has_a_tally(store: Store<'_>) {
     assert_eq!(load(store, "unknown").await, ArchivedRoom::default());
+    assert!(ArchivedRoom::default().is_missing());
     let batches = [
         rows(["é", "b", "B", "a", "erased"].map(tally)),
         rows([row("erased", Key::Tally, Value::Removed, 2, 2)]),

@@ -73,6 +73,11 @@ pub(super) enum DatabaseError {
     #[error("the search_path contains no existing schema that this user can access")]
     NoSchema,
     #[error(
+        "it lacks this cluster's tables, so the node waits for them to be restored; if they are \
+         gone for good, run `ringpost archive --accept-loss`"
+    )]
+    NoTables,
+    #[error(
         "the tables need a migration, but another session (such as pg_dump) holds a lock on \
          one of them; retrying every few seconds"
     )]
@@ -113,6 +118,11 @@ impl DatabaseError {
     /// Returns true if a ring partition's sequence is not the expected one.
     pub fn is_mismatch(&self) -> bool {
         matches!(self, Self::Driver(error) if error.code().map(SqlState::code) == Some("RP003"))
+    }
+
+    /// Returns true if a batch has given up waiting for a row that another session has locked.
+    pub fn is_row_locked(&self) -> bool {
+        matches!(self, Self::Driver(error) if error.code().map(SqlState::code) == Some("RP004"))
     }
 
     /// Returns true if the statement exceeded `lock_timeout`.

@@ -4,9 +4,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ringpost_base::util::lock::locked;
-use ringpost_engine::router::Router;
+use ringpost_chat::Sequence;
+use ringpost_engine::router::{ArchivePort, Router, TICK};
 use ringpost_net::credentials::Reloadable;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tokio_postgres::types::Type;
 
 use super::connection::{BEGIN, Connection, DatabaseError, Session, literal, settings};
@@ -15,10 +16,9 @@ use crate::postgres::PostgresLogin;
 
 /// Each migration runs once per schema, in this order. A released migration never changes, and a
 /// new one must stay compatible with nodes running the previous release.
-const MIGRATIONS: [&str; 3] = [
+const MIGRATIONS: [&str; 2] = [
     include_str!("migrations/1_outbox.sql"),
     include_str!("migrations/2_archive.sql"),
-    include_str!("migrations/3_partitions.sql"),
 ];
 
 /// The advisory lock that ensures only one node migrates at a time.
@@ -30,6 +30,24 @@ const MIGRATION_TIMEOUT: Duration = Duration::from_secs(10);
 const MIGRATION_LOCK_TIMEOUT_MS: u32 = 100;
 /// After a migration fails to get a lock, none of this node's connections retries it for this long.
 const MIGRATION_BACKOFF: Duration = Duration::from_secs(5);
+
+/// How long a node waits to own a partition, which tells it whether it may create the tables.
+const PARTITION_WAIT: Duration = Duration::from_secs(5);
+
+/// Counts the missing tables, of those that the migrations create.
+const MISSING_TABLES: &str = "
+    SELECT count(*) FROM unnest('{migrations, cluster, outbox, outbox_waiting, outbox_failed, relay,
+        messages, removals, erased_users, rooms, members, rows, partitions, gaps}'::text[]) AS name
+    WHERE to_regclass('ringpost_' || name) IS NULL";
+
+/// Follows the replacement of tables. Rooms no longer expect the rows that those had, and every
+/// partition syncs, which archives all that it has in memory.
+const ACCEPT_LOSS: &str = "
+    SELECT ringpost_lock();
+    UPDATE ringpost_rooms SET is_conversation = false WHERE NOT EXISTS (SELECT FROM ringpost_rows);
+    UPDATE ringpost_rooms SET checkpoint = NULL, window_start = NULL
+    WHERE NOT EXISTS (SELECT FROM ringpost_members);
+    UPDATE ringpost_partitions SET generation = generation + 1, writes = 0, is_loss_accepted = true";
 
 /// Lists the schemas that contain any cluster's tables: first the one this node is already using
 /// (`$1`), then those in `search_path` order, then the rest.
@@ -76,6 +94,22 @@ impl Database {
         &self,
         statement_timeout: Duration,
     ) -> Result<Connection, DatabaseError> {
+        let (session, set_search_path, _) = self.open(false).await?;
+        let settings = settings(statement_timeout);
+        let cluster = literal(self.cluster());
+        let setup = format!("{settings}; {set_search_path}; SELECT ringpost_check({cluster})");
+        Ok(Connection::new(session, setup))
+    }
+
+    /// Creates the tables that are missing. See
+    /// [`ArchiveStore::create_tables`](crate::ArchiveStore::create_tables).
+    pub(super) async fn create_tables(&self) -> Result<u64, DatabaseError> {
+        Ok(self.open(true).await?.2)
+    }
+
+    /// Connects and migrates. Also returns the statement that selects the tables' schema, and the
+    /// result of [`Self::migrate`].
+    async fn open(&self, is_forced: bool) -> Result<(Session, String, u64), DatabaseError> {
         let session = Session::open(&self.login.load_full()).await?;
         let begin = format!("{BEGIN}; {}", settings(MIGRATION_TIMEOUT));
         session.execute(&begin).await?;
@@ -86,15 +120,25 @@ impl Database {
         // Search only this schema, or a missing table could resolve to another cluster's table.
         let set_search_path = format!("SET LOCAL search_path = {schema}");
         session.execute(&set_search_path).await?;
-        self.migrate(&session, &schema).await?;
+        let created = self.migrate(&session, &schema, is_forced).await?;
         session.execute("COMMIT").await?;
         if locked(&self.schema).replace(schema.clone()).as_ref() != Some(&schema) {
             tracing::info!(node = %self.router.me(), %schema, "using the tables in PostgreSQL");
         }
-        let settings = settings(statement_timeout);
-        let cluster = literal(self.cluster());
-        let setup = format!("{settings}; {set_search_path}; SELECT ringpost_check({cluster})");
-        Ok(Connection::new(session, setup))
+        Ok((session, set_search_path, created))
+    }
+
+    /// Returns whether the cluster has used an archive, or `None` if this node owns no partition
+    /// and cannot tell.
+    fn has_archived(&self) -> Option<bool> {
+        let mut has_archived = (!self.router.config.has_archive()).then_some(false);
+        if has_archived.is_none() {
+            ArchivePort(Arc::clone(&self.router)).read_all(|_, view| {
+                let is_synced = view.replica.sync_state().sequence > Sequence::default();
+                has_archived = has_archived.max(Some(is_synced));
+            });
+        }
+        has_archived
     }
 
     fn cluster(&self) -> &str {
@@ -134,7 +178,7 @@ impl Database {
                 is_first_taken = true;
             } else if !is_readable {
                 let message = "a PostgreSQL schema has tables that this user cannot read; \
-                    creating new tables, which is wrong if those belong to this cluster";
+                    ignoring them, which is wrong if they belong to this cluster";
                 warning.get_or_insert((message, schema));
             } else if owner(session, &schema).await?.as_deref() == Some(self.cluster()) {
                 if is_in_path {
@@ -143,7 +187,7 @@ impl Database {
                 // They may belong to another cluster with the same name, so warn instead of using
                 // them or failing.
                 let message = "a PostgreSQL schema outside the search_path has tables for a \
-                    cluster with this name; creating new tables, so those rows will not be visible";
+                    cluster with this name; ignoring them, so their rows will not be visible";
                 warning = Some((message, schema));
             }
         }
@@ -152,7 +196,7 @@ impl Database {
         }
         if let Some(schema) = &used {
             self.failures.warn(
-                "the tables have disappeared from their PostgreSQL schema; creating new ones",
+                "the tables have disappeared from their PostgreSQL schema",
                 schema,
             );
         }
@@ -161,11 +205,29 @@ impl Database {
 
     /// Runs any pending migrations, and claims the tables if no cluster has yet.
     ///
+    /// A cluster that has used an archive does neither in a database without its tables, which may
+    /// be about to be restored, unless `is_forced`. Returns how many missing tables that created.
+    ///
     /// If there is nothing to do, this neither waits for other nodes nor needs permission to create
     /// tables.
-    async fn migrate(&self, session: &Session, schema: &str) -> Result<(), DatabaseError> {
-        if self.is_claimed(session, schema).await? && version(session).await? >= MIGRATIONS.len() {
-            return Ok(());
+    async fn migrate(
+        &self,
+        session: &Session,
+        schema: &str,
+        is_forced: bool,
+    ) -> Result<u64, DatabaseError> {
+        let mut missing = 0;
+        if is_forced {
+            missing = session.value::<i64>(MISSING_TABLES).await?.unsigned_abs();
+        }
+        let is_repair = missing > 0;
+        let is_claimed = self.is_claimed(session, schema).await?;
+        if is_claimed && !is_repair && version(session).await? >= MIGRATIONS.len() {
+            return Ok(0);
+        }
+        let deadline = Instant::now() + PARTITION_WAIT;
+        while !is_claimed && self.has_archived().is_none() && Instant::now() < deadline {
+            sleep(TICK).await;
         }
         // Another node's migrations may take longer than the usual wait for a lock.
         let lock =
@@ -173,23 +235,38 @@ impl Database {
         session.execute(&lock).await?;
         // Check again, because another node may have taken the lock first.
         let is_claimed = self.is_claimed(session, schema).await?;
-        if !exists(session, "ringpost_migrations").await? {
-            let create = "CREATE TABLE ringpost_migrations (version integer PRIMARY KEY)";
+        let applied = if is_repair {
+            0
+        } else {
+            version(session).await?
+        };
+        if (!is_claimed || applied == 0) && !is_forced && self.has_archived() != Some(false) {
+            return Err(DatabaseError::NoTables);
+        }
+        if applied == 0 {
+            let create =
+                "CREATE TABLE IF NOT EXISTS ringpost_migrations (version integer PRIMARY KEY)";
             session.execute(create).await?;
         }
-        let applied = version(session).await?;
         for (version, migration) in (1..).zip(MIGRATIONS).skip(applied) {
-            let record = format!("INSERT INTO ringpost_migrations VALUES ({version})");
+            let record = format!(
+                "INSERT INTO ringpost_migrations VALUES ({version}) ON CONFLICT DO NOTHING"
+            );
             self.run_migration(session, migration).await?;
             session.execute(&record).await?;
         }
+        // Leave the tables alone if a restore has created them.
+        session.execute("SELECT ringpost_expect_keys()").await?;
         if !is_claimed {
             let claim = "INSERT INTO ringpost_cluster (name) VALUES ($1)";
             session
                 .query(claim, &[(&self.cluster(), Type::TEXT)])
                 .await?;
         }
-        Ok(())
+        if is_repair {
+            session.execute(ACCEPT_LOSS).await?;
+        }
+        Ok(missing)
     }
 
     /// Runs one migration, unless another session holds a lock that it needs or recently did.

@@ -27,7 +27,7 @@ use super::{backup, lists, messages, partitions, purge, rooms};
 use crate::batch::Batch;
 use crate::columns::to_bigint;
 use crate::ownership::{Claim, Owner};
-use crate::store::{ArchiveError, ArchiveResult, Expected, Side, Survey, Written};
+use crate::store::{ArchiveError, ArchiveResult, Expected, LoadQuery, Side, Survey, Written};
 
 /// Marks a file as an archive. It is "ring" in ASCII.
 const APPLICATION_ID: i32 = 0x7269_6e67;
@@ -273,8 +273,17 @@ impl Database {
         self.writing(partitions::accept_loss)
     }
 
-    pub fn load(&self, expected: Expected<'_>, room: &RoomName) -> ArchiveResult<ArchivedRoom> {
-        self.reading(expected, |sql| rooms::load(sql, room))
+    pub fn load(
+        &self,
+        expected: Expected<'_>,
+        queries: &[LoadQuery],
+    ) -> ArchiveResult<Vec<ArchiveResult<ArchivedRoom>>> {
+        self.reading(expected, |sql| {
+            Ok(queries
+                .iter()
+                .map(|query| rooms::load(sql, query))
+                .collect())
+        })
     }
 
     pub fn list(&self, expected: Expected<'_>, query: &ListQuery) -> ArchiveResult<ArchivedList> {

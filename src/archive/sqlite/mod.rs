@@ -33,7 +33,9 @@ pub use self::database::Database;
 use super::batch::Batch;
 use super::ownership::{Claim, Owner};
 use super::reader::READ_CONNECTIONS;
-use super::store::{ArchiveError, ArchiveResult, ArchiveStore, Expected, Side, Survey, Written};
+use super::store::{
+    ACCOUNT, ArchiveError, ArchiveResult, ArchiveStore, Expected, LoadQuery, Side, Survey, Written,
+};
 
 /// An [`ArchiveStore`] in a SQLite file.
 #[derive(Debug)]
@@ -119,11 +121,14 @@ impl SqliteStore {
         let permit = permit.expect("the semaphore is never closed");
         let idle = Arc::clone(&pool.idle);
         let cluster = *locked(&self.cluster);
+        let account = ACCOUNT.try_with(Clone::clone).unwrap_or_default();
         let task = spawn_blocking(move || {
             let database = locked(&idle).pop();
             let mut database = database.expect("a permit reserves a connection");
             database.set_cluster(cluster);
+            let before = SystemClock.thread_cpu_time();
             let result = work(&mut database);
+            account.add(SystemClock.thread_cpu_time().saturating_sub(before));
             locked(&idle).push(database);
             drop(permit);
             result
@@ -197,9 +202,13 @@ impl ArchiveStore for SqliteStore {
         self.run(&self.writer, Database::accept_loss).await
     }
 
-    async fn load(&self, expected: Expected<'_>, room: &RoomName) -> ArchiveResult<ArchivedRoom> {
-        let (expected, room) = (expected.to_vec(), room.clone());
-        self.run(&self.readers, move |db| db.load(&expected, &room))
+    async fn load(
+        &self,
+        expected: Expected<'_>,
+        queries: &[LoadQuery],
+    ) -> ArchiveResult<Vec<ArchiveResult<ArchivedRoom>>> {
+        let (expected, queries) = (expected.to_vec(), queries.to_vec());
+        self.run(&self.readers, move |db| db.load(&expected, &queries))
             .await
     }
 

@@ -11,7 +11,7 @@ use super::messages;
 use super::sql::{Sql, number, room_name, text, user_id};
 use crate::batch::{RowWrite, Save};
 use crate::columns::{MEMBERS_KEY, RowColumns, decode_row, to_bigint};
-use crate::store::{ArchiveResult, LOAD_TOMBSTONES_MAX};
+use crate::store::{ArchiveResult, LOAD_TOMBSTONES_MAX, LoadQuery};
 
 pub(super) fn erase_user(sql: Sql<'_>, user: &UserId, version: Version) -> ArchiveResult<()> {
     sql.run(
@@ -222,7 +222,10 @@ pub(super) fn names(
     )
 }
 
-pub(super) fn load(sql: Sql<'_>, room: &RoomName) -> ArchiveResult<ArchivedRoom> {
+pub(super) fn load(
+    sql: Sql<'_>,
+    LoadQuery { room, member }: &LoadQuery,
+) -> ArchiveResult<ArchivedRoom> {
     let stream = StreamKey::Room(room.clone());
     let full_name = stream.full_name();
     let name = [room.as_str()];
@@ -244,8 +247,13 @@ pub(super) fn load(sql: Sql<'_>, room: &RoomName) -> ArchiveResult<ArchivedRoom>
     let live = "SELECT encoded FROM members INDEXED BY live_members
                 WHERE room = ?1 AND NOT is_tombstone";
     rows.extend(sql.all(live, name, decode)?);
+    let known = "SELECT partition_id IS NOT NULL FROM rooms WHERE room = ?1";
+    let is_conversation = sql.first(known, name, |row| Ok(row.get(0)?))?;
     if rows.is_empty() {
-        return Ok(ArchivedRoom::default());
+        return Ok(ArchivedRoom {
+            is_conversation,
+            ..ArchivedRoom::default()
+        });
     }
     rows.extend(sql.all(
         "SELECT user, version, offset FROM members WHERE room = ?1 AND is_tombstone
@@ -275,12 +283,16 @@ pub(super) fn load(sql: Sql<'_>, room: &RoomName) -> ArchiveResult<ArchivedRoom>
         |row| Ok((number(row, 0)?, row.get::<_, Vec<u8>>(1)?)),
     )?;
     let (window_start, checkpoint) = saved.unzip();
-    let (messages, is_truncated) = messages::window(sql, &full_name, window_start.unwrap_or(0))?;
-    Ok(ArchivedRoom {
+    let mut archived = ArchivedRoom {
+        is_conversation,
         rows,
         erased_users,
         checkpoint,
-        messages,
-        is_truncated,
-    })
+        ..ArchivedRoom::default()
+    };
+    if member.as_ref().is_none_or(|user| archived.has_member(user)) {
+        (archived.messages, archived.is_truncated) =
+            messages::window(sql, &full_name, window_start.unwrap_or(0))?;
+    }
+    Ok(archived)
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::rpc::{self, Rpc};
 use ringpost_replication::{EpochId, Millis, Offset};
 use serde::{Deserialize, Serialize};
@@ -29,6 +29,8 @@ use crate::transaction::{FollowUp, Mode, Residency, Transaction, View};
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ActivateRoom {
     pub room: RoomName,
+    /// Leaves the room passive, and fails with [`Outcome::NoMember`], unless this user is a member.
+    pub member: Option<UserId>,
 }
 
 impl Rpc for ActivateRoom {
@@ -43,6 +45,10 @@ impl Rpc for ActivateRoom {
 impl Command for ActivateRoom {
     // Unlike a query, a write is held until the activation has reached the members' indexes.
     const MODE: Mode = Mode::Merge;
+
+    fn member(self) -> Option<UserId> {
+        self.member
+    }
 
     fn execute(self, _: &mut Transaction<'_>) -> Result<(), Outcome> {
         Ok(())
@@ -87,6 +93,30 @@ pub fn begin(ctx: &Context<'_>, view: View<'_>, room: &StreamKey) -> Load {
             Load::Read(ticket)
         }
         Residency::Passive(_) | Residency::Activating | Residency::Unsynced => Load::Wait,
+    }
+}
+
+impl ArchivedRoom {
+    /// Returns whether a user has a live membership.
+    pub fn has_member(&self, user: &UserId) -> bool {
+        let key = Key::Member(user.clone());
+        let mut rows = self.rows.iter();
+        rows.any(|row| row.key == key && !row.state.value.is_tombstone())
+    }
+
+    /// Returns whether the archive evidently lacks some or all of a passive room. Activating it
+    /// would make that loss permanent.
+    pub fn is_missing(&self) -> bool {
+        let keys = || self.rows.iter().map(|row| &row.key);
+        let members = keys().filter(|key| matches!(key, Key::Member(_))).count() as u64;
+        match self.is_conversation {
+            None => true,
+            Some(false) => false,
+            Some(true) => {
+                !keys().any(|key| *key == Key::Tally)
+                    || checkpoint_of(self).is_some_and(|saved| members < saved.members)
+            }
+        }
     }
 }
 

@@ -17,12 +17,9 @@ use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_replication::{EpochId, Offset};
 
 use crate::features::{archived_rows, events, feed};
-use crate::model::{EventKind, Key, Operation, RoomHash, Sequence, Stream, Stub};
+use crate::model::{Consumer, EventKind, Key, Operation, RoomHash, Sequence, Stream, Stub};
 use crate::state::Replica;
 use crate::transaction::{Transaction, View};
-
-/// Maximum number of rows per event, which keeps a large room from exceeding a batch.
-const EVENT_ROWS_MAX: usize = 256;
 
 /// A sync in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,9 +105,7 @@ pub fn finish(tx: &mut Transaction<'_>, ticket: SyncTicket, fence: &Fence) -> Ve
             report_changing(tx, stream);
         }
         if has_unreported_writes || may_be_behind && active.contains(stream) {
-            for rows in archived_rows::all(tx.replica(), stream).chunks(EVENT_ROWS_MAX) {
-                events::append(tx, stream, EventKind::Rows(rows.into()));
-            }
+            archived_rows::report(tx, &archived_rows::all(tx.replica(), stream));
         }
     }
 
@@ -121,7 +116,13 @@ pub fn finish(tx: &mut Transaction<'_>, ticket: SyncTicket, fence: &Fence) -> Ve
         .chain(unloaded.clone().cloned());
     // No reader can be sure that it has missed nothing.
     let top = tx.replica().end() + 1;
-    let hashes: BTreeSet<_> = passive.map(|room| RoomHash::of(&room)).collect();
+    // A room that the database lacks is missing, not new, until an operator gives it up.
+    let kept = tx.replica().stubs().all().iter().map(|stub| stub.room);
+    let kept = kept.filter(|_| !fence.is_loss_accepted);
+    let hashes: BTreeSet<_> = passive
+        .map(|room| RoomHash::of(&room))
+        .chain(kept)
+        .collect();
     tx.append(&Operation::Sync {
         sequence: fence.sequence,
         stubs: hashes.into_iter().map(|room| Stub { room, top }).collect(),
@@ -174,6 +175,27 @@ pub(crate) fn reaffirm(tx: &mut Transaction<'_>) {
             sequence: replica.sync_state().sequence,
             stubs: replica.stubs().all().to_vec(),
         });
+    }
+}
+
+/// Returns the stubs of the rooms that the database must have in full.
+pub fn archived_stubs(view: View<'_>) -> Vec<Stub> {
+    let lanes = view.replica.feed().lanes(Consumer::Archive);
+    let pending: BTreeSet<_> = lanes.map(|(stream, _)| RoomHash::of(stream)).collect();
+    let stubs = view.replica.stubs().all().iter().copied();
+    stubs.filter(|stub| !pending.contains(&stub.room)).collect()
+}
+
+/// Forgets passive rooms that the database has lost, unless they have changed. A partition that is
+/// behind does so in the sync that follows the acceptance of its loss.
+pub fn give_up(tx: &mut Transaction<'_>, lost: &BTreeSet<Stub>) {
+    let view = tx.view();
+    if let Some(sequence) =
+        expected(view).filter(|_| view.is_accepting() && !view.is_archive_behind())
+    {
+        let stubs = view.replica.stubs().all().iter().copied();
+        let stubs = stubs.filter(|stub| !lost.contains(stub)).collect();
+        tx.append(&Operation::Sync { sequence, stubs });
     }
 }
 

@@ -38,7 +38,7 @@ pub(super) fn report(tx: &Transaction<'_>, operation: &Operation) -> Option<Oper
     };
     let rows = filter
         .serves(Consumer::Archive)
-        .then(|| archived_rows::reported_with(tx.replica(), operation));
+        .then(|| archived_rows::reported_with(tx, operation));
     let rows = rows.flatten();
     let main = event_of(tx.replica(), operation, filter).map(event);
     let consumers = main

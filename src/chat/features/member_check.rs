@@ -51,6 +51,9 @@ pub struct CheckMember {
     pub user: UserId,
     /// The session does not want messages up to this version.
     pub not_before: Version,
+    /// Whether the user appears not to be a member. If so, and the room is passive, the reply is
+    /// [`Outcome::NoMember`].
+    pub is_stranger: bool,
 }
 
 impl Rpc for CheckMember {
@@ -64,6 +67,10 @@ impl Rpc for CheckMember {
 
 impl Command for CheckMember {
     const MODE: Mode = Mode::Query;
+
+    fn member(self) -> Option<UserId> {
+        self.is_stranger.then_some(self.user)
+    }
 
     fn execute(self, tx: &mut Transaction<'_>) -> Result<MemberCheck, Outcome> {
         let room = Conversation::new(tx.view(), &self.room);

@@ -175,6 +175,10 @@ impl Rpc for ListMembers {
 impl Command for ListMembers {
     const MODE: Mode = Mode::Query;
 
+    fn member(self) -> Option<UserId> {
+        self.requester
+    }
+
     fn execute(self, tx: &mut Transaction<'_>) -> Result<MemberPage, Outcome> {
         let room = Conversation::new(tx.view(), &self.room);
         if self

@@ -102,6 +102,10 @@ impl Passivation {
         is_quiet: IsQuiet<'_>,
         in_progress: &mut usize,
     ) {
+        archived_rows::report_reads(tx, |replica, room| {
+            let mut images = self.saving.iter().filter(|saving| saving.room == *room);
+            images.any(|saving| saving.idle.last_change == replica.last_change(room))
+        });
         let now = tx.ctx.now_ms();
         let known = std::mem::take(&mut tx.owner.room_use);
         let replica = tx.replica();
@@ -286,19 +290,20 @@ fn image_of(view: View<'_>, room: &StreamKey) -> RoomImage {
     let replica = view.replica;
     let stream = replica.stream(room);
     let low_watermark = replica.streams().low_watermark(room);
-    let checkpoint = Checkpoint {
-        low_watermark,
-        complete_after: stream.map_or(low_watermark, |stream| stream.complete_after),
-        has_dropped: replica.streams().last_dropped(room) > 0,
-        members_changed: replica.rows().members_changed(room),
-        messages: replica.streams().messages(room).map(outline_of).collect(),
-    };
-    let list_rows = match room {
+    let list_rows: Vec<_> = match room {
         StreamKey::Room(name) => Conversation::new(view, name)
             .members(None)
             .filter_map(|(user, _)| list_row(view, name, user))
             .collect(),
         StreamKey::Inbox(_) => unreachable!("only rooms have tallies"),
+    };
+    let checkpoint = Checkpoint {
+        low_watermark,
+        complete_after: stream.map_or(low_watermark, |stream| stream.complete_after),
+        has_dropped: replica.streams().last_dropped(room) > 0,
+        members_changed: replica.rows().members_changed(room),
+        members: list_rows.len() as u64,
+        messages: replica.streams().messages(room).map(outline_of).collect(),
     };
     RoomImage {
         rows: archived_rows::all(replica, room),

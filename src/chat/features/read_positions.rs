@@ -38,6 +38,10 @@ impl Rpc for MarkRead {
 impl Command for MarkRead {
     const MODE: Mode = Mode::Merge;
 
+    fn member(self) -> Option<UserId> {
+        Some(self.user)
+    }
+
     fn execute(self, tx: &mut Transaction<'_>) -> Result<u8, Outcome> {
         let room = StreamKey::Room(self.room);
         let replica = tx.replica();
@@ -51,6 +55,9 @@ impl Command for MarkRead {
             .ok_or(Outcome::NotFound)?;
         if let Some(operation) = read_operation(replica, &room, &self.user, through) {
             tx.check_backlog(&room, Some(self.user.as_str()))?;
+            if tx.ctx.has_archive() {
+                tx.owner.read_rooms.insert(room.clone());
+            }
             tx.append(&operation);
         }
         Ok(0)

@@ -13,8 +13,8 @@ use ringpost_replication::Offset;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::model::{
-    IndexChange, Key, MembershipRecord, Operation, Permissions, Value, Version,
-    Versioned, record, size_of_member,
+    IndexChange, Key, MembershipRecord, Operation, Permissions, Value, Version, Versioned, record,
+    size_of_member,
 };
 use crate::state::Replica;
 use crate::transaction::Event;

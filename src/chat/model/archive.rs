@@ -100,6 +100,8 @@ pub struct Checkpoint {
     pub has_dropped: bool,
     /// See [`Rows::members_changed`](crate::Rows::members_changed).
     pub members_changed: Offset,
+    /// The number of members, which reveals whether the archive has all of their rows.
+    pub members: u64,
     /// The messages that were in memory, sorted by offset.
     #[serde(with = "ringpost_base::rpc::compact")]
     pub messages: Vec<Outline>,
@@ -123,6 +125,8 @@ pub struct Outline {
 /// A room as read from the archive. It is empty if the archive has no such conversation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ArchivedRoom {
+    /// `None` if the archive has never heard of the room.
+    pub is_conversation: Option<bool>,
     /// All live rows, and the tombstones. Only the newest member tombstones are included.
     pub rows: Vec<Row>,
     /// The members whose user has been erased, each with the version of that erasure.

@@ -10,6 +10,7 @@
 use std::fmt;
 
 use ringpost_base::error::Outcome;
+use ringpost_base::id::UserId;
 use ringpost_base::rpc::{Call, Payload, Rpc, RpcType};
 
 use crate::model::MessageKey;
@@ -27,6 +28,12 @@ pub trait Command: Rpc {
     /// Returns a key by which the owner recognizes retries for `--dedupe-window`. See
     /// [`Transaction::is_retry`].
     fn id(&self) -> Option<MessageKey> {
+        None
+    }
+
+    /// Returns the user who must be a member of the room. If that user is not, the command fails
+    /// with [`Outcome::NoMember`] rather than activate a passive room.
+    fn member(self) -> Option<UserId> {
         None
     }
 
@@ -50,7 +57,8 @@ pub trait Command: Rpc {
 pub struct Handler {
     pub rpc: RpcType,
     pub mode: Mode,
-
+    /// See [`Command::member`].
+    pub member: fn(&Call) -> Option<UserId>,
     execute: fn(&Call, &mut Transaction<'_>) -> Result<Reply, Outcome>,
 }
 
@@ -59,6 +67,7 @@ impl Handler {
         Self {
             rpc: RpcType::of::<C>(),
             mode: C::MODE,
+            member: |call| call.decode::<C>().ok()?.member(),
             execute: execute::<C>,
         }
     }

@@ -1,6 +1,6 @@
 //! The state that an owner keeps for a partition in addition to its replica.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use ringpost_base::id::StreamKey;
 use ringpost_replication::Millis;
@@ -34,6 +34,10 @@ pub(crate) struct OwnerState {
     pub activating: Vec<(Offset, StreamKey, Version)>,
     /// The archive has lost some of this partition's transactions, so it must not be written to.
     pub is_archive_behind: bool,
+    /// When read positions were last reported to the archive, and up to which offset.
+    pub reads_reported: Option<(Millis, Offset)>,
+    /// The rooms in which a member has read since then.
+    pub read_rooms: BTreeSet<StreamKey>,
     pub room_use: RoomUse,
     /// A room has been marked as wanted since the last sweep.
     pub wants_sweep: bool,
@@ -52,6 +56,8 @@ impl OwnerState {
             is_new: true,
             activating: Vec::new(),
             is_archive_behind: false,
+            reads_reported: None,
+            read_rooms: BTreeSet::new(),
             room_use: RoomUse::new(),
             wants_sweep: false,
             shed_after_ms: 0,

@@ -6,6 +6,8 @@ use ringpost_base::id::UserId;
 use ringpost_chat::ListQuery;
 use ringpost_chat::{ArchivePage, Coverage, Cursor, Lookup, RestorePart};
 
+use ringpost_messaging::limits::cpu::CpuCounter;
+
 use super::continuation::Continuation;
 
 /// Capacity of the archive request queue. When it is full, pages are served from memory alone, and
@@ -48,5 +50,13 @@ pub enum ArchiveRequest {
     },
     /// Makes a room active. It must end with
     /// [`end_activation`](super::ArchivePort::end_activation).
-    Activate(RoomName),
+    Activate {
+        room: RoomName,
+        /// It ends with `NoMember` instead if this user is not a member.
+        member: Option<UserId>,
+        /// Who pays for the load.
+        account: Option<CpuCounter>,
+    },
+    /// Serves [`GiveUpRooms`](ringpost_protocol::link::GiveUpRooms).
+    GiveUp(Continuation),
 }

@@ -82,9 +82,9 @@ use ringpost_protocol::inspect::{ActivityKind, Inspection, Observation};
 use ringpost_protocol::link::MemoryPressure;
 use ringpost_protocol::link::commands::RunCommands;
 use ringpost_protocol::link::{
-    CheckOnline, Compact, Compaction, Contents, Envelope, Evict, GetOwners, Online, PeerId,
-    PresenceState, ReadClock, Reindex, RelayCommand, RemoveMessages, Reply, ReplyBody, Request,
-    Routing, Traced, TrimFeed, UnderReplicated,
+    CheckOnline, Compact, Compaction, Contents, Envelope, Evict, GetOwners, GiveUpRooms, Online,
+    PeerId, PresenceState, ReadClock, Reindex, RelayCommand, RemoveMessages, Reply, ReplyBody,
+    Request, Routing, Traced, TrimFeed, UnderReplicated,
 };
 use ringpost_replication::{LocalDisk, PART_BYTES, Partition, Replay, Shortfall, Transfers};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -1496,6 +1496,10 @@ impl Router {
                     return control.execute_command(command, then.into_reply_to());
                 }
                 (result, _) => result.map(|_| Outcome::Unreachable.into()),
+            },
+            GiveUpRooms::NAME => match self.archive.as_deref().map(mpsc::Sender::try_reserve) {
+                Some(Ok(permit)) => return permit.send(ArchiveRequest::GiveUp(then)),
+                _ => Ok(Outcome::Busy.into()),
             },
             RunCommands::NAME => match call.decode() {
                 Ok(batch) => {

@@ -10,10 +10,10 @@
 
 use std::collections::BTreeMap;
 
-use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey};
+use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::rpc::{Call, Rpc};
 use ringpost_chat::features::history;
-use ringpost_chat::{Mode, Residency, Store};
+use ringpost_chat::{ChangeKind, Mode, Residency, Store};
 use ringpost_messaging::delivery::pages::ReadHistory;
 use ringpost_messaging::subsystem::Context;
 use ringpost_protocol::link::{Contents, PeerId, Request};
@@ -37,6 +37,25 @@ pub(super) enum Input {
 }
 
 impl Input {
+    /// Returns the user who must be a member for the input to be worth an activation.
+    pub fn member(&self) -> Option<UserId> {
+        match self {
+            Self::Request(_, Request::Call(call))
+            | Self::Command(call, _)
+            | Self::LocalQuery(call) => (ringpost_messaging::command(&call.name)?.member)(call),
+            Self::Request(_, Request::Append(append)) => {
+                let sender = append.messages.first()?.sender();
+                let are_prefs = append.messages.iter().all(|message| {
+                    message.kind() == Some(ChangeKind::Prefs)
+                        && !message.is_from_backend()
+                        && message.from() == sender.as_str()
+                });
+                are_prefs.then_some(sender)
+            }
+            Self::Request(..) => None,
+        }
+    }
+
     /// Returns the room's reader that the input registers or unregisters.
     fn reader(&self) -> Option<(&NodeId, &RoomName, SessionId)> {
         let (from, key, session) = match self {

@@ -269,7 +269,7 @@ impl Shard {
                 {
                     account.add(Duration::from_micros(work::ACTIVATION_US.into()));
                 }
-                self.request_activation(&room);
+                self.request_activation(&room, input.member(), then.account.clone());
                 self.parking.park(room, input, then);
             }
             Admission::Park(_) => self.reject(ctx, input, then, Outcome::Busy),
@@ -300,15 +300,28 @@ impl Shard {
                 self.transients
                     .finish(&envelope, then.if_awaited(), outcome);
             }
+            // An active room rejects a stranger's preferences in this way.
+            Input::Request(_, Request::Append(_)) if outcome == Outcome::NoMember => {
+                self.respond(ctx, then, Outcome::NotAllowed.into());
+            }
             _ => self.respond(ctx, then, outcome.into()),
         }
     }
 
     /// Asks the archive to activate a room, unless it is already doing so.
-    pub(super) fn request_activation(&mut self, room: &RoomName) {
+    pub(super) fn request_activation(
+        &mut self,
+        room: &RoomName,
+        member: Option<UserId>,
+        account: Option<CpuCounter>,
+    ) {
         if self.parking.begin(room) {
-            self.outputs
-                .push(Output::Archive(ArchiveRequest::Activate(room.clone())));
+            let room = room.clone();
+            self.outputs.push(Output::Archive(ArchiveRequest::Activate {
+                room,
+                member,
+                account,
+            }));
         }
     }
 
@@ -332,9 +345,15 @@ impl Shard {
         room: &RoomName,
         result: Result<(), Outcome>,
     ) {
-        for (input, then) in self.parking.end(room) {
+        let inputs = self.parking.end(room);
+        let requester = inputs.first().and_then(|(input, _)| input.member());
+        for (input, then) in inputs {
             match result {
                 Ok(()) => self.admit(ctx, input, then),
+                // That says nothing about other users.
+                Err(Outcome::NoMember) if requester.is_none() || input.member() != requester => {
+                    self.admit(ctx, input, then)
+                }
                 Err(outcome) => self.reject(ctx, input, then, outcome),
             }
         }
@@ -344,11 +363,15 @@ impl Shard {
     /// from memory, and everything else fails with `Busy`.
     pub(super) fn handle_without_archive(&mut self, ctx: &Context<'_>, request: ArchiveRequest) {
         match request {
-            ArchiveRequest::Activate(room) => self.end_activation(ctx, &room, Err(Outcome::Busy)),
+            ArchiveRequest::Activate { room, .. } => {
+                self.end_activation(ctx, &room, Err(Outcome::Busy))
+            }
             ArchiveRequest::Lookup(lookup) => self
                 .streams
                 .complete_lookup(lookup.change, Err(Outcome::Busy)),
-            ArchiveRequest::Save { reply_to, .. } | ArchiveRequest::Restore { reply_to, .. } => {
+            ArchiveRequest::GiveUp(reply_to)
+            | ArchiveRequest::Save { reply_to, .. }
+            | ArchiveRequest::Restore { reply_to, .. } => {
                 self.respond(ctx, reply_to, Outcome::Busy.into());
             }
             ArchiveRequest::List { query, reply_to } => {
@@ -1094,7 +1117,7 @@ impl Shard {
             Event::LookUp(lookup) => self
                 .outputs
                 .push(Output::Archive(ArchiveRequest::Lookup(lookup))),
-            Event::Activate(room) => self.request_activation(&room),
+            Event::Activate(room) => self.request_activation(&room, None, None),
             Event::Passivated(room, members, offset) => {
                 let unindex = calls::unindex(room, members, offset);
                 self.defer(Job::Workflow(unindex));

@@ -32,7 +32,9 @@ use ringpost_protocol::client::presence::{Clients, LIST_BYTES_MAX};
 use ringpost_protocol::client::room::RosterPage;
 use ringpost_protocol::client::{Messages, Page, SendRequest, checked_around};
 use ringpost_protocol::inspect::Observation;
-use ringpost_protocol::link::{Compact, ListUsers, ReadClock, Remove, RemoveMessages, Removed};
+use ringpost_protocol::link::{
+    Compact, GiveUpRooms, ListUsers, LostRooms, ReadClock, Remove, RemoveMessages, Removed,
+};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::router::{BackendReceipt, DELAY_MAX, PendingReceipt, Quota, Router};
@@ -293,6 +295,7 @@ impl BackendService {
             room: room.clone(),
             user: user.clone(),
             not_before: Version::default(),
+            is_stranger: false,
         };
         Ok(match self.call_owner(request).await? {
             MemberCheck::Member { grant, .. } => Some(grant),
@@ -365,6 +368,14 @@ impl BackendService {
             .await?
             .into_iter()
             .collect())
+    }
+
+    /// Makes all live nodes forget the passive rooms that the archive lacks.
+    ///
+    /// Fails with [`ErrorCode::Unreachable`] if a node cannot read the archive in time.
+    pub async fn give_up_rooms(&self) -> Result<Vec<(NodeId, LostRooms)>, ErrorCode> {
+        let nodes = self.router.cluster.live_nodes();
+        self.call_each(nodes, GiveUpRooms).await
     }
 
     /// Returns the rooms that match `pattern` and have sessions, with their session counts across

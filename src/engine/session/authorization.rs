@@ -155,7 +155,8 @@ impl ClientSession<'_> {
             return Some(false);
         }
         let (done, finished) = oneshot::channel();
-        let workflow = passive::activate(rooms, Caller::new(move |()| _ = done.send(())));
+        let user = self.session.user().clone();
+        let workflow = passive::activate(user, rooms, Caller::new(move |()| _ = done.send(())));
         self.router()
             .run_workflow(workflow, Some(self.session.cpu()));
         let finished = timeout(ACTIVATION_TIMEOUT, finished);

@@ -77,9 +77,11 @@ impl AssumedMembership {
                 room: self.room.clone(),
                 user: user.clone(),
                 not_before: Version::default(),
+                is_stranger: self.permissions.is_none(),
             };
             match router.call(&owner, request, deadline).await {
                 Err(Outcome::Busy | Outcome::NotOwner) => sleep(TICK).await,
+                Err(Outcome::NoMember) => return Some(MemberCheck::Unknown),
                 result => return result.ok(),
             }
         }

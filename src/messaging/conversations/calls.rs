@@ -273,11 +273,7 @@ pub fn mark_read(
 
 /// Deletes a passive room from its members' indexes. An entry that this leaves behind activates the
 /// room at its user's next login, and is deleted when the room is passivated again.
-pub fn unindex(
-    room: RoomName,
-    members: Vec<UserId>,
-    passivated_at: Offset,
-) -> Workflow {
+pub fn unindex(room: RoomName, members: Vec<UserId>, passivated_at: Offset) -> Workflow {
     Workflow::new(move |ctx| {
         let commands = members.into_iter().map(|user| Unindex {
             user,

@@ -158,7 +158,9 @@ impl<S: SessionHandle> Worker<S> {
             let is_complete = list.as_ref().is_ok_and(|list| !list.is_partial);
             let mut missed = list.unwrap_or_default().passive;
             missed.retain(|(room, summary)| lookup.has_missed(room, summary));
-            let commands = missed.into_iter().map(|(room, _)| ActivateRoom { room });
+            let commands = missed
+                .into_iter()
+                .map(|(room, _)| ActivateRoom { room, member: None });
             let round = Round::all(commands, deadline(ctx), move |ctx, results| {
                 if is_complete && results.iter().all(Result::is_ok) {
                     return self.next_lookup(ctx);

@@ -21,10 +21,11 @@ use crate::subsystem::{Caller, Context};
 /// Number of a user's most recent rooms that a workflow considers.
 const RECENT_ROOMS: u32 = 100;
 
-/// Activates those of `rooms` that are passive. `done` is called once their members' sessions
-/// listen to them, or that has failed. A request is waiting for it, so an outage is not retried.
-pub fn activate(rooms: Vec<RoomName>, done: Caller<()>) -> Workflow {
-    Workflow::new(move |ctx| Some(activation(ctx, rooms, done).fail_fast()))
+/// Activates those of `rooms` that are passive, and that `user` is a member of. `done` is called
+/// once their members' sessions listen to them, or that has failed. A request is waiting for it, so
+/// an outage is not retried.
+pub fn activate(user: UserId, rooms: Vec<RoomName>, done: Caller<()>) -> Workflow {
+    Workflow::new(move |ctx| Some(activation(ctx, &user, rooms, done).fail_fast()))
 }
 
 /// Activates a user's most recent rooms, and those of the `named` rooms that the user is a member
@@ -64,7 +65,7 @@ pub fn activate_recent(user: UserId, named: Vec<RoomName>, done: Caller<()>) -> 
                 let active = active.into_iter().zip(summaries);
                 let active = active.filter_map(|(room, summary)| Some((room, summary.ok()?)));
                 rooms.extend(recent_passive(active, page.passive));
-                Some(activation(ctx, rooms, done))
+                Some(activation(ctx, &user, rooms, done))
             });
             Some(round.fail_fast())
         });
@@ -82,10 +83,14 @@ pub(super) fn first_page() -> ListSelection {
 
 fn activation(
     ctx: &Context<'_>,
+    user: &UserId,
     rooms: impl IntoIterator<Item = RoomName>,
     done: Caller<()>,
 ) -> Round {
-    let commands = rooms.into_iter().map(|room| ActivateRoom { room });
+    let commands = rooms.into_iter().map(|room| ActivateRoom {
+        room,
+        member: Some(user.clone()),
+    });
     Round::all(commands, ctx.deadline(), |_, _| {
         done.respond(());
         None

@@ -587,6 +587,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 room: name.clone(),
                 user,
                 not_before: room.not_before(fetch.session).unwrap_or_default(),
+                is_stranger: false,
             })
         } else {
             let grant = room.grant(fetch.session);

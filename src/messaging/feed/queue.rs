@@ -52,6 +52,9 @@ const REJECTIONS_MAX: u32 = 8;
 /// The delay between those attempts. In total, they outlast a brief rollout to some of the
 /// receiver's instances.
 const REJECTION_PAUSE: Duration = Duration::from_secs(1);
+/// A [blocked](Response::Blocked) event waits one more such delay each time, up to this many, so
+/// that many of them leave time for the others.
+const BLOCKED_PAUSES_MAX: u32 = 10;
 /// Minimum interval between [throttled](Queueable::is_throttled) events in one lane.
 const THROTTLE_TIME: Duration = Duration::from_secs(10);
 /// Rough cap on the number of lanes tracked for throttling. Lanes beyond it are not throttled.
@@ -215,6 +218,9 @@ pub enum Response {
     Rejected,
     /// The receiver asked for a retry after at least this delay. This never drops an event.
     Retry(Duration),
+    /// One of the events has to wait for something, which took the receiver a while to find out.
+    /// The others are retried at once. This never drops an event.
+    Blocked,
     /// The connection failed, so the events are not the cause.
     Unreachable,
 }
@@ -485,7 +491,9 @@ impl<E: Queueable> EventQueue<E> {
             };
         }
         let is_hopeless = self.bisect(now, &indexes, response, health);
-        self.back_off(now, response, health, random);
+        if response != Response::Blocked {
+            self.back_off(now, response, health, random);
+        }
         // Drop the expired events, which are at the front, and the hopeless one.
         let is_expired =
             |queued: &&Queued<E>| now.saturating_duration_since(queued.at) >= self.config.retry_for;
@@ -523,12 +531,17 @@ impl<E: Queueable> EventQueue<E> {
             rejections = before.map_or(0, |it| it.rejections)
                 + u32::from(is_at_fault && response == Response::Rejected);
             health.is_in_doubt |= before.is_none();
+            let alone = before.map_or(0, |it| it.alone) + u32::from(indexes.len() == 1);
+            let pauses = match response {
+                Response::Blocked => alone.min(BLOCKED_PAUSES_MAX),
+                _ => is_at_fault.into(),
+            };
             *slot = Some(Box::new(Failures {
                 first_at: before.map_or(now, |it| it.first_at),
                 last_at: now,
-                retry_at: now + REJECTION_PAUSE * u32::from(is_at_fault),
+                retry_at: now + REJECTION_PAUSE * pauses,
                 batch_max: indexes.len().div_ceil(2),
-                alone: before.map_or(0, |it| it.alone) + u32::from(indexes.len() == 1),
+                alone,
                 rejections,
             }));
             if is_at_fault {

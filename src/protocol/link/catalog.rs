@@ -3,7 +3,7 @@
 use ringpost_base::rpc::RpcType;
 
 use super::MemoryPressure;
-use super::cluster::{GetOwners, ReadClock, Routing, UnderReplicated};
+use super::cluster::{GetOwners, GiveUpRooms, ReadClock, Routing, UnderReplicated};
 use super::commands::RunCommands;
 use super::listeners::Announcement;
 use super::presence::{CheckOnline, ListAnnouncedUsers, ListClients, ListUsers, Watch};
@@ -22,6 +22,7 @@ pub const RPCS: &[RpcType] = &[
     RpcType::of::<GetNodeReport>(),
     RpcType::of::<GetOwners>(),
     RpcType::of::<GetUser>(),
+    RpcType::of::<GiveUpRooms>(),
     RpcType::of::<Inspection>(),
     RpcType::of::<ListAnnouncedUsers>(),
     RpcType::of::<ListClients>(),

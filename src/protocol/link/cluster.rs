@@ -1,6 +1,6 @@
 //! RPCs through which nodes compare their clocks, routing and replication status.
 
-use ringpost_base::id::StreamKey;
+use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_base::rpc::{Rpc, SafeInteger, safe_integer};
 use ringpost_cluster::map::Stamp;
 use ringpost_cluster::ring::Digest;
@@ -18,6 +18,27 @@ impl Rpc for ReadClock {
     fn stream(&self) -> Option<StreamKey> {
         None
     }
+}
+
+/// Makes the receiver forget those of its passive rooms that the archive lacks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GiveUpRooms;
+
+impl Rpc for GiveUpRooms {
+    const NAME: &'static str = "give_up_rooms";
+    type Reply = LostRooms;
+
+    fn stream(&self) -> Option<StreamKey> {
+        None
+    }
+}
+
+/// The reply to [`GiveUpRooms`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostRooms {
+    pub count: u32,
+    /// The rooms that a request has asked for. Of the others, a node knows only a hash.
+    pub names: Vec<RoomName>,
 }
 
 /// Asks any node for the partition owners that it uses for routing.

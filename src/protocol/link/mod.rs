@@ -36,7 +36,7 @@ mod storage;
 use std::collections::VecDeque;
 use std::time::Instant;
 
-pub use self::cluster::{GetOwners, ReadClock, Routing, UnderReplicated};
+pub use self::cluster::{GetOwners, GiveUpRooms, LostRooms, ReadClock, Routing, UnderReplicated};
 pub use self::listeners::{Announcement, MemberDelta};
 pub use self::messages::{
     Append, ClientReport, Contents, DELAY_MAX, Delivery, Envelope, HOPS_MAX, MemberReport,

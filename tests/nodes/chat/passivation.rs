@@ -195,6 +195,41 @@ fn online_members_receive_the_write_that_activates_their_room() {
 }
 
 #[test]
+fn a_stranger_gets_the_same_answers_from_a_passive_room_without_activating_it() {
+    let cluster = start_with_archive();
+    let node = &cluster.nodes[0];
+    open_ticket(node, "t");
+    let last = say(node, "t", "ann", "last");
+    let requests = [
+        json!({"type": "members"}),
+        json!({"type": "read", "epoch": last["epoch"], "offset": last["offset"]}),
+        json!({"type": "prefs", "alerts": "none"}),
+    ];
+    let errors = |user: &str| {
+        let mut client = connect(node, user);
+        requests.clone().map(|mut request| {
+            (request["id"], request["room"]) = (request["type"].clone(), "t".into());
+            client.request(&request)["error"]["code"].clone()
+        })
+    };
+    wait_passive(&cluster);
+    let activations = total(&cluster, "ringpost_activations_total");
+    let while_passive = errors("eve");
+    let mut eve = connect(node, "eve");
+    let prefs = |id| json!({"type": "prefs", "room": "t", "id": id, "alerts": "none"}).to_string();
+    eve.send_texts(&["1", "2"].map(prefs));
+    eve.reply_to("2", scaled(TIMEOUT));
+    assert!(
+        while_passive.iter().all(Value::is_string),
+        "{while_passive:?}"
+    );
+    assert_eq!(total(&cluster, "ringpost_activations_total"), activations);
+
+    assert!(errors("bob").iter().all(Value::is_null));
+    assert_eq!(errors("eve"), while_passive);
+}
+
+#[test]
 fn removals_reach_passive_rooms_and_are_never_undone() {
     let cluster = start_with_archive();
     let node = &cluster.nodes[0];

@@ -39,7 +39,8 @@ const COMMANDS: [&str; 22] = [
 ];
 
 /// Flags of other tools that appear in the docs.
-const THIRD_PARTY_FLAGS: [&str; 27] = [
+const THIRD_PARTY_FLAGS: [&str; 28] = [
+    "--data-only",
     "--preload",
     "--find-links",
     "--ignore-missing",

@@ -141,7 +141,8 @@ impl World {
     /// Returns a replica that has the same history as `owner`, but contains only what an activation
     /// would load of a room.
     pub fn load_room(&self, room: &RoomName, owner: &Replica) -> Replica {
-        let archived = self.database.sqlite().load(&[], room);
+        let archived = self.database.sqlite().load(&[], &[room.into()]);
+        let archived = archived.and_then(|mut rooms| rooms.remove(0));
         let now = self.clock.unix_ms();
         let activation = activation::rebuild(
             &SenderTombstones::default(),

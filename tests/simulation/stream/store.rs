@@ -12,7 +12,7 @@ use ringpost::id::{RoomName, StreamKey, UserId};
 use ringpost_archive::batch::Batch;
 use ringpost_archive::ownership::{Claim, Owner};
 use ringpost_archive::sqlite::Database;
-use ringpost_archive::store::{Expected, Side, Survey, Written};
+use ringpost_archive::store::{Expected, LoadQuery, Side, Survey, Written};
 use ringpost_archive::{ArchiveResult, ArchiveStore};
 use ringpost_chat::features::archive_sync::Fence;
 use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
@@ -163,11 +163,18 @@ impl ArchiveStore for Store {
         unreachable!("only the operator accepts a loss")
     }
 
-    async fn load(&self, expected: Expected<'_>, room: &RoomName) -> ArchiveResult<ArchivedRoom> {
-        let arguments = (expected.to_vec(), room.clone());
-        self.call("load", Effect::None, arguments, |db, (expected, room)| {
-            db.load(expected, room)
-        })
+    async fn load(
+        &self,
+        expected: Expected<'_>,
+        queries: &[LoadQuery],
+    ) -> ArchiveResult<Vec<ArchiveResult<ArchivedRoom>>> {
+        let arguments = (expected.to_vec(), queries.to_vec());
+        self.call(
+            "load",
+            Effect::None,
+            arguments,
+            |db, (expected, queries)| db.load(expected, queries),
+        )
         .await
     }
 

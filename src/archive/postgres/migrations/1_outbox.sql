@@ -1,10 +1,11 @@
--- Functions are created with OR REPLACE, because they remain if an operator drops all tables.
+-- Migrations are idempotent, so that running them again replaces the tables that were dropped.
 
 -- The cluster that owns the tables in this schema.
-CREATE TABLE ringpost_cluster (
+CREATE TABLE IF NOT EXISTS ringpost_cluster (
     name text NOT NULL,
     -- The archive's owner. These are NULL until a cluster uses the archive.
     id bigint,
+    partitions integer,
     is_durable boolean,
     claimed_at timestamptz,
     is_only_row boolean PRIMARY KEY DEFAULT true CHECK (is_only_row)
@@ -27,7 +28,7 @@ $$;
 
 -- Backends insert here. The sequence has no cache, so a row has a higher ID than all rows that were
 -- committed before it was inserted.
-CREATE TABLE ringpost_outbox (
+CREATE TABLE IF NOT EXISTS ringpost_outbox (
     id bigint GENERATED ALWAYS AS IDENTITY (CACHE 1) PRIMARY KEY,
     message text NOT NULL,
     created_at timestamptz NOT NULL DEFAULT clock_timestamp()
@@ -35,7 +36,7 @@ CREATE TABLE ringpost_outbox (
 
 -- Messages that could not be sent immediately, one per recipient. Only the first one in each stream
 -- is retried.
-CREATE TABLE ringpost_outbox_waiting (
+CREATE TABLE IF NOT EXISTS ringpost_outbox_waiting (
     id bigint GENERATED ALWAYS AS IDENTITY (CACHE 1) PRIMARY KEY,
     outbox_id bigint NOT NULL,
     stream text COLLATE "C" NOT NULL,
@@ -47,10 +48,10 @@ CREATE TABLE ringpost_outbox_waiting (
     retry_at timestamptz NOT NULL DEFAULT now()
 );
 
-CREATE INDEX ON ringpost_outbox_waiting (stream, id);
+CREATE INDEX IF NOT EXISTS ringpost_outbox_waiting_order ON ringpost_outbox_waiting (stream, id);
 
 -- Messages that can never be sent. Only the operator deletes them.
-CREATE TABLE ringpost_outbox_failed (
+CREATE TABLE IF NOT EXISTS ringpost_outbox_failed (
     id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     outbox_id bigint NOT NULL,
     message text NOT NULL,
@@ -61,7 +62,7 @@ CREATE TABLE ringpost_outbox_failed (
 );
 
 -- The lease of the process that relays the outbox.
-CREATE TABLE ringpost_relay (
+CREATE TABLE IF NOT EXISTS ringpost_relay (
     holder text NOT NULL,
     renewed_at timestamptz NOT NULL,
     is_only_row boolean PRIMARY KEY DEFAULT true CHECK (is_only_row)

@@ -1,10 +1,10 @@
--- The archive. src/server/archive/{store,batch}.rs specify its behavior, and
+-- The archive. src/archive/{store,batch}.rs specify its behavior, and
 -- docs/reference/postgres.md describes the columns that operators may rely on.
 --
 -- There are no triggers or foreign keys, because they would stay behind when an operator replaces
 -- ringpost_messages with a partitioned table.
 
-CREATE TABLE ringpost_messages (
+CREATE TABLE IF NOT EXISTS ringpost_messages (
     stream text COLLATE "C" NOT NULL,
     sender text COLLATE "C" NOT NULL,
     id text NOT NULL,
@@ -34,17 +34,20 @@ CREATE TABLE ringpost_messages (
     PRIMARY KEY (sender, key, first_version)
 );
 
-CREATE INDEX ON ringpost_messages (stream, version);
-CREATE INDEX ON ringpost_messages (stream, coalesce(moved_offset, "offset"));
-CREATE INDEX ON ringpost_messages (stream, "offset") WHERE moved_offset IS NOT NULL;
+CREATE INDEX IF NOT EXISTS ringpost_messages_order ON ringpost_messages (stream, version);
+CREATE INDEX IF NOT EXISTS ringpost_messages_offset
+    ON ringpost_messages (stream, coalesce(moved_offset, "offset"));
+CREATE INDEX IF NOT EXISTS ringpost_messages_moved
+    ON ringpost_messages (stream, "offset") WHERE moved_offset IS NOT NULL;
 -- For expiry. An index on `version` would tempt the planner to read history pages through it.
-CREATE INDEX ON ringpost_messages (first_version);
-CREATE INDEX ON ringpost_messages USING brin (ts);
-CREATE INDEX ON ringpost_messages USING gin (reactors) WHERE reactors IS NOT NULL;
+CREATE INDEX IF NOT EXISTS ringpost_messages_expiry ON ringpost_messages (first_version);
+CREATE INDEX IF NOT EXISTS ringpost_messages_ts ON ringpost_messages USING brin (ts);
+CREATE INDEX IF NOT EXISTS ringpost_messages_reactors
+    ON ringpost_messages USING gin (reactors) WHERE reactors IS NOT NULL;
 
 -- Tombstones for messages. They hide rows until those are purged, and keep them from being inserted
 -- again.
-CREATE TABLE ringpost_removals (
+CREATE TABLE IF NOT EXISTS ringpost_removals (
     -- In either column, '' matches everything.
     stream text COLLATE "C" NOT NULL,
     sender text COLLATE "C" NOT NULL,
@@ -54,25 +57,27 @@ CREATE TABLE ringpost_removals (
     PRIMARY KEY (stream, sender)
 );
 
-CREATE INDEX ON ringpost_removals (version) WHERE done_at IS NULL;
+CREATE INDEX IF NOT EXISTS ringpost_removals_pending
+    ON ringpost_removals (version) WHERE done_at IS NULL;
 
 -- Tombstones for all of a user's memberships.
-CREATE TABLE ringpost_erased_users (
+CREATE TABLE IF NOT EXISTS ringpost_erased_users (
     member text COLLATE "C" PRIMARY KEY,
     version bigint NOT NULL,
     -- When the last of the user's rooms was marked as stale.
     done_at timestamptz
 );
 
-CREATE INDEX ON ringpost_erased_users (version) WHERE done_at IS NULL;
+CREATE INDEX IF NOT EXISTS ringpost_erased_users_pending
+    ON ringpost_erased_users (version) WHERE done_at IS NULL;
 
-CREATE TABLE ringpost_rooms (
+CREATE TABLE IF NOT EXISTS ringpost_rooms (
     room text COLLATE "C" PRIMARY KEY,
     is_conversation boolean NOT NULL DEFAULT false,
     data text,
     partition integer,
-    -- The offsets of the last change and the last image. The room has a checkpoint only if the
-    -- image is the later one.
+    -- The offsets of the last change that was written out of order, and of the last image. The room
+    -- has a checkpoint only if the image is later than all changes.
     changed_offset bigint NOT NULL DEFAULT 0,
     saved_offset bigint NOT NULL DEFAULT 0,
     checkpoint bytea,
@@ -80,10 +85,12 @@ CREATE TABLE ringpost_rooms (
     is_stale boolean NOT NULL DEFAULT false
 ) WITH (fillfactor = 80);
 
-CREATE INDEX ON ringpost_rooms (partition) WHERE is_conversation;
-CREATE INDEX ON ringpost_rooms (partition) WHERE is_conversation AND is_stale;
+CREATE INDEX IF NOT EXISTS ringpost_rooms_partition
+    ON ringpost_rooms (partition) WHERE is_conversation;
+CREATE INDEX IF NOT EXISTS ringpost_rooms_stale
+    ON ringpost_rooms (partition) WHERE is_conversation AND is_stale;
 
-CREATE TABLE ringpost_members (
+CREATE TABLE IF NOT EXISTS ringpost_members (
     room text COLLATE "C" NOT NULL,
     member text COLLATE "C" NOT NULL,
     -- These three are NULL in a tombstone. Nodes read only `encoded`.
@@ -101,18 +108,21 @@ CREATE TABLE ringpost_members (
     last_offset bigint,
     summary bytea,
     PRIMARY KEY (room, member)
-);
+) WITH (fillfactor = 80);
 
 -- A room list reads one page of the first index, and all of the user's entries in the other two.
--- The negations give the three keys one direction, which a row comparison needs.
-CREATE INDEX ON ringpost_members (member, (-recency_ms), (-recency_version), room)
+-- The negations give the three keys one direction, which a row comparison needs. No index mentions
+-- `encoded`, so that a new read position is a heap-only update.
+CREATE INDEX IF NOT EXISTS ringpost_members_list
+    ON ringpost_members (member, (-recency_ms), (-recency_version), room)
     WHERE summary IS NOT NULL;
-CREATE INDEX ON ringpost_members (member) WHERE alerting > 0;
-CREATE INDEX ON ringpost_members (member)
-    WHERE summary IS NULL AND encoded IS NOT NULL AND NOT is_erased;
+CREATE INDEX IF NOT EXISTS ringpost_members_alerting
+    ON ringpost_members (member) WHERE alerting > 0;
+CREATE INDEX IF NOT EXISTS ringpost_members_unlisted ON ringpost_members (member)
+    WHERE summary IS NULL AND permissions IS NOT NULL AND NOT is_erased;
 
 -- All other rows of a room, such as its tally and its data.
-CREATE TABLE ringpost_rows (
+CREATE TABLE IF NOT EXISTS ringpost_rows (
     room text COLLATE "C" NOT NULL,
     key text COLLATE "C" NOT NULL,
     version bigint NOT NULL,
@@ -124,7 +134,7 @@ CREATE TABLE ringpost_rows (
 
 -- The sequence of each ring partition. It is committed together with the partition's events, so it
 -- decreases only if the database is rolled back.
-CREATE TABLE ringpost_partitions (
+CREATE TABLE IF NOT EXISTS ringpost_partitions (
     partition integer PRIMARY KEY,
     generation bigint NOT NULL DEFAULT 0,
     writes bigint NOT NULL DEFAULT 0,
@@ -137,7 +147,7 @@ CREATE TABLE ringpost_partitions (
 ) WITH (fillfactor = 50);
 
 -- Events that the archive never received. Only the operator deletes them.
-CREATE TABLE ringpost_gaps (
+CREATE TABLE IF NOT EXISTS ringpost_gaps (
     id text PRIMARY KEY,
     stream text,
     count bigint NOT NULL,
@@ -147,8 +157,28 @@ CREATE TABLE ringpost_gaps (
 
 -- ---- Preconditions ------------------------------------------------------------------------------
 
+-- A restore adds the primary keys after all rows, so a table without one may be incomplete.
+CREATE OR REPLACE FUNCTION ringpost_expect_keys() RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    incomplete text := (
+        SELECT name FROM unnest('{ringpost_cluster, ringpost_messages, ringpost_removals,
+            ringpost_erased_users, ringpost_rooms, ringpost_members, ringpost_rows,
+            ringpost_partitions, ringpost_gaps}'::text[]) AS name
+        WHERE (SELECT indisvalid FROM pg_index WHERE indrelid = to_regclass(name) AND indisprimary)
+            IS NOT TRUE
+        LIMIT 1);
+BEGIN
+    IF incomplete IS NOT NULL THEN
+        RAISE 'the table % is missing or has no primary key, as during a restore; if it is gone '
+            'for good, drop what is left of it and run `ringpost archive --accept-loss`', incomplete
+            USING ERRCODE = 'RP005';
+    END IF;
+END
+$$;
+
 CREATE OR REPLACE FUNCTION ringpost_expect_owner(cluster bigint) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
+    PERFORM ringpost_expect_keys();
     IF (SELECT id FROM ringpost_cluster) IS DISTINCT FROM cluster THEN
         RAISE 'the archive does not belong to this node''s cluster' USING ERRCODE = 'RP002';
     END IF;
@@ -165,55 +195,69 @@ BEGIN
 END
 $$;
 
--- Admits one writer at a time, so that each sees the rows and tombstones of the others. The first
--- key is "ring" in ASCII, because an application may use small numbers for its own locks. The queue
--- can be long without being a deadlock, so only the statement timeout applies.
-CREATE OR REPLACE FUNCTION ringpost_lock() RETURNS void LANGUAGE sql SET lock_timeout = 0 AS $$
-    SELECT pg_advisory_xact_lock(1919512167, 'ringpost_removals'::regclass::oid::integer)
+-- Ordinary batches share this lock, because the rows of their partitions keep them apart. Whatever
+-- affects other partitions' data takes it exclusively, and so sees all earlier writes.
+--
+-- The first key is "ring" in ASCII, because an application may use small numbers for its own locks.
+-- The queue can be long without being a deadlock, so only the statement timeout applies.
+CREATE OR REPLACE FUNCTION ringpost_lock(is_shared boolean DEFAULT false)
+RETURNS void LANGUAGE sql SET lock_timeout = 0 AS $$
+    SELECT CASE WHEN is_shared THEN pg_advisory_xact_lock_shared(1919512167, key)
+        ELSE pg_advisory_xact_lock(1919512167, key) END
+    FROM CAST('ringpost_removals'::regclass::oid AS integer) AS key
 $$;
 
 -- ---- Writing a batch ----------------------------------------------------------------------------
 --
--- A session caches these plans, possibly from when the tables were empty. Most statements therefore
--- handle one row at a time and find it by its primary key, which leaves the planner no choice.
+-- A cached plan may date from when the tables were empty, so the functions that join a batch with a
+-- table plan their statements for each call.
+
+DROP TYPE IF EXISTS ringpost_advance, ringpost_message_write, ringpost_change CASCADE;
+CREATE TYPE ringpost_advance AS (partition integer, last_offset bigint, from_generation bigint,
+    from_writes bigint, to_generation bigint, to_writes bigint, fencing_token bigint);
+CREATE TYPE ringpost_message_write AS (stream text, sender text, id text, body text, state text,
+    ts_ms bigint, epoch text, "offset" bigint, version bigint, revision bigint, meta text,
+    number bigint, is_caught_up boolean, is_from_backend boolean, key uuid, reactions text,
+    reactors text);
+CREATE TYPE ringpost_change AS (room text, changed_offset bigint);
 
 -- Returns each partition's new generation and count of writes, in a flat array.
-CREATE OR REPLACE FUNCTION ringpost_write_partitions(advances json)
-RETURNS bigint[] LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION ringpost_write_partitions(advances ringpost_advance[])
+RETURNS bigint[] LANGUAGE plpgsql SET plan_cache_mode = force_custom_plan AS $$
 DECLARE
-    e record;
-    known record;
-    sequences bigint[] := '{}';
+    ids integer[] := ARRAY(SELECT partition FROM unnest(advances));
+    locked bigint;
+    sequences bigint[];
 BEGIN
-    FOR e IN SELECT * FROM json_to_recordset(advances) AS (partition integer, last_offset bigint,
-        from_generation bigint, from_writes bigint, to_generation bigint, to_writes bigint,
-        fencing_token bigint)
-    LOOP
-        SELECT generation, writes, fencing_token INTO known
-        FROM ringpost_partitions WHERE partition = e.partition;
-        IF NOT FOUND THEN
-            INSERT INTO ringpost_partitions (partition) VALUES (e.partition)
-            RETURNING generation, writes, fencing_token INTO known;
-        END IF;
-        IF (known.generation, known.writes) < (e.from_generation, e.from_writes)
-            OR known.generation > greatest(e.from_generation, e.to_generation)
-            OR e.to_generation IS NULL AND known.fencing_token > e.fencing_token THEN
-            RAISE 'the database is behind or ahead' USING ERRCODE = 'RP003';
-        ELSIF e.to_generation IS NULL THEN
-            known.writes := known.writes + 1;
-            known.fencing_token := e.fencing_token;
-        ELSIF (known.generation, known.writes) < (e.to_generation, e.to_writes) THEN
-            known.generation := e.to_generation;
-            known.writes := e.to_writes;
-            known.fencing_token := e.fencing_token;
-        END IF;
-        UPDATE ringpost_partitions SET generation = known.generation, writes = known.writes,
-            fencing_token = known.fencing_token,
-            last_offset = greatest(last_offset, e.last_offset), is_loss_accepted = false
-        WHERE partition = e.partition;
-        sequences := sequences || ARRAY[known.generation, known.writes];
-    END LOOP;
-    RETURN sequences;
+    -- Locking in order rules out a deadlock between two nodes that both think they own these.
+    PERFORM FROM ringpost_partitions WHERE partition = ANY (ids)
+    ORDER BY partition FOR NO KEY UPDATE;
+    GET DIAGNOSTICS locked = ROW_COUNT;
+    IF locked < cardinality(ids) THEN
+        INSERT INTO ringpost_partitions (partition) SELECT unnest(ids) ON CONFLICT DO NOTHING;
+    END IF;
+
+    WITH advanced AS (
+        UPDATE ringpost_partitions p SET
+            generation = greatest(generation, to_generation),
+            writes = CASE WHEN to_generation IS NULL THEN writes + 1
+                WHEN (generation, writes) < (to_generation, to_writes) THEN to_writes
+                ELSE writes END,
+            fencing_token = CASE WHEN (generation, writes) >= (to_generation, to_writes)
+                THEN p.fencing_token ELSE e.fencing_token END,
+            last_offset = greatest(p.last_offset, e.last_offset), is_loss_accepted = false
+        FROM unnest(advances) AS e
+        WHERE p.partition = e.partition
+            AND (generation, writes) >= (from_generation, from_writes)
+            AND generation <= greatest(from_generation, to_generation)
+            AND (to_generation IS NOT NULL OR p.fencing_token <= e.fencing_token)
+        RETURNING p.partition, generation, writes)
+    SELECT coalesce(array_agg(ARRAY[generation, writes] ORDER BY partition), '{}') INTO sequences
+    FROM advanced;
+    IF cardinality(sequences) < 2 * cardinality(ids) THEN
+        RAISE 'the database is behind or ahead' USING ERRCODE = 'RP003';
+    END IF;
+    RETURN ARRAY(SELECT unnest(sequences));
 END
 $$;
 
@@ -262,7 +306,8 @@ BEGIN
 END
 $$;
 
-CREATE OR REPLACE FUNCTION ringpost_write_messages(messages json, dedupe_us bigint)
+CREATE OR REPLACE FUNCTION ringpost_write_messages(messages ringpost_message_write[],
+    dedupe_us bigint)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     deleted record;
@@ -282,10 +327,7 @@ BEGIN
                       WHERE m.sender = e.sender AND m.key = e.key
                           AND abs(m.version - e.version) < dedupe_us AND m.version > removed
                       ORDER BY abs(m.version - e.version) LIMIT 1), version)
-        FROM json_to_recordset(messages) AS e (stream text, sender text, id text, body text,
-                state text, ts_ms bigint, epoch text, "offset" bigint, version bigint,
-                revision bigint, meta text, number bigint, is_caught_up boolean,
-                is_from_backend boolean, key uuid, reactions text, reactors text),
+        FROM unnest(messages) AS e,
             ringpost_erased_reactors(e.stream, e.reactors::jsonb) AS erased,
             ringpost_removed_through(e.stream, e.sender) AS removed
         WHERE version > removed
@@ -318,139 +360,166 @@ BEGIN
 END
 $$;
 
--- Deletes a room's list rows.
-CREATE OR REPLACE FUNCTION ringpost_unlist(name text) RETURNS void LANGUAGE plpgsql AS $$
+-- Deletes the list rows of these rooms.
+CREATE OR REPLACE FUNCTION ringpost_unlist(names text[])
+RETURNS void LANGUAGE plpgsql SET plan_cache_mode = force_custom_plan AS $$
 BEGIN
     UPDATE ringpost_members
     SET recency_ms = NULL, recency_version = NULL, alerting = NULL, last_offset = NULL,
         summary = NULL
     -- Not `summary IS NOT NULL`, which would let the planner scan the whole partial index.
-    WHERE room = name AND recency_ms IS NOT NULL;
+    WHERE room = ANY (names) AND recency_ms IS NOT NULL;
 END
 $$;
 
-CREATE OR REPLACE FUNCTION ringpost_write_rows(name text, rows json)
-RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-    e record;
+-- Writes the rows that are not memberships.
+CREATE OR REPLACE FUNCTION ringpost_write_rows(rows json)
+RETURNS void LANGUAGE plpgsql STRICT SET plan_cache_mode = force_custom_plan AS $$
 BEGIN
-    FOR e IN SELECT * FROM json_to_recordset(rows) AS (key text, member text, version bigint,
-        "offset" bigint, is_tombstone boolean, encoded text, permissions text, data text)
-    LOOP
-        IF e.member IS NULL THEN
-            INSERT INTO ringpost_rows AS known
-            VALUES (name, e.key, e.version, e.is_tombstone, e."offset", decode(e.encoded, 'base64'))
-            ON CONFLICT (room, key) DO UPDATE SET version = e.version,
-                is_tombstone = e.is_tombstone, "offset" = e."offset", encoded = excluded.encoded
-            WHERE (e.version, e.is_tombstone, e."offset")
-                > (known.version, known.is_tombstone, known."offset");
-            CONTINUE WHEN NOT FOUND;
-            IF e.key = 'tally' THEN
-                UPDATE ringpost_rooms SET is_conversation = NOT e.is_tombstone
-                WHERE room = name AND is_conversation = e.is_tombstone;
-            ELSIF e.key = E'table:room_data\n' THEN
-                UPDATE ringpost_rooms SET data = e.data WHERE room = name;
-            ELSIF e.key = 'members' THEN
-                UPDATE ringpost_members SET permissions = NULL, data = NULL, encoded = NULL,
-                    recency_ms = NULL, recency_version = NULL, alerting = NULL, last_offset = NULL,
-                    summary = NULL
-                WHERE room = name AND version <= e.version AND encoded IS NOT NULL;
-            END IF;
-        ELSIF e.is_tombstone OR e.version <= (
-            SELECT version FROM ringpost_rows WHERE room = name AND key = 'members')
-        THEN
-            INSERT INTO ringpost_members AS known (room, member, version, "offset")
-            VALUES (name, e.member, e.version, e."offset")
-            ON CONFLICT (room, member) DO UPDATE SET version = e.version, "offset" = e."offset",
-                permissions = NULL, data = NULL, encoded = NULL, recency_ms = NULL,
-                recency_version = NULL, alerting = NULL, last_offset = NULL, summary = NULL
-            WHERE (e.version, true, e."offset")
-                > (known.version, known.encoded IS NULL, known."offset");
-        ELSE
-            INSERT INTO ringpost_members AS known
-            VALUES (name, e.member, e.permissions, e.data, decode(e.encoded, 'base64'), e.version,
-                e."offset")
-            ON CONFLICT (room, member) DO UPDATE SET version = e.version, "offset" = e."offset",
-                permissions = e.permissions, data = e.data, encoded = excluded.encoded,
-                is_erased = false
-            WHERE (e.version, false, e."offset")
-                > (known.version, known.encoded IS NULL, known."offset");
-            -- The membership may arrive after its user's erasure has been purged.
-            UPDATE ringpost_erased_users SET done_at = NULL
-            WHERE member = e.member AND version >= e.version AND done_at IS NOT NULL;
-        END IF;
-    END LOOP;
+    WITH given AS (
+        SELECT * FROM json_to_recordset(rows) AS (room text, key text, version bigint,
+            "offset" bigint, is_tombstone boolean, encoded text, data text)),
+    written AS (
+        INSERT INTO ringpost_rows AS known
+        SELECT room, key, version, is_tombstone, "offset", decode(encoded, 'base64') FROM given
+        ON CONFLICT (room, key) DO UPDATE SET version = excluded.version,
+            is_tombstone = excluded.is_tombstone, "offset" = excluded."offset",
+            encoded = excluded.encoded
+        WHERE (excluded.version, excluded.is_tombstone, excluded."offset")
+            > (known.version, known.is_tombstone, known."offset")
+        RETURNING room, key),
+    effects AS (
+        SELECT room, bool_or(NOT is_tombstone) FILTER (WHERE key = 'tally') AS has_tally,
+            bool_or(key = E'table:room_data\n') AS has_new_data,
+            min(data) FILTER (WHERE key = E'table:room_data\n') AS new_data,
+            min(version) FILTER (WHERE key = 'members') AS members_removed
+        FROM given WHERE (room, key) IN (TABLE written) GROUP BY room),
+    rooms AS (
+        UPDATE ringpost_rooms r SET is_conversation = coalesce(has_tally, is_conversation),
+            data = CASE WHEN has_new_data THEN new_data ELSE data END
+        FROM effects e WHERE r.room = e.room AND (has_new_data OR has_tally <> is_conversation))
+    UPDATE ringpost_members m SET permissions = NULL, data = NULL, encoded = NULL,
+        recency_ms = NULL, recency_version = NULL, alerting = NULL, last_offset = NULL,
+        summary = NULL
+    FROM effects e
+    WHERE members_removed IS NOT NULL
+        AND m.room = e.room AND version <= members_removed AND encoded IS NOT NULL;
 END
 $$;
 
-CREATE OR REPLACE FUNCTION ringpost_write_rooms(rooms json) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION ringpost_write_members(members json)
+RETURNS void LANGUAGE plpgsql STRICT AS $$
 DECLARE
-    e record;
-    is_outdated boolean;
+    erased text[];
 BEGIN
-    FOR e IN SELECT * FROM json_to_recordset(rooms) AS (room text, partition integer,
-        changed_offset bigint, rows json, saved_offset bigint, checkpoint text, window_start bigint,
-        list_rows jsonb)
-    LOOP
-        INSERT INTO ringpost_rooms AS known (room, partition, changed_offset)
-        VALUES (e.room, e.partition, e.changed_offset)
-        ON CONFLICT (room) DO UPDATE SET partition = coalesce(e.partition, known.partition),
-            changed_offset = greatest(e.changed_offset, known.changed_offset)
-        RETURNING checkpoint IS NOT NULL AND changed_offset > saved_offset INTO is_outdated;
+    WITH given AS (
+        SELECT *, NOT is_tombstone AND version > coalesce(
+            (SELECT version FROM ringpost_rows r WHERE r.room = e.room AND key = 'members'), -1)
+            AS is_live
+        FROM json_to_recordset(members) AS e (room text, member text, version bigint,
+            "offset" bigint, is_tombstone boolean, encoded text, permissions text, data text)),
+    written AS (
+        INSERT INTO ringpost_members AS known
+        SELECT room, member, CASE WHEN is_live THEN permissions END,
+            CASE WHEN is_live THEN data END, CASE WHEN is_live THEN decode(encoded, 'base64') END,
+            version, "offset"
+        FROM given
+        ON CONFLICT (room, member) DO UPDATE SET version = excluded.version,
+            "offset" = excluded."offset", permissions = excluded.permissions, data = excluded.data,
+            encoded = excluded.encoded, is_erased = known.is_erased AND excluded.encoded IS NULL,
+            (recency_ms, recency_version, alerting, last_offset, summary) = (
+                SELECT known.recency_ms, known.recency_version, known.alerting, known.last_offset,
+                    known.summary
+                WHERE excluded.encoded IS NOT NULL)
+        WHERE (excluded.version, excluded.encoded IS NULL, excluded."offset")
+            > (known.version, known.encoded IS NULL, known."offset"))
+    SELECT array_agg(member) INTO erased FROM given
+    WHERE is_live
+        AND version <= (SELECT version FROM ringpost_erased_users u WHERE u.member = given.member);
+    -- A membership may arrive after its user's erasure has been purged.
+    IF erased IS NOT NULL THEN
+        UPDATE ringpost_erased_users SET done_at = NULL WHERE member = ANY (erased);
+    END IF;
+END
+$$;
 
-        IF e.rows IS NOT NULL THEN
-            PERFORM ringpost_write_rows(e.room, e.rows);
-        END IF;
-
-        IF e.saved_offset > (SELECT saved_offset FROM ringpost_rooms WHERE room = e.room) THEN
-            UPDATE ringpost_rooms SET saved_offset = e.saved_offset,
-                checkpoint = decode(e.checkpoint, 'base64'), window_start = e.window_start
-            WHERE room = e.room RETURNING changed_offset > saved_offset INTO is_outdated;
-            UPDATE ringpost_members SET is_erased = false,
-                (recency_ms, recency_version, alerting, last_offset, summary) = (
-                    SELECT recency_ms, recency_version, alerting, last_offset,
-                        decode(summary, 'base64')
-                    FROM jsonb_to_record(e.list_rows -> member) AS listed (recency_ms bigint,
-                        recency_version bigint, alerting bigint, last_offset bigint, summary text))
-            WHERE room = e.room AND encoded IS NOT NULL;
-            UPDATE ringpost_members SET permissions = NULL, data = NULL, encoded = NULL
-            WHERE room = e.room AND encoded IS NOT NULL AND recency_ms IS NULL
-                AND "offset" < e.saved_offset;
-        END IF;
-
-        IF is_outdated THEN
-            UPDATE ringpost_rooms SET checkpoint = NULL, window_start = NULL WHERE room = e.room;
-            PERFORM ringpost_unlist(e.room);
-        END IF;
-    END LOOP;
+CREATE OR REPLACE FUNCTION ringpost_write_saves(saves json)
+RETURNS void LANGUAGE plpgsql STRICT SET plan_cache_mode = force_custom_plan AS $$
+BEGIN
+    WITH saved AS (
+        UPDATE ringpost_rooms r SET saved_offset = e.saved_offset,
+            checkpoint = decode(e.checkpoint, 'base64'), window_start = e.window_start
+        FROM json_to_recordset(saves) AS e (room text, saved_offset bigint, checkpoint text,
+            window_start bigint, list_rows jsonb)
+        WHERE r.room = e.room AND r.saved_offset < e.saved_offset
+        RETURNING e.room, e.saved_offset, list_rows)
+    UPDATE ringpost_members m SET is_erased = false,
+        (recency_ms, recency_version, alerting, last_offset, summary) = (
+            SELECT recency_ms, recency_version, alerting, last_offset, decode(summary, 'base64')
+            FROM jsonb_to_record(list_rows -> member) AS listed (recency_ms bigint,
+                recency_version bigint, alerting bigint, last_offset bigint, summary text)),
+        (permissions, data, encoded) = (
+            SELECT permissions, data, encoded WHERE list_rows ? member OR "offset" >= saved_offset)
+    FROM saved WHERE m.room = saved.room AND encoded IS NOT NULL;
 END
 $$;
 
 -- Applies a batch, and returns the result of ringpost_write_partitions. The whole transaction is
--- one call, so a paused node cannot hold the lock.
-CREATE OR REPLACE FUNCTION ringpost_write(advances json, removals json, erased_users json,
-    messages json, rooms json, gaps json, dedupe_us bigint)
+-- one call, so a paused node cannot hold the locks. A JSON argument is NULL if its list is empty.
+--
+-- `changes` has each room that the batch changes or saves, with the offset of its last change.
+CREATE OR REPLACE FUNCTION ringpost_write(is_shared boolean, advances ringpost_advance[],
+    removals json, erased_users json, messages ringpost_message_write[], rooms json, rows json,
+    members json, saves json, changes ringpost_change[], gaps json, dedupe_us bigint)
 RETURNS bigint[] LANGUAGE plpgsql AS $$
 DECLARE
     sequences bigint[];
+    outdated text[];
 BEGIN
-    PERFORM ringpost_lock();
+    PERFORM ringpost_lock(is_shared);
     sequences := ringpost_write_partitions(advances);
+    -- Any later wait for a lock is for a row, which must not hold up the other rooms for long.
+    LOCK ONLY ringpost_messages, ringpost_rooms, ringpost_members, ringpost_rows
+    IN ROW EXCLUSIVE MODE;
+    SET LOCAL lock_timeout = 50;
+    BEGIN
+        -- A repeated tombstone is purged again, because ringpost_messages may have been replaced
+        -- with a copy that still has its rows.
+        INSERT INTO ringpost_removals AS known (stream, sender, version)
+        SELECT * FROM json_to_recordset(removals) AS (stream text, sender text, version bigint)
+        ON CONFLICT (stream, sender) DO UPDATE SET version = excluded.version, done_at = NULL
+        WHERE excluded.version >= known.version;
 
-    -- A repeated tombstone is purged again, because ringpost_messages may have been replaced with a
-    -- copy that still has its rows.
-    INSERT INTO ringpost_removals AS known (stream, sender, version)
-    SELECT * FROM json_to_recordset(removals) AS (stream text, sender text, version bigint)
-    ON CONFLICT (stream, sender) DO UPDATE SET version = excluded.version, done_at = NULL
-    WHERE excluded.version >= known.version;
+        INSERT INTO ringpost_erased_users AS known (member, version)
+        SELECT * FROM json_to_recordset(erased_users) AS (member text, version bigint)
+        ON CONFLICT (member) DO UPDATE SET version = excluded.version, done_at = NULL
+        WHERE excluded.version > known.version;
 
-    INSERT INTO ringpost_erased_users AS known (member, version)
-    SELECT * FROM json_to_recordset(erased_users) AS (member text, version bigint)
-    ON CONFLICT (member) DO UPDATE SET version = excluded.version, done_at = NULL
-    WHERE excluded.version > known.version;
+        PERFORM ringpost_write_messages(messages, dedupe_us);
 
-    PERFORM ringpost_write_messages(messages, dedupe_us);
-    PERFORM ringpost_write_rooms(rooms);
+        INSERT INTO ringpost_rooms AS known (room, partition, changed_offset)
+        SELECT * FROM json_to_recordset(rooms)
+            AS e (room text, partition integer, changed_offset bigint)
+        WHERE (SELECT r.partition = e.partition AND r.changed_offset >= e.changed_offset
+               FROM ringpost_rooms r WHERE r.room = e.room) IS NOT TRUE
+        ON CONFLICT (room) DO UPDATE SET partition = coalesce(excluded.partition, known.partition),
+            changed_offset = greatest(excluded.changed_offset, known.changed_offset);
+        PERFORM ringpost_write_rows(rows);
+        PERFORM ringpost_write_members(members);
+        PERFORM ringpost_write_saves(saves);
+
+        SELECT array_agg(room) INTO outdated FROM unnest(changes) AS e
+        WHERE (SELECT checkpoint IS NOT NULL
+                   AND greatest(r.changed_offset, e.changed_offset) > saved_offset
+               FROM ringpost_rooms r WHERE r.room = e.room);
+        IF outdated IS NOT NULL THEN
+            UPDATE ringpost_rooms SET checkpoint = NULL, window_start = NULL
+            WHERE room = ANY (outdated);
+            PERFORM ringpost_unlist(outdated);
+        END IF;
+    EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
+        RAISE 'another session has locked a row of the archive' USING ERRCODE = 'RP004';
+    END;
 
     INSERT INTO ringpost_gaps
     SELECT id, stream, count, to_timestamp(first_ts / 1000.0), to_timestamp(last_ts / 1000.0)
@@ -465,13 +534,9 @@ $$;
 
 -- Marks rooms as stale and deletes their list rows. Returns whether there were any.
 CREATE OR REPLACE FUNCTION ringpost_invalidate(names text[]) RETURNS boolean LANGUAGE plpgsql AS $$
-DECLARE
-    name text;
 BEGIN
-    FOREACH name IN ARRAY names LOOP
-        UPDATE ringpost_rooms SET is_stale = is_conversation WHERE room = name;
-        PERFORM ringpost_unlist(name);
-    END LOOP;
+    UPDATE ringpost_rooms SET is_stale = is_conversation WHERE room = ANY (names);
+    PERFORM ringpost_unlist(names);
     RETURN cardinality(names) > 0;
 END
 $$;
@@ -487,7 +552,7 @@ DECLARE
         UNION ALL
         SELECT room FROM ringpost_members
         WHERE member = name AND version <= erased
-            AND summary IS NULL AND encoded IS NOT NULL AND NOT is_erased
+            AND summary IS NULL AND permissions IS NOT NULL AND NOT is_erased
         LIMIT rooms_max);
 BEGIN
     UPDATE ringpost_members SET is_erased = true WHERE room = ANY (rooms) AND member = name;

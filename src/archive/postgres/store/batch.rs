@@ -1,18 +1,18 @@
-//! Encodes a [`Batch`] as the JSON arguments of the SQL function `ringpost_write`, and calls it.
+//! Encodes a [`Batch`] as the arguments of the SQL function `ringpost_write`, and calls it.
 
 use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_chat::{EventKind, FeedEvent, Millis, Offset, Sequence, Version};
+use ringpost_chat::{EventKind, FeedEvent, Key, Millis, Offset, Sequence, Version};
 use serde::Serialize;
 use serde_json::json;
-use tokio_postgres::types::Type;
+use tokio_postgres::types::{ToSql, Type};
 
 use super::DatabaseResult;
 use super::messages::key_column;
-use crate::batch::{Advance, Batch, GapRow, MessageWrite, Removal};
+use crate::batch::{Advance, Batch, GapRow, MessageWrite, Removal, RowWrite, Save};
 use crate::columns::{InvalidRow, MessageColumns, RowColumns, from_bigint, to_bigint};
 use crate::postgres::connection::Connection;
 use crate::store::Written;
@@ -60,31 +60,38 @@ async fn write_from(
         .partition(|write| write.record.version < oldest);
     let dropped = too_old.iter().map(|write| gap_for(write, batch.dedupe_ms));
     let gaps = json_list(batch.gaps.iter().cloned().chain(dropped));
-    let partitions = json_list(batch.partitions.iter().map(AdvanceJson::new));
     let removals = json_list(batch.removals.iter().map(removal_json));
     let erased =
         |(user, version): &(UserId, Version)| json!({"member": user, "version": version.0});
     let erased_users = json_list(batch.erased_users.iter().map(erased));
-    let messages = json_list(messages.into_iter().map(MessageJson::new));
-    let rooms = json_list(rooms_json(batch).into_values());
-    let dedupe_us = to_bigint(Version::at_ms(batch.dedupe_ms).0.max(1));
+    let is_member = |write: &&RowWrite| matches!(write.row.key, Key::Member(_));
+    let members = batch.rows.iter().filter(is_member).map(RowJson::new);
+    let others = batch.rows.iter().filter(|it| !is_member(it));
 
-    let statement = "
-        SELECT ringpost_write($1::json, $2::json, $3::json, $4::json, $5::json, $6::json, $7)";
-    let rows = connection
-        .query(
-            statement,
-            &[
-                (&partitions, Type::TEXT),
-                (&removals, Type::TEXT),
-                (&erased_users, Type::TEXT),
-                (&messages, Type::TEXT),
-                (&rooms, Type::TEXT),
-                (&gaps, Type::TEXT),
-                (&dedupe_us, Type::INT8),
-            ],
-        )
-        .await?;
+    let mut arguments = Arguments::default();
+    let call = [
+        arguments.value(batch.is_confined(), Type::BOOL),
+        arguments.advances(&batch.partitions),
+        arguments.json(removals),
+        arguments.json(erased_users),
+        arguments.messages(&messages),
+        arguments.json(json_list(rooms_json(batch).into_values())),
+        arguments.json(json_list(others.map(RowJson::new))),
+        arguments.json(json_list(members)),
+        arguments.json(json_list(batch.saves.iter().map(SaveJson::new))),
+        arguments.changes(batch),
+        arguments.json(gaps),
+        arguments.value(
+            to_bigint(Version::at_ms(batch.dedupe_ms).0.max(1)),
+            Type::INT8,
+        ),
+    ];
+    let statement = format!("SELECT ringpost_write({})", call.join(", "));
+    let parameters = arguments.0.iter();
+    let parameters: Vec<_> = parameters
+        .map(|(value, kind)| (&**value as _, kind.clone()))
+        .collect();
+    let rows = connection.query(&statement, &parameters).await?;
     let numbers: Vec<i64> = rows.first().ok_or(InvalidRow)?.try_get(0)?;
     let sequence = |pair: &[i64]| -> Result<Sequence, InvalidRow> {
         Ok(Sequence {
@@ -99,8 +106,105 @@ async fn write_from(
     })
 }
 
-fn json_list(items: impl Iterator<Item = impl Serialize>) -> String {
-    serde_json::to_string(&items.collect::<Vec<_>>()).expect("a batch serializes to JSON")
+/// The parameters of a statement. Each method adds some, and returns the SQL that refers to them.
+///
+/// What every message needs is passed in arrays, which cost the server much less than JSON.
+#[derive(Default)]
+struct Arguments<'a>(Vec<(Box<dyn ToSql + Send + Sync + 'a>, Type)>);
+
+impl<'a> Arguments<'a> {
+    fn value(&mut self, value: impl ToSql + Send + Sync + 'a, kind: Type) -> String {
+        self.0.push((Box::new(value), kind));
+        format!("${}", self.0.len())
+    }
+
+    fn json(&mut self, text: Option<String>) -> String {
+        self.value(text, Type::TEXT) + "::json"
+    }
+
+    fn array(
+        &mut self,
+        items: impl Iterator<Item: ToSql + Send + Sync + 'a>,
+        kind: Type,
+    ) -> String {
+        self.value(items.collect::<Vec<_>>(), kind)
+    }
+
+    fn advances(&mut self, advances: &[Advance]) -> String {
+        let ids = advances.iter().map(|it| i32::from(it.partition.0));
+        let ids = self.array(ids, Type::INT4_ARRAY);
+        let mut column = |field: fn(&Advance) -> Option<u64>| {
+            let values = advances.iter().map(|it| field(it).map(to_bigint));
+            self.array(values, Type::INT8_ARRAY)
+        };
+        records(
+            "ringpost_advance",
+            &[
+                ids,
+                column(|it| Some(it.last_offset)),
+                column(|it| Some(it.from.generation)),
+                column(|it| Some(it.from.writes)),
+                column(|it| it.to.map(|to| to.generation)),
+                column(|it| it.to.map(|to| to.writes)),
+                column(|it| Some(it.fencing_token)),
+            ],
+        )
+    }
+
+    fn messages(&mut self, writes: &[&'a MessageWrite]) -> String {
+        const TEXT: Type = Type::TEXT_ARRAY;
+        const NUMBER: Type = Type::INT8_ARRAY;
+        let columns = writes.iter().map(|it| MessageColumns::new(&it.record));
+        let columns: Vec<_> = columns.collect();
+        let all = || columns.iter();
+        records(
+            "ringpost_message_write",
+            &[
+                self.array(writes.iter().map(|it| it.stream.full_name()), TEXT),
+                self.array(all().map(|it| it.sender), TEXT),
+                self.array(all().map(|it| it.id.clone()), TEXT),
+                self.array(all().map(|it| it.body), TEXT),
+                self.array(all().map(|it| it.state), TEXT),
+                self.array(all().map(|it| it.ts_ms), NUMBER),
+                self.array(all().map(|it| it.epoch.clone()), TEXT),
+                self.array(all().map(|it| it.offset), NUMBER),
+                self.array(all().map(|it| it.version), NUMBER),
+                self.array(all().map(|it| it.revision), NUMBER),
+                self.array(all().map(|it| it.meta.clone()), TEXT),
+                self.array(all().map(|it| it.number), NUMBER),
+                self.array(all().map(|it| it.is_caught_up), Type::BOOL_ARRAY),
+                self.array(all().map(|it| it.is_from_backend), Type::BOOL_ARRAY),
+                self.array(writes.iter().map(|it| key_column(it.key)), TEXT) + "::uuid[]",
+                self.array(all().map(|it| it.reactions.clone()), TEXT),
+                self.array(all().map(|it| it.reactors.clone()), TEXT),
+            ],
+        )
+    }
+
+    fn changes(&mut self, batch: &'a Batch) -> String {
+        let saved = batch.saves.iter().map(|save| (&save.room, 0));
+        let touched = batch.touched.iter().map(|(room, offset)| (room, *offset));
+        let changes = saved.chain(touched);
+        records(
+            "ringpost_change",
+            &[
+                self.array(changes.clone().map(|it| it.0.as_str()), Type::TEXT_ARRAY),
+                self.array(changes.map(|it| to_bigint(it.1)), Type::INT8_ARRAY),
+            ],
+        )
+    }
+}
+
+/// Returns the SQL that combines arrays of columns into an array of a composite type.
+fn records(kind: &str, columns: &[String]) -> String {
+    let columns = columns.join(", ");
+    format!("ARRAY(SELECT it::{kind} FROM unnest({columns}) AS it)")
+}
+
+/// Returns `None` if there are no items.
+fn json_list(items: impl Iterator<Item = impl Serialize>) -> Option<String> {
+    let items: Vec<_> = items.collect();
+    (!items.is_empty()).then(|| serde_json::to_string(&items).expect("a batch serializes to JSON"))
 }
 
 fn gap_for(MessageWrite { stream, record, .. }: &MessageWrite, dedupe_ms: Millis) -> GapRow {
@@ -123,63 +227,10 @@ fn removal_json(removal: &Removal) -> serde_json::Value {
     })
 }
 
-#[derive(Serialize)]
-struct AdvanceJson {
-    partition: u16,
-    last_offset: Offset,
-    from_generation: u64,
-    from_writes: u64,
-    to_generation: Option<u64>,
-    to_writes: Option<u64>,
-    fencing_token: u64,
-}
-
-impl AdvanceJson {
-    fn new(advance: &Advance) -> Self {
-        Self {
-            partition: advance.partition.0,
-            last_offset: advance.last_offset,
-            from_generation: advance.from.generation,
-            from_writes: advance.from.writes,
-            to_generation: advance.to.map(|to| to.generation),
-            to_writes: advance.to.map(|to| to.writes),
-            fencing_token: advance.fencing_token,
-        }
-    }
-}
-
-#[derive(Serialize)]
-struct MessageJson<'a> {
-    stream: String,
-    key: String,
-    #[serde(flatten)]
-    columns: MessageColumns<'a>,
-}
-
-impl<'a> MessageJson<'a> {
-    fn new(write: &'a MessageWrite) -> Self {
-        Self {
-            stream: write.stream.full_name(),
-            key: key_column(write.key),
-            columns: MessageColumns::new(&write.record),
-        }
-    }
-}
-
-/// Everything that a batch does to one room, except for its messages. Bytes are in base64.
-#[derive(Serialize)]
-struct RoomJson<'a> {
-    room: &'a RoomName,
-    partition: Option<u16>,
-    changed_offset: Offset,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    rows: Vec<RowJson<'a>>,
-    #[serde(flatten)]
-    save: Option<SaveJson<'a>>,
-}
-
+/// Bytes are in base64, here and in [`SaveJson`].
 #[derive(Serialize)]
 struct RowJson<'a> {
+    room: &'a RoomName,
     key: String,
     member: Option<&'a UserId>,
     version: i64,
@@ -190,8 +241,26 @@ struct RowJson<'a> {
     data: Option<String>,
 }
 
+impl<'a> RowJson<'a> {
+    fn new(write: &'a RowWrite) -> Self {
+        let columns = RowColumns::new(&write.row);
+        Self {
+            room: &write.room,
+            key: columns.key,
+            member: columns.member,
+            version: columns.version,
+            offset: columns.offset,
+            is_tombstone: columns.is_tombstone,
+            encoded: STANDARD.encode(columns.encoded),
+            permissions: columns.permissions,
+            data: columns.data,
+        }
+    }
+}
+
 #[derive(Serialize)]
 struct SaveJson<'a> {
+    room: &'a RoomName,
     saved_offset: Offset,
     checkpoint: String,
     window_start: Offset,
@@ -207,24 +276,8 @@ struct ListRowJson {
     summary: String,
 }
 
-fn rooms_json(batch: &Batch) -> BTreeMap<&RoomName, RoomJson<'_>> {
-    let mut rooms = BTreeMap::new();
-    for write in &batch.rows {
-        let columns = RowColumns::new(&write.row);
-        let room = room_in(&mut rooms, &write.room);
-        room.partition = Some(write.partition.0);
-        room.rows.push(RowJson {
-            key: columns.key,
-            member: columns.member,
-            version: columns.version,
-            offset: columns.offset,
-            is_tombstone: columns.is_tombstone,
-            encoded: STANDARD.encode(columns.encoded),
-            permissions: columns.permissions,
-            data: columns.data,
-        });
-    }
-    for save in &batch.saves {
+impl<'a> SaveJson<'a> {
+    fn new(save: &'a Save) -> Self {
         let list_rows = save.image.list_rows.iter().map(|row| {
             let json = ListRowJson {
                 recency_ms: row.recency_ms,
@@ -235,28 +288,42 @@ fn rooms_json(batch: &Batch) -> BTreeMap<&RoomName, RoomJson<'_>> {
             };
             (row.user.as_str(), json)
         });
-        room_in(&mut rooms, &save.room).save = Some(SaveJson {
+        Self {
+            room: &save.room,
             saved_offset: save.offset,
             checkpoint: STANDARD.encode(&save.image.checkpoint),
             window_start: save.image.window_start,
             list_rows: list_rows.collect(),
-        });
+        }
     }
-    for (room, offset) in &batch.touched {
-        room_in(&mut rooms, room).changed_offset = *offset;
-    }
-    rooms
 }
 
-fn room_in<'a, 'b>(
-    rooms: &'b mut BTreeMap<&'a RoomName, RoomJson<'a>>,
+#[derive(Serialize)]
+struct RoomJson<'a> {
     room: &'a RoomName,
-) -> &'b mut RoomJson<'a> {
-    rooms.entry(room).or_insert_with(|| RoomJson {
-        room,
-        partition: None,
-        changed_offset: 0,
-        rows: Vec::new(),
-        save: None,
-    })
+    partition: Option<u16>,
+    changed_offset: Offset,
+}
+
+/// Returns the rooms that need a row in `ringpost_rooms`.
+///
+/// A batch that advances partitions has each room's events in order, so no earlier save can arrive
+/// after it. Only other batches must record the offsets of their changes.
+fn rooms_json(batch: &Batch) -> BTreeMap<&RoomName, RoomJson<'_>> {
+    let saved = batch.saves.iter().map(|save| (&save.room, None, 0));
+    let rows = batch.rows.iter();
+    let rows = rows.map(|write| (&write.room, Some(write.partition.0), 0));
+    let touched = batch.touched.iter().filter(|_| batch.partitions.is_empty());
+    let touched = touched.map(|(room, offset)| (room, None, *offset));
+    let mut rooms = BTreeMap::<_, RoomJson<'_>>::new();
+    for (room, partition, changed_offset) in saved.chain(rows).chain(touched) {
+        let partition = partition.or_else(|| rooms.get(room)?.partition);
+        let json = RoomJson {
+            room,
+            partition,
+            changed_offset,
+        };
+        rooms.insert(room, json);
+    }
+    rooms
 }

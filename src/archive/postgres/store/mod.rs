@@ -35,7 +35,7 @@ use super::schema::Database;
 use crate::batch::Batch;
 use crate::columns::{from_bigint, to_bigint};
 use crate::ownership::{Claim, Owner};
-use crate::store::{Expected, Side, Survey, Written};
+use crate::store::{Expected, LoadQuery, Side, Survey, Written};
 use crate::{ArchiveError, ArchiveResult, ArchiveStore, READ_CONNECTIONS, READ_TIMEOUT};
 
 /// One connection each for the feed, the purge and the ownership check.
@@ -51,6 +51,9 @@ pub struct PostgresStore {
     writers: Pool,
     readers: Pool,
     cluster: Mutex<Option<u64>>,
+    database: Arc<Database>,
+    /// What the last survey has seen.
+    surveyed: Mutex<Vec<partitions::Bucket>>,
 }
 
 impl PostgresStore {
@@ -58,8 +61,10 @@ impl PostgresStore {
     pub fn new(database: Arc<Database>) -> Self {
         Self {
             writers: Pool::new(Arc::clone(&database), WRITE_CONNECTIONS, WRITE_TIMEOUT),
-            readers: Pool::new(database, READ_CONNECTIONS, READ_TIMEOUT),
+            readers: Pool::new(Arc::clone(&database), READ_CONNECTIONS, READ_TIMEOUT),
             cluster: Mutex::default(),
+            database,
+            surveyed: Mutex::default(),
         }
     }
 
@@ -99,7 +104,9 @@ impl PostgresStore {
         &self,
         run: impl AsyncFnOnce(&Connection) -> DatabaseResult<T>,
     ) -> ArchiveResult<T> {
-        let precondition = format!("SELECT ringpost_lock(); {}", self.precondition(&[]));
+        // All writers wait for this transaction, so it must not wait long for a locked row.
+        let checks = self.precondition(&[]);
+        let precondition = format!("SELECT ringpost_lock(); {checks}; SET LOCAL lock_timeout = 50");
         Ok(with_connection(&self.writers, precondition, run).await?)
     }
 }
@@ -113,7 +120,10 @@ async fn with_connection<T>(
     let result = run(&connection).await;
     // After any other error, a new connection may reach a better server or repair the schema.
     let is_about_data = |error: &DatabaseError| {
-        error.is_mismatch() || error.is_missing_partition() || error.is_data_error()
+        error.is_mismatch()
+            || error.is_row_locked()
+            || error.is_missing_partition()
+            || error.is_data_error()
     };
     if result.as_ref().err().is_none_or(is_about_data) {
         connection.release();
@@ -185,7 +195,7 @@ impl ArchiveStore for PostgresStore {
         let statement = "
             UPDATE ringpost_cluster SET id = $2, is_durable = $3, partitions = $4,
                 claimed_at = clock_timestamp()
-            WHERE id IS NOT DISTINCT FROM $1 OR id = $2 RETURNING 1";
+            FROM ringpost_expect_keys() WHERE id IS NOT DISTINCT FROM $1 OR id = $2 RETURNING 1";
         let (previous, id) = (previous.map(u64::cast_signed), claim.id.cast_signed());
         let rows = self
             .writers
@@ -202,6 +212,10 @@ impl ArchiveStore for PostgresStore {
         Ok(!rows.is_empty())
     }
 
+    async fn create_tables(&self) -> ArchiveResult<u64> {
+        Ok(self.database.create_tables().await?)
+    }
+
     async fn write(&self, batch: &Batch) -> ArchiveResult<Written> {
         let written = self.unlocked(async |connection| batch::write(connection, batch).await);
         written.await.map_err(|error| {
@@ -209,6 +223,8 @@ impl ArchiveStore for PostgresStore {
                 ArchiveError::Blocked(format!(
                     "ringpost_messages has no partition for a message: {error}"
                 ))
+            } else if error.is_row_locked() {
+                ArchiveError::Locked
             } else if error.is_data_error() {
                 ArchiveError::Rejected(error.to_string())
             } else {
@@ -223,7 +239,12 @@ impl ArchiveStore for PostgresStore {
     }
 
     async fn survey(&self) -> ArchiveResult<Survey> {
-        Ok(self.unlocked(partitions::survey).await?)
+        let mut buckets = locked(&self.surveyed).clone();
+        let survey =
+            async |connection: &Connection| partitions::survey(connection, &mut buckets).await;
+        let survey = self.unlocked(survey).await?;
+        *locked(&self.surveyed) = buckets;
+        Ok(survey)
     }
 
     async fn set_behind(
@@ -238,11 +259,15 @@ impl ArchiveStore for PostgresStore {
         self.locked(partitions::accept_loss).await
     }
 
-    async fn load(&self, expected: Expected<'_>, room: &RoomName) -> ArchiveResult<ArchivedRoom> {
-        self.read(expected, async |connection| {
-            rooms::load(connection, room).await
-        })
-        .await
+    async fn load(
+        &self,
+        expected: Expected<'_>,
+        queries: &[LoadQuery],
+    ) -> ArchiveResult<Vec<ArchiveResult<ArchivedRoom>>> {
+        let rooms = self.read(expected, async |connection| {
+            rooms::load(connection, queries).await
+        });
+        Ok(rooms.await?.into_iter().map(|room| Ok(room?)).collect())
     }
 
     async fn list(&self, expected: Expected<'_>, query: &ListQuery) -> ArchiveResult<ArchivedList> {

@@ -14,6 +14,9 @@ use crate::columns::{InvalidRow, from_bigint, to_bigint};
 use crate::postgres::connection::Connection;
 use crate::store::{Expected, PartitionStatus, Survey};
 
+/// Number of parts in which a survey compares the partitions with what it has seen before.
+const BUCKETS: usize = 32;
+
 /// The rows that [`query_with`] passes to its statement.
 const GIVEN: &str = "unnest($1, $2, $3) AS given (partition, generation, writes)";
 
@@ -65,8 +68,11 @@ pub(super) async fn fence(
                 behind_generation = NULL),
         stale AS (
             UPDATE ringpost_rooms SET is_stale = true
-            WHERE partition = ANY (ARRAY(SELECT partition FROM previous))
-                AND is_conversation AND checkpoint IS NULL AND NOT is_stale)
+            WHERE room = ANY (ARRAY(
+                SELECT room FROM ringpost_rooms
+                WHERE partition = ANY (ARRAY(SELECT partition FROM previous))
+                    AND is_conversation AND checkpoint IS NULL AND NOT is_stale
+                FOR NO KEY UPDATE SKIP LOCKED)))
         SELECT *, ARRAY(
             SELECT room FROM ringpost_rooms r
             WHERE r.partition = previous.partition AND is_conversation) AS rooms
@@ -96,38 +102,68 @@ pub(super) async fn fence(
     Ok(partitions.iter().map(|(id, _)| fences.remove(id)).collect())
 }
 
-pub(super) async fn survey(connection: &Connection) -> DatabaseResult<Survey> {
-    // Arrays cost both sides much less than thousands of rows.
-    let statement = "
+/// The partitions whose IDs are equal modulo [`BUCKETS`], as of a survey.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Bucket {
+    /// The XOR of the hashes of their rows.
+    checksum: i64,
+    partitions: Vec<PartitionStatus>,
+}
+
+/// Downloads only the buckets that have changed, and updates them.
+pub(super) async fn survey(
+    connection: &Connection,
+    buckets: &mut Vec<Bucket>,
+) -> DatabaseResult<Survey> {
+    let general = "
         SELECT 'ringpost_messages'::regclass::oid,
-            EXISTS (SELECT FROM ringpost_rooms WHERE is_conversation AND is_stale),
-            coalesce(array_agg(partition), '{}'), coalesce(array_agg(generation), '{}'),
-            coalesce(array_agg(writes), '{}'),
-            coalesce(array_agg(behind_generation IS NOT NULL), '{}'),
-            coalesce(array_agg(fencing_token), '{}')
-        FROM ringpost_partitions";
-    let rows = connection.query(statement, &[]).await?;
-    let row = rows.first().ok_or(InvalidRow)?;
-    let (ids, flags): (Vec<i32>, Vec<bool>) = (row.try_get(2)?, row.try_get(5)?);
-    let (generations, writes): (Vec<i64>, Vec<i64>) = (row.try_get(3)?, row.try_get(4)?);
-    let tokens: Vec<i64> = row.try_get(6)?;
-    let mut partitions = Vec::with_capacity(ids.len());
-    for (index, id) in ids.into_iter().enumerate() {
-        partitions.push(PartitionStatus {
-            partition: partition_id(id)?,
+            EXISTS (SELECT FROM ringpost_rooms WHERE is_conversation AND is_stale)";
+    // Arrays cost both sides much less than thousands of rows.
+    let changed = format!(
+        "SELECT place, coalesce(checksum, 0), ARRAY(SELECT unnest(numbers))
+        FROM unnest($1) WITH ORDINALITY AS given (known, place) LEFT JOIN (
+            SELECT partition % {BUCKETS} + 1 AS place, array_agg(numbers) AS numbers,
+                bit_xor(hashtextextended(encode(array_send(numbers), 'base64'), 0)) AS checksum
+            FROM (SELECT partition, ARRAY[partition, generation, writes, fencing_token,
+                      (behind_generation IS NOT NULL)::integer] AS numbers
+                  FROM ringpost_partitions) AS statuses
+            GROUP BY 1) AS buckets USING (place)
+        WHERE coalesce(checksum, 0) <> known"
+    );
+    buckets.resize(BUCKETS, Bucket::default());
+    let known: Vec<_> = buckets.iter().map(|bucket| bucket.checksum).collect();
+    let [general, changed] = connection
+        .snapshot([general, &changed], &[(&known, Type::INT8_ARRAY)])
+        .await?;
+
+    let status = |numbers: &[i64]| {
+        Ok(PartitionStatus {
+            partition: PartitionId(numbers[0].try_into().map_err(|_| InvalidRow)?),
             sequence: Sequence {
-                generation: from_bigint(generations[index])?,
-                writes: from_bigint(writes[index])?,
+                generation: from_bigint(numbers[1])?,
+                writes: from_bigint(numbers[2])?,
             },
-            fencing_token: from_bigint(tokens[index])?,
-            is_behind: flags[index],
-        });
+            fencing_token: from_bigint(numbers[3])?,
+            is_behind: numbers[4] != 0,
+        })
+    };
+    for row in changed {
+        let place = usize::try_from(number(&row, "place")?).map_err(|_| InvalidRow)?;
+        let numbers: Vec<i64> = row.try_get(2)?;
+        let partitions = numbers.chunks_exact(5).map(status);
+        buckets[place - 1] = Bucket {
+            checksum: row.try_get(1)?,
+            partitions: partitions.collect::<Result<_, InvalidRow>>()?,
+        };
     }
+    let partitions = buckets.iter().flat_map(|bucket| &bucket.partitions);
+    let mut partitions: Vec<_> = partitions.copied().collect();
     partitions.sort_unstable_by_key(|status| status.partition);
+    let general = general.first().ok_or(InvalidRow)?;
     Ok(Survey {
         partitions,
-        messages_table: row.try_get::<_, u32>(0)?.into(),
-        has_stale_rooms: row.try_get(1)?,
+        messages_table: general.try_get::<_, u32>(0)?.into(),
+        has_stale_rooms: general.try_get(1)?,
     })
 }
 

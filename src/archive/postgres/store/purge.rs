@@ -67,17 +67,24 @@ pub(super) async fn find(connection: &Connection, oldest: Option<Version>) -> Da
 impl Work {
     /// Does one step of each item. Returns whether any made progress.
     pub async fn run(self, connection: &Connection) -> DatabaseResult<bool> {
+        // An item that needs a locked row is left for later.
+        let unless_locked = |result: DatabaseResult<bool>| match result {
+            Err(error) if error.is_lock_timeout() => Ok(false),
+            other => other,
+        };
         let mut has_progressed = false;
         for (stream, sender, version) in &self.removals {
-            has_progressed |= purge_removal(connection, stream, sender, *version).await?;
+            has_progressed |=
+                unless_locked(purge_removal(connection, stream, sender, *version).await)?;
         }
         for user in &self.erased_users {
             let statement = format!("SELECT ringpost_purge_member($1, {ROOMS_MAX})");
-            connection.query(&statement, &[(user, Type::TEXT)]).await?;
-            has_progressed = true;
+            let purged = connection.query(&statement, &[(user, Type::TEXT)]).await;
+            has_progressed |= unless_locked(purged.map(|_| true))?;
         }
         if let Some(oldest) = &self.oldest {
-            has_progressed |= delete(connection, EXPIRED, &[(oldest, Type::INT8)]).await?;
+            has_progressed |=
+                unless_locked(delete(connection, EXPIRED, &[(oldest, Type::INT8)]).await)?;
         }
         Ok(has_progressed)
     }

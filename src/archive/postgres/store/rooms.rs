@@ -1,4 +1,4 @@
-//! Reads conversations: one whole room for its activation, a user's room list, and room names.
+//! Reads conversations: whole rooms for their activation, a user's room list, and room names.
 
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{
@@ -13,7 +13,7 @@ use super::{DatabaseResult, number};
 use crate::columns::{InvalidRow, ROOM_DATA_KEY, decode_row, to_bigint};
 use crate::postgres::connection::{Connection, Parameters};
 use crate::store::{
-    LIST_BYTES_MAX, LOAD_BYTES_MAX, LOAD_MESSAGES_MAX, LOAD_TOMBSTONES_MAX, UNLISTED_MAX,
+    LIST_BYTES_MAX, LOAD_BYTES_MAX, LOAD_MESSAGES_MAX, LOAD_TOMBSTONES_MAX, LoadQuery, UNLISTED_MAX,
 };
 
 /// Makes the following queries read their pages in index order. The planner would otherwise sort
@@ -33,25 +33,38 @@ fn room_names(rows: &[tokio_postgres::Row]) -> DatabaseResult<Vec<RoomName>> {
     rows.iter().map(name).collect()
 }
 
-pub(super) async fn load(connection: &Connection, name: &RoomName) -> DatabaseResult<ArchivedRoom> {
-    let stream = StreamKey::Room(name.clone());
-    let room = "SELECT checkpoint FROM ringpost_rooms WHERE room = $1";
+pub(super) async fn load(
+    connection: &Connection,
+    queries: &[LoadQuery],
+) -> DatabaseResult<Vec<DatabaseResult<ArchivedRoom>>> {
+    // `OFFSET 0` keeps the planner from turning the lookups into a join.
+    let for_each_room = |query: &str| {
+        format!(
+            "SELECT place, found.* FROM unnest($1, $2) WITH ORDINALITY AS q (name, asker, place),
+                LATERAL ({query} OFFSET 0) AS found"
+        )
+    };
+    let room = "SELECT is_conversation, checkpoint FROM ringpost_rooms WHERE room = q.name";
     let encoded = "
-        SELECT encoded, NULL AS member, NULL::bigint AS erased FROM ringpost_rows WHERE room = $1
+        SELECT encoded, NULL AS member, NULL::bigint AS erased FROM ringpost_rows WHERE room = q.name
         UNION ALL
         SELECT encoded, member, (
             SELECT version FROM ringpost_erased_users e
             WHERE e.member = m.member AND e.version >= m.version)
-        FROM ringpost_members m WHERE room = $1 AND encoded IS NOT NULL";
+        FROM ringpost_members m WHERE room = q.name AND encoded IS NOT NULL";
     let tombstones = format!(
         r#"(SELECT member AS name, true AS is_member, version, "offset" FROM ringpost_members
-            WHERE room = $1 AND encoded IS NULL ORDER BY version DESC LIMIT {LOAD_TOMBSTONES_MAX})
-        UNION ALL SELECT sender, false, version, 0 FROM ringpost_removals WHERE stream = $2"#
+            WHERE room = q.name AND encoded IS NULL
+            ORDER BY version DESC LIMIT {LOAD_TOMBSTONES_MAX})
+        UNION ALL SELECT sender, false, version, 0 FROM ringpost_removals
+        WHERE stream = 'room:' || q.name"#
     );
     let window = format!(
         "SELECT {COLUMNS}, {CONTENT} FROM ringpost_messages m
-        WHERE stream = $2 AND {IS_KEPT}
-            AND {OFFSET} >= coalesce((SELECT window_start FROM ringpost_rooms WHERE room = $1), 0)"
+        WHERE stream = 'room:' || q.name AND {IS_KEPT}
+            AND {OFFSET} >= coalesce((SELECT window_start FROM ringpost_rooms WHERE room = q.name), 0)
+            AND (asker IS NULL OR (SELECT encoded IS NOT NULL FROM ringpost_members
+                                   WHERE room = q.name AND member = asker))"
     );
     // One extra row shows whether the limit has left any out.
     let newest = format!(
@@ -63,26 +76,57 @@ pub(super) async fn load(connection: &Connection, name: &RoomName) -> DatabaseRe
         ORDER BY last_offset DESC LIMIT {LOAD_MESSAGES_MAX}"
     );
     let numbered = format!("{window} AND number > 0 ORDER BY last_offset DESC LIMIT 1");
+    let [room, encoded, tombstones, newest, numbered] =
+        [room, encoded, &tombstones, &newest, &numbered].map(for_each_room);
+    let names: Vec<_> = queries.iter().map(|query| query.room.as_str()).collect();
+    let askers = queries.iter().map(|query| query.member.as_ref());
+    let askers: Vec<_> = askers.map(|user| user.map(UserId::as_str)).collect();
     let [room, encoded, tombstones, _, newest, numbered] = connection
         .snapshot(
-            [room, encoded, &tombstones, AVOID_SORTS, &newest, &numbered],
-            &[
-                (&name.as_str(), Type::TEXT),
-                (&stream.full_name(), Type::TEXT),
+            [
+                &room,
+                &encoded,
+                &tombstones,
+                AVOID_SORTS,
+                &newest,
+                &numbered,
             ],
+            &[(&names, Type::TEXT_ARRAY), (&askers, Type::TEXT_ARRAY)],
         )
         .await?;
 
-    let Some(room) = room.first().filter(|_| !encoded.is_empty()) else {
-        return Ok(ArchivedRoom::default());
-    };
+    let mut by_room: Vec<[Vec<_>; 5]> = queries.iter().map(|_| Default::default()).collect();
+    let results = [room, encoded, tombstones, newest, numbered];
+    for (index, rows) in results.into_iter().enumerate() {
+        for row in rows {
+            let place = usize::try_from(number(&row, "place")?).map_err(|_| InvalidRow)?;
+            by_room[place - 1][index].push(row);
+        }
+    }
+    let rooms = queries.iter().zip(&by_room);
+    Ok(rooms
+        .map(|(query, rows)| archived_room(&query.room, rows))
+        .collect())
+}
+
+/// Reads the rows that each of [`load`]'s statements has returned for a room.
+fn archived_room(
+    name: &RoomName,
+    [room, encoded, tombstones, newest, numbered]: &[Vec<tokio_postgres::Row>; 5],
+) -> DatabaseResult<ArchivedRoom> {
+    let stream = StreamKey::Room(name.clone());
+    let mut archived = ArchivedRoom::default();
+    if let Some(room) = room.first() {
+        archived.is_conversation = Some(room.try_get("is_conversation")?);
+        archived.checkpoint = room.try_get("checkpoint")?;
+    }
+    if encoded.is_empty() {
+        archived.checkpoint = None;
+        return Ok(archived);
+    }
     let found = newest.first().map_or(Ok(0), |row| number(row, "found"))?;
-    let mut archived = ArchivedRoom {
-        checkpoint: room.try_get("checkpoint")?,
-        is_truncated: found > newest.len() as u64,
-        ..ArchivedRoom::default()
-    };
-    for row in &encoded {
+    archived.is_truncated = found > newest.len() as u64;
+    for row in encoded {
         archived.rows.push(decode_row(row.try_get("encoded")?)?);
         if row.try_get::<_, Option<i64>>("erased")?.is_some() {
             let version = Version(number(row, "erased")?);
@@ -91,10 +135,10 @@ pub(super) async fn load(connection: &Connection, name: &RoomName) -> DatabaseRe
                 .push((user_id(row.try_get("member")?)?, version));
         }
     }
-    for row in &tombstones {
+    for row in tombstones {
         archived.rows.push(tombstone(&stream, row)?);
     }
-    for row in &newest {
+    for row in newest {
         archived.messages.push(messages::record(row)?);
     }
     if archived.messages.iter().all(|it| it.count.number == 0) {
@@ -133,8 +177,8 @@ pub(super) async fn list(
             AND version > greatest($2, (SELECT version FROM ringpost_erased_users WHERE member = $1))
             AND room NOT IN (SELECT unnest($3)) AND ($4 IS NULL OR room = ANY ($4))";
     let unlisted = format!(
-        "SELECT room {memberships} AND summary IS NULL AND encoded IS NOT NULL AND NOT is_erased
-        LIMIT {UNLISTED_MAX}"
+        "SELECT room {memberships} AND summary IS NULL AND permissions IS NOT NULL
+            AND NOT is_erased LIMIT {UNLISTED_MAX}"
     );
     let unread = format!(
         "SELECT coalesce(sum(alerting), 0)::bigint AS unread {memberships} AND alerting > 0"

@@ -83,7 +83,7 @@ fn requests_share_one_activation_and_then_proceed_in_order() {
     let mut replies = [1, 2].map(|id| node.send(&lobby, id));
     assert_eq!(replies.each_mut().map(outcome), [None; 2]);
     let request = node.requests.try_recv();
-    assert!(matches!(request, Ok(ArchiveRequest::Activate(room)) if room == lobby));
+    assert!(matches!(request, Ok(ArchiveRequest::Activate { room, .. }) if room == lobby));
     assert!(node.requests.try_recv().is_err());
 
     node.activate(&lobby);

@@ -114,6 +114,7 @@ pub fn requests() -> Vec<(&'static str, Request)> {
             },
         }),
         request(CheckMember {
+            is_stranger: true,
             room: lobby(),
             user: user("bob"),
             not_before: VERSION,
@@ -158,7 +159,11 @@ pub fn archive_requests() -> Vec<(&'static str, Request)> {
             passivated_at: 300,
         }),
         request(RequestPassivation { room: lobby() }),
-        request(ActivateRoom { room: lobby() }),
+        request(crate::link::GiveUpRooms),
+        request(ActivateRoom {
+            room: lobby(),
+            member: Some(user("bob")),
+        }),
         request(ConfirmRemovals {
             stream: StreamKey::Room(lobby()),
         }),
@@ -199,6 +204,10 @@ pub fn replies() -> Vec<(&'static str, ReplyBody)> {
                 data: data(),
             }],
             more: true,
+        }),
+        reply::<crate::link::GiveUpRooms>(crate::link::LostRooms {
+            count: 2,
+            names: vec![lobby()],
         }),
         reply::<CheckMember>(MemberCheck::Unknown),
         reply::<CheckMember>(MemberCheck::Removed),

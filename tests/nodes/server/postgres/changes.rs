@@ -211,12 +211,15 @@ fn rewrites_recent_messages_to_dropped_or_replaced_tables() {
     sql.run("CREATE TABLE empty (LIKE ringpost_messages INCLUDING ALL); ALTER TABLE empty OWNER TO node; DROP TABLE ringpost_messages");
     sql.insert(message("bob", "second"));
     wait_errors(&cluster, 1);
-    node.wait_for_log("does not exist");
+    node.wait_for_log("ringpost_messages is missing");
     sql.run("ALTER TABLE empty RENAME TO ringpost_messages");
     sql.wait_for(IDS, &["first second"]);
 
     sql.run("DROP OWNED BY node; GRANT ALL ON SCHEMA public TO node");
-    sql.wait_for("SELECT to_regclass('ringpost_messages') IS NULL", &["f"]);
+    node.wait_for_log("it lacks this cluster's tables");
+    let url = format!("http://{}", node.admin);
+    let (output, is_ok) = run(&["archive", "--accept-loss", "--node", &url]);
+    assert!(is_ok, "{output}");
     sql.wait_for(IDS, &["first second"]);
     node.wait_for_log("the tables have disappeared");
     assert_eq!(node.metric("ringpost_archive_setbacks_total"), 2);
@@ -296,7 +299,9 @@ fn logs_that_archive_writes_resumed_only_once_the_database_is_writable() {
     node.call_admin("POST", "/v1/send", &message("bob", "waits").to_string());
     wait_errors(&cluster, 8);
     assert!(!node.log_text().contains(LINE));
+    wait_archive_state(&cluster, "unavailable");
     sql.run("ALTER ROLE node RESET ALL");
     sql.wait_for(IDS, &["waits"]);
     node.wait_for_log(LINE);
+    wait_archive_state(&cluster, "ok");
 }

@@ -1,6 +1,8 @@
 //! Passive conversations in PostgreSQL: behind a pooler, across a failover, and as the only copy.
 
 use std::fs;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
 
 use ringpost_testkit::node::run;
 use ringpost_testkit::postgres::{
@@ -334,4 +336,140 @@ fn a_session_gets_the_messages_it_missed_even_if_its_lookup_fails_at_first() {
     sql.run("COMMIT");
     let message = bob.find(6 * TIMEOUT, |message| message["body"] == "missed");
     assert!(message.is_some(), "the message was not delivered");
+}
+
+fn members_status(node: &Node, room: &str) -> u16 {
+    node.get_admin(&format!("/v1/rooms/{room}/members")).status
+}
+
+#[test]
+fn a_dump_and_restore_under_load_lose_nothing() {
+    let cluster = Cluster::reserve(3).with(&[EAGER, "--request-timeout=4s"]);
+    let Some((cluster, database)) = with_archive(cluster) else {
+        return;
+    };
+    let node = &cluster.nodes[0];
+    create_all(node);
+    let before = baseline(node, ROOMS);
+    wait_passive(&cluster);
+
+    let sent = AtomicU64::new(0);
+    let send_more = || {
+        let target = sent.load(Ordering::Relaxed) + 20;
+        wait_until(6 * TIMEOUT, "messages are accepted", || {
+            sent.load(Ordering::Relaxed) >= target
+        });
+    };
+    let mut sql = database.session();
+    let restore = |section: &str| {
+        database.run(&format!(
+            "pg_restore --exit-on-error --section={section} -d {} dump",
+            database.url()
+        ));
+    };
+    let upgrade = || {
+        send_more();
+        database.run(&format!(
+            "pg_dump --format=custom --file=dump {}",
+            database.url()
+        ));
+        send_more();
+        sql.run(
+            "SET client_min_messages = error; DROP SCHEMA public CASCADE; CREATE SCHEMA public",
+        );
+        for node in &cluster.nodes {
+            node.wait_for_log("it lacks this cluster's tables");
+        }
+        for section in ["pre-data", "data"] {
+            restore(section);
+            send_more();
+            assert_eq!(members_status(node, "t0"), 503, "after {section}");
+            wait_archive_state(&cluster, "unavailable");
+        }
+        restore("post-data");
+    };
+    thread::scope(|scope| {
+        let upgrade = scope.spawn(upgrade);
+        while !upgrade.is_finished() {
+            let number = sent.load(Ordering::Relaxed);
+            node.post_numbered(
+                &json!({"room": format!("busy{}", number % 10)}),
+                number..number + 1,
+            );
+            sent.fetch_add(1, Ordering::Relaxed);
+        }
+    });
+
+    let busy = "SELECT count(*) FROM ringpost_messages WHERE stream LIKE 'room:busy%'";
+    sql.wait_for(busy, &[&sent.into_inner().to_string()]);
+    assert_eq!(wait_observed(node), before);
+    wait_archive_state(&cluster, "ok");
+}
+
+#[test]
+fn a_missing_conversation_is_unreachable_until_it_returns_or_is_given_up() {
+    let cluster = Cluster::reserve(2).with(&[EAGER, "--request-timeout=4s"]);
+    let Some((cluster, database)) = with_archive(cluster) else {
+        return;
+    };
+    let node = &cluster.nodes[0];
+    create_all(node);
+    wait_passive(&cluster);
+    let mut sql = database.session();
+    sql.run(
+        "CREATE TEMP TABLE kept AS SELECT * FROM ringpost_rows WHERE room = 't0';
+        DELETE FROM ringpost_rows WHERE room IN ('t0', 't1', 't2');
+        DELETE FROM ringpost_rooms WHERE room IN ('t1', 't2');
+        DELETE FROM ringpost_members WHERE room IN ('t1', 't2') OR (room, member) = ('t3', 'ann')",
+    );
+    thread::scope(|scope| {
+        for room in ["t0", "t1", "t3"] {
+            scope.spawn(move || assert_eq!(members_status(node, room), 503, "{room}"));
+        }
+    });
+    sql.run("INSERT INTO ringpost_rows TABLE kept");
+
+    let url = format!("http://{}", node.admin);
+    let (output, is_ok) = run(&["archive", "--accept-loss", "--node", &url]);
+    let is_listed = output.contains("gave up 3 conversations")
+        && output.ends_with("\ngave up   t1\ngave up   t3\n");
+    assert!(is_ok && is_listed, "{output}");
+    let counts = ["t0", "t1", "t2", "t3"].map(|room| {
+        let page = node.call_admin("GET", &format!("/v1/rooms/{room}/members"), "");
+        page["members"].as_array().map(Vec::len)
+    });
+    assert_eq!(counts, [2, 0, 0, 1].map(Some));
+
+    wait_passive(&cluster);
+    sql.run("DROP TABLE ringpost_members");
+    wait_archive_state(&cluster, "unavailable");
+    let (output, is_ok) = run(&["archive", "--accept-loss", "--node", &url]);
+    assert!(is_ok && output.contains("\ncreated   1 "), "{output}");
+    wait_until(TIMEOUT, "a room is usable", || {
+        members_status(node, "t5") == 200
+    });
+}
+
+#[test]
+fn a_locked_row_delays_only_its_room_and_writers_share_their_lock() {
+    let Some((cluster, database)) = with_archive(Cluster::reserve(1)) else {
+        return;
+    };
+    let node = &cluster.nodes[0];
+    create_all(node);
+    wait_archived(&cluster);
+    let (mut sql, mut other) = (database.session(), database.session());
+    other.run("BEGIN; SELECT ringpost_lock(true); SELECT FROM ringpost_rooms WHERE room = 't0' FOR UPDATE");
+    let renamed = "SELECT count(*) FROM ringpost_rooms WHERE data LIKE '%new%'";
+    for number in 0..ROOMS {
+        node.call_admin(
+            "PATCH",
+            &format!("/v1/rooms/t{number}/data"),
+            r#"{"title":"new"}"#,
+        );
+    }
+    sql.wait_for(renamed, &[&(ROOMS - 1).to_string()]);
+    node.wait_for_log("another session has locked a row");
+    other.run("COMMIT");
+    sql.wait_for(renamed, &[&ROOMS.to_string()]);
 }

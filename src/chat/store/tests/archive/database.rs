@@ -95,6 +95,7 @@ impl Database {
         let newest_first = self.messages.range(start..).rev().map(|(_, record)| record);
         let mut visible = newest_first.filter(|record| !is_removed(record));
         ArchivedRoom {
+            is_conversation: Some(true),
             rows: self.rows.values().cloned().collect(),
             erased_users: self.erased_users.clone(),
             checkpoint: self.image.as_ref().map(|image| image.checkpoint.clone()),

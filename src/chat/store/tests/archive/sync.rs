@@ -194,3 +194,43 @@ fn an_old_loss_does_not_cause_another_sync_when_its_epoch_expires() {
     assert!(!owner.replica().history().has_past());
     assert_eq!(owner.residency(), Residency::Active);
 }
+
+#[test]
+fn read_positions_reach_the_archive_within_a_minute_even_after_a_failover() {
+    let sweep_after = |owner: &mut Owner, seconds| {
+        owner.world.now += Duration::from_secs(seconds);
+        let idle_ms = u64::MAX;
+        owner.run(|tx, schedule, _| {
+            schedule
+                .passivation
+                .sweep(tx, idle_ms, &|_, _| true, &mut 0)
+        });
+        owner.archive();
+    };
+    let archived = |owner: &Owner| {
+        let mut rows = owner.database.load().rows.into_iter();
+        let bob = rows.find(|row| row.key == Key::Member(user("bob")));
+        match bob.unwrap().state.value {
+            crate::Value::Member(record) => record.read,
+            other => panic!("{other:?}"),
+        }
+    };
+    let mut owner = Owner::new();
+    sweep_after(&mut owner, 0);
+    for (id, has_failed_over) in [("1", false), ("2", true)] {
+        let position = owner.send(message("ann", id));
+        let read = MarkRead {
+            room: name(),
+            user: user("bob"),
+            position: Some(position),
+        };
+        owner.call(read).unwrap();
+        sweep_after(&mut owner, 10);
+        assert!(archived(&owner) < position.offset);
+        if has_failed_over {
+            owner.open(false);
+        }
+        sweep_after(&mut owner, 40);
+        assert_eq!(archived(&owner), position.offset);
+    }
+}
