@@ -780,7 +780,7 @@ impl<'a> Reader<'a> {
     ) -> Result<Option<MessageRecord>, ReadError> {
         let in_feed = |events_max| {
             self.shared.router().read_served(stream, |served, _| {
-                // An amendment follows all earlier operations, including the uncommitted ones.
+                // The load follows all earlier operations, including the uncommitted ones.
                 let mut records =
                     events::unarchived(served.replica, stream, Offset::MAX).take(events_max);
                 records

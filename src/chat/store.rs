@@ -14,7 +14,7 @@ use ringpost_replication::{Journal, Millis, Offset, Partition, Step, Touched};
 use crate::context::Context;
 use crate::features::activation::{self, LoadTicket};
 use crate::features::archive_sync;
-use crate::features::archived_targets::ArchivedTargets;
+use crate::features::archived_targets::{self, ArchivedTargets};
 use crate::features::backup::listings::Listings;
 use crate::features::backup::recall::Recollection;
 use crate::features::backup::{self, Bookmark, Content, Cursor, Part, RestorePart, Skipped};
@@ -665,6 +665,7 @@ impl<T> Store<T> {
                 if retention::can_expire(tx.replica()) && schedule.retention.due_ms() <= now {
                     schedule.retention.run(tx, may_purge_tombstones);
                     feed::expire(tx);
+                    archived_targets::unload_idle(tx);
                 }
             });
         }

@@ -93,7 +93,8 @@ impl ArchivePage {
         // A position past the end of the log normally selects the newest messages. An empty stream
         // is the exception: after a restart without data, the archive may have higher offsets than
         // the partition.
-        let is_end = |at: &Position| served.is_ahead(*at) && served.stream.is_some();
+        let is_empty = served.stream.is_none_or(|stream| stream.entries.is_empty());
+        let is_end = |at: &Position| served.is_ahead(*at) && !is_empty;
         if let Some(at) = page.query.before.filter(|at| !is_end(at)) {
             page.locate(served.replica, served.replica.history().with_epoch(at));
             page.is_known |= served.is_ahead(at);

@@ -100,7 +100,6 @@ pub(super) fn admit(
     tx: &Transaction<'_>,
     key: &StreamKey,
     change: &Message,
-    version: Version,
 ) -> Result<Option<ChangeTarget>, Outcome> {
     let ctx = tx.ctx;
     let replica = tx.replica();
@@ -122,6 +121,7 @@ pub(super) fn admit(
     let mut namesakes = Vec::new();
     let mut stored = Some(change.clone());
     if kind == Some(ChangeKind::Delete) {
+        let version = tx.next_version();
         let older = stream.older_with_same_id(entry);
         namesakes.extend(
             older.map(|namesake| (namesake.offset, delete_operation(namesake, key, version))),
@@ -131,8 +131,13 @@ pub(super) fn admit(
         return Err(Outcome::Busy);
     }
     match kind {
-        Some(ChangeKind::Delete) if entry.message.is_from_backend() => {
-            admit_tombstone(replica, key, &entry.message, change)?;
+        // These deletes free nothing in the user's account, so their tombstones must fit.
+        Some(ChangeKind::Delete) if entry.message.is_from_backend() || entry.is_loaded() => {
+            let name = Key::Message(MessageName::new(entry.message.from(), entry.message.id()));
+            let bytes = size_of_row(key, &name, &Value::Removed);
+            replica
+                .budget()
+                .check_tombstone_fits(change.author, bytes)?;
         }
         // A message is deleted or canceled only once, and already counts toward its sender's quota.
         // These changes therefore need no limit, and text can be deleted even on a full node.
@@ -154,23 +159,6 @@ pub(super) fn admit(
             || stream.step_bytes() >= STEP_BYTES_MAX / 2,
         namesakes,
     }))
-}
-
-/// Checks that a delete's tombstone fits in memory. This is needed when the delete frees nothing in
-/// the user's account, because the message is archived or a backend sent it on the user's behalf.
-///
-/// # Errors
-///
-/// See [`Budget::check_tombstone_fits`](crate::Budget::check_tombstone_fits).
-pub fn admit_tombstone(
-    replica: &Replica,
-    stream: &StreamKey,
-    target: &Message,
-    delete: &Message,
-) -> Result<(), Outcome> {
-    let key = Key::Message(MessageName::new(target.from(), target.id()));
-    let bytes = size_of_row(stream, &key, &Value::Removed);
-    replica.budget().check_tombstone_fits(delete.author, bytes)
 }
 
 /// Returns the operations that close the open messages from before the last data loss. Each may
@@ -199,7 +187,7 @@ pub(crate) fn delete_tombstoned_operations(
     let (Key::Message(name), Some(existing)) = (key, replica.stream(stream)) else {
         return Vec::new();
     };
-    let named = existing.named(name.sender(), name.id());
+    let named = existing.targets_named(name.sender(), name.id());
     let covered = named.filter(|entry| entry.version <= tombstone && !entry.is_deleted());
     covered
         .map(|entry| delete_operation(entry, stream, tombstone))

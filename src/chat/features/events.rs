@@ -1,7 +1,7 @@
 //! Decides which operations produce feed events, and redacts removed text from pending events.
 //!
 //! The archive receives a message with all its reactions once per compaction, and before a message
-//! with uncompacted steps is dropped.
+//! with uncompacted steps is dropped. A loaded message is reported with each reaction instead.
 //!
 //! A removal does not scan the feed, which can be very long. Instead, an event is *redacted*
 //! whenever it leaves the replica (for a consumer, a snapshot chunk or a checkpoint), and
@@ -15,8 +15,8 @@ use ringpost_replication::Offset;
 
 use crate::features::archived_rows;
 use crate::model::{
-    ChangeKind, ChangeStep, Consumer, Entry, EventKind, FeedEvent, FeedFilter, Key, MessageRecord,
-    Operation, Reported, Stream, Versioned, membership, record,
+    ChangeKind, ChangeStep, Consumer, Entry, EventKind, FeedEvent, FeedFilter, Key, Message,
+    MessageRecord, Operation, Reported, Stream, Version, Versioned, membership, record,
 };
 use crate::model::{Count, Sender};
 use crate::state::Replica;
@@ -36,25 +36,22 @@ pub(super) fn report(tx: &Transaction<'_>, operation: &Operation) -> Option<Oper
             kind,
         })
     };
-    let rows = filter
-        .serves(Consumer::Archive)
-        .then(|| archived_rows::reported_with(tx, operation));
-    let rows = rows.flatten();
+    let for_archive = filter.serves(Consumer::Archive).then(|| {
+        let rows = archived_rows::reported_with(tx, operation).map(EventKind::Rows);
+        rows.or_else(|| reacted_loaded(tx.replica(), operation).map(EventKind::Changed))
+    });
+    let for_archive = for_archive.flatten().map(event);
     let main = event_of(tx.replica(), operation, filter).map(event);
     let consumers = main
         .as_deref()
         .map(|event| filter.consumers(event))
         .unwrap_or_default();
-    let reported = match (main.filter(|_| !consumers.is_empty()), rows) {
-        (Some(main), rows) => Reported {
-            for_archive: rows.map(|rows| event(EventKind::Rows(rows))),
+    let reported = match main.filter(|_| !consumers.is_empty()) {
+        Some(main) => Reported {
+            for_archive,
             ..Reported::new(operation.clone(), main, consumers)
         },
-        (None, rows) => Reported::new(
-            operation.clone(),
-            event(EventKind::Rows(rows?)),
-            vec![Consumer::Archive],
-        ),
+        None => Reported::new(operation.clone(), for_archive?, vec![Consumer::Archive]),
     };
     Some(reported.into())
 }
@@ -109,12 +106,8 @@ fn event_of(replica: &Replica, operation: &Operation, filter: FeedFilter) -> Opt
             version,
             ..
         } if change.change()?.kind != ChangeKind::Append => {
-            let mut entry = replica.stream(stream)?.entry(*target)?.clone();
-            entry.add_step(ChangeStep {
-                offset: next,
-                version: *version,
-                change: change.clone(),
-            });
+            let entry = replica.stream(stream)?.target(*target)?;
+            let entry = changed(replica, entry, change, *version);
             Some(EventKind::Changed(record_of(replica, stream, &entry, next)))
         }
         Operation::Put { key, state, .. } => match key {
@@ -125,6 +118,36 @@ fn event_of(replica: &Replica, operation: &Operation, filter: FeedFilter) -> Opt
             Key::Member(user) => member_event(replica, stream, user, state),
             _ => None,
         },
+        _ => None,
+    }
+}
+
+/// Returns a copy of an entry with the change that the next operation makes.
+fn changed(replica: &Replica, entry: &Entry, change: &Message, version: Version) -> Entry {
+    let mut entry = entry.clone();
+    entry.add_step(ChangeStep {
+        offset: replica.end() + 1,
+        version,
+        change: change.clone(),
+    });
+    entry
+}
+
+/// Returns the archive record for a reaction to a loaded message. It cannot wait for the
+/// compaction, because pages and backups read such a message from the feed and the archive.
+fn reacted_loaded(replica: &Replica, operation: &Operation) -> Option<MessageRecord> {
+    match operation {
+        Operation::Change {
+            stream,
+            target,
+            change,
+            version,
+            ..
+        } if change.is_reaction() => {
+            let mut loaded = replica.streams().loaded(stream).iter();
+            let entry = loaded.find(|entry| entry.offset == *target)?;
+            record_of_reactions(replica, stream, &changed(replica, entry, change, *version))
+        }
         _ => None,
     }
 }
@@ -251,7 +274,8 @@ pub(crate) fn record_of(
     entry: &Entry,
     through: Offset,
 ) -> MessageRecord {
-    let position = replica.history().operation(entry.offset);
+    let appended = || replica.history().operation(entry.offset);
+    let position = entry.loaded_from().or_else(appended);
     MessageRecord {
         message: entry.as_of(through),
         position: position.unwrap_or_else(|| replica.history().position(entry.offset)),

@@ -87,15 +87,22 @@ impl Eviction {
             user.is_none_or(|user| !message.is_from_backend() && message.from() == user.as_str())
         };
         let operation = |(key, stream): (&StreamKey, &Stream)| {
-            let first = stream.entries.front()?;
+            let first = stream.targets_after(0).next()?;
             let is_old = first.offset <= self.through.offset;
             let is_selected = is_old && stream.pins_last == self.for_conversations;
             let end = is_selected.then(|| history_end(key, stream))?;
-            let end = end.min(self.through.offset);
+            // A loaded message is history once its changes are compacted, and thus committed.
+            let is_history = |entry: &&Entry| {
+                if entry.is_loaded() {
+                    !entry.can_compact(Offset::MAX)
+                } else {
+                    entry.offset <= end
+                }
+            };
             let old = stream
-                .entries
-                .iter()
-                .take_while(|entry| entry.offset <= end);
+                .targets_after(0)
+                .take_while(|entry| entry.offset <= self.through.offset)
+                .filter(is_history);
             let offsets: Vec<Offset> = old.filter(matches_user).map(|entry| entry.offset).collect();
             let stream = key.clone();
             (!offsets.is_empty()).then_some(Operation::Evict { stream, offsets })

@@ -13,8 +13,8 @@ use crate::model::{Consumer, FeedEvent, Operation};
 use crate::state::Replica;
 use crate::transaction::{Event, Transaction, View};
 
-/// How long an owner keeps events that it never sends: those for readers, and those for a consumer
-/// that this node has not configured. It is long enough for a rolling configuration change.
+/// How long an owner keeps the events for a consumer that this node has not configured. It is long
+/// enough for a rolling configuration change.
 const UNSENT_MS: Millis = 3_600_000;
 
 /// Upper bound on a partition's average number of operations per millisecond.
@@ -134,9 +134,7 @@ pub(crate) fn expire(tx: &mut Transaction<'_>) {
     let mut expired = Vec::new();
     for consumer in Consumer::ALL.into_iter().filter(is_unserved) {
         let can_expire = |event: &FeedEvent| {
-            consumer == Consumer::Readers
-                || event.is_expendable(consumer)
-                || age_ms(event) >= ctx.config.absence_ms
+            event.is_expendable(consumer) || age_ms(event) >= ctx.config.absence_ms
         };
         for (stream, lane) in replica.feed().lanes(consumer) {
             let old = lane
@@ -182,10 +180,8 @@ fn drop_events(
         dropped,
         bytes_max,
     ));
-    if consumer != Consumer::Readers {
-        let count = dropped.events.iter().map(|event| event.parts()).sum();
-        tx.emit(Event::EventsDropped(consumer, stream.clone(), count));
-    }
+    let count = dropped.events.iter().map(|event| event.parts()).sum();
+    tx.emit(Event::EventsDropped(consumer, stream.clone(), count));
 }
 
 /// If there is an archive, derives a new partition's first offset from the clock, so that a cluster

@@ -181,11 +181,8 @@ pub fn drop_events_operations(
         stream: stream.clone(),
         offsets,
     };
-    // A dropped gap needs no new one, because the consumer saw it when rejecting it. Readers detect
-    // a loss from the stream's low watermark.
-    let needs_gap = |event: &&Arc<FeedEvent>| {
-        consumer != Consumer::Readers && !matches!(event.kind, EventKind::Gap(_))
-    };
+    // A dropped gap needs no new one, because the consumer saw it when rejecting it.
+    let needs_gap = |event: &&Arc<FeedEvent>| !matches!(event.kind, EventKind::Gap(_));
     let missed: Vec<_> = dropped.events.iter().filter(needs_gap).collect();
     let mut operations = Vec::new();
     if !missed.is_empty() {

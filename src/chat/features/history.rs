@@ -10,9 +10,8 @@ use ringpost_replication::{Offset, Position};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::context::Context;
-use crate::features::amendments;
 use crate::model::{Entry, Message, MessageName, Resume, Resumed, Stream, Version};
-use crate::state::{Lane, Replica};
+use crate::state::Replica;
 use crate::transaction::Residency;
 use crate::transaction::View;
 
@@ -31,7 +30,6 @@ pub struct Served<'a> {
     pub view: View<'a>,
     /// `None` if the stream has no messages.
     pub stream: Option<&'a Stream>,
-    pub amendments: Option<&'a Lane>,
     pub viewer: Viewer<'a>,
 }
 
@@ -48,7 +46,6 @@ impl<'a> Served<'a> {
         Self {
             view,
             stream: view.replica.stream(key),
-            amendments: view.replica.feed().amendments(key),
             viewer: Viewer::default(),
         }
     }
@@ -83,10 +80,6 @@ impl<'a> Served<'a> {
                 .after(0)
                 .rfind(|entry| entry.offset <= self.committed)?;
             let changed = stream.last_change(self.committed);
-            let amended = self
-                .amendments
-                .and_then(|lane| lane.range(..=self.committed).next_back());
-            let changed = amended.map_or(changed, |(offset, _)| changed.max(*offset));
             Some(last.offset.max(changed).max(stream.low_watermark))
         });
         last.map_or(self.committed, |last| last.min(self.committed))
@@ -193,29 +186,16 @@ pub fn next_messages(
     let mut messages = Vec::new();
     let mut bytes = 0;
     let stream = served.stream.into_iter();
-    let start = |stream: &Stream| cursor.max(stream.hidden_through(served.viewer.visible_from));
-    let mut stored = stream
-        .flat_map(|stream| stream.events_after(start(stream)))
-        .peekable();
-    let mut amended = amendments::amended(
-        served.view,
-        served.amendments,
-        served.viewer.user,
-        cursor,
-        exact_after.is_some(),
-    )
-    .into_iter()
-    .peekable();
-    loop {
-        let next_stored = stored.peek().map_or(Offset::MAX, |(offset, _)| *offset);
-        let amendment = amended.next_if(|(offset, ..)| *offset < next_stored);
-        let next = amendment
-            .as_ref()
-            .map(|(offset, entry, _)| (*offset, entry));
-        let next = next.or_else(|| stored.next());
-        let Some((offset, entry)) = next.filter(|(offset, _)| *offset <= served.committed) else {
-            break;
-        };
+    let events = stream.flat_map(|stream| {
+        // A loaded message may be visible although the stored ones before it are not.
+        let hidden = stream.hidden_through(served.viewer.visible_from);
+        let hidden = stream
+            .loaded
+            .first()
+            .map_or(hidden, |first| hidden.min(first.offset));
+        stream.events_after(cursor.max(hidden))
+    });
+    for (offset, entry) in events.take_while(|(offset, _)| *offset <= served.committed) {
         if entry.version < served.viewer.visible_from {
             continue;
         }
@@ -223,17 +203,10 @@ pub fn next_messages(
             let last = messages.last().map_or(cursor, |(offset, _)| *offset);
             return (messages, last);
         }
-        let message = match &amendment {
-            Some((.., change)) => Some(change.clone()),
-            None => entry.for_reader(
-                offset,
-                cursor,
-                served.committed,
-                exact_after,
-                served.viewer.user,
-            ),
-        };
-        if let Some(message) = message {
+        let reader = served.viewer.user;
+        if let Some(message) =
+            entry.for_reader(offset, cursor, served.committed, exact_after, reader)
+        {
             taken(entry);
             bytes += message.size();
             messages.push((offset, message));
@@ -323,15 +296,9 @@ pub fn resume(
     };
     // Advance to just before the next message or change that the client lacks, so that its position
     // stays valid for longer.
-    let stored = stream.and_then(|stream| stream.events_after(after).next());
-    let amended = replica
-        .feed()
-        .amendments(key)
-        .and_then(|lane| lane.range(after + 1..).next());
-    let next = stored.map(|(offset, _)| offset).into_iter();
-    let next = next.chain(amended.map(|(offset, _)| *offset)).min();
+    let next = stream.and_then(|stream| stream.events_after(after).next());
     Resumed {
-        cursor: next.map_or(committed, |next| committed.min(next - 1)),
+        cursor: next.map_or(committed, |(next, _)| committed.min(next - 1)),
         recovered,
     }
 }

@@ -19,9 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
 use crate::features::conversation::Conversation;
-use crate::features::feed;
 use crate::features::summary::Summarize;
-use crate::features::{archived_rows, events, retention, tally};
+use crate::features::{archived_rows, archived_targets, events, retention, tally};
 use crate::model::{
     Checkpoint, Consumer, Data, Entry, EventKind, ListRow, Operation, Outline, RoomImage, Stream,
 };
@@ -163,10 +162,12 @@ impl Passivation {
     }
 
     fn save(&mut self, tx: &mut Transaction<'_>, room: StreamKey) {
-        // Current readers have received the amendments. Those who resume later are told of a gap.
-        let amendments = tx.replica().feed().amendments(&room).into_iter().flatten();
-        let offsets = amendments.map(|(offset, _)| *offset).collect();
-        feed::settle(tx, Consumer::Readers, &room, offsets);
+        // Current readers have the changes to loaded messages. Later ones are told of a gap.
+        tx.append_all(archived_targets::unload_operation(
+            tx.replica(),
+            &room,
+            |_| true,
+        ));
         // Dropping messages the ordinary way preserves their effect on the unread counts.
         tx.append_all(trim_operation(tx.replica(), &room, tx.committed()));
         let last_change = tx.replica().last_change(&room);
@@ -207,7 +208,6 @@ impl Passivation {
             // After a sync, the database may be one that never received the image.
             let is_stored = replica.sync_state().sequence.generation == generation;
             let is_unchanged = replica.last_change(&room) == idle.last_change
-                && replica.feed().amendments(&room).is_none()
                 && tx
                     .owner
                     .room_use
@@ -250,10 +250,7 @@ fn top(replica: &Replica, room: &StreamKey) -> Offset {
         let last = stream.after(0).next_back().map_or(0, |entry| entry.offset);
         last.max(stream.last_change(Offset::MAX))
     });
-    let amendments = replica.feed().amendments(room);
-    let amended = amendments.and_then(|lane| lane.keys().next_back().copied());
     in_stream
-        .max(amended.unwrap_or(0))
         .max(replica.streams().last_dropped(room))
         .max(replica.rows().members_changed(room))
 }
@@ -269,7 +266,7 @@ fn may_passivate(view: View<'_>, room: &StreamKey, is_quiet: IsQuiet<'_>) -> boo
         && replica.rows().tally(room).is_some()
         && !replica.rows().is_repairing(room)
         && !replica.stream(room).is_some_and(Stream::is_changing)
-        && [Consumer::Webhook, Consumer::Archive]
+        && Consumer::ALL
             .iter()
             .all(|consumer| replica.feed().lane(*consumer, room).is_none())
         && is_quiet(room, top(replica, room))

@@ -25,43 +25,28 @@ use crate::model::{
 use crate::state::Replica;
 use crate::transaction::Transaction;
 
-/// Checks that a user may react to a message with version `accepted`, and can store the reaction.
-///
-/// # Errors
-///
-/// Returns [`Outcome::NotFound`] if the target is hidden from the user, and a budget error if the
-/// user or node is out of memory.
-pub(crate) fn admit_reaction(
-    replica: &Replica,
-    room: &StreamKey,
-    change: &Message,
-    accepted: Version,
-) -> Result<(), Outcome> {
-    let member = replica.rows().member(room, &change.sender());
-    if member.is_some_and(|member| accepted < member.visible_from()) {
-        return Err(Outcome::NotFound);
-    }
-    replica
-        .budget()
-        .check_fits((change.author, ID_BYTES + change.charge().1))
-}
-
 /// Validates a reaction to `target`, and returns its stored form, or `None` if it changes nothing.
 ///
 /// # Errors
 ///
-/// Returns [`Outcome::TooManyReactions`], or an error from [`admit_reaction`].
+/// Returns [`Outcome::TooManyReactions`], [`Outcome::NotFound`] if the target is hidden from the
+/// user, or a budget error.
 pub fn accepted_reaction(
     replica: &Replica,
     room: &StreamKey,
     target: &Entry,
     change: &Message,
 ) -> Result<Option<Message>, Outcome> {
-    let counted = change.counted(target.reactions(), target.offset, target.version);
+    let counted = change.counted(target.reactions(), target.original_offset(), target.version);
     let frees = change.kind() == Some(ChangeKind::Unreact) && matches!(counted, Ok(Some(_)));
     // Users whose reactions have filled their quota must still be able to remove them.
     if !frees {
-        admit_reaction(replica, room, change, target.version)?;
+        let member = replica.rows().member(room, &change.sender());
+        if member.is_some_and(|member| target.version < member.visible_from()) {
+            return Err(Outcome::NotFound);
+        }
+        let bytes = ID_BYTES + change.charge().1;
+        replica.budget().check_fits((change.author, bytes))?;
     }
     counted
 }
@@ -84,7 +69,7 @@ pub(super) fn unreact_trigger(tx: &Transaction<'_>, operation: &Operation) -> Ve
     let mut operations = Vec::new();
     for entry in replica
         .streams()
-        .messages(stream)
+        .targets(stream)
         .filter(|entry| !entry.is_deleted_as_of(Offset::MAX))
     {
         let all = entry.reactions();
@@ -152,7 +137,7 @@ fn unreact_operations<'a>(
     let mut after = entry.last_change();
     for reaction in removed {
         let change = unreaction(entry, reaction, version);
-        let Ok(Some(change)) = change.counted(&all, entry.offset, entry.version) else {
+        let Ok(Some(change)) = change.counted(&all, entry.original_offset(), entry.version) else {
             continue;
         };
         all.remove(reaction.name, reaction.user);

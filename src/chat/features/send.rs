@@ -9,12 +9,12 @@ use ringpost_replication::{Journal, Offset};
 
 use crate::features::archived_targets::ArchivedTargets;
 use crate::features::edits::ChangeTarget;
-use crate::features::{amendments, edits, members, prefs, room_data, unread_counts};
+use crate::features::{edits, members, prefs, room_data, unread_counts};
 use crate::model::{
-    ChangeKind, Consumer, Message, MessageKey, Operation, Reactions, SendCondition, Stream, Version,
+    ChangeKind, Message, MessageKey, Operation, Reactions, SendCondition, Stream, Version,
 };
 use crate::state::State;
-use crate::transaction::{Lookup, Transaction, View};
+use crate::transaction::{Transaction, View};
 
 /// One sender's messages for a stream, in order.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ enum Admission {
     New(Vec<Offset>),
     /// It changes a stored message.
     Change(ChangeTarget),
-    /// It is applied by these operations, one of which records its ID.
+    /// It is applied by these operations, the last of which records its ID.
     Other(Vec<Operation>),
 }
 
@@ -53,8 +53,7 @@ pub(crate) fn append(
     }
     let accept = |message: Message| {
         let key = message.key(batch.stream);
-        let version = tx.next_version();
-        let admission = admit(tx, targets, &batch, key, &message, version).and_then(|admission| {
+        let admission = admit(tx, targets, &batch, key, &message).and_then(|admission| {
             let is_new = !matches!(admission, Admission::Duplicate(_));
             let is_throttled =
                 |journal: &Journal<State>| !journal.admits(message.from(), message.size());
@@ -64,6 +63,8 @@ pub(crate) fn append(
                 Ok(admission)
             }
         });
+        // Loading a change's target can advance the clock, so this must follow the admission.
+        let version = tx.next_version();
         match admission {
             Ok(Admission::Duplicate(offset)) => (offset, Outcome::Repeated),
             Ok(Admission::New(displaced)) => (
@@ -103,7 +104,6 @@ fn admit(
     batch: &Batch<'_>,
     key: MessageKey,
     message: &Message,
-    version: Version,
 ) -> Result<Admission, Outcome> {
     let stream = batch.stream;
     let listed = tx.view().status.accepting?;
@@ -138,31 +138,12 @@ fn admit(
         None => admit_message(tx, stream, message).map(Admission::New),
         Some(ChangeKind::RoomData) => room_data::patch_operation(tx, stream, message).map(with_id),
         Some(ChangeKind::Prefs) => {
-            prefs::patch_operation(replica, stream, message, version).map(with_id)
+            prefs::patch_operation(replica, stream, message, tx.next_version()).map(with_id)
         }
-        Some(_) => {
-            if tx.filter.serves(Consumer::Archive)
-                && let Some(target) = amendments::absent_target(replica, stream, message)
-            {
-                let lookup = Lookup {
-                    stream: stream.clone(),
-                    target,
-                    user: user(),
-                    change: key,
-                };
-                let operations = amendments::admit(tx, targets, &lookup, message, is_next);
-                operations.map(|all| {
-                    if all.is_empty() {
-                        with_id(None)
-                    } else {
-                        Admission::Other(all)
-                    }
-                })
-            } else {
-                let target = edits::admit(tx, stream, message, version);
-                target.map(|target| target.map_or_else(|| with_id(None), Admission::Change))
-            }
-        }
+        Some(_) => targets
+            .load(tx, stream, key, message, is_next)
+            .and_then(|()| edits::admit(tx, stream, message))
+            .map(|target| target.map_or_else(|| with_id(None), Admission::Change)),
     };
     match admission {
         // A change may become valid once its sender's earlier messages have been accepted.

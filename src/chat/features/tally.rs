@@ -362,7 +362,7 @@ pub(super) fn note_dropped_operation(
 
 /// Returns the operation that excludes the deleted message at `offset` from the count.
 pub fn uncount_operation(replica: &Replica, room: &StreamKey, offset: Offset) -> Option<Operation> {
-    let entry = replica.stream(room)?.through(offset).next_back()?;
+    let entry = replica.stream(room)?.target(offset)?;
     let first = entry.number;
     let last = entry.number;
     let counts = first > 0 && replica.rows().tally(room)?.uncounted_at(first).is_none();
@@ -370,7 +370,9 @@ pub fn uncount_operation(replica: &Replica, room: &StreamKey, offset: Offset) ->
         uncounted: vec![Run { first, last }],
         ..Recount::default()
     };
-    (counts && entry.offset == offset).then(|| finish_recount(replica, room, recount))
+    // A plain room reuses numbers, so a message from before the conversation may have a later one's.
+    let is_reused = entry.is_loaded() && offset_of(replica, room, first) > entry.original_offset();
+    (counts && !is_reused).then(|| finish_recount(replica, room, recount))
 }
 
 fn finish_recount(replica: &Replica, room: &StreamKey, mut recount: Recount) -> Operation {

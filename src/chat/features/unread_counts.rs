@@ -116,7 +116,7 @@ fn counter<'a, F>(
 ) -> Counter<'a, F> {
     let stream = replica.stream(room);
     let changing = stream.into_iter().flat_map(Stream::changing).rev();
-    let changing = changing.filter(|entry| !entry.message.is_silent());
+    let changing = changing.filter(|entry| !entry.message.is_silent() && !entry.is_loaded());
     let later = changing
         .take_while(|entry| entry.number > count)
         .take(CORRECTIONS_MAX);

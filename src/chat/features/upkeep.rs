@@ -116,7 +116,7 @@ pub(crate) fn compact_urgent(tx: &mut Transaction<'_>) {
         let can_compact = tx
             .replica()
             .stream(&stream)?
-            .entry(target)?
+            .target(target)?
             .can_compact(through);
         can_compact.then_some(Operation::Compact {
             stream,

@@ -5,7 +5,7 @@
 
 use ringpost_base::error::MessageState;
 use ringpost_base::id::{SessionId, UserId};
-use ringpost_replication::{Millis, Offset};
+use ringpost_replication::{Millis, Offset, Position};
 
 use crate::model::budget::Usage;
 use crate::model::limits::Author;
@@ -22,7 +22,7 @@ use crate::model::version::Version;
 /// A message in a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Offset of the operation that appended the message.
+    /// Offset of the operation that appended or [loaded](Self::loaded_from) the message.
     pub offset: Offset,
     /// When the message was accepted, on the node's monotonic clock.
     pub at_ms: Millis,
@@ -41,6 +41,7 @@ struct RareFields {
     is_restored: bool,
     revision: Option<Box<Revision>>,
     rewritten_at: Offset,
+    loaded_from: Option<Box<Position>>,
 }
 
 impl Entry {
@@ -75,7 +76,7 @@ impl Entry {
         let (author, bytes) = self.message.charge();
         // Reactions are charged to the users who added them.
         let bytes = bytes + self.revision().map_or(0, Revision::text_size);
-        if self.offset <= history_end {
+        if self.offset <= history_end || self.is_loaded() {
             (author, Usage::history(bytes))
         } else {
             (author, Usage::pinned(bytes))
@@ -112,6 +113,25 @@ impl Entry {
     /// Imported messages and those without a [recorded ID](crate::MessageKey::NONE) count as well.
     pub fn is_restored(&self) -> bool {
         self.rare.as_ref().is_some_and(|rare| rare.is_restored)
+    }
+
+    /// Returns the message's position in the archive, if it was loaded from there to be changed.
+    /// Readers receive its changes, but it is not one of the stream's messages.
+    pub fn loaded_from(&self) -> Option<Position> {
+        self.rare.as_ref()?.loaded_from.as_deref().copied()
+    }
+
+    pub fn set_loaded_from(&mut self, position: Position) {
+        self.rare.get_or_insert_default().loaded_from = Some(Box::new(position));
+    }
+
+    pub fn is_loaded(&self) -> bool {
+        self.loaded_from().is_some()
+    }
+
+    /// Returns the offset by which clients know the message.
+    pub fn original_offset(&self) -> Offset {
+        self.loaded_from().map_or(self.offset, |from| from.offset)
     }
 
     // ---- Changes --------------------------------------------------------------------------------
@@ -422,7 +442,7 @@ impl Entry {
 
     pub(crate) fn target(&self, kind: ChangeKind) -> MessageChange<'_> {
         MessageChange {
-            offset: self.offset,
+            offset: self.original_offset(),
             version: self.version,
             ..MessageChange::new(kind, self.message.id())
         }

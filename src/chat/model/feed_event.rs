@@ -23,14 +23,11 @@ use ringpost_replication::Position;
 pub enum Consumer {
     Webhook,
     Archive,
-    /// The stream's readers. The feed holds only changes to archived messages for them, because all
-    /// other changes are stored with their target.
-    Readers,
 }
 
 impl Consumer {
     /// All consumers, in declaration order.
-    pub const ALL: [Self; 3] = [Self::Webhook, Self::Archive, Self::Readers];
+    pub const ALL: [Self; 2] = [Self::Webhook, Self::Archive];
 }
 
 /// Selects the events that an owner adds to the feed. The default selects none.
@@ -63,7 +60,6 @@ impl FeedFilter {
         match consumer {
             Consumer::Webhook => self.webhook != 0,
             Consumer::Archive => self.has_archive,
-            Consumer::Readers => false,
         }
     }
 

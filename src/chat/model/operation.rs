@@ -13,6 +13,7 @@ use crate::model::archive::{Activation, Sequence, Stub};
 use crate::model::feed_event::{Consumer, FeedEvent};
 use crate::model::message::{Message, MessageKey};
 use crate::model::reactions::Reactions;
+use crate::model::record::MessageRecord;
 use crate::model::row::{Key, Value, Versioned, size_of_row};
 use crate::model::tally::{Count, Recount};
 use crate::model::version::Version;
@@ -47,6 +48,12 @@ pub enum Operation {
         change: Message,
         version: Version,
     },
+    /// Adds an archived message to its stream as the target of later changes. It is identified by
+    /// the offset of this operation. See [`Entry::loaded_from`](crate::Entry::loaded_from).
+    Load {
+        stream: StreamKey,
+        record: Box<MessageRecord>,
+    },
     /// Merges the changes up to `through`, which must be committed, into the message at `target`.
     Compact {
         stream: StreamKey,
@@ -67,7 +74,7 @@ pub enum Operation {
         /// gap.
         through: Offset,
     },
-    /// Evicts messages to make space for newer ones.
+    /// Evicts messages, stored or loaded, to make space for newer ones.
     Evict {
         stream: StreamKey,
         /// The offsets of the messages, in ascending order.
@@ -142,8 +149,6 @@ pub struct Reported {
     pub event: Arc<FeedEvent>,
     /// Never empty.
     pub consumers: Vec<Consumer>,
-    /// The deduplication key, if the event is a change to an archived message.
-    pub key: Option<MessageKey>,
     /// A second event, for the archive alone. If it is set, `consumers` does not list the archive.
     pub for_archive: Option<Arc<FeedEvent>>,
 }
@@ -159,7 +164,6 @@ impl Reported {
             operation,
             event: event.into(),
             consumers,
-            key: None,
             for_archive: None,
         }
     }
@@ -185,6 +189,7 @@ impl Operation {
         match self {
             Self::Append { stream, .. }
             | Self::Change { stream, .. }
+            | Self::Load { stream, .. }
             | Self::Compact { stream, .. }
             | Self::Read { stream, .. }
             | Self::Drop { stream, .. }
@@ -221,6 +226,9 @@ impl ringpost_replication::Operation for Operation {
                 ..
             } => stream.as_str().len() + message.size() + reactions.size(),
             Self::Change { stream, change, .. } => stream.as_str().len() + change.size(),
+            Self::Load { stream, record } => {
+                stream.as_str().len() + record.message.size() + record.reactions.size()
+            }
             Self::Reported(reported) => {
                 reported.operation.size().max(reported.event.size())
                     + reported.for_archive.as_deref().map_or(0, FeedEvent::size)
@@ -292,6 +300,7 @@ impl ringpost_replication::Operation for Operation {
             | Self::ExpireTombstones(_) => true,
             Self::Append { .. }
             | Self::Change { .. }
+            | Self::Load { .. }
             | Self::Read { .. }
             | Self::Recount { .. }
             | Self::RememberId(..)

@@ -246,7 +246,7 @@ pub(crate) struct ChangeIndex {
     /// The messages that mention each user, counting uncompacted edits and the mentions they
     /// replace.
     pub(crate) mentions: BTreeSet<(Author, Offset)>,
-    /// Memory used by all revisions and mentions.
+    /// Memory used by all revisions, mentions and loaded messages.
     pub(crate) bytes: usize,
     /// The portion of `bytes` used by steps.
     pub(crate) step_bytes: usize,

@@ -30,6 +30,9 @@ const SHORT_MESSAGES: usize = 16;
 pub struct Stream {
     /// Sorted by offset.
     pub(crate) entries: VecDeque<Entry>,
+    /// The [loaded](Entry::loaded_from) messages, sorted by offset. None has the name of one in
+    /// `entries`. Only the methods that speak of *targets* or changes include them.
+    pub(crate) loaded: Vec<Entry>,
     /// The user's read position. In a room, the offset through which all nodes with members have
     /// received the messages.
     pub read: Offset,
@@ -74,6 +77,15 @@ impl Stream {
     /// Returns the messages after `offset`, oldest first.
     pub fn after(&self, offset: Offset) -> impl DoubleEndedIterator<Item = &Entry> {
         self.entries.range(self.index_after(offset)..)
+    }
+
+    /// Like [`Self::after`], but includes the loaded messages.
+    pub fn targets_after(&self, offset: Offset) -> impl Iterator<Item = &Entry> {
+        let loaded = self
+            .loaded
+            .iter()
+            .filter(move |entry| entry.offset > offset);
+        merge(self.after(offset), loaded, |entry| entry.offset)
     }
 
     /// Counts the messages sent at or after `unix_ms`. Clock skew between the senders' nodes makes
@@ -136,6 +148,14 @@ impl Stream {
             .indexes(from, id)
             .map(|index| &self.entries[index]);
         entries.filter(move |entry| entry.message.id() == id && entry.message.from() == from)
+    }
+
+    /// Like [`Self::named`], but includes the loaded messages.
+    pub(crate) fn targets_named(&self, from: &str, id: &str) -> impl Iterator<Item = &Entry> {
+        let is_named =
+            move |entry: &&Entry| entry.message.id() == id && entry.message.from() == from;
+        self.named(from, id)
+            .chain(self.loaded.iter().filter(is_named))
     }
 
     /// Returns the offset through which all messages have a version below `visible_from`. A restore
@@ -203,9 +223,9 @@ impl Stream {
             .entries
             .len()
             .saturating_sub(usize::from(self.pins_last));
-        self.entries
-            .range(..count)
-            .take_while(move |entry| entry.offset <= end)
+        let stored = self.entries.range(..count);
+        let stored = stored.take_while(move |entry| entry.offset <= end);
+        merge(stored, self.loaded.iter(), |entry| entry.offset)
     }
 
     /// Returns the account and memory usage of a conversation's last message, which is never
@@ -306,7 +326,7 @@ impl Stream {
         limits: &StreamLimits,
         shares: Shares,
     ) -> Result<(), Outcome> {
-        let is_unread = !key.is_room() && target.offset > self.read;
+        let is_unread = !key.is_room() && target.offset > self.read && !target.is_loaded();
         let author_of = |entry: &Entry| entry.author_as_of(Offset::MAX);
         let is_new = is_unread && !change.is_from_backend() && author_of(target) == Author::BACKEND;
         let growth = if is_new {
@@ -410,8 +430,15 @@ impl Stream {
         });
     }
 
-    /// Adds the next message without counting it as recent.
+    /// Adds a loaded message, or the next stored one without counting it as recent.
     pub(crate) fn push(&mut self, entry: Entry) {
+        Self::index(&mut self.changes, &entry);
+        if entry.is_loaded() {
+            let index = self
+                .loaded
+                .partition_point(|other| other.offset < entry.offset);
+            return self.loaded.insert(index, entry);
+        }
         debug_assert!(
             self.entries
                 .back()
@@ -427,7 +454,6 @@ impl Stream {
             self.read_messages += 1;
             self.read_bytes += bytes;
         }
-        Self::index(&mut self.changes, &entry);
         if let Some(lookup) = self.lookup.get_mut() {
             lookup.push(entry.offset, &entry.message, entry.version);
         }
@@ -565,7 +591,8 @@ impl Stream {
         last.map(|entry| entry.offset)
     }
 
-    /// Removes and returns the messages up to `through` that match `should_remove`.
+    /// Removes and returns the messages up to `through` that match `should_remove`. It considers
+    /// all loaded messages, which are older than their offsets.
     pub(crate) fn remove(
         &mut self,
         through: Offset,
@@ -580,7 +607,8 @@ impl Stream {
             let first = self.entries.front().map_or(0, |entry| entry.offset);
             lookup.remove(self.entries.range(..end).map(&should_remove), first);
         }
-        let (removed, left): (Vec<_>, Vec<_>) = self.entries.drain(..end).partition(should_remove);
+        let (mut removed, left): (Vec<_>, Vec<_>) =
+            self.entries.drain(..end).partition(&should_remove);
         for entry in left.into_iter().rev() {
             self.entries.push_front(entry);
         }
@@ -590,6 +618,14 @@ impl Stream {
             self.low_watermark = self.low_watermark.max(entry.last_change());
             self.complete_after = self.complete_after.max(entry.offset);
             self.has_dropped = true;
+        }
+        for entry in self.loaded.extract_if(.., |entry| should_remove(entry)) {
+            Self::unindex(&mut self.changes, &entry);
+            if entry.last_change() > entry.offset {
+                self.low_watermark = self.low_watermark.max(entry.last_change());
+                self.has_dropped = true;
+            }
+            removed.push(entry);
         }
         self.shrink();
         removed
@@ -605,9 +641,14 @@ impl Stream {
     ) -> VecDeque<Entry> {
         (self.lookup, self.recent) = (OnceCell::new(), None);
         let mut later = self.entries.split_off(self.index_after(through));
-        let old = self.entries.split_off(self.index_after(after));
+        let mut old = self.entries.split_off(self.index_after(after));
         for entry in &old {
             self.uncount(entry);
+        }
+        let is_replaced = |entry: &mut Entry| after < entry.offset && entry.offset <= through;
+        for entry in self.loaded.extract_if(.., is_replaced) {
+            Self::unindex(&mut self.changes, &entry);
+            old.push_back(entry);
         }
         for entry in new {
             self.push(entry);
@@ -630,6 +671,7 @@ impl Stream {
 
     /// Releases unused capacity, because the budget allows for at most two slots per message.
     fn shrink(&mut self) {
+        self.loaded.shrink_to(self.loaded.len() * 2);
         if self.entries.len() < self.entries.capacity() / 2 {
             self.entries.shrink_to(self.entries.len() * 3 / 2);
         }
@@ -637,8 +679,11 @@ impl Stream {
 
     // ---- Changes --------------------------------------------------------------------------------
 
-    /// Adds an entry to the change index if it is open or has changes or mentions.
+    /// Adds an entry to the change index if it is open or loaded, or has changes or mentions.
     pub(crate) fn index(changes: &mut Option<Box<ChangeIndex>>, entry: &Entry) {
+        if entry.is_loaded() {
+            changes.get_or_insert_default().bytes += ENTRY_BYTES + entry.message.size();
+        }
         if entry.is_open() || entry.can_compact(Offset::MAX) {
             changes.get_or_insert_default().active.insert(entry.offset);
         }
@@ -663,6 +708,9 @@ impl Stream {
     /// The inverse of [`Self::index`].
     pub(crate) fn unindex(changes: &mut Option<Box<ChangeIndex>>, entry: &Entry) {
         let Some(index) = changes else { return };
+        if entry.is_loaded() {
+            index.bytes -= ENTRY_BYTES + entry.message.size();
+        }
         index.active.remove(&entry.offset);
         if let Some(revision) = entry.revision() {
             revision
@@ -681,7 +729,7 @@ impl Stream {
         changes.take_if(|index| index.bytes == 0 && index.active.is_empty());
     }
 
-    pub(crate) fn entry_index_of(&self, offset: Offset) -> Option<usize> {
+    fn entry_index_of(&self, offset: Offset) -> Option<usize> {
         self.entries
             .binary_search_by_key(&offset, |entry| entry.offset)
             .ok()
@@ -689,6 +737,27 @@ impl Stream {
 
     pub fn entry(&self, offset: Offset) -> Option<&Entry> {
         self.entries.get(self.entry_index_of(offset)?)
+    }
+
+    /// Like [`Self::entry`], but includes the loaded messages.
+    pub fn target(&self, offset: Offset) -> Option<&Entry> {
+        let loaded = || self.loaded.iter().find(|entry| entry.offset == offset);
+        self.entry(offset).or_else(loaded)
+    }
+
+    /// Like [`Self::target`], but also returns the index that must be kept in step with the entry.
+    fn target_mut(
+        &mut self,
+        offset: Offset,
+    ) -> Option<(&mut Entry, &mut Option<Box<ChangeIndex>>)> {
+        let entry = match self.entry_index_of(offset) {
+            Some(index) => &mut self.entries[index],
+            None => self
+                .loaded
+                .iter_mut()
+                .find(|entry| entry.offset == offset)?,
+        };
+        Some((entry, &mut self.changes))
     }
 
     /// Returns whether any message is open or has uncompacted changes.
@@ -701,7 +770,7 @@ impl Stream {
     /// Returns the messages that are open or have uncompacted changes.
     pub fn changing(&self) -> impl DoubleEndedIterator<Item = &Entry> {
         let offsets = self.changes.iter().flat_map(|index| &index.active);
-        offsets.filter_map(|offset| self.entry(*offset))
+        offsets.filter_map(|offset| self.target(*offset))
     }
 
     /// Returns the messages after `after` that may mention `user`, oldest first. The index stores
@@ -739,20 +808,11 @@ impl Stream {
     /// Returns the messages and changes after `offset` in order, each as the operation's offset and
     /// the entry that it created or changed.
     pub(crate) fn events_after(&self, offset: Offset) -> impl Iterator<Item = (Offset, &Entry)> {
-        let mut messages = self
-            .after(offset)
-            .map(|entry| (entry.offset, entry))
-            .peekable();
+        let messages = self.after(offset).map(|entry| (entry.offset, entry));
         let index = self.changes.iter();
         let changes = index.flat_map(move |index| index.targets.range(offset.saturating_add(1)..));
-        let changes = changes.filter_map(|(offset, target)| Some((*offset, self.entry(*target)?)));
-        let mut changes = changes.peekable();
-        std::iter::from_fn(move || match changes.peek() {
-            Some(&(change, _)) => messages
-                .next_if(|(message, _)| *message < change)
-                .or_else(|| changes.next()),
-            None => messages.next(),
-        })
+        let changes = changes.filter_map(|(offset, target)| Some((*offset, self.target(*target)?)));
+        merge(messages, changes, |(offset, _)| *offset)
     }
 
     /// Finds the target of a change, and validates the change against it.
@@ -772,7 +832,7 @@ impl Stream {
         open_bytes_max: usize,
     ) -> Result<&Entry, Outcome> {
         let (kind, author, id) = change.target().ok_or(Outcome::NotFound)?;
-        let mut named = self.named(author, id);
+        let mut named = self.targets_named(author, id);
         let entry = named.find(|entry| kind != ChangeKind::Delete || !entry.is_deleted());
         let entry = entry.filter(|entry| entry.version >= visible_from || author == change.from());
         let entry = entry.ok_or(Outcome::NotFound)?;
@@ -806,9 +866,11 @@ impl Stream {
         named.filter(|entry| entry.offset < target.offset && !entry.is_deleted())
     }
 
-    pub(crate) fn add_step(&mut self, entry_index: usize, step: ChangeStep) {
-        let entry = &mut self.entries[entry_index];
-        let index = self.changes.get_or_insert_default();
+    pub(crate) fn add_step(&mut self, target: Offset, step: ChangeStep) {
+        let Some((entry, changes)) = self.target_mut(target) else {
+            return;
+        };
+        let index = changes.get_or_insert_default();
         index.targets.insert(step.offset, entry.offset);
         index.active.insert(entry.offset);
         index.step_bytes += step.size();
@@ -825,15 +887,18 @@ impl Stream {
     }
 
     /// Compacts an entry's steps up to `through`. `at` is the offset of the compaction itself.
-    pub(crate) fn compact(&mut self, entry_index: usize, at: Offset, through: Offset) {
-        let entry = &mut self.entries[entry_index];
+    pub(crate) fn compact(&mut self, target: Offset, at: Offset, through: Offset) {
+        let Some((entry, changes)) = self.target_mut(target) else {
+            return;
+        };
         let before = entry.message.size();
-        Self::unindex(&mut self.changes, entry);
+        Self::unindex(changes, entry);
         entry.compact(at, through);
-        Self::index(&mut self.changes, entry);
-        let offset = entry.offset;
-        let after = entry.message.size();
-        self.resize(offset, before, after);
+        Self::index(changes, entry);
+        if !entry.is_loaded() {
+            let after = entry.message.size();
+            self.resize(target, before, after);
+        }
     }
 
     // ---- Arrivals -------------------------------------------------------------------------------
@@ -858,19 +923,11 @@ impl Stream {
     /// message appears only at its ending.
     pub(crate) fn in_order_of_ending(&self, after: Offset) -> impl Iterator<Item = Arrival<'_>> {
         let others = self.after(after).filter(|entry| entry.ending().is_none());
-        let mut others = others
-            .map(|entry| Arrival {
-                offset: entry.offset,
-                entry,
-            })
-            .peekable();
-        let mut endings = self.all_endings(after).peekable();
-        std::iter::from_fn(move || match endings.peek() {
-            Some(&Arrival { offset, .. }) => others
-                .next_if(|next| next.offset < offset)
-                .or_else(|| endings.next()),
-            None => others.next(),
-        })
+        let others = others.map(|entry| Arrival {
+            offset: entry.offset,
+            entry,
+        });
+        merge(others, self.all_endings(after), |arrival| arrival.offset)
     }
 
     /// Returns the arrivals after `after`, oldest first, including those of deleted messages.
@@ -878,6 +935,21 @@ impl Stream {
         self.in_order_of_ending(after)
             .filter(|arrival| !arrival.entry.message.is_silent() && !arrival.entry.is_open())
     }
+}
+
+/// Merges two iterators that are sorted by `offset`.
+fn merge<T>(
+    one: impl Iterator<Item = T>,
+    other: impl Iterator<Item = T>,
+    offset: impl Fn(&T) -> Offset,
+) -> impl Iterator<Item = T> {
+    let (mut one, mut other) = (one.peekable(), other.peekable());
+    std::iter::from_fn(move || match other.peek().map(&offset) {
+        Some(next) => one
+            .next_if(|item| offset(item) < next)
+            .or_else(|| other.next()),
+        None => one.next(),
+    })
 }
 
 fn amount<'a>(entries: impl Iterator<Item = &'a Entry>) -> Amount {

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use ringpost_base::id::StreamKey;
 use ringpost_replication::{History, Offset, Position};
 
-use crate::model::{Budget, Consumer, EventKind, FeedEvent, FeedUsage, MessageRecord, Row, Usage};
+use crate::model::{Budget, Consumer, EventKind, FeedEvent, FeedUsage, Row, Usage};
 
 /// A pending event for one consumer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,12 +65,10 @@ fn replace(
             0
         },
     };
-    // Two kinds of events are also charged to their sender: those for readers, which no consumer
-    // acknowledges, and deletes, which are never dropped. A sender who accumulates too many has
-    // further messages rejected.
+    // Deletes are never dropped, so they are also charged to their sender. A sender who accumulates
+    // too many has further messages rejected.
     let charge = |event: &FeedEvent| {
-        let is_charged = consumer == Consumer::Readers || event.is_removal();
-        let record = event.record().filter(|_| is_charged)?;
+        let record = event.record().filter(|_| event.is_removal())?;
         Some((record.charged_message().author, Usage::pinned(event.size())))
     };
     let [old, new] = [before, after].map(|event| event.map(usage).unwrap_or_default());
@@ -234,11 +232,6 @@ impl Feed {
         }
     }
 
-    /// Returns the changes to archived messages that a stream retains for its readers.
-    pub fn amendments(&self, stream: &StreamKey) -> Option<&Lane> {
-        self.lane(Consumer::Readers, stream)
-    }
-
     /// Gives the events of the messages that a new tombstone spares the same new version as those
     /// messages. See [`Operation::Put`](crate::Operation::Put).
     pub(super) fn spare_events(&mut self, tombstone: &Row, through: Offset, history: &History) {
@@ -265,19 +258,6 @@ impl Feed {
             let spared: Vec<_> = later.filter_map(spare).collect();
             self.extend(spared);
         }
-    }
-
-    /// Removes the amendments to messages that a tombstone covers. Readers no longer receive them,
-    /// so they should not count toward their senders' quotas.
-    pub(super) fn remove_covered_amendments(&mut self, tombstone: &Row) {
-        let key = &tombstone.stream;
-        let is_covered = |record: &MessageRecord| {
-            tombstone.key.applies_to(&record.message) && record.version <= tombstone.state.version
-        };
-        let all = self.amendments(key).into_iter().flatten();
-        let covered = all.filter(|(_, event)| event.record().is_some_and(is_covered));
-        let offsets: Vec<Offset> = covered.map(|(offset, _)| *offset).collect();
-        self.remove(Consumer::Readers, key, &offsets);
     }
 }
 

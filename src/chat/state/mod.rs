@@ -39,8 +39,8 @@ use crate::model::limits::Author;
 use crate::model::message::stream_hash;
 use crate::model::{Activation, RoomHash, Stub, SyncState};
 use crate::model::{
-    Budget, ChangeStep, Consumer, Entry, Key, Message, MessageKey, MessageName, Operation,
-    Reactions, Reported, Row, Stream, Timeline, Version, Versioned,
+    Budget, ChangeStep, Consumer, Entry, Key, Message, MessageKey, MessageName, MessageRecord,
+    Operation, Reactions, Reported, Row, Stream, Timeline, Version, Versioned,
 };
 use crate::state::snapshot::OutgoingSnapshot;
 
@@ -133,7 +133,7 @@ impl State {
         }
         let stored = self.streams.iter().flat_map(|(key, stream)| {
             stream
-                .after(0)
+                .targets_after(0)
                 .flat_map(move |entry| parts(key, &entry.message, entry.version, entry.reactions()))
         });
         let records = self
@@ -328,11 +328,18 @@ impl State {
                 event: Arc::clone(event),
             });
         }
-        if let Some((key, record)) = reported.key.zip(reported.event.record()) {
-            self.ids
-                .insert(key, offset, record.charged_message().author);
-            self.clock = self.clock.max(record.revision);
-        }
+    }
+
+    /// Applies [`Operation::Load`].
+    fn load_message(&mut self, now: Millis, at: Offset, key: &StreamKey, record: &MessageRecord) {
+        let mut entry = Entry::new(at, now, record.message.clone(), record.version, false);
+        entry.number = record.count.number;
+        entry.set_reactions(record.reactions.clone(), 0, record.revision);
+        entry.set_loaded_from(record.position);
+        // A change must supersede all earlier states of the message, even if our clock is behind.
+        self.clock = self.clock.max(record.version).max(record.revision);
+        self.streams
+            .append(key, entry, || self.rows.is_conversation(key));
     }
 
     /// Applies [`Operation::Change`]. Returns `false` if the target, or the change that precedes an
@@ -346,7 +353,7 @@ impl State {
         step: ChangeStep,
     ) -> bool {
         self.clock = self.clock.max(step.version);
-        let entry = self.stream(key).and_then(|stream| stream.entry(target));
+        let entry = self.stream(key).and_then(|stream| stream.target(target));
         let is_partial = step.change.is_append() || step.change.is_reaction();
         let fits = entry.is_some_and(|entry| !is_partial || entry.last_change() == after);
         // Write the tombstone even if the target is missing, because it also hides the text in the
@@ -369,12 +376,11 @@ impl State {
         fits
     }
 
-    /// Removes the messages and amendments that a new tombstone covers. See [`Operation::Put`].
+    /// Removes the messages that a new tombstone covers. See [`Operation::Put`].
     fn remove_covered(&mut self, row: &Row, through: Offset, history: &History) {
         if matches!(row.key, Key::Messages | Key::MessagesFrom(_)) && row.state.value.is_tombstone()
         {
             self.feed.spare_events(row, through, history);
-            self.feed.remove_covered_amendments(row);
             self.streams.remove_covered(row, through);
         }
     }
@@ -538,6 +544,7 @@ impl StateMachine for State {
                         .change(stream, at, |stream, _| stream.count_change(change.author));
                 }
             }
+            Operation::Load { stream, record } => self.load_message(now, at, stream, record),
             Operation::Compact {
                 stream,
                 target,
@@ -545,7 +552,8 @@ impl StateMachine for State {
             } => self.streams.compact(stream, at, *target, *through),
             Operation::Read { stream, through } => self.streams.mark_read(stream, at, *through),
             Operation::Drop { stream, through } => {
-                self.streams.remove(stream, at, *through, |_| true);
+                self.streams
+                    .remove(stream, at, *through, |entry| !entry.is_loaded());
             }
             Operation::Put {
                 stream,
@@ -593,12 +601,7 @@ impl StateMachine for State {
                 consumer,
                 stream,
                 offsets,
-            } => {
-                self.feed.remove(*consumer, stream, offsets);
-                if let (Consumer::Readers, Some(last)) = (consumer, offsets.last()) {
-                    self.streams.raise_low_watermark(stream, at, *last);
-                }
-            }
+            } => self.feed.remove(*consumer, stream, offsets),
             Operation::Notified(inbox) => self
                 .streams
                 .change(inbox, at, |stream, _| stream.notice = at),

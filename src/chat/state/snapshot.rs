@@ -131,7 +131,7 @@ impl OutgoingSnapshot {
             // Send the stream even if it has become empty, because the follower may still have its
             // older messages.
             let stream = state.stream(key).into_iter();
-            let entries = stream.flat_map(|stream| stream.after(*after));
+            let entries = stream.flat_map(|stream| stream.targets_after(*after));
             let mut changed = Vec::new();
             let mut unchanged = Vec::new();
             let mut last = None;
@@ -258,7 +258,7 @@ pub(super) fn checkpoint(state: &State, now: Millis, end: Offset, bytes_max: usi
     let mut streams: Vec<_> = state.streams.iter().collect();
     streams.sort_unstable_by_key(|(key, _)| *key);
     for (key, stream) in streams {
-        for entry in &stream.entries {
+        for entry in stream.targets_after(0) {
             let streams = &mut builder.part_for(entry.size()).streams;
             if let Some(state) = streams.last_mut().filter(|state| state.key == *key) {
                 state.entries.push(entry.clone());

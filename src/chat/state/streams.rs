@@ -8,7 +8,9 @@ use ringpost_replication::{Millis, Offset};
 
 use crate::model::limits::{LOW_WATERMARK_BYTES, shrink};
 use crate::model::message::stream_hash;
-use crate::model::{Budget, ChangeStep, Entry, Operation, Row, Stream, StreamHash, Usage};
+use crate::model::{
+    Budget, ChangeStep, Entry, MessageName, Operation, Row, Stream, StreamHash, Usage,
+};
 use crate::state::chunk::{SnapshotMeta, StreamState};
 use crate::state::stream_map::StreamMap;
 
@@ -72,6 +74,17 @@ impl Streams {
     pub fn messages(&self, key: &StreamKey) -> impl Iterator<Item = &Entry> + use<'_> {
         let stream = self.get(key).into_iter();
         stream.flat_map(|stream| stream.after(0))
+    }
+
+    /// Like [`Self::messages`], but includes the loaded ones.
+    pub fn targets(&self, key: &StreamKey) -> impl Iterator<Item = &Entry> + use<'_> {
+        let stream = self.get(key).into_iter();
+        stream.flat_map(|stream| stream.targets_after(0))
+    }
+
+    /// Returns a stream's [loaded](Entry::loaded_from) messages.
+    pub fn loaded(&self, key: &StreamKey) -> &[Entry] {
+        self.get(key).map_or(&[], |stream| &stream.loaded)
     }
 
     /// Returns a room's stored messages that have a sequence number, which excludes silent ones.
@@ -189,7 +202,7 @@ impl Streams {
 
     // ---- Writes ---------------------------------------------------------------------------------
 
-    /// Appends a message. `pins_last` returns whether the stream is a conversation.
+    /// Appends or loads a message. `pins_last` returns whether the stream is a conversation.
     pub(super) fn append(
         &mut self,
         key: &StreamKey,
@@ -206,6 +219,15 @@ impl Streams {
         }
         self.change(key, entry.offset, |stream, budget| {
             charge(budget, [&entry], stream.history_end(key));
+            if entry.is_loaded() {
+                return stream.push(entry);
+            }
+            // Otherwise, a loaded namesake would become the target again once this one is dropped.
+            if !stream.loaded.is_empty() {
+                let name = MessageName::new(entry.message.from(), entry.message.id());
+                let hidden = stream.remove(0, |old| name.matches(&old.message));
+                refund(budget, &hidden, stream.history_end(key));
+            }
             stream.append(entry);
         });
     }
@@ -224,23 +246,6 @@ impl Streams {
     pub(super) fn mark_delivered(&mut self, room: &StreamKey, through: Offset) -> bool {
         let stream = self.map.get_mut(room);
         stream.is_some_and(|stream| stream.mark_read(through) > 0)
-    }
-
-    /// Records that readers positioned before `low_watermark` have missed something. `at` is the
-    /// offset of the operation.
-    pub(super) fn raise_low_watermark(
-        &mut self,
-        key: &StreamKey,
-        at: Offset,
-        low_watermark: Offset,
-    ) {
-        let low_watermark = low_watermark.max(self.low_watermark(key));
-        match self.map.get_mut(key) {
-            Some(stream) => {
-                (stream.low_watermark, stream.last, stream.has_dropped) = (low_watermark, at, true);
-            }
-            None => self.set_low_watermark(stream_hash(key), low_watermark),
-        }
     }
 
     /// Removes messages with [`Stream::remove`]. `at` is the offset of the operation.
@@ -262,7 +267,7 @@ impl Streams {
         let version = tombstone.state.version;
         let is_covered =
             |entry: &Entry| tombstone.key.applies_to(&entry.message) && entry.version <= version;
-        if !self.messages(&tombstone.stream).any(is_covered) {
+        if !self.targets(&tombstone.stream).any(is_covered) {
             return;
         }
         self.remove(&tombstone.stream, tombstone.offset, through, is_covered);
@@ -285,45 +290,50 @@ impl Streams {
         step: ChangeStep,
         fits: bool,
     ) {
-        self.change_entry(key, step.offset, target, |stream, entry_index, budget| {
+        self.change_entry(key, step.offset, target, |stream, budget| {
             if fits {
                 let user = step.change.sender();
-                budget.refund_reactions(stream.entries[entry_index].reactions().of(&user));
-                stream.add_step(entry_index, step);
-                budget.charge_reactions(stream.entries[entry_index].reactions().of(&user));
+                let reactions = |stream: &Stream| {
+                    let entry = stream.target(target);
+                    entry.map(Entry::reactions).cloned().unwrap_or_default()
+                };
+                budget.refund_reactions(reactions(stream).of(&user));
+                stream.add_step(target, step);
+                budget.charge_reactions(reactions(stream).of(&user));
             }
         });
     }
 
     /// Applies [`Operation::Compact`].
     pub(super) fn compact(&mut self, key: &StreamKey, at: Offset, target: Offset, through: Offset) {
-        self.change_entry(key, at, target, |stream, entry_index, budget| {
-            let entry = &stream.entries[entry_index];
-            if entry.is_deleted_as_of(through) && entry.can_compact(through) {
+        self.change_entry(key, at, target, |stream, budget| {
+            let is_deleted =
+                |entry: &&Entry| entry.is_deleted_as_of(through) && entry.can_compact(through);
+            if let Some(entry) = stream.target(target).filter(is_deleted) {
                 budget.refund_reactions(entry.reactions().iter());
             }
-            stream.compact(entry_index, at, through);
+            stream.compact(target, at, through);
         });
     }
 
-    /// Calls `change` with the index of the message at `target`, and updates the memory budget
+    /// Calls `change` if the stream has a message at `target`, and updates the memory budget
     /// afterwards. `at` is the offset of the operation.
     fn change_entry(
         &mut self,
         key: &StreamKey,
         at: Offset,
         target: Offset,
-        change: impl FnOnce(&mut Stream, usize, &Budget),
+        change: impl FnOnce(&mut Stream, &Budget),
     ) {
         self.change(key, at, |stream, budget| {
-            let Some(entry_index) = stream.entry_index_of(target) else {
+            let charge =
+                |stream: &Stream| Some(stream.target(target)?.charge(stream.history_end(key)));
+            let Some((author, before)) = charge(stream) else {
                 return;
             };
-            let history_end = stream.history_end(key);
-            let (author, before) = stream.entries[entry_index].charge(history_end);
-            change(stream, entry_index, budget);
+            change(stream, budget);
             // Compaction may move the message to another account. See `Entry::author_as_of`.
-            let (next_author, after) = stream.entries[entry_index].charge(history_end);
+            let (next_author, after) = charge(stream).expect("a change keeps its target");
             budget.charge(next_author, Usage::NONE, after);
             budget.charge(author, before, Usage::NONE);
         });
@@ -395,7 +405,7 @@ impl Streams {
             let unchanged = state.unchanged.iter();
             state.entries.extend(
                 unchanged
-                    .filter_map(|offset| stream.entry(*offset))
+                    .filter_map(|offset| stream.target(*offset))
                     .cloned(),
             );
             state.entries.sort_by_key(|entry| entry.offset);
@@ -439,7 +449,7 @@ impl Streams {
             _ => {}
         }
         self.budget.replace(before, stream.usage(key));
-        if stream.entries.is_empty() {
+        if stream.entries.is_empty() && stream.loaded.is_empty() {
             self.remove_stream(key);
         }
     }
@@ -471,7 +481,11 @@ impl Streams {
     fn release(&self, key: &StreamKey, stream: &Stream) {
         self.budget.replace(stream.usage(key), Usage::NONE);
         self.budget.unpin(stream.pinned_message());
-        refund(&self.budget, &stream.entries, stream.history_end(key));
+        refund(
+            &self.budget,
+            stream.targets_after(0),
+            stream.history_end(key),
+        );
     }
 
     /// Removes and returns the low watermark of an empty stream that is about to receive messages.

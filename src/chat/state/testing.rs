@@ -9,7 +9,7 @@ use crate::state::chunk::StreamState;
 /// Returns a stream with all its messages, or `None` if it has none.
 pub fn state_of(replica: &Replica, now: Millis, key: &StreamKey) -> Option<StreamState> {
     let end = replica.end();
-    let entries = replica.stream(key)?.after(0).cloned().collect();
+    let entries = replica.stream(key)?.targets_after(0).cloned().collect();
     Some(replica.streams().part_of(now, end, key, 0, end, entries))
 }
 

@@ -301,7 +301,7 @@ impl Subscriber {
                     // Only original messages can be ahead. A change is delivered as of its own
                     // offset.
                     let last = entry.changed_at(served.committed);
-                    if cursor < entry.offset && entry.offset < last {
+                    if cursor < entry.offset && entry.offset < last && !entry.is_loaded() {
                         ahead.push(entry.offset..=last);
                     }
                 }

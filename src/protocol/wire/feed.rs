@@ -29,7 +29,6 @@ pub(super) fn write_feed_change(operation: &Operation) -> Option<Box<proto::Feed
     Some(Box::new(proto::FeedChange {
         event: Some(event),
         consumers: reported.consumers.clone().into_proto(),
-        key: reported.key.map(Wire::into_proto),
         for_archive: reported
             .for_archive
             .as_deref()
@@ -51,7 +50,6 @@ pub(super) fn read_feed_change(
     let reported = Reported {
         event: Arc::new(read_event(event, appended)?),
         consumers: Vec::from_proto(proto.consumers)?,
-        key: optional(proto.key)?,
         for_archive: optional(proto.for_archive)?.map(Arc::new),
         operation,
     };
@@ -65,7 +63,6 @@ impl Wire for Consumer {
         i32::from(match self {
             Self::Webhook => proto::Consumer::Webhook,
             Self::Archive => proto::Consumer::Archive,
-            Self::Readers => proto::Consumer::Readers,
         })
     }
 

@@ -372,6 +372,10 @@ impl Wire for Operation {
                 change: Some(change.into_proto()),
                 version: version.into_proto(),
             }),
+            Self::Load { stream, record } => operation::Kind::Load(operation::Load {
+                stream: Some(stream.into_proto()),
+                record: Some(record.into_proto()),
+            }),
             Self::Compact {
                 stream,
                 target,
@@ -498,6 +502,10 @@ impl Wire for Operation {
                 after: number(change.after)?,
                 change: read_change_message(change.change)?,
                 version: Wire::from_proto(change.version)?,
+            },
+            operation::Kind::Load(load) => Self::Load {
+                stream: required(load.stream)?,
+                record: Box::new(required(load.record)?),
             },
             operation::Kind::Compact(compact) => Self::Compact {
                 stream: required(compact.stream)?,
@@ -671,6 +679,7 @@ impl Wire for Entry {
             version: self.version.into_proto(),
             is_restored: self.is_restored(),
             rewritten_at: self.rewritten_at(),
+            loaded_from: self.loaded_from().map(Wire::into_proto),
             revision: self.revision().map(write_revision).map(Box::new),
             message: Some(self.message.into_proto()),
         }
@@ -686,6 +695,9 @@ impl Wire for Entry {
         if proto.rewritten_at > 0 {
             entry.set_rewritten_at(number(proto.rewritten_at)?);
         }
+        if let Some(position) = optional(proto.loaded_from)? {
+            entry.set_loaded_from(position);
+        }
         if let Some(revision) = proto.revision {
             read_revision(*revision, &mut entry)?;
         }
@@ -699,11 +711,10 @@ impl Wire for SnapshotMeta {
     fn into_proto(self) -> Self::Proto {
         let low_watermark =
             |(StreamHash(stream), offset)| snapshot_meta::LowWatermark { stream, offset };
-        let [webhook_events, archive_events, reader_events] = self.feed;
+        let [webhook_events, archive_events] = self.feed;
         proto::SnapshotMeta {
             webhook_events,
             archive_events,
-            reader_events,
             streams: self.streams.into_proto(),
             low_watermarks: self.low_watermarks.into_iter().map(low_watermark).collect(),
             default_low_watermark: self.default_low_watermark,
@@ -718,11 +729,7 @@ impl Wire for SnapshotMeta {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let feed = [
-            proto.webhook_events,
-            proto.archive_events,
-            proto.reader_events,
-        ];
+        let feed = [proto.webhook_events, proto.archive_events];
         ensure(
             feed.iter().all(|offsets| offsets.is_sorted()),
             "order of events",

@@ -3,6 +3,7 @@
 
 mod fairness;
 mod large_rooms;
+mod loaded;
 
 use proptest::prelude::*;
 use ringpost_base::config::WebhookEvent;

@@ -236,20 +236,20 @@ fn deleting_backend_messages_counts_toward_the_users_quota() {
 }
 
 #[test]
-fn limits_the_amendments_per_user_in_a_stream() {
+fn a_stream_unloads_the_message_that_changed_longest_ago() {
     let mut node = Node::new(Budget::default());
     node.enable_archive();
     let lobby = room("lobby");
-    for id in 0..128 {
+    for id in 0..257 {
         let outcome = node.amend(&lobby, change(Edit, &id.to_string(), "2"));
         assert_eq!(outcome, Outcome::Done);
+        if id == 100 {
+            node.accept(&lobby, change(Delete, "0", "null"));
+        }
     }
-    let mut edit = change(Edit, "more", "2");
-    assert_eq!(node.amend(&lobby, edit.clone()), Outcome::RateLimited);
-    edit.set_from_backend();
-    assert_eq!(node.amend(&lobby, edit), Outcome::Done);
-    let delete = change(Delete, "other", "null");
-    assert_eq!(node.amend(&lobby, delete), Outcome::Done);
+    let loaded = node.replica(&lobby).streams().loaded(&lobby);
+    let ids: Vec<_> = loaded.iter().map(|entry| entry.message.id()).collect();
+    assert_eq!((ids.len(), &ids[..2]), (256, &["0", "2"][..]));
 }
 
 #[test]

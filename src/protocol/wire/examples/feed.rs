@@ -94,21 +94,28 @@ fn operations() -> Vec<Operation> {
     let all = joined
         .into_iter()
         .chain(alone.map(|event| (Operation::Barrier, event)));
-    let reported = all.map(|(operation, kind)| Reported {
-        key: matches!(kind, EventKind::Changed(_)).then_some(MessageKey([2; 16])),
-        ..Reported::new(operation, event(kind), Consumer::ALL.into())
-    });
-    reported.map(Operation::from).chain([settle]).collect()
+    let reported =
+        all.map(|(operation, kind)| Reported::new(operation, event(kind), Consumer::ALL.into()));
+    let load = Operation::Load {
+        stream: room("lobby"),
+        record: Box::new(record()),
+    };
+    reported
+        .map(Operation::from)
+        .chain([settle, load])
+        .collect()
 }
 
 pub fn requests() -> Vec<(&'static str, Request)> {
     let partition = PartitionId(300);
     let consumer = Consumer::Webhook;
+    let mut state = StreamState {
+        notice: 17,
+        ..stream()
+    };
+    state.entries[0].set_loaded_from(position(3));
     let content = Chunk {
-        streams: vec![StreamState {
-            notice: 17,
-            ..stream()
-        }],
+        streams: vec![state],
         rows: Vec::new(),
         ids: Vec::new(),
         feed: vec![FeedEntry {
@@ -117,7 +124,7 @@ pub fn requests() -> Vec<(&'static str, Request)> {
             event: event(EventKind::Message(record())).into(),
         }],
         meta: Some(SnapshotMeta {
-            feed: [vec![18], vec![3, 18], vec![20]],
+            feed: [vec![18], vec![3, 18]],
             ..meta()
         }),
     };

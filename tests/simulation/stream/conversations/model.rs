@@ -66,8 +66,7 @@ pub struct Conversation {
     /// The membership calls for each user. Calls for the same user never overlap.
     pub calls: BTreeMap<usize, Vec<(Change, Span)>>,
     pub erasures: Vec<Span>,
-    /// The messages that were changed through the archive. Deleting a message lowers unread counts
-    /// only if the room still stores it.
+    /// The messages that were changed after being loaded from the archive.
     pub amended: BTreeSet<usize>,
     pub reads: Vec<Read>,
     pub patches: Patches,
@@ -147,10 +146,10 @@ impl Conversation {
                 );
             }
         }
-        let amendments = replica.feed().amendments(&self.key).into_iter().flatten();
-        for record in amendments.filter_map(|(_, event)| event.record()) {
+        let loaded = replica.streams().loaded(&self.key).iter();
+        for entry in loaded.filter(|entry| entry.last_change() > entry.offset) {
             self.amended
-                .insert(record.message.id()[1..].parse().expect("a number"));
+                .insert(entry.message.id()[1..].parse().expect("a number"));
         }
         let entries = replica
             .stream(&self.key)
@@ -322,8 +321,7 @@ impl Conversation {
         let possibly_unread = messages().filter(|(number, message)| {
             let is_deleted = message
                 .deletion()
-                .is_some_and(|deletion| deletion.is_in_effect(requested_at, loss))
-                && !self.amended.contains(number);
+                .is_some_and(|deletion| deletion.is_in_effect(requested_at, loss));
             let is_earlier = message.sent.ended_at < read_before
                 && !message.is_open
                 && !loss.is_since(message.sent.started_at);
