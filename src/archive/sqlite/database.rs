@@ -246,8 +246,8 @@ impl Database {
     }
 
     pub fn write(&mut self, batch: &Batch) -> ArchiveResult<Written> {
-        let mut messages = batch.messages.iter();
-        self.has_erased |= messages.any(|write| write.record.message.is_deleted());
+        // Nearly any write can replace private data, such as a member's name or a message's text.
+        self.has_erased = true;
         self.writing(|sql| apply(sql, batch))
     }
 

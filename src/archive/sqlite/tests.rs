@@ -3,14 +3,14 @@
 use std::fs;
 use std::path::PathBuf;
 
-use ringpost_chat::Version;
+use ringpost_chat::{Key, TableKey, Value, Version};
 use rusqlite::{Connection, StatementStatus};
 
 use super::lists::{PAGE, UNLISTED, UNREAD};
 use super::{Database, SqliteStore};
 use crate::conformance::fixtures::{
-    history, list_query, list_row, message, messages, name, numbered, purge, removal, rows, save,
-    tally, write,
+    history, list_query, list_row, message, messages, name, numbered, purge, removal, row, rows,
+    save, tally, write,
 };
 use crate::store::ArchiveStore as _;
 
@@ -110,6 +110,14 @@ async fn the_purge_leaves_no_removed_or_deleted_text_in_the_files() {
     write(store, [messages("r", [deleted])]).await;
     purge(store, None).await;
     assert!(!temp.contains("second secret"));
+
+    let table = || Key::Table(TableKey::new("pins", "a"));
+    let value = Value::Encoded(b"third secret".as_slice().into());
+    write(store, [rows([row("r", table(), value, 1, 1)])]).await;
+    assert!(temp.contains("third secret"));
+    write(store, [rows([row("r", table(), Value::Removed, 2, 2)])]).await;
+    purge(store, None).await;
+    assert!(!temp.contains("third secret"));
 }
 
 #[test]

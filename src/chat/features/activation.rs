@@ -14,7 +14,7 @@ use ringpost_replication::{EpochId, Millis, Offset};
 use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
-use crate::features::{edits, events, passivation, reactions, room_index, tally};
+use crate::features::{archived_rows, edits, events, passivation, reactions, room_index, tally};
 use crate::model::revision::{Compacted, Ending};
 use crate::model::tally::{Milestone, Recount, Run, Tally};
 use crate::model::{
@@ -189,6 +189,10 @@ pub fn finish(
                     version: state.version,
                 },
             );
+            // No later operation reports this tombstone, so the archive would keep the member's
+            // data for as long as the room stays active.
+            let row = archived_rows::current(tx.replica(), &room, key.clone());
+            events::append(tx, &room, EventKind::Rows(row.into_iter().collect()));
         }
         // The background repair indexes the rest of a large room.
         if !state.value.is_tombstone() && changes.len() < passivation::MEMBERS_MAX {

@@ -58,7 +58,7 @@ fn settled(state: &Versioned) -> Versioned {
 }
 
 /// Returns the current state of a row as the archive stores it.
-fn current(replica: &Replica, stream: &StreamKey, key: Key) -> Option<Row> {
+pub(super) fn current(replica: &Replica, stream: &StreamKey, key: Key) -> Option<Row> {
     Some(Row {
         stream: stream.clone(),
         state: settled(replica.rows().get(stream, &key)?),
