@@ -568,9 +568,10 @@ impl<'a> Reader<'a> {
                 Section::Messages(after) => {
                     let query = PageQuery {
                         stream: stream.clone(),
-                        before: None,
+                        at: None,
+                        is_forward: true,
                         around: None,
-                        count: 2 * SAVED_ITEMS,
+                        count: SAVED_ITEMS,
                         bytes_max: SAVED_BYTES,
                         visible_from: Version::default(),
                         user: None,
@@ -748,16 +749,17 @@ impl<'a> Reader<'a> {
                 break;
             }
         }
-        loop {
+        while !page.query.is_forward {
             let (rows, more) = store
                 .page(&expected, &page.query, Side::Before(page.rows_before()))
                 .await?;
             if router.read_served(&stream, |served, sent| {
                 page.read_rows(served, sent, &rows, more)
             })? {
-                return Ok(());
+                break;
             }
         }
+        Ok(())
     }
 
     /// Fails during an outage, so that a read does not search a long feed in vain.

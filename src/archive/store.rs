@@ -208,8 +208,8 @@ pub trait ArchiveStore: Send + Sync {
     async fn rooms(&self, after: Option<&RoomName>, limit: usize) -> ArchiveResult<Vec<RoomName>>;
 
     /// Returns the messages on one side of a key, nearest first, and whether there may be more.
-    /// There is one more than the query's `count`, or than half of it for [`Side::After`], unless
-    /// `bytes_max` ends them earlier.
+    /// There is one more than the query's `count`, or than its `later_count` for [`Side::After`],
+    /// unless `bytes_max` ends them earlier.
     async fn page(
         &self,
         expected: Expected<'_>,

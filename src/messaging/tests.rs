@@ -50,7 +50,7 @@ fn requests() -> [(&'static str, ReadHistory); 3] {
         key: room.clone(),
         at: Some(position(17)),
         latest: 0,
-        reads_archive: false,
+        archived: 0,
         around: None,
         reader: None,
     };

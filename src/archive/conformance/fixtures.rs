@@ -195,7 +195,8 @@ pub async fn purge(store: Store<'_>, oldest: Option<Version>) {
 pub fn page_query(room: &str, count: usize) -> PageQuery {
     PageQuery {
         stream: stream(room),
-        before: None,
+        at: None,
+        is_forward: false,
         around: None,
         count,
         bytes_max: usize::MAX,

@@ -358,7 +358,7 @@ pub(super) fn page(
         Side::After(key) => (
             "AND (version, offset) > (?2, ?3) AND +version >= ?4 ORDER BY version, offset LIMIT ?5",
             key,
-            query.count / 2,
+            query.later_count(),
         ),
     };
     let numbers = [key.version.0, key.offset, lowest.0, count as u64 + 1].map(to_bigint);

@@ -14,12 +14,12 @@ use std::ops::Bound;
 use ringpost_replication::{EpochId, Offset, Position};
 
 use crate::features::events;
-use crate::features::history::{Served, later_half};
+use crate::features::history::{Served, fitting};
 use crate::model::{Entry, MessageName, MessageRecord, PageQuery, SortKey, Version};
 use crate::sender_tombstones::SenderTombstones;
 use crate::state::Replica;
 
-/// A search for the first message at or after [`PageQuery::before`].
+/// A search for the first message at or after [`PageQuery::at`].
 #[derive(Debug)]
 struct Search {
     offset: Offset,
@@ -49,16 +49,19 @@ pub enum Coverage {
 pub struct ArchivePage {
     pub query: PageQuery,
     search: Option<Search>,
-    /// The page ends before this message.
+    /// The first message at or after the position. A backward page ends before it.
     end: Option<MessageRecord>,
-    /// Whether `before` is a known position in this stream. If not, the page has the newest
+    /// Whether the position is known in this stream. If not, a backward page has the newest
     /// messages.
     pub is_known: bool,
+    /// Whether the partition is sure that it has lost no message after the position.
+    pub is_recovered: bool,
     /// The newest messages found so far. One extra is kept to detect whether older ones exist.
     records: BTreeMap<SortKey, MessageRecord>,
     /// The oldest archive row read so far, if the archive may have older ones.
     read_to: Option<SortKey>,
     /// The key of the [`PageQuery::around`] message, once found. It is the last of `records`.
+    /// A forward page has no `records`, and starts after this key.
     target: Option<SortKey>,
     /// The oldest messages after `target` found so far, also with one extra.
     later: BTreeMap<SortKey, MessageRecord>,
@@ -75,6 +78,7 @@ impl ArchivePage {
             search: None,
             end: None,
             is_known: true,
+            is_recovered: false,
             records: BTreeMap::new(),
             read_to: None,
             target: query
@@ -90,20 +94,63 @@ impl ArchivePage {
             top: served.position(served.top()),
             query,
         };
+        if page.query.is_forward {
+            page.locate_start(served);
+            return page;
+        }
         // A position past the end of the log normally selects the newest messages. An empty stream
         // is the exception: after a restart without data, the archive may have higher offsets than
         // the partition.
         let is_empty = served.stream.is_none_or(|stream| stream.entries.is_empty());
         let is_end = |at: &Position| served.is_ahead(*at) && !is_empty;
-        if let Some(at) = page.query.before.filter(|at| !is_end(at)) {
+        if let Some(at) = page.query.at.filter(|at| !is_end(at)) {
             page.locate(served.replica, served.replica.history().with_epoch(at));
             page.is_known |= served.is_ahead(at);
         }
         page
     }
 
-    /// Finds the message that the page ends before. If the stream alone cannot determine it, starts
-    /// a [`Search`] of the feed and the archive.
+    /// Like [`Self::locate`], for a forward page. As when a reader resumes, a position that cannot
+    /// be compared with the messages selects all of them.
+    fn locate_start(&mut self, served: &Served<'_>) {
+        let (history, key) = (served.replica.history(), &self.query.stream);
+        let at = self.query.at.map(|at| served.resolve(key, at));
+        self.is_recovered =
+            at.is_some_and(|at| history.contains(at) && !history.has_loss_after(at));
+        // A conversation's offsets increase even across a loss, because a sync skips the lost ones.
+        let is_comparable = self.is_recovered || served.replica.rows().is_conversation(key);
+        self.query.at =
+            at.filter(|at| is_comparable && (1..=served.committed).contains(&at.offset));
+        if let Some(at) = self.query.at {
+            self.locate(served.replica, at);
+        }
+        if let Some(search) = &mut self.search {
+            search.others_through = served.committed;
+        }
+    }
+
+    /// Returns the key after which a forward page starts.
+    fn start(&self) -> SortKey {
+        let Some(at) = self.query.at else {
+            return SortKey::default();
+        };
+        let Some(next) = &self.end else {
+            return SortKey {
+                version: Version(u64::MAX),
+                offset: 0,
+            };
+        };
+        // The search may have found the message at a former position.
+        let best = self.search.as_ref().and_then(|search| search.best);
+        let is_after = best.map_or(next.position.offset, |(offset, ..)| offset) > at.offset;
+        SortKey {
+            offset: next.position.offset - Offset::from(is_after),
+            ..next.sort_key()
+        }
+    }
+
+    /// Finds the first message at or after a position. If the stream alone cannot determine it,
+    /// starts a [`Search`] of the feed and the archive.
     fn locate(&mut self, replica: &Replica, at: Position) {
         let history = replica.history();
         let key = &self.query.stream;
@@ -120,7 +167,9 @@ impl ArchivePage {
                 .into_iter()
                 .flat_map(|stream| stream.after(at.offset.saturating_sub(1)));
             // A restored message may be older than messages that precede the position.
-            let next = later.find(|entry| entry.offset == at.offset || !entry.is_restored());
+            let next = later.find(|entry| {
+                self.query.is_forward || entry.offset == at.offset || !entry.is_restored()
+            });
             self.end = next.map(|entry| events::record_of(replica, key, entry, 0));
             // An offset below the stream's first may come from an earlier cluster, regardless of
             // its epoch.
@@ -138,7 +187,7 @@ impl ArchivePage {
         self.search = Some(search);
     }
 
-    /// Returns the offset of `before` until a message at that offset is found. The caller must then
+    /// Returns the offset of the position until a message at that offset is found. The caller must then
     /// call [`Self::search_feed`], and [offer](Self::offer) the archive rows from that offset on.
     pub fn search_offset(&self) -> Option<Offset> {
         let search = self.search.as_ref()?;
@@ -208,12 +257,15 @@ impl ArchivePage {
 
     /// Returns whether a message with this key belongs on the page, given those found so far.
     fn belongs(&self, key: SortKey) -> bool {
+        if key.version < self.query.visible_from {
+            return false;
+        }
         if self.is_later(key) {
             let newest = self.later.keys().next_back();
-            return self.later.len() <= self.query.count / 2 || Some(&key) <= newest;
+            return self.later.len() <= self.query.later_count() || Some(&key) <= newest;
         }
         let oldest = self.records.keys().next();
-        key.version >= self.query.visible_from
+        !self.query.is_forward
             && self.end.as_ref().is_none_or(|end| key < end.sort_key())
             && (self.records.len() <= self.query.count || oldest <= Some(&key))
     }
@@ -227,7 +279,7 @@ impl ArchivePage {
         if self.records.len() > self.query.count + 1 {
             self.records.pop_first();
         }
-        if self.later.len() > self.query.count / 2 + 1 {
+        if self.later.len() > self.query.later_count() + 1 {
             self.later.pop_last();
         }
     }
@@ -237,6 +289,9 @@ impl ArchivePage {
         self.records.clear();
         self.later.clear();
         self.top = served.position(served.top());
+        if self.query.is_forward {
+            self.target = Some(self.start());
+        }
         let Some(stream) = served.stream.filter(|_| self.unresolved_target().is_none()) else {
             return Coverage::Incomplete;
         };
@@ -279,6 +334,13 @@ impl ArchivePage {
         // While the end bound is unresolved, we may have selected the wrong messages.
         if self.search.is_some() {
             Coverage::Incomplete
+        } else if self.query.is_forward {
+            // Only the archive knows whether the stream has had an earlier life.
+            if stream.has_dropped {
+                Coverage::Incomplete
+            } else {
+                Coverage::Usable
+            }
         } else if is_rest_hidden || first.is_some_and(is_after_last_loss) && more {
             Coverage::Complete
         } else if is_contiguous && (more || shown.len() == self.query.count)
@@ -359,15 +421,16 @@ impl ArchivePage {
             .map(|(_, record)| record)
     }
 
-    /// See [`later_half`].
-    fn later_half(&self) -> (usize, usize) {
+    /// Returns how many of the records after the target fit on the page, and their total size.
+    fn later_part(&self) -> (usize, usize) {
         let sizes = self.later_records().map(|record| record.shown(None).size());
-        later_half(sizes, self.query.count, self.query.bytes_max)
+        let bytes_max = self.query.bytes_max / if self.query.is_forward { 1 } else { 2 };
+        fitting(sizes, self.query.later_count(), bytes_max)
     }
 
-    /// Returns whether newer messages follow a page that is centered on a message.
+    /// Returns whether newer messages follow a page that is forward or centered on a message.
     pub fn has_newer(&self) -> bool {
-        self.later_read_to.is_some() || self.later.len() > self.later_half().0
+        self.later_read_to.is_some() || self.later.len() > self.later_part().0
     }
 
     /// Adds a message from the feed or the archive. The stream and its tombstones take precedence,
@@ -404,13 +467,19 @@ impl ArchivePage {
                 .and_modify(|known| _ = known.update(record));
             return;
         }
-        if self.end.iter().any(|end| end.is_same(record, dedupe_ms))
+        let is_end = |end: &MessageRecord| end.is_same(record, dedupe_ms);
+        if !self.query.is_forward && self.end.iter().any(is_end)
             || served.replica.rows().removes(key, message, version)
             || sent.covers(message, version)
         {
             return;
         }
         let mut record = record.clone();
+        // As in memory, positions are in the newest epoch, so that every request accepts them.
+        if served.replica.rows().is_conversation(key) && record.position.offset <= served.committed
+        {
+            record.position = served.position(record.position.offset);
+        }
         if served
             .replica
             .rows()
@@ -429,7 +498,9 @@ impl ArchivePage {
         let mut more = self.read_to.is_some() || self.records.len() > self.query.count;
         // The archive may have unread rows before `read_to`, so older records could leave a gap.
         let earlier = self.records.range(self.read_to.unwrap_or_default()..);
-        let (taken, bytes_max) = self.later_half();
+        let (taken, later_bytes) = self.later_part();
+        // The page is filled from its end, and must reach the target.
+        let bytes_max = self.query.bytes_max.max(later_bytes + 1);
         let later: Vec<_> = self.later_records().take(taken).collect();
         for record in earlier.map(|(_, record)| record).chain(later).rev() {
             if page.len() >= self.query.count || bytes >= bytes_max {

@@ -86,25 +86,23 @@ impl<'a> Served<'a> {
     }
 }
 
-/// Determines where a page that is centered on a message ends, given the `sizes` of the later
-/// messages. Returns how many of them to include, and a byte limit that lets the page reach the
-/// target when it is filled from the end.
+/// Returns how many of the messages with these `sizes` fit on a page, and their total size.
 ///
-/// The first later message is included regardless of size, or a reader could never get past it.
-pub fn later_half(
+/// The first one is included regardless of size, or a reader could never get past it.
+pub fn fitting(
     sizes: impl Iterator<Item = usize>,
     count: usize,
     bytes_max: usize,
 ) -> (usize, usize) {
     let mut taken = 0;
     let mut bytes = 0;
-    for size in sizes.take(count / 2) {
+    for size in sizes.take(count) {
         (taken, bytes) = (taken + 1, bytes + size);
-        if bytes >= bytes_max / 2 {
+        if bytes >= bytes_max {
             break;
         }
     }
-    (taken, bytes_max.max(bytes + 1))
+    (taken, bytes)
 }
 
 /// A page of a stream's messages.
@@ -396,7 +394,9 @@ pub fn around(
             .filter(|entry| is_visible(entry.version))
     };
     let sizes = later().map(|entry| entry.shown(served.committed, viewer.user).size());
-    let (taken, bytes_max) = later_half(sizes, count, bytes_max);
+    let (taken, bytes) = fitting(sizes, count / 2, bytes_max / 2);
+    // The page is filled from its end, and must reach the target.
+    let bytes_max = bytes_max.max(bytes + 1);
     let before = later().nth(taken).map(|next| served.position(next.offset));
     latest(view, key, before, count, bytes_max, viewer)
 }

@@ -59,13 +59,15 @@ pub fn is_epoch(text: &str) -> bool {
     (1..=64).contains(&text.len()) && text.bytes().all(is_allowed)
 }
 
-/// Selects the messages that precede a position, or those around a message.
+/// Selects the messages on one side of a position, or those around a message.
 #[derive(Debug, Clone)]
 pub struct PageQuery {
     pub stream: StreamKey,
     /// The page ends before this position. `None` selects the newest messages.
-    pub before: Option<Position>,
-    /// Centers the page on the last message with this name. Mutually exclusive with `before`.
+    pub at: Option<Position>,
+    /// Whether the page starts after `at` instead. `None` then selects the oldest messages.
+    pub is_forward: bool,
+    /// Centers the page on the last message with this name. Mutually exclusive with `at`.
     pub around: Option<MessageName>,
     /// Maximum number of messages, at least 1.
     pub count: usize,
@@ -77,4 +79,15 @@ pub struct PageQuery {
     pub user: Option<UserId>,
     /// See [`MessageRecord::is_same`](crate::MessageRecord::is_same).
     pub dedupe_ms: Millis,
+}
+
+impl PageQuery {
+    /// Returns the maximum number of messages after the position, or after the central message.
+    pub fn later_count(&self) -> usize {
+        if self.is_forward {
+            self.count
+        } else {
+            self.count / 2
+        }
+    }
 }

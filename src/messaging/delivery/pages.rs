@@ -10,8 +10,8 @@ use ringpost_base::rpc::Rpc;
 use ringpost_chat::features::member_check::{MemberCheck, MemberGrant};
 use ringpost_chat::features::{history, member_check};
 use ringpost_chat::{
-    ArchivePage, Command, Consumer, Conversation, Coverage, FollowUp, MessageName, Mode, PageQuery,
-    Position, Resume, StreamHistory, Transaction, Version, View, Viewer,
+    ArchivePage, Command, Conversation, Coverage, FollowUp, MessageName, Mode, PageQuery, Position,
+    Resume, StreamHistory, Transaction, Version, View, Viewer,
 };
 use ringpost_protocol::client::room::PAGE_BYTES;
 use ringpost_protocol::client::{Messages, PAGE_MESSAGES_MAX, Page, Reply};
@@ -33,8 +33,9 @@ pub struct ReadHistory {
     /// If nonzero, reads this many messages before `at`, or the stream's latest messages. If zero,
     /// reads forward from `at`.
     pub latest: u32,
-    /// Allows the owner to continue into its archive. Requires `latest`.
-    pub reads_archive: bool,
+    /// If nonzero, the owner may instead reply with this many messages from its archive. Such a
+    /// page has no changes.
+    pub archived: u32,
     /// Centers the page on this message instead of ending it at `at`. Requires `latest`. The call
     /// fails with `NotFound` if the message is not visible to the reader.
     pub around: Option<MessageName>,
@@ -55,8 +56,8 @@ impl Command for ReadHistory {
     const MODE: Mode = Mode::Query;
 
     fn execute(self, tx: &mut Transaction<'_>) -> Result<HistoryReply, Outcome> {
-        let has_archive = tx.ctx.config.feed.filter.serves(Consumer::Archive);
-        if !(has_archive && self.reads_archive && self.latest > 0) {
+        let is_forward = self.latest == 0;
+        if !tx.ctx.has_archive() || self.archived == 0 || is_forward && self.is_in_memory(tx)? {
             return self.read(tx.ctx, tx.view());
         }
         let visible_from = match self.visible_from(tx.view()) {
@@ -65,9 +66,10 @@ impl Command for ReadHistory {
         };
         let query = PageQuery {
             stream: self.key,
-            before: self.at,
+            at: self.at,
+            is_forward,
             around: self.around,
-            count: self.latest.min(PAGE_MESSAGES_MAX) as usize,
+            count: self.archived.min(PAGE_MESSAGES_MAX) as usize,
             bytes_max: PAGE_BYTES,
             visible_from,
             user: self.reader.map(|reader| reader.user),
@@ -79,6 +81,14 @@ impl Command for ReadHistory {
 }
 
 impl ReadHistory {
+    /// Returns whether the stream has every message after the position. From offset 0 it cannot
+    /// tell, because a stream that has been empty for long enough looks new.
+    fn is_in_memory(&self, tx: &Transaction<'_>) -> Result<bool, Outcome> {
+        let resume = self.at.map_or(Resume::Unknown, Resume::After);
+        let resumed = history::subscribe(tx.ctx, tx.view(), &self.key, resume, false)?;
+        Ok(resumed.recovered == Some(true) && self.at.is_some_and(|at| at.offset > 0))
+    }
+
     /// Reads the page from memory, omitting the messages that are hidden from the reader.
     pub fn read(
         &self,
@@ -132,7 +142,10 @@ impl ReadHistory {
             key,
             at: page.at.filter(|_| page.around.is_none()),
             latest: page.latest().map_or(0, |count| count.max(1)),
-            reads_archive: page.latest() > Some(0),
+            // The archive has each message's current state, but not the positions of its changes.
+            archived: page
+                .latest()
+                .unwrap_or(if page.with_changes { 0 } else { page.limit }),
             around: page.around.clone(),
             reader,
         }

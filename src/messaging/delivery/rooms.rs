@@ -595,7 +595,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 key,
                 at: fetch.from.position(),
                 latest: 0,
-                reads_archive: false,
+                archived: 0,
                 around: None,
                 reader: Some(PageReader { user, grant }),
             })

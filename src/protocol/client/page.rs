@@ -137,9 +137,10 @@ pub struct Messages {
 impl From<&ArchivePage> for Messages {
     fn from(page: &ArchivePage) -> Self {
         let (records, more) = page.messages();
-        let before = page.query.before.filter(|_| page.is_known);
         let last = records.last().map(|record| record.position);
         let newer = page.has_newer();
+        let is_forward = page.query.is_forward;
+        let before = page.query.at.filter(|_| page.is_known && !is_forward);
         let position = before
             .map(|at| last.unwrap_or(at))
             .or(last.filter(|_| newer));
@@ -151,9 +152,11 @@ impl From<&ArchivePage> for Messages {
             messages: messages.collect(),
             position: position.unwrap_or(page.top),
             top: page.top,
-            recovered: (!page.is_known).then_some(false),
-            more,
-            newer,
+            recovered: is_forward
+                .then_some(page.is_recovered)
+                .or((!page.is_known).then_some(false)),
+            more: if is_forward { newer } else { more },
+            newer: newer && !is_forward,
             truncated: false,
         }
     }

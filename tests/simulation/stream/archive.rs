@@ -27,7 +27,8 @@ fn latest(stream: &StreamKey, count: usize) -> PageQuery {
     PageQuery {
         stream: stream.clone(),
         around: None,
-        before: None,
+        at: None,
+        is_forward: false,
         user: None,
         count,
         bytes_max: usize::MAX,
@@ -118,7 +119,7 @@ fn read_pages(
         if !more || ids.len() > 2 * rows.len() + 10_000 {
             return ids;
         }
-        query.before = Some(records[0].position);
+        query.at = Some(records[0].position);
     }
 }
 

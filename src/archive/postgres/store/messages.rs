@@ -116,7 +116,7 @@ pub(super) async fn page(
 ) -> DatabaseResult<(Vec<MessageRecord>, bool)> {
     let (key, count, beyond, order) = match side {
         Side::Before(key) => (key, query.count, "<", "version DESC, last_offset DESC"),
-        Side::After(key) => (Some(key), query.count / 2, ">", "version, last_offset"),
+        Side::After(key) => (Some(key), query.later_count(), ">", "version, last_offset"),
     };
     // The stream's own tombstone bounds the range, which skips a large room's unpurged rows.
     let statement = format!(

@@ -79,7 +79,11 @@ impl HistoryReader {
     /// Adds a fetched page. Returns `true` if another page is needed.
     pub fn add(&mut self, page: &Messages) -> Result<bool, HistoryError> {
         if self.is_strict && page.recovered == Some(false) {
-            return Err(HistoryError::Unrecoverable);
+            // The archive may have the messages, but only a page without changes reads it.
+            let may_be_archived = std::mem::take(&mut self.with_changes);
+            return may_be_archived
+                .then_some(true)
+                .ok_or(HistoryError::Unrecoverable);
         }
         for stored in &page.messages {
             self.bytes += stored.message.size();
@@ -118,6 +122,26 @@ impl HistoryReader {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_position_that_memory_cannot_recover_is_tried_once_without_changes() {
+        let gap = Messages {
+            messages: Vec::new(),
+            position: Position::START,
+            top: Position::START,
+            recovered: Some(false),
+            more: false,
+            newer: false,
+            truncated: false,
+        };
+        let mut reader = HistoryReader::new(Some(("", 7)), false, 50).unwrap();
+        let first = reader.next_page();
+        assert!(first.with_changes);
+        assert_eq!(reader.add(&gap), Ok(true));
+        let second = reader.next_page();
+        assert_eq!((second.at, second.with_changes), (first.at, false));
+        assert_eq!(reader.add(&gap), Err(HistoryError::Unrecoverable));
+    }
 
     #[test]
     fn top_comes_from_the_newest_page() {
