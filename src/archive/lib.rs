@@ -38,9 +38,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use ringpost_base::id::StreamKey;
+use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_base::util::lock::locked;
-use ringpost_chat::Version;
 use ringpost_engine::router::{ArchiveRequest, Router};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -140,14 +139,7 @@ impl Archive {
         let router = self.shared.router();
         loop {
             self.shared.ownership.acquired().await;
-            let age = router.config.node.archive.age_max;
-            let oldest = age.map(|age| {
-                Version::at_ms(
-                    router
-                        .unix_ms()
-                        .saturating_sub(ringpost_base::config::millis(age)),
-                )
-            });
+            let oldest = router.config.streams.oldest_version(router.unix_ms());
             match self.shared.store.purge(oldest).await {
                 Ok(true) => continue,
                 Ok(false) => {}
@@ -157,7 +149,7 @@ impl Archive {
         }
     }
 
-    /// Activates this node's stale rooms, so that passivating them again corrects their list rows.
+    /// Refreshes this node's stale rooms. Passivating them again then corrects their list rows.
     async fn reload(&self, reader: &Reader<'_>) {
         loop {
             self.shared.has_stale_rooms.notified().await;
@@ -184,18 +176,29 @@ impl Archive {
         });
         let stale = store.stale_rooms(&partitions, STALE_ROOMS).await?;
 
-        let loads = futures_util::stream::iter(stale).map(|room| async move {
-            let activated = reader.activate(Wanted::from(&room)).await;
-            activated.ok().map(|()| room)
-        });
-        let active: Vec<_> = loads
-            .buffered(READ_CONNECTIONS / 2)
-            .filter_map(std::future::ready)
-            .collect()
-            .await;
-        if !active.is_empty() {
-            store.set_stale(&active, false).await?;
+        let (refreshed, _) = refresh_all(reader, stale).await;
+        if refreshed.is_empty() {
+            return Ok(false);
         }
-        Ok(!active.is_empty())
+        store.set_stale(&refreshed, false).await?;
+        // A purge may have marked a room again just before that cleared the mark.
+        let (confirmed, failed) = refresh_all(reader, refreshed).await;
+        if !failed.is_empty() {
+            store.set_stale(&failed, true).await?;
+        }
+        Ok(!confirmed.is_empty())
     }
+}
+
+/// Returns the rooms that were [refreshed](Reader::refresh), and those that were not.
+async fn refresh_all(reader: &Reader<'_>, rooms: Vec<RoomName>) -> (Vec<RoomName>, Vec<RoomName>) {
+    let mut results = futures_util::stream::iter(rooms)
+        .map(|room| async move { (reader.refresh(&room).await, room) })
+        // Use at most half of the connections.
+        .buffered(READ_CONNECTIONS / 2);
+    let (mut refreshed, mut failed) = (Vec::new(), Vec::new());
+    while let Some((is_done, room)) = results.next().await {
+        if is_done { &mut refreshed } else { &mut failed }.push(room);
+    }
+    (refreshed, failed)
 }

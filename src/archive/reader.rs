@@ -18,7 +18,7 @@ use ringpost_chat::features::backup::archived::{self, ArchivedPart};
 use ringpost_chat::features::backup::recall::Recalled;
 use ringpost_chat::features::backup::recall::{RecallQuery, Recollection};
 use ringpost_chat::features::passive_list::{ListUserRooms, UserRooms};
-use ringpost_chat::features::{archive_sync, events};
+use ringpost_chat::features::{archive_sync, events, purged};
 use ringpost_chat::{
     ArchivePage, ArchivedRoom, Bookmark, Coverage, Cursor, Key, ListQuery, MessageName,
     MessageRecord, Offset, PageQuery, Part, Replica, RestorePart, RoomHash, SAVED_BYTES, Section,
@@ -506,6 +506,28 @@ impl<'a> Reader<'a> {
                 "an operator gave up conversations that the archive lacks");
         }
         Ok(LostRooms { count, names })
+    }
+
+    // ---- Unread counts --------------------------------------------------------------------------
+
+    /// Activates a stale room, and uncounts its purged messages. Returns whether it has succeeded.
+    pub async fn refresh(&self, name: &RoomName) -> bool {
+        let Shared { port, store, .. } = self.shared;
+        let room = &StreamKey::Room(name.clone());
+        let partition = self.partition_of(name.as_str());
+        if self.activate(name).await.is_err() {
+            return false;
+        }
+        let suspects = match port.write(partition, |tx| purged::begin(tx, room)) {
+            Some(Ok(Some(suspects))) => suspects,
+            begun => return matches!(begun, Some(Ok(None))),
+        };
+        // Whatever had left the feed by now must be in the database.
+        let numbers = async { Ok(store.numbers(&self.expected(room), room).await?) };
+        let Ok(numbers) = self.with_limits(None, numbers).await else {
+            return false;
+        };
+        port.write(partition, |tx| purged::finish(tx, room, &suspects, numbers)) == Some(true)
     }
 
     // ---- Backups --------------------------------------------------------------------------------

@@ -8,8 +8,8 @@ use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::features::archive_sync::Fence;
 use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
 use ringpost_chat::{
-    ArchivedList, ArchivedRoom, Key, ListQuery, MessageName, MessageRecord, Offset, PageQuery,
-    Position, Sequence, SortKey, Version,
+    ArchivedList, ArchivedRoom, Key, ListQuery, MessageName, MessageRecord, Number, Offset,
+    PageQuery, Position, Sequence, SortKey, Version,
 };
 use ringpost_cluster::ring::PartitionId;
 use ringpost_messaging::limits::cpu::CpuCounter;
@@ -28,6 +28,8 @@ pub const LOAD_TOMBSTONES_MAX: usize = 1000;
 pub const LIST_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Maximum number of rooms in [`ArchivedList::unlisted`]. A list that reaches it is partial.
 pub const UNLISTED_MAX: usize = 1000;
+/// Number of a room's newest messages that [`ArchiveStore::numbers`] covers.
+pub const NUMBERS_MAX: usize = 4096;
 
 tokio::task_local! {
     /// Where an embedded database adds the CPU time of the calls in this scope.
@@ -227,6 +229,14 @@ pub trait ArchiveStore: Send + Sync {
         last: Offset,
     ) -> ArchiveResult<Vec<(Position, MessageRecord)>>;
 
+    /// Returns the numbers of a stream's last [`NUMBERS_MAX`] messages by offset and, in addition,
+    /// that of its first one. It skips silent and deleted messages, but may include removed ones.
+    async fn numbers(
+        &self,
+        expected: Expected<'_>,
+        stream: &StreamKey,
+    ) -> ArchiveResult<Vec<Number>>;
+
     /// Returns the last message with this name.
     async fn find(
         &self,
@@ -264,8 +274,8 @@ pub trait ArchiveStore: Send + Sync {
         queries: &[RecallQuery],
     ) -> ArchiveResult<Vec<Recalled>>;
 
-    /// Returns up to `limit` *stale* conversations in these partitions: those whose list rows are
-    /// missing or outdated, and that must be activated once in order to correct them.
+    /// Returns up to `limit` *stale* conversations in these partitions: those whose list rows or
+    /// unread counts may be outdated, and that must be activated once in order to correct them.
     async fn stale_rooms(
         &self,
         partitions: &[PartitionId],
@@ -279,8 +289,8 @@ pub trait ArchiveStore: Send + Sync {
     /// was none to do.
     ///
     /// It deletes the messages and reactions that removals cover, and the messages below the
-    /// version `oldest`. A conversation that loses a message or reaction in its checkpoint's
-    /// window, or has a member whose user was erased, becomes stale and loses its list rows. It
-    /// keeps its checkpoint. Removals themselves are never deleted.
+    /// version `oldest`. A conversation that loses a message or reaction, or has a member whose
+    /// user was erased, becomes stale and loses its list rows. It keeps its checkpoint. Removals
+    /// themselves are never deleted.
     async fn purge(&self, oldest: Option<Version>) -> ArchiveResult<bool>;
 }

@@ -44,6 +44,8 @@ pub struct PartitionConfig {
     pub feed: FeedConfig,
     /// `--passivate-after`. It has no effect without an archive.
     pub passivate_after_ms: Millis,
+    /// `--archive-age`.
+    pub archive_age_ms: Option<Millis>,
 }
 
 /// The event feed's settings. The default disables the feed.
@@ -57,6 +59,12 @@ pub struct FeedConfig {
 }
 
 impl PartitionConfig {
+    /// Returns the version below which `--archive-age` has expired all messages.
+    pub fn oldest_version(&self, unix_ms: u64) -> Option<Version> {
+        let age_ms = self.archive_age_ms?;
+        Some(Version::at_ms(unix_ms.saturating_sub(age_ms)))
+    }
+
     /// Returns the longest retention of any stream's messages, excluding conversations.
     pub(crate) fn age_max_ms(&self, rules: &dyn LimitRules) -> Millis {
         let defaults = self.inboxes.age_max_ms.max(self.rooms.age_max_ms);

@@ -11,7 +11,7 @@ use super::fixtures::{
     page_query, position, purge, removal, rows, stream, tally, user, write,
 };
 use crate::batch::{Batch, GapRow};
-use crate::store::Side;
+use crate::store::{NUMBERS_MAX, Side};
 
 /// Returns one reaction for each user, with its version.
 pub fn reactions(all: &[(&str, u64)]) -> Reactions {
@@ -247,6 +247,29 @@ pub async fn near_returns_the_lowest_offsets_without_content(store: Store<'_>) {
         assert!(found.iter().map(|(at, _)| at.offset).eq(expected));
         assert!(found.iter().all(|(_, one)| one.message.body() == "null"));
     }
+}
+
+pub async fn numbers_are_those_of_the_first_and_the_newest_messages(store: Store<'_>) {
+    let numbers = async || {
+        let mut numbers = store.numbers(&[], &stream("r")).await.unwrap();
+        numbers.sort_unstable();
+        numbers
+    };
+    assert_eq!(numbers().await.len(), 0);
+    let mut records = numbered(1..=4);
+    records[0].count.number = 0;
+    records[2].message = records[2].message.deleted();
+    write(store, [messages("r", records)]).await;
+    assert_eq!(numbers().await, [2, 2, 4]);
+
+    let newest = 5..5 + NUMBERS_MAX as u64;
+    write(store, [messages("r", numbered(newest.clone()))]).await;
+    assert!(
+        numbers()
+            .await
+            .into_iter()
+            .eq([2].into_iter().chain(newest))
+    );
 }
 
 pub async fn the_purge_deletes_expired_messages(store: Store<'_>) {

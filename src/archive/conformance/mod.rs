@@ -60,6 +60,7 @@ cases! {
         removing_a_sender_removes_its_reactions,
         pages_run_from_a_key_in_both_directions,
         near_returns_the_lowest_offsets_without_content,
+        numbers_are_those_of_the_first_and_the_newest_messages,
         the_purge_deletes_expired_messages,
     ],
     rooms: [
@@ -71,8 +72,8 @@ cases! {
         a_load_returns_the_window_and_the_removals,
         a_load_is_limited_but_includes_the_last_numbered_message,
         a_load_returns_only_the_newest_member_tombstones,
-        purging_a_message_in_the_window_makes_a_room_stale,
-        purging_a_reaction_in_the_window_makes_a_room_stale,
+        purging_a_message_makes_a_room_stale,
+        purging_a_reaction_makes_a_room_stale,
         erasing_a_user_reaches_passive_rooms,
         stale_rooms_are_selected_by_partition,
         batches_give_the_same_data_in_any_order,

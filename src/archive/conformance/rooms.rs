@@ -185,7 +185,7 @@ pub async fn a_load_returns_only_the_newest_member_tombstones(store: Store<'_>) 
     assert!(rows.iter().all(|row| row.state.version != Version(3)));
 }
 
-pub async fn purging_a_message_in_the_window_makes_a_room_stale(store: Store<'_>) {
+pub async fn purging_a_message_makes_a_room_stale(store: Store<'_>) {
     for (room, window_start) in [("inside", 2), ("outside", 3), ("expired", 1)] {
         let from = if room == "expired" { "ann" } else { "bob" };
         let at = if room == "expired" { 1 } else { 2 };
@@ -193,26 +193,31 @@ pub async fn purging_a_message_in_the_window_makes_a_room_stale(store: Store<'_>
         let saved = save(room, 10, window_start, vec![list_row("ann", 1)]);
         write(store, [messages(room, records), saved]).await;
     }
+    let other = save("other", 10, 1, vec![list_row("ann", 1)]);
+    write(store, [messages("other", numbered([3])), other]).await;
     write(store, [removal(None, Some("bob"), 9)]).await;
     purge(store, Some(Version(2))).await;
 
-    assert_eq!(sorted(&stale(store).await), ["expired", "inside"]);
+    assert_eq!(
+        sorted(&stale(store).await),
+        ["expired", "inside", "outside"]
+    );
     let list = list(store, "ann").await;
-    assert_eq!(listed(&list), ["outside"]);
-    assert_eq!(sorted(&list.unlisted), ["expired", "inside"]);
+    assert_eq!(listed(&list), ["other"]);
+    assert_eq!(sorted(&list.unlisted), ["expired", "inside", "outside"]);
     assert_eq!(load(store, "inside").await.checkpoint, Some(checkpoint(10)));
 }
 
-pub async fn purging_a_reaction_in_the_window_makes_a_room_stale(store: Store<'_>) {
-    for (room, window_start) in [("inside", 1), ("outside", 2)] {
+pub async fn purging_a_reaction_makes_a_room_stale(store: Store<'_>) {
+    for (room, reactor) in [("erased", "bob"), ("other", "cy")] {
         let mut records = numbered(1..=2);
-        records[0].reactions = reactions(&[("bob", 3)]);
-        let saved = save(room, 10, window_start, vec![list_row("ann", 1)]);
+        records[0].reactions = reactions(&[(reactor, 3)]);
+        let saved = save(room, 10, 1, vec![list_row("ann", 1)]);
         write(store, [messages(room, records), saved]).await;
     }
     write(store, [removal(None, Some("bob"), 9)]).await;
     purge(store, None).await;
-    assert_eq!(stale(store).await, [name("inside")]);
+    assert_eq!(stale(store).await, [name("erased")]);
 }
 
 pub async fn erasing_a_user_reaches_passive_rooms(store: Store<'_>) {

@@ -14,7 +14,7 @@ use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::features::archive_sync::Fence;
 use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
 use ringpost_chat::{
-    ArchivedList, ArchivedRoom, Key, ListQuery, MessageName, MessageRecord, Millis, Offset,
+    ArchivedList, ArchivedRoom, Key, ListQuery, MessageName, MessageRecord, Millis, Number, Offset,
     PageQuery, Position, Sequence, Version,
 };
 use ringpost_cluster::ring::PartitionId;
@@ -311,6 +311,14 @@ impl Database {
         last: Offset,
     ) -> ArchiveResult<Vec<(Position, MessageRecord)>> {
         self.reading(expected, |sql| messages::near(sql, stream, first, last))
+    }
+
+    pub fn numbers(
+        &self,
+        expected: Expected<'_>,
+        stream: &StreamKey,
+    ) -> ArchiveResult<Vec<Number>> {
+        self.reading(expected, |sql| messages::numbers(sql, stream))
     }
 
     pub fn find(

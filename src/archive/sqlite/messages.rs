@@ -5,14 +5,15 @@ use std::collections::BTreeSet;
 
 use ringpost_base::id::{StreamKey, UserId};
 use ringpost_chat::{
-    MessageName, MessageRecord, Millis, Offset, PageQuery, Position, Reactions, SortKey, Version,
+    MessageName, MessageRecord, Millis, Number, Offset, PageQuery, Position, Reactions, SortKey,
+    Version,
 };
 use rusqlite::{Row, params};
 
 use super::sql::{Sql, number, text};
 use crate::batch::{GapRow, MessageWrite, Removal};
 use crate::columns::{self, MessageColumns, to_bigint};
-use crate::store::{ArchiveResult, LOAD_BYTES_MAX, LOAD_MESSAGES_MAX, Side};
+use crate::store::{ArchiveResult, LOAD_BYTES_MAX, LOAD_MESSAGES_MAX, NUMBERS_MAX, Side};
 
 /// The columns that [`read`] expects, followed by [`CONTENT`].
 const HEAD: &str = "sender, id, ts_ms, epoch, offset, version, number, is_caught_up, revision, \
@@ -386,6 +387,16 @@ pub(super) fn near(
         })?);
     }
     Ok(found)
+}
+
+pub(super) fn numbers(sql: Sql<'_>, stream: &StreamKey) -> ArchiveResult<Vec<Number>> {
+    let counted = "SELECT number FROM messages
+                   WHERE stream = ?1 AND number > 0 AND state IS NOT 'deleted' ORDER BY offset";
+    let query = format!(
+        "SELECT * FROM ({counted} DESC LIMIT {NUMBERS_MAX})
+         UNION ALL SELECT * FROM ({counted} LIMIT 1)"
+    );
+    sql.all(&query, [stream.full_name()], |row| number(row, 0))
 }
 
 /// Returns all messages with a name. Their content is omitted.

@@ -21,8 +21,8 @@ use ringpost_base::util::lock::locked;
 use ringpost_chat::features::archive_sync::Fence;
 use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
 use ringpost_chat::{
-    ArchivedList, ArchivedRoom, Key, ListQuery, MessageName, MessageRecord, Offset, PageQuery,
-    Position, Sequence, Version,
+    ArchivedList, ArchivedRoom, Key, ListQuery, MessageName, MessageRecord, Number, Offset,
+    PageQuery, Position, Sequence, Version,
 };
 use ringpost_cluster::ring::PartitionId;
 use ringpost_net::runtime::clock::{Clock as _, SystemClock};
@@ -245,6 +245,16 @@ impl ArchiveStore for SqliteStore {
         let (expected, stream) = (expected.to_vec(), stream.clone());
         let near = move |db: &mut Database| db.near(&expected, &stream, first, last);
         self.run(&self.readers, near).await
+    }
+
+    async fn numbers(
+        &self,
+        expected: Expected<'_>,
+        stream: &StreamKey,
+    ) -> ArchiveResult<Vec<Number>> {
+        let (expected, stream) = (expected.to_vec(), stream.clone());
+        self.run(&self.readers, move |db| db.numbers(&expected, &stream))
+            .await
     }
 
     async fn find(

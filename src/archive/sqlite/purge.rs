@@ -1,6 +1,6 @@
 //! Deletes removed and expired data, a small transaction at a time.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use ringpost_chat::Version;
 use rusqlite::Params;
@@ -56,8 +56,8 @@ fn purge_removals(sql: Sql<'_>) -> ArchiveResult<bool> {
         }
         for serial in &reacted {
             messages::purge_reactions(sql, *serial)?;
-            let query = "SELECT stream, offset FROM messages WHERE serial = ?1";
-            invalidate_windows(sql, &sql.all(query, [serial], |row| Ok(row.try_into()?))?)?;
+            let query = "SELECT stream FROM messages WHERE serial = ?1";
+            invalidate_streams(sql, &sql.all(query, [serial], |row| Ok(row.get(0)?))?)?;
         }
         changed += deleted + reacted.len() * (MESSAGES_MAX / REWRITES_MAX);
         if changed >= MESSAGES_MAX {
@@ -76,28 +76,18 @@ fn delete_messages(sql: Sql<'_>, condition: &str, params: impl Params) -> Archiv
     let statement = format!(
         "DELETE FROM messages
          WHERE serial IN (SELECT serial FROM messages WHERE {condition} LIMIT {MESSAGES_MAX})
-         RETURNING stream, offset"
+         RETURNING stream"
     );
-    let deleted: Vec<(String, i64)> = sql.all(&statement, params, |row| Ok(row.try_into()?))?;
-    invalidate_windows(sql, &deleted)?;
+    let deleted: Vec<String> = sql.all(&statement, params, |row| Ok(row.get(0)?))?;
+    invalidate_streams(sql, &deleted)?;
     Ok(deleted.len())
 }
 
-/// Invalidates the rooms whose checkpoints describe any of these messages, which are given by their
-/// streams and offsets.
-fn invalidate_windows(sql: Sql<'_>, messages: &[(String, i64)]) -> ArchiveResult<()> {
-    let mut highest = BTreeMap::new();
-    for (stream, offset) in messages {
-        if let Some(room) = stream.strip_prefix("room:") {
-            let known = highest.entry(room).or_insert(offset);
-            *known = offset.max(*known);
-        }
-    }
-    for (room, offset) in highest {
-        let in_window = "SELECT 1 FROM rooms WHERE room = ?1 AND window_start <= ?2";
-        if sql.exists(in_window, (room, offset))? {
-            invalidate(sql, room)?;
-        }
+/// Invalidates the rooms among these streams.
+fn invalidate_streams(sql: Sql<'_>, streams: &[String]) -> ArchiveResult<()> {
+    let rooms = streams.iter().filter_map(|name| name.strip_prefix("room:"));
+    for room in rooms.collect::<BTreeSet<_>>() {
+        invalidate(sql, room)?;
     }
     Ok(())
 }
@@ -140,7 +130,7 @@ fn purge_erased_users(sql: Sql<'_>) -> ArchiveResult<bool> {
     Ok(!pending.is_empty())
 }
 
-/// Has a room activated again, because its checkpoint or list rows are no longer correct.
+/// Has a room activated again, because its checkpoint, counts or list rows may be outdated.
 fn invalidate(sql: Sql<'_>, room: &str) -> ArchiveResult<()> {
     rooms::set_stale(sql, room, true)?;
     rooms::unlist(sql, room)

@@ -932,7 +932,7 @@ pub struct ArchiveConfig {
     #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "15m")]
     pub passivate_after: Duration,
 
-    /// Age at which messages are deleted from the archive. Default: forever
+    /// Age at which messages are deleted from the archive and from memory. Default: forever
     #[arg(id = "archive_age", value_name = "TIME", value_parser = parse_duration)]
     pub age_max: Option<Duration>,
 }

@@ -26,6 +26,7 @@ mod offset_samples;
 pub mod passivation;
 pub mod passive_list;
 pub mod prefs;
+pub mod purged;
 pub mod reactions;
 pub mod read_positions;
 pub mod retention;

@@ -7,6 +7,8 @@
 //! A conversation's last message does not keep its epoch from expiring. Only a partition with a
 //! tally retains epochs for `--conversation-age`.
 
+use std::collections::BTreeSet;
+
 use ringpost_base::id::StreamKey;
 use ringpost_replication::{Millis, Offset, StateMachine as _};
 
@@ -15,7 +17,8 @@ use crate::features::offset_samples::OffsetSamples;
 use crate::features::room_tombstones::{self, RoomTombstones};
 use crate::features::{archive_sync, tally};
 use crate::model::limits::LOW_WATERMARK_BYTES;
-use crate::model::{Operation, StreamLimits};
+use crate::model::tally::runs_of;
+use crate::model::{Entry, Operation, Stream, StreamLimits};
 use crate::state::{Replica, State};
 use crate::transaction::Transaction;
 
@@ -68,6 +71,7 @@ impl RetentionPolicy {
                 .min(inbox_ms)
                 .min(room_ms)
                 .min(conversation_ms.unwrap_or(Millis::MAX))
+                .min(config.archive_age_ms.unwrap_or(Millis::MAX))
                 .min(config.absence_ms),
             tombstones_ms: config.absence_ms,
             expires_conversations: !ctx.has_archive() && replica.sync_state().synced_at == 0,
@@ -110,6 +114,13 @@ impl Retention {
     /// Drops everything that has expired. `may_purge_tombstones` is as in [`Self::sweep`].
     pub fn run(&mut self, tx: &mut Transaction<'_>, may_purge_tombstones: bool) {
         let ctx = tx.ctx;
+        let streams = tx.replica().streams().iter();
+        let due = streams.filter(|(_, stream)| outlived(tx, stream).next().is_some());
+        // Hash map order would make simulations nondeterministic.
+        for key in due.map(|(key, _)| key.clone()).collect::<BTreeSet<_>>() {
+            apply_archive_age(tx, &key);
+        }
+
         let replica = tx.replica();
         let limits = |key: &StreamKey| ctx.limits_as(key, replica.rows().is_conversation(key));
         let policy = RetentionPolicy::new(ctx, replica);
@@ -193,6 +204,35 @@ impl Retention {
             Operation::Age { by_ms, longest_ms }
         })
     }
+}
+
+/// Returns a stream's first messages that are older than `--archive-age`.
+fn outlived<'a>(
+    tx: &Transaction<'_>,
+    stream: &'a Stream,
+) -> impl Iterator<Item = &'a Entry> + use<'a> {
+    let oldest = tx.ctx.config.oldest_version(tx.ctx.unix_ms());
+    let committed = stream.through(tx.committed());
+    committed.take_while(move |entry| Some(entry.version) < oldest)
+}
+
+/// Drops the messages that are older than `--archive-age`. Unlike with other limits, no copy of
+/// them remains, so they no longer count as unread, and a conversation's last one is not spared.
+pub(super) fn apply_archive_age(tx: &mut Transaction<'_>, key: &StreamKey) {
+    let Some(stream) = tx.replica().stream(key) else {
+        return;
+    };
+    let Some(through) = outlived(tx, stream).last().map(|entry| entry.offset) else {
+        return;
+    };
+    if !key.is_room() {
+        let unread = stream.read_by(through).count();
+        tx.ctx.counters.expired.inc_by(unread as u64);
+    }
+    let numbers = runs_of(outlived(tx, stream).map(|entry| entry.number));
+    tx.append_all(tally::uncount_all_operation(tx.replica(), key, &numbers));
+    let stream = key.clone();
+    tx.append(&Operation::Drop { stream, through });
 }
 
 /// Returns the offset through which to expire the low watermarks of empty streams, if they are too

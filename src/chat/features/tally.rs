@@ -10,7 +10,7 @@ use std::sync::Arc;
 use ringpost_base::id::StreamKey;
 use ringpost_replication::Offset;
 
-use crate::model::tally::{join, normalize_trail};
+use crate::model::tally::{join, normalize_trail, runs_of};
 use crate::model::{
     Entry, Key, Milestone, Number, Operation, Recount, Run, Tally, Value, Version, Versioned,
     record,
@@ -363,16 +363,24 @@ pub(super) fn note_dropped_operation(
 /// Returns the operation that excludes the deleted message at `offset` from the count.
 pub fn uncount_operation(replica: &Replica, room: &StreamKey, offset: Offset) -> Option<Operation> {
     let entry = replica.stream(room)?.target(offset)?;
-    let first = entry.number;
-    let last = entry.number;
-    let counts = first > 0 && replica.rows().tally(room)?.uncounted_at(first).is_none();
+    // A plain room reuses numbers, so a message from before the conversation may have a later one's.
+    let is_reused =
+        entry.is_loaded() && offset_of(replica, room, entry.number) > entry.original_offset();
+    let deleted = (!is_reused).then_some(entry.number);
+    uncount_all_operation(replica, room, &runs_of(deleted))
+}
+
+/// Returns the operation that excludes these messages from the count, unless they already are.
+pub(super) fn uncount_all_operation(
+    replica: &Replica,
+    room: &StreamKey,
+    runs: &[Run],
+) -> Option<Operation> {
     let recount = Recount {
-        uncounted: vec![Run { first, last }],
+        uncounted: replica.rows().tally(room)?.still_counted(runs),
         ..Recount::default()
     };
-    // A plain room reuses numbers, so a message from before the conversation may have a later one's.
-    let is_reused = entry.is_loaded() && offset_of(replica, room, first) > entry.original_offset();
-    (counts && !is_reused).then(|| finish_recount(replica, room, recount))
+    (!recount.uncounted.is_empty()).then(|| finish_recount(replica, room, recount))
 }
 
 fn finish_recount(replica: &Replica, room: &StreamKey, mut recount: Recount) -> Operation {

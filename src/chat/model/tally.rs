@@ -18,7 +18,7 @@ pub type Number = u64;
 /// Maximum length of [`Tally::trail`]. Beyond it, the older half is downsampled.
 pub const TRAIL_MAX: usize = 256;
 /// Maximum number of [`Tally::uncounted`] runs whose messages are no longer stored. Beyond it, the
-/// oldest runs count as unread again.
+/// oldest runs count as unread again, except for the one that holds the expired messages.
 const UNSTORED_RUNS_MAX: usize = 256;
 
 /// The effect of a new message on its room's counts. The owner computes it, because a replica with
@@ -134,13 +134,6 @@ impl Tally {
         move |read, last| counted_through(last).saturating_sub(counted_through(read))
     }
 
-    /// Returns the uncounted run that contains `number`, if any.
-    pub(crate) fn uncounted_at(&self, number: Number) -> Option<Run> {
-        let index = self.uncounted.partition_point(|run| run.last < number);
-        let run = self.uncounted.get(index).copied();
-        run.filter(|run| run.first <= number)
-    }
-
     /// Returns the parts of `runs` that still count.
     pub fn still_counted(&self, runs: &[Run]) -> Vec<Run> {
         subtract(runs, &self.uncounted)
@@ -168,14 +161,15 @@ impl Tally {
         let unstored = self
             .uncounted
             .partition_point(|run| run.last < recount.stored_from);
+        let expired = usize::from(self.uncounted.first().is_some_and(|run| run.first == 1));
         self.uncounted
-            .drain(..unstored.saturating_sub(UNSTORED_RUNS_MAX));
+            .drain(expired..expired + unstored.saturating_sub(UNSTORED_RUNS_MAX));
         self.uncounted.shrink_to_fit();
     }
 }
 
 /// Returns the numbers in `runs` but not in `others`, which must be sorted and non-overlapping.
-fn subtract(runs: &[Run], others: &[Run]) -> Vec<Run> {
+pub(crate) fn subtract(runs: &[Run], others: &[Run]) -> Vec<Run> {
     let mut rest = Vec::with_capacity(runs.len());
     for &Run { mut first, last } in runs {
         let later = &others[others.partition_point(|other| other.last < first)..];
@@ -191,6 +185,14 @@ fn subtract(runs: &[Run], others: &[Run]) -> Vec<Run> {
         }
     }
     rest
+}
+
+/// Returns numbers as sorted, non-adjacent runs. It skips 0, the number of silent messages.
+pub(crate) fn runs_of(numbers: impl IntoIterator<Item = Number>) -> Vec<Run> {
+    let numbers = numbers.into_iter().filter(|number| *number > 0);
+    let mut runs = numbers.map(|first| Run { first, last: first }).collect();
+    join(&mut runs);
+    runs
 }
 
 /// Sorts runs, and merges those that overlap or are adjacent.
@@ -285,6 +287,14 @@ mod tests {
         uncount(&mut tally, std::iter::empty(), 1001);
         assert_eq!(tally.unread(1000, 2000), 500);
         assert_eq!(tally.unread(0, 2000), 1500 - UNSTORED_RUNS_MAX as u64);
+    }
+
+    #[test]
+    fn expired_messages_never_count_again() {
+        let mut tally = Tally::default();
+        uncount(&mut tally, (1..=1000).chain((1002..2000).step_by(2)), 2001);
+        assert_eq!(tally.uncounted.len(), UNSTORED_RUNS_MAX);
+        assert_eq!(tally.unread(0, 1000), 0);
     }
 
     #[test]

@@ -122,6 +122,7 @@ impl World {
             config: PartitionConfig {
                 feed: FeedConfig::default(),
                 passivate_after_ms: 900_000,
+                archive_age_ms: None,
                 replication: ringpost_replication::Config {
                     min_copies: MinCopies::Fixed(1),
                     repair_after_ms: Some(0),

@@ -87,6 +87,7 @@ impl RouterConfig {
             open_bytes_max: config.limits.open_bytes_max,
             shares: inbox.shares,
             passivate_after_ms: millis(config.archive.passivate_after),
+            archive_age_ms: config.archive.age_max.map(millis),
             feed: FeedConfig {
                 filter: FeedFilter::new(events, config.archive.enabled),
                 bytes_max: percent_of(inbox.node_bytes_max, webhook.feed_share),

@@ -70,6 +70,7 @@ pub fn partition_config() -> PartitionConfig {
     PartitionConfig {
         feed: FeedConfig::default(),
         passivate_after_ms: 900_000,
+        archive_age_ms: None,
         replication: ringpost_replication::Config {
             min_copies: MinCopies::Fixed(1),
             repair_after_ms: Some(0),

@@ -149,6 +149,7 @@ fn config(scenario: &Scenario, pid: Pid) -> RouterConfig {
         },
         user_rooms_max: scenario.user_rooms_max,
         passivate_after_ms: scenario.passivate_after.unwrap_or(3600 * SECOND) / MS,
+        archive_age_ms: None,
         request_timeout: settings.limits.request_timeout,
         ids_ms: 600_000,
         absence_ms: 30 * 24 * 3_600_000,

@@ -17,8 +17,8 @@ use ringpost_archive::{ArchiveResult, ArchiveStore};
 use ringpost_chat::features::archive_sync::Fence;
 use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
 use ringpost_chat::{
-    ArchivedList, ArchivedRoom, Key, ListQuery, MessageName, MessageRecord, Offset, PageQuery,
-    Position, Sequence, Version,
+    ArchivedList, ArchivedRoom, Key, ListQuery, MessageName, MessageRecord, Number, Offset,
+    PageQuery, Position, Sequence, Version,
 };
 use ringpost_cluster::ring::PartitionId;
 use ringpost_net::runtime::clock::Clock as _;
@@ -219,6 +219,21 @@ impl ArchiveStore for Store {
             Effect::None,
             arguments,
             |db, (expected, stream, first, last)| db.near(expected, stream, *first, *last),
+        )
+        .await
+    }
+
+    async fn numbers(
+        &self,
+        expected: Expected<'_>,
+        stream: &StreamKey,
+    ) -> ArchiveResult<Vec<Number>> {
+        let arguments = (expected.to_vec(), stream.clone());
+        self.call(
+            "numbers",
+            Effect::None,
+            arguments,
+            |db, (expected, stream)| db.numbers(expected, stream),
         )
         .await
     }

@@ -3,14 +3,14 @@
 use std::borrow::Cow;
 
 use ringpost_base::id::StreamKey;
-use ringpost_chat::{MessageKey, MessageName, MessageRecord, Offset, PageQuery, Position};
+use ringpost_chat::{MessageKey, MessageName, MessageRecord, Number, Offset, PageQuery, Position};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::DatabaseResult;
+use super::{DatabaseResult, number};
 use crate::columns::{self, MessageColumns, to_bigint};
 use crate::postgres::connection::Connection;
-use crate::store::Side;
+use crate::store::{NUMBERS_MAX, Side};
 
 /// The columns that [`record`] needs besides [`CONTENT`].
 pub(super) const COLUMNS: &str = r#"
@@ -152,6 +152,21 @@ pub(super) async fn page(
     let bytes: i64 = last.map_or(Ok(0), |row| row.try_get("bytes_through"))?;
     let may_have_more = records.len() > count || bytes >= bytes_max;
     Ok((records, may_have_more))
+}
+
+pub(super) async fn numbers(
+    connection: &Connection,
+    stream: &StreamKey,
+) -> DatabaseResult<Vec<Number>> {
+    let counted = format!(
+        "SELECT number FROM ringpost_messages m
+        WHERE stream = $1 AND number > 0 AND state IS DISTINCT FROM 'deleted' ORDER BY {OFFSET}"
+    );
+    let statement = format!("({counted} DESC LIMIT {NUMBERS_MAX}) UNION ALL ({counted} LIMIT 1)");
+    let rows = connection
+        .query(&statement, &[(&stream.full_name(), Type::TEXT)])
+        .await?;
+    rows.iter().map(|row| number(row, "number")).collect()
 }
 
 pub(super) async fn find(

@@ -22,8 +22,8 @@ use ringpost_base::util::lock::locked;
 use ringpost_chat::features::archive_sync::Fence;
 use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
 use ringpost_chat::{
-    ArchivedList, ArchivedRoom, Key, ListQuery, MessageName, MessageRecord, Offset, PageQuery,
-    Position, Sequence, Version,
+    ArchivedList, ArchivedRoom, Key, ListQuery, MessageName, MessageRecord, Number, Offset,
+    PageQuery, Position, Sequence, Version,
 };
 use ringpost_cluster::ring::PartitionId;
 use tokio_postgres::Row;
@@ -305,6 +305,17 @@ impl ArchiveStore for PostgresStore {
     ) -> ArchiveResult<Vec<(Position, MessageRecord)>> {
         self.read(expected, async |connection| {
             messages::near(connection, stream, first, last).await
+        })
+        .await
+    }
+
+    async fn numbers(
+        &self,
+        expected: Expected<'_>,
+        stream: &StreamKey,
+    ) -> ArchiveResult<Vec<Number>> {
+        self.read(expected, async |connection| {
+            messages::numbers(connection, stream).await
         })
         .await
     }

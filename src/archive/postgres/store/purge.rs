@@ -4,7 +4,6 @@ use ringpost_chat::Version;
 use tokio_postgres::types::Type;
 
 use super::DatabaseResult;
-use super::messages::OFFSET;
 use crate::columns::to_bigint;
 use crate::postgres::connection::{Connection, Parameters};
 
@@ -21,12 +20,9 @@ const TOMBSTONES_MAX: usize = 100;
 /// Selects the messages below the version `$1`. Only their first versions are indexed.
 const EXPIRED: &str = "first_version < $1 AND version < $1 ORDER BY first_version";
 
-/// Invalidates the rooms whose checkpoints describe any of the messages in `changed`, which has the
-/// columns `stream` and `last_offset`. Returns no row if `changed` is empty.
+/// Invalidates the rooms among the streams in `changed`. Returns no row if that is empty.
 const INVALIDATE: &str = "SELECT ringpost_invalidate(ARRAY(
-        SELECT substr(stream, 6) FROM changed WHERE starts_with(stream, 'room:') GROUP BY stream
-        HAVING max(last_offset) >= (
-            SELECT window_start FROM ringpost_rooms WHERE room = substr(stream, 6))))
+        SELECT DISTINCT substr(stream, 6) FROM changed WHERE starts_with(stream, 'room:')))
     WHERE EXISTS (SELECT FROM changed)";
 
 /// The cleanup that is due.
@@ -103,7 +99,7 @@ async fn delete(
             DELETE FROM ringpost_messages m WHERE (sender, key, first_version) IN (
                 SELECT sender, key, first_version FROM ringpost_messages WHERE {condition}
                 LIMIT {MESSAGES_MAX} FOR UPDATE SKIP LOCKED)
-            RETURNING stream, {OFFSET} AS last_offset)
+            RETURNING stream)
         {INVALIDATE}"
     );
     Ok(!connection.query(&statement, parameters).await?.is_empty())
@@ -130,7 +126,7 @@ async fn purge_removal(
             WHERE (sender, key, first_version) IN (
                 SELECT sender, key, first_version FROM ringpost_messages WHERE {reacted}
                 LIMIT {REACTED_MAX} FOR UPDATE SKIP LOCKED)
-            RETURNING stream, {OFFSET} AS last_offset),
+            RETURNING stream),
         done AS (
             UPDATE ringpost_removals SET done_at = now()
             WHERE (stream, sender, version) = ($1, $2, $3)
