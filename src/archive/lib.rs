@@ -46,7 +46,7 @@ use tokio::time::timeout;
 
 use self::ownership::Standing;
 pub use self::reader::{READ_CONNECTIONS, READ_TIMEOUT};
-use self::reader::{Reader, Wanted};
+use self::reader::Reader;
 use self::shared::Shared;
 pub use self::store::{ArchiveError, ArchiveResult, ArchiveStore};
 

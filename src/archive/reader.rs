@@ -18,10 +18,10 @@ use ringpost_chat::features::backup::archived::{self, ArchivedPart};
 use ringpost_chat::features::backup::recall::Recalled;
 use ringpost_chat::features::backup::recall::{RecallQuery, Recollection};
 use ringpost_chat::features::passive_list::{ListUserRooms, UserRooms};
-use ringpost_chat::features::{archive_sync, events, purged};
+use ringpost_chat::features::{archive_sync, events, purged, read_positions};
 use ringpost_chat::{
     ArchivePage, ArchivedRoom, Bookmark, Coverage, Cursor, Key, ListQuery, MessageName,
-    MessageRecord, Offset, PageQuery, Part, Replica, RestorePart, RoomHash, SAVED_BYTES, Section,
+    MessageRecord, Offset, PageQuery, Part, ReadMark, Replica, RestorePart, RoomHash, SAVED_BYTES, Section,
     Sequence, Version,
 };
 use ringpost_cluster::ring::PartitionId;
@@ -202,6 +202,22 @@ impl<'a> Reader<'a> {
                 account.add(Duration::from_micros(work::ARCHIVE_US.into()));
                 let rooms = ACCOUNT.scope(account, self.list(*query)).await;
                 router.resume(reply_to, Response::of::<ListUserRooms>(Ok(rooms)));
+            }
+            ArchiveRequest::CountRead {
+                read,
+                response,
+                reply_to,
+            } => {
+                if let Some(account) = reply_to.account() {
+                    account.add(Duration::from_micros(work::ARCHIVE_US.into()));
+                }
+                // The position has committed. Without the database, its count stays rounded down.
+                if self.shared.is_available() {
+                    _ = self
+                        .with_limits(Some(&read.user), self.count_read(&read))
+                        .await;
+                }
+                router.resume(reply_to, response);
             }
             ArchiveRequest::Save { cursor, reply_to } => {
                 let turn = self.bulk.acquire().await;
@@ -515,7 +531,7 @@ impl<'a> Reader<'a> {
         let Shared { port, store, .. } = self.shared;
         let room = &StreamKey::Room(name.clone());
         let partition = self.partition_of(name.as_str());
-        if self.activate(name).await.is_err() {
+        if self.activate(name.into()).await.is_err() {
             return false;
         }
         let suspects = match port.write(partition, |tx| purged::begin(tx, room)) {
@@ -528,6 +544,24 @@ impl<'a> Reader<'a> {
             return false;
         };
         port.write(partition, |tx| purged::finish(tx, room, &suspects, numbers)) == Some(true)
+    }
+
+    /// Counts the messages before a read position as read.
+    async fn count_read(&self, read: &ReadMark) -> Result<(), ReadError> {
+        let Shared { port, store, .. } = self.shared;
+        let ReadMark { room, through, .. } = read;
+        let expected = self.expected(room);
+        let later = store
+            .near(&expected, room, through + 1, Offset::MAX)
+            .await?;
+        let numbers = later.iter().filter(|(at, record)| *at == record.position);
+        let numbers = numbers.map(|(_, record)| record.count.number);
+        if let Some(next) = numbers.filter(|number| *number > 0).min() {
+            port.write(self.partition_of(room.as_str()), |tx| {
+                tx.append_all(read_positions::count_operation(tx.replica(), read, next));
+            });
+        }
+        Ok(())
     }
 
     // ---- Backups --------------------------------------------------------------------------------

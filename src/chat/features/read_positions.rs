@@ -9,10 +9,10 @@ use ringpost_replication::{Offset, Position};
 use serde::{Deserialize, Serialize};
 
 use crate::features::{retention, tally};
-use crate::model::{Key, MembershipRecord, Number, Operation, Versioned};
+use crate::model::{Key, MembershipRecord, Number, Operation, ReadMark, Versioned};
 use crate::state::Replica;
 use crate::transaction::command::Command;
-use crate::transaction::{Event, Mode, Transaction};
+use crate::transaction::{Event, FollowUp, Mode, Transaction};
 
 /// Moves a member's read position forward. Replies with the number of replicas that store it.
 ///
@@ -60,12 +60,37 @@ impl Command for MarkRead {
             }
             tx.append(&operation);
         }
+        let read = ReadMark {
+            room,
+            user: self.user,
+            through,
+        };
+        if tx.ctx.has_archive() && count_operation(tx.replica(), &read, Number::MAX).is_some() {
+            tx.follow_up(FollowUp::CountRead(read));
+        }
         Ok(0)
     }
 
     fn committed(_: u8, copies: u8) -> u8 {
         copies
     }
+}
+
+/// Returns the operation that corrects a member's count, given the number of the archive's `next`
+/// message after the position, or `None` if it would change nothing.
+pub fn count_operation(replica: &Replica, read: &ReadMark, next: Number) -> Option<Operation> {
+    let key = Key::Member(read.user.clone());
+    let (before, version) = replica.rows().member_record(&read.room, &key)?;
+    let known = tally::number_after(replica, &read.room, read.through)?;
+    let count = next.min(known).saturating_sub(1);
+    (count > before.count && read.through <= before.read).then(|| {
+        let record = MembershipRecord {
+            count,
+            details: before.details.between(count, Number::MAX),
+            ..*before
+        };
+        Operation::put(&read.room, key, Versioned::member(record, version))
+    })
 }
 
 /// Marks a user's inbox as read up to a position. Unknown positions are ignored.

@@ -50,6 +50,20 @@ pub(crate) fn number_at(replica: &Replica, room: &StreamKey, offset: Offset) -> 
         .max(stored.map_or(0, |entry| entry.number))
 }
 
+/// Returns the number of the first message after `offset`, if there is one. The result may be too
+/// high if that message is no longer stored.
+pub(crate) fn number_after(replica: &Replica, room: &StreamKey, offset: Offset) -> Option<Number> {
+    let tally = replica
+        .rows()
+        .tally(room)
+        .filter(|tally| tally.offset > offset)?;
+    let dropped = tally.trail.iter().find(|point| point.offset > offset);
+    let stream = replica.stream(room);
+    let stored = stream.and_then(|stream| stream.after(offset).find(|entry| entry.number > 0));
+    let dropped = dropped.map_or(tally.number, |point| point.number);
+    Some(stored.map_or(dropped, |entry| entry.number.min(dropped)))
+}
+
 /// Returns the number of a room's first stored message, or the next number if there is none.
 pub(crate) fn stored_from(replica: &Replica, room: &StreamKey) -> Number {
     let first = replica.streams().numbered(room).next();

@@ -139,6 +139,15 @@ pub struct ArchivedRoom {
     pub is_truncated: bool,
 }
 
+/// A member's read position among messages that have left memory. The tally's trail has only some
+/// of those, so the number of messages before the position has been rounded down.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReadMark {
+    pub room: StreamKey,
+    pub user: UserId,
+    pub through: Offset,
+}
+
 /// The content of an [`Operation::Activate`](crate::Operation::Activate).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Activation {

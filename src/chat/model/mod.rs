@@ -30,8 +30,8 @@ pub(crate) mod timeline;
 pub(crate) mod version;
 
 pub use self::archive::{
-    Activation, ArchivedRoom, Checkpoint, ListRow, Outline, RoomHash, RoomImage, Sequence, Stub,
-    SyncState,
+    Activation, ArchivedRoom, Checkpoint, ListRow, Outline, ReadMark, RoomHash, RoomImage,
+    Sequence, Stub, SyncState,
 };
 pub use self::budget::{Account, Budget, FeedUsage, Shortage, Usage};
 pub use self::data::{Alerts, Data, MEMBER_DATA_BYTES_MAX, Prefs, PrefsPatch, ROOM_DATA_BYTES_MAX};

@@ -6,7 +6,7 @@ use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::rpc::Call;
 use ringpost_replication::Offset;
 
-use crate::model::{Consumer, IndexChange, MessageKey, MessageName, Permissions, Version};
+use crate::model::{Consumer, IndexChange, MessageKey, MessageName, Permissions, ReadMark, Version};
 use crate::sender_tombstones::SenderTombstone;
 
 /// An action for the router, regardless of whether the transaction commits.
@@ -64,4 +64,6 @@ pub enum FollowUp {
     ReadArchive(Box<PageQuery>),
     /// Reply with the result of this query instead.
     ListArchive(Box<ListQuery>),
+    /// Look up this position in the archive, and correct the member's unread count.
+    CountRead(ReadMark),
 }

@@ -4,7 +4,8 @@
 use ringpost_base::id::RoomName;
 use ringpost_base::id::UserId;
 use ringpost_chat::ListQuery;
-use ringpost_chat::{ArchivePage, Coverage, Cursor, Lookup, RestorePart};
+use ringpost_chat::{ArchivePage, Coverage, Cursor, Lookup, ReadMark, RestorePart};
+use ringpost_messaging::subsystem::Response;
 
 use ringpost_messaging::limits::cpu::CpuCounter;
 
@@ -35,6 +36,12 @@ pub enum ArchiveRequest {
     /// [`ListUserRooms`](ringpost_chat::features::passive_list::ListUserRooms).
     List {
         query: Box<ListQuery>,
+        reply_to: Continuation,
+    },
+    /// Corrects a member's unread count. `reply_to` must be resumed with `response` in any case.
+    CountRead {
+        read: ReadMark,
+        response: Response,
         reply_to: Continuation,
     },
     /// Reads the part of a backup at a [`Bookmark::Archived`](ringpost_chat::Bookmark::Archived).

@@ -374,6 +374,9 @@ impl Shard {
             | ArchiveRequest::Restore { reply_to, .. } => {
                 self.respond(ctx, reply_to, Outcome::Busy.into());
             }
+            ArchiveRequest::CountRead {
+                response, reply_to, ..
+            } => self.respond(ctx, reply_to, response),
             ArchiveRequest::List { query, reply_to } => {
                 let rooms = UserRooms::without_archive(*query);
                 self.respond(ctx, reply_to, Response::of::<ListUserRooms>(Ok(rooms)));
@@ -1081,6 +1084,14 @@ impl Shard {
             Next::ListArchive(query, reply_to) => self
                 .outputs
                 .push(Output::Archive(ArchiveRequest::List { query, reply_to })),
+            Next::CountRead(read, response, reply_to) => {
+                self.outputs
+                    .push(Output::Archive(ArchiveRequest::CountRead {
+                        read,
+                        response,
+                        reply_to,
+                    }));
+            }
             Next::ReadArchive(page, Coverage::Complete, to) => {
                 let reply = archive_answer(&page, Coverage::Complete);
                 self.respond(ctx, to, Response::of::<ReadHistory>(reply));

@@ -14,8 +14,8 @@ use ringpost_chat::features::members::{ENTRIES_MAX, Expel};
 use ringpost_chat::features::room_index;
 use ringpost_chat::features::room_index::{UserIndex, WriteIndex};
 use ringpost_chat::{
-    ArchivePage, Conversation, Coverage, FollowUp, Handler, IndexChange, Mode, Permissions, Reply,
-    Store, Version,
+    ArchivePage, Conversation, Coverage, FollowUp, Handler, IndexChange, Mode, Permissions,
+    ReadMark, Reply, Store, Version,
 };
 use ringpost_chat::{ArchivedRoom, ListQuery};
 use ringpost_cluster::ring::PartitionId;
@@ -51,6 +51,8 @@ pub enum Next<C> {
     ReadArchive(Box<ArchivePage>, Coverage, C),
     /// Run this query in the archive, then respond with the result.
     ListArchive(Box<ListQuery>, C),
+    /// Look up this position in the archive, then send the response.
+    CountRead(ReadMark, Response, C),
 }
 
 /// Committed changes to send to other owners, and the command that is waiting for them to arrive.
@@ -248,6 +250,9 @@ fn finish<W, C>(
                 }
                 Err(outcome) => Next::Respond(reply_to, outcome.into()),
             };
+        }
+        Some(FollowUp::CountRead(read)) => {
+            return Next::CountRead(read, Response::done(ReplyBody::Call(reply)), reply_to);
         }
         Some(FollowUp::ListArchive(query)) => return Next::ListArchive(query, reply_to),
         Some(FollowUp::Announce(change, permissions, activated)) => {
