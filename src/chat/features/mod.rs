@@ -69,7 +69,7 @@ pub(crate) const TRIGGERS: &Triggers = &Triggers {
     before: &[
         reactions::unreact_trigger,
         events::report_unfinished_trigger,
-        unread_counts::preserve_mentions_trigger,
+        unread_counts::preserve_unread_trigger,
     ],
     after: &[
         tally::recount_trigger,

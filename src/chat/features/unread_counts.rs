@@ -7,8 +7,9 @@
 //! - An open message is not unread yet.
 //! - A message that was open becomes unread when it ends, even if the member read its beginning.
 //!
-//! The last two are computed from the stream, so once such a message is dropped, it counts at its
-//! original position like any other. Silent messages have no number and need no correction.
+//! The last two are computed from the stream. Once such a message is dropped, it counts at its
+//! original position, so the members who have read only its beginning are rewound to before it.
+//! Silent messages have no number and need no correction.
 //!
 //! Mentions are counted from a per-user index in the stream. Before a message is dropped, its
 //! number is added to the memberships of the mentioned users who have not read it.
@@ -20,9 +21,10 @@ use ringpost_base::id::{StreamKey, UserId};
 use ringpost_replication::Offset;
 
 use crate::features::tally;
+use crate::model::tally::{runs_of, subtract};
 use crate::model::{
     Arrival, Count, Entry, Key, MembershipRecord, Mentions, Message, Number, NumberSet, Operation,
-    Run, Sender, Stream, Tally, Versioned,
+    Run, Sender, Stream, Tally, Versioned, record,
 };
 use crate::state::Replica;
 use crate::transaction::Transaction;
@@ -142,34 +144,34 @@ fn counter<'a, F>(
     }
 }
 
-/// Rewinds a member's count to before the first message whose ending is unread. The member's own
-/// later messages stay read. Finding those takes a scan per member, so the count is rewound by at
-/// most [`CORRECTIONS_MAX`].
+/// Rewinds a member's count to before the first message whose ending is unread. The unread count
+/// stays the same, because the messages that were read since are listed like the member's own.
 pub(crate) fn rewind_to_unread_endings(
     replica: &Replica,
     room: &StreamKey,
     user: &UserId,
     member: &mut MembershipRecord,
 ) {
-    let Counter { endings, .. } =
-        counter(replica, (), 0, room, member.read, Number::MAX, Offset::MAX);
-    let unread = endings.iter().filter(|ending| ending.is_for(user, member));
-    let first = unread
-        .map(|ending| ending.entry)
-        .filter(|entry| member.count < entry.number + CORRECTIONS_MAX as Number)
-        .min_by_key(|entry| entry.number);
-    let Some((first, stream)) = first.zip(replica.stream(room)) else {
+    let counter = counter(
+        replica,
+        |_, _| 0,
+        0,
+        room,
+        member.read,
+        Number::MAX,
+        Offset::MAX,
+    );
+    let unread = runs_of(counter.partly_read(user, member).map(|entry| entry.number));
+    let Some(&Run { first, .. }) = unread.first() else {
         return;
     };
-    let passed = stream
-        .after(first.offset)
-        .take_while(|entry| entry.number <= member.count);
-    let own =
-        passed.filter(|entry| entry.message.from() == user.as_str() && !entry.message.is_silent());
-    member.details = member
-        .details
-        .with(|details| own.for_each(|entry| details.own.insert(entry.number)));
-    member.count = member.count.min(first.number.saturating_sub(1));
+    let last = member.count;
+    member.count = first - 1;
+    member.details = member.details.with(|details| {
+        for run in subtract(&[Run { first, last }], &unread) {
+            details.own.insert_run(run);
+        }
+    });
 }
 
 /// Returns a counter for all of a room's members. It includes uncommitted changes.
@@ -211,22 +213,33 @@ pub fn counter_for_one<'a>(
     )
 }
 
-/// The trigger that records unread mentions in the memberships before their messages are dropped.
-pub(super) fn preserve_mentions_trigger(
+/// The trigger that records unread endings and mentions in the memberships before their messages
+/// are dropped.
+pub(super) fn preserve_unread_trigger(
     tx: &Transaction<'_>,
     operation: &Operation,
 ) -> Vec<Operation> {
     let replica = tx.replica();
-    let has_mentions = |stream: &Stream| {
-        stream
-            .changes
-            .iter()
-            .any(|index| !index.mentions.is_empty())
-    };
-    let Some((room, dropped)) = replica.streams().dropped_by(operation, has_mentions) else {
+    let has_changes = |stream: &Stream| stream.changes.is_some();
+    let Some((room, dropped)) = replica.streams().dropped_by(operation, has_changes) else {
         return Vec::new();
     };
+    let dropped: Vec<_> = dropped.filter(|entry| entry.number > 0).collect();
     let mut changed = BTreeMap::new();
+    let endings = dropped.iter().filter_map(|entry| entry.ending());
+    if let Some(ending) = endings.map(|ending| ending.offset).max() {
+        for (key, state, _) in replica.rows().of(room, Some(&Key::Members)) {
+            if let Key::Member(user) = key
+                && let Some((before, version)) = record(Some(state), replica.rows().erased(room))
+                && before.read < ending
+                && before.count >= dropped[0].number
+            {
+                let mut member = before.clone();
+                rewind_to_unread_endings(replica, room, user, &mut member);
+                changed.extend((member != *before).then(|| (key.clone(), (member, version))));
+            }
+        }
+    }
     for entry in dropped {
         let mentioned = entry
             .mentions_as_of(Offset::MAX)
@@ -238,7 +251,7 @@ pub(super) fn preserve_mentions_trigger(
             .map(Key::Member)
         {
             if let Some((member, version)) = replica.rows().member_record(room, &key)
-                && entry.number > member.count
+                && entry.number > changed.get(&key).map_or(member, |(member, _)| member).count
             {
                 let (member, _) = changed
                     .entry(key)

@@ -142,7 +142,8 @@ impl MembershipRecord {
 /// The membership fields that usually have their default values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MemberDetails {
-    /// The member's own messages after [`MembershipRecord::count`]. They never count as unread.
+    /// The messages after [`MembershipRecord::count`] that never count as unread: the member's own,
+    /// and those that were read before the count was rewound.
     pub own: NumberSet,
     /// The dropped messages after [`MembershipRecord::count`] that mention the member.
     pub mentioned: NumberSet,

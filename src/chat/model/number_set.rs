@@ -49,11 +49,15 @@ impl NumberSet {
     }
 
     pub(crate) fn insert(&mut self, number: Number) {
-        self.0.reserve_exact(1);
-        self.0.push(Run {
+        self.insert_run(Run {
             first: number,
             last: number,
         });
+    }
+
+    pub(crate) fn insert_run(&mut self, run: Run) {
+        self.0.reserve_exact(1);
+        self.0.push(run);
         join(&mut self.0);
         if self.0.len() > Self::RUNS_MAX {
             // Shift the oldest run forward to merge it with the next. Unread counts stay correct

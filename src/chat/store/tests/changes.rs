@@ -454,7 +454,7 @@ fn restore_keeps_later_messages_read_when_an_old_open_message_has_ended() {
     }
     chat.send(change("end", Finish, "m", r#""b""#));
     assert_eq!(chat.unread(["bob"]), [1]);
-    assert_eq!(restored(&mut chat).unread(["bob"]), [0]);
+    assert_eq!(restored(&mut chat).unread(["bob"]), [1]);
 }
 
 /// Returns a new node with a backup of the room.
