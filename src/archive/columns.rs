@@ -163,6 +163,9 @@ struct MetaColumn<'a> {
     is_silent: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     mentions: Vec<Cow<'a, str>>,
+    /// See [`MessageRecord::ended`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ended: Option<i64>,
 }
 
 impl<'a> MessageColumns<'a> {
@@ -177,6 +180,7 @@ impl<'a> MessageColumns<'a> {
             is_unsigned: meta.is_unsigned,
             is_silent: meta.is_silent,
             mentions: mentions.map(Cow::from).collect(),
+            ended: (record.ended > 0).then(|| to_bigint(record.ended)),
         };
         let (reactions, reactors) = write_reactions(&record.reactions).unzip();
         Self {
@@ -261,6 +265,7 @@ impl<'a> MessageColumns<'a> {
         let position = position(&self.epoch, self.offset)?;
         Ok(MessageRecord {
             revision: Version(from_bigint(self.revision)?),
+            ended: from_bigint(column.ended.unwrap_or(0))?,
             reactions,
             count: Count { number, sender },
             ..MessageRecord::new(message, position, Version(from_bigint(self.version)?))

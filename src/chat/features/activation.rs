@@ -412,12 +412,18 @@ fn replay(activation: &mut Activation, rows: &mut BTreeMap<Key, Row>, messages: 
         let mut entry = entry_of(record, false);
         entry.set_reactions(record.reactions.clone(), 0, record.revision);
         if record.revision.0 > 0 {
+            // The ending decides who has read the message, so it stands in for the last change.
+            let version = record.revision;
+            let ended = Some(record.ended)
+                .filter(|ended| (entry.offset + 1..activation.low_watermark).contains(ended));
+            let compacted = Compacted {
+                offset: ended.unwrap_or(0),
+                version,
+                except: None,
+            };
             entry.set_changes(
-                Compacted {
-                    version: record.revision,
-                    ..Compacted::default()
-                },
-                None,
+                compacted,
+                ended.map(|offset| Ending { offset, version }),
                 [],
             );
         }

@@ -276,11 +276,13 @@ pub(crate) fn record_of(
 ) -> MessageRecord {
     let appended = || replica.history().operation(entry.offset);
     let position = entry.loaded_from().or_else(appended);
+    let ending = entry.ending().filter(|ending| ending.offset <= through);
     MessageRecord {
         message: entry.as_of(through),
         position: position.unwrap_or_else(|| replica.history().position(entry.offset)),
         version: entry.version,
         revision: entry.version_as_of(through),
+        ended: ending.map_or(0, |ending| ending.offset),
         reactions: entry.reactions_as_of(through),
         cause: None,
         count: Count {

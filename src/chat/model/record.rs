@@ -18,6 +18,8 @@ pub struct MessageRecord {
     pub version: Version,
     /// The version of its last change, or 0.
     pub revision: Version,
+    /// The offset of the change that closed the message, or 0 if it was never open or still is.
+    pub ended: Offset,
     /// The reactions as of `revision`.
     pub reactions: Reactions,
     /// The latest reaction, if the record exists only because reactions changed.
@@ -44,6 +46,7 @@ impl MessageRecord {
             position,
             version,
             revision: Version::default(),
+            ended: 0,
             reactions: Reactions::NONE,
             cause: None,
             count: Count::default(),
@@ -102,7 +105,7 @@ impl MessageRecord {
         }
         if is_later {
             (self.message, self.revision) = (other.message.clone(), other.revision);
-            self.reactions = other.reactions.clone();
+            (self.reactions, self.ended) = (other.reactions.clone(), other.ended);
         }
         is_later
     }

@@ -83,6 +83,7 @@ impl Wire for MessageRecord {
             position: Some(self.position.into_proto()),
             version: self.version.into_proto(),
             revision: self.revision.into_proto(),
+            ended: self.ended,
             reactions: self.reactions.into_proto(),
             number: self.count.number,
             is_caught_up: write_sender(self.count.sender),
@@ -109,6 +110,7 @@ fn read_record(
         position: required(proto.position)?,
         version: Wire::from_proto(proto.version)?,
         revision: Wire::from_proto(proto.revision)?,
+        ended: number(proto.ended)?,
         reactions: Wire::from_proto(proto.reactions)?,
         count: Count {
             number: number(proto.number)?,

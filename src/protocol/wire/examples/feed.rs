@@ -15,6 +15,7 @@ fn record() -> MessageRecord {
         position: position(18),
         version: VERSION,
         revision: Version(5),
+        ended: 19,
         count: Count {
             number: 7,
             sender: ringpost_chat::Sender::CaughtUp,
