@@ -1,6 +1,7 @@
 //! Tests for passivation, activation and syncs, and the fixtures that they share.
 
 mod backlog;
+mod counts;
 mod database;
 mod indexes;
 mod passivation;
