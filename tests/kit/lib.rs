@@ -6,6 +6,7 @@
 //!   with the server, so that a bug cannot cancel itself out on both ends.
 //! - [`ledger`] checks a workload against the delivery guarantees, and [`Rng`] makes its choices
 //!   reproducible. [`workload`] has ready-made ones for fault tests.
+//! - [`answers`] compares reads from memory with reads from the archive.
 //! - [`wait`] polls for conditions with deadlines.
 
 #![allow(
@@ -17,6 +18,7 @@
 // The alternative, `write!` to a `String`, needs an `expect` even though it cannot fail.
 #![allow(clippy::format_push_string)]
 
+pub mod answers;
 pub mod backend;
 pub mod client;
 pub mod cluster;

@@ -3,6 +3,7 @@
 //! `.ci/run tools long` runs all of them, and `cargo test --test nodes_long chat::rooms::` one area.
 
 mod chat {
+    pub mod answers;
     pub mod conversations;
     pub mod inbox;
     pub mod removals;

@@ -3,6 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
+use ringpost_testkit::answers::{self, Database};
 use ringpost_testkit::{Client, Cluster, Node, Signal, TIMEOUT, holds_for, scaled, wait_until};
 use serde_json::{Value, json};
 
@@ -345,4 +346,9 @@ fn editing_a_message_that_only_the_archive_has_does_not_keep_its_room_active() {
         "rooms/a/messages?around_id=answer&around_from=bob&limit=1",
     );
     assert_eq!(pluck(&page["messages"], "body"), json!(["edited"]));
+}
+
+#[test]
+fn a_short_history_has_one_answer_wherever_its_data_is() {
+    answers::check(Database::Sqlite, 1, 2);
 }
