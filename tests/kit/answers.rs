@@ -225,6 +225,10 @@ impl History {
 struct Variant {
     cluster: Cluster,
     _database: Option<Postgres>,
+    /// Whether its rooms come from an export, which has two known differences. It lacks the time at
+    /// which most members were added, by which lists sort a room without messages. And the import
+    /// moves a read position over the member's own next messages.
+    is_imported: bool,
 }
 
 impl Variant {
@@ -249,6 +253,7 @@ impl Variant {
         Some(Self {
             cluster,
             _database: server,
+            is_imported: false,
         })
     }
 
@@ -374,16 +379,24 @@ impl Variant {
     }
 
     /// Returns the results of all reads by name, or a contradiction between them.
-    fn answers(&self) -> Result<Value, String> {
+    fn answers(&self, for_import: bool) -> Result<Value, String> {
         // The lists come first, because every other read activates its room.
         let mut lists = USERS.map(|user| self.get(&format!("users/{user}/rooms")));
         let mut answers = Map::new();
         for room in (0..ROOMS).map(|room| format!("r{room}")) {
             let (messages, mut answer) = self.messages(&room)?;
+            let read_count = |user: &str, read: &Value| {
+                let read = read_part(&messages, read).len();
+                let later = messages[read..].iter();
+                read + later
+                    .take_while(|next| for_import && !counts_for(user, next))
+                    .count()
+            };
             answer["data"] = self.get(&format!("rooms/{room}/data"));
             answer["members"] = self.get(&format!("rooms/{room}/members"));
             for member in answer["members"]["members"].as_array_mut().unwrap() {
-                member["read"] = read_part(&messages, &member["read"]).len().into();
+                member["read"] =
+                    read_count(member["user"].as_str().unwrap(), &member["read"]).into();
             }
             for (user, list) in USERS.iter().zip(&mut lists) {
                 let mut entries = list["rooms"].as_array_mut().unwrap().iter_mut();
@@ -397,14 +410,19 @@ impl Variant {
                         json!({"type": "history", "stream": stream, "since": since, "limit": 3});
                     self.ask(user, request)
                 };
+                let first_unread = || page(entry["read"].clone())["messages"].take();
                 answer[user] = json!({
                     "first visible": page(json!({"epoch": "0", "offset": 0})),
                     // A list row from before a rebuild has a position that cannot be recovered.
-                    "first unread": page(entry["read"].clone())["messages"],
+                    "first unread": (!for_import).then(first_unread),
                 });
-                entry["read"] = read_part(&messages, &entry["read"]).len().into();
+                entry["read"] = read_count(user, &entry["read"]).into();
             }
             answers.insert(room, answer);
+        }
+        for list in lists.iter_mut().filter(|_| for_import) {
+            let entries = list["rooms"].as_array_mut().unwrap();
+            entries.sort_by_key(|entry| entry["room"].to_string());
         }
         answers.extend(USERS.map(String::from).into_iter().zip(lists));
         Ok(portable(answers.into()))
@@ -458,11 +476,13 @@ fn read_part<'a>(messages: &'a [Value], read: &Value) -> &'a [Value] {
     &messages[..messages.partition_point(|message| Position::of(message).offset <= read)]
 }
 
+fn counts_for(user: &str, message: &Value) -> bool {
+    message["from"] != user && message["silent"] != true && message["state"] != "deleted"
+}
+
 /// Checks a list entry against the room's messages, since all variants could share a mistake.
 fn check_unread(user: &str, entry: &Value, messages: &[Value]) -> Result<(), String> {
-    let counts = |message: &&Value| {
-        message["from"] != user && message["silent"] != true && message["state"] != "deleted"
-    };
+    let counts = |message: &&Value| counts_for(user, message);
     let (read, unread) = messages.split_at(read_part(messages, &entry["read"]).len());
     let least = unread.iter().filter(counts).count();
     // A page does not tell whether a streamed message ended after the read position.
@@ -521,10 +541,10 @@ fn compare(in_memory: &Variant, other: &Variant, stage: &str) {
     println!("comparing {stage}");
     retry(INTERVAL, scaled(3 * TIMEOUT), || {
         let expected = in_memory
-            .answers()
+            .answers(other.is_imported)
             .map_err(|error| format!("in memory, {error}"))?;
         other.wait_passive();
-        difference(&expected, &other.answers()?).map_or(Ok(()), Err)
+        difference(&expected, &other.answers(other.is_imported)?).map_or(Ok(()), Err)
     });
 }
 
@@ -573,7 +593,8 @@ pub fn check(database: Database, rounds: usize, steps: usize) {
         for (room, user) in history.interrupted.drain(..) {
             perform(&in_memory, &archived, &Action::Read(room, user, None));
         }
-        let imported = start("200ms").expect("the database is installed");
+        let mut imported = start("200ms").expect("the database is installed");
+        imported.is_imported = true;
         imported.import(&archived.command(&["export"]));
         compare(&in_memory, &imported, "after an export and import");
     }
