@@ -5,7 +5,7 @@
 //! path, and the owners apply them as ordinary operations.
 //!
 //! With an archive, a backup first visits the database's streams by name, and then the partitions.
-//! An export visits only the conversations, and an import takes the path of a restore.
+//! An export visits only the conversations. An import sends each owner its rooms' lines.
 //!
 //! The coordinating node keeps no state between requests. A backup's position is in its cursor,
 //! which any owner can interpret, so a backup survives a failover. A restore records its progress
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use ringpost_archive::ownership::Standing;
 use ringpost_archive::store::PartitionStatus;
@@ -25,9 +25,10 @@ use ringpost_archive::{Archive, ArchiveError};
 use ringpost_base::error::{ErrorCode, Outcome};
 use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_base::rpc::{self, Payload};
+use ringpost_chat::features::import::{ImportRooms, Portion};
 use ringpost_chat::{
-    Bookmark, Content, Cursor, Key, Message, Part, RestoreMode, RestorePart, SAVED_BYTES, SavedRow,
-    SavedStream, Section, Skipped, Value, Version, Versioned,
+    Bookmark, Content, Cursor, Key, Message, Part, RestorePart, SAVED_BYTES, SavedRow, SavedStream,
+    Section, Skipped, Value, Version, Versioned,
 };
 use ringpost_cluster::ring::PartitionId;
 use ringpost_engine::router::Router;
@@ -55,6 +56,9 @@ const RETRY_DELAYS_MAX: u32 = 4;
 const CONCURRENT_RESTORES_MAX: usize = 512;
 /// Maximum number of streams per part. With an archive, each one takes a query.
 const PART_STREAMS_MAX: usize = 64;
+/// Timeout for an owner's share of an import's block, which takes several queries and a large
+/// transaction. Giving up earlier would only queue the same work again.
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The room whose rows record restore progress. Any messages in it are treated like those in other
 /// rooms.
@@ -78,6 +82,9 @@ pub enum BackupError {
     /// The block may be partially restored. A retry may succeed.
     #[error("the archive cannot be used: {0}")]
     Archive(String),
+    /// The block may be partially imported. A retry may succeed.
+    #[error("the owner of the room {0} is busy, or cannot write it to the archive; see its log")]
+    NotImported(RoomName),
     #[error("import and export need an archive; start the nodes with --archive")]
     NoArchive,
     /// A retry succeeds once the nodes return with their data.
@@ -112,6 +119,7 @@ impl From<BackupError> for Fault {
             Error::NotReady(_)
             | Error::Unavailable(_)
             | Error::Archive(_)
+            | Error::NotImported(_)
             | Error::NodesMissing => Self::new(ErrorCode::Unreachable, message),
             Error::Full => Self::new(ErrorCode::InboxFull, message),
             Error::NotEmpty | Error::Finished | Error::OtherRestore | Error::OutOfOrder => {
@@ -412,13 +420,9 @@ impl BackupService {
     /// Executes one step of a restore.
     pub async fn restore(&self, request: RestoreRequest) -> Result<RestoreReply, BackupError> {
         let RestoreRequest { backup, step } = request;
-        let step = match step {
-            RestoreStep::CheckImport(block) => {
-                return self.import(RestoreMode::CheckImport, block).await;
-            }
-            RestoreStep::Import(block) => return self.import(RestoreMode::Import, block).await,
-            step => step,
-        };
+        if let RestoreStep::Import(portions) = step {
+            return self.import(&portions).await;
+        }
         let progress = self.progress(backup).await?;
         let mut skipped = Skipped::default();
         self.check_ready()?;
@@ -448,7 +452,7 @@ impl BackupService {
         Ok(RestoreReply {
             blocks,
             skipped,
-            rejected: Vec::new(),
+            imported: Vec::new(),
         })
     }
 
@@ -545,88 +549,66 @@ impl BackupService {
             by_partition.entry(partition).or_default().push(saved);
         }
         let mut restores = stream::iter(by_partition)
-            .map(|(id, streams)| self.restore_partition(id, RestoreMode::Restore, streams))
+            .map(|(id, streams)| self.restore_partition(id, streams))
             .buffer_unordered(CONCURRENT_RESTORES_MAX);
         let mut skipped = Skipped::default();
         while let Some(restored) = restores.next().await {
-            skipped += restored?.map_err(|_| BackupError::InvalidBody)?;
+            skipped += restored?;
         }
         Ok(skipped)
     }
 
-    /// Imports or checks a block. Each room has its own parts, so that a rejection identifies it.
-    async fn import(&self, mode: RestoreMode, block: Block) -> Result<RestoreReply, BackupError> {
-        self.archive()?;
-        check_bodies(&block)?;
-        let limits = &self.router.config.node.limits;
-        let bytes_max = limits.message_bytes_max.max(limits.open_bytes_max);
-        let mut reply = RestoreReply::default();
-        let mut by_room: BTreeMap<StreamKey, Vec<_>> = BTreeMap::new();
-        let age_max = self.router.config.node.archive.age_max;
-        let oldest_ms = age_max.map_or(0, |age| {
-            self.router
-                .unix_ms()
-                .saturating_sub(ringpost_base::config::millis(age))
-        });
-        for (index, mut saved) in (0..).zip(block.0) {
-            // The archive would delete these, and a second run would take them for new messages.
-            let count = saved.messages.len();
-            saved.messages.retain(|one| one.message.ts_ms >= oldest_ms);
-            reply.skipped.expired += (count - saved.messages.len()) as u64;
-            let mut sizes = saved.messages.iter().map(|one| one.message.content_len());
-            if sizes.any(|bytes| bytes > bytes_max) {
-                let reason =
-                    format!("the message exceeds the cluster's limit of {bytes_max} bytes");
-                reply.rejected.push((index, reason));
+    /// Sends portions to their rooms' owners, retrying until the request timeout.
+    async fn import(&self, portions: &[Portion]) -> Result<RestoreReply, BackupError> {
+        let deadline = self.router.deadline();
+        let mut results = vec![Err(Outcome::Unknown); portions.len()];
+        loop {
+            self.archive()?;
+            self.check_ready()?;
+            let topology = Arc::clone(&self.router.topology());
+            let partition = |index: usize| topology.view.partition(portions[index].room.as_str());
+            let mut by_owner = BTreeMap::<_, Vec<usize>>::new();
+            for index in (0..portions.len()).filter(|index| results[*index].is_err()) {
+                let owner = topology.owner_of_partition(partition(index));
+                by_owner.entry(owner).or_default().push(index);
             }
-            let room = by_room.entry(saved.stream.clone()).or_default();
-            room.push((index, saved));
-        }
-        if !reply.rejected.is_empty() {
-            return Ok(reply);
-        }
-
-        let import = |(room, portions): (StreamKey, Vec<(u32, SavedStream)>)| async move {
-            let mut with_messages = portions.iter().filter(|(_, it)| !it.messages.is_empty());
-            let index = with_messages.next().unwrap_or(&portions[0]).0;
-            let streams = portions.into_iter().map(|(_, saved)| saved).collect();
-            let partition = self.router.topology().view.partition(room.as_str());
-            let result = self.restore_partition(partition, mode, streams).await;
-            (index, room, result)
-        };
-        let mut imports = stream::iter(by_room)
-            .map(import)
-            .buffer_unordered(CONCURRENT_RESTORES_MAX);
-        while let Some((index, room, result)) = imports.next().await {
-            let reason = match result? {
-                Ok(skipped) => {
-                    reply.skipped += skipped;
-                    continue;
+            let calls = by_owner.iter().map(|(owner, indexes)| {
+                let own = indexes.iter().map(|index| portions[*index].clone());
+                let deadline = self.router.now() + IMPORT_TIMEOUT;
+                self.router
+                    .call(owner, ImportRooms(own.collect()), deadline)
+            });
+            for (indexes, reply) in by_owner.values().zip(join_all(calls).await) {
+                for (index, result) in indexes.iter().zip(reply.unwrap_or_default()) {
+                    results[*index] = result;
                 }
-                Err(Outcome::NotAllowed) => "already has other messages",
-                Err(Outcome::TooMany) => "has more members than --max-room-members allows",
-                Err(_) => "has a row that cannot be imported",
+            }
+            let Some(index) = results.iter().position(Result::is_err) else {
+                break;
             };
-            let reason = format!("the room {:?} {reason}", room.as_str());
-            reply.rejected.push((index, reason));
+            if results[index] == Err(Outcome::NodeFull) {
+                return Err(BackupError::Full);
+            }
+            let waited = self.back_off(deadline, partition(index)).await;
+            waited.map_err(|_| BackupError::NotImported(portions[index].room.clone()))?;
         }
-        reply.rejected.sort();
-        Ok(reply)
+        Ok(RestoreReply {
+            imported: results.into_iter().flatten().collect(),
+            ..RestoreReply::default()
+        })
     }
 
-    /// Sends portions to their owner in order, until it rejects one for good.
+    /// Sends portions to their owner in order.
     async fn restore_partition(
         &self,
         partition: PartitionId,
-        mode: RestoreMode,
         streams: Vec<SavedStream>,
-    ) -> Result<Result<Skipped, Outcome>, BackupError> {
+    ) -> Result<Skipped, BackupError> {
         let mut rest = streams.into_iter().peekable();
         let mut skipped = Skipped::default();
         while rest.peek().is_some() {
             let mut part = RestorePart {
                 partition,
-                mode,
                 streams: Vec::new(),
             };
             let (mut bytes, mut count) = (0, 0);
@@ -639,19 +621,13 @@ impl BackupService {
                 bytes += saved.size();
                 part.streams.push(saved);
             }
-            match self.restore_part(&part).await? {
-                Ok(in_part) => skipped += in_part,
-                rejected => return Ok(rejected),
-            }
+            skipped += self.restore_part(&part).await?;
         }
-        Ok(Ok(skipped))
+        Ok(skipped)
     }
 
     /// Sends a part to the partition's current owner, retrying until the request timeout.
-    async fn restore_part(
-        &self,
-        part: &RestorePart,
-    ) -> Result<Result<Skipped, Outcome>, BackupError> {
+    async fn restore_part(&self, part: &RestorePart) -> Result<Skipped, BackupError> {
         let deadline = self.router.deadline();
         let mut delays = 1;
         loop {
@@ -660,14 +636,11 @@ impl BackupService {
             let request = Request::Restore(part.clone());
             let response = self.request_from_owner(part.partition, request, deadline);
             let outcome = match response.await {
-                Ok((Outcome::Done, ReplyBody::Restored(skipped))) => return Ok(Ok(skipped)),
+                Ok((Outcome::Done, ReplyBody::Restored(skipped))) => return Ok(skipped),
                 Ok((outcome, _)) => outcome,
                 Err(_) => Outcome::Unknown,
             };
             match outcome {
-                Outcome::NotAllowed | Outcome::TooMany | Outcome::WrongForm => {
-                    return Ok(Err(outcome));
-                }
                 Outcome::NodeFull if self.archive.is_none() => return Err(BackupError::Full),
                 _ if self.archive.is_some() => _ = self.archive()?,
                 _ => {}

@@ -117,6 +117,12 @@ impl GapRow {
 pub struct Batch {
     /// Sorted by partition.
     pub partitions: Vec<Advance>,
+    /// Fails the batch unless each partition is exactly at [`Advance::from`]. It therefore cannot
+    /// take effect twice, or after a later one.
+    pub is_exact: bool,
+    /// Deletes these rooms' messages, and their rows other than tombstones, without a trace. The
+    /// batch must be exact, and must give each of them a tally and a save.
+    pub discarded: Vec<RoomName>,
     pub removals: Vec<Removal>,
     /// Ends each user's memberships up to a version, in all rooms.
     pub erased_users: Vec<(UserId, Version)>,

@@ -5,6 +5,7 @@
 //!
 //! - `writer` writes the event feed, syncs partitions, and repairs a rolled-back database.
 //! - `reader` serves history pages and room lists, and activates passive rooms.
+//! - `importer` imports rooms, through the writer.
 //! - [`ownership`] decides which cluster may use the database.
 //! - [`ArchiveStore`] is the interface to the database. [`sqlite`] and `postgres`
 //!   implement it, and `conformance` tests both.
@@ -22,6 +23,7 @@ pub mod batch;
 pub mod columns;
 #[cfg(test)]
 pub(crate) mod conformance;
+mod importer;
 pub mod ownership;
 mod permits;
 #[cfg(feature = "postgres")]
@@ -45,8 +47,8 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use self::ownership::Standing;
-pub use self::reader::{READ_CONNECTIONS, READ_TIMEOUT};
 use self::reader::Reader;
+pub use self::reader::{READ_CONNECTIONS, READ_TIMEOUT};
 use self::shared::Shared;
 pub use self::store::{ArchiveError, ArchiveResult, ArchiveStore};
 

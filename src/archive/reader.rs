@@ -17,12 +17,13 @@ use ringpost_chat::features::activation::{self, Load};
 use ringpost_chat::features::backup::archived::{self, ArchivedPart};
 use ringpost_chat::features::backup::recall::Recalled;
 use ringpost_chat::features::backup::recall::{RecallQuery, Recollection};
+use ringpost_chat::features::import::ImportRooms;
 use ringpost_chat::features::passive_list::{ListUserRooms, UserRooms};
 use ringpost_chat::features::{archive_sync, events, purged, read_positions};
 use ringpost_chat::{
     ArchivePage, ArchivedRoom, Bookmark, Coverage, Cursor, Key, ListQuery, MessageName,
-    MessageRecord, Offset, PageQuery, Part, ReadMark, Replica, RestorePart, RoomHash, SAVED_BYTES, Section,
-    Sequence, Version,
+    MessageRecord, Offset, PageQuery, Part, ReadMark, Replica, RestorePart, RoomHash, SAVED_BYTES,
+    Section, Sequence, Version,
 };
 use ringpost_cluster::ring::PartitionId;
 use ringpost_engine::router::ArchiveRequest;
@@ -36,6 +37,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
 use super::batch::Batch;
+use super::importer;
 use super::permits::{PermitError, Permits};
 use super::shared::Shared;
 use super::store::{ACCOUNT, ArchiveError, ArchiveResult, Expected, LoadQuery, Side, UNLISTED_MAX};
@@ -246,6 +248,10 @@ impl<'a> Reader<'a> {
                 let result = self.activate(wanted).await;
                 self.shared.port.end_activation(&room, result);
             }
+            ArchiveRequest::Import { portions, reply_to } => {
+                let results = importer::import(self.shared, portions).await;
+                router.resume(reply_to, Response::of::<ImportRooms>(Ok(results)));
+            }
             ArchiveRequest::GiveUp(reply_to) => {
                 let lost = self.give_up().await.map_err(|_| Outcome::Unreachable);
                 router.resume(reply_to, Response::of::<GiveUpRooms>(lost));
@@ -335,7 +341,8 @@ impl<'a> Reader<'a> {
                         break;
                     };
                     let is_missing = archived.is_missing() && !wanted.is_loss_accepted;
-                    if is_missing || member.as_ref().is_some_and(|it| !archived.has_member(it)) {
+                    let is_stranger = member.as_ref().is_some_and(|it| !archived.has_member(it));
+                    if (is_missing || is_stranger) && !ticket.is_importing(&archived) {
                         let is_overtaken = port.begin_load(room)? != Load::Read(ticket);
                         if is_overtaken && Instant::now() < deadline {
                             continue;
@@ -658,7 +665,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Restores some of the waiting parts, and at least one if there are any. They share a query,
-    /// because an import sends a part per room, and planning a query costs more than running it.
+    /// because planning a query costs more than running it.
     async fn restore_some(&self) {
         let Shared { port, .. } = self.shared;
         let router = self.shared.router();

@@ -4,15 +4,30 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
+use ringpost_base::id::RoomName;
 use ringpost_base::util::lock::locked;
 use ringpost_chat::Sequence;
+use ringpost_chat::features::import::Term;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_engine::router::{ArchivePort, Router};
 use ringpost_net::runtime::log_throttle::LogThrottle;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
+use super::batch::Logged;
 use super::ownership::Ownership;
-use super::store::{ArchiveError, ArchiveStore};
+use super::store::{ArchiveError, ArchiveResult, ArchiveStore};
+
+/// A transaction that the writer commits on behalf of an import.
+#[derive(Default)]
+pub(super) struct ImportWrite {
+    /// Each room, with its partition and the term that this must still be in.
+    pub terms: Vec<(RoomName, PartitionId, Term)>,
+    pub events: Vec<Logged>,
+    /// See [`Batch::discarded`](super::batch::Batch::discarded).
+    pub discarded: Vec<RoomName>,
+    /// See [`Batch::is_exact`](super::batch::Batch::is_exact).
+    pub is_exact: bool,
+}
 
 pub(super) struct Shared {
     pub port: ArchivePort,
@@ -25,7 +40,11 @@ pub(super) struct Shared {
     pub behind: Mutex<BTreeSet<PartitionId>>,
     /// The unsynced partitions that requests are waiting for.
     pub wanted_partitions: Mutex<BTreeSet<PartitionId>>,
+    /// Notified when there is a wanted partition or an import's write.
     pub sync_wanted: Notify,
+    /// Held for the duration of an import.
+    pub importing: tokio::sync::Mutex<()>,
+    pub import_write: Mutex<Option<(ImportWrite, oneshot::Sender<ArchiveResult<()>>)>>,
     /// Notified after each batch and each sync.
     pub progress: Notify,
     /// Notified when there may be something to purge.
@@ -51,6 +70,8 @@ impl Shared {
             behind: Mutex::default(),
             wanted_partitions: Mutex::default(),
             sync_wanted: Notify::new(),
+            importing: tokio::sync::Mutex::default(),
+            import_write: Mutex::default(),
             progress: Notify::new(),
             removed: Notify::new(),
             has_stale_rooms: Notify::new(),

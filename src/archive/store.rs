@@ -265,7 +265,7 @@ pub trait ArchiveStore: Send + Sync {
         limit: usize,
     ) -> ArchiveResult<Vec<(Key, Version)>>;
 
-    /// Returns, for each query, what a restore must know about a stream's messages and users.
+    /// Returns, for each query, what a restore or an import must know about a stream's messages and users.
     /// Unlike a load, it finds tombstones and messages of any age. An inbox's tombstones include
     /// [`Key::Rooms`].
     async fn recall(

@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use ringpost_base::id::StreamKey;
 use ringpost_base::util::lock::locked;
 use ringpost_chat::features::archive_sync;
+use ringpost_chat::features::import::Term;
 use ringpost_chat::{Consumer, FeedEvent, Sequence};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_engine::router::{FeedReader, TICK};
@@ -17,7 +19,7 @@ use ringpost_net::runtime::random;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::batch::{Advance, Batch, Logged};
-use super::shared::Shared;
+use super::shared::{ImportWrite, Shared};
 use super::store::{ArchiveError, ArchiveResult, Survey};
 use super::write_log::{Link, WriteLog};
 
@@ -93,6 +95,10 @@ impl Writer<'_> {
         let has_more_to_sync = self.sync().await?;
         self.shared.set_available(true);
         self.is_draining = false;
+        let import = locked(&self.shared.import_write).take();
+        if let Some((write, result)) = import {
+            _ = result.send(self.write_import(&write).await);
+        }
 
         let until = if has_more_to_sync {
             Instant::now() + TICK / 10
@@ -140,7 +146,7 @@ impl Writer<'_> {
             .map(logged)
             .collect();
 
-        let committed = self.commit(&events).await;
+        let committed = self.commit(&events, &ImportWrite::default()).await;
         let is_failing = committed
             .as_ref()
             .is_err_and(|error| !matches!(error, ArchiveError::Mismatch | ArchiveError::Locked));
@@ -184,12 +190,36 @@ impl Writer<'_> {
         settled.sent
     }
 
+    /// Commits an import's transaction, and has its partitions record their new sequences.
+    async fn write_import(&mut self, write: &ImportWrite) -> ArchiveResult<()> {
+        let port = &self.shared.port;
+        let mut terms = write.terms.iter();
+        if terms.any(|(_, partition, term)| port.read(*partition, Term::of) != Some(*term)) {
+            return Err(ArchiveError::Mismatch);
+        }
+        let sequences = self.commit(&write.events, write).await?;
+        for (room, partition, _) in &write.terms {
+            let stream = StreamKey::Room(room.clone());
+            port.write(*partition, |tx| {
+                archive_sync::acknowledge(tx, &stream, Vec::new(), sequences[partition]);
+            });
+        }
+        Ok(())
+    }
+
     /// Commits events, and returns the new sequence of each of their partitions.
     async fn commit(
         &mut self,
         events: &[Logged],
+        import: &ImportWrite,
     ) -> ArchiveResult<BTreeMap<PartitionId, Sequence>> {
         let mut by_partition = BTreeMap::<_, Vec<Logged>>::new();
+        by_partition.extend(
+            import
+                .terms
+                .iter()
+                .map(|(_, partition, _)| (*partition, Vec::new())),
+        );
         for logged in events {
             by_partition
                 .entry(logged.partition)
@@ -220,7 +250,11 @@ impl Writer<'_> {
             .iter()
             .map(advance)
             .collect::<ArchiveResult<_>>()?;
-        let batch = self.batch(advances, events);
+        let batch = Batch {
+            discarded: import.discarded.clone(),
+            is_exact: import.is_exact,
+            ..self.batch(advances, events)
+        };
         let written = self.shared.store.write(&batch).await?;
 
         let router = self.shared.router();
@@ -242,7 +276,10 @@ impl Writer<'_> {
                 fencing_token: advance.fencing_token,
                 events,
             };
-            self.log.add(router.unix_ms(), link);
+            // No event stands for a discard, so a rewrite must stop before this transaction.
+            if batch.discarded.is_empty() {
+                self.log.add(router.unix_ms(), link);
+            }
             sequences.insert(advance.partition, to);
         }
         *locked(&self.shared.last_write) = sequences

@@ -307,7 +307,7 @@ impl<T> Store<T> {
         self.write(ctx, part.partition, admit)?
     }
 
-    /// Restores or imports a part. `recollection` is empty without an archive. See
+    /// Restores a part. `recollection` is empty without an archive. See
     /// [`Self::transact`] for `waiter`.
     pub fn restore_part(
         &mut self,

@@ -635,16 +635,21 @@ pub struct RestoreArgs {
 ///
 /// The cluster needs an archive, and keeps serving clients. Messages keep their IDs, timestamps and
 /// order, trigger no webhook, and count as read unless a member line has a read position. The whole
-/// file is checked before anything is changed. Running the command again creates no duplicates.
+/// file is checked before anything is changed. Running the command again completes an interrupted
+/// import, and a longer version of the file appends to rooms that nobody else has written to.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   ringpost import --node http://127.0.0.1:7201 tickets.jsonl
 
-Exit codes: 0 on success, 1 if a line or room was rejected or the import is incomplete.")]
+Exit codes: 0 on success, 1 if a line is invalid or was ignored, or if the import is incomplete.")]
 pub struct ImportArgs {
     #[command(flatten)]
     pub node: BackupNode,
+
+    /// Overwrite the rooms that nobody has written to since they were imported. Removals stay
+    #[arg(long)]
+    pub replace: bool,
 
     /// File with one room, member or message per line, as written by `ringpost export`
     #[arg(value_name = "FILE")]

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use ringpost_base::id::StreamKey;
 use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
-use ringpost_chat::{Key, MessageName, Value, Version};
+use ringpost_chat::{Key, MessageName, MessageRecord, Value, Version};
 
 use super::fixtures::{
-    Store, member, message, messages, numbered, removal, removed_member, row, rows, stream, tally,
-    user, write,
+    Store, history, load, member, members, message, messages, name, numbered, offsets, removal,
+    removed_member, row, rows, stream, tally, user, write,
 };
 use crate::batch::Batch;
 
@@ -93,6 +93,7 @@ pub async fn a_recall_finds_the_named_messages_and_users(store: Store<'_>) {
         stream: stream("r"),
         messages: ["10", "12"].map(|id| MessageName::new("ann", id)).into(),
         users: ["ann", "cy", "eve"].map(user).into(),
+        changed_after: Version::default(),
     };
     let in_inbox = RecallQuery {
         stream: StreamKey::Inbox(user("eve")),
@@ -104,7 +105,7 @@ pub async fn a_recall_finds_the_named_messages_and_users(store: Store<'_>) {
     let mut versions: Vec<_> = recalled.messages.iter().map(|it| it.version.0).collect();
     versions.sort_unstable();
     assert_eq!(
-        (versions, recalled.has_messages),
+        (versions, recalled.has_changes),
         (vec![10, 5_000_000], true)
     );
     let expected = tombstones([
@@ -121,4 +122,46 @@ pub async fn a_recall_finds_the_named_messages_and_users(store: Store<'_>) {
         ..Recalled::default()
     };
     assert_eq!(of_inbox, expected);
+}
+
+pub async fn a_recall_finds_a_change_to_any_message(store: Store<'_>) {
+    let edited = MessageRecord {
+        revision: Version(50),
+        ..message("ann", "old", "1", 1)
+    };
+    write(
+        store,
+        [messages("r", numbered(10..=20).into_iter().chain([edited]))],
+    )
+    .await;
+    let queries = [49, 50].map(|version| RecallQuery {
+        changed_after: Version(version),
+        ..RecallQuery::new(stream("r"))
+    });
+    let results = store.recall(&[], &queries).await.unwrap();
+    let found: Vec<_> = results.iter().map(|it| it.has_changes).collect();
+    assert_eq!(found, [true, false]);
+}
+
+pub async fn a_discard_leaves_only_tombstones(store: Store<'_>) {
+    write_tombstones(store).await;
+    let other = rows([tally("other"), member("other", "ann", 6, 6)]);
+    let [in_room, in_other] = ["r", "other"].map(|room| messages(room, numbered(10..=11)));
+    write(store, [other, in_room, in_other]).await;
+    let before = store.tombstones(&[], &stream("r"), None, 10).await;
+
+    let replacement = Batch {
+        discarded: vec![name("r")],
+        messages: messages("r", numbered([12])).messages,
+        ..rows([
+            row("r", Key::Tally, tally("r").state.value, 6, 13),
+            member("r", "dee", 6, 13),
+        ])
+    };
+    write(store, [replacement]).await;
+    assert_eq!(offsets(&history(store, "r").await), [12]);
+    assert_eq!(members(store, "r").await, ["dee"]);
+    assert_eq!(store.tombstones(&[], &stream("r"), None, 10).await, before);
+    assert_eq!(members(store, "other").await, ["ann"]);
+    assert_eq!(load(store, "other").await.messages.len(), 2);
 }

@@ -42,6 +42,7 @@ cases! {
     partitions: [
         a_write_advances_its_partitions,
         a_mismatch_fails_the_whole_batch,
+        an_exact_batch_cannot_follow_a_later_one,
         a_rewrite_restores_a_sequence_only_once,
         a_deposed_owner_cannot_write_after_its_successor,
         a_fence_starts_a_generation_and_lists_the_conversations,
@@ -82,6 +83,8 @@ cases! {
         streams_are_listed_whatever_the_archive_has_of_them,
         tombstones_are_paged_by_member,
         a_recall_finds_the_named_messages_and_users,
+        a_recall_finds_a_change_to_any_message,
+        a_discard_leaves_only_tombstones,
     ],
     lists: [
         a_list_is_sorted_and_paged,

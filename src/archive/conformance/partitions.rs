@@ -273,3 +273,17 @@ pub async fn only_the_owner_can_use_the_archive(store: Store<'_>) {
     store.claim(Some(1), &claim(2)).await.unwrap();
     assert!(errors().await.iter().all(is_unavailable));
 }
+
+pub async fn an_exact_batch_cannot_follow_a_later_one(store: Store<'_>) {
+    start(store).await;
+    let exact = Batch {
+        partitions: vec![advance(PARTITION, sequence(1, 0))],
+        is_exact: true,
+        ..Batch::default()
+    };
+    assert_eq!(
+        store.write(&exact).await.unwrap().sequences,
+        [sequence(1, 1)]
+    );
+    assert_eq!(store.write(&exact).await, Err(ArchiveError::Mismatch));
+}

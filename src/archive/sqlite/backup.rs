@@ -106,18 +106,18 @@ pub(super) fn recall(sql: Sql<'_>, query: &RecallQuery) -> ArchiveResult<Recalle
         )?);
     }
 
+    let changed = "SELECT 1 FROM kept_messages WHERE stream = ?1 AND max(version, revision) > ?2";
     let mut recalled = Recalled {
-        has_messages: sql.exists("SELECT 1 FROM kept_messages WHERE stream = ?1", [&stream])?,
+        has_changes: sql.exists(changed, (&stream, to_bigint(query.changed_after.0)))?,
         ..Recalled::default()
     };
     for (key, version) in tombstones {
         recalled.add_tombstone(key, version);
     }
-    if recalled.has_messages {
-        for name in &query.messages {
-            let named = messages::named(sql, &stream, name)?;
-            recalled.messages.extend(named);
-        }
+    for name in &query.messages {
+        recalled
+            .messages
+            .extend(messages::named(sql, &stream, name)?);
     }
     Ok(recalled)
 }

@@ -402,9 +402,12 @@ impl Database {
 
 /// Applies a batch within a transaction.
 pub(super) fn apply(sql: Sql<'_>, batch: &Batch) -> ArchiveResult<Written> {
-    let advance = |advance| partitions::advance(sql, advance);
+    let advance = |advance| partitions::advance(sql, advance, batch.is_exact);
     let sequences = batch.partitions.iter().map(advance);
     let sequences = sequences.collect::<ArchiveResult<_>>()?;
+    for room in &batch.discarded {
+        rooms::discard(sql, room)?;
+    }
     for removal in &batch.removals {
         messages::remove(sql, removal)?;
     }

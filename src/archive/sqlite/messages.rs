@@ -399,14 +399,14 @@ pub(super) fn numbers(sql: Sql<'_>, stream: &StreamKey) -> ArchiveResult<Vec<Num
     sql.all(&query, [stream.full_name()], |row| number(row, 0))
 }
 
-/// Returns all messages with a name. Their content is omitted.
+/// Returns all messages with a name.
 pub(super) fn named(
     sql: Sql<'_>,
     stream: &str,
     name: &MessageName,
 ) -> ArchiveResult<Vec<MessageRecord>> {
     let query = format!(
-        "SELECT {HEAD}, {NO_CONTENT} FROM kept_messages WHERE sender = ?1 AND stream = ?2 AND id = ?3"
+        "SELECT {HEAD}, {CONTENT} FROM kept_messages WHERE sender = ?1 AND stream = ?2 AND id = ?3"
     );
     let params = [name.sender(), stream, &columns::escaped(name.id())];
     sql.all(&query, params, |row| Ok(read(row)?.0))

@@ -34,7 +34,7 @@ pub(super) fn check(sql: Sql<'_>, expected: Expected<'_>) -> ArchiveResult<()> {
 }
 
 /// Advances a partition, and returns its new sequence.
-pub(super) fn advance(sql: Sql<'_>, advance: &Advance) -> ArchiveResult<Sequence> {
+pub(super) fn advance(sql: Sql<'_>, advance: &Advance, is_exact: bool) -> ArchiveResult<Sequence> {
     let query = "SELECT generation, writes, fencing_token FROM partitions WHERE id = ?1";
     let row = sql.first(query, [advance.partition.0], |row| {
         Ok((read_sequence(row)?, number(row, 2)?))
@@ -42,7 +42,8 @@ pub(super) fn advance(sql: Sql<'_>, advance: &Advance) -> ArchiveResult<Sequence
     let (found, token) = row.unwrap_or_default();
     let latest = advance.from.max(advance.to.unwrap_or_default());
     let is_deposed = advance.to.is_none() && advance.fencing_token < token;
-    if found < advance.from || found.generation > latest.generation || is_deposed {
+    let is_ahead = found.generation > latest.generation || is_exact && found > advance.from;
+    if found < advance.from || is_ahead || is_deposed {
         return Err(ArchiveError::Mismatch);
     }
     let next = match advance.to {

@@ -22,6 +22,17 @@ pub(super) fn erase_user(sql: Sql<'_>, user: &UserId, version: Version) -> Archi
     Ok(())
 }
 
+pub(super) fn discard(sql: Sql<'_>, room: &RoomName) -> ArchiveResult<()> {
+    for statement in [
+        "DELETE FROM messages WHERE stream = 'room:' || ?1",
+        "DELETE FROM members WHERE room = ?1 AND NOT is_tombstone",
+        "DELETE FROM room_rows WHERE room = ?1 AND NOT is_tombstone",
+    ] {
+        sql.run(statement, [room.as_str()])?;
+    }
+    Ok(())
+}
+
 pub(super) fn write_row(sql: Sql<'_>, write: &RowWrite) -> ArchiveResult<()> {
     let room = write.room.as_str();
     let columns = RowColumns::new(&write.row);

@@ -14,7 +14,9 @@ use ringpost_replication::{EpochId, Millis, Offset};
 use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
-use crate::features::{archived_rows, edits, events, passivation, reactions, room_index, tally};
+use crate::features::{
+    archived_rows, edits, events, import_progress, passivation, reactions, room_index, tally,
+};
 use crate::model::revision::{Compacted, Ending};
 use crate::model::tally::{Milestone, Recount, Run, Tally};
 use crate::model::{
@@ -64,6 +66,13 @@ pub struct LoadTicket {
     top: Offset,
     /// See [`SenderTombstones::added`].
     erasures: u64,
+}
+
+impl LoadTicket {
+    /// Returns whether the room must wait for its import, given what has been loaded of it.
+    pub fn is_importing(&self, archived: &ArchivedRoom) -> bool {
+        import_progress::is_unfinished(self.top, archived)
+    }
 }
 
 /// The next step in making a room active.
@@ -125,8 +134,8 @@ impl ArchivedRoom {
 ///
 /// # Errors
 ///
-/// Returns [`Outcome::Busy`] if the load has been overtaken, and an error from the budget if the
-/// room does not fit. Nothing has changed in either case.
+/// Returns [`Outcome::Busy`] if the load has been overtaken or the room is being imported, and an
+/// error from the budget if the room does not fit. Nothing has changed in either case.
 pub fn finish(
     tx: &mut Transaction<'_>,
     name: &RoomName,
@@ -134,7 +143,7 @@ pub fn finish(
     archived: ArchivedRoom,
 ) -> Result<Reply, Outcome> {
     let room = StreamKey::Room(name.clone());
-    if is_overtaken(tx, &room, ticket, &archived) {
+    if is_overtaken(tx, &room, ticket, &archived) || ticket.is_importing(&archived) {
         return Err(Outcome::Busy);
     }
     let at = tx.replica().end() + 1;

@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_replication::{EpochId, Offset};
 
+use crate::features::import_progress::RESERVED;
 use crate::features::{archived_rows, events, feed};
 use crate::model::{Consumer, EventKind, Key, Operation, RoomHash, Sequence, Stream, Stub};
 use crate::state::Replica;
@@ -117,8 +118,10 @@ pub fn finish(tx: &mut Transaction<'_>, ticket: SyncTicket, fence: &Fence) -> Ve
     // No reader can be sure that it has missed nothing.
     let top = tx.replica().end() + 1;
     // A room that the database lacks is missing, not new, until an operator gives it up.
-    let kept = tx.replica().stubs().all().iter().map(|stub| stub.room);
-    let kept = kept.filter(|_| !fence.is_loss_accepted);
+    let kept = tx.replica().stubs().all().iter();
+    let kept = kept
+        .filter(|stub| !fence.is_loss_accepted && stub.top != RESERVED)
+        .map(|stub| stub.room);
     let hashes: BTreeSet<_> = passive
         .map(|room| RoomHash::of(&room))
         .chain(kept)
@@ -183,7 +186,9 @@ pub fn archived_stubs(view: View<'_>) -> Vec<Stub> {
     let lanes = view.replica.feed().lanes(Consumer::Archive);
     let pending: BTreeSet<_> = lanes.map(|(stream, _)| RoomHash::of(stream)).collect();
     let stubs = view.replica.stubs().all().iter().copied();
-    stubs.filter(|stub| !pending.contains(&stub.room)).collect()
+    stubs
+        .filter(|stub| stub.top != RESERVED && !pending.contains(&stub.room))
+        .collect()
 }
 
 /// Forgets passive rooms that the database has lost, unless they have changed. A partition that is

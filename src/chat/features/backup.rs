@@ -5,11 +5,10 @@
 //! cluster.
 //!
 //! With an archive, [`archived`] saves what the database has, [`recall`] compares each part with
-//! the database before it is restored, and `import` applies parts that come from another system. A
-//! restore never writes to the database itself. It goes through the feed, like any other change.
+//! the database before it is restored. A restore never writes to the database itself. It goes
+//! through the feed, like any other change.
 
 pub mod archived;
-mod import;
 pub(crate) mod listings;
 mod members;
 pub mod recall;
@@ -25,8 +24,8 @@ use ringpost_replication::{Millis, Offset};
 use self::recall::{Namesakes, Recalled, Recollection};
 use self::saved::ITEM_BYTES;
 pub use self::saved::{
-    Bookmark, Content, Cursor, Part, RestoreMode, RestorePart, SAVED_BYTES, SavedMessage, SavedRow,
-    SavedStream, Section, Skipped,
+    Bookmark, Content, Cursor, Part, RestorePart, SAVED_BYTES, SavedMessage, SavedRow, SavedStream,
+    Section, Skipped,
 };
 use crate::features::{archive_sync, edits, erasure, events, feed, passivation, retention, tally};
 use crate::model::limits::{Author, ENTRY_BYTES, ID_BYTES, STREAM_BYTES};
@@ -190,23 +189,14 @@ pub(crate) fn admit(
 ) -> Result<(), Outcome> {
     let ctx = tx.ctx;
     let is_foreign = |saved: &SavedStream| ctx.partition(&saved.stream) != part.partition;
-    let lacks_archive = part.mode != RestoreMode::Restore && !ctx.has_archive();
-    if lacks_archive || part.streams.iter().any(is_foreign) {
+    if part.streams.iter().any(is_foreign) {
         return Err(Outcome::Unreachable);
     }
     if ctx.has_archive() && !tx.view().is_synced() {
         return Err(Outcome::Busy);
     }
-    if part.mode == RestoreMode::CheckImport {
-        return Ok(());
-    }
     let budget = tx.replica().budget();
-    // The events of inboxes and plain rooms are dropped if the feed fills up for any reason.
-    let feed_bytes = match part.mode {
-        RestoreMode::Restore => budget.feed_usage().bytes,
-        _ => budget.feed_usage().backlog_bytes,
-    };
-    if ctx.has_archive() && feed_bytes > ctx.config.feed.bytes_max / FEED_FRACTION
+    if ctx.has_archive() && budget.feed_usage().bytes > ctx.config.feed.bytes_max / FEED_FRACTION
         || is_passivating && budget.cluster_pressure(ctx.now_ms()) >= PRESSURE_MAX
     {
         return Err(Outcome::Busy);
@@ -229,7 +219,7 @@ pub(crate) fn restore(
         return Err(Outcome::Busy);
     }
     let mut skipped = Skipped::default();
-    if part.mode != RestoreMode::CheckImport && !part.streams.is_empty() {
+    if !part.streams.is_empty() {
         feed::skip_archived_offsets(tx);
         tx.filter = tx.filter.for_restore();
         // Even a retry that adds nothing must wait for the first attempt to reach the disks.
@@ -237,34 +227,23 @@ pub(crate) fn restore(
     }
     let nothing = Recalled::default();
     let mut leaving = BTreeSet::new();
-    let mut grown = BTreeSet::new();
     let result = part.streams.into_iter().try_for_each(|mut saved| {
         let stream = saved.stream.clone();
         let recalled = recollection.streams.get(&stream).unwrap_or(&nothing);
         // Passivation drops messages, whose mentions only the members that are there by then keep.
-        let may_leave = part.mode == RestoreMode::Import || saved.messages.is_empty();
-        match part.mode {
-            RestoreMode::CheckImport => import::check(tx, &saved, recalled)?,
-            RestoreMode::Import => skipped += import::import(tx, saved, recalled, &mut grown)?,
-            RestoreMode::Restore => {
-                if has_archive {
-                    skipped += omit_known(tx, &mut saved, recalled);
-                }
-                if saved.is_archived {
-                    skipped += bypass_memory(tx, &mut saved);
-                }
-                skipped += restore_portion(tx, saved)?;
-            }
+        let may_leave = saved.messages.is_empty();
+        if has_archive {
+            skipped += omit_known(tx, &mut saved, recalled);
         }
+        if saved.is_archived {
+            skipped += bypass_memory(tx, &mut saved);
+        }
+        skipped += restore_portion(tx, saved)?;
         if has_archive && may_leave && tx.replica().rows().is_conversation(&stream) {
             leaving.insert(stream);
         }
         Ok(())
     });
-    // Do this even after an error, because a retry skips the messages that were appended.
-    for room in &grown {
-        tx.append_all(import::mark_read_operations(tx.replica(), room));
-    }
     for room in leaving {
         passivation::request(tx, room);
     }

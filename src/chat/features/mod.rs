@@ -18,6 +18,8 @@ pub mod eviction;
 pub mod feed;
 pub mod feed_trim;
 pub mod history;
+pub mod import;
+mod import_progress;
 pub mod member_check;
 pub mod members;
 pub mod notice_timers;

@@ -273,7 +273,11 @@ fn may_passivate(view: View<'_>, room: &StreamKey, is_quiet: IsQuiet<'_>) -> boo
 }
 
 /// Returns the operation that drops the messages that an activation would not load.
-fn trim_operation(replica: &Replica, room: &StreamKey, committed: Offset) -> Option<Operation> {
+pub(super) fn trim_operation(
+    replica: &Replica,
+    room: &StreamKey,
+    committed: Offset,
+) -> Option<Operation> {
     let mut bytes = 0;
     let mut newest_first = replica.stream(room)?.after(0).rev().enumerate();
     let (_, last_dropped) = newest_first.find(|(index, entry)| {
@@ -283,7 +287,7 @@ fn trim_operation(replica: &Replica, room: &StreamKey, committed: Offset) -> Opt
     retention::drop_operation(replica, room, last_dropped.offset, committed)
 }
 
-fn image_of(view: View<'_>, room: &StreamKey) -> RoomImage {
+pub(super) fn image_of(view: View<'_>, room: &StreamKey) -> RoomImage {
     let replica = view.replica;
     let stream = replica.stream(room);
     let low_watermark = replica.streams().low_watermark(room);

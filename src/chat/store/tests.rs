@@ -316,11 +316,7 @@ impl TestStore {
     }
 
     fn restore(&mut self, ctx: &Context<'_>, partition: PartitionId, streams: Vec<SavedStream>) {
-        let part = backup::RestorePart {
-            partition,
-            mode: backup::RestoreMode::Restore,
-            streams,
-        };
+        let part = backup::RestorePart { partition, streams };
         let replica = self.partitions.of(partition).replica();
         let recollection = Recollection {
             sequence: replica

@@ -6,7 +6,9 @@ use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::rpc::Call;
 use ringpost_replication::Offset;
 
-use crate::model::{Consumer, IndexChange, MessageKey, MessageName, Permissions, ReadMark, Version};
+use crate::model::{
+    Consumer, IndexChange, MessageKey, MessageName, Permissions, ReadMark, Version,
+};
 use crate::sender_tombstones::SenderTombstone;
 
 /// An action for the router, regardless of whether the transaction commits.

@@ -20,6 +20,15 @@ pub(crate) struct Status {
     pub may_advance_horizon: bool,
 }
 
+impl Status {
+    /// The status of a replica that is not in a store.
+    pub const ALONE: Self = Self {
+        accepting: Ok(1),
+        is_fresh: true,
+        may_advance_horizon: true,
+    };
+}
+
 /// Where a room's state is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Residency {
@@ -56,16 +65,11 @@ impl<'a> View<'a> {
             is_new: false,
             ..OwnerState::new(0)
         });
-        let status = Status {
-            accepting: Ok(1),
-            is_fresh: true,
-            may_advance_horizon: true,
-        };
         Self {
             replica,
             committed,
             owner: &OWNER,
-            status,
+            status: Status::ALONE,
         }
     }
 

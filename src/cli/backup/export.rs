@@ -7,11 +7,11 @@ use std::process::ExitCode;
 
 use ringpost::client::percent_encode;
 use ringpost::id::{StreamKey, UserId};
+use ringpost_chat::features::import::lines::{member_line, message_line, room_line};
 use ringpost_chat::features::room_data::RoomData;
 use ringpost_chat::{Data, Key, MembershipRecord, Number, SavedRow, SavedStream, Value, table};
 
 use super::file::Totals;
-use super::lines::{member_line, message_line, room_line};
 use super::node::Node;
 use super::progress::Progress;
 use crate::cli::args::ExportArgs;

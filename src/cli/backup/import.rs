@@ -1,110 +1,160 @@
 //! `ringpost import`: reads a JSON Lines file twice, and sends it to a node in blocks.
 //!
-//! The first pass changes nothing. It parses every line, and has the cluster check each room's
-//! first message, so that no member is added to a room that turns out to be another conversation.
-//! The second pass imports. The cluster recognizes what it already has, so there is no progress to
-//! save.
+//! The first pass changes nothing. It parses every line, and notes where each room's lines are. The
+//! second pass sends them room by room, because a room is unreachable until its last line. The
+//! cluster recognizes what it already has, so there is no progress to save.
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _};
+use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, SeekFrom};
+use std::ops::Range;
 use std::process::ExitCode;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
-use ringpost::id::{RoomName, StreamKey};
-use ringpost_chat::{Key, SAVED_BYTES, SavedStream, Skipped};
-use ringpost_protocol::api::backup::{Block, RestoreRequest, RestoreStep};
-use xxhash_rust::xxh3::xxh3_64;
+use ringpost::id::RoomName;
+use ringpost_chat::features::import::Portion;
+use ringpost_chat::features::import::lines::{self, Item};
+use ringpost_protocol::api::backup::{RestoreRequest, RestoreStep};
 
 use super::file::Totals;
-use super::lines::{self, Item};
 use super::node::Node;
 use super::progress::{Progress, summary};
 use crate::cli::args::ImportArgs;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::{print, print_diagnostic};
 
-/// Target size of a block, as [`SavedStream::size`] measures it.
+/// Target size of a block's lines, in bytes. An owner writes its share in one transaction.
 const BLOCK_BYTES: usize = 1024 * 1024;
+/// Maximum number of rooms in a block. An owner may have to load each of them.
+const BLOCK_ROOMS_MAX: usize = 512;
 /// Maximum length of a line, in bytes.
 const LINE_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// A larger message gets a portion of its own, so that a rejection of its size names its line.
-const SMALL_MESSAGE_BYTES: usize = 1024;
 /// The first pass stops after this many errors.
 const ERRORS_MAX: u64 = 20;
 
 /// Imports a file. After any failure, running the same command again completes the import.
 pub async fn import(args: ImportArgs) -> CommandResult {
-    let name = args.file.display().to_string();
-    let unreadable = |error: io::Error| format!("{name} cannot be read: {error}");
-    let file = File::open(&args.file).map_err(unreadable)?;
-    let metadata = file.metadata().map_err(unreadable)?;
+    let name = &args.file.display().to_string();
+    let file = File::open(&args.file).map_err(|error| unreadable(name, &error))?;
+    let metadata = file.metadata().map_err(|error| unreadable(name, &error))?;
     if !metadata.is_file() {
         return Err(format!("{name} is not a regular file, so it cannot be read twice").into());
     }
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let mut import = Import {
         node: Node::new(&args.node)?,
-        name: &name,
-        file: BufReader::new(file),
+        name,
+        file,
         bytes: metadata.len().max(1),
-        now_ms: ringpost::config::millis(now.unwrap_or_default()),
-        pending: PendingBlock::default(),
-        errors: 0,
-        skipped: Skipped::default(),
+        replaces: args.replace,
+        ignored: 0,
+        expired: 0,
     };
-    let checked = import.run(Pass::Check).await;
-    checked.map_err(|error| format!("{error}; nothing was imported"))?;
-    let totals = import.run(Pass::Import).await.map_err(|error| {
-        format!("{error}; the import is incomplete. It is safe to run the command again")
+    let index = import
+        .check()
+        .map_err(|error| format!("{error}; nothing was imported"))?;
+    let totals = import.send_all(&index).await.map_err(|error| {
+        format!(
+            "{error}; the import is incomplete, and some rooms may be unreachable until \
+             you run the command again"
+        )
     })?;
     print(&format!("imported {name}: {}", summary(totals)));
-    for (count, reason) in [
-        (import.skipped.removed, "erased"),
-        (import.skipped.expired, "older than --archive-age"),
-    ] {
-        if count > 0 {
-            print(&format!("skipped {count} of those: {reason}"));
-        }
+    if import.expired > 0 {
+        print(&format!(
+            "skipped {} of those: older than --archive-age",
+            import.expired
+        ));
     }
-    Ok(ExitCode::SUCCESS)
+    match import.ignored {
+        0 => Ok(ExitCode::SUCCESS),
+        count => Err(format!("ignored {count} of the lines in {name}").into()),
+    }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Pass {
-    Check,
-    Import,
+fn unreadable(name: &str, error: &io::Error) -> String {
+    format!("{name} cannot be read: {error}")
+}
+
+/// Consecutive lines of one room, of at most a quarter of a block unless it is a single line.
+#[derive(Debug)]
+struct Run {
+    /// An index into [`Index::rooms`].
+    room: usize,
+    bytes: Range<u64>,
+    /// The lines' numbers, counting from 1.
+    lines: Range<u64>,
+    messages: u32,
+    members: u32,
+}
+
+/// Where each room's lines are.
+#[derive(Debug, Default)]
+struct Index {
+    /// In the order of their first lines.
+    rooms: Vec<RoomName>,
+    places: HashMap<RoomName, usize>,
+    runs: Vec<Run>,
+}
+
+impl Index {
+    fn add(&mut self, name: RoomName, item: &Item, line: u64, bytes: Range<u64>) {
+        let room = *self.places.entry(name).or_insert_with_key(|name| {
+            self.rooms.push(name.clone());
+            self.rooms.len() - 1
+        });
+        let is_continued = |run: &mut Run| {
+            (run.room, run.lines.end) == (room, line)
+                && bytes.end - run.bytes.start <= BLOCK_BYTES as u64 / 4
+        };
+        let mut run = self.runs.pop_if(is_continued).unwrap_or(Run {
+            room,
+            bytes: bytes.clone(),
+            lines: line..line,
+            messages: 0,
+            members: 0,
+        });
+        (run.bytes.end, run.lines.end) = (bytes.end, line + 1);
+        run.messages += u32::from(matches!(item, Item::Message(_)));
+        run.members += u32::from(matches!(item, Item::Member(_)));
+        self.runs.push(run);
+    }
+}
+
+/// A block that is being filled.
+#[derive(Debug, Default)]
+struct Block {
+    portions: Vec<Portion>,
+    /// The numbers of each portion's lines.
+    lines: Vec<Vec<u64>>,
+    bytes: usize,
 }
 
 struct Import<'a> {
     node: Node,
     name: &'a str,
-    file: BufReader<File>,
+    file: File,
     /// The size of the file.
     bytes: u64,
-    now_ms: u64,
-    pending: PendingBlock,
-    errors: u64,
-    skipped: Skipped,
+    replaces: bool,
+    ignored: u64,
+    expired: u64,
 }
 
 impl Import<'_> {
-    async fn run(&mut self, pass: Pass) -> Result<Totals, String> {
+    /// Parses every line, and returns the runs sorted by room.
+    fn check(&self) -> Result<Index, String> {
         let name = self.name;
-        let unreadable = |error: io::Error| format!("{name} cannot be read: {error}");
-        self.file.rewind().map_err(unreadable)?;
-        let (mut progress, errors_max) = match pass {
-            Pass::Check => (Progress::new("checked"), ERRORS_MAX),
-            Pass::Import => (Progress::new("imported"), 1),
-        };
-        let mut seen = SeenRooms::new();
-        let mut totals = Totals::default();
-        let mut line = Vec::new();
-        let mut number = 0;
-        while self.errors < errors_max {
+        let now_ms = ringpost::config::millis(UNIX_EPOCH.elapsed().unwrap_or_default());
+        let mut file = BufReader::new(&self.file);
+        let mut progress = Progress::new("checked");
+        let (mut index, mut totals) = (Index::default(), Totals::default());
+        let (mut line, mut number, mut errors) = (Vec::new(), 0, 0);
+        while errors < ERRORS_MAX {
             line.clear();
-            let mut limited = (&mut self.file).take(LINE_BYTES_MAX);
-            let bytes = limited.read_until(b'\n', &mut line).map_err(unreadable)? as u64;
+            let read = (&mut file)
+                .take(LINE_BYTES_MAX)
+                .read_until(b'\n', &mut line);
+            let bytes = read.map_err(|error| unreadable(name, &error))? as u64;
             number += 1;
             totals.bytes += bytes;
             match bytes {
@@ -115,128 +165,89 @@ impl Import<'_> {
             }
             let text = std::str::from_utf8(line.trim_ascii_end());
             let text = text.map_err(|_| "it is not UTF-8".to_owned());
-            let text = text.map(|text| text.trim_start_matches('\u{feff}'));
-            match text.and_then(|text| lines::parse(text, self.now_ms)) {
+            match text.and_then(|text| lines::parse(text, now_ms)) {
                 Ok((room, item)) => {
-                    count(&mut totals, &item);
-                    let is_message = matches!(item, Item::Message(_));
-                    if pass == Pass::Import || is_message && seen.insert(&room) {
-                        self.pending.add(number, room, item);
-                    }
+                    totals.messages += u64::from(matches!(item, Item::Message(_)));
+                    totals.members += u64::from(matches!(item, Item::Member(_)));
+                    index.add(room, &item, number, totals.bytes - bytes..totals.bytes);
                 }
-                Err(reason) => self.report(number, &reason),
+                Err(reason) => {
+                    errors += 1;
+                    self.report(number, &reason);
+                }
             }
-            if self.pending.bytes >= BLOCK_BYTES {
-                self.send(pass).await?;
-            }
-            if self.pending.bytes == 0 || pass == Pass::Check {
-                progress.show((100 * totals.bytes / self.bytes).min(99), totals);
-            }
+            progress.show((100 * totals.bytes / self.bytes).min(99), totals);
         }
-        self.send(pass).await?;
-        if self.errors > 0 {
+        if errors > 0 {
             return Err(format!("{name} has errors"));
         }
+        progress.show(100, totals);
+        index.runs.sort_by_key(|run| run.room);
+        Ok(index)
+    }
+
+    async fn send_all(&mut self, index: &Index) -> Result<Totals, String> {
+        let mut progress = Progress::new("imported");
+        let (mut block, mut totals) = (Block::default(), Totals::default());
+        for runs in index.runs.chunk_by(|one, next| one.room == next.room) {
+            let mut rest = runs.iter().peekable();
+            let (mut digest, mut replaces) = (0, self.replaces);
+            while rest.peek().is_some() {
+                let (mut lines, mut numbers) = (String::new(), Vec::new());
+                while let Some(run) = rest.next_if(|_| block.bytes + lines.len() < BLOCK_BYTES) {
+                    self.read(run, &mut lines)
+                        .map_err(|error| unreadable(self.name, &error))?;
+                    numbers.extend(run.lines.clone());
+                    totals.messages += u64::from(run.messages);
+                    totals.members += u64::from(run.members);
+                    totals.bytes += run.bytes.end - run.bytes.start;
+                }
+                block.bytes += lines.len();
+                block.lines.push(numbers);
+                block.portions.push(Portion {
+                    room: index.rooms[runs[0].room].clone(),
+                    lines,
+                    digest,
+                    is_last: rest.peek().is_none(),
+                    replaces: std::mem::take(&mut replaces),
+                });
+                if block.bytes >= BLOCK_BYTES || block.portions.len() >= BLOCK_ROOMS_MAX {
+                    digest = self.send(std::mem::take(&mut block)).await?;
+                    progress.show((100 * totals.bytes / self.bytes).min(99), totals);
+                }
+            }
+        }
+        self.send(block).await?;
         progress.show(100, totals);
         Ok(totals)
     }
 
-    async fn send(&mut self, pass: Pass) -> Result<(), String> {
-        let PendingBlock { block, lines, .. } = std::mem::take(&mut self.pending);
-        let step = match pass {
-            Pass::Check => RestoreStep::CheckImport(block),
-            Pass::Import => RestoreStep::Import(block),
-        };
-        let reply = self.node.restore(RestoreRequest { backup: 0, step }).await;
-        let reply = reply.map_err(|error| error.to_string())?;
-        if pass == Pass::Import {
-            self.skipped += reply.skipped;
-        }
-        for (index, reason) in reply.rejected {
-            let line = lines.get(index as usize).copied().unwrap_or_default();
-            self.report(line, &reason);
-        }
+    fn read(&mut self, run: &Run, lines: &mut String) -> io::Result<()> {
+        let mut bytes = vec![0; (run.bytes.end - run.bytes.start) as usize];
+        self.file.seek(SeekFrom::Start(run.bytes.start))?;
+        self.file.read_exact(&mut bytes)?;
+        lines.push_str(std::str::from_utf8(bytes.trim_ascii_end()).map_err(io::Error::other)?);
+        lines.push('\n');
         Ok(())
     }
 
-    fn report(&mut self, line: u64, reason: &str) {
-        self.errors += 1;
-        if self.errors <= ERRORS_MAX {
-            print_diagnostic(&format!("{}, line {line}: {reason}", self.name));
+    /// Imports a block, and returns the digest of its last portion.
+    async fn send(&mut self, block: Block) -> Result<u64, String> {
+        let step = RestoreStep::Import(block.portions);
+        let reply = self.node.restore(RestoreRequest { backup: 0, step }).await;
+        let results = reply.map_err(|error| error.to_string())?.imported;
+        for (imported, numbers) in results.iter().zip(block.lines) {
+            self.expired += u64::from(imported.expired);
+            for (index, reason) in &imported.ignored {
+                self.ignored += 1;
+                let number = numbers.get(*index as usize).copied();
+                self.report(number.unwrap_or_default(), reason);
+            }
         }
-    }
-}
-
-fn count(totals: &mut Totals, item: &Item) {
-    match item {
-        Item::Message(_) => totals.messages += 1,
-        Item::Rows(rows) => {
-            let members = rows.iter().filter(|row| matches!(row.key, Key::Member(_)));
-            totals.members += members.count() as u64;
-        }
-    }
-}
-
-/// A block that is being filled. Each room's lines stay in order.
-#[derive(Debug, Default)]
-struct PendingBlock {
-    block: Block,
-    /// The number of each portion's first line.
-    lines: Vec<u64>,
-    /// The index and size of each room's last portion, if it can take more messages.
-    open: HashMap<RoomName, (usize, usize)>,
-    bytes: usize,
-}
-
-impl PendingBlock {
-    fn add(&mut self, line: u64, room: RoomName, item: Item) {
-        let (messages, rows) = match item {
-            Item::Message(message) => (vec![message], Vec::new()),
-            Item::Rows(rows) => (Vec::new(), rows),
-        };
-        let mut saved = SavedStream {
-            stream: StreamKey::Room(room.clone()),
-            messages,
-            rows,
-            is_archived: false,
-        };
-        let size = saved.size();
-        self.bytes += size;
-        let is_small_message = saved.rows.is_empty() && size <= SMALL_MESSAGE_BYTES;
-        let open = self.open.remove(&room).filter(|_| is_small_message);
-        let (index, bytes) = if let Some((index, bytes)) = open {
-            self.block.0[index].messages.append(&mut saved.messages);
-            (index, bytes + size)
-        } else {
-            self.block.0.push(saved);
-            self.lines.push(line);
-            (self.lines.len() - 1, size)
-        };
-        if is_small_message && bytes < SAVED_BYTES {
-            self.open.insert(room, (index, bytes));
-        }
-    }
-}
-
-/// The rooms that have had a message line, as a bitmap of their hashes. Among a million rooms, one
-/// in 500 collides with an earlier one and goes unchecked. The second pass still rejects its
-/// messages, unless all that the room has were imported too.
-struct SeenRooms(Vec<u8>);
-
-impl SeenRooms {
-    /// Pages that are never written use no memory.
-    const BYTES: usize = 32 * 1024 * 1024;
-
-    fn new() -> Self {
-        Self(vec![0; Self::BYTES])
+        Ok(results.last().map_or(0, |imported| imported.digest))
     }
 
-    /// Returns `true` if the room is new.
-    fn insert(&mut self, room: &RoomName) -> bool {
-        let [a, b, c, d, bit, ..] = xxh3_64(room.as_str().as_bytes()).to_le_bytes();
-        let byte = &mut self.0[u32::from_le_bytes([a, b, c, d]) as usize % Self::BYTES];
-        let before = *byte;
-        *byte |= 1 << (bit % 8);
-        *byte != before
+    fn report(&self, line: u64, reason: &str) {
+        print_diagnostic(&format!("{}, line {line}: {reason}", self.name));
     }
 }

@@ -6,7 +6,6 @@
 mod export;
 mod file;
 mod import;
-mod lines;
 mod node;
 mod progress;
 mod restore;

@@ -4,10 +4,10 @@
 use ringpost_base::id::RoomName;
 use ringpost_base::id::UserId;
 use ringpost_chat::ListQuery;
+use ringpost_chat::features::import::Portion;
 use ringpost_chat::{ArchivePage, Coverage, Cursor, Lookup, ReadMark, RestorePart};
-use ringpost_messaging::subsystem::Response;
-
 use ringpost_messaging::limits::cpu::CpuCounter;
+use ringpost_messaging::subsystem::Response;
 
 use super::continuation::Continuation;
 
@@ -53,6 +53,12 @@ pub enum ArchiveRequest {
     /// Compares a part with the archive, and passes it to [`restore`](super::ArchivePort::restore).
     Restore {
         part: RestorePart,
+        reply_to: Continuation,
+    },
+    /// Imports rooms. `reply_to` must be resumed with the reply to
+    /// [`ImportRooms`](ringpost_chat::features::import::ImportRooms).
+    Import {
+        portions: Vec<Portion>,
         reply_to: Continuation,
     },
     /// Makes a room active. It must end with

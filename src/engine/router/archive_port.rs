@@ -7,7 +7,7 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_chat::features::activation::{self, Load, LoadTicket};
 use ringpost_chat::features::backup::recall::Recollection;
-use ringpost_chat::{ArchivedRoom, Budget, RestorePart, Transaction, View};
+use ringpost_chat::{ArchivedRoom, Budget, Mode, RestorePart, Transaction, View};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_messaging::subsystem::{Caller, Response};
 use std::sync::Arc;
@@ -65,6 +65,41 @@ impl ArchivePort {
         self.0.with_partition(partition, |shard, ctx| {
             shard.streams.write(ctx, partition, write).ok()
         })
+    }
+
+    /// Calls `write` with a partition at once. The result is ready once everything that it has seen
+    /// or written has committed.
+    pub fn transact<R, F>(
+        &self,
+        partition: PartitionId,
+        write: F,
+    ) -> impl Future<Output = Result<R, Outcome>> + use<R, F>
+    where
+        F: FnOnce(&mut Transaction<'_>) -> Result<R, Outcome>,
+    {
+        let (sender, outcome) = oneshot::channel();
+        let caller = Caller::new(|response: Response| _ = sender.send(response.outcome));
+        let mut result = Err(Outcome::Unknown);
+        let waiter = |tentative| {
+            result = tentative;
+            ReplyTo::Caller(caller).into()
+        };
+        self.0.with_partition(partition, |shard, ctx| {
+            shard
+                .streams
+                .transact(ctx, partition, Mode::Merge, write, waiter);
+        });
+        async move {
+            match outcome.await.unwrap_or(Outcome::Unknown) {
+                Outcome::Done => result,
+                failure => Err(failure),
+            }
+        }
+    }
+
+    /// Calls `work` with the node's state, without locking anything.
+    pub fn with_context<R>(&self, work: impl FnOnce(&ringpost_chat::Context<'_>) -> R) -> R {
+        self.0.with_context(|ctx, _| work(ctx))
     }
 
     /// See [`activation::begin`].

@@ -42,6 +42,7 @@ use ringpost_base::rpc::{self, DecodeError, Rpc, SafeInteger};
 use ringpost_base::util::lock::locked;
 use ringpost_base::util::span;
 use ringpost_base::util::trace::TraceContext;
+use ringpost_chat::features::import::ImportRooms;
 use ringpost_chat::features::member_check::MemberGrant;
 use ringpost_chat::features::{feed, room_index};
 use ringpost_chat::{
@@ -1511,6 +1512,16 @@ impl Router {
                     );
                 }
                 Err(error) => Err(error),
+            },
+            ImportRooms::NAME => match (
+                call.decode(),
+                self.archive.as_deref().map(mpsc::Sender::try_reserve),
+            ) {
+                (Ok(ImportRooms(portions)), Some(Ok(permit))) => {
+                    let reply_to = then;
+                    return permit.send(ArchiveRequest::Import { portions, reply_to });
+                }
+                (result, _) => result.map(|_| Outcome::Busy.into()),
             },
             RemoveMessages::NAME => match call.decode() {
                 Ok(request) => return self.remove_messages(request, then.into_reply_to()),

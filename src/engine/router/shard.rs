@@ -371,7 +371,8 @@ impl Shard {
                 .complete_lookup(lookup.change, Err(Outcome::Busy)),
             ArchiveRequest::GiveUp(reply_to)
             | ArchiveRequest::Save { reply_to, .. }
-            | ArchiveRequest::Restore { reply_to, .. } => {
+            | ArchiveRequest::Restore { reply_to, .. }
+            | ArchiveRequest::Import { reply_to, .. } => {
                 self.respond(ctx, reply_to, Outcome::Busy.into());
             }
             ArchiveRequest::CountRead {
@@ -480,7 +481,7 @@ impl Shard {
         self.respond(ctx, reply_to, response.into());
     }
 
-    /// Restores or imports a part, and responds once it is on the replicas' disks.
+    /// Restores a part, and responds once it is on the replicas' disks.
     pub(super) fn restore(
         &mut self,
         ctx: &Context<'_>,

@@ -1,6 +1,7 @@
 //! Request and response types for `GET /v1/backup` and `POST /v1/restore`. Their wire format is
 //! defined in `backup.proto`.
 
+use ringpost_chat::features::import::{Imported, Portion};
 use ringpost_chat::{SavedStream, Skipped};
 
 /// Maximum size of an encoded block, including its envelope. A block normally holds about 1 MiB,
@@ -45,11 +46,9 @@ pub enum RestoreStep {
     Block { number: u64, block: Block },
     /// Completes the restore, which consisted of `blocks` blocks.
     Finish { blocks: u64 },
-    /// Checks that each room is empty or has the given message, which is the first of an import.
-    /// Like [`Self::Import`], it is independent of all other steps.
-    CheckImport(Block),
-    /// Imports conversations into a cluster that need not be empty.
-    Import(Block),
+    /// Imports conversations into a cluster that need not be empty. It is independent of all other
+    /// steps.
+    Import(Vec<Portion>),
 }
 
 /// The response to a [`RestoreRequest`].
@@ -59,7 +58,6 @@ pub struct RestoreReply {
     pub blocks: u64,
     /// The data that this step skipped.
     pub skipped: Skipped,
-    /// The rooms that an import has rejected: the index of the offending portion in the block, and
-    /// the reason.
-    pub rejected: Vec<(u32, String)>,
+    /// The result for each portion of an import.
+    pub imported: Vec<Imported>,
 }

@@ -1,6 +1,7 @@
 //! The list of RPCs, which lets tests and the fuzzer cover each of them.
 
 use ringpost_base::rpc::RpcType;
+use ringpost_chat::features::import::ImportRooms;
 
 use super::MemoryPressure;
 use super::cluster::{GetOwners, GiveUpRooms, ReadClock, Routing, UnderReplicated};
@@ -23,6 +24,7 @@ pub const RPCS: &[RpcType] = &[
     RpcType::of::<GetOwners>(),
     RpcType::of::<GetUser>(),
     RpcType::of::<GiveUpRooms>(),
+    RpcType::of::<ImportRooms>(),
     RpcType::of::<Inspection>(),
     RpcType::of::<ListAnnouncedUsers>(),
     RpcType::of::<ListClients>(),

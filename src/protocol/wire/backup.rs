@@ -1,13 +1,13 @@
 //! Conversions for `backup.proto`: backup contents and restore requests.
 
+use ringpost_chat::features::import::{Imported, Portion};
 use ringpost_chat::{
-    Bookmark, Content, Cursor, Part, RestoreMode, SavedMessage, SavedRow, SavedStream, Section,
-    Skipped, SortKey,
+    Bookmark, Content, Cursor, Part, SavedMessage, SavedRow, SavedStream, Section, Skipped, SortKey,
 };
 
 use super::field::{ensure, number, optional, required};
 use super::proto::backup_cursor::last_archived;
-use super::proto::{backup_cursor, restore_reply, restore_request};
+use super::proto::{backup_cursor, imported, restore_request};
 use super::{Wire, WireError, proto};
 use crate::api::backup::{BackupPage, Block, RestoreReply, RestoreRequest, RestoreStep};
 
@@ -114,24 +114,6 @@ impl Wire for Content {
         let mut all = [Self::Memory, Self::All, Self::Conversations].into_iter();
         all.find(|content| content.into_proto() == proto)
             .ok_or(WireError::UnknownKind("content"))
-    }
-}
-
-impl Wire for RestoreMode {
-    type Proto = i32;
-
-    fn into_proto(self) -> i32 {
-        i32::from(match self {
-            Self::Restore => proto::RestoreMode::Unspecified,
-            Self::CheckImport => proto::RestoreMode::CheckImport,
-            Self::Import => proto::RestoreMode::Import,
-        })
-    }
-
-    fn from_proto(proto: i32) -> Result<Self, WireError> {
-        let mut all = [Self::Restore, Self::CheckImport, Self::Import].into_iter();
-        all.find(|mode| mode.into_proto() == proto)
-            .ok_or(WireError::UnknownKind("restore mode"))
     }
 }
 
@@ -284,8 +266,9 @@ impl Wire for RestoreRequest {
                 block: Some(block.into_proto()),
             }),
             RestoreStep::Finish { blocks } => Step::Finish(blocks),
-            RestoreStep::CheckImport(block) => Step::CheckImport(block.into_proto()),
-            RestoreStep::Import(block) => Step::Import(block.into_proto()),
+            RestoreStep::Import(portions) => Step::Import(restore_request::Import {
+                portions: portions.into_proto(),
+            }),
         };
         proto::RestoreRequest {
             backup: self.backup,
@@ -304,8 +287,7 @@ impl Wire for RestoreRequest {
             Step::Finish(blocks) => RestoreStep::Finish {
                 blocks: number(blocks)?,
             },
-            Step::CheckImport(block) => RestoreStep::CheckImport(Wire::from_proto(block)?),
-            Step::Import(block) => RestoreStep::Import(Wire::from_proto(block)?),
+            Step::Import(import) => RestoreStep::Import(Wire::from_proto(import.portions)?),
         };
         let backup = proto.backup;
         Ok(Self { backup, step })
@@ -316,20 +298,64 @@ impl Wire for RestoreReply {
     type Proto = proto::RestoreReply;
 
     fn into_proto(self) -> Self::Proto {
-        let rejected = |(index, reason)| restore_reply::Rejected { index, reason };
         proto::RestoreReply {
-            rejected: self.rejected.into_iter().map(rejected).collect(),
             blocks: self.blocks,
             skipped: Some(self.skipped.into_proto()),
+            imported: self.imported.into_proto(),
         }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let rejected = proto.rejected.into_iter();
         Ok(Self {
-            rejected: rejected.map(|one| (one.index, one.reason)).collect(),
             blocks: number(proto.blocks)?,
             skipped: required(proto.skipped)?,
+            imported: Wire::from_proto(proto.imported)?,
+        })
+    }
+}
+
+impl Wire for Portion {
+    type Proto = proto::Portion;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Portion {
+            room: self.room.into_proto(),
+            lines: self.lines,
+            digest: self.digest,
+            is_last: self.is_last,
+            replaces: self.replaces,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            room: Wire::from_proto(proto.room)?,
+            lines: proto.lines,
+            digest: proto.digest,
+            is_last: proto.is_last,
+            replaces: proto.replaces,
+        })
+    }
+}
+
+impl Wire for Imported {
+    type Proto = proto::Imported;
+
+    fn into_proto(self) -> Self::Proto {
+        let line = |(index, reason)| imported::Line { index, reason };
+        proto::Imported {
+            ignored: self.ignored.into_iter().map(line).collect(),
+            expired: self.expired,
+            digest: self.digest,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let ignored = proto.ignored.into_iter();
+        Ok(Self {
+            ignored: ignored.map(|line| (line.index, line.reason)).collect(),
+            expired: proto.expired,
+            digest: proto.digest,
         })
     }
 }

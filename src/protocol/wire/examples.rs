@@ -9,6 +9,7 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::rpc::{Payload, SafeInteger};
 use ringpost_base::util::trace::TraceContext;
+use ringpost_chat::features::import::{ImportRooms, Imported, Portion};
 use ringpost_chat::features::room_data::RoomData;
 use ringpost_chat::{
     AgePoint, Alerts, Bookmark, ChangeKind, Chunk, Compacted, Content, Count, Cursor, Data, Entry,
@@ -16,9 +17,9 @@ use ringpost_chat::{
     MemberChangeKind, MemberDetails, MembershipRecord, Mentions, Message, MessageChange,
     MessageKey, MessageName, MessageState, Meta, Milestone, NumberSet, Offset, Operation, Part,
     Permissions, Position, Prefs, Process, Reaction, Reactions, Recount, ReplicaChange,
-    ReplicaMessage, RestoreMode, RestorePart, Resume, Row, Run, SavedMessage, SavedStream,
-    SendCondition, SenderTombstone, Skipped, SnapshotMeta, Stamp, StreamHash, StreamHistory,
-    StreamState, TableKey, Tally, Timeline, Value, Version, Versioned, table,
+    ReplicaMessage, RestorePart, Resume, Row, Run, SavedMessage, SavedStream, SendCondition,
+    SenderTombstone, Skipped, SnapshotMeta, Stamp, StreamHash, StreamHistory, StreamState,
+    TableKey, Tally, Timeline, Value, Version, Versioned, table,
 };
 use ringpost_cluster::map::MapId;
 use ringpost_cluster::ring::{Digest, PartitionId};
@@ -211,14 +212,20 @@ pub fn saved_stream() -> SavedStream {
 
 fn backups() -> Vec<(&'static str, Request)> {
     let save = |place| Request::Save(cursor(place));
-    let restore = |mode, saved| {
+    let restore = |saved| {
         Request::Restore(RestorePart {
             partition: PartitionId(300),
-            mode,
             streams: vec![saved],
         })
     };
     let entry = Some((inbox("bob"), Key::Messages));
+    let portion = Portion {
+        room: RoomName::new("lobby").unwrap(),
+        lines: "{}\n".to_owned(),
+        digest: u64::MAX,
+        is_last: true,
+        replaces: false,
+    };
     vec![
         ("save", save(Bookmark::Start)),
         (
@@ -226,11 +233,12 @@ fn backups() -> Vec<(&'static str, Request)> {
             save(Bookmark::Message(inbox("bob"), Position::START)),
         ),
         ("save entries", save(Bookmark::Rows(entry))),
-        ("restore", restore(RestoreMode::Restore, saved_stream())),
+        ("restore", restore(saved_stream())),
+        ("import", Request::call(ImportRooms(vec![portion]))),
     ]
 }
 
-fn backup_replies() -> [(&'static str, ReplyBody); 2] {
+fn backup_replies() -> [(&'static str, ReplyBody); 3] {
     let part = Part {
         streams: vec![saved_stream()],
         next: Some(cursor(Bookmark::Rows(None))),
@@ -241,9 +249,18 @@ fn backup_replies() -> [(&'static str, ReplyBody); 2] {
         removed: 2,
         overtaken: 300,
     };
+    let imported = Imported {
+        ignored: vec![(300, "why".to_owned())],
+        expired: 2,
+        digest: u64::MAX,
+    };
     [
         ("saved", ReplyBody::Saved(Box::new(part))),
         ("restored", ReplyBody::Restored(skipped)),
+        (
+            "imported",
+            ReplyBody::of::<ImportRooms>(vec![Ok(imported), Err(Outcome::Busy)]),
+        ),
     ]
 }
 

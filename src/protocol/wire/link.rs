@@ -158,7 +158,6 @@ impl Wire for Request {
             Self::Save(cursor) => Kind::Save(cursor.into_proto()),
             Self::Restore(part) => Kind::Restore(request::Restore {
                 partition: part.partition.into_proto(),
-                mode: part.mode.into_proto(),
                 streams: part.streams.into_proto(),
             }),
             Self::Call(call) => Kind::Call(proto::Call {
@@ -213,7 +212,6 @@ impl Wire for Request {
             Kind::Save(cursor) => Self::Save(Wire::from_proto(cursor)?),
             Kind::Restore(restore) => Self::Restore(RestorePart {
                 partition: Wire::from_proto(restore.partition)?,
-                mode: Wire::from_proto(restore.mode)?,
                 streams: Vec::from_proto(restore.streams)?,
             }),
             Kind::Call(call) => Self::Call(Call {

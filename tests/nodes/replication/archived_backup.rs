@@ -7,10 +7,16 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use ringpost::id::RoomName;
+use ringpost_chat::features::import::Portion;
+use ringpost_protocol::api::backup::{MEDIA_TYPE, RestoreRequest, RestoreStep};
+use ringpost_protocol::wire::Wire as _;
 use ringpost_testkit::backend::{add_members, message, older_page, send};
 use ringpost_testkit::node::built_binary;
 use ringpost_testkit::postgres::{wait_archive_state, wait_archived};
-use ringpost_testkit::{Client, Cluster, Node, Position, Signal, TIMEOUT, scaled, wait_until};
+use ringpost_testkit::{
+    Client, Cluster, Node, Position, Signal, TIMEOUT, http, scaled, wait_until,
+};
 use serde_json::{Value, json};
 
 use super::backup::{Finished, run};
@@ -58,9 +64,30 @@ fn restore(cluster: &Cluster, file: &Path) -> Finished {
 }
 
 fn import(cluster: &Cluster, lines: &str) -> Finished {
+    import_with(cluster, lines, &[])
+}
+
+fn import_with(cluster: &Cluster, lines: &str, args: &[&str]) -> Finished {
     let file = cluster.directory.join("import.jsonl");
     fs::write(&file, lines).expect("the file can be written");
-    ringpost(&cluster.nodes[0], &["import", text(&file)])
+    ringpost(
+        &cluster.nodes[0],
+        &[&["import", text(&file)], args].concat(),
+    )
+}
+
+/// Asserts that an import has ignored exactly these lines, for a reason that contains `needle`.
+#[track_caller]
+fn assert_ignored(imported: &Finished, numbers: &[u64], needle: &str) {
+    let reports = imported
+        .stderr
+        .lines()
+        .filter_map(|line| line.split_once(", line ")?.1.split_once(": "));
+    let found: Vec<_> = reports
+        .map(|(number, why)| (number.parse().ok(), why.contains(needle)))
+        .collect();
+    let expected: Vec<_> = numbers.iter().map(|number| (Some(*number), true)).collect();
+    assert_eq!((imported.code, found), (Some(1), expected), "{imported:?}");
 }
 
 #[track_caller]
@@ -376,14 +403,14 @@ fn tombstones_that_only_the_database_has_filter_restores_and_imports() {
         "{restored:?}"
     );
     assert_removed(&cluster.nodes[0]);
-    import(&cluster, &exported).succeeded();
+    import(&cluster, &exported).failed_with("erased or removed");
     assert_removed(&cluster.nodes[0]);
 
     // A backup carries the tombstones to another database.
     let new = start(1, &[]);
     restore(&new, &backup(&cluster)).succeeded();
     wait_passive(&new);
-    import(&new, &exported).succeeded();
+    import_with(&new, &exported, &["--replace"]).failed_with("erased or removed");
     assert_removed(&new.nodes[0]);
 }
 
@@ -487,34 +514,233 @@ fn an_import_keeps_ids_times_order_and_read_positions_and_can_be_repeated() {
 }
 
 #[test]
-fn a_bad_line_or_an_occupied_room_is_reported_before_anything_is_imported() {
+fn a_bad_line_is_reported_before_anything_is_imported() {
     let cluster = start(1, &[]);
-    let node = &cluster.nodes[0];
-    open_ticket(node, "live");
-    let first = json_lines(&[message_line("old", "ann", "m", LONG_AGO)]);
-    import(&cluster, &first).succeeded();
     let fresh = message_line("fresh", "ann", "m", LONG_AGO);
-    for room in ["live", "old"] {
-        let other = message_line(room, "eve", "other", LONG_AGO);
-        let lines = json_lines(&[fresh.clone(), member_line(room, "eve"), other]);
-        let error = format!("line 3: the room \"{room}\" already has other messages");
-        import(&cluster, &lines).failed_with(&error);
-    }
     let failed = import(&cluster, &format!("{fresh}\n\n{{\"type\":\"room\"}}\nx"));
     for needle in ["line 3: missing field `room`", "line 4:", "nothing was"] {
         failed.failed_with(needle);
     }
-    assert_eq!(ids(node, "rooms/fresh"), json!([]));
-    assert_eq!(list(node, "eve"), json!([]));
-
-    // An import cannot continue a room that has been used since.
-    say(node, "old", "ann", &["new"]);
-    let longer = first + &json_lines(&[message_line("old", "ann", "m2", LONG_AGO)]);
-    import(&cluster, &longer).failed_with("already has other messages");
+    assert_eq!(ids(&cluster.nodes[0], "rooms/fresh"), json!([]));
 
     let plain = Cluster::of(1, &[]);
-    import(&plain, &longer).failed_with("--archive");
+    import(&plain, &json_lines(&[fresh])).failed_with("--archive");
     ringpost(&plain.nodes[0], &["export"]).failed_with("--archive");
+}
+
+/// Returns a member's line, and `count` messages.
+fn conversation(room: &str, user: &str, count: u64) -> Vec<Value> {
+    let message = |n| message_line(room, "bot", &format!("m{n}"), LONG_AGO + n);
+    let member = std::iter::once(member_line(room, user));
+    member.chain((0..count).map(message)).collect()
+}
+
+#[test]
+fn an_import_reports_every_line_that_it_ignores() {
+    let cluster = start(1, &[]);
+    let node = &cluster.nodes[0];
+    open_ticket(node, "live");
+    say(node, "plain", "ann", &["a"]);
+    import(&cluster, &export(&cluster, &[])).succeeded();
+    let lines = ["live", "fresh", "plain"].map(|room| conversation(room, "eve", 1));
+    assert_ignored(
+        &import(&cluster, &json_lines(&lines.concat())),
+        &[1, 2, 5, 6],
+        "written to",
+    );
+    assert_eq!(
+        table(&get(node, "users/eve/rooms")["rooms"], &["room"]),
+        json!([["fresh"]])
+    );
+
+    // Neither the messages nor the members of another conversation are added.
+    let other = [
+        member_line("fresh", "cy"),
+        message_line("fresh", "cy", "x", LONG_AGO + 1),
+    ];
+    assert_ignored(
+        &import(&cluster, &json_lines(&other)),
+        &[1, 2],
+        "other messages",
+    );
+
+    // A line that has changed does not hold up the new ones, although the room is in memory.
+    assert_eq!(ids(node, "rooms/fresh"), json!(["m0"]));
+    let mut longer = conversation("fresh", "eve", 3);
+    (longer[0]["rights"], longer[1]["body"]) = ("r".into(), "changed".into());
+    assert_ignored(&import(&cluster, &json_lines(&longer)), &[1, 2], "differs");
+    assert_eq!(ids(node, "rooms/fresh"), json!(["m0", "m1", "m2"]));
+    import(&cluster, &json_lines(&conversation("fresh", "eve", 2))).succeeded();
+
+    say(node, "fresh", "eve", &["new"]);
+    let longer = json_lines(&conversation("fresh", "eve", 4));
+    assert_ignored(&import(&cluster, &longer), &[5], "written to");
+    assert_eq!(ids(node, "rooms/fresh"), json!(["m0", "m1", "m2", "new"]));
+}
+
+#[test]
+fn a_replacement_overwrites_unused_rooms_and_undoes_no_removal() {
+    let cluster = start(2, &[]);
+    let node = &cluster.nodes[1];
+    let first = [
+        vec![json!({"type": "room", "room": "a", "data": {"title": "wrong"}})],
+        conversation("a", "ann", 3),
+        vec![
+            member_line("a", "cy"),
+            member_line("a", "eve"),
+            member_line("a", "gone"),
+        ],
+        conversation("b", "bob", 300),
+    ];
+    import(&cluster, &json_lines(&first.concat())).succeeded();
+    call(node, "DELETE", "rooms/a/members/gone", &Value::Null);
+    call(node, "DELETE", "users/eve", &Value::Null);
+    // An activation does not load this message.
+    post(
+        node,
+        "b",
+        "bot",
+        json!({"type": "delete", "id": "d", "target": "m0"}),
+    );
+
+    let second = json_lines(&[
+        member_line("a", "eve"),
+        member_line("a", "gone"),
+        message_line("a", "eve", "secret", LONG_AGO),
+        json!({"type": "member", "room": "a", "user": "ann", "read": 0}),
+        message_line("a", "bot", "m1", LONG_AGO - 3_600_000),
+    ]);
+    for _ in 0..2 {
+        let replaced = import_with(&cluster, &second, &["--replace"]);
+        assert_ignored(&replaced, &[1, 2, 3], "erased or removed");
+        assert_eq!(list(node, "ann"), json!([["a", 1, null, "rw", null, "m1"]]));
+        assert_eq!(
+            (list(node, "cy"), members(node, "a")),
+            (json!([]), json!([["ann"]]))
+        );
+        let messages = table(&history(node, "rooms/a").into(), &["id", "ts"]);
+        assert_eq!(messages, json!([["m1", LONG_AGO - 3_600_000]]));
+    }
+    let again = json_lines(&conversation("b", "bob", 1));
+    assert_ignored(
+        &import_with(&cluster, &again, &["--replace"]),
+        &[1, 2],
+        "written to",
+    );
+    let messages = history(node, "rooms/b");
+    assert_eq!(
+        (messages.len(), &messages[0]["state"]),
+        (300, &json!("deleted"))
+    );
+}
+
+#[track_caller]
+fn assert_unreachable(node: &Node, room: &str) {
+    let response = node.get_admin(&format!("/v1/rooms/{room}/members"));
+    assert_eq!(
+        response.status,
+        503,
+        "{}",
+        String::from_utf8_lossy(&response.body)
+    );
+}
+
+#[test]
+fn a_room_is_unreachable_until_its_import_is_resumed_after_a_crash() {
+    let mut cluster = start(1, &[]);
+    // The room takes three blocks, and Ann's read position is in the second.
+    let mut lines = conversation("big", "ann", 1200);
+    lines[0]["read"] = (LONG_AGO + 699).into();
+    for line in &mut lines[1..] {
+        line["body"] = "x".repeat(2000).into();
+    }
+    lines[800]["mentions"] = json!(["ann"]);
+    let step = RestoreStep::Import(vec![Portion {
+        room: RoomName::new("big").expect("a valid name"),
+        lines: json_lines(&lines[..100]),
+        digest: 0,
+        is_last: false,
+        replaces: false,
+    }]);
+    let body = RestoreRequest { backup: 0, step }.encode_to_vec();
+    let headers = [("Content-Type", MEDIA_TYPE)];
+    let response = http::call(
+        cluster.nodes[0].admin,
+        ("POST", "/v1/restore"),
+        &headers,
+        &body,
+    );
+    assert_eq!(response.expect("the node responds").status, 200);
+
+    // The node has no disk, so only the database knows of the import.
+    cluster.nodes[0].signal(Signal::Kill);
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_ready();
+    wait_archive_state(&cluster, "ok");
+    let node = &cluster.nodes[0];
+    assert_unreachable(node, "big");
+    let restored = start(1, &[]);
+    restore(&restored, &backup(&cluster)).succeeded();
+
+    for cluster in [&cluster, &restored] {
+        import(cluster, &json_lines(&lines)).succeeded();
+        let node = &cluster.nodes[0];
+        assert_eq!(
+            list(node, "ann"),
+            json!([["big", 500, 1, "rw", null, "m1199"]])
+        );
+        let expected: Value = lines[1..].iter().map(|line| line["id"].clone()).collect();
+        assert_eq!(ids(node, "rooms/big"), expected);
+    }
+}
+
+#[cfg(feature = "postgres")]
+#[test]
+fn an_import_survives_a_failed_write_a_failover_and_a_rollback() {
+    let Some((mut cluster, database)) =
+        ringpost_testkit::postgres::with_archive(Cluster::reserve(3))
+    else {
+        return;
+    };
+    let rooms = [1, 2].map(|index| cluster.user_of(index, "room"));
+    let lines = |count| {
+        json_lines(
+            &rooms
+                .each_ref()
+                .map(|room| conversation(room, "ann", count))
+                .concat(),
+        )
+    };
+    import(&cluster, &lines(1)).succeeded();
+    let mut session = database.session();
+    session.run("ALTER TABLE ringpost_messages ADD CONSTRAINT fails CHECK (id <> 'm1')");
+    import_with(&cluster, &lines(2), &["--timeout", "3s"]).failed_with("incomplete");
+
+    // The reservation outlasts its owner.
+    cluster.nodes[2].signal(Signal::Kill);
+    cluster.wait_down("n3", 6 * TIMEOUT);
+    assert_unreachable(&cluster.nodes[0], &rooms[1]);
+    session.run("ALTER TABLE ringpost_messages DROP CONSTRAINT fails");
+    import(&cluster, &lines(2)).succeeded();
+
+    database.take_base_backup();
+    import(&cluster, &lines(3)).succeeded();
+    database.restore_base_backup();
+    database.promote();
+    database
+        .session()
+        .wait_for("SELECT count(*) FROM ringpost_messages", &["6"]);
+    wait_archive_state(&cluster, "ok");
+    for room in &rooms {
+        assert_eq!(
+            ids(&cluster.nodes[0], &format!("rooms/{room}")),
+            json!(["m0", "m1", "m2"])
+        );
+    }
+    import_with(&cluster, &lines(1), &["--replace"]).succeeded();
+    database
+        .session()
+        .wait_for("SELECT count(*) FROM ringpost_messages", &["2"]);
 }
 
 #[test]
@@ -573,7 +799,7 @@ fn an_import_skips_expired_messages_and_cannot_outrun_an_erasure() {
     let now_ms = ringpost::config::millis(now);
     let lines = json_lines(&[
         member_line("t", "ann"),
-        message_line("t", "ann", "expired", 1000),
+        message_line("t", "ann", "expired", LONG_AGO),
         message_line("t", "ann", "recent", now_ms - 1000),
         message_line("t", "eve", "future", now_ms + 50_000),
     ]);

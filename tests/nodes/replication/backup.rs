@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 /// The exit code and output of a finished command.
 #[derive(Debug)]
 pub(super) struct Finished {
-    code: Option<i32>,
+    pub code: Option<i32>,
     pub stdout: String,
     pub stderr: String,
 }

@@ -222,7 +222,7 @@ CREATE TYPE ringpost_message_write AS (stream text, sender text, id text, body t
 CREATE TYPE ringpost_change AS (room text, changed_offset bigint);
 
 -- Returns each partition's new generation and count of writes, in a flat array.
-CREATE OR REPLACE FUNCTION ringpost_write_partitions(advances ringpost_advance[])
+CREATE OR REPLACE FUNCTION ringpost_write_partitions(advances ringpost_advance[], is_exact boolean)
 RETURNS bigint[] LANGUAGE plpgsql SET plan_cache_mode = force_custom_plan AS $$
 DECLARE
     ids integer[] := ARRAY(SELECT partition FROM unnest(advances));
@@ -249,6 +249,7 @@ BEGIN
         FROM unnest(advances) AS e
         WHERE p.partition = e.partition
             AND (generation, writes) >= (from_generation, from_writes)
+            AND (NOT is_exact OR (generation, writes) = (from_generation, from_writes))
             AND generation <= greatest(from_generation, to_generation)
             AND (to_generation IS NOT NULL OR p.fencing_token <= e.fencing_token)
         RETURNING p.partition, generation, writes)
@@ -464,25 +465,35 @@ BEGIN
 END
 $$;
 
+CREATE OR REPLACE FUNCTION ringpost_discard(name text) RETURNS void LANGUAGE sql AS $$
+    DELETE FROM ringpost_messages WHERE stream = 'room:' || name;
+    DELETE FROM ringpost_members WHERE room = name AND encoded IS NOT NULL;
+    DELETE FROM ringpost_rows WHERE room = name AND NOT is_tombstone;
+    UPDATE ringpost_rooms SET data = NULL WHERE room = name;
+$$;
+
 -- Applies a batch, and returns the result of ringpost_write_partitions. The whole transaction is
 -- one call, so a paused node cannot hold the locks. A JSON argument is NULL if its list is empty.
 --
 -- `changes` has each room that the batch changes or saves, with the offset of its last change.
 CREATE OR REPLACE FUNCTION ringpost_write(is_shared boolean, advances ringpost_advance[],
     removals json, erased_users json, messages ringpost_message_write[], rooms json, rows json,
-    members json, saves json, changes ringpost_change[], gaps json, dedupe_us bigint)
+    members json, saves json, changes ringpost_change[], gaps json, dedupe_us bigint,
+    is_exact boolean, discarded text[])
 RETURNS bigint[] LANGUAGE plpgsql AS $$
 DECLARE
     sequences bigint[];
     outdated text[];
 BEGIN
     PERFORM ringpost_lock(is_shared);
-    sequences := ringpost_write_partitions(advances);
+    sequences := ringpost_write_partitions(advances, is_exact);
     -- Any later wait for a lock is for a row, which must not hold up the other rooms for long.
     LOCK ONLY ringpost_messages, ringpost_rooms, ringpost_members, ringpost_rows
     IN ROW EXCLUSIVE MODE;
     SET LOCAL lock_timeout = 50;
     BEGIN
+        PERFORM ringpost_discard(room) FROM unnest(discarded) AS room;
+
         -- A repeated tombstone is purged again, because ringpost_messages may have been replaced
         -- with a copy that still has its rows.
         INSERT INTO ringpost_removals AS known (stream, sender, version)

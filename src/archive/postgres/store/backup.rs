@@ -6,7 +6,7 @@ use ringpost_chat::{Key, MessageKey, Version};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::messages::{self, COLUMNS, IS_KEPT, NO_CONTENT};
+use super::messages::{self, COLUMNS, CONTENT, IS_KEPT};
 use super::{DatabaseResult, number};
 use crate::columns::{self, decode_row, to_bigint};
 use crate::postgres::connection::{Connection, Parameters};
@@ -102,6 +102,7 @@ struct RecallColumns<'a> {
     streams: Vec<String>,
     rooms: Vec<Option<&'a str>>,
     inboxes: Vec<Option<&'a str>>,
+    versions: Vec<i64>,
     user_places: Vec<i64>,
     users: Vec<&'a str>,
     message_places: Vec<i64>,
@@ -117,6 +118,7 @@ impl<'a> RecallColumns<'a> {
             all.streams.push(query.stream.full_name());
             all.rooms.push(room);
             all.inboxes.push(inbox);
+            all.versions.push(to_bigint(query.changed_after.0));
             for user in &query.users {
                 all.user_places.push(place);
                 all.users.push(user.as_str());
@@ -138,7 +140,8 @@ pub(super) async fn recall(
     connection: &Connection,
     queries: &[RecallQuery],
 ) -> DatabaseResult<Vec<Recalled>> {
-    const STREAMS: &str = "unnest($1, $2, $3) WITH ORDINALITY AS s (stream, room, inbox, place)";
+    const STREAMS: &str =
+        "unnest($1, $2, $3, $9) WITH ORDINALITY AS s (stream, room, inbox, changed_after, place)";
     let removals = format!(
         "SELECT place, found.* FROM {STREAMS}, LATERAL (
             SELECT 'messages' AS kind, sender AS name, version FROM ringpost_removals
@@ -164,11 +167,12 @@ pub(super) async fn recall(
     let any = format!(
         "SELECT place FROM {STREAMS}, LATERAL (
             SELECT 1 FROM ringpost_messages m WHERE m.stream = s.stream AND {IS_KEPT}
+                AND greatest(version, revision) > s.changed_after
             ORDER BY version DESC LIMIT 1) AS found"
     );
     let named = format!(
         "SELECT place, found.* FROM unnest($6, $7, $8) AS names (place, sender, key), LATERAL (
-            SELECT {COLUMNS}, {NO_CONTENT} FROM ringpost_messages m
+            SELECT {COLUMNS}, {CONTENT} FROM ringpost_messages m
             WHERE m.sender = names.sender AND m.key = names.key::uuid AND {IS_KEPT}
             OFFSET 0) AS found"
     );
@@ -182,6 +186,7 @@ pub(super) async fn recall(
         (&given.message_places, Type::INT8_ARRAY),
         (&given.senders, Type::TEXT_ARRAY),
         (&given.keys, Type::TEXT_ARRAY),
+        (&given.versions, Type::INT8_ARRAY),
     ];
     let [removals, rows, any, named] = connection
         .snapshot([&removals, &rows, &any, &named], parameters)
@@ -189,7 +194,7 @@ pub(super) async fn recall(
 
     let mut all = vec![Recalled::default(); queries.len()];
     for row in &any {
-        result_for(&mut all, row)?.has_messages = true;
+        result_for(&mut all, row)?.has_changes = true;
     }
     for row in &named {
         result_for(&mut all, row)?

@@ -85,6 +85,11 @@ async fn write_from(
             to_bigint(Version::at_ms(batch.dedupe_ms).0.max(1)),
             Type::INT8,
         ),
+        arguments.value(batch.is_exact, Type::BOOL),
+        arguments.array(
+            batch.discarded.iter().map(RoomName::as_str),
+            Type::TEXT_ARRAY,
+        ),
     ];
     let statement = format!("SELECT ringpost_write({})", call.join(", "));
     let parameters = arguments.0.iter();

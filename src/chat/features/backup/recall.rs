@@ -23,25 +23,37 @@ pub struct RecallQuery {
     pub messages: BTreeSet<MessageName>,
     /// Its senders, reacting users and members.
     pub users: BTreeSet<UserId>,
+    /// See [`Recalled::has_changes`].
+    pub changed_after: Version,
 }
 
 impl RecallQuery {
+    /// Creates a query that names nothing.
+    pub fn new(stream: StreamKey) -> Self {
+        Self {
+            stream,
+            messages: BTreeSet::new(),
+            users: BTreeSet::new(),
+            changed_after: Version::default(),
+        }
+    }
+
+    pub(crate) fn add_users_of(&mut self, saved: &SavedMessage) {
+        self.users.insert(saved.message.sender());
+        let reacting = saved.reactions.iter().map(|reaction| reaction.user.clone());
+        self.users.extend(reacting);
+    }
+
     /// Returns one query for each of a part's streams.
     pub fn all(streams: &[SavedStream]) -> Vec<Self> {
         let mut queries = BTreeMap::new();
         for saved in streams {
-            let query = queries.entry(&saved.stream).or_insert_with(|| Self {
-                stream: saved.stream.clone(),
-                messages: BTreeSet::new(),
-                users: BTreeSet::new(),
-            });
+            let query = queries
+                .entry(&saved.stream)
+                .or_insert_with(|| Self::new(saved.stream.clone()));
             for saved in &saved.messages {
-                let message = &saved.message;
-                let name = MessageName::new(message.from(), message.id());
-                query.messages.insert(name);
-                query.users.insert(message.sender());
-                let reacting = saved.reactions.iter().map(|reaction| reaction.user.clone());
-                query.users.extend(reacting);
+                query.messages.insert(name_of(saved));
+                query.add_users_of(saved);
             }
             for row in &saved.rows {
                 if let Key::Member(user) = &row.key {
@@ -59,10 +71,10 @@ pub struct Recalled {
     /// The stream's tombstones, except for those about other users. One that applies to a user in
     /// all streams appears as [`Key::MessagesFrom`] or [`Key::Member`].
     pub tombstones: BTreeMap<Key, Version>,
-    /// All messages with one of the names. Their content is omitted.
+    /// All messages with one of the names.
     pub messages: Vec<MessageRecord>,
-    /// Whether the stream has any message at all.
-    pub has_messages: bool,
+    /// Whether the stream has a message that was sent or changed after the query's version.
+    pub has_changes: bool,
 }
 
 impl Recalled {
@@ -92,7 +104,7 @@ impl Recalled {
     }
 
     /// Returns a message without its removed reactions, or `None` if a tombstone covers it.
-    pub(super) fn unless_removed(&self, mut saved: SavedMessage) -> Option<SavedMessage> {
+    pub(crate) fn unless_removed(&self, mut saved: SavedMessage) -> Option<SavedMessage> {
         saved.reactions = saved
             .reactions
             .without(|reaction| self.removes_from(reaction.user.clone(), reaction.stamp.version));
@@ -111,7 +123,6 @@ pub struct Recollection {
 #[derive(Debug, Clone, Copy)]
 struct Namesake {
     version: Version,
-    ts_ms: u64,
     is_deleted: bool,
 }
 
@@ -138,7 +149,6 @@ impl Namesakes {
             if let Some(all) = by_name.get_mut(&MessageName::new(message.from(), message.id())) {
                 all.push(Namesake {
                     version: record.version,
-                    ts_ms: message.ts_ms,
                     is_deleted: message.is_deleted(),
                 });
             }
@@ -152,11 +162,10 @@ impl Namesakes {
         all.is_some_and(|all| all.iter().any(matches))
     }
 
-    /// Returns whether a message exists. An imported one may have received a later version.
+    /// Returns whether a message exists.
     pub fn contains(&self, saved: &SavedMessage) -> bool {
         self.any(saved, |known| {
-            known.ts_ms == saved.message.ts_ms
-                || known.version.is_within(self.dedupe_ms, saved.version)
+            known.version.is_within(self.dedupe_ms, saved.version)
         })
     }
 
@@ -165,15 +174,5 @@ impl Namesakes {
         self.any(saved, |known| {
             known.is_deleted && known.version >= saved.version
         })
-    }
-
-    /// Records that a message has just been appended.
-    pub fn add(&mut self, saved: &SavedMessage) {
-        let all = self.by_name.entry(name_of(saved)).or_default();
-        all.push(Namesake {
-            version: saved.version,
-            ts_ms: saved.message.ts_ms,
-            is_deleted: saved.message.is_deleted(),
-        });
     }
 }

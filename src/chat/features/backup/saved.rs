@@ -153,20 +153,10 @@ pub struct Part {
     pub may_lack: bool,
 }
 
-/// What an owner does with a [`RestorePart`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RestoreMode {
-    Restore,
-    /// Checks that a room has no messages from elsewhere, before an import writes anything.
-    CheckImport,
-    Import,
-}
-
 /// Portions of one partition's streams, to be applied in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestorePart {
     pub partition: PartitionId,
-    pub mode: RestoreMode,
     pub streams: Vec<SavedStream>,
 }
 

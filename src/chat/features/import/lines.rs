@@ -3,26 +3,47 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use ringpost::id::{RoomName, UserId};
-use ringpost_chat::features::room_data::RoomData;
-use ringpost_chat::{
-    Alerts, Data, Key, MEMBER_DATA_BYTES_MAX, MemberDetails, MembershipRecord, Mentions,
-    MessageFields, MessageState, Meta, Permissions, Prefs, ROOM_DATA_BYTES_MAX, Reactions,
-    SavedMessage, SavedRow, Value, Version, Versioned, table,
-};
+use ringpost_base::error::MessageState;
+use ringpost_base::id::{RoomName, UserId};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
+use crate::features::backup::SavedMessage;
+use crate::model::{
+    Alerts, Data, MEMBER_DATA_BYTES_MAX, MemberDetails, MembershipRecord, Mentions, MessageFields,
+    Meta, Permissions, Prefs, ROOM_DATA_BYTES_MAX, Reactions, Version,
+};
+
 /// How far a timestamp may be ahead of the clock, to allow for skew.
 const FUTURE_MS_MAX: u64 = 60_000;
+/// An earlier timestamp would be before 1974, and is probably in seconds.
+const TIME_MS_MIN: u64 = 100_000_000_000;
+/// The [`Member::read`] of a line without a read position.
+pub(super) const READ_ALL: Version = Version(1);
 
 /// What a line adds to its room.
 #[derive(Debug)]
 pub enum Item {
-    Rows(Vec<SavedRow>),
+    Room(Data),
+    Member(Member),
     Message(SavedMessage),
+}
+
+/// The content of a member's line.
+#[derive(Debug, Clone)]
+pub struct Member {
+    pub(super) user: UserId,
+    pub(super) record: MembershipRecord,
+    /// The highest version for the timestamp of the read position, or [`READ_ALL`].
+    pub(super) read: Version,
+}
+
+impl Member {
+    /// Returns when the member was added, if the line says so.
+    pub(super) fn added(&self) -> Option<Version> {
+        Some(self.record.since).filter(|since| *since > Version::default())
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,11 +129,15 @@ pub fn parse(line: &str, now_ms: u64) -> Result<(RoomName, Item), String> {
         r#type: Kind,
         room: String,
     }
+    let line = line.trim_start_matches('\u{feff}');
     let head: Head = from_json(line)?;
     let room = RoomName::new(&head.room).map_err(|error| format!("invalid `room`: {error}"))?;
     let item = match head.r#type {
-        Kind::Room => Item::Rows(from_json::<RoomLine<'_>>(line)?.rows()?),
-        Kind::Member => Item::Rows(vec![from_json::<MemberLine<'_>>(line)?.row(now_ms)?]),
+        Kind::Room => {
+            let RoomLine { data, .. } = from_json(line)?;
+            Item::Room(parse_data(data, ROOM_DATA_BYTES_MAX)?)
+        }
+        Kind::Member => Item::Member(from_json::<MemberLine<'_>>(line)?.member(now_ms)?),
         Kind::Message => Item::Message(from_json::<MessageLine<'_>>(line)?.message(now_ms)?),
     };
     Ok((room, item))
@@ -131,33 +156,18 @@ fn parse_data(json: Option<&RawValue>, bytes_max: usize) -> Result<Data, String>
 }
 
 fn parse_time(name: &str, ms: u64, now_ms: u64) -> Result<Version, String> {
-    if ms > now_ms + FUTURE_MS_MAX {
-        return Err(format!(
-            "`{name}` is in the future; it must be in milliseconds since the Unix epoch"
-        ));
-    }
-    Ok(Version::at_ms(ms.min(now_ms)))
-}
-
-impl RoomLine<'_> {
-    fn rows(&self) -> Result<Vec<SavedRow>, String> {
-        let row = |key, value| {
-            let version = Version::default();
-            let state = Versioned { version, value };
-            SavedRow { key, state }
-        };
-        let mut rows = vec![row(Key::Tally, Value::Tally(Arc::default()))];
-        let data = parse_data(self.data, ROOM_DATA_BYTES_MAX)?;
-        if data != Data::default() {
-            let key = table::key_of::<RoomData>(&());
-            rows.push(row(key, table::encode::<RoomData>(data)));
-        }
-        Ok(rows)
-    }
+    let problem = match ms {
+        ..TIME_MS_MIN => "is probably in seconds",
+        _ if ms > now_ms + FUTURE_MS_MAX => "is in the future",
+        _ => return Ok(Version::at_ms(ms.min(now_ms))),
+    };
+    Err(format!(
+        "`{name}` {problem}; it must be in milliseconds since the Unix epoch"
+    ))
 }
 
 impl MemberLine<'_> {
-    fn row(&self, now_ms: u64) -> Result<SavedRow, String> {
+    fn member(&self, now_ms: u64) -> Result<Member, String> {
         let user = UserId::new(&self.user).map_err(|error| format!("invalid `user`: {error}"))?;
         if user.is_reserved() {
             return Err(format!("the reserved ID {user} cannot be a member"));
@@ -170,10 +180,11 @@ impl MemberLine<'_> {
             let data = parse_data(data, MEMBER_DATA_BYTES_MAX)?;
             (details.prefs, details.prefs_version) = (Prefs { alerts, data }, Version(1));
         }
-        let member = MembershipRecord {
+        let since = self.added_ts.map(|ms| parse_time("added_ts", ms, now_ms));
+        let record = MembershipRecord {
             permissions: self.rights.unwrap_or_default(),
             hides_history: self.history == Some(false),
-            since: parse_time("added_ts", self.added_ts.unwrap_or(now_ms), now_ms)?,
+            since: since.transpose()?.unwrap_or_default(),
             read: 0,
             count: 0,
             has_read: self.read.is_some(),
@@ -181,11 +192,13 @@ impl MemberLine<'_> {
             notice: 0,
             details: details.into(),
         };
-        let version = parse_time("read", self.read.unwrap_or(0), now_ms)?;
-        Ok(SavedRow {
-            key: Key::Member(user),
-            state: Versioned::member(member, version),
-        })
+        let end_of = |ms: u64| Version(Version::at_ms(ms + 1).0 - 1);
+        let read = match self.read {
+            None => READ_ALL,
+            Some(0) => end_of(0),
+            Some(ms) => end_of(parse_time("read", ms, now_ms)?.unix_ms()),
+        };
+        Ok(Member { user, record, read })
     }
 }
 
@@ -320,7 +333,7 @@ mod tests {
 
     #[test]
     fn a_message_line_round_trips_with_its_body_unchanged() {
-        let line = r#"{"type":"message","room":"r","from":"ann","id":"m","ts":5,"body":{"b":1.0,"a":"\n"},"state":"edited","silent":true,"mentions":["bob"],"tags":{"a":"b"},"reactions":{"+1":{"count":1,"users":["bob"]}}}"#;
+        let line = r#"{"type":"message","room":"r","from":"ann","id":"m","ts":1550000000000,"body":{"b":1.0,"a":"\n"},"state":"edited","silent":true,"mentions":["bob"],"tags":{"a":"b"},"reactions":{"+1":{"count":1,"users":["bob"]}}}"#;
         let Ok((_, Item::Message(saved))) = parse(line, NOW_MS) else {
             panic!("not a message");
         };
@@ -339,12 +352,23 @@ mod tests {
                 "`data`",
             ),
             (message(r#""id":"m","ts":1"#), "`body`"),
-            (message(r#""id":"","ts":1,"body":1"#), "message id"),
+            (message(r#""id":"m","ts":1550000000,"body":1"#), "seconds"),
+            (
+                r#"{"type":"member","room":"r","user":"a","read":1550000000}"#.to_owned(),
+                "seconds",
+            ),
+            (
+                message(r#""id":"","ts":1550000000000,"body":1"#),
+                "message id",
+            ),
             (
                 message(r#""id":"m","ts":1550000000000000,"body":1"#),
                 "future",
             ),
-            (message(r#""id":"m","ts":1,"body":1,"text":1"#), "`text`"),
+            (
+                message(r#""id":"m","ts":1550000000000,"body":1,"text":1"#),
+                "`text`",
+            ),
         ] {
             let error = parse(&line, NOW_MS).unwrap_err();
             assert!(error.contains(needle), "{line}: {error}");
