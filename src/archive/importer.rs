@@ -1,6 +1,6 @@
 //! Performs the I/O for [`ringpost_chat::features::import`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use futures_util::future::join_all;
@@ -8,17 +8,18 @@ use ringpost_base::config::millis;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_base::util::lock::locked;
+use ringpost_chat::Sequence;
 use ringpost_chat::features::archive_sync;
 use ringpost_chat::features::import::{
     Comparison, Imported, Plan, Portion, Reservation, Term, Ticket, build,
 };
-use ringpost_chat::{ArchivedRoom, Sequence};
 use ringpost_cluster::ring::PartitionId;
 use tokio::sync::oneshot;
 
 use super::batch::Logged;
+use super::reader::LOADED_ROOMS;
 use super::shared::{ImportWrite, Shared};
-use super::store::{ArchiveError, ArchiveResult};
+use super::store::{ArchiveError, ArchiveResult, LoadQuery};
 
 /// Imports portions in one transaction, and returns the result of each.
 pub(super) async fn import(
@@ -159,24 +160,28 @@ impl Importer<'_> {
             return Err(ArchiveError::Mismatch);
         }
         let mut expected = BTreeMap::new();
+        let mut existing = Vec::new();
+        for (_, (portion, ticket)) in &begun {
+            expected.extend([self.expected(&portion.room)?]);
+            existing.extend(ticket.exists().then(|| LoadQuery::from(&portion.room)));
+        }
+        let expected = Vec::from_iter(expected);
+        let mut loaded = VecDeque::new();
+        for queries in existing.chunks(LOADED_ROOMS) {
+            loaded.extend(store.load(&expected, queries).await?);
+        }
         let mut comparisons = Vec::new();
         for (index, (portion, ticket)) in begun {
-            let own = self.expected(&portion.room)?;
-            expected.extend([own]);
-            let mut archived = ArchivedRoom::default();
-            if ticket.exists() {
-                archived = store
-                    .load(&[own], &[(&portion.room).into()])
-                    .await?
-                    .remove(0)?;
-            }
-            comparisons.push((
-                index,
-                Comparison::new(portion, ticket, archived, router.unix_ms()),
-            ));
+            let archived = ticket
+                .exists()
+                .then(|| loaded.pop_front())
+                .flatten()
+                .transpose()?;
+            let archived = archived.unwrap_or_default();
+            let comparison = Comparison::new(portion, ticket, archived, router.unix_ms());
+            comparisons.push((index, comparison));
         }
 
-        let expected = Vec::from_iter(expected);
         let queries: Vec<_> = comparisons.iter().map(|(_, it)| it.query()).collect();
         let recalled = store.recall(&expected, &queries).await?;
         let age_max = router.config.node.archive.age_max;

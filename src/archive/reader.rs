@@ -53,7 +53,7 @@ const PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time that requests wait for a room to become active, excluding the last load.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of rooms that one query loads.
-const LOADED_ROOMS: usize = 16;
+pub(super) const LOADED_ROOMS: usize = 16;
 /// Maximum number of names in [`Reader::failed`].
 const FAILED_MAX: usize = 1000;
 /// Number of room names per query, when looking for missing rooms.
@@ -210,14 +210,12 @@ impl<'a> Reader<'a> {
                 response,
                 reply_to,
             } => {
-                if let Some(account) = reply_to.account() {
-                    account.add(Duration::from_micros(work::ARCHIVE_US.into()));
-                }
+                let account = reply_to.account().cloned().unwrap_or_default();
+                account.add(Duration::from_micros(work::ARCHIVE_US.into()));
                 // The position has committed. Without the database, its count stays rounded down.
                 if self.shared.is_available() {
-                    _ = self
-                        .with_limits(Some(&read.user), self.count_read(&read))
-                        .await;
+                    let count = self.with_limits(Some(&read.user), self.count_read(&read));
+                    _ = ACCOUNT.scope(account, count).await;
                 }
                 router.resume(reply_to, response);
             }
@@ -340,9 +338,10 @@ impl<'a> Reader<'a> {
                     let Some(archived) = self.load_in_batch(&wanted).await else {
                         break;
                     };
-                    let is_missing = archived.is_missing() && !wanted.is_loss_accepted;
+                    let is_partial = archived.is_missing() || archived.is_importing();
+                    let is_missing = is_partial && !wanted.is_loss_accepted;
                     let is_stranger = member.as_ref().is_some_and(|it| !archived.has_member(it));
-                    if (is_missing || is_stranger) && !ticket.is_importing(&archived) {
+                    if is_missing || is_stranger {
                         let is_overtaken = port.begin_load(room)? != Load::Read(ticket);
                         if is_overtaken && Instant::now() < deadline {
                             continue;
@@ -602,7 +601,7 @@ impl<'a> Reader<'a> {
             (Load::Done, _) => None,
             (Load::Read(_), StreamKey::Room(room)) => {
                 let loaded = self.load(&[room.into()]).await?.remove(0)?;
-                if loaded.is_missing() {
+                if loaded.is_missing() || loaded.is_importing() {
                     return Err(ArchiveError::Missing(room.clone()).into());
                 }
                 Some(port.read_stream(stream, |ctx, view| {

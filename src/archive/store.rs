@@ -54,7 +54,7 @@ pub enum ArchiveError {
     #[error("{0}")]
     Blocked(String),
     /// The database lacks some or all of a passive room.
-    #[error("it lacks the conversation {0}")]
+    #[error("it lacks the conversation {0}, or an import of it is unfinished")]
     Missing(RoomName),
     /// Another session has locked one of the batch's rows.
     #[error("another session has locked a row")]

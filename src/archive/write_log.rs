@@ -5,8 +5,9 @@
 //! form a chain. Its links may be spread over several nodes, if it has changed owners. Each node
 //! rewrites a link once the database has reached the sequence at which the link starts.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_chat::{Millis, Sequence};
 use ringpost_cluster::ring::PartitionId;
 
@@ -34,6 +35,8 @@ pub struct Link {
     pub to: Sequence,
     /// See [`Advance::fencing_token`].
     pub fencing_token: u64,
+    /// See [`Batch::discarded`](super::batch::Batch::discarded).
+    pub discarded: Vec<RoomName>,
     /// Empty for the start of a generation.
     pub events: Vec<Logged>,
 }
@@ -83,6 +86,18 @@ impl Recent {
         }
     }
 
+    /// Removes a room's events, other than its removals.
+    fn discard(&mut self, partition: PartitionId, room: &RoomName) {
+        let room = StreamKey::Room(room.clone());
+        let links = self.links.iter_mut().map(|(_, link)| link);
+        for link in links.filter(|link| link.partition == partition) {
+            self.bytes -= link.size();
+            link.events
+                .retain(|Logged { event, .. }| event.stream != room || event.is_removal());
+            self.bytes += link.size();
+        }
+    }
+
     fn iter(&self) -> impl Iterator<Item = &Link> {
         self.links.iter().map(|(_, link)| link)
     }
@@ -92,6 +107,7 @@ impl Recent {
 #[derive(Debug, Default)]
 pub struct Rewrite {
     pub partitions: Vec<Advance>,
+    pub discarded: Vec<RoomName>,
     pub events: Vec<Logged>,
 }
 
@@ -121,11 +137,16 @@ impl WriteLog {
             recent.push(
                 now,
                 Link {
+                    discarded: Vec::new(),
                     events: vec![logged.clone()],
                     ..link
                 },
                 REMOVAL_BYTES_MAX,
             );
+        }
+        // A rewrite merges links, and applies their discards first.
+        for room in &link.discarded {
+            self.all.discard(link.partition, room);
         }
         self.written.insert(link.partition, link.to);
         self.all.push(now, link, LINK_BYTES_MAX);
@@ -173,7 +194,7 @@ impl WriteLog {
         events_max: usize,
     ) -> Option<Rewrite> {
         let mut advances = BTreeMap::<PartitionId, Advance>::new();
-        let mut events = Vec::new();
+        let (mut discarded, mut events) = (BTreeSet::new(), Vec::new());
         for link in self.all.iter() {
             let partition = link.partition;
             let from = found(partition);
@@ -196,14 +217,18 @@ impl WriteLog {
                     .iter()
                     .map(|logged| logged.offset)
                     .fold(advance.last_offset, u64::max);
+                discarded.extend(link.discarded.iter().cloned());
                 events.extend(link.events.iter().cloned());
                 if events.len() >= events_max {
                     break;
                 }
             }
         }
-        let partitions: Vec<_> = advances.into_values().collect();
-        (!partitions.is_empty()).then_some(Rewrite { partitions, events })
+        (!advances.is_empty()).then(|| Rewrite {
+            partitions: advances.into_values().collect(),
+            discarded: Vec::from_iter(discarded),
+            events,
+        })
     }
 }
 
@@ -228,6 +253,7 @@ mod tests {
             from: sequence(from),
             to: sequence(to),
             fencing_token: 1,
+            discarded: Vec::new(),
             events: vec![logged(to, kind)],
         }
     }

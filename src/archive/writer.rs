@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use ringpost_base::id::StreamKey;
+use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_base::util::lock::locked;
 use ringpost_chat::features::archive_sync;
 use ringpost_chat::features::import::Term;
@@ -262,6 +262,7 @@ impl Writer<'_> {
         if !batch.removals.is_empty() || !batch.erased_users.is_empty() {
             self.shared.removed.notify_one();
         }
+        let view = Arc::clone(&router.topology().view);
         let mut sequences = BTreeMap::new();
         for ((advance, to), events) in batch
             .partitions
@@ -269,17 +270,16 @@ impl Writer<'_> {
             .zip(written.sequences)
             .zip(by_partition.into_values())
         {
+            let is_own = |room: &&RoomName| view.partition(room.as_str()) == advance.partition;
             let link = Link {
+                discarded: batch.discarded.iter().filter(is_own).cloned().collect(),
                 partition: advance.partition,
                 from: advance.from,
                 to,
                 fencing_token: advance.fencing_token,
                 events,
             };
-            // No event stands for a discard, so a rewrite must stop before this transaction.
-            if batch.discarded.is_empty() {
-                self.log.add(router.unix_ms(), link);
-            }
+            self.log.add(router.unix_ms(), link);
             sequences.insert(advance.partition, to);
         }
         *locked(&self.shared.last_write) = sequences
@@ -340,6 +340,7 @@ impl Writer<'_> {
                 from: fence.previous,
                 to: fence.sequence,
                 fencing_token: 0,
+                discarded: Vec::new(),
                 events: Vec::new(),
             };
             self.log.add(router.unix_ms(), link);
@@ -462,7 +463,11 @@ impl Writer<'_> {
             .log
             .next_rewrite(|partition| found.of(partition), QUEUE.batch_events_max)
         {
-            let batch = self.batch(rewrite.partitions, &rewrite.events);
+            let batch = Batch {
+                is_exact: !rewrite.discarded.is_empty(),
+                discarded: rewrite.discarded,
+                ..self.batch(rewrite.partitions, &rewrite.events)
+            };
             match self.shared.store.write(&batch).await {
                 Ok(written) => found.sequences.extend(
                     batch

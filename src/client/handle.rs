@@ -92,7 +92,7 @@ impl Client {
     /// # Examples
     ///
     /// ```no_run
-    /// # mod ringpost { pub use ringpost_client as client; }
+    /// # mod ringpost { pub(crate) use ringpost_client as client; }
     /// use ringpost::client::{Client, Recipient, SendOptions};
     ///
     /// # async fn run(client: &Client) {
@@ -129,7 +129,7 @@ impl Client {
     /// # Examples
     ///
     /// ```no_run
-    /// # mod ringpost { pub use ringpost_client as client; }
+    /// # mod ringpost { pub(crate) use ringpost_client as client; }
     /// use ringpost::client::{Client, Recipient, SendError, SendOptions};
     ///
     /// # async fn run(client: &Client) -> Result<(), SendError> {
@@ -229,7 +229,7 @@ impl Client {
     /// # Examples
     ///
     /// ```no_run
-    /// # mod ringpost { pub use ringpost_client as client; }
+    /// # mod ringpost { pub(crate) use ringpost_client as client; }
     /// use ringpost::client::{Client, Recipient, SendError, SendOptions};
     ///
     /// # async fn run(client: &Client) -> Result<(), SendError> {

@@ -7,7 +7,7 @@
 //! # Examples
 //!
 //! ```no_run
-//! # mod ringpost { pub use ringpost_client as client; }
+//! # mod ringpost { pub(crate) use ringpost_client as client; }
 //! use ringpost::client::{Client, Event, Options, Recipient, SendOptions};
 //!
 //! # async fn run() -> Result<(), Box<dyn std::error::Error>> {

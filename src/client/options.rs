@@ -16,7 +16,7 @@ use super::messages::Position;
 /// # Examples
 ///
 /// ```
-/// # mod ringpost { pub use ringpost_client as client; }
+/// # mod ringpost { pub(crate) use ringpost_client as client; }
 /// use ringpost::client::Options;
 ///
 /// # let jwt = "token";

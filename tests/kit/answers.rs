@@ -24,8 +24,6 @@ const BURST: usize = 400;
 /// The first room starts with one message for each of this many days before now.
 const OLD_DAYS: u64 = 500;
 const DAY_MS: u64 = 24 * 3600 * 1000;
-/// Edits, deletes and reactions refer to one of this many last messages.
-const CHANGE_REACH: usize = 200;
 const PAGE: usize = 150;
 /// The pause before a retry.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -135,9 +133,12 @@ impl History {
         };
         let reader = self.user();
         self.interrupted.push((format!("r{room}"), reader));
+        self.sent[room].push((from, id.clone()));
+        let between = self.message(room, self.user());
         vec![
             Action::Send(vec![open]),
             self.change(room, from, &id, json!({"type": "append", "text": "b"})),
+            Action::Send(between),
             Action::Read(format!("r{room}"), reader, None),
             self.change(room, from, &id, ending),
         ]
@@ -159,7 +160,8 @@ impl History {
 
     fn actions(&mut self, room: usize) -> Vec<Action> {
         let (name, user) = (format!("r{room}"), self.user());
-        let (author, target) = self.target(room, CHANGE_REACH);
+        // Half of the changes are likely to be for a message that only the archive has.
+        let (author, target) = self.target(room, *self.rng.pick(&[20, usize::MAX]));
         let member = format!("rooms/{name}/members/{user}");
         let action = match self.rng.range(0..40) {
             0..8 => Action::Send(self.message(room, user)),
@@ -225,10 +227,6 @@ impl History {
 struct Variant {
     cluster: Cluster,
     _database: Option<Postgres>,
-    /// Whether its rooms come from an export, which has two known differences. It lacks the time at
-    /// which most members were added, by which lists sort a room without messages. And the import
-    /// moves a read position over the member's own next messages.
-    is_imported: bool,
 }
 
 impl Variant {
@@ -253,7 +251,6 @@ impl Variant {
         Some(Self {
             cluster,
             _database: server,
-            is_imported: false,
         })
     }
 
@@ -285,9 +282,9 @@ impl Variant {
 
     /// Replaces the node with an empty one, which takes over its archive.
     fn rebuild(&mut self) {
-        self.wait_passive();
         wait_archived(&self.cluster);
         self.cluster.nodes[0].signal(Signal::Kill);
+        self.set("--passivate-after", "200ms");
         fs::remove_dir_all(self.cluster.data_dir(0)).unwrap();
         self.cluster.nodes[0].start();
         self.node().wait_ready();
@@ -295,13 +292,18 @@ impl Variant {
         wait_archive_state(&self.cluster, "ok");
     }
 
-    fn restart_with_archive_age(&mut self, age: &str) {
+    /// Sets a flag for the next start.
+    fn set(&mut self, flag: &str, value: &str) {
+        let args = &mut self.cluster.nodes[0].args;
+        args.retain(|arg| !arg.starts_with(flag));
+        args.push(format!("{flag}={value}"));
+    }
+
+    fn restart_with(&mut self, flag: &str, value: &str) {
         self.cluster.drain(&[0], scaled(3 * TIMEOUT));
-        let node = &mut self.cluster.nodes[0];
-        node.args.retain(|arg| !arg.starts_with("--archive-age"));
-        node.args.push(format!("--archive-age={age}"));
-        node.start();
-        node.wait_ready();
+        self.set(flag, value);
+        self.cluster.nodes[0].start();
+        self.node().wait_ready();
     }
 
     /// Calls the HTTP API until the result is not a temporary failure.
@@ -379,24 +381,17 @@ impl Variant {
     }
 
     /// Returns the results of all reads by name, or a contradiction between them.
-    fn answers(&self, for_import: bool) -> Result<Value, String> {
+    fn answers(&self) -> Result<Value, String> {
         // The lists come first, because every other read activates its room.
         let mut lists = USERS.map(|user| self.get(&format!("users/{user}/rooms")));
         let mut answers = Map::new();
         for room in (0..ROOMS).map(|room| format!("r{room}")) {
             let (messages, mut answer) = self.messages(&room)?;
-            let read_count = |user: &str, read: &Value| {
-                let read = read_part(&messages, read).len();
-                let later = messages[read..].iter();
-                read + later
-                    .take_while(|next| for_import && !counts_for(user, next))
-                    .count()
-            };
+            let read_count = |read: &Value| read_part(&messages, read).len();
             answer["data"] = self.get(&format!("rooms/{room}/data"));
             answer["members"] = self.get(&format!("rooms/{room}/members"));
             for member in answer["members"]["members"].as_array_mut().unwrap() {
-                member["read"] =
-                    read_count(member["user"].as_str().unwrap(), &member["read"]).into();
+                member["read"] = read_count(&member["read"]).into();
             }
             for (user, list) in USERS.iter().zip(&mut lists) {
                 let mut entries = list["rooms"].as_array_mut().unwrap().iter_mut();
@@ -410,19 +405,13 @@ impl Variant {
                         json!({"type": "history", "stream": stream, "since": since, "limit": 3});
                     self.ask(user, request)
                 };
-                let first_unread = || page(entry["read"].clone())["messages"].take();
                 answer[user] = json!({
                     "first visible": page(json!({"epoch": "0", "offset": 0})),
-                    // A list row from before a rebuild has a position that cannot be recovered.
-                    "first unread": (!for_import).then(first_unread),
+                    "first unread": page(entry["read"].clone())["messages"].take(),
                 });
-                entry["read"] = read_count(user, &entry["read"]).into();
+                entry["read"] = read_count(&entry["read"]).into();
             }
             answers.insert(room, answer);
-        }
-        for list in lists.iter_mut().filter(|_| for_import) {
-            let entries = list["rooms"].as_array_mut().unwrap();
-            entries.sort_by_key(|entry| entry["room"].to_string());
         }
         answers.extend(USERS.map(String::from).into_iter().zip(lists));
         Ok(portable(answers.into()))
@@ -541,10 +530,10 @@ fn compare(in_memory: &Variant, other: &Variant, stage: &str) {
     println!("comparing {stage}");
     retry(INTERVAL, scaled(3 * TIMEOUT), || {
         let expected = in_memory
-            .answers(other.is_imported)
+            .answers()
             .map_err(|error| format!("in memory, {error}"))?;
         other.wait_passive();
-        difference(&expected, &other.answers(other.is_imported)?).map_or(Ok(()), Err)
+        difference(&expected, &other.answers()?).map_or(Ok(()), Err)
     });
 }
 
@@ -576,7 +565,7 @@ pub fn check(database: Database, rounds: usize, steps: usize) {
 
         let days = 420 / (round + 1);
         for variant in [&mut in_memory, &mut archived] {
-            variant.restart_with_archive_age(&format!("{days}d"));
+            variant.restart_with("--archive-age", &format!("{days}d"));
             wait_until(3 * TIMEOUT, "the old messages have expired", || {
                 let oldest = variant.get("rooms/r0/messages?since=0:0&limit=1");
                 let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
@@ -586,6 +575,13 @@ pub fn check(database: Database, rounds: usize, steps: usize) {
             });
         }
         compare(&in_memory, &archived, "after retention");
+        // Half of the rooms are lost while they are active, and so have no checkpoint.
+        archived.wait_passive();
+        archived.restart_with("--passivate-after", "1h");
+        for room in (round % 2..ROOMS).step_by(2) {
+            let send = Action::Send(history.message(room, history.user()));
+            perform(&in_memory, &archived, &send);
+        }
         archived.rebuild();
         compare(&in_memory, &archived, "after a rebuild");
 
@@ -593,14 +589,13 @@ pub fn check(database: Database, rounds: usize, steps: usize) {
         for (room, user) in history.interrupted.drain(..) {
             perform(&in_memory, &archived, &Action::Read(room, user, None));
         }
-        let mut imported = start("200ms").expect("the database is installed");
-        imported.is_imported = true;
+        let imported = start("200ms").expect("the database is installed");
         imported.import(&archived.command(&["export"]));
         compare(&in_memory, &imported, "after an export and import");
     }
 
     for variant in [&mut in_memory, &mut archived] {
-        variant.restart_with_archive_age("1s");
+        variant.restart_with("--archive-age", "1s");
         wait_until(3 * TIMEOUT, "all messages have expired", || {
             let page = |room| variant.get(&format!("rooms/r{room}/messages?limit=1"));
             (0..ROOMS).all(|room| page(room)["messages"] == json!([]))

@@ -68,18 +68,11 @@ pub struct LoadTicket {
     erasures: u64,
 }
 
-impl LoadTicket {
-    /// Returns whether the room must wait for its import, given what has been loaded of it.
-    pub fn is_importing(&self, archived: &ArchivedRoom) -> bool {
-        import_progress::is_unfinished(self.top, archived)
-    }
-}
-
 /// The next step in making a room active.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Load {
     Done,
-    /// The partition's sync, the room's events or its activation have yet to complete.
+    /// The partition's sync, or the room's events, import or activation have yet to complete.
     Wait,
     /// Read the room from the database, and pass it to [`finish`].
     Read(LoadTicket),
@@ -91,7 +84,7 @@ pub fn begin(ctx: &Context<'_>, view: View<'_>, room: &StreamKey) -> Load {
         || view.is_synced() && view.replica.feed().lane(Consumer::Archive, room).is_none();
     match view.residency(ctx, room) {
         Residency::Active => Load::Done,
-        Residency::Passive(top) if is_archived() => {
+        Residency::Passive(top) if is_archived() && top != import_progress::RESERVED => {
             let sequence = view.replica.sync_state().sequence;
             let ticket = LoadTicket {
                 epoch: view.epoch(),
@@ -134,17 +127,20 @@ impl ArchivedRoom {
 ///
 /// # Errors
 ///
-/// Returns [`Outcome::Busy`] if the load has been overtaken or the room is being imported, and an
-/// error from the budget if the room does not fit. Nothing has changed in either case.
+/// Returns [`Outcome::Busy`] if the load has been overtaken, and an error from the budget if the
+/// room does not fit. Nothing has changed in either case.
 pub fn finish(
     tx: &mut Transaction<'_>,
     name: &RoomName,
     ticket: LoadTicket,
-    archived: ArchivedRoom,
+    mut archived: ArchivedRoom,
 ) -> Result<Reply, Outcome> {
     let room = StreamKey::Room(name.clone());
-    if is_overtaken(tx, &room, ticket, &archived) || ticket.is_importing(&archived) {
+    if is_overtaken(tx, &room, ticket, &archived) {
         return Err(Outcome::Busy);
+    }
+    for Row { key, state, .. } in &mut archived.rows {
+        import_progress::complete(key, &mut state.value);
     }
     let at = tx.replica().end() + 1;
     let outlines = checkpoint_of(&archived).unwrap_or_default().messages;

@@ -288,7 +288,11 @@ impl ArchivePage {
     pub fn read_stream(&mut self, served: &Served<'_>) -> Coverage {
         self.records.clear();
         self.later.clear();
-        self.top = served.position(served.top());
+        // A forward page whose position had no later message stays empty. Its reader continues from
+        // `top`, which must not pass a message that has arrived since.
+        if !(self.query.is_forward && self.query.at.is_some() && self.end.is_none()) {
+            self.top = served.position(served.top());
+        }
         if self.query.is_forward {
             self.target = Some(self.start());
         }

@@ -106,7 +106,7 @@ pub fn finish(tx: &mut Transaction<'_>, ticket: SyncTicket, fence: &Fence) -> Ve
             report_changing(tx, stream);
         }
         if has_unreported_writes || may_be_behind && active.contains(stream) {
-            archived_rows::report(tx, &archived_rows::all(tx.replica(), stream));
+            events::append_rows(tx, &archived_rows::all(tx.replica(), stream));
         }
     }
 

@@ -5,15 +5,13 @@
 //! membership, but reporting those would triple the cost of archiving it. Instead, its record
 //! carries its [`Count`](crate::Count), which [activation](super::activation) replays.
 //!
-//! Every member reads every message, so read positions are [reported lazily](report_reads).
+//! Every member reads every message, so read positions are [reported lazily](super::read_positions::report).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use ringpost_base::id::StreamKey;
-use ringpost_replication::Millis;
 
-use crate::features::events;
 use crate::model::{
     Consumer, EventKind, FeedEvent, Key, MembershipRecord, Operation, Reported, Row, Tally, Value,
     Versioned,
@@ -24,10 +22,6 @@ use crate::transaction::Transaction;
 /// The rows that messages have changed are reported after every this many messages. It is half of
 /// what an activation loads, so every count that has to be replayed is among the loaded messages.
 const MESSAGES_PER_REPORT: usize = 128;
-/// Interval between reports of read positions. With the wait for a sweep, it is under a minute.
-const READS_INTERVAL_MS: Millis = 45_000;
-/// Maximum number of rows per event, which keeps a large room from exceeding a batch.
-const EVENT_ROWS_MAX: usize = 256;
 
 /// Returns whether the archive stores a stream's row with this key.
 pub(super) fn is_archived(stream: &StreamKey, key: &Key) -> bool {
@@ -86,46 +80,6 @@ pub(super) fn all(replica: &Replica, stream: &StreamKey) -> Vec<Row> {
 fn is_read(before: &Versioned, after: &Versioned) -> bool {
     matches!((&before.value, &after.value), (Value::Member(old), Value::Member(new))
         if before.version == after.version && old.read < new.read && new.has_read)
-}
-
-/// Reports the memberships that may have new read positions, if that is due. `is_saved` tells
-/// whether an image has a room's current rows. Another event would invalidate it.
-pub(super) fn report_reads(
-    tx: &mut Transaction<'_>,
-    is_saved: impl Fn(&Replica, &StreamKey) -> bool,
-) {
-    let (now, replica) = (tx.ctx.now_ms(), tx.replica());
-    let after = match tx.owner.reads_reported {
-        Some((at_ms, _)) if now < at_ms + READS_INTERVAL_MS => return,
-        Some((_, offset)) => offset,
-        // This leaves time for the previous owner's last report, and for a failover.
-        None => replica
-            .timeline()
-            .older_than(4 * READS_INTERVAL_MS)
-            .unwrap_or(0),
-    };
-    let has_read = |row: &Row| {
-        row.offset > after && matches!(&row.state.value, Value::Member(it) if it.has_read)
-    };
-    let is_new = tx.owner.reads_reported.is_none();
-    let rooms = replica.rows().with_tallies();
-    let rooms = rooms.filter(|room| is_new || tx.owner.read_rooms.contains(*room));
-    let changed: Vec<_> = rooms
-        .filter(|room| replica.rows().members_changed(room) > after && !is_saved(replica, room))
-        .flat_map(|room| all(replica, room).into_iter().filter(has_read))
-        .collect();
-    tx.owner.reads_reported = Some((now, replica.end()));
-    tx.owner.read_rooms.clear();
-    for rows in changed.chunk_by(|a, b| a.stream == b.stream) {
-        report(tx, rows);
-    }
-}
-
-/// Adds events for some of a stream's rows.
-pub(super) fn report(tx: &mut Transaction<'_>, rows: &[Row]) {
-    for rows in rows.chunks(EVENT_ROWS_MAX) {
-        events::append(tx, &rows[0].stream, EventKind::Rows(rows.into()));
-    }
 }
 
 /// Returns the rows to report along with the next operation.

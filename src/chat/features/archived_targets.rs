@@ -80,6 +80,11 @@ impl ArchivedTargets {
         }
         let record = self.take(&lookup, tx.view().epoch())?;
         let record = Box::new(loadable(tx, stream, record).ok_or(Outcome::NotFound)?);
+        // A delete must succeed even on a full node.
+        if !change.deletes() {
+            let bytes = record.message.size() + record.reactions.size();
+            tx.replica().budget().check_fits((change.author, bytes))?;
+        }
 
         // The message can be changed and unloaded before the other lookups for it are claimed.
         self.by_change.retain(|_, other| {
@@ -169,6 +174,7 @@ fn loadable(
 ) -> Option<MessageRecord> {
     let (rows, sent) = (tx.replica().rows(), tx.ctx.sent);
     let is_gone = record.message.is_deleted()
+        || Some(record.version) < tx.ctx.config.oldest_version(tx.ctx.unix_ms())
         || rows.erased_at(stream, &record).is_some()
         || sent.covers(&record.message, record.version);
     let is_erased = |user: &str, version| sent.covers_from(user, version);
@@ -194,10 +200,14 @@ pub(super) fn unload_operation(
     (!offsets.is_empty()).then_some(Operation::Evict { stream, offsets })
 }
 
-/// Unloads the messages that have not changed for [`LOADED_MS`].
+/// Unloads the messages that have expired, or have not changed for [`LOADED_MS`].
 pub(crate) fn unload_idle(tx: &mut Transaction<'_>) {
     let (replica, now) = (tx.replica(), tx.ctx.unix_ms());
-    let is_idle = |entry: &Entry| entry.version_as_of(Offset::MAX).unix_ms() + LOADED_MS <= now;
+    let oldest = tx.ctx.config.oldest_version(now);
+    let is_idle = |entry: &Entry| {
+        Some(entry.version) < oldest
+            || entry.version_as_of(Offset::MAX).unix_ms() + LOADED_MS <= now
+    };
     let streams = replica.streams().iter();
     let mut operations: Vec<_> = streams
         .filter(|(_, stream)| !stream.loaded.is_empty())

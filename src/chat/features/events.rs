@@ -16,7 +16,7 @@ use ringpost_replication::Offset;
 use crate::features::archived_rows;
 use crate::model::{
     ChangeKind, ChangeStep, Consumer, Entry, EventKind, FeedEvent, FeedFilter, Key, Message,
-    MessageRecord, Operation, Reported, Stream, Version, Versioned, membership, record,
+    MessageRecord, Operation, Reported, Row, Stream, Version, Versioned, membership, record,
 };
 use crate::model::{Count, Sender};
 use crate::state::Replica;
@@ -66,6 +66,15 @@ pub(super) fn append(tx: &mut Transaction<'_>, stream: &StreamKey, kind: EventKi
     let consumers = tx.filter.consumers(&event);
     if !consumers.is_empty() {
         tx.append(&Reported::new(Operation::Barrier, event, consumers).into());
+    }
+}
+
+/// Adds events for some of a stream's rows.
+pub(super) fn append_rows(tx: &mut Transaction<'_>, rows: &[Row]) {
+    // Maximum number of rows per event, which keeps a large room from exceeding a batch.
+    const EVENT_ROWS_MAX: usize = 256;
+    for rows in rows.chunks(EVENT_ROWS_MAX) {
+        append(tx, &rows[0].stream, EventKind::Rows(rows.into()));
     }
 }
 

@@ -36,13 +36,15 @@ impl Progress {
     }
 }
 
-/// Returns whether a passive room, whose stub has this `top`, must wait for its import.
-pub(super) fn is_unfinished(top: Offset, room: &ArchivedRoom) -> bool {
-    top == RESERVED || Progress::of(room).is_some_and(|(progress, _)| !progress.is_complete)
+impl ArchivedRoom {
+    /// Returns whether an import has yet to write the room's last line.
+    pub fn is_importing(&self) -> bool {
+        Progress::of(self).is_some_and(|(progress, _)| !progress.is_complete)
+    }
 }
 
-/// Marks a row as complete if it is a [`Progress`]. A restore could not activate the room
-/// otherwise.
+/// Marks a row as complete if it is a [`Progress`]. The operator has accepted the loss of
+/// the remaining lines, or the room would not be activated.
 pub(super) fn complete(key: &Key, value: &mut Value) {
     if *key == table::key_of::<Progress>(&())
         && let Some(mut progress) = table::decode::<Progress>(value)

@@ -72,6 +72,7 @@ pub(crate) const TRIGGERS: &Triggers = &Triggers {
         reactions::unreact_trigger,
         events::report_unfinished_trigger,
         unread_counts::preserve_unread_trigger,
+        unread_counts::edit_mentions_trigger,
     ],
     after: &[
         tally::recount_trigger,

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::context::Context;
 use crate::features::conversation::Conversation;
 use crate::features::summary::Summarize;
-use crate::features::{archived_rows, archived_targets, events, retention, tally};
+use crate::features::{archived_rows, archived_targets, events, read_positions, retention, tally};
 use crate::model::{
     Checkpoint, Consumer, Data, Entry, EventKind, ListRow, Operation, Outline, RoomImage, Stream,
 };
@@ -101,10 +101,6 @@ impl Passivation {
         is_quiet: IsQuiet<'_>,
         in_progress: &mut usize,
     ) {
-        archived_rows::report_reads(tx, |replica, room| {
-            let mut images = self.saving.iter().filter(|saving| saving.room == *room);
-            images.any(|saving| saving.idle.last_change == replica.last_change(room))
-        });
         let now = tx.ctx.now_ms();
         let known = std::mem::take(&mut tx.owner.room_use);
         let replica = tx.replica();
@@ -159,6 +155,10 @@ impl Passivation {
                 *in_progress += 1;
             }
         }
+        read_positions::report(tx, |replica, room| {
+            let mut images = self.saving.iter().filter(|saving| saving.room == *room);
+            images.any(|saving| saving.idle.last_change == replica.last_change(room))
+        });
     }
 
     fn save(&mut self, tx: &mut Transaction<'_>, room: StreamKey) {

@@ -5,14 +5,17 @@
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::rpc::Rpc;
-use ringpost_replication::{Offset, Position};
+use ringpost_replication::{Millis, Offset, Position};
 use serde::{Deserialize, Serialize};
 
-use crate::features::{retention, tally};
-use crate::model::{Key, MembershipRecord, Number, Operation, ReadMark, Versioned};
+use crate::features::{archived_rows, events, retention, tally};
+use crate::model::{Key, MembershipRecord, Number, Operation, ReadMark, Row, Value, Versioned};
 use crate::state::Replica;
 use crate::transaction::command::Command;
 use crate::transaction::{Event, FollowUp, Mode, Transaction};
+
+/// Interval between reports of read positions. With the wait for a sweep, it is under a minute.
+const READS_INTERVAL_MS: Millis = 45_000;
 
 /// Moves a member's read position forward. Replies with the number of replicas that store it.
 ///
@@ -155,4 +158,38 @@ pub fn read_operation(
         ..*before
     };
     (record != *before).then(|| Operation::put(room, key, Versioned::member(record, version)))
+}
+
+/// Archives the memberships that may have new read positions, if that is due. `is_saved` tells
+/// whether an image has a room's current rows. Another event would invalidate it.
+pub(super) fn report(tx: &mut Transaction<'_>, is_saved: impl Fn(&Replica, &StreamKey) -> bool) {
+    let (now, replica) = (tx.ctx.now_ms(), tx.replica());
+    let after = match tx.owner.reads_reported {
+        Some((at_ms, _)) if now < at_ms + READS_INTERVAL_MS => return,
+        Some((_, offset)) => offset,
+        // This leaves time for the previous owner's last report, and for a failover.
+        None => replica
+            .timeline()
+            .older_than(4 * READS_INTERVAL_MS)
+            .unwrap_or(0),
+    };
+    let has_read = |row: &Row| {
+        row.offset > after && matches!(&row.state.value, Value::Member(it) if it.has_read)
+    };
+    let is_new = tx.owner.reads_reported.is_none();
+    let rooms = replica.rows().with_tallies();
+    let rooms = rooms.filter(|room| is_new || tx.owner.read_rooms.contains(*room));
+    let changed: Vec<_> = rooms
+        .filter(|room| replica.rows().members_changed(room) > after && !is_saved(replica, room))
+        .flat_map(|room| {
+            archived_rows::all(replica, room)
+                .into_iter()
+                .filter(has_read)
+        })
+        .collect();
+    tx.owner.reads_reported = Some((now, replica.end()));
+    tx.owner.read_rooms.clear();
+    for rows in changed.chunk_by(|a, b| a.stream == b.stream) {
+        events::append_rows(tx, rows);
+    }
 }

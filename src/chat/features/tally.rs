@@ -377,11 +377,17 @@ pub(super) fn note_dropped_operation(
 /// Returns the operation that excludes the deleted message at `offset` from the count.
 pub fn uncount_operation(replica: &Replica, room: &StreamKey, offset: Offset) -> Option<Operation> {
     let entry = replica.stream(room)?.target(offset)?;
-    // A plain room reuses numbers, so a message from before the conversation may have a later one's.
-    let is_reused =
-        entry.is_loaded() && offset_of(replica, room, entry.number) > entry.original_offset();
-    let deleted = (!is_reused).then_some(entry.number);
+    let deleted = (!is_reused(replica, room, entry)).then_some(entry.number);
     uncount_all_operation(replica, room, &runs_of(deleted))
+}
+
+/// Returns whether a loaded message predates the conversation. A plain room reuses numbers, so it
+/// may have the number of a later message.
+pub(super) fn is_reused(replica: &Replica, room: &StreamKey, entry: &Entry) -> bool {
+    let created = replica.rows().get(room, &Key::Tally).map(|it| it.version);
+    entry.is_loaded()
+        && created.is_none_or(|at| entry.version < at)
+        && offset_of(replica, room, entry.number) > entry.original_offset()
 }
 
 /// Returns the operation that excludes these messages from the count, unless they already are.

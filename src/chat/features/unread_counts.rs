@@ -14,7 +14,7 @@
 //! Mentions are counted from a per-user index in the stream. Before a message is dropped, its
 //! number is added to the memberships of the mentioned users who have not read it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ringpost_base::error::MessageState;
 use ringpost_base::id::{StreamKey, UserId};
@@ -251,7 +251,10 @@ pub(super) fn preserve_unread_trigger(
             .map(Key::Member)
         {
             if let Some((member, version)) = replica.rows().member_record(room, &key)
-                && entry.number > changed.get(&key).map_or(member, |(member, _)| member).count
+                && !changed
+                    .get(&key)
+                    .map_or(member, |(member, _)| member)
+                    .has_seen(entry.number)
             {
                 let (member, _) = changed
                     .entry(key)
@@ -266,6 +269,46 @@ pub(super) fn preserve_unread_trigger(
         Operation::put(room, key, Versioned::member(member, version))
     };
     changed.into_iter().map(put).collect()
+}
+
+/// The trigger that updates the recorded mentions when an archived message is edited.
+pub(super) fn edit_mentions_trigger(tx: &Transaction<'_>, operation: &Operation) -> Vec<Operation> {
+    let replica = tx.replica();
+    let Operation::Change {
+        stream: room,
+        target,
+        change,
+        ..
+    } = operation
+    else {
+        return Vec::new();
+    };
+    let entry = replica.stream(room).and_then(|it| it.target(*target));
+    let entry = entry.filter(|entry| entry.is_loaded() && !tally::is_reused(replica, room, entry));
+    let (Some(entry), Some(after)) = (entry, change.mentions()) else {
+        return Vec::new();
+    };
+    let [before, after] = [entry.mentions_as_of(Offset::MAX), Some(after)].map(|all| {
+        all.into_iter()
+            .flat_map(Mentions::users)
+            .collect::<BTreeSet<_>>()
+    });
+    let update = |user: &&str| {
+        let key = Key::Member(UserId::new(user).ok()?);
+        let (member, version) = replica.rows().member_record(room, &key)?;
+        let details = member.details.with(|details| {
+            if after.contains(user) && !member.has_seen(entry.number) {
+                details.mentioned.insert(entry.number);
+            } else {
+                details.mentioned.remove(entry.number);
+            }
+        });
+        let state = Versioned::member(MembershipRecord { details, ..*member }, version);
+        Some(Operation::put(room, key, state))
+    };
+    let changed = before.symmetric_difference(&after);
+    let others = changed.filter(|user| **user != entry.message.from());
+    others.filter_map(update).collect()
 }
 
 /// Returns a new message's number and its effect on the sender's membership.

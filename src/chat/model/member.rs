@@ -120,6 +120,11 @@ impl MembershipRecord {
         }
     }
 
+    /// Returns whether the member has read or sent the message with this number.
+    pub(crate) fn has_seen(&self, number: Number) -> bool {
+        number <= self.count || self.details.own.contains(number)
+    }
+
     /// Returns the highest sequence number that the record refers to.
     pub(crate) fn last_known(&self) -> Number {
         let sets = [&self.details.own, &self.details.mentioned];

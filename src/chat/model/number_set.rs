@@ -1,7 +1,7 @@
 //! A bounded set of message sequence numbers, stored as runs. Memberships use it to track the
 //! member's own messages and mentions.
 
-use super::tally::{Number, Run, join};
+use super::tally::{Number, Run, join, runs_of, subtract};
 
 /// A set of sequence numbers, as sorted, non-overlapping runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,6 +53,12 @@ impl NumberSet {
             first: number,
             last: number,
         });
+    }
+
+    pub(crate) fn remove(&mut self, number: Number) {
+        for run in subtract(&std::mem::take(&mut self.0), &runs_of([number])) {
+            self.insert_run(run);
+        }
     }
 
     pub(crate) fn insert_run(&mut self, run: Run) {

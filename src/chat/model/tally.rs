@@ -19,7 +19,7 @@ pub type Number = u64;
 pub const TRAIL_MAX: usize = 256;
 /// Maximum number of [`Tally::uncounted`] runs whose messages are no longer stored. Beyond it, the
 /// oldest runs count as unread again, except for the one that holds the expired messages.
-const UNSTORED_RUNS_MAX: usize = 256;
+const UNSTORED_RUNS_MAX: usize = 2048;
 
 /// The effect of a new message on its room's counts. The owner computes it, because a replica with
 /// a gap may lack the tally or the membership.
@@ -282,17 +282,17 @@ mod tests {
     #[test]
     fn only_unstored_deleted_messages_count_again() {
         let mut tally = Tally::default();
-        uncount(&mut tally, (1..=2000).step_by(2), 1);
-        assert_eq!(tally.unread(0, 2000), 1000);
-        uncount(&mut tally, std::iter::empty(), 1001);
-        assert_eq!(tally.unread(1000, 2000), 500);
-        assert_eq!(tally.unread(0, 2000), 1500 - UNSTORED_RUNS_MAX as u64);
+        uncount(&mut tally, (1..=20_000).step_by(2), 1);
+        assert_eq!(tally.unread(0, 20_000), 10_000);
+        uncount(&mut tally, std::iter::empty(), 10_001);
+        assert_eq!(tally.unread(10_000, 20_000), 5000);
+        assert_eq!(tally.unread(0, 20_000), 15_000 - UNSTORED_RUNS_MAX as u64);
     }
 
     #[test]
     fn expired_messages_never_count_again() {
         let mut tally = Tally::default();
-        uncount(&mut tally, (1..=1000).chain((1002..2000).step_by(2)), 2001);
+        uncount(&mut tally, (1..=1000).chain((1002..9000).step_by(2)), 9001);
         assert_eq!(tally.uncounted.len(), UNSTORED_RUNS_MAX);
         assert_eq!(tally.unread(0, 1000), 0);
     }

@@ -171,15 +171,13 @@ impl Room {
         if let (None, Some(last)) = (self.last_ts, self.last) {
             lines.push(room_line(name, &self.data));
             let caught_up = self.members.extract_if(.., |(_, it)| it.count >= last);
-            lines.extend(
-                caught_up.map(|(user, member)| member_line(name, &user, &member, None, last == 0)),
-            );
+            lines.extend(caught_up.map(|(user, member)| member_line(name, &user, &member, None)));
             self.members
                 .sort_by_key(|(user, member)| Reverse((member.count, user.clone())));
         }
         while let Some((user, member)) = self.members.pop_if(|(_, it)| it.count < number) {
             let read = self.last_ts.unwrap_or(0);
-            lines.push(member_line(name, &user, &member, Some(read), false));
+            lines.push(member_line(name, &user, &member, Some(read)));
         }
     }
 }

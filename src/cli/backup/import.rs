@@ -190,6 +190,14 @@ impl Import<'_> {
         let mut progress = Progress::new("imported");
         let (mut block, mut totals) = (Block::default(), Totals::default());
         for runs in index.runs.chunk_by(|one, next| one.room == next.room) {
+            // Only its first messages show whether a room's members belong to the room that the
+            // cluster has under that name, so they should share a block.
+            let bytes = runs.iter().map(|run| run.bytes.end - run.bytes.start);
+            if block.bytes > BLOCK_BYTES / 2
+                && bytes.sum::<u64>() > (BLOCK_BYTES - block.bytes) as u64
+            {
+                self.send(std::mem::take(&mut block)).await?;
+            }
             let mut rest = runs.iter().peekable();
             let (mut digest, mut replaces) = (0, self.replaces);
             while rest.peek().is_some() {

@@ -49,12 +49,12 @@ pub fn summary(totals: Totals) -> String {
         ..
     } = totals;
     let messages = pluralize(messages, "message");
-    let members = match members {
-        0 => String::new(),
-        count => format!(" {},", pluralize(count, "membership")),
-    };
-    let tombstones = pluralize(tombstones, "tombstone");
-    format!("{messages},{members} {tombstones}, {}", format_size(bytes))
+    let [members, tombstones] =
+        [(members, "membership"), (tombstones, "tombstone")].map(|(count, noun)| match count {
+            0 => String::new(),
+            _ => format!(" {},", pluralize(count, noun)),
+        });
+    format!("{messages},{members}{tombstones} {}", format_size(bytes))
 }
 
 fn pluralize(count: u64, noun: &str) -> String {

@@ -1498,9 +1498,11 @@ impl Router {
                 }
                 (result, _) => result.map(|_| Outcome::Unreachable.into()),
             },
-            GiveUpRooms::NAME => match self.archive.as_deref().map(mpsc::Sender::try_reserve) {
-                Some(Ok(permit)) => return permit.send(ArchiveRequest::GiveUp(then)),
-                _ => Ok(Outcome::Busy.into()),
+            GiveUpRooms::NAME => match (call.decode(), self.reserve_archive()) {
+                (Ok(GiveUpRooms), Some(permit)) => {
+                    return permit.send(ArchiveRequest::GiveUp(then));
+                }
+                (result, _) => result.map(|_| Outcome::Busy.into()),
             },
             RunCommands::NAME => match call.decode() {
                 Ok(batch) => {
@@ -1513,11 +1515,8 @@ impl Router {
                 }
                 Err(error) => Err(error),
             },
-            ImportRooms::NAME => match (
-                call.decode(),
-                self.archive.as_deref().map(mpsc::Sender::try_reserve),
-            ) {
-                (Ok(ImportRooms(portions)), Some(Ok(permit))) => {
+            ImportRooms::NAME => match (call.decode(), self.reserve_archive()) {
+                (Ok(ImportRooms(portions)), Some(permit)) => {
                     let reply_to = then;
                     return permit.send(ArchiveRequest::Import { portions, reply_to });
                 }
@@ -1534,6 +1533,11 @@ impl Router {
             Outcome::Unreachable.into()
         });
         self.resume(then, response);
+    }
+
+    /// Returns `None` without an archive, or if its queue is full.
+    fn reserve_archive(&self) -> Option<mpsc::Permit<'_, ArchiveRequest>> {
+        self.archive.as_deref()?.try_reserve().ok()
     }
 
     /// Fails if a request names a partition that only a cluster with more partitions has.
@@ -2281,12 +2285,10 @@ impl Router {
                     }
                 }
                 // We cannot wait for space in the queue under the lock.
-                Output::Archive(request) => {
-                    match self.archive.as_deref().map(mpsc::Sender::try_reserve) {
-                        Some(Ok(permit)) => permit.send(request),
-                        _ => shard.handle_without_archive(ctx, request),
-                    }
-                }
+                Output::Archive(request) => match self.reserve_archive() {
+                    Some(permit) => permit.send(request),
+                    None => shard.handle_without_archive(ctx, request),
+                },
                 Output::WantsChunk(from, partition, priority) => {
                     locked(&self.transfers).want(from, partition, priority);
                 }

@@ -754,7 +754,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
         body,
     };
     let done = |body| reply(Outcome::Done, body);
-    let [saved, restored] = backup_replies().map(|(name, body)| (name, done(body)));
+    let [saved, restored, imported] = backup_replies().map(|(name, body)| (name, done(body)));
     let bare = OUTCOMES.map(|(name, outcome)| (name, reply(outcome, ReplyBody::None)));
     let registered = |recovered, checks_members| {
         done(ReplyBody::Registered {
@@ -817,6 +817,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
         ),
         saved,
         restored,
+        imported,
         ("node", done(node_report())),
         ("owners", done(ReplyBody::of::<GetOwners>(owner_table()))),
         ("rooms", done(room_list())),

@@ -226,7 +226,7 @@ fn a_stranger_gets_the_same_answers_from_a_passive_room_without_activating_it() 
     );
     assert_eq!(total(&cluster, "ringpost_activations_total"), activations);
 
-    assert!(errors("bob").iter().all(Value::is_null));
+    assert_eq!(errors("bob"), [Value::Null, Value::Null, Value::Null]);
     assert_eq!(errors("eve"), while_passive);
 }
 

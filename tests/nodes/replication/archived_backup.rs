@@ -679,19 +679,16 @@ fn a_room_is_unreachable_until_its_import_is_resumed_after_a_crash() {
     wait_archive_state(&cluster, "ok");
     let node = &cluster.nodes[0];
     assert_unreachable(node, "big");
-    let restored = start(1, &[]);
-    restore(&restored, &backup(&cluster)).succeeded();
+    let shorter = import(&cluster, &json_lines(&lines[..50]));
+    shorter.failed_with("an import of other lines is unfinished");
 
-    for cluster in [&cluster, &restored] {
-        import(cluster, &json_lines(&lines)).succeeded();
-        let node = &cluster.nodes[0];
-        assert_eq!(
-            list(node, "ann"),
-            json!([["big", 500, 1, "rw", null, "m1199"]])
-        );
-        let expected: Value = lines[1..].iter().map(|line| line["id"].clone()).collect();
-        assert_eq!(ids(node, "rooms/big"), expected);
-    }
+    import(&cluster, &json_lines(&lines)).succeeded();
+    assert_eq!(
+        list(node, "ann"),
+        json!([["big", 500, 1, "rw", null, "m1199"]])
+    );
+    let expected: Value = lines[1..].iter().map(|line| line["id"].clone()).collect();
+    assert_eq!(ids(node, "rooms/big"), expected);
 }
 
 #[cfg(feature = "postgres")]

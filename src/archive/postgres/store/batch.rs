@@ -21,8 +21,10 @@ use crate::store::Written;
 pub(super) async fn write(connection: &Connection, batch: &Batch) -> DatabaseResult<Written> {
     let result = write_from(connection, batch, Version(0)).await;
     // A table partition for the future will be added, but one that was dropped will not return.
+    // An import must not skip messages silently.
     if let Err(error) = &result
         && error.is_missing_partition()
+        && !batch.is_exact
         && let Some(oldest) = oldest_partition(connection).await?
         && batch.messages.iter().any(|it| it.record.version < oldest)
     {

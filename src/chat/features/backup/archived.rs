@@ -135,7 +135,11 @@ impl ArchivedPart {
             }
         };
         let first = first_counted(replica, key);
-        let is_counted = |record: &MessageRecord| record.position.offset >= first;
+        // A room that was rebuilt after a loss does not know the offsets of its earlier messages.
+        let created = replica.rows().get(key, &Key::Tally).map(|it| it.version);
+        let is_counted = |record: &MessageRecord| {
+            record.position.offset >= first || created.is_some_and(|at| record.version > at)
+        };
         for run in records.chunk_by(|one, next| is_counted(one) == is_counted(next)) {
             let tally = members::opening_tally(replica, key).filter(|_| is_counted(&run[0]));
             self.streams.push(SavedStream {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use ringpost_base::id::StreamKey;
 use ringpost_replication::Offset;
 
-use crate::features::{import_progress, tally, unread_counts};
+use crate::features::{tally, unread_counts};
 use crate::model::{
     Key, MembershipRecord, Operation, Recount, Row, Tally, Value, Version, Versioned, record,
 };
@@ -60,7 +60,7 @@ pub(super) fn saved(replica: &Replica, mut entry: Row) -> Option<Row> {
             let tally = Arc::make_mut(tally);
             (tally.offset, tally.members_changed, tally.trail) = (0, 0, Vec::new());
         }
-        (key, value) => import_progress::complete(key, value),
+        _ => {}
     }
     Some(entry)
 }

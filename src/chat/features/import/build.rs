@@ -177,8 +177,13 @@ fn append(tx: &mut Transaction<'_>, room: &StreamKey, saved: SavedMessage) {
     let mut count = unread_counts::next_count(tx.replica(), room, &message);
     let key = Key::Member(message.sender());
     let sender = tx.replica().rows().member_record(room, &key);
-    if sender.is_some_and(|(member, at)| version <= read_through(member, at)) {
-        count.sender = Sender::Unchanged;
+    // Only a member's line sets the read position.
+    if let Some((member, at)) = sender.filter(|_| count.number > 0) {
+        count.sender = if version <= read_through(member, at) {
+            Sender::Unchanged
+        } else {
+            Sender::Behind
+        };
     }
     tx.append(&Operation::Append {
         stream: room.clone(),

@@ -285,7 +285,6 @@ pub fn member_line(
     user: &UserId,
     member: &MembershipRecord,
     read: Option<u64>,
-    is_room_empty: bool,
 ) -> String {
     let prefs = &member.details.prefs;
     to_json(&MemberLine {
@@ -295,8 +294,7 @@ pub fn member_line(
         rights: Some(member.permissions).filter(|own| *own != Permissions::default()),
         read,
         history: member.hides_history.then_some(false),
-        // An empty room sorts by this time in the member's room list.
-        added_ts: (member.hides_history || is_room_empty).then(|| member.since.unix_ms()),
+        added_ts: Some(member.since.unix_ms()),
         data: raw_data(&member.details.data),
         prefs: (*prefs != Prefs::default()).then(|| PrefsField {
             alerts: prefs.alerts,

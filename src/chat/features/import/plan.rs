@@ -20,7 +20,8 @@ use crate::model::{
 const ERASED: &str = "it has been erased or removed";
 const DIFFERENT: &str = "it differs from what the room has";
 const FOREIGN: &str = "the room already has other messages";
-const WRITTEN: &str = "the room has been written to, or erased, other than by an import";
+const WRITTEN: &str = "the room has been written to, erased or lost, other than by an import";
+const UNFINISHED: &str = "an import of other lines is unfinished; complete it, or use --replace";
 
 /// Whether a line is new, or why it is ignored.
 type Verdict = Result<bool, &'static str>;
@@ -80,7 +81,7 @@ impl Comparison {
         } = self;
         let imported = Progress::of(&archived);
         let is_writable = if let Some((_, version)) = imported {
-            !archived.rows.iter().any(|row| is_write(row, version))
+            !archived.is_missing() && !archived.rows.iter().any(|row| is_write(row, version))
         } else {
             let is_erased = |key| recalled.tombstones.contains_key(key);
             (!ticket.exists() || ticket.is_reserved())
@@ -141,9 +142,12 @@ impl Comparison {
             plan.refuse();
             return plan;
         }
-        if has_lacked && !is_caught_up {
+        if !is_caught_up && (has_lacked || portion.is_last) {
             // The lines are another conversation, whose members must not see this one.
             plan.ignore_new(FOREIGN);
+        }
+        if portion.is_last && plan.progress.is_some_and(|it| !it.is_complete) {
+            plan.reply.ignored.insert(0, (0, UNFINISHED.to_owned()));
         }
         if plan.new.is_empty() && plan.progress == stored && !plan.ticket.is_reserved() {
             plan.progress = None;

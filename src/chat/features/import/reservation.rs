@@ -116,6 +116,8 @@ impl Reservation {
             },
             skip,
         ]);
+        // After a crash, the room must not return in its old state and be written over the new one.
+        tx.require_sync();
         let indexed = ticket.members.iter().filter_map(|row| match &row.key {
             Key::Member(user) if !row.state.value.is_tombstone() => Some(user.clone()),
             _ => None,

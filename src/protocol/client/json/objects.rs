@@ -527,8 +527,8 @@ pub struct StartFields {
     #[schema(inline)]
     #[serde(flatten)]
     position: PositionFields,
-    /// Present if the request has `since`. `false` if some messages after that position are no
-    /// longer available.
+    /// Present if the request has `since`. `false` if some messages after that position may be
+    /// missing. With an archive, removed and expired messages are not missing.
     #[serde(skip_serializing_if = "Option::is_none")]
     recovered: Option<bool>,
 }

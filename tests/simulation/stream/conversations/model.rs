@@ -345,13 +345,6 @@ impl Conversation {
         let (certainly_unread, possibly_unread): (Vec<_>, Vec<_>) =
             (certainly_unread.collect(), possibly_unread.collect());
         let mentions = |(number, message): &(usize, &Message)| {
-            // A dropped message keeps counting with the mentions it had when it was dropped,
-            // regardless of later edits in the archive.
-            let requested_at = if self.amended.contains(number) {
-                0
-            } else {
-                requested_at
-            };
             let all = message.possible_mentions(requested_at, loss).into_iter();
             all.map(|users| users.contains(&user)).collect::<Vec<_>>()
         };
