@@ -52,6 +52,8 @@ struct History {
     sent: [Vec<Name>; ROOMS],
     /// The room and user of each read that may have stopped within a streamed message.
     interrupted: Vec<(String, &'static str)>,
+    /// The streamed messages, and those that were sent before one ended.
+    during_streams: Vec<Name>,
     ids: usize,
 }
 
@@ -135,6 +137,8 @@ impl History {
         self.interrupted.push((format!("r{room}"), reader));
         self.sent[room].push((from, id.clone()));
         let between = self.message(room, self.user());
+        let sent = self.sent[room].iter().rev();
+        self.during_streams.extend(sent.take(2).cloned());
         vec![
             Action::Send(vec![open]),
             self.change(room, from, &id, json!({"type": "append", "text": "b"})),
@@ -176,7 +180,13 @@ impl History {
                     "name": self.rng.pick(&["+", "-"]), "on": self.rng.chance(0.8)});
                 self.change(room, user, &target, react)
             }
-            23..30 => Action::Read(name, user, Some(self.target(room, usize::MAX))),
+            23..30 => {
+                let target = self.target(room, usize::MAX);
+                if self.during_streams.contains(&target) {
+                    self.interrupted.push((name.clone(), user));
+                }
+                Action::Read(name, user, Some(target))
+            }
             30 => Action::Read(name, user, None),
             31..35 => self.add_member(room, user),
             35 => Action::Call("DELETE", member, Value::Null),
@@ -544,6 +554,7 @@ pub fn check(database: Database, rounds: usize, steps: usize) {
         rng: Rng::from_env(),
         sent: Default::default(),
         interrupted: Vec::new(),
+        during_streams: Vec::new(),
         ids: 0,
     };
     let start = |passivate_after| Variant::start(database, passivate_after);

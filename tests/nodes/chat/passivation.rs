@@ -200,7 +200,7 @@ fn a_stranger_gets_the_same_answers_from_a_passive_room_without_activating_it() 
     let cluster = start_with_archive();
     let node = &cluster.nodes[0];
     open_ticket(node, "t");
-    let last = say(node, "t", "ann", "last");
+    let last = get(node, "rooms/t/messages")["top"].take();
     let requests = [
         json!({"type": "members"}),
         json!({"type": "read", "epoch": last["epoch"], "offset": last["offset"]}),

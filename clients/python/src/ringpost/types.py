@@ -36,8 +36,14 @@ Alerts: TypeAlias = Literal["all", "mentions", "none"]
 class ArchiveLoss(TypedDict):
     """The result of accepting the archive's loss."""
 
+    tables: int
+    """The number of missing tables that were created."""
     partitions: int
     """The number of partitions that the database was behind on."""
+    room_count: int
+    """The number of passive conversations that the database lacked, in whole or in part."""
+    rooms: list[str]
+    """The names of up to 200 of them. Nodes know only those that a request has asked for."""
 
 
 class Bootstrap(TypedDict):
@@ -83,8 +89,8 @@ class ClusterArchive(TypedDict):
 
     database: Literal["postgresql", "sqlite"]
     """The kind of database."""
-    state: Literal["ok", "starting", "unavailable", "other_cluster"]
-    """`ok` if this node can use the database. `starting` until it has first tried. `unavailable` if the last attempt failed. `other_cluster` if the database belongs to another cluster."""
+    state: Literal["ok", "starting", "unavailable", "behind", "other_cluster"]
+    """`ok` if this node can read and write. `starting` until it has first tried. `unavailable` if the last attempt failed. `behind` if the database has lost writes. `other_cluster` if it belongs to another cluster."""
     owner: NotRequired[ClusterArchiveOwner]
     """The cluster that the database belongs to. Absent unless `state` is `other_cluster`."""
     partitions_behind: int
@@ -771,7 +777,7 @@ class History(TypedDict):
     epoch: str
     offset: int
     recovered: NotRequired[bool]
-    """Present if the request has `since`. `false` if some messages after that position are no longer available."""
+    """Present if the request has `since`. `false` if some messages after that position may be missing. With an archive, removed and expired messages are not missing."""
     messages: list[StoredMessage]
     """The messages, oldest first."""
     more: bool

@@ -344,7 +344,7 @@ impl Conversation {
         });
         let (certainly_unread, possibly_unread): (Vec<_>, Vec<_>) =
             (certainly_unread.collect(), possibly_unread.collect());
-        let mentions = |(number, message): &(usize, &Message)| {
+        let mentions = |(_, message): &(usize, &Message)| {
             let all = message.possible_mentions(requested_at, loss).into_iter();
             all.map(|users| users.contains(&user)).collect::<Vec<_>>()
         };

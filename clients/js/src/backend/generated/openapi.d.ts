@@ -445,7 +445,7 @@ export interface paths {
         put?: never;
         /**
          * Accept the archive's loss
-         * @description Continues with a database that has lost writes which no node can repeat, for example after it was restored from a backup. The nodes write what they have in memory. All other changes in the lost period stay lost, including removals. It has no effect if no partition is behind.
+         * @description Continues with a database that has lost writes which no node can repeat, for example after it was restored from a backup. The nodes create missing tables, give up missing conversations, and write what they have in memory. All other changes in the lost period stay lost, including removals. It has no effect if nothing is missing.
          */
         post: operations["acceptArchiveLoss"];
         delete?: never;
@@ -667,9 +667,21 @@ export interface components {
         ArchiveLoss: {
             /**
              * Format: int64
+             * @description The number of missing tables that were created.
+             */
+            tables: number;
+            /**
+             * Format: int64
              * @description The number of partitions that the database was behind on.
              */
             partitions: number;
+            /**
+             * Format: int64
+             * @description The number of passive conversations that the database lacked, in whole or in part.
+             */
+            room_count: number;
+            /** @description The names of up to 200 of them. Nodes know only those that a request has asked for. */
+            rooms: string[];
         };
         /** @description The status of a bootstrap. */
         Bootstrap: {
@@ -734,10 +746,10 @@ export interface components {
                  */
                 database: "postgresql" | "sqlite";
                 /**
-                 * @description `ok` if this node can use the database. `starting` until it has first tried. `unavailable` if the last attempt failed. `other_cluster` if the database belongs to another cluster.
+                 * @description `ok` if this node can read and write. `starting` until it has first tried. `unavailable` if the last attempt failed. `behind` if the database has lost writes. `other_cluster` if it belongs to another cluster.
                  * @enum {string}
                  */
-                state: "ok" | "starting" | "unavailable" | "other_cluster";
+                state: "ok" | "starting" | "unavailable" | "behind" | "other_cluster";
                 /** @description The cluster that the database belongs to. Absent unless `state` is `other_cluster`. */
                 owner?: {
                     /** @description The cluster's name. */
@@ -831,7 +843,7 @@ export interface components {
             epoch: string;
             /** Format: int64 */
             offset: number;
-            /** @description Present if the request has `since`. `false` if some messages after that position are no longer available. */
+            /** @description Present if the request has `since`. `false` if some messages after that position may be missing. With an archive, removed and expired messages are not missing. */
             recovered?: boolean;
             /** @description The messages, oldest first. */
             messages: components["schemas"]["StoredMessage"][];
@@ -3323,7 +3335,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description A `RestoreReply` message. The step is on disk on `--min-copies` nodes. */
+            /** @description A `RestoreReply` message. The step is on disk on `--min-copies` nodes, or for an import, in the archive. */
             200: {
                 headers: {
                     [name: string]: unknown;
