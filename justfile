@@ -140,7 +140,11 @@ models:
 bench:
     .ci/run bench
 
-# Benchmarks a million conversations in PostgreSQL and SQLite. The parts are `capacity` and `cpu`.
+# Benchmarks a chat in which every member reads every message.
+chat:
+    cargo bench --locked --bench chat
+
+# Benchmarks a million conversations in an archive. The parts are `capacity`, `cpu` and `database`.
 history *parts:
     cargo bench --locked --profile checked --bench history -- {{parts}}
 

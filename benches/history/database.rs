@@ -18,9 +18,6 @@ use serde_json::Value;
 use crate::tickets::{MESSAGES, Tickets};
 use crate::{POSTGRES_SETTINGS, WAIT_MAX, call, command, report, total};
 
-/// Number of messages that each conversation adds to the backlog.
-const BACKLOG: u32 = 8;
-
 pub fn measure(is_test: bool) {
     println!("\n== the cost to PostgreSQL");
     let cluster = Cluster::reserve(3).with_disks("100ms").with(&["--archive"]);
@@ -52,7 +49,7 @@ pub fn measure(is_test: bool) {
         rate <= 2000,
     );
 
-    let tickets = Tickets::new(if is_test { 100 } else { 5000 });
+    let tickets = Tickets::new(if is_test { 100 } else { 20_000 });
     import(&cluster, &mut sql, tickets);
     drain(&cluster, &mut sql, tickets);
 }
@@ -102,19 +99,20 @@ fn drain(cluster: &Cluster, sql: &mut Psql, tickets: Tickets) {
     send_round(0);
     wait_archived(cluster);
     sql.run("BEGIN; LOCK ringpost_partitions IN EXCLUSIVE MODE");
-    (1..=BACKLOG).for_each(send_round);
-    let count = tickets.imported() * BACKLOG;
+    // One message per conversation, as in a busy cluster whose archive keeps up.
+    send_round(1);
+    let count = tickets.imported();
     let target = total(cluster, "ringpost_archive_written_total") + u64::from(count);
     sql.run("COMMIT");
 
     let before = server_time(sql);
-    let (mut writing, mut waiting) = (0, 0);
+    let (mut samples, mut waiting) = (0, 0);
     let events = "SELECT wait_event_type IS NOT DISTINCT FROM 'Lock' FROM pg_stat_activity
         WHERE state = 'active' AND query LIKE '%SELECT ringpost_write(%' AND pid <> pg_backend_pid()";
     while total(cluster, "ringpost_archive_written_total") < target {
         for _ in 0..10 {
             for is_waiting in sql.run(events) {
-                writing += 1;
+                samples += 1;
                 waiting += u32::from(is_waiting == "t");
             }
             thread::sleep(Duration::from_millis(10));
@@ -122,8 +120,8 @@ fn drain(cluster: &Cluster, sql: &mut Psql, tickets: Tickets) {
     }
     let used = server_time(sql).saturating_sub(before) / count;
     println!("a backlog: {used:.0?} of database CPU per message");
-    let share = 100 * waiting / writing.max(1);
-    let result = format!("waiting for other nodes: {share}% of {writing} samples of a write");
+    let share = 100 * waiting / samples.max(1);
+    let result = format!("waiting for other nodes: {share}% of {samples} samples of a write");
     report(result, "5%", share < 5);
 }
 

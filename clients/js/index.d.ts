@@ -557,7 +557,10 @@ export interface Client<Body = any> extends AsyncIterable<Message<Body>> {
   rooms(page?: { after?: string; limit?: number } | { only: string[] }): Promise<RoomList<Body>>;
   /** Returns a page of a room's members. */
   members(room: string, page?: { after?: string; limit?: number }): Promise<MemberList>;
-  /** Advances the user's read position in a room. Accepts a message or a position. */
+  /**
+   * Advances the user's read position in a room. Accepts a message or a position. One request per
+   * room is in flight at a time, and only the newest of the waiting positions is sent.
+   */
   read(room: string, position: Position): Promise<Receipt>;
   /** Joins a room. The client rejoins it after every reconnect until `leave` is called. */
   join(room: string, options?: { since?: Position }): Promise<Joined>;

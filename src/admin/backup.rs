@@ -77,7 +77,9 @@ pub enum BackupError {
     #[error("this node is not ready: {0}")]
     NotReady(&'static str),
     /// The block may be partially restored. A retry may succeed.
-    #[error("partition {0} has no responsive owner, or too few replicas")]
+    #[error(
+        "partition {0} has no responsive owner, too few replicas, or a conversation that the archive lacks or has only partly imported; see the nodes' logs"
+    )]
     Unavailable(u16),
     /// The block may be partially restored. A retry may succeed.
     #[error("the archive cannot be used: {0}")]

@@ -502,7 +502,9 @@ impl<'a> Reader<'a> {
         let mut after = None;
         loop {
             let mut page = store.rooms(after.as_ref(), NAMES).await?;
-            page.iter().for_each(|room| _ = absent.remove(&hash(room)));
+            for room in &page {
+                absent.remove(&hash(room));
+            }
             after = page.pop();
             if after.is_none() {
                 break;

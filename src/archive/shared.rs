@@ -113,7 +113,7 @@ impl Shared {
             ),
             ArchiveError::Missing(_) => (
                 "missing",
-                "a passive conversation is unreachable until the database has been restored, or an operator runs `ringpost archive --accept-loss`",
+                "a passive conversation is unreachable until the database has been restored, its interrupted import is run again, or an operator runs `ringpost archive --accept-loss`",
             ),
             ArchiveError::Mismatch => (
                 "mismatch",

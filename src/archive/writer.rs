@@ -29,6 +29,9 @@ const QUEUE: QueueConfig = QueueConfig {
     pause_max: Duration::from_secs(2),
     ..QueueConfig::DEFAULT
 };
+/// A transaction costs as much as dozens of rows, so a writer that has caught up lets events
+/// accumulate for this long.
+const LINGER: Duration = Duration::from_millis(250);
 /// Delay before an event that must not be dropped is retried, after the database has rejected it.
 const REJECTED_BACKOFF: Duration = Duration::from_millis(100);
 /// Interval at which a node compares the database's sequences with its own.
@@ -50,6 +53,7 @@ pub(super) async fn run(shared: &Shared) {
         is_draining: false,
         is_in_outage: false,
         next_survey: Instant::now(),
+        next_write: Instant::now(),
     };
     loop {
         shared.ownership.acquired().await;
@@ -79,6 +83,8 @@ struct Writer<'a> {
     /// Only a write ends an outage, because a read-only database still responds to surveys.
     is_in_outage: bool,
     next_survey: Instant,
+    /// Until this time, only urgent events are written.
+    next_write: Instant,
 }
 
 impl Writer<'_> {
@@ -105,21 +111,26 @@ impl Writer<'_> {
         } else {
             self.next_survey
         };
+        let batch = async {
+            self.shared.port.linger(self.next_write.into_std()).await;
+            self.reader.batch().await
+        };
         let events = tokio::select! {
             biased;
-            events = self.reader.batch() => events,
+            events = batch => events,
             () = self.shared.port.opened() => return Ok(()),
             () = self.shared.sync_wanted.notified() => return Ok(()),
             () = sleep_until(until) => return Ok(()),
         };
-        let next = Instant::now() + TICK;
+        let started = Instant::now();
         let sent = self.write(events).await;
         self.is_draining = sent > 0 && !self.reader.is_idle();
-        // A transaction costs as much as dozens of rows, so a writer that has caught up lets some
-        // events accumulate.
-        if self.reader.is_idle() && sent < QUEUE.batch_events_max && !has_more_to_sync {
-            sleep_until(next).await;
-        }
+        let has_caught_up = self.reader.is_idle() && sent < QUEUE.batch_events_max;
+        self.next_write = if has_caught_up && !has_more_to_sync {
+            started + LINGER
+        } else {
+            started
+        };
         Ok(())
     }
 

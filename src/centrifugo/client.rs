@@ -675,15 +675,10 @@ impl Client {
                 };
                 self.send_conversation_event(room, event, &object, out);
             }
-            Event::Read {
-                room,
-                user,
-                position,
-            } => {
+            Event::Read { room, reads } => {
                 let object = Object::Read {
                     room: room.as_str(),
-                    user: user.as_str(),
-                    position: (*position).into(),
+                    reads,
                 };
                 self.send_conversation_event(room, event, &object, out);
             }

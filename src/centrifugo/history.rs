@@ -81,7 +81,7 @@ impl HistoryRead {
         }
         let messages = self.reader.messages().iter();
         let top = self.reader.top();
-        let publications = messages.map(|message| publication(message.view(stream)));
+        let publications = messages.map(|message| publication(&message.view(stream)));
         let result = proto::HistoryResult {
             publications: publications.collect(),
             epoch: top.epoch.to_string(),

@@ -94,7 +94,7 @@ pub(super) fn token_expired(id: u32, message: &str) -> Reply {
 
 /// Builds the push that delivers a message: a publication in its channel, or a `message` push with
 /// no channel if it is addressed to everyone.
-pub(super) fn delivered(message: Message<'_>) -> Reply {
+pub(super) fn delivered(message: &Message<'_>) -> Reply {
     let Some(stream) = message.to else {
         let data = data(message.body);
         return push_with(String::new(), |push| {
@@ -107,18 +107,18 @@ pub(super) fn delivered(message: Message<'_>) -> Reply {
 }
 
 /// Converts a message, or a change such as an edit, into a publication.
-pub(super) fn publication(message: Message<'_>) -> proto::Publication {
-    let Message { from, meta, .. } = message;
+pub(super) fn publication(message: &Message<'_>) -> proto::Publication {
+    let Message { from, meta, .. } = *message;
     let sender = || client_info(from, meta.session, meta.session_info, meta.room_info);
     let reaction = meta.change.filter(|change| change.kind.is_reaction());
     proto::Publication {
         data: reaction.map_or_else(
             || data(message.body),
-            |change| json_data(&ReactionFields::new(&message, change)),
+            |change| json_data(&ReactionFields::new(message, change)),
         ),
         info: (!meta.is_unsigned).then(sender),
         offset: message.position.map_or(0, |at| at.offset),
-        tags: publication_tags(&message),
+        tags: publication_tags(message),
         time: message.ts_ms.try_into().unwrap_or(i64::MAX),
     }
 }

@@ -99,14 +99,14 @@ impl<'a> Output<'a> {
     /// Delivers stored messages.
     pub fn send_stored(&mut self, stored: &Shared<StoredMessages>) {
         self.send_shared(stored, |format, stored| {
-            format.encode(stored.messages().map(delivered))
+            format.encode(stored.messages().map(|message| delivered(&message)))
         });
     }
 
     /// Delivers transient messages.
     pub fn send_transient(&mut self, transient: &Shared<TransientMessages>) {
         self.send_shared(transient, |format, transient| {
-            format.encode(transient.messages().map(delivered))
+            format.encode(transient.messages().map(|message| delivered(&message)))
         });
     }
 

@@ -1050,7 +1050,7 @@ fn begin_at(
     let stream = StreamKey::Room(room.clone());
     let publications = missed
         .iter()
-        .map(|stored| publication(stored.view(&stream)));
+        .map(|stored| publication(&stored.view(&stream)));
     let result = SubscribeResult {
         publications: publications.collect(),
         ..subscribed(start)

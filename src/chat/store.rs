@@ -21,6 +21,7 @@ use crate::features::backup::{self, Bookmark, Content, Cursor, Part, RestorePart
 use crate::features::history::Served;
 use crate::features::notice_timers::UnreadTimers;
 use crate::features::passivation::{self, Passivation};
+use crate::features::read_positions::{self, MarkRead};
 use crate::features::retention::Retention;
 use crate::features::send::Batch;
 use crate::features::upkeep::Upkeep;
@@ -114,6 +115,8 @@ pub struct Store<T> {
     last_sweep: (Millis, usize),
     /// Bounded by the limits on backend requests.
     awaited_removals: Vec<AwaitedRemoval<T>>,
+    /// Until this time, a backup is waiting for the archive.
+    backup_waits_until: Millis,
     shared: Shared,
     listings: Listings,
     events: VecDeque<Event>,
@@ -132,6 +135,7 @@ impl<T> Store<T> {
             passivating: BTreeSet::new(),
             last_sweep: (0, 0),
             awaited_removals: Vec::new(),
+            backup_waits_until: 0,
             shared: Shared::default(),
             listings: Listings::default(),
             events: VecDeque::new(),
@@ -287,6 +291,7 @@ impl<T> Store<T> {
             });
         }
         if let Bookmark::Backlog(through) = cursor.place {
+            self.backup_waits_until = ctx.now_ms() + ARCHIVE_WAIT_MS;
             return backup::archived::await_backlog(self.view(ctx, partition)?, cursor, through);
         }
         let served = machine.served().filter(|_| ctx.has_majority);
@@ -386,6 +391,47 @@ impl<T> Store<T> {
         );
     }
 
+    /// Like [`Self::execute`] for each of a room's reads, but with one operation for all of them.
+    /// `waiter` is called once per read, in order.
+    pub fn execute_reads(
+        &mut self,
+        ctx: &Context<'_>,
+        room: &StreamKey,
+        reads: Vec<MarkRead>,
+        mut waiter: impl FnMut(Result<Reply, Outcome>) -> T,
+    ) {
+        let count = reads.len();
+        let execute = |tx: &mut Transaction<'_>, _: &mut Schedule, _: &mut Shared| {
+            ctx.check_min_copies(tx.view().status.accepting?)?;
+            tx.require_active(room)?;
+            let before = tx.replica().end();
+            let results = read_positions::mark_all(tx, room, reads);
+            let has_written = tx.replica().end() > before;
+            Ok((results, has_written, tx.finish(before, Mode::Merge)))
+        };
+        self.run(
+            ctx,
+            ctx.partition(room),
+            execute,
+            |machine, step, result| {
+                let failed = |outcome| {
+                    (
+                        (0..count).map(|_| Err(outcome)).collect(),
+                        false,
+                        Wait::Commit(0),
+                    )
+                };
+                let (results, has_written, wait) = result.and_then(|it| it).unwrap_or_else(failed);
+                for result in results {
+                    let reply = |follow_up| Reply::of::<MarkRead>(0, has_written, follow_up);
+                    let wait = result.as_ref().map(|_| wait).map_err(|outcome| *outcome);
+                    await_result(machine, step, waiter(result.map(reply)), wait);
+                }
+            },
+        );
+        self.react(ctx);
+    }
+
     /// Reports [`Outcome::Done`] to `waiter` once the followers have confirmed that this node's
     /// committed state is up to date, or else an error.
     pub fn confirm(&mut self, ctx: &Context<'_>, partition: PartitionId, waiter: T) {
@@ -436,17 +482,8 @@ impl<T> Store<T> {
                         caller: waiter(Ok(reply)),
                     });
                 }
-                Ok((reply, wait, _)) => {
-                    let to = waiter(Ok(reply));
-                    match wait {
-                        Wait::Commit(offset) => {
-                            machine.wait(step, to, vec![(offset, Outcome::Done)], false);
-                        }
-                        Wait::Sync(offset) => machine.wait_for_disks(step, to, offset),
-                        Wait::Confirmation(offset) => machine.confirm(step, to, offset),
-                    }
-                }
-                Err(outcome) => machine.wait(step, waiter(Err(outcome)), vec![(0, outcome)], false),
+                Ok((reply, wait, _)) => await_result(machine, step, waiter(Ok(reply)), Ok(wait)),
+                Err(outcome) => await_result(machine, step, waiter(Err(outcome)), Err(outcome)),
             },
         );
         self.awaited_removals.extend(awaited);
@@ -505,6 +542,13 @@ impl<T> Store<T> {
     /// Returns the served partitions that need a sync with the archive.
     pub fn unsynced(&self) -> impl Iterator<Item = PartitionId> {
         self.unsynced.iter().copied()
+    }
+
+    /// Returns whether a removal, a passivation or a backup is waiting for events to be archived.
+    pub fn awaits_archive(&self, now: Millis) -> bool {
+        !self.awaited_removals.is_empty()
+            || !self.passivating.is_empty()
+            || now < self.backup_waits_until
     }
 
     /// Runs [`activation::finish`]. See [`Self::transact`] for `waiter`.
@@ -583,8 +627,9 @@ impl<T> Store<T> {
 
         for partition in partitions {
             self.maintain(ctx, partition, |tx, schedule, shared| {
-                let is_quiet =
-                    |room: &StreamKey, top| !shared.unread.is_set(room) && is_delivered(room, top);
+                let is_quiet = |room: &StreamKey, top| {
+                    shared.unread.due_ms(room).is_none() && is_delivered(room, top)
+                };
                 schedule.passivation.advance(tx, &is_quiet);
                 if std::mem::take(&mut tx.owner.wants_sweep) || is_sweep_due {
                     schedule
@@ -670,6 +715,14 @@ impl<T> Store<T> {
             });
         }
         self.react(ctx);
+    }
+
+    /// Returns whether the next tick scans a stream for messages that have stayed unread.
+    pub fn is_scan_due(&self, stream: &StreamKey, now: Millis) -> bool {
+        self.shared
+            .unread
+            .due_ms(stream)
+            .is_some_and(|due| due <= now)
     }
 
     /// Returns whether no work depends on frequent ticks.
@@ -851,6 +904,23 @@ fn take_over(tx: &mut Transaction<'_>, _: &mut Schedule, shared: &mut Shared) {
     erasure::remove_sent(tx);
     upkeep::close_interrupted(tx);
     shared.unread.await_all(tx);
+}
+
+/// Makes `caller` wait until its transaction's result stands, or passes it the error.
+fn await_result<T>(
+    machine: &mut Partition<State, T>,
+    step: &mut Step<'_, State, T>,
+    caller: T,
+    wait: Result<Wait, Outcome>,
+) {
+    match wait {
+        Ok(Wait::Commit(offset)) => {
+            machine.wait(step, caller, vec![(offset, Outcome::Done)], false);
+        }
+        Ok(Wait::Sync(offset)) => machine.wait_for_disks(step, caller, offset),
+        Ok(Wait::Confirmation(offset)) => machine.confirm(step, caller, offset),
+        Err(outcome) => machine.wait(step, caller, vec![(0, outcome)], false),
+    }
 }
 
 /// Inserts or removes a partition, depending on `belongs`.

@@ -18,6 +18,7 @@ use super::machine::{Caller, Machine, OpenMessage, RequestKind, RequestResult};
 use super::messages::{Change, Event, History, Joined, Position, Receipt};
 use super::messages::{Recipient, RoomPage, Stats};
 use super::options::{ChangeOptions, Options, Qos, SendOptions};
+use super::reads::Reads;
 use super::requests::{ChangeHead, ID_BYTES, MessageRef, Request, format_id};
 
 /// A connection to a cluster on behalf of one user.
@@ -30,6 +31,7 @@ use super::requests::{ChangeHead, ID_BYTES, MessageRef, Request, format_id};
 #[derive(Debug, Clone)]
 pub struct Client {
     shared: Arc<Shared>,
+    reads: Arc<Reads>,
     _stop_on_drop: Arc<DropGuard>,
 }
 
@@ -60,6 +62,7 @@ impl Client {
         let shared = Shared::start(nodes, options)?;
         let client = Self {
             _stop_on_drop: Arc::new(shared.stop.clone().drop_guard()),
+            reads: Arc::default(),
             shared,
         };
         // Succeed if the client was ever welcomed. If it has stopped since, `next` reports why.
@@ -419,17 +422,20 @@ impl Client {
 
     /// Marks a room as read up to and including the message at `position`.
     ///
-    /// The read position only moves forward.
+    /// The read position only moves forward. Concurrent calls for a room share requests: one is in
+    /// flight at a time, with the newest position.
     ///
     /// # Errors
     ///
     /// Returns an error if the request is rejected or the client stops. A disconnect is not an
     /// error: the request is retried after reconnecting.
     pub async fn read(&self, room: &str, position: &Position) -> Result<(), SendError> {
-        let reply = self.query(RequestKind::Other, |id| {
-            Request::Read { id, room, position }.encode()
-        });
-        reply.await.map(drop)
+        let send = |position| async move {
+            let position = &position;
+            let encode = |id: &str| Request::Read { id, room, position }.encode();
+            self.query(RequestKind::Other, encode).await.map(drop)
+        };
+        self.reads.mark(room, position, send).await
     }
 
     /// Returns whether each of the given users is online.
@@ -731,7 +737,11 @@ impl Client {
     /// Messages that arrive while the client is closing stay in the inbox for the user's next
     /// connection. Events that were already queued remain available from [`Client::next`].
     pub async fn close(&self) {
-        self.shared.with(|machine| machine.close(now()));
+        let started = now();
+        // A read that waits for its turn is not an outstanding request yet.
+        let timeout = self.shared.with(|machine| machine.close_timeout());
+        _ = tokio::time::timeout(timeout, self.reads.finish()).await;
+        self.shared.with(|machine| machine.close(started));
         self.shared.tasks.close();
         self.shared.tasks.wait().await;
     }

@@ -70,6 +70,7 @@ pub mod http;
 pub mod machine;
 mod messages;
 mod options;
+mod reads;
 mod requests;
 mod text;
 mod websocket;

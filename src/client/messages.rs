@@ -498,6 +498,14 @@ pub struct History {
     pub top: Position,
 }
 
+/// An entry of a `read` frame.
+#[derive(Debug, Deserialize)]
+pub struct MemberRead {
+    pub user: String,
+    #[serde(flatten)]
+    pub position: Position,
+}
+
 /// A point in a stream, immediately after the entry with the given offset.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Position {
@@ -584,9 +592,7 @@ pub enum ServerMessage {
     },
     Read {
         room: String,
-        user: String,
-        #[serde(flatten)]
-        position: Position,
+        reads: Vec<MemberRead>,
     },
     #[serde(skip)]
     RoomData {

@@ -320,8 +320,15 @@ impl<T: Transport> ConnectionDriver<'_, T> {
             if self.io.protocol.has_own_request() {
                 Box::pin(self.take_own_request()).await;
             } else if let Some(event) = self.unread.pop_front() {
+                let is_compressed = matches!(event, Ok(Event::Deflated(_)));
+                let batched = self.session.batched();
                 if let Some(message) = self.process_event(event) {
                     self.process_message(&message).await;
+                }
+                // Batching a message costs little more than reading the clock would, so the turn is
+                // checked once per batch.
+                if self.session.batched() > batched && !is_compressed {
+                    continue;
                 }
             } else {
                 break;

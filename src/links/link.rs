@@ -11,7 +11,8 @@
 //! 4. If the call fails, tell the router that the link is down, back off and start again.
 //!
 //! A batch consists of whatever requests are queued when the stream becomes ready to send, so
-//! batching needs no timer and adds no latency.
+//! batching needs no timer and adds no latency. What is not urgent does not wake the stream,
+//! and goes with the next batch or tick.
 //!
 //! A link starts on the first route that works. When a better route is found, the link *moves*: its
 //! `Link` call ends cleanly, and a new call on the new connection continues where it left off. A

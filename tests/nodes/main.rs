@@ -4,6 +4,7 @@
 //! To run a single area: `cargo test --test nodes protocol::api::`.
 
 mod chat {
+    pub mod costs;
     pub mod passivation;
 }
 mod cli {

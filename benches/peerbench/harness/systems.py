@@ -80,7 +80,7 @@ def start_ringpost(cluster, flags=(), deployed=False):
             f"--listen={node}",
             f"--peer-listen={peers[index]}",
             f"--admin-listen={admins[index]}",
-            f"--seeds={','.join(map(str, peers[:3]))}",
+            f"--seeds={','.join(map(str, peers))}",
             f"--min-members={len(peers)}",
             "--clients-may-broadcast",
             "--message-rate=1000000",

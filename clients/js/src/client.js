@@ -23,6 +23,8 @@ class Client {
   /** @type {import("../index.d.ts").State} */
   #state = { state: "connecting" };
   #closed;
+  /** The rooms that have a `read` request in flight. */
+  #reads = new Map();
   ready;
 
   /** @param {import("../index.d.ts").Options} options */
@@ -173,7 +175,37 @@ class Client {
 
   /** @type {Api["read"]} */
   async read(room, { epoch, offset }) {
-    return this.#request({ type: "read", room, epoch, offset });
+    const active = this.#reads.get(room);
+    if (!active) return this.#read(room, { epoch, offset });
+    // Positions of different epochs are not comparable.
+    if (active.epoch !== epoch) return this.#request({ type: "read", room, epoch, offset });
+    // A position covers all earlier ones, so only the newest follows the request in flight.
+    if (offset > active.offset) active.offset = offset;
+    active.next ??= new Promise((resolve) => {
+      active.sendNext = () => resolve(this.#read(room, active));
+    });
+    try {
+      return await active.next;
+    } catch (error) {
+      // Another caller's invalid position must not fail this one.
+      if (offset === active.offset) throw error;
+      return this.#request({ type: "read", room, epoch, offset });
+    }
+  }
+
+  /**
+   * @param {string} room
+   * @param {import("../index.d.ts").Position} position
+   */
+  async #read(room, { epoch, offset }) {
+    /** @type {{epoch: string, offset: number, sendNext?: () => void}} */
+    const active = { epoch, offset };
+    this.#reads.set(room, active);
+    try {
+      return await this.#request({ type: "read", room, epoch, offset });
+    } finally {
+      if (this.#reads.get(room) === active && this.#reads.delete(room)) active.sendNext?.();
+    }
   }
 
   /** @type {Api["join"]} */
@@ -247,6 +279,7 @@ class Client {
   }
 
   close() {
+    for (const active of [...this.#reads.values()]) active.sendNext?.();
     this.#run((machine) => machine.close());
     return this.#closed;
   }

@@ -244,7 +244,9 @@ export function createMachine(settings, host) {
       watches.update(keyOf(frame), frame.online ?? frame.count);
       watches.updateMember(frame.user, frame.online);
       host.emit(type, withoutType(frame));
-    } else if (["member", "read", "room", "prefs"].includes(type)) {
+    } else if (type === "read") {
+      for (const read of frame.reads) host.emit(type, { room, ...read });
+    } else if (["member", "room", "prefs"].includes(type)) {
       if (type === "member" && frame.user === user && settings.catchUp) {
         catchUp.onMembership(room, frame.start);
       }

@@ -124,6 +124,19 @@ describe("conversations in a cluster", { skip: withoutCluster }, () => {
     assert.deepEqual(await row(), [1, "m", null, "deleted"]);
   });
 
+  it("sends only the newest waiting read position, even while closing", async () => {
+    const { room, ann, ben } = await conversation();
+    for (const number of numbers(4)) await ann.send({ room }, number);
+    const messages = () => ben.frames.filter(({ type }) => type === "message");
+    await until("all have arrived", () => messages().length === 4);
+    const [first, second, third, last] = messages();
+    const receipts = [first, second, last, third].map((message) => ben.read(room, message));
+    await Promise.all([...receipts, ben.close()]);
+    assert.equal(ben.frames.filter(({ type }) => type === "receipt").length, 2);
+    const { members } = await ann.members(room);
+    assert.equal(members.find(({ user }) => user === ben.user).read.offset, last.offset);
+  });
+
   it("joining with `since` replays messages that a member already received live", async () => {
     const { room, to, stream, ann, ben } = await conversation();
     const { top: since } = await ben.history(stream);

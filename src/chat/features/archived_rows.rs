@@ -76,12 +76,6 @@ pub(super) fn all(replica: &Replica, stream: &StreamKey) -> Vec<Row> {
     .collect()
 }
 
-/// Returns whether a write advances a member's read position.
-fn is_read(before: &Versioned, after: &Versioned) -> bool {
-    matches!((&before.value, &after.value), (Value::Member(old), Value::Member(new))
-        if before.version == after.version && old.read < new.read && new.has_read)
-}
-
 /// Returns the rows to report along with the next operation.
 pub(super) fn reported_with(tx: &Transaction<'_>, operation: &Operation) -> Option<Arc<[Row]>> {
     let replica = tx.replica();
@@ -99,10 +93,7 @@ pub(super) fn reported_with(tx: &Transaction<'_>, operation: &Operation) -> Opti
         } if is_archived(stream, key) => {
             let state = settled(state);
             let before = replica.rows().get(stream, key).map(settled);
-            let is_covered = before.is_some_and(|it| {
-                it == state || is_read(&it, &state) && tx.owner.read_rooms.contains(stream)
-            });
-            (!is_covered).then(|| written(stream, key.clone(), state))
+            (before.as_ref() != Some(&state)).then(|| written(stream, key.clone(), state))
         }
         // Dropping messages only extends the trail, which activation can approximate.
         Operation::Recount { stream, recount } if !recount.uncounted.is_empty() => {

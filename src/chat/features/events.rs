@@ -127,6 +127,11 @@ fn event_of(replica: &Replica, operation: &Operation, filter: FeedFilter) -> Opt
             Key::Member(user) => member_event(replica, stream, user, state),
             _ => None,
         },
+        // If these events have a consumer, each member gets an operation of its own.
+        Operation::MarkRead { members, .. } => {
+            let (user, state) = members.first()?;
+            member_event(replica, stream, user, state)
+        }
         _ => None,
     }
 }
@@ -309,6 +314,20 @@ pub fn unarchived<'a>(
     through: Offset,
 ) -> impl Iterator<Item = &'a MessageRecord> + use<'a> {
     let lane = replica.feed().lane(Consumer::Archive, key).into_iter();
-    let events = lane.flat_map(move |lane| lane.range(..=through).rev());
-    events.filter_map(|(_, event)| event.record())
+    // A message leaves its stream before that commits. Until then, only the event that precedes the
+    // drop has its latest reactions.
+    let stream = replica.stream(key);
+    let is_dropped = move |message: &Message| {
+        stream.is_none_or(|it| {
+            it.targets_named(message.from(), message.id())
+                .next()
+                .is_none()
+        })
+    };
+    let events = lane.flat_map(|lane| lane.iter().rev());
+    events.filter_map(move |(offset, event)| {
+        let record = event.record()?;
+        (*offset <= through || record.cause.is_some() && is_dropped(&record.message))
+            .then_some(record)
+    })
 }

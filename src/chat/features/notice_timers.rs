@@ -55,9 +55,9 @@ impl UnreadTimers {
         self.by_time.insert((timer.due_ms, stream.clone()));
     }
 
-    /// Returns whether a stream has a scan scheduled, which may produce a push notification.
-    pub fn is_set(&self, stream: &StreamKey) -> bool {
-        self.by_stream.contains_key(stream)
+    /// Returns the time of a stream's next scan, which may produce a push notification.
+    pub fn due_ms(&self, stream: &StreamKey) -> Option<Millis> {
+        self.by_stream.get(stream).map(|timer| timer.due_ms)
     }
 
     pub fn is_due(&self, now: Millis) -> bool {

@@ -2,6 +2,9 @@
 //!
 //! A client's position marks as read the longest prefix of messages that the client can have seen.
 
+use std::collections::BTreeMap;
+
+use ringpost_base::config::WebhookEvent;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::rpc::Rpc;
@@ -46,30 +49,9 @@ impl Command for MarkRead {
     }
 
     fn execute(self, tx: &mut Transaction<'_>) -> Result<u8, Outcome> {
-        let room = StreamKey::Room(self.room);
-        let replica = tx.replica();
-        replica
-            .rows()
-            .member(&room, &self.user)
-            .ok_or(Outcome::NoMember)?;
-        let position = self.position.map(|at| tx.view().resolve(&room, at));
-        let through = position
-            .and_then(|at| read_at(replica, at, tx.committed()))
-            .ok_or(Outcome::NotFound)?;
-        if let Some(operation) = read_operation(replica, &room, &self.user, through) {
-            tx.check_backlog(&room, Some(self.user.as_str()))?;
-            if tx.ctx.has_archive() {
-                tx.owner.read_rooms.insert(room.clone());
-            }
-            tx.append(&operation);
-        }
-        let read = ReadMark {
-            room,
-            user: self.user,
-            through,
-        };
-        if tx.ctx.has_archive() && count_operation(tx.replica(), &read, Number::MAX).is_some() {
-            tx.follow_up(FollowUp::CountRead(read));
+        let room = StreamKey::Room(self.room.clone());
+        if let Some(follow_up) = mark_all(tx, &room, vec![self]).remove(0)? {
+            tx.follow_up(follow_up);
         }
         Ok(0)
     }
@@ -77,6 +59,64 @@ impl Command for MarkRead {
     fn committed(_: u8, copies: u8) -> u8 {
         copies
     }
+}
+
+/// Applies reads of one room as a single operation. Returns each read's error, or else the work
+/// that must precede its reply.
+pub(crate) fn mark_all(
+    tx: &mut Transaction<'_>,
+    room: &StreamKey,
+    reads: Vec<MarkRead>,
+) -> Vec<Result<Option<FollowUp>, Outcome>> {
+    let checked: Vec<_> = reads.into_iter().map(|read| check(tx, read)).collect();
+    let mut newest = BTreeMap::new();
+    for read in checked.iter().flatten() {
+        let through = newest.entry(&read.user).or_default();
+        *through = read.through.max(*through);
+    }
+    let members = newest.into_iter().filter_map(|(user, through)| {
+        Some((user.clone(), advanced(tx.replica(), room, user, through)?))
+    });
+    let members: Vec<_> = members.collect();
+    if !members.is_empty() && tx.ctx.has_archive() {
+        tx.owner.read_rooms.insert(room.clone());
+    }
+    // An operation carries at most one event, and webhooks have one per user.
+    let is_reported = tx.filter.posts(WebhookEvent::Read);
+    let chunks = members.chunks(if is_reported { 1 } else { usize::MAX });
+    tx.append_all(chunks.map(|members| Operation::MarkRead {
+        stream: room.clone(),
+        members: members.to_vec(),
+    }));
+
+    let follow_up = |read: ReadMark| {
+        let is_inexact = || count_operation(tx.replica(), &read, Number::MAX).is_some();
+        (tx.ctx.has_archive() && is_inexact()).then_some(FollowUp::CountRead(read))
+    };
+    let results = checked.into_iter().map(|read| read.map(follow_up));
+    results.collect()
+}
+
+/// Checks that a read may be applied, and resolves its position.
+fn check(tx: &Transaction<'_>, read: MarkRead) -> Result<ReadMark, Outcome> {
+    let (room, user) = (StreamKey::Room(read.room), read.user);
+    let replica = tx.replica();
+    replica
+        .rows()
+        .member(&room, &user)
+        .ok_or(Outcome::NoMember)?;
+    let position = read.position.map(|at| tx.view().resolve(&room, at));
+    let through = position
+        .and_then(|at| read_at(replica, at, tx.committed()))
+        .ok_or(Outcome::NotFound)?;
+    if tx.ctx.has_archive() && advanced(replica, &room, &user, through).is_some() {
+        tx.check_backlog(&room, Some(user.as_str()))?;
+    }
+    Ok(ReadMark {
+        room,
+        user,
+        through,
+    })
 }
 
 /// Returns the operation that corrects a member's count, given the number of the archive's `next`
@@ -131,14 +171,14 @@ pub fn read_at(replica: &Replica, at: Position, committed: Offset) -> Option<Off
         .then(|| at.offset.min(committed))
 }
 
-/// Returns the operation that advances a member's read position to `through`, or `None` if it would
+/// Returns a member's row with its read position advanced to `through`, or `None` if that would
 /// change nothing.
-pub fn read_operation(
+pub(crate) fn advanced(
     replica: &Replica,
     room: &StreamKey,
     user: &UserId,
     through: Offset,
-) -> Option<Operation> {
+) -> Option<Versioned> {
     let key = Key::Member(user.clone());
     let (before, version) = replica.rows().member_record(room, &key)?;
     let read = through.min(tally::last_offset(replica, room));
@@ -157,7 +197,7 @@ pub fn read_operation(
         details: before.details.between(count, Number::MAX),
         ..*before
     };
-    (record != *before).then(|| Operation::put(room, key, Versioned::member(record, version)))
+    (record != *before).then(|| Versioned::member(record, version))
 }
 
 /// Archives the memberships that may have new read positions, if that is due. `is_saved` tells

@@ -74,6 +74,11 @@ pub enum Operation {
         /// gap.
         through: Offset,
     },
+    /// Writes the rows of members whose read positions have advanced.
+    MarkRead {
+        stream: StreamKey,
+        members: Vec<(UserId, Versioned)>,
+    },
     /// Evicts messages, stored or loaded, to make space for newer ones.
     Evict {
         stream: StreamKey,
@@ -194,6 +199,7 @@ impl Operation {
             | Self::Read { stream, .. }
             | Self::Drop { stream, .. }
             | Self::Put { stream, .. }
+            | Self::MarkRead { stream, .. }
             | Self::Recount { stream, .. }
             | Self::Evict { stream, .. } => Some(stream),
             Self::Activate(activation) => Some(&activation.room),
@@ -245,6 +251,10 @@ impl ringpost_replication::Operation for Operation {
             Self::Put {
                 stream, key, state, ..
             } => size_of_row(stream, key, &state.value),
+            Self::MarkRead { stream, members } => members
+                .iter()
+                .map(|(user, state)| size_of_row(stream, &Key::Member(user.clone()), &state.value))
+                .sum(),
             Self::Recount { stream, recount } => stream.as_str().len() + recount.size(),
             _ => 0,
         };
@@ -283,7 +293,7 @@ impl ringpost_replication::Operation for Operation {
 
     fn may_erase(&self) -> bool {
         match self.plain() {
-            // Read positions change often, and overwrite nothing that must be erased from disk.
+            // These rows change often, and overwrite nothing that must be erased from disk.
             Self::Put { state, .. } => !matches!(
                 state.value,
                 Value::Member(_) | Value::Tally(_) | Value::Indexed(_)
@@ -302,6 +312,7 @@ impl ringpost_replication::Operation for Operation {
             | Self::Change { .. }
             | Self::Load { .. }
             | Self::Read { .. }
+            | Self::MarkRead { .. }
             | Self::Recount { .. }
             | Self::RememberId(..)
             | Self::ExpireIds(_)

@@ -570,6 +570,16 @@ impl StateMachine for State {
                 self.remove_covered(&entry, *through, history);
                 self.set_row(entry);
             }
+            Operation::MarkRead { stream, members } => {
+                for (user, state) in members {
+                    self.set_row(Row {
+                        stream: stream.clone(),
+                        key: Key::Member(user.clone()),
+                        state: state.clone(),
+                        offset: at,
+                    });
+                }
+            }
             Operation::Evict { stream, offsets } => {
                 let through = offsets.last().copied().unwrap_or_default();
                 let should_remove = |entry: &Entry| offsets.binary_search(&entry.offset).is_ok();

@@ -326,14 +326,14 @@ impl Streams {
         change: impl FnOnce(&mut Stream, &Budget),
     ) {
         self.change(key, at, |stream, budget| {
-            let charge =
+            let usage =
                 |stream: &Stream| Some(stream.target(target)?.charge(stream.history_end(key)));
-            let Some((author, before)) = charge(stream) else {
+            let Some((author, before)) = usage(stream) else {
                 return;
             };
             change(stream, budget);
             // Compaction may move the message to another account. See `Entry::author_as_of`.
-            let (next_author, after) = charge(stream).expect("a change keeps its target");
+            let (next_author, after) = usage(stream).expect("a change keeps its target");
             budget.charge(next_author, Usage::NONE, after);
             budget.charge(author, before, Usage::NONE);
         });

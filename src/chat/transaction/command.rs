@@ -93,12 +93,7 @@ fn execute<C: Command>(call: &Call, tx: &mut Transaction<'_>) -> Result<Reply, O
         "the query {} has written",
         C::NAME
     );
-    let finish =
-        move |copies| Payload::new(C::committed(reply, if has_written { copies } else { 1 }));
-    Ok(Reply {
-        finish: Box::new(finish),
-        follow_up: tx.follow_up.take(),
-    })
+    Ok(Reply::of::<C>(reply, has_written, tx.follow_up.take()))
 }
 
 /// The tentative result of a command, which stands once its writes have committed.
@@ -108,6 +103,18 @@ pub struct Reply {
 }
 
 impl Reply {
+    /// Creates the reply of a command.
+    pub(crate) fn of<C: Command>(
+        reply: C::Reply,
+        has_written: bool,
+        follow_up: Option<FollowUp>,
+    ) -> Self {
+        let finish =
+            move |copies| Payload::new(C::committed(reply, if has_written { copies } else { 1 }));
+        let finish = Box::new(finish);
+        Self { finish, follow_up }
+    }
+
     /// Creates the reply of a write that has no result, and is not a command.
     pub(crate) fn unit(follow_up: FollowUp) -> Self {
         Self {

@@ -17,7 +17,7 @@ const CHANGES_MAX: usize = 4096;
 /// A change to a room's members or tables, as delivered to the room's readers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberChange {
-    /// Not unique, because erasing a room removes all its members in one operation.
+    /// Not unique, because one operation can change many members.
     pub offset: Offset,
     /// The member, or [`UserId::backend`] for [`MemberChangeKind::Row`].
     pub user: UserId,
@@ -105,6 +105,11 @@ impl MemberLog {
             && stream.is_room()
         {
             self.record_put(now, replica, stream, key, state);
+        }
+        if let Operation::MarkRead { stream, members } = operation {
+            for (user, state) in members {
+                self.record_put(now, replica, stream, &Key::Member(user.clone()), state);
+            }
         }
         if let Operation::Activate(activation) = operation {
             // Readers stay subscribed to a passive room, and their cursors may be very old.

@@ -45,14 +45,30 @@ impl UndoLog {
     pub fn record(&mut self, replica: &Replica, operation: &Operation) {
         let offset = replica.end() + 1;
         let rows = replica.rows();
-        let (stream, key) = match operation {
-            Operation::Put { stream, key, .. } => (stream, key.clone()),
+        let mut replace = |stream: &StreamKey, key| {
+            self.replaced.push_back(Replaced {
+                offset,
+                stream: stream.clone(),
+                state: rows.get(stream, &key).cloned(),
+                key,
+                members: rows.live(stream),
+            });
+        };
+        match operation {
+            Operation::Put { stream, key, .. } => replace(stream, key.clone()),
+            Operation::MarkRead { stream, members } => {
+                for (user, _) in members {
+                    replace(stream, Key::Member(user.clone()));
+                }
+            }
             Operation::Append {
                 stream,
                 message,
                 count,
                 ..
-            } if count.sender != Sender::Unchanged => (stream, Key::Member(message.sender())),
+            } if count.sender != Sender::Unchanged => {
+                replace(stream, Key::Member(message.sender()));
+            }
             Operation::Recount { stream, recount } if !recount.uncounted.is_empty() => {
                 let runs = rows
                     .tally(stream)
@@ -60,17 +76,9 @@ impl UndoLog {
                 let room = stream.clone();
                 self.uncounted
                     .extend(runs.map(|runs| Uncounted { offset, room, runs }));
-                return;
             }
-            _ => return,
-        };
-        self.replaced.push_back(Replaced {
-            offset,
-            stream: stream.clone(),
-            state: rows.get(stream, &key).cloned(),
-            key,
-            members: rows.live(stream),
-        });
+            _ => {}
+        }
     }
 
     /// Drops the records of the operations that have committed.

@@ -58,7 +58,12 @@ pub async fn import(args: ImportArgs) -> CommandResult {
              you run the command again"
         )
     })?;
-    print(&format!("imported {name}: {}", summary(totals)));
+    let verb = if import.ignored == 0 {
+        "imported"
+    } else {
+        "processed"
+    };
+    print(&format!("{verb} {name}: {}", summary(totals)));
     if import.expired > 0 {
         print(&format!(
             "skipped {} of those: older than --archive-age",
@@ -231,7 +236,8 @@ impl Import<'_> {
     }
 
     fn read(&mut self, run: &Run, lines: &mut String) -> io::Result<()> {
-        let mut bytes = vec![0; (run.bytes.end - run.bytes.start) as usize];
+        let size = usize::try_from(run.bytes.end - run.bytes.start).map_err(io::Error::other)?;
+        let mut bytes = vec![0; size];
         self.file.seek(SeekFrom::Start(run.bytes.start))?;
         self.file.read_exact(&mut bytes)?;
         lines.push_str(std::str::from_utf8(bytes.trim_ascii_end()).map_err(io::Error::other)?);

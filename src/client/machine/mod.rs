@@ -497,6 +497,11 @@ impl Machine {
         self.close_if_done();
     }
 
+    /// Returns [`Options::close_timeout`].
+    pub fn close_timeout(&self) -> Duration {
+        self.options.close_timeout
+    }
+
     /// Returns `true` if the driver may read from `connection`. The candidate is always readable,
     /// so that a full event queue does not delay its `welcome`.
     pub fn may_read(&self, connection: ConnectionId) -> bool {
@@ -788,15 +793,15 @@ impl Machine {
                     is_member,
                 });
             }
-            ServerMessage::Read {
-                room,
-                user,
-                position,
-            } => self.push_notice(Event::Read {
-                room,
-                user,
-                position,
-            }),
+            ServerMessage::Read { room, reads } => {
+                for read in reads {
+                    self.push_notice(Event::Read {
+                        room: room.clone(),
+                        user: read.user,
+                        position: read.position,
+                    });
+                }
+            }
             ServerMessage::RoomData { room, data } => {
                 self.push_notice(Event::RoomData { room, data });
             }

@@ -3,6 +3,9 @@
 use super::continuation::Continuation;
 use super::dispatch::Router;
 use super::replies::ReplyTo;
+use std::time::Instant;
+
+use ringpost_base::config::millis;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_chat::features::activation::{self, Load, LoadTicket};
@@ -21,6 +24,24 @@ impl ArchivePort {
     /// Waits until this node may have started serving a partition that needs a sync.
     pub async fn opened(&self) {
         self.0.partitions_opened.notified().await;
+    }
+
+    /// Returns at once after `deadline`. Before, it waits for a tick at which events are due: it
+    /// has passed, something is waiting for them, or they take up an eighth of the feed.
+    pub async fn linger(&self, deadline: Instant) {
+        let router = &self.0;
+        let is_urgent = || {
+            let now = millis(router.since_start());
+            let mut shards = router.shards.each();
+            router.stats().feed_bytes() > router.config.streams.feed.bytes_max / 8
+                || shards.any(|shard| shard.streams.awaits_archive(now))
+        };
+        while router.now() < deadline {
+            router.feed_has_events.notified().await;
+            if is_urgent() {
+                break;
+            }
+        }
     }
 
     /// Returns the partitions that need a sync.

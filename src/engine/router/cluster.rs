@@ -327,6 +327,7 @@ impl Cluster {
             then,
             deadline,
             waits_for_connection,
+            may_defer,
         } = request;
         let outcome = if waits_for_connection {
             Outcome::Unreachable
@@ -348,7 +349,12 @@ impl Cluster {
         let Some(link) = link else {
             return Err(not_sent(then));
         };
-        let pushed = link.push(request, then, self.clock.instant_at(deadline));
+        let deadline = self.clock.instant_at(deadline);
+        let pushed = if may_defer {
+            link.defer(request, then, deadline)
+        } else {
+            link.push(request, then, deadline)
+        };
         pushed.map_err(not_sent)
     }
 

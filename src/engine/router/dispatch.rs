@@ -80,13 +80,13 @@ use ringpost_protocol::client::{
     TransientMessages,
 };
 use ringpost_protocol::inspect::{ActivityKind, Inspection, Observation};
-use ringpost_protocol::link::MemoryPressure;
 use ringpost_protocol::link::commands::RunCommands;
 use ringpost_protocol::link::{
     CheckOnline, Compact, Compaction, Contents, Envelope, Evict, GetOwners, GiveUpRooms, Online,
     PeerId, PresenceState, ReadClock, Reindex, RelayCommand, RemoveMessages, Reply, ReplyBody,
     Request, Routing, Traced, TrimFeed, UnderReplicated,
 };
+use ringpost_protocol::link::{DEFERRAL_MAX, MemoryPressure};
 use ringpost_replication::{LocalDisk, PART_BYTES, Partition, Replay, Shortfall, Transfers};
 use tokio::sync::{Notify, mpsc, oneshot};
 
@@ -162,6 +162,8 @@ pub struct Router {
     fan_out_queue: FanOutQueue,
     /// Replica chunks that this node needs to fetch from peers.
     transfers: Mutex<Transfers>,
+    /// The peers for which replies have been deferred since the last flush.
+    deferred_replies: Mutex<BTreeMap<NodeId, Arc<ReplyQueue>>>,
 
     // Other node components that perform no I/O.
     /// Membership, links and quorum status.
@@ -272,6 +274,7 @@ impl Router {
             catch_up_queue: Opaque::default(),
             fan_out_queue: FanOutQueue::default(),
             transfers: Mutex::new(Transfers::new(node.repair_rate)),
+            deferred_replies: Mutex::default(),
             cluster: Cluster::new(view, &config, clock.clone(), Arc::clone(&counters)),
             sessions: Opaque::new(sessions),
             load_shedder: LoadShedder::new(
@@ -581,16 +584,8 @@ impl Router {
                 return session.fail_send(send, ErrorCode::TooLarge);
             }
         }
-        let Some(to) = send.to.key() else {
-            self.flush(session, batches);
-            self.count_received(1, send.body.len());
-            if send.id.is_empty() {
-                return self.broadcast(session.user(), &random_id().to_string(), meta, &send.body);
-            }
-            self.broadcast(session.user(), &send.id, meta, &send.body);
-            return session.send_receipt(&send.id, Receipt::Sent);
-        };
-        if send.qos == Qos::AtLeastOnce {
+        let stored_in = send.to.key().filter(|_| send.qos == Qos::AtLeastOnce);
+        if let Some(to) = stored_in {
             self.count_received(1, send.body.len());
             if let Err(rejection) =
                 check_not_anonymous_inbox(to).and_then(|()| session.begin_stored(to, send))
@@ -599,10 +594,10 @@ impl Router {
             }
         }
         // Add the message to a batch, first flushing the earlier ones if it conflicts with them.
-        if batches.conflicts_with(to, send) {
+        if batches.conflicts_with(send) {
             self.flush(session, batches);
         }
-        if send.qos == Qos::AtLeastOnce {
+        if let Some(to) = stored_in {
             meta.except = (!send.echo).then(|| session.id());
             let message = self.stored_message(session.user(), send, meta);
             session.add_pending(message.content_len());
@@ -616,7 +611,7 @@ impl Router {
             unix_ms: self.unix_ms(),
             first_id: random_id(),
         };
-        if batches.add_transient(session.user(), to, send, meta, start) {
+        if batches.add_transient(session.user(), send, meta, start) {
             self.flush(session, batches);
         }
     }
@@ -664,7 +659,8 @@ impl Router {
     ) {
         let meta = send.meta.view();
         let Some(to) = send.to.key() else {
-            self.broadcast(from, &send.id, meta, &send.body);
+            let to = Recipient::Everyone;
+            self.broadcast(self.transient_message(from, to, &send.id, meta, &send.body));
             return pending.settle(Receipt::Sent);
         };
         let except = send.meta.session.filter(|_| !send.echo);
@@ -771,14 +767,24 @@ impl Router {
             .note_transient(usize::try_from(messages.count()).unwrap_or(usize::MAX));
         self.observer
             .report_each(ActivityKind::Sent, &session.observed(), messages.messages());
+        let ids = || {
+            let ids = messages.messages().map(|message| message.id);
+            ids.map(RequestId::new).collect()
+        };
+        let Some(to) = batch.to().cloned() else {
+            let receipts = batch.read_at.map(|_| ids());
+            self.broadcast(Shared::new(batch.messages));
+            if let Some(ids) = receipts {
+                let receipt = Receipt::Sent;
+                session.send_reply(client::Reply::Receipts { ids, receipt });
+            }
+            return;
+        };
         let sender = batch.read_at.map(|read_at| {
             let who = TransientSource::Session {
                 session: Arc::clone(session),
-                to: batch.to().clone(),
-                ids: messages
-                    .messages()
-                    .map(|message| RequestId::new(message.id))
-                    .collect(),
+                to: to.clone(),
+                ids: ids(),
             };
             Continuation::new(Waiter::Receipt(TransientSender {
                 who,
@@ -786,7 +792,7 @@ impl Router {
                 path: Path::Local,
             }))
         });
-        self.route(batch.into_envelope(session.id()), sender, None);
+        self.route(batch.into_envelope(to, session.id()), sender, None);
     }
 
     /// Forwards an envelope to its stream's owner, or delivers it locally.
@@ -856,6 +862,7 @@ impl Router {
             then: sender,
             deadline: self.since_start() + self.config.node.limits.request_timeout,
             waits_for_connection: true,
+            may_defer: false,
         };
         match self.cluster.send(topology, request) {
             Ok(()) => {}
@@ -872,11 +879,10 @@ impl Router {
         }
     }
 
-    /// Sends a message to every session in the cluster. Delivery is best effort, and disconnected
-    /// nodes miss it.
-    pub(super) fn broadcast(&self, from: &UserId, id: &str, meta: Meta<'_>, body: &str) {
-        let request =
-            Request::Broadcast(self.transient_message(from, Recipient::Everyone, id, meta, body));
+    /// Sends messages to every session in the cluster. Delivery is best effort, and disconnected
+    /// nodes miss them.
+    fn broadcast(&self, messages: Shared<TransientMessages>) {
+        let request = Request::Broadcast(messages);
         self.cluster.notify_all_peers(&request);
         self.serve(&self.me, request, ReplyTo::Nobody);
     }
@@ -1033,6 +1039,7 @@ impl Router {
             then: Some(Continuation::from(caller).charged_to(Some(session.cpu().clone()))),
             deadline: self.since_start() + self.config.node.limits.request_timeout,
             waits_for_connection: true,
+            may_defer: false,
         });
     }
 
@@ -1354,11 +1361,14 @@ impl Router {
                 self.replicate(peer, partition, messages);
             }
         };
+        let mut has_deferred = false;
         for (seq, request) in batch {
             if let Request::Replica(partition, message) = request {
                 by_partition.entry(partition).or_default().push(*message);
             } else {
                 replicate(&mut by_partition);
+                let may_defer = matches!(&request, Request::Deliver(it) if it.may_defer_reply);
+                has_deferred |= may_defer;
                 // A sequence number of 0 means that the peer wants no reply.
                 let reply_to = if seq == 0 {
                     ReplyTo::Nobody
@@ -1367,12 +1377,16 @@ impl Router {
                         replies: Arc::clone(replies),
                         seq,
                         cpu: request.is_metered().then(CpuCounter::default),
+                        may_defer,
                     }
                 };
                 self.serve(peer, request, reply_to);
             }
         }
         replicate(&mut by_partition);
+        if has_deferred {
+            locked(&self.deferred_replies).insert(peer.node.clone(), Arc::clone(replies));
+        }
         self.cluster.note_requests_from(&peer.node);
         self.request_chunks();
     }
@@ -1425,6 +1439,7 @@ impl Router {
     }
 
     /// Dispatches a call that is not about a single stream. The shards serve all other calls.
+    #[expect(clippy::too_many_lines, reason = "one arm for each call")]
     fn serve_call(&self, from: &NodeId, call: &rpc::Call, then: Continuation) {
         let result = match &*call.name {
             CheckOnline::NAME => respond_to(call, |CheckOnline(users)| {
@@ -1769,15 +1784,22 @@ impl Router {
     /// Runs periodic work: expires timeouts, retries failed operations and redirects the next few
     /// guest sessions.
     pub fn tick(&self) {
-        // Fail the peer requests that have timed out.
+        // Fail the peer requests that have timed out, and send what has been deferred.
         for link in Arc::clone(&self.topology()).links() {
             for (then, outcome) in link.with_window(|link| link.expire(self.now())) {
                 self.resume(then, outcome.into());
             }
+            link.flush();
+        }
+        let ticks = self.ticks.fetch_add(1, Ordering::Relaxed);
+        if u128::from(ticks).is_multiple_of(DEFERRAL_MAX.as_millis() / TICK.as_millis()) {
+            let queues = std::mem::take(&mut *locked(&self.deferred_replies));
+            for replies in queues.values() {
+                replies.flush();
+            }
         }
         // Tick the shards. They need a full update if our quorum status changed, or if a node that
         // we consider down may have left registrations behind.
-        let ticks = self.ticks.fetch_add(1, Ordering::Relaxed);
         let saw_down_node =
             ticks.is_multiple_of(DOWN_NODE_TICKS) && self.cluster.take_saw_down_node();
         if self.observe_majority() || saw_down_node {
@@ -1849,6 +1871,7 @@ impl Router {
             && self.cluster.is_idle()
             && locked(&self.conversations).is_idle()
             && self.missed_rooms.is_idle()
+            && locked(&self.deferred_replies).is_empty()
             && locked(&self.catch_up_queue).is_empty()
             && !self.load_shedder.is_limited()
             && self.stats().feed_bytes() == 0
@@ -2368,7 +2391,12 @@ impl Router {
         };
         for effect in effects {
             match effect {
-                Effect::Request(request) => self.send_request(request.map(waiter)),
+                Effect::Request(request) => {
+                    if request.may_defer {
+                        self.shards.wake_ticks();
+                    }
+                    self.send_request(request.map(waiter));
+                }
                 Effect::Respond(to, response) => self.resume(to, response),
                 Effect::Execute {
                     stream,

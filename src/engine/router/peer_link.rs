@@ -135,12 +135,23 @@ impl PeerLink {
         then: Option<Continuation>,
         deadline: Instant,
     ) -> Result<(), Option<Continuation>> {
+        let pushed = self.defer(request, then, deadline);
+        self.sender.wake();
+        pushed
+    }
+
+    /// Like [`Self::push`], but the request waits for the next one, or for [`Self::flush`].
+    pub(super) fn defer(
+        &self,
+        request: Request,
+        then: Option<Continuation>,
+        deadline: Instant,
+    ) -> Result<(), Option<Continuation>> {
         let forwarded = request.forwarded();
         let is_delivery = matches!(request, Request::Deliver(_));
         let pushed = self.with_window(|link| link.push(request, then, deadline));
         match &pushed {
             Ok(()) => {
-                self.sender.wake();
                 if let Some((messages, body_bytes)) = forwarded {
                     self.counters.record_forwarded(messages, body_bytes);
                 } else if is_delivery {
@@ -152,6 +163,13 @@ impl PeerLink {
             Err(_) => self.counters.peer_queue_full.inc(),
         }
         pushed
+    }
+
+    /// Has the deferred requests sent.
+    pub(super) fn flush(&self) {
+        if self.lock().waiting() > 0 {
+            self.sender.wake();
+        }
     }
 
     /// Takes the requests that are ready to send.

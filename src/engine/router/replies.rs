@@ -1,5 +1,6 @@
 //! Destinations for responses that leave the router: a local caller or a peer connection.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
@@ -31,6 +32,8 @@ pub enum ReplyTo {
         seq: u64,
         /// Accumulates a metered request's CPU time, which is reported in the reply.
         cpu: Option<CpuCounter>,
+        /// Whether a `Done` can wait for the next reply or [flush](ReplyQueue::flush).
+        may_defer: bool,
     },
     /// A task or client on this node.
     Caller(Caller<Response>),
@@ -41,8 +44,18 @@ impl ReplyTo {
     pub fn respond(self, response: Response) {
         match self {
             Self::Nobody => {}
-            Self::Peer { replies, seq, cpu } => {
-                replies.push(Reply::new(seq, response.outcome, response.body), cpu);
+            Self::Peer {
+                replies,
+                seq,
+                cpu,
+                may_defer,
+            } => {
+                let reply = Reply::new(seq, response.outcome, response.body);
+                if may_defer && reply.outcome == Outcome::Done {
+                    locked(&replies.replies).push((reply, cpu));
+                } else {
+                    replies.push(reply, cpu);
+                }
             }
             Self::Caller(caller) => caller.respond(response),
         }
@@ -56,6 +69,8 @@ pub struct ReplyQueue {
     /// Each CPU counter is only read when its reply is taken, because the reply may be queued while
     /// the measurement is still running.
     replies: Mutex<Vec<(Reply, Option<CpuCounter>)>>,
+    /// Whether the replies are to be sent now. Otherwise, there are only deferred ones.
+    is_due: AtomicBool,
     sender: AtomicWaker,
 }
 
@@ -64,6 +79,14 @@ impl ReplyQueue {
     pub fn push(&self, reply: Reply, cpu: Option<CpuCounter>) {
         if reply.seq != 0 {
             locked(&self.replies).push((reply, cpu));
+            self.flush();
+        }
+    }
+
+    /// Has all queued replies sent, including the deferred ones.
+    pub fn flush(&self) {
+        if self.count() > 0 {
+            self.is_due.store(true, Ordering::Release);
             self.sender.wake();
         }
     }
@@ -73,8 +96,11 @@ impl ReplyQueue {
         locked(&self.replies).len()
     }
 
-    /// Takes all queued replies.
+    /// Takes all queued replies, unless they are all deferred.
     pub fn take(&self) -> Vec<Reply> {
+        if !self.is_due.swap(false, Ordering::AcqRel) {
+            return Vec::new();
+        }
         let queued = std::mem::take(&mut *locked(&self.replies));
         let with_cpu = |(reply, cpu): (Reply, Option<CpuCounter>)| Reply {
             cpu_us: cpu.map_or(0, |cpu| cpu.take_us()),

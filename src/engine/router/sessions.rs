@@ -335,7 +335,9 @@ impl Sessions {
         locked(&self.cut_off).get_or_insert_default();
         let open = if is_new { open() } else { Vec::new() };
         let due = locked(&self.cut_off).as_mut().map(|cut_off| {
-            open.iter().for_each(|session| cut_off.add(now, session));
+            for session in &open {
+                cut_off.add(now, session);
+            }
             cut_off.take_due(now)
         });
         for session in due.unwrap_or_default() {

@@ -36,17 +36,18 @@ use ringpost_base::util::span;
 use ringpost_chat::features::activation::LoadTicket;
 use ringpost_chat::features::backup::recall::Recollection;
 use ringpost_chat::features::passive_list::{ListUserRooms, UserRooms};
-use ringpost_chat::features::read_positions;
+use ringpost_chat::features::read_positions::{self, MarkRead};
 use ringpost_chat::{ArchivedRoom, Bookmark, Budget, Cursor, RestorePart};
 use ringpost_chat::{
-    Consumer, Coverage, Event, Eviction, Offset, Process, ReplicaMessage, SenderTombstone, State,
-    Store,
+    Consumer, Coverage, Event, Eviction, Offset, Operation, Process, ReplicaMessage,
+    SenderTombstone, State, Store,
 };
 use ringpost_cluster::map::EntryChange;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_messaging::conversations::calls;
 use ringpost_messaging::conversations::missed::Lookup;
 use ringpost_messaging::conversations::owner::{self, Propagation};
+use ringpost_messaging::conversations::reads::ReadWindows;
 use ringpost_messaging::conversations::workflow::Workflow;
 use ringpost_messaging::delivery::member_sessions::{self, Hints};
 use ringpost_messaging::delivery::pages::{ReadHistory, archive_answer};
@@ -99,6 +100,7 @@ pub(crate) struct Shard {
     pub(super) presence: Presence<Session>,
     pub(super) user_budgets: UserBudgets,
     parking: Parking,
+    reads: ReadWindows<Continuation>,
     /// The node's memory budget.
     budget: Arc<Budget>,
     /// Sender tombstones that this shard's partitions added to the node's index. The next tick
@@ -223,6 +225,7 @@ impl Shard {
             presence: Presence::default(),
             user_budgets: UserBudgets::default(),
             parking: Parking::default(),
+            reads: ReadWindows::default(),
             budget: Arc::clone(&limits.memory),
             new_sender_tombstones: Vec::new(),
             timed_append: None,
@@ -352,7 +355,7 @@ impl Shard {
                 Ok(()) => self.admit(ctx, input, then),
                 // That says nothing about other users.
                 Err(Outcome::NoMember) if requester.is_none() || input.member() != requester => {
-                    self.admit(ctx, input, then)
+                    self.admit(ctx, input, then);
                 }
                 Err(outcome) => self.reject(ctx, input, then, outcome),
             }
@@ -364,7 +367,7 @@ impl Shard {
     pub(super) fn handle_without_archive(&mut self, ctx: &Context<'_>, request: ArchiveRequest) {
         match request {
             ArchiveRequest::Activate { room, .. } => {
-                self.end_activation(ctx, &room, Err(Outcome::Busy))
+                self.end_activation(ctx, &room, Err(Outcome::Busy));
             }
             ArchiveRequest::Lookup(lookup) => self
                 .streams
@@ -613,6 +616,14 @@ impl Shard {
     }
 
     fn append(&mut self, ctx: &Context<'_>, append: Append, mut then: Continuation) {
+        // A message moves its sender's read position only if nothing is unread.
+        let is_sender = |read: &MarkRead| {
+            let mut messages = append.messages.iter();
+            messages.any(|message| message.from() == read.user.as_str())
+        };
+        if self.reads.held(&append.to).any(is_sender) {
+            self.apply_reads(ctx, &append.to);
+        }
         // If the backend wants `inbox_full` events, intercept the response on its way to `then`, so
         // that we can see whether the inbox rejected the messages.
         let webhook = &ctx.settings.webhook;
@@ -778,6 +789,18 @@ impl Shard {
         let Some(handler) = ringpost_messaging::command(&call.name) else {
             return self.finish_call(ctx, call, then, Err(DecodeError));
         };
+        if let Some(room) = &call.stream {
+            if call.name == MarkRead::NAME
+                && let Ok(read) = call.decode()
+            {
+                if self.reads.add(ctx.now, room, read, then) {
+                    self.apply_reads(ctx, room);
+                }
+                return;
+            }
+            // Other commands must not overtake the reads.
+            self.apply_reads(ctx, room);
+        }
         let account = then.account.clone();
         let waiter = |pending| {
             in_shard(self.index, ShardWaiter::Command(Box::new(pending))).charged_to(account)
@@ -792,6 +815,22 @@ impl Shard {
             waiter,
         ) {
             self.respond(ctx, then, Outcome::Busy.into());
+        }
+    }
+
+    /// Applies the reads in a room's window, and divides the CPU time among their users.
+    fn apply_reads(&mut self, ctx: &Context<'_>, room: &StreamKey) {
+        let reads = self.reads.take(ctx.now, room);
+        if reads.is_empty() {
+            return;
+        }
+        let accounts = reads.iter().filter_map(|(_, then)| then.account.clone());
+        let accounts: Vec<_> = accounts.collect();
+        let waiter = |pending| in_shard(self.index, ShardWaiter::Command(Box::new(pending)));
+        let apply = || owner::mark_read(ctx, &mut self.streams, room, reads, waiter);
+        let ((), time) = self.clock.measure(apply);
+        for account in &accounts {
+            account.add(time / u32::try_from(accounts.len()).unwrap_or(u32::MAX));
         }
     }
 
@@ -825,6 +864,11 @@ impl Shard {
         #[cfg(test)]
         {
             self.ticks += 1;
+        }
+        // Apply reads before the scan for unread messages, which would otherwise notify their users.
+        let is_scan_due = |room: &StreamKey| self.streams.is_scan_due(room, ctx.now_ms());
+        for room in self.reads.due(ctx.now, is_scan_due) {
+            self.apply_reads(ctx, &room);
         }
         // Update the partitions. After a view change, first end the sessions of dead nodes.
         if has_new_view {
@@ -873,7 +917,9 @@ impl Shard {
         self.rooms.retry_listeners(ctx);
         let pressure = self.budget.cluster_pressure(ctx.now_ms());
         self.streams.passivate(ctx, pressure, |room, offset| {
-            ctx.may_serve(room) && self.subscribers.is_delivered(room, offset)
+            ctx.may_serve(room)
+                && self.subscribers.is_delivered(room, offset)
+                && self.reads.held(room).next().is_none()
         });
         self.user_budgets.expire(ctx.now);
     }
@@ -1198,14 +1244,19 @@ impl Shard {
         let Some(member) = ctx.placement.member(ctx.view, replica) else {
             return;
         };
-        // Start timing this operation, unless another one is already being timed.
-        if let (
-            None,
+        let (before, operations) = match &message {
             ReplicaMessage::Append {
                 before, operations, ..
-            },
-        ) = (self.timed_append, &message)
+            } => (*before, &operations[..]),
+            _ => (0, &[][..]),
+        };
+        // Only a redundant command can be waiting for these to commit.
+        let is_archived = |operation: &Operation| matches!(operation, Operation::Archived { .. });
+        let may_defer = !operations.is_empty() && operations.iter().all(is_archived);
+        // Start timing this operation, unless another one is already being timed.
+        if self.timed_append.is_none()
             && !operations.is_empty()
+            && !may_defer
             && ctx.links.is_connected(&member.id)
         {
             self.timed_append = Some(TimedAppend {
@@ -1215,12 +1266,11 @@ impl Shard {
                 sent_at: ctx.now,
             });
         }
-        let request = PeerRequest::new(
-            ctx,
-            &member.id,
-            Request::Replica(partition, Box::new(message)),
-            None,
-        );
+        let request = Request::Replica(partition, Box::new(message));
+        let request = PeerRequest {
+            may_defer,
+            ..PeerRequest::new(ctx, &member.id, request, None)
+        };
         self.outputs
             .push(Output::Request(request.until(ctx.now + REPLICA_TIMEOUT)));
     }

@@ -38,6 +38,11 @@ impl Shards {
         self.woken.notified().await;
     }
 
+    /// Ends the wait in [`Self::woken`], for work outside the shards that needs the next tick.
+    pub(super) fn wake_ticks(&self) {
+        self.woken.notify_one();
+    }
+
     pub fn count(&self) -> usize {
         self.all.len()
     }

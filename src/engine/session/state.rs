@@ -209,6 +209,11 @@ impl<'a> ClientSession<'a> {
         }
     }
 
+    /// Returns the number of messages that are waiting for [`Self::flush`].
+    pub fn batched(&self) -> usize {
+        self.batches.messages()
+    }
+
     /// Sends the batched messages. Call this before anything that must not overtake them.
     pub fn flush(&mut self) {
         self.router().flush(self.session, &mut self.batches);

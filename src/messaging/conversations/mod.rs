@@ -10,7 +10,8 @@
 //! - [`Conversations`], one per node, sends the rounds, and `rounds` retries their commands.
 //! - [`calls`] and [`lists`] define the workflows, and [`requests`] starts them for clients.
 //! - [`passive`] activates the rooms that a session needs, and [`missed`] those that it has missed.
-//! - [`owner`] executes commands on their owner.
+//! - [`owner`] executes commands on their owner, where [`reads`] combines those that mark a room as
+//!   read.
 //! - `repair` finds changes that never reached an index.
 //!
 //! # The room index
@@ -50,6 +51,7 @@ pub mod lists;
 pub mod missed;
 pub mod owner;
 pub mod passive;
+pub mod reads;
 mod repair;
 pub mod requests;
 
@@ -64,8 +66,9 @@ use std::time::Duration;
 use ringpost_base::config::millis;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, StreamKey};
-use ringpost_base::rpc::{Call, Payload};
+use ringpost_base::rpc::{Call, Payload, Rpc as _};
 use ringpost_base::util::map::Set;
+use ringpost_chat::features::read_positions::MarkRead;
 use ringpost_chat::features::room_index;
 use ringpost_chat::{IndexChange, Mode, Store};
 use ringpost_cluster::ring::PartitionId;
@@ -99,6 +102,8 @@ pub struct Conversations<C> {
     /// Changes that rounds are currently sending to indexes, or to rooms for an erased user. Sweeps
     /// skip them.
     in_flight: Set<IndexChange>,
+    /// The rooms for which a read has been sent since the last tick.
+    read_rooms: Set<StreamKey>,
     indexing: Sweep,
     expelling: Sweep,
     walk: Walk,
@@ -187,6 +192,7 @@ impl<C> Default for Conversations<C> {
             rounds: Rounds::default(),
             batches: Gathers::default(),
             in_flight: Set::default(),
+            read_rooms: Set::default(),
             indexing: Sweep::default(),
             expelling: Sweep::default(),
             walk: Walk::default(),
@@ -303,6 +309,7 @@ impl<C> Conversations<C> {
     /// Retries the commands that are due, times out overdue rounds and batches, and starts a walk
     /// if one is needed.
     pub fn tick(&mut self, ctx: &Context<'_>) {
+        self.read_rooms = Set::default();
         let (attempts, expired) = self.rounds.tick(ctx.now);
         for attempt in attempts {
             self.send_attempt(ctx, attempt);
@@ -589,6 +596,14 @@ impl<C> Conversations<C> {
             self.rounds.abort(part.round);
             return self.fail_commands(ctx, part.round, part.indexes, Outcome::Unreachable);
         }
+        // The owner would hold a room's further reads anyway, so they may as well travel together.
+        let may_defer = match &part.commands[..] {
+            [call] if call.name == MarkRead::NAME && part.owner != *ctx.me() => {
+                let room = call.stream.clone();
+                room.is_some_and(|room| !self.read_rooms.insert(room))
+            }
+            _ => false,
+        };
         let valid_for = DELAY_MAX.min(part.deadline.saturating_sub(ctx.now));
         let request = Request::call(RunCommands {
             commands: part.commands,
@@ -599,7 +614,10 @@ impl<C> Conversations<C> {
             indexes: part.indexes,
             valid_until: owner_ms.map(|_| ctx.now + valid_for),
         };
-        let request = PeerRequest::new(ctx, &part.owner, request, Some(pending));
+        let request = PeerRequest {
+            may_defer,
+            ..PeerRequest::new(ctx, &part.owner, request, Some(pending))
+        };
         self.effects
             .push(Effect::Request(request.until(part.deadline)));
     }

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use ringpost_base::error::Outcome;
-use ringpost_base::id::RoomName;
+use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_base::rpc::{Call, Payload};
 use ringpost_chat::features::activation::LoadTicket;
 use ringpost_chat::features::members::{ENTRIES_MAX, Expel};
@@ -22,6 +22,7 @@ use ringpost_cluster::ring::PartitionId;
 use ringpost_protocol::link::{Announcement, ReplyBody};
 
 use super::calls::{SHORT_TIMEOUT, deadline_within};
+use super::reads::Reads;
 use super::repair::Task;
 use super::workflow::Commands;
 use crate::subsystem::{Context, Response};
@@ -168,6 +169,23 @@ pub fn start<W, C>(
         }),
     }
     Ok(())
+}
+
+/// Like [`start`], for reads of one room that are applied together.
+pub fn mark_read<W, C>(
+    ctx: &Context<'_>,
+    store: &mut Store<W>,
+    room: &StreamKey,
+    reads: Reads<C>,
+    waiter: impl Fn(Pending<C>) -> W,
+) {
+    let (reads, callers): (Vec<_>, Vec<_>) = reads.into_iter().unzip();
+    let mut callers = callers.into_iter();
+    store.execute_reads(ctx, room, reads, |result| {
+        let state = State::Committing(result);
+        let reply_to = callers.next().expect("every read has one result");
+        waiter(Pending { state, reply_to })
+    });
 }
 
 /// Activates a room that has been loaded from the archive. `reply_to` receives a response once the

@@ -43,7 +43,7 @@ impl<'a> Distributor<'a> {
                 }
             }
             Content::Transient(envelope, messages) => self.offer(session, envelope, *messages),
-            Content::Event(user, event) => self.offer_member_event(session, user, event),
+            Content::Event(event) => self.offer_member_event(session, event),
         }
     }
 
@@ -60,22 +60,38 @@ impl<'a> Distributor<'a> {
         }
     }
 
-    /// Offers a listener an event about another `user`, unless an access rule hides the room's
-    /// users from it. Room data events go only to members.
-    pub fn offer_member_event(
-        &self,
-        session: &impl SessionHandle,
-        user: &UserId,
-        event: &Shared<Event>,
-    ) {
+    /// Offers a listener the part of an event that it may see. An access rule can hide the room's
+    /// other users, and only members receive the room's data and their own read positions.
+    pub fn offer_member_event(&self, session: &impl SessionHandle, event: &Shared<Event>) {
         let claims = session.claims();
         let subject = Subject::new(session.user(), claims.as_deref());
-        let is_visible = match **event {
-            Event::RoomData { .. } => session.member_status(self.room).grant().is_some(),
-            _ => session.user() != user && !self.ctx.access.load().hides_users(&subject, self.room),
+        let sees_others = !self.ctx.access.load().hides_users(&subject, self.room);
+        let is_member = || session.member_status(self.room).grant().is_some();
+        let visible = match &**event {
+            Event::Read { room, reads } => {
+                let sees = |(user, _): &&(UserId, _)| {
+                    if user == session.user() {
+                        is_member()
+                    } else {
+                        sees_others
+                    }
+                };
+                match reads.iter().filter(sees).count() {
+                    0 => None,
+                    count if count == reads.len() => Some(event.clone()),
+                    _ => Some(Shared::new(Event::Read {
+                        room: room.clone(),
+                        reads: reads.iter().filter(sees).cloned().collect(),
+                    })),
+                }
+            }
+            Event::Membership { user, .. } => {
+                (sees_others && user != session.user()).then(|| event.clone())
+            }
+            _ => is_member().then(|| event.clone()),
         };
-        if is_visible {
-            session.offer_event(event.clone());
+        if let Some(event) = visible {
+            session.offer_event(event);
         }
     }
 

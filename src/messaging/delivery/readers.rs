@@ -91,6 +91,8 @@ pub struct Reader<T> {
     admission: Admission,
     /// Whether the reader has had no delivery since [`Readers::next_quiet`] last visited it.
     is_quiet: bool,
+    /// Whether the reader had no capacity for its last delivery.
+    is_full: bool,
 }
 
 /// The fullest admission that any owner has granted a reader.
@@ -203,6 +205,7 @@ impl<T> Readers<T> {
             is_waiting: false,
             admission: Admission::None,
             is_quiet: false,
+            is_full: false,
         });
     }
 
@@ -340,7 +343,8 @@ impl<T> Readers<T> {
     /// Messages up to that position are duplicates.
     ///
     /// # Errors
-    /// Returns the outcome to report to the owner. The reader's position is unchanged.
+    /// Returns the outcome to report to the owner, which is `Done` if the reader is already past
+    /// the delivery. The reader's position is unchanged.
     pub fn handle_delivery(
         &mut self,
         delivery: &Delivery,
@@ -358,13 +362,22 @@ impl<T> Readers<T> {
         let previous = reader.resume.and_then(Resume::position);
         let Some(previous) = previous.filter(|previous| delivery.after.offset <= previous.offset)
         else {
+            // The owner sent this before it learned that we rejected the previous one.
+            if reader.is_full && delivery.after.offset <= delivery.position.offset {
+                return Err(Outcome::Busy);
+            }
             // There is a gap before this delivery, so register again from the reader's position.
             reader.is_registered = false;
             self.due.insert((delivery.key.clone(), reader.id));
             return Err(Outcome::OutOfOrder);
         };
-        if !has_capacity(&reader.handle) {
+        reader.is_full = !has_capacity(&reader.handle);
+        if reader.is_full {
             return Err(Outcome::Busy);
+        }
+        // If the replies to several deliveries were lost, the retry can end before the last did.
+        if delivery.position.offset < previous.offset {
+            return Err(Outcome::Done);
         }
         reader.resume = Some(Resume::After(delivery.position));
         reader.is_quiet = false;

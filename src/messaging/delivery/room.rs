@@ -169,8 +169,8 @@ pub enum Content {
     Stored(Message, Option<Shared<StoredMessages>>),
     /// An envelope of transient messages, and how many it contains.
     Transient(Envelope, u64),
-    /// An event about a member, addressed to all other users' sessions.
-    Event(UserId, Shared<Event>),
+    /// An event about the room's members or data.
+    Event(Shared<Event>),
 }
 
 /// Queue accounting, and the progress of the current fan-out round.
@@ -801,7 +801,7 @@ impl<R> Posted<R> {
         match &self.content {
             Content::Stored(message, _) => message.size(),
             Content::Transient(envelope, _) => envelope.size(),
-            Content::Event(_, event) => event.size(),
+            Content::Event(event) => event.size(),
         }
     }
 

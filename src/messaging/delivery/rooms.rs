@@ -1089,11 +1089,19 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 }
             });
         };
-        for change in news
-            .changes
-            .iter()
-            .filter(|change| change.offset > previous)
-        {
+        let is_read = |change: &MemberChange| matches!(change.kind, MemberChangeKind::Read(_));
+        // Reads that no message separates go to the listeners in one event.
+        let offsets = || delivery.messages.iter().map(|(offset, _)| *offset);
+        let are_combined = |one: &MemberChange, next: &MemberChange| {
+            news.is_for_all
+                && is_read(one)
+                && is_read(next)
+                && (one.offset == next.offset
+                    || !offsets().any(|offset| (one.offset..next.offset).contains(&offset)))
+        };
+        let known = news.changes.partition_point(|it| it.offset <= previous);
+        for changes in news.changes[known..].chunk_by(are_combined) {
+            let change = &changes[changes.len() - 1];
             // A `RemovedLater` warning applies before the message at the same offset.
             let end = if change.kind == MemberChangeKind::RemovedLater {
                 change.offset - 1
@@ -1101,9 +1109,62 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 change.offset
             };
             post_until(self, end.min(last));
-            self.apply_change(ctx, name, epoch, change, news.is_for_all);
+            if is_read(change) {
+                self.apply_reads(ctx, name, epoch, changes, news.is_for_all);
+            } else {
+                self.apply_change(ctx, name, change, news.is_for_all);
+            }
         }
         post_until(self, last);
+    }
+
+    /// Reports new read positions to their own users, and to all listeners if `is_for_all`.
+    fn apply_reads(
+        &mut self,
+        ctx: &Context<'_>,
+        name: &RoomName,
+        epoch: EpochId,
+        changes: &[MemberChange],
+        is_for_all: bool,
+    ) {
+        let reads = changes.iter().filter_map(|change| match change.kind {
+            MemberChangeKind::Read(offset) => {
+                Some((change.user.clone(), Position { epoch, offset }))
+            }
+            _ => None,
+        });
+        let reads: Vec<_> = reads.collect();
+        let event = |reads| {
+            let room = name.clone();
+            Shared::new(Event::Read { room, reads })
+        };
+        for read @ (user, _) in &reads {
+            let Some(room) = self.by_name.get(name) else {
+                return;
+            };
+            // The room's queue does not reach a member who is in doubt.
+            let own = room.sessions_of(user).iter().copied();
+            let own = own.filter(|id| !is_for_all || room.needs_check(*id));
+            let own = own.filter_map(|id| room.grant(id).and(room.listener(id)).cloned());
+            for session in own.collect::<Vec<_>>() {
+                self.flush_member(ctx, name, session.id());
+                session.offer_event(event(vec![read.clone()]));
+            }
+        }
+        if is_for_all {
+            self.post_event(ctx, name, event(reads));
+        }
+    }
+
+    /// Posts an event about a room's members or data.
+    fn post_event(&mut self, ctx: &Context<'_>, name: &RoomName, event: Shared<Event>) {
+        self.post(ctx, name, |room| {
+            let distributor = Distributor::new(ctx, name);
+            for session in room.behind(J::try_complete) {
+                distributor.offer_member_event(&**session, &event);
+            }
+            room.post(Content::Event(event), None, None);
+        });
     }
 
     /// Applies one membership change, and broadcasts it to the listeners if `is_for_all`. Room data
@@ -1112,7 +1173,6 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         &mut self,
         ctx: &Context<'_>,
         name: &RoomName,
-        epoch: EpochId,
         change: &MemberChange,
         is_for_all: bool,
     ) {
@@ -1146,16 +1206,10 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         if affected.is_empty() && !is_for_all {
             return;
         }
-        let event = event_for_change(name, change, epoch).map(Shared::new);
+        let event = event_for_change(name, change).map(Shared::new);
         for id in affected {
             let room = &self.by_name[name];
             match (&change.kind, &event, room.listener(id).cloned()) {
-                (MemberChangeKind::Read(_), Some(event), Some(session)) => {
-                    if room.grant(id).is_some() {
-                        self.flush_member(ctx, name, id);
-                        session.offer_event(event.clone());
-                    }
-                }
                 // A session in doubt receives its data from the check. The last arm restarts that
                 // check, since its response could otherwise predate this change.
                 (MemberChangeKind::Prefs(_), Some(event), Some(session))
@@ -1184,13 +1238,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         }
         // The user's own sessions are skipped, because the check notifies them.
         if is_for_all && let Some(event) = event {
-            self.post(ctx, name, |room| {
-                let distributor = Distributor::new(ctx, name);
-                for session in room.behind(J::try_complete) {
-                    distributor.offer_member_event(&**session, &change.user, &event);
-                }
-                room.post(Content::Event(change.user.clone(), event), None, None);
-            });
+            self.post_event(ctx, name, event);
         }
     }
 
@@ -1367,7 +1415,7 @@ fn notify_data(session: &impl SessionHandle, name: &RoomName, changed: ChangedDa
 
 /// Converts a membership change into the event for listeners, if there is one. New permissions are
 /// reported only to the affected user, by the check.
-fn event_for_change(room: &RoomName, change: &MemberChange, epoch: EpochId) -> Option<Event> {
+fn event_for_change(room: &RoomName, change: &MemberChange) -> Option<Event> {
     let room = room.clone();
     let user = change.user.clone();
     let is_member = match change.kind.clone() {
@@ -1377,15 +1425,9 @@ fn event_for_change(room: &RoomName, change: &MemberChange, epoch: EpochId) -> O
             return room_data::in_row(&row).map(|data| Event::RoomData { room, data });
         }
         MemberChangeKind::Removed => false,
-        MemberChangeKind::Permissions | MemberChangeKind::RemovedLater => return None,
-        MemberChangeKind::Read(offset) => {
-            let position = Position { epoch, offset };
-            return Some(Event::Read {
-                room,
-                user,
-                position,
-            });
-        }
+        MemberChangeKind::Permissions
+        | MemberChangeKind::RemovedLater
+        | MemberChangeKind::Read(_) => return None,
     };
     Some(Event::Membership {
         room,

@@ -1,8 +1,11 @@
 //! The owner's state for one subscriber: how far it has read, and what to deliver next.
 //!
-//! Delivery is stop-and-wait. `Subscriber::next_delivery` collects the messages and membership
-//! changes after the reader's cursor, and `Progress::handle_response` advances the cursor once the
-//! reader has accepted them. After a failure, the next delivery starts from the same cursor.
+//! `Subscriber::next_delivery` collects the messages and membership changes that the reader has not
+//! been sent, and `Progress::handle_response` advances the reader's cursor once it has accepted
+//! them. After a failure, the next delivery starts from the cursor again.
+//!
+//! Small deliveries to a room's remote readers are pipelined, so their responses can be deferred
+//! until other traffic carries them. After any other delivery, we wait for all responses.
 //!
 //! # Terms
 //!
@@ -33,6 +36,9 @@ pub const DELIVERY_BYTES: usize = 32 * 1024;
 /// Maximum size of the membership changes in one delivery, in bytes. A reader that is further
 /// behind rechecks all its members instead.
 const MEMBER_EVENTS_BYTES: usize = 256 * 1024;
+/// Maximum total size of a reader's pipelined deliveries, in bytes. It covers a few chat messages
+/// and their reads. A busier room gains more from the batching that waiting causes.
+const PIPELINED_BYTES: usize = 4 * 1024;
 /// In rooms with at most this many members, every membership change is broadcast to all listeners.
 const SMALL_ROOM_MEMBERS: usize = 100;
 /// Initial delay before retrying a delivery that was rejected as `Busy`. It doubles on each
@@ -82,13 +88,21 @@ pub struct Progress {
     /// Whether the reader must register again, because it has missed messages or the stream is now
     /// served from a different replica.
     pub is_outdated: bool,
-    /// Whether a delivery is awaiting its response, or the confirmation of the owner. Only one is
-    /// sent at a time.
-    in_flight: bool,
+    in_flight: Option<InFlight>,
     /// The backoff to apply if the next delivery is rejected as `Busy`.
     delay: Duration,
     /// Nothing is sent before this time.
     pub wait_until: Duration,
+}
+
+/// The deliveries that are awaiting their response, or the confirmation of the owner.
+#[derive(Debug, Clone, Copy)]
+struct InFlight {
+    count: u8,
+    /// Their total size, including those that have been answered in the meantime.
+    bytes: u32,
+    /// Where the next delivery starts, or `None` if it must wait for all responses.
+    next: Option<Position>,
 }
 
 impl Progress {
@@ -104,7 +118,7 @@ impl Progress {
             last_removal: 0,
             exact_after: served.committed,
             is_outdated: false,
-            in_flight: false,
+            in_flight: None,
             delay: BUSY_MIN,
             wait_until: Duration::ZERO,
         }
@@ -194,17 +208,41 @@ impl Progress {
 
     /// Returns `true` if a delivery is awaiting its response, or the confirmation of the owner.
     pub fn is_in_flight(&self) -> bool {
-        self.in_flight
+        self.in_flight.is_some()
     }
 
-    /// Forgets the delivery that was last built, because it was never sent.
-    pub fn cancel_delivery(&mut self) {
-        self.in_flight = false;
+    /// Records that a delivery is in flight. If `may_pipeline`, and if that is safe, allows the
+    /// reader to defer its response.
+    pub fn begin_delivery(&mut self, delivery: &mut Delivery, may_pipeline: bool) {
+        let (count, bytes) = self.in_flight.map_or((0, 0), |it| (it.count, it.bytes));
+        let bytes = bytes as usize + delivery.size();
+        // Removals and checks hold up transient messages until they are acknowledged.
+        let mut changes = delivery.members.iter().flat_map(|delta| &delta.changes);
+        delivery.may_defer_reply = may_pipeline
+            && bytes <= PIPELINED_BYTES
+            && !self.misses_removal()
+            && changes.all(|change| matches!(change.kind, MemberChangeKind::Read(_)));
+        self.in_flight = Some(InFlight {
+            count: count + 1,
+            bytes: bytes.try_into().unwrap_or(u32::MAX),
+            next: delivery.may_defer_reply.then_some(delivery.position),
+        });
+    }
+
+    /// Forgets a delivery that has been answered, or was never sent.
+    pub fn end_delivery(&mut self) {
+        self.in_flight.take_if(|in_flight| {
+            in_flight.count -= 1;
+            in_flight.count == 0
+        });
     }
 
     /// Handles the response to a delivery that ended at `position`.
     pub fn handle_response(&mut self, now: Duration, position: Position, outcome: Outcome) {
-        self.in_flight = false;
+        self.end_delivery();
+        if let Some(in_flight) = self.in_flight.as_mut().filter(|_| outcome != Outcome::Done) {
+            in_flight.next = None;
+        }
         match outcome {
             Outcome::Done => {
                 self.delay = BUSY_MIN;
@@ -267,7 +305,7 @@ fn later_removals(
 }
 
 impl Subscriber {
-    /// Builds the next delivery, if there is anything new and none is in flight. `members` is
+    /// Builds the next delivery, if there is anything new and it need not wait. `members` is
     /// `None` unless the stream is a room that has, or once had, members.
     pub fn next_delivery(
         &mut self,
@@ -275,11 +313,11 @@ impl Subscriber {
         key: &StreamKey,
         members: Option<&Conversation<'_>>,
     ) -> Option<Delivery> {
-        let progress = self
-            .progress
-            .as_mut()
-            .filter(|progress| !progress.in_flight)?;
-        let cursor = progress.resumed.cursor;
+        let progress = self.progress.as_mut()?;
+        let after = progress
+            .in_flight
+            .map_or(Some(progress.confirmed), |in_flight| in_flight.next)?;
+        let cursor = progress.resumed.cursor.max(after.offset);
         // The reader is outdated if, since it registered, the stream has dropped messages that are
         // past its cursor.
         let low_watermark = served.replica.streams().last_dropped(key);
@@ -331,24 +369,26 @@ impl Subscriber {
         // Some membership writes produce no event. The reader's position must still move past them,
         // or its next registration would conclude that it has missed events.
         let last_write = members.map(|_| served.replica.rows().members_changed(key));
-        let last = last.max(last_write.filter(|at| progress.confirmed.offset < *at && *at <= upto));
+        let last = last.max(last_write.filter(|at| after.offset < *at && *at <= upto));
         // Send even an empty delivery if we need proof that the reader received our request to
         // check its members.
         let last = last.or(progress.is_check_unacknowledged.then_some(cursor));
         if last.is_none() && !progress.is_outdated {
-            progress.resumed.cursor = upto;
+            if progress.in_flight.is_none() {
+                progress.resumed.cursor = upto;
+            }
             return None;
         }
         // Build the delivery. It stays empty if the reader is outdated.
-        progress.in_flight = true;
         let mut delivery = Delivery {
             key: key.clone(),
             session: self.session,
             nonce: self.nonce,
-            after: progress.confirmed,
+            after,
             position: served.position(cursor),
             messages: Vec::new(),
             members: None,
+            may_defer_reply: false,
         };
         if !progress.is_outdated
             && let Some(last) = last

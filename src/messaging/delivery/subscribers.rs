@@ -5,8 +5,8 @@
 //!
 //! 1. A reader registers with the position that it wants to resume from. We record it as a
 //!    subscriber, and respond with its starting position.
-//! 2. Whenever the stream has new messages, we send the subscriber a delivery. Only one is in
-//!    flight at a time.
+//! 2. Whenever the stream has new messages, we send the subscriber a delivery, unless it has to
+//!    wait for an earlier one.
 //! 3. The reader responds with `Done`, so we advance its cursor and send the next. Failed
 //!    deliveries are retried on a later tick.
 //!
@@ -37,7 +37,9 @@ use ringpost_chat::features::history;
 use ringpost_chat::{Conversation, Position, Store};
 use ringpost_chat::{Offset, Residency};
 use ringpost_protocol::api::user::{InboxReport, UserReport, UserSession};
-use ringpost_protocol::link::{Announcement, Registration, ReplaceSession, ReplyBody, Request};
+use ringpost_protocol::link::{
+    Announcement, DEFERRAL_MAX, Registration, ReplaceSession, ReplyBody, Request,
+};
 use ringpost_replication::Partition;
 
 use super::member_sessions::CHECK_TIME;
@@ -96,7 +98,8 @@ pub struct SentDelivery {
     nonce: u64,
     /// The reader's position once it accepts the delivery.
     position: Position,
-    sent_at: Duration,
+    /// Set if the delivery goes to another node, which responds at once.
+    sent_at: Option<Duration>,
 }
 
 impl SentDelivery {
@@ -136,10 +139,8 @@ impl<C> Subscribers<C> {
     ) {
         match pending {
             Pending::Delivery(sent) => {
-                if outcome == Outcome::Done && sent.node != self.me {
-                    ctx.timings
-                        .guest
-                        .record(ctx.now.saturating_sub(sent.sent_at));
+                if let Some(sent_at) = sent.sent_at.filter(|_| outcome == Outcome::Done) {
+                    ctx.timings.guest.record(ctx.now.saturating_sub(sent_at));
                 }
                 if outcome == Outcome::Busy && !ctx.links.is_connected(&sent.node) {
                     // The backoff after `Busy` is meant for slow readers. This one is only waiting
@@ -158,7 +159,7 @@ impl<C> Subscribers<C> {
                     if withheld.iter().any(|delivery| delivery.is_for(subscriber))
                         && let Some(progress) = &mut subscriber.progress
                     {
-                        progress.cancel_delivery();
+                        progress.end_delivery();
                     }
                 }
                 self.deliver_confirmed(ctx, streams, &key, &withheld);
@@ -470,8 +471,7 @@ impl<C> Subscribers<C> {
 
     // ---- Stored messages ------------------------------------------------------------------------
 
-    /// Sends a stream's new messages to every subscriber that has acknowledged its previous
-    /// delivery.
+    /// Sends a stream's new messages to every subscriber that is ready for them.
     pub fn deliver<W>(&mut self, ctx: &Context<'_>, streams: &mut Store<W>, key: &StreamKey) {
         self.deliver_confirmed(ctx, streams, key, &[]);
     }
@@ -510,26 +510,32 @@ impl<C> Subscribers<C> {
             }
             if ctx.now < progress.wait_until {
                 self.to_deliver.insert(key.clone());
-            } else if let Some(delivery) = subscriber.next_delivery(&served, key, members.as_ref())
+            } else if let Some(mut delivery) =
+                subscriber.next_delivery(&served, key, members.as_ref())
             {
+                let delta = delivery.members.as_ref();
+                let has_data = !delivery.messages.is_empty()
+                    || delta.is_some_and(|delta| !delta.changes.is_empty());
+                let may_send = may_push
+                    || !has_data
+                    || confirmed.iter().any(|earlier| earlier.is_for(subscriber));
+                let is_remote = subscriber.node != self.me;
+                if let Some(progress) = &mut subscriber.progress {
+                    progress.begin_delivery(&mut delivery, may_send && is_remote && key.is_room());
+                }
                 let sent = SentDelivery {
                     key: key.clone(),
                     node: subscriber.node.clone(),
                     session: delivery.session,
                     nonce: delivery.nonce,
                     position: delivery.position,
-                    sent_at: ctx.now,
+                    sent_at: (is_remote && !delivery.may_defer_reply).then_some(ctx.now),
                 };
-                let delta = delivery.members.as_ref();
-                let has_data = !delivery.messages.is_empty()
-                    || delta.is_some_and(|delta| !delta.changes.is_empty());
-                if may_push
-                    || !has_data
-                    || confirmed.iter().any(|earlier| earlier.is_for(subscriber))
-                {
+                if may_send {
                     let request = Request::Deliver(delivery);
                     let pending = Some(Pending::Delivery(sent));
-                    let request = PeerRequest::new(ctx, &subscriber.node, request, pending);
+                    let request = PeerRequest::new(ctx, &subscriber.node, request, pending)
+                        .until(ctx.deadline() + DEFERRAL_MAX);
                     self.effects.push(Effect::Request(request));
                 } else {
                     withheld.push(sent);

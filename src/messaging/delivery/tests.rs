@@ -60,6 +60,7 @@ fn build_delivery(registration: &Registration, after: u64, last: u64) -> Deliver
         )
     };
     Delivery {
+        may_defer_reply: false,
         key: registration.key.clone(),
         session: registration.session,
         nonce: registration.nonce,
@@ -114,6 +115,31 @@ fn reader_moves_its_registration_to_new_owner() {
             .unregister
             .is_none()
     );
+}
+
+#[test]
+fn pipelined_deliveries_that_fail_neither_rewind_nor_reregister_a_reader() {
+    let node = TestNode::among(&["n1", "n2"]);
+    let (mut readers, key) = open_one_reader(&node, GENERATION);
+    let request = readers.register(&node.ctx(), &key, SessionId(1));
+    let request = request.unwrap().register;
+    let registration = registration_in(&request).clone();
+    readers.handle_response(
+        &node.ctx(),
+        &request.then.unwrap(),
+        &registered_at(0, false),
+    );
+    let mut deliver = |after, last, has_capacity| {
+        let delivery = build_delivery(&registration, after, last);
+        let result = readers.handle_delivery(&delivery, |()| has_capacity);
+        result.map(|(_, previous)| previous.offset)
+    };
+    assert_eq!(deliver(0, 2, false), Err(Outcome::Busy));
+    assert_eq!(deliver(2, 4, true), Err(Outcome::Busy));
+    assert_eq!(deliver(0, 4, true), Ok(0));
+    assert_eq!(deliver(0, 3, true), Err(Outcome::Done));
+    assert_eq!(deliver(3, 5, true), Ok(4));
+    assert_eq!(deliver(6, 7, true), Err(Outcome::OutOfOrder));
 }
 
 #[test]

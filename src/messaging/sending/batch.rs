@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ringpost_base::id::{SessionId, StreamKey, UserId};
 use ringpost_chat::{Message, Meta, SendCondition};
-use ringpost_protocol::client::{Qos, Recipient, SendRequest, Shared, TransientMessages};
+use ringpost_protocol::client::{Qos, SendRequest, Shared, TransientMessages};
 use ringpost_protocol::link::{Contents, Envelope};
 
 /// A transient batch is flushed when it reaches this size. The value approximates the size of one
@@ -35,10 +35,9 @@ pub struct StoredBatch {
     pub condition: SendCondition,
 }
 
-/// Transient messages (`qos` 0) for one recipient.
+/// Transient messages (`qos` 0) for one recipient, who may be everyone.
 #[derive(Debug)]
 pub struct TransientBatch {
-    to: StreamKey,
     pub messages: TransientMessages,
     /// Whether the sender also receives the messages.
     echo: bool,
@@ -60,19 +59,26 @@ pub struct BatchStart {
 }
 
 impl Batches {
+    /// Returns the total number of messages.
+    pub fn messages(&self) -> usize {
+        self.messages
+    }
+
     /// Returns whether the batches must be flushed before `send` is added. Without a flush, it
     /// could overtake an earlier message to the same recipient, or inherit that message's send
     /// options.
-    pub fn conflicts_with(&self, to: &StreamKey, send: &SendRequest<'_>) -> bool {
-        let condition = send.meta.condition;
+    pub fn conflicts_with(&self, send: &SendRequest<'_>) -> bool {
+        let (to, condition) = (send.to.key(), send.meta.condition);
         if send.qos == Qos::AtLeastOnce {
-            let differs = |batch: &StoredBatch| batch.condition != condition && batch.to == *to;
+            let differs =
+                |batch: &StoredBatch| batch.condition != condition && Some(&batch.to) == to;
             return !self.transient.is_empty() || self.stored.iter().any(differs);
         }
         let has_receipt = !send.id.is_empty();
         let differs = |batch: &TransientBatch| {
             batch.read_at.is_some() != has_receipt
-                || batch.to == *to && (batch.echo, batch.condition) != (send.echo, condition)
+                || batch.to().is_some() != to.is_some()
+                || batch.to() == to && (batch.echo, batch.condition) != (send.echo, condition)
         };
         !self.stored.is_empty() || self.transient.iter().any(differs)
     }
@@ -102,19 +108,19 @@ impl Batches {
     pub fn add_transient(
         &mut self,
         from: &UserId,
-        to: &StreamKey,
         send: &SendRequest<'_>,
         meta: Meta<'_>,
         start: impl FnOnce() -> BatchStart,
     ) -> bool {
         let has_receipt = !send.id.is_empty();
-        let existing = self.transient.iter().position(|batch| batch.to == *to);
+        let existing = self
+            .transient
+            .iter()
+            .position(|batch| batch.messages.to == send.to);
         let index = existing.unwrap_or_else(|| {
             let start = start();
-            let recipient = Recipient::Stream(to.clone());
             self.transient.push(TransientBatch {
-                to: to.clone(),
-                messages: TransientMessages::new(from.clone(), recipient, start.unix_ms),
+                messages: TransientMessages::new(from.clone(), send.to.clone(), start.unix_ms),
                 echo: send.echo,
                 condition: send.meta.condition,
                 read_at: has_receipt.then_some(start.now),
@@ -144,18 +150,18 @@ impl Batches {
 }
 
 impl TransientBatch {
-    /// Returns the recipient's stream.
-    pub fn to(&self) -> &StreamKey {
-        &self.to
+    /// Returns the recipient's stream, or `None` for everyone.
+    pub fn to(&self) -> Option<&StreamKey> {
+        self.messages.to.key()
     }
 
-    /// Converts the batch into an envelope sent by the session `sender`.
-    pub fn into_envelope(mut self, sender: SessionId) -> Envelope {
+    /// Converts the batch into an envelope for its stream `to`, sent by the session `sender`.
+    pub fn into_envelope(mut self, to: StreamKey, sender: SessionId) -> Envelope {
         self.messages.shrink_to_fit();
         Envelope {
             except: (!self.echo).then_some(sender),
             condition: self.condition,
-            ..Envelope::new(self.to, Contents::Messages(Shared::new(self.messages)))
+            ..Envelope::new(to, Contents::Messages(Shared::new(self.messages)))
         }
     }
 }

@@ -147,6 +147,8 @@ pub struct PeerRequest<T> {
     pub deadline: Duration,
     /// See [`Self::even_if_disconnected`].
     pub waits_for_connection: bool,
+    /// Whether the request can wait for the next one to the same node, or else the next tick.
+    pub may_defer: bool,
 }
 
 impl<T> PeerRequest<T> {
@@ -158,6 +160,7 @@ impl<T> PeerRequest<T> {
             then,
             deadline: ctx.deadline(),
             waits_for_connection: false,
+            may_defer: false,
         }
     }
 
@@ -186,6 +189,7 @@ impl<T> PeerRequest<T> {
             then: self.then.map(convert),
             deadline: self.deadline,
             waits_for_connection: self.waits_for_connection,
+            may_defer: self.may_defer,
         }
     }
 }

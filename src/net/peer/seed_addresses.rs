@@ -42,10 +42,9 @@ impl SeedAddresses {
     pub fn nodes(&self, view: &View) -> Vec<(String, Option<NodeId>)> {
         // Seeds are contacted only periodically, but gossip may have discovered the node at this
         // address in the meantime.
-        let node_advertising = |address: &str| {
-            let member = view.members.iter().find(|member| *member.peer == *address);
-            member.map(|member| member.id.clone())
-        };
+        let members = view.members.iter().rev();
+        let by_address: BTreeMap<_, _> = members.map(|it| (&*it.peer, &it.id)).collect();
+        let node_advertising = |address: &str| by_address.get(address).copied().cloned();
         let node = |entry: &SeedAddress| {
             let address = entry.address.to_string();
             let node = entry.node.clone().or_else(|| node_advertising(&address));

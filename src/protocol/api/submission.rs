@@ -16,6 +16,7 @@ pub const COPIES_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The messages in one request. Each one is validated separately.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "there is only one per request")]
 pub enum Submission<'a> {
     /// A single message. The response is its receipt, with the corresponding HTTP status.
     One(Result<Item<'a>, Rejected>),

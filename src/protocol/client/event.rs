@@ -87,11 +87,10 @@ pub enum Event {
         /// member's own sessions.
         start: Option<Position>,
     },
-    /// A member's read position advanced.
+    /// The read positions of these members advanced. There is at least one.
     Read {
         room: RoomName,
-        user: UserId,
-        position: Position,
+        reads: Vec<(UserId, Position)>,
     },
     /// The data of one of the user's conversations changed.
     RoomData { room: RoomName, data: Data },
@@ -165,8 +164,9 @@ impl Event {
             Self::Membership {
                 room, user, start, ..
             } => room.as_str().len() + user.as_str().len() + start.map_or(0, |_| START_BYTES),
-            Self::Read { room, user, .. } => {
-                EVENT_BYTES + room.as_str().len() + user.as_str().len()
+            Self::Read { room, reads } => {
+                let sizes = reads.iter().map(|(user, _)| user.as_str().len());
+                room.as_str().len() + reads.len() * EVENT_BYTES + sizes.sum::<usize>()
             }
             Self::RoomData { room, data }
             | Self::Prefs {

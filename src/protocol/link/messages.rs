@@ -159,7 +159,24 @@ pub struct Delivery {
     pub messages: Vec<(Offset, Message)>,
     /// `None` unless the stream is a room that has members, or had some until just now.
     pub members: Option<Box<MemberDelta>>,
+    /// Whether the owner sends more without waiting for the reply. If so, a `Done` may wait for up
+    /// to [`DEFERRAL_MAX`], so that it shares a packet with other replies.
+    pub may_defer_reply: bool,
 }
+
+/// See [`Delivery::may_defer_reply`].
+pub const DEFERRAL_MAX: Duration = Duration::from_millis(250);
+
+impl Delivery {
+    /// Returns the approximate size in a queue or batch, in bytes.
+    pub fn size(&self) -> usize {
+        let sizes = self.messages.iter().map(|(_, it)| FIXED_BYTES + it.size());
+        FIXED_BYTES + sizes.sum::<usize>() + self.members.as_deref().map_or(0, MemberDelta::size)
+    }
+}
+
+/// The approximate size of a request or message without its content, in bytes.
+const FIXED_BYTES: usize = 64;
 
 /// Which of a node's sessions in a room a report covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -318,9 +335,8 @@ impl Request {
     /// Returns the approximate size in a queue or batch, in bytes. For a call, this is cheap only
     /// if the payload is already [encoded](Payload::encode).
     pub fn size(&self) -> usize {
-        const FIXED: usize = 64;
         const NAME: usize = 32;
-        let size = |message: &Message| FIXED + message.size();
+        let size = |message: &Message| FIXED_BYTES + message.size();
         let content = match self {
             Self::Envelope(envelope) => envelope.size(),
             Self::Broadcast(messages) => messages.size(),
@@ -330,16 +346,8 @@ impl Request {
             Self::Call(call) => call.request.to_bytes().len(),
             Self::Restore(part) => part.streams.iter().map(SavedStream::size).sum(),
             Self::Replica(_, message) => message.size(),
-            Self::Deliver(delivery) => {
-                let messages: usize = delivery
-                    .messages
-                    .iter()
-                    .map(|(_, message)| size(message))
-                    .sum();
-                messages + delivery.members.as_deref().map_or(0, MemberDelta::size)
-            }
-
-            Self::SenderTombstones(tombstones) => FIXED * tombstones.len(),
+            Self::Deliver(delivery) => return delivery.size(),
+            Self::SenderTombstones(tombstones) => FIXED_BYTES * tombstones.len(),
             Self::Members { members, .. } => members
                 .iter()
                 .map(|member| NAME + member.info_bytes())
@@ -348,7 +356,7 @@ impl Request {
 
             _ => 0,
         };
-        FIXED + content
+        FIXED_BYTES + content
     }
 }
 

@@ -39,8 +39,8 @@ use std::time::Instant;
 pub use self::cluster::{GetOwners, GiveUpRooms, LostRooms, ReadClock, Routing, UnderReplicated};
 pub use self::listeners::{Announcement, MemberDelta};
 pub use self::messages::{
-    Append, ClientReport, Contents, DELAY_MAX, Delivery, Envelope, HOPS_MAX, MemberReport,
-    PresenceState, Registration, Reply, ReplyBody, ReportScope, Request, Traced,
+    Append, ClientReport, Contents, DEFERRAL_MAX, DELAY_MAX, Delivery, Envelope, HOPS_MAX,
+    MemberReport, PresenceState, Registration, Reply, ReplyBody, ReportScope, Request, Traced,
 };
 pub use self::presence::{CheckOnline, ListAnnouncedUsers, ListClients, ListUsers, Online, Watch};
 pub use self::sessions::{RelayCommand, ReplaceSession};

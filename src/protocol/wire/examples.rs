@@ -81,6 +81,7 @@ pub fn message() -> Message {
 
 pub fn delivery() -> Delivery {
     Delivery {
+        may_defer_reply: true,
         key: inbox("bob"),
         session: SESSION,
         nonce: 300,
@@ -1183,12 +1184,16 @@ fn member_operations() -> Vec<Operation> {
             table::key_of::<RoomData>(&()),
             table::encode::<RoomData>(data()),
         ),
-        (Key::Member(user("alice")), Value::Member(member)),
+        (Key::Member(user("alice")), Value::Member(member.clone())),
         (Key::Member(user("alice")), Value::Leaving),
         (Key::Rooms, Value::Removed),
         (Key::Room(room), Value::Indexed(300)),
     ];
     let mut operations = Vec::from(entries.map(put));
+    operations.push(Operation::MarkRead {
+        stream: stream.clone(),
+        members: vec![(user("alice"), Versioned::member(member, VERSION))],
+    });
     operations.push(Operation::Append {
         reactions: reactions(),
         stream: stream.clone(),

@@ -490,6 +490,7 @@ impl Wire for Delivery {
             position: Some(self.position.into_proto()),
             messages: self.messages.into_proto(),
             members: self.members.map(|delta| delta.into_proto()),
+            may_defer_reply: self.may_defer_reply,
         }
     }
 
@@ -500,6 +501,7 @@ impl Wire for Delivery {
             nonce: number(proto.nonce)?,
             after: required(proto.after)?,
             position: required(proto.position)?,
+            may_defer_reply: proto.may_defer_reply,
             messages: Vec::from_proto(proto.messages)?,
             members: optional(proto.members)?.map(Box::new),
         };

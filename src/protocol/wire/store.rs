@@ -8,7 +8,7 @@ use ringpost_chat::SyncState;
 use ringpost_chat::{
     AgePoint, Chunk, Count, Entry, Epoch, EpochId, ExpiryState, History, Mentions, Message,
     MessageFields, MessageKey, Meta, Offset, OpenTimeout, Operation, Position, Process, Recount,
-    SnapshotMeta, StreamHash, StreamState, Timeline,
+    SnapshotMeta, StreamHash, StreamState, Timeline, Versioned,
 };
 use ringpost_replication::{ReplicaExtent, ResumePoint, RetainedOperation};
 
@@ -415,6 +415,16 @@ impl Wire for Operation {
                 state: Some(state.into_proto()),
                 through,
             }),
+            Self::MarkRead { stream, members } => {
+                let member = |(user, state): (UserId, Versioned)| operation::mark_read::Member {
+                    user: user.into_proto(),
+                    state: Some(state.into_proto()),
+                };
+                operation::Kind::MarkRead(operation::MarkRead {
+                    stream: Some(stream.into_proto()),
+                    members: members.into_iter().map(member).collect(),
+                })
+            }
             Self::ExpireRoomTombstones(last) => operation::Kind::ExpireRoomTombstones(last),
             Self::ExpireTombstones(through) => operation::Kind::ExpireTombstones(through),
             Self::ExpireEpochs(through) => operation::Kind::ExpireEpochs(through),
@@ -537,6 +547,12 @@ impl Wire for Operation {
                 key: required(put.key)?,
                 state: required(put.state)?,
                 through: number(put.through)?,
+            },
+            operation::Kind::MarkRead(read) => Self::MarkRead {
+                stream: required(read.stream)?,
+                members: list(read.members, |member| {
+                    Ok((UserId::from_proto(member.user)?, required(member.state)?))
+                })?,
             },
             operation::Kind::ExpireRoomTombstones(last) => {
                 Self::ExpireRoomTombstones(number(last)?)

@@ -2,7 +2,9 @@
 
 mod conversations;
 mod fleet;
+mod readers;
 mod user;
 
 pub use conversations::{Conversations, Soak, Text};
 pub use fleet::{Fleet, Sends};
+pub use readers::Readers;

@@ -191,7 +191,7 @@ export class Room {
     // The session may see this read before it receives the user's later message.
     this.hidesMove ||= this.stored.some(({ now }) => now.from === user && now.offset > position.offset);
     this.#next();
-    this.#emit({ type: "read", room: this.name, user, ...member.read });
+    this.#emit({ type: "read", room: this.name, reads: [{ user, ...member.read }] });
   }
 
   /** Returns the messages and changes after `offset`, as delivered during catch-up. */

@@ -18,7 +18,7 @@ use crate::model::{
 };
 
 const ERASED: &str = "it has been erased or removed";
-const DIFFERENT: &str = "it differs from what the room has";
+const DIFFERENT: &str = "it differs from what the room has; --replace overwrites that";
 const FOREIGN: &str = "the room already has other messages";
 const WRITTEN: &str = "the room has been written to, erased or lost, other than by an import";
 const UNFINISHED: &str = "an import of other lines is unfinished; complete it, or use --replace";
@@ -405,7 +405,6 @@ fn has_message(own: &MessageRecord, line: &SavedMessage) -> bool {
 /// Extends a digest by a message. Its key is already a cryptographic hash, so the chain only has to
 /// depend on the order.
 fn chain(digest: u64, MessageKey(key): MessageKey, ts_ms: u64) -> u64 {
-    let [a, b, c, d, e, f, g, h, ..] = key;
-    let mixed = digest ^ u64::from_le_bytes([a, b, c, d, e, f, g, h]) ^ ts_ms;
+    let mixed = digest ^ u64::from_le_bytes(std::array::from_fn(|index| key[index])) ^ ts_ms;
     mixed.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
 }

@@ -581,8 +581,11 @@ fn a_mention_counts_exactly_once_while_its_message_is_being_dropped() {
     };
     let dropped = owner.append(&ctx, &drop);
     // This read is never committed, so no list may show it.
-    let read =
-        read_positions::read_operation(&owner.log.replica, &stream(), &user("ann"), Offset::MAX);
+    let read = read_positions::advanced(&owner.log.replica, &stream(), &user("ann"), Offset::MAX);
+    let read = read.map(|state| Operation::MarkRead {
+        stream: stream(),
+        members: vec![(user("ann"), state)],
+    });
     for committed in before..=dropped {
         owner.commit(committed);
         if let Some(read) = read.as_ref().filter(|_| committed == dropped) {

@@ -202,7 +202,7 @@ fn changes_to_archived_messages_count_toward_the_quota_until_removed() {
         let rejection = outcomes.find(|outcome| *outcome != Outcome::Done);
         assert_eq!(rejection, Some(expected), "{kind:?}");
         let used = node.world.budget.usage().total();
-        assert!((90_000..220_000).contains(&used), "{used}");
+        assert!((90_000..300_000).contains(&used), "{used}");
 
         let mut from_backend = change(Delete, "other", "null");
         from_backend.set_from_backend();

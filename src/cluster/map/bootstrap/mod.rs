@@ -90,6 +90,9 @@ const ELECTION_GRACE: Duration = Duration::from_secs(3);
 /// How many peers a node without a coordinator contacts in addition to the seeds or the voters. It
 /// picks the nodes that follow it in ID order.
 const NEIGHBORS: usize = 2;
+/// Only this many seeds, those with the lowest IDs, exchange reports with all the others. One
+/// proposer is enough, and a long seed list would otherwise make the first bootstrap quadratic.
+const PROPOSERS: usize = 5;
 /// How long `ringpost remove --force` and `ringpost bootstrap` stay in effect. They must expire, or
 /// they could apply to an unrelated failure much later.
 const COMMAND_TTL: Duration = Duration::from_secs(30);
@@ -353,8 +356,9 @@ impl Bootstrap {
     fn report(&self, env: &Environment) -> Report {
         let map = self.acceptor.lineage.clone().zip(env.log.head());
         let is_present = |seed: &Option<NodeId>| {
-            seed.as_ref()
-                .is_some_and(|node| *node == self.acceptor.voter.node || env.live.contains(node))
+            seed.as_ref().is_some_and(|node| {
+                *node == self.acceptor.voter.node || env.live.binary_search(node).is_ok()
+            })
         };
         let lacks_members = env.live.len() + 1 < self.min_members;
         Report {
@@ -617,6 +621,20 @@ impl Bootstrap {
         higher.iter().chain(lower).take(NEIGHBORS)
     }
 
+    /// Returns the live seeds that a node without a map contacts. See [`PROPOSERS`].
+    fn seeds_to_contact<'a>(
+        &self,
+        env: &Environment<'a>,
+    ) -> impl Iterator<Item = &'a NodeId> + use<'a> {
+        let seeds = env.seeds.iter().flatten();
+        let live = seeds.filter(|seed| env.live.binary_search(seed).is_ok());
+        let live: BTreeSet<_> = live.collect();
+        let lower = live.range::<NodeId, _>(..&self.acceptor.voter.node).count();
+        let may_propose = lower < PROPOSERS || env.now < self.skip_waiting_until;
+        live.into_iter()
+            .take(if may_propose { usize::MAX } else { PROPOSERS })
+    }
+
     /// Sends this node's report to peers that may have a better map or are needed for a ballot. The
     /// interval grows the longer the node goes without a coordinator.
     fn send_hellos(&mut self, env: &Environment) {
@@ -636,11 +654,10 @@ impl Bootstrap {
             }
             // Contact the seeds if we know of no map at all, or if we are a voter with a disk and
             // are no longer waiting for an election.
-            if voters.is_none()
-                || (!awaits_election
-                    && !env.tokens.is_empty()
-                    && voters.as_ref().is_some_and(is_voter))
-            {
+            let is_durable_voter = !env.tokens.is_empty() && voters.as_ref().is_some_and(is_voter);
+            if voters.is_none() {
+                nodes.extend(self.seeds_to_contact(env).cloned());
+            } else if is_durable_voter && !awaits_election {
                 nodes.extend(env.seeds.iter().flatten().cloned());
             }
             if let Some(voters) = voters

@@ -458,6 +458,20 @@ fn a_seed_majority_bootstraps_after_a_timeout_and_a_minority_never_does() {
 }
 
 #[test]
+fn a_long_seed_list_needs_no_exchange_between_every_pair() {
+    const NODES: usize = 40;
+    let mut world = World::new(1, NODES, |_| 0..NODES);
+    (0..NODES).for_each(|number| world.start_on_empty(number));
+    world.step();
+    let contacts = world
+        .nodes
+        .iter()
+        .map(|node| node.bootstrap.hello_sent_at.len());
+    assert!(contacts.sum::<usize>() <= NODES * (2 * PROPOSERS + NEIGHBORS));
+    assert!(world.settles_within(5 * SECOND));
+}
+
+#[test]
 fn durable_nodes_wait_for_all_seeds_unless_an_operator_intervenes() {
     // Only n1 has n0 as a seed.
     let mut world = World::new(1, 3, |number| number.saturating_sub(1)..3);

@@ -10,7 +10,6 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::{StreamKey, UserId};
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::metrics::histogram::{BOUNDS, Histogram};
-use ringpost_chat::Meta;
 use ringpost_cluster::ring::view::Member;
 use ringpost_cluster::ring::view::MemberState::{Alive, Down, Suspect};
 use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
@@ -104,11 +103,17 @@ fn a_qos_0_message_rejected_by_a_full_queue_does_not_count_as_forwarded() {
 #[test]
 fn a_message_to_everyone_is_not_queued_for_a_disconnected_node() {
     let (router, _) = with_silent_peer();
-    let from = local_user(&router);
-    router.broadcast(&from, "m1", Meta::default(), "12345");
+    let sender = session(&router, &local_user(&router));
+    router.send(
+        &sender,
+        &message("m1", Recipient::Everyone, Qos::AtMostOnce),
+    );
     assert_eq!(forward_counts(&router), (0, 0, 0));
     link(&router).lock().connected();
-    router.broadcast(&from, "m2", Meta::default(), "12345");
+    router.send(
+        &sender,
+        &message("m2", Recipient::Everyone, Qos::AtMostOnce),
+    );
     assert_eq!(forward_counts(&router), (1, 5, 0));
 }
 

@@ -4,6 +4,7 @@ mod batches;
 mod calls;
 mod cleanup;
 mod commands;
+mod costs;
 mod counting;
 mod cpu;
 mod fan_out;

@@ -53,6 +53,8 @@ pub(super) struct Pair {
     /// The CPU time that each measurement reports while the second node handles a packet.
     pub cpu_of_second: Duration,
     steps: u64,
+    /// The number of batches of requests or replies sent so far.
+    pub packets: usize,
     pub sender: Arc<Session>,
     /// Users owned by the first node that have not received a message yet.
     pub users: VecDeque<UserId>,
@@ -103,6 +105,7 @@ impl Pair {
             latency: 15,
             cpu_of_second: Duration::ZERO,
             steps: 0,
+            packets: 0,
             users,
         }
     }
@@ -120,10 +123,12 @@ impl Pair {
                     self.nodes[index].tick();
                 }
                 let requests = link(&self.nodes[index]).take_batch(10_000, 1 << 20);
+                let replies = self.replies[index].take();
+                self.packets +=
+                    usize::from(!requests.is_empty()) + usize::from(!replies.is_empty());
                 let requests = requests
                     .into_iter()
                     .map(|(seq, request)| Packet::Request(seq, request));
-                let replies = self.replies[index].take();
                 let packets = requests.chain(replies.into_iter().map(Packet::Reply));
                 let arrives = self.steps + self.latency;
                 self.in_flight

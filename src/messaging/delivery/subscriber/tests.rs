@@ -14,7 +14,7 @@ fn deliveries_to_slow_client_back_off_exponentially() {
         last_removal: 0,
         exact_after: 0,
         is_outdated: false,
-        in_flight: false,
+        in_flight: None,
         delay: BUSY_MIN,
         wait_until: Duration::ZERO,
     };

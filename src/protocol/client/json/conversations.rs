@@ -245,7 +245,7 @@ fn data(json: &str, what: &str) -> Result<Data, Rejection> {
 fn object(body: &[u8]) -> Result<Fields<'_>, Rejection> {
     std::str::from_utf8(body)
         .ok()
-        .and_then(|text| Fields::parse(text).ok())
+        .and_then(Fields::parse)
         .ok_or_else(|| bad("the body must be a JSON object"))
 }
 

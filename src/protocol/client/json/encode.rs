@@ -46,16 +46,27 @@ pub fn encode(outgoing: &Outgoing) -> Bytes {
 
 /// Encodes each object as a text frame. `size` is their estimated total size, in bytes.
 fn frames(objects: impl IntoIterator<Item = impl Serialize>, size: usize) -> Bytes {
+    frames_with(objects, size, |json, object| objects::write(json, &object))
+}
+
+fn frames_with<T>(
+    objects: impl IntoIterator<Item = T>,
+    size: usize,
+    write: impl Fn(&mut Vec<u8>, T),
+) -> Bytes {
     // Leave some headroom so that the buffer rarely has to grow.
     let mut frames = Vec::with_capacity(size + size / 8);
     for object in objects {
-        frame::append_text(&mut frames, |json| objects::write(json, &object));
+        frame::append_text(&mut frames, |json| write(json, object));
     }
     frames.into()
 }
 
 fn messages<'a>(messages: impl Iterator<Item = Message<'a>>, size: usize) -> Bytes {
-    frames(messages.map(StreamObject::from), size)
+    frames_with(messages, size, |json, message| match message.into() {
+        StreamObject::Message(message) => message.write_to(json),
+        change => objects::write(json, &change),
+    })
 }
 
 fn reply(reply: &Reply) -> Bytes {
@@ -115,7 +126,6 @@ fn reply(reply: &Reply) -> Bytes {
     }
 }
 
-#[expect(clippy::too_many_lines, reason = "one arm for each kind of event")]
 fn event(event: &Event) -> Bytes {
     let object = |object: Object<'_>| frames([object], event.size());
     match event {
@@ -140,14 +150,9 @@ fn event(event: &Event) -> Bytes {
             member: *is_member,
             start: start.map(Into::into),
         }),
-        Event::Read {
-            room,
-            user,
-            position,
-        } => object(Object::Read {
+        Event::Read { room, reads } => object(Object::Read {
             room: room.as_str(),
-            user: user.as_str(),
-            position: (*position).into(),
+            reads,
         }),
         Event::RoomData { room, data } => object(Object::Room {
             room: room.as_str(),

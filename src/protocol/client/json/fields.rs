@@ -2,15 +2,13 @@
 //! wrote.
 
 use std::borrow::Cow;
-use std::fmt;
 
 use ringpost_base::error::Rejection;
 use ringpost_base::id::Quoted;
 use serde::Deserialize;
-use serde::de::{Deserializer as _, MapAccess, Visitor};
-use serde_json::value::RawValue;
 use smallvec::SmallVec;
 
+use super::scanner::Scanner;
 use crate::client::request::bad;
 
 /// A JSON string, which borrows from the input unless it contains escapes.
@@ -32,24 +30,41 @@ pub(super) fn as_string(raw: &str) -> Option<Cow<'_, str>> {
 ///
 /// The inline capacity covers nearly all requests, so parsing usually does not allocate.
 #[derive(Default)]
-pub(super) struct Fields<'a>(SmallVec<[(Cow<'a, str>, &'a str); 8]>);
+pub(super) struct Fields<'a> {
+    all: SmallVec<[(Cow<'a, str>, &'a str); 8]>,
+    /// A Bloom filter of the names. Most lookups are for options that a request does not have.
+    names: u64,
+}
 
 impl<'a> Fields<'a> {
-    /// Parses an object, checking that each of its values is valid JSON.
-    pub fn parse(json: &'a str) -> serde_json::Result<Self> {
+    /// Parses an object. Returns `None` for any other value, or if the text is not valid JSON.
+    pub fn parse(json: &'a str) -> Option<Self> {
         let mut fields = Self::default();
-        let mut deserializer = serde_json::Deserializer::from_str(json);
-        deserializer.deserialize_map(&mut fields)?;
-        deserializer.end()?;
-        Ok(fields)
+        let mut scanner = Scanner::new(json);
+        scanner.take(b'{')?;
+        while scanner.take(b'}').is_none() {
+            if !fields.all.is_empty() {
+                scanner.take(b',')?;
+            }
+            let name = match scanner.name()? {
+                (quoted, true) => as_string(quoted)?,
+                (quoted, false) => Cow::Borrowed(&quoted[1..quoted.len() - 1]),
+            };
+            fields.names |= bit_of(&name);
+            fields.all.push((name, scanner.value()?));
+        }
+        scanner.peek().is_none().then_some(fields)
     }
 
     /// Returns the raw JSON of a field. Fails if the field appears more than once.
     // Inlining turns the comparison into one against a constant, which is faster.
     #[inline]
     pub fn get(&self, name: &str) -> Result<Option<&'a str>, Rejection> {
+        if self.names & bit_of(name) == 0 {
+            return Ok(None);
+        }
         let mut found = None;
-        for (other, value) in &self.0 {
+        for (other, value) in &self.all {
             if other == name && found.replace(*value).is_some() {
                 return Err(bad(format!("the field `{name}` appears more than once")));
             }
@@ -59,12 +74,12 @@ impl<'a> Fields<'a> {
 
     /// Returns the number of fields.
     pub fn count(&self) -> usize {
-        self.0.len()
+        self.all.len()
     }
 
     /// Fails if there is a field that is not in `known`.
     pub fn allow_only(&self, known: &[&str]) -> Result<(), Rejection> {
-        let mut names = self.0.iter().map(|(name, _)| &**name);
+        let mut names = self.all.iter().map(|(name, _)| &**name);
         let Some(name) = names.find(|name| !known.contains(name)) else {
             return Ok(());
         };
@@ -85,6 +100,7 @@ impl<'a> Fields<'a> {
     }
 
     /// Returns the value of an optional boolean field.
+    #[inline]
     pub fn flag(&self, name: &str) -> Result<Option<bool>, Rejection> {
         match self.get(name)? {
             None => Ok(None),
@@ -95,17 +111,9 @@ impl<'a> Fields<'a> {
     }
 }
 
-impl<'de> Visitor<'de> for &mut Fields<'de> {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        while let Some((Text(name), value)) = map.next_entry::<_, &'de RawValue>()? {
-            self.0.push((name, value.get()));
-        }
-        Ok(())
-    }
+/// Returns the bit that stands for a name in [`Fields::names`].
+#[inline]
+fn bit_of(name: &str) -> u64 {
+    let first = name.bytes().next().unwrap_or(0);
+    1 << ((usize::from(first) + 11 * name.len()) % 64)
 }

@@ -7,6 +7,7 @@ mod fields;
 pub mod objects;
 mod parse;
 pub mod receipts;
+mod scanner;
 pub mod schemas;
 #[cfg(test)]
 mod tests;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
-use ringpost_base::util::json::AsText;
+use ringpost_base::util::json::{AsText, to_vec};
 use ringpost_chat::{
     Addition, Alerts, ChangeKind, Data, EpochId, Mentions, MessageChange, MessageState, Position,
     Prefs, ReactionSummary,
@@ -16,6 +16,7 @@ use ringpost_chat::{
 use serde::{Deserialize, Serialize, Serializer};
 use utoipa::ToSchema;
 
+use super::scanner::plain_len;
 use super::schemas;
 use crate::client::event::Reason;
 use crate::client::message::Message;
@@ -86,9 +87,8 @@ pub enum Object<'a> {
     },
     Read {
         room: &'a str,
-        user: &'a str,
-        #[serde(flatten)]
-        position: PositionFields,
+        #[serde(serialize_with = "serialize_reads")]
+        reads: &'a [(UserId, Position)],
     },
     Room {
         room: &'a str,
@@ -162,6 +162,22 @@ pub enum Object<'a> {
     },
 }
 
+fn serialize_reads<S: Serializer>(
+    reads: &[(UserId, Position)],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    #[derive(Serialize)]
+    struct Read<'a> {
+        user: &'a str,
+        #[serde(flatten)]
+        position: PositionFields,
+    }
+    serializer.collect_seq(reads.iter().map(|(user, position)| Read {
+        user: user.as_str(),
+        position: (*position).into(),
+    }))
+}
+
 /// The subscription that an `error` event refers to.
 #[derive(Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -201,6 +217,8 @@ pub struct Addressee {
 
 /// A message, in the format that clients receive. A stored message reflects any changes made to it.
 #[derive(Serialize, ToSchema)]
+// The derived `serialize` is an inherent function, against which `write_to` is tested.
+#[serde(remote = "Self")]
 #[schema(as = StoredMessage)]
 pub struct MessageObject<'a> {
     #[schema(inline)]
@@ -244,6 +262,81 @@ pub struct MessageObject<'a> {
     reactions: Option<CheckedJson<'a>>,
     /// When the message was accepted, in milliseconds since the Unix epoch.
     ts: u64,
+}
+
+impl MessageObject<'_> {
+    /// Appends the message's JSON to `out`. Messages are nearly all that a node encodes, and this
+    /// takes less than half of the instructions that serde does.
+    pub(super) fn write_to(&self, out: &mut Vec<u8>) {
+        let mut number = itoa::Buffer::new();
+        raw(out, r#"{"type":"message","stream":""#);
+        match self.stream.0 {
+            Some(StreamKey::Inbox(_)) => raw(out, "inbox"),
+            Some(StreamKey::Room(room)) => escaped(out, "room:", room.as_str()),
+            None => raw(out, "everyone"),
+        }
+        if let Some(PositionFields { epoch, offset }) = &self.position {
+            raw(out, r#"","epoch":"#);
+            write(out, epoch);
+            raw(out, r#","offset":"#);
+            raw(out, number.format(*offset));
+        } else {
+            out.push(b'"');
+        }
+        escaped(out, r#","id":""#, self.id);
+        escaped(out, r#"","from":""#, self.from);
+        match self.to {
+            Address::User(user) => escaped(out, r#"","to":{"user":""#, user),
+            Address::Room(room) => escaped(out, r#"","to":{"room":""#, room),
+            Address::Everyone => {}
+        }
+        match self.to {
+            Address::Everyone => raw(out, r#"","to":"everyone","body":"#),
+            _ => raw(out, r#""},"body":"#),
+        }
+        raw(out, self.body.0);
+        optional(out, r#","tags":"#, self.tags.as_ref());
+        optional(out, r#","state":"#, self.state);
+        optional(out, r#","truncated":"#, self.truncated.then_some(true));
+        optional(out, r#","mentions":"#, self.mentions);
+        optional(out, r#","silent":"#, self.silent.then_some(true));
+        optional(out, r#","reactions":"#, self.reactions.as_ref());
+        raw(out, r#","ts":"#);
+        raw(out, number.format(self.ts));
+        out.push(b'}');
+    }
+}
+
+impl Serialize for MessageObject<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut json = Vec::with_capacity(256 + self.body.0.len());
+        self.write_to(&mut json);
+        serializer.serialize_bytes(&json)
+    }
+}
+
+#[inline]
+fn raw(out: &mut Vec<u8>, json: &str) {
+    out.extend_from_slice(json.as_bytes());
+}
+
+/// Appends `before`, and then `text` as the contents of a string.
+#[inline]
+fn escaped(out: &mut Vec<u8>, before: &str, text: &str) {
+    raw(out, before);
+    if plain_len(text.as_bytes()) == text.len() {
+        raw(out, text);
+    } else {
+        let quoted = to_vec(&text);
+        out.extend_from_slice(&quoted[1..quoted.len() - 1]);
+    }
+}
+
+fn optional(out: &mut Vec<u8>, before: &str, value: Option<impl Serialize>) {
+    if let Some(value) = value {
+        raw(out, before);
+        write(out, &value);
+    }
 }
 
 // This is an explicit field because the derived schema ignores `#[serde(tag)]` on a struct.
@@ -608,6 +701,48 @@ impl<'a> History<'a> {
             newer: page.newer,
             truncated: page.truncated,
             top: page.top.into(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ringpost_chat::Meta;
+
+    use super::*;
+
+    #[test]
+    fn writes_a_message_as_its_schema_declares() {
+        let user = StreamKey::from(&UserId::new("bob").unwrap());
+        let room = StreamKey::Room(RoomName::new("r:1").unwrap());
+        let mentions = crate::client::mentions::MentionList::new(&[UserId::new("cy").unwrap()]);
+        let mentions = mentions.unwrap();
+        let full = Meta {
+            tags: r#"{"a":"b"}"#,
+            reactions: r#"{"+":{"count":1,"users":["cy"]}}"#,
+            state: Some(MessageState::Open),
+            mentions: Some(mentions.view()),
+            is_truncated: true,
+            is_silent: true,
+            ..Meta::default()
+        };
+        for to in [Some(&user), Some(&room), None] {
+            for (position, meta) in [(None, Meta::default()), (Some(Position::START), full)] {
+                let object = MessageObject::from(Message {
+                    position,
+                    id: "a \"long\" id\\\n\u{1}é",
+                    from: "ann",
+                    to,
+                    body: "[1, 2.0]",
+                    meta,
+                    ts_ms: 7,
+                });
+                let (mut written, mut derived) = (Vec::new(), Vec::new());
+                write(&mut written, &object);
+                let json = &mut serde_json::Serializer::with_formatter(&mut derived, BytesVerbatim);
+                MessageObject::serialize(&object, json).unwrap();
+                assert_eq!(String::from_utf8(written), String::from_utf8(derived));
+            }
         }
     }
 }

@@ -149,7 +149,7 @@ pub(crate) fn parse_backend_message(text: &str) -> BackendMessage<'_> {
         let to = fields
             .required("to")
             .ok()
-            .and_then(|to| Fields::parse(to).ok())
+            .and_then(Fields::parse)
             .unwrap_or_default();
         users = to
             .required("users")
@@ -187,11 +187,11 @@ pub(crate) fn parse_backend_message(text: &str) -> BackendMessage<'_> {
 }
 
 fn parse_object(text: &str) -> Result<Fields<'_>, InvalidRequest> {
-    Fields::parse(text).map_err(|error| match error.classify() {
-        serde_json::error::Category::Data => {
-            InvalidRequest::malformed("the message is not a JSON object")
-        }
-        _ => InvalidRequest::malformed("the message is not JSON"),
+    Fields::parse(text).ok_or_else(|| {
+        InvalidRequest::malformed(match serde_json::from_str::<&RawValue>(text) {
+            Ok(_) => "the message is not a JSON object",
+            Err(_) => "the message is not JSON",
+        })
     })
 }
 
@@ -390,7 +390,7 @@ fn recipient(raw: &str) -> Result<Recipient, Rejection> {
     if raw == "\"everyone\"" {
         return Ok(Recipient::Everyone);
     }
-    let to = Fields::parse(raw).map_err(|_| invalid())?;
+    let to = Fields::parse(raw).ok_or_else(invalid)?;
     match (to.get("user")?, to.get("room")?) {
         (Some(_), None) => checked_user(&to.string("user")?).map(StreamKey::Inbox),
         (None, Some(_)) => checked_room(&to.string("room")?).map(StreamKey::Room),
@@ -417,8 +417,8 @@ fn join<'a>(fields: &Fields<'a>, rooms_max: usize) -> Result<Join<'a>, Rejection
     if list.len() > rooms_max {
         return Err(too_many("rooms", rooms_max));
     }
-    let invalid = |_| bad("each of `rooms` must be {\"room\":…}, optionally with `since`");
-    let join = |raw: &RawValue| room_to_join(&Fields::parse(raw.get()).map_err(invalid)?);
+    let invalid = || bad("each of `rooms` must be {\"room\":…}, optionally with `since`");
+    let join = |raw: &RawValue| room_to_join(&Fields::parse(raw.get()).ok_or_else(invalid)?);
     let rooms = list.into_iter().map(join).collect::<Result<Vec<_>, _>>()?;
     let names: HashSet<_> = rooms.iter().map(|join| &join.room).collect();
     if rooms.is_empty() || names.len() < rooms.len() {
@@ -429,8 +429,8 @@ fn join<'a>(fields: &Fields<'a>, rooms_max: usize) -> Result<Join<'a>, Rejection
 }
 
 fn room_to_join(fields: &Fields<'_>) -> Result<JoinRoom, Rejection> {
-    let invalid = |_| bad("`since` must be {\"epoch\":…,\"offset\":…}");
-    let since = |raw| position(&Fields::parse(raw).map_err(invalid)?);
+    let invalid = || bad("`since` must be {\"epoch\":…,\"offset\":…}");
+    let since = |raw| position(&Fields::parse(raw).ok_or_else(invalid)?);
     let since = fields.get("since")?.map(since).transpose()?;
     Ok(JoinRoom::new(checked_room(&fields.string("room")?)?, since))
 }
@@ -461,13 +461,13 @@ fn history<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Rejection> {
     if before.is_some() && since.is_some() {
         return Err(bad("`before` excludes `since`"));
     }
-    let invalid = |_| bad("a position must be {\"epoch\":…,\"offset\":…}");
+    let invalid = || bad("a position must be {\"epoch\":…,\"offset\":…}");
     let at = before.or(since);
     let anchor = fields.get("around")?;
     if at.is_some() && anchor.is_some() {
         return Err(bad("`around` excludes `before` and `since`"));
     }
-    let at = at.map(|raw| position(&Fields::parse(raw).map_err(invalid)?));
+    let at = at.map(|raw| position(&Fields::parse(raw).ok_or_else(invalid)?));
     let mut page = Page {
         at: at.transpose()?.and_then(Resume::position),
         is_latest: since.is_none(),
@@ -487,7 +487,7 @@ fn history<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Rejection> {
 }
 
 fn around(json: &str) -> Result<MessageName, Rejection> {
-    let name = Fields::parse(json).map_err(|_| bad("`around` must be {\"from\":…,\"id\":…}"))?;
+    let name = Fields::parse(json).ok_or_else(|| bad("`around` must be {\"from\":…,\"id\":…}"))?;
     checked_around(&name.string("from")?, &name.string("id")?)
 }
 

@@ -131,7 +131,7 @@ fn membership_grants_access_and_its_changes_are_events() {
     assert_eq!(outcome(&send_request(&mut ann, join)), "not_allowed");
     for (client, is_own) in [(&mut ann, true), (&mut bob, false)] {
         added(client, "ann", is_own);
-        let read = event(client, "read");
+        let read = &event(client, "read")["reads"][0];
         assert_eq!(
             (&read["user"], &read["offset"]),
             (&json!("ann"), &message["offset"])

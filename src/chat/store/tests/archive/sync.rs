@@ -203,7 +203,7 @@ fn read_positions_reach_the_archive_within_a_minute_even_after_a_failover() {
         owner.run(|tx, schedule, _| {
             schedule
                 .passivation
-                .sweep(tx, idle_ms, &|_, _| true, &mut 0)
+                .sweep(tx, idle_ms, &|_, _| true, &mut 0);
         });
         owner.archive();
     };
